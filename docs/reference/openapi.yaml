@@ -159,6 +159,78 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/live:
+    get:
+      tags: [Operations]
+      operationId: probeLiveness
+      summary: Check that the agent responds
+      description: Needs no token, and is never forwarded.
+      responses:
+        "200": {description: The agent responds. The body is empty.}
+
+  /v1/tribune/ready:
+    get:
+      tags: [Operations]
+      operationId: probeReadiness
+      summary: Check that the agent should receive requests
+      description: >-
+        A server is ready once it has been a voter or read replica that has caught up with a leader, and a client agent
+        once it has reached a server. Both stay ready without a leader. Needs no token, and is never forwarded.
+      responses:
+        "200": {description: The text `ready`.}
+        "503": {description: The agent is starting or shutting down. The body is the reason.}
+
+  /v1/tribune/lease/{node}:
+    parameters:
+      - {name: node, in: path, required: true, schema: {type: string}}
+      - $ref: "#/components/parameters/Datacenter"
+    put:
+      tags: [Operations]
+      operationId: renewLease
+      summary: Grant or renew the lease of a node
+      description: >-
+        The node is deregistered with everything on it unless the lease is renewed within the TTL. A new leader restarts
+        the timer. The TTL is stored as the node's metadata `consul-lease-ttl`, so a registration that rewrites the node
+        without it releases the lease. Needs `node:write`. The node must not have an agent.
+      parameters:
+        - {name: ttl, in: query, required: true, description: Between 10s and 720h., schema: {type: string}}
+      responses:
+        "200":
+          description: The lease.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/NodeLease"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {description: The node does not exist or its lease has expired.}
+    delete:
+      tags: [Operations]
+      operationId: releaseLease
+      summary: Release the lease of a node, which stays registered
+      description: Needs `node:write`.
+      responses:
+        "200": {description: The node has no lease.}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {description: The node does not exist.}
+
+  /v1/tribune/leases:
+    get:
+      tags: [Operations]
+      operationId: listLeases
+      summary: List the leases of nodes
+      description: Needs a leader. Filtered by `node:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: One entry per lease.
+          content:
+            application/json:
+              schema:
+                type: array
+                items: {$ref: "#/components/schemas/NodeLease"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+
   /v1/tribune/locks:
     get:
       tags: [Operations]
@@ -664,6 +736,14 @@ components:
       content: {text/plain: {schema: {type: string}}}
 
   schemas:
+    NodeLease:
+      type: object
+      required: [Node, TTL, IdleSeconds]
+      properties:
+        Node: {type: string}
+        TTL: {type: string, examples: [1h0m0s]}
+        IdleSeconds: {type: integer, description: Seconds since the last renewal or election.}
+
     TakeoverJob:
       type: object
       properties:

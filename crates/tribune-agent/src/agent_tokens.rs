@@ -132,6 +132,9 @@ struct TokenSources {
     configured: AgentTokenSet,
     /// Set through the API; `None` for one that was removed.
     set: BTreeMap<AgentTokenPurpose, Option<TokenSecret>>,
+    /// The token from `acl.login`, and whether there will be one.
+    login: Option<TokenSecret>,
+    logs_in: bool,
 }
 
 impl TokenSources {
@@ -139,6 +142,10 @@ impl TokenSources {
         let mut merged = self.configured.clone();
         for (kind, secret) in &self.set {
             merged.set(*kind, secret.clone());
+        }
+        // Never the default token, which would give the agent's permissions to every caller without a token.
+        for kind in [AgentTokenPurpose::Agent, AgentTokenPurpose::Dns] {
+            merged.set(kind, merged.get(kind).or(self.login.as_ref()).cloned());
         }
         merged
     }
@@ -168,7 +175,7 @@ impl AgentTokenStore {
                 "token present in both the configuration and persisted token store, using the persisted token"
             );
         }
-        let sources = TokenSources { configured, set };
+        let sources = TokenSources { configured, set, login: None, logs_in: false };
         Ok(Self {
             in_force: ArcSwap::from_pointee(sources.merge()),
             sources: Mutex::new(sources),
@@ -180,7 +187,22 @@ impl AgentTokenStore {
     /// Opens the store according to the node's settings.
     pub(crate) fn with_settings(settings: &Settings) -> anyhow::Result<Self> {
         let data_dir = settings.data_dir.as_deref().filter(|_| settings.acl.persists_tokens);
-        Self::open(settings.acl.tokens.clone(), data_dir)
+        let mut store = Self::open(settings.acl.tokens.clone(), data_dir)?;
+        store.sources.get_mut().logs_in = settings.acl.login.is_some();
+        Ok(store)
+    }
+
+    /// Returns whether the token for DNS and xDS is still to come from the first login. A lookup without it would
+    /// wrongly find nothing.
+    pub(crate) fn awaits_login(&self) -> bool {
+        self.load().get(AgentTokenPurpose::Dns).is_none() && self.sources.lock().logs_in
+    }
+
+    /// Uses the token of a login as the agent and DNS token, unless those are set.
+    pub(crate) fn set_login_token(&self, secret: TokenSecret) {
+        let mut sources = self.sources.lock();
+        sources.login = Some(secret);
+        self.apply(&sources);
     }
 
     /// Returns the effective tokens.

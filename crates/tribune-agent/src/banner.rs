@@ -48,7 +48,8 @@ pub fn startup_banner(settings: &Settings, daemon: &Daemon) -> String {
         ("Nacos Addr", format!("{} (HTTP: {}, gRPC: {})", http.ip(), http.port(), http.port() + GRPC_PORT_OFFSET))
     });
     let mut text = String::new();
-    for (name, value) in lines.into_iter().chain(nacos) {
+    let xds = daemon.node.parts.served.xds.first().map(|address| ("xDS Addr", address.to_string()));
+    for (name, value) in lines.into_iter().chain(nacos).chain(xds) {
         let _ = writeln!(text, "{name:>18}: {value}");
     }
     text.push_str("\n==> Log data will now stream in as it occurs:\n\n");

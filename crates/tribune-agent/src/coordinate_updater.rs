@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use tribune_core::coordinate::{Coordinate, CoordinateEstimator, NodeCoordinate};
 use tribune_core::{AgentCommand, Authority, CallError, Catalog, FoldedName, Index, NodeName, Topic};
-use tribune_local::{SyncAuthorizer, SyncToken};
+use tribune_local::SyncAuthorizer;
 
 /// Interval between updates.
 const ROUND_INTERVAL: Duration = Duration::from_secs(15);
@@ -83,7 +83,7 @@ impl CoordinateUpdater {
             return Ok(());
         }
         let placed = NodeCoordinate { node: self.node.clone(), coordinate };
-        let authority = self.authorizer.writer(&SyncToken::Agent).await.map_err(CallError::from)?;
+        let authority = self.authorizer.node_writer().await.map_err(CallError::from)?;
         catalog.propose(AgentCommand::PutCoordinates([placed]), &authority).await.map(drop)
     }
 }

@@ -8,17 +8,19 @@
 //! A server holds a replica of the catalog and may be a gateway to other datacenters. A client agent has an uplink to
 //! its servers instead. The two are otherwise the same.
 
+mod background;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::join;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use tribune_api::clients::DNS_PROGRAM;
 use tribune_api::query_parameters::is_likely_blocking;
 use tribune_core::RemoteLookup;
 use tribune_dns::{DnsServer, DnsSockets, DnsSources, LiveDnsConfig};
@@ -29,19 +31,16 @@ use tribune_remote::RpcService;
 
 use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
 use crate::config;
-use crate::coordinate_updater::CoordinateUpdater;
 use crate::data_dir::DataDir;
 use crate::leader::{AclDuties, AclDutiesConfig, ReplicaAdmissionWriter};
 use crate::logging::LogHandle;
 use crate::membership;
 use crate::node::{
-    BoundSockets, CLIENT_SIXTEENTHS, Federation, HttpFrontend, NacosFrontend, NodeListenerContext, NodeSecurity,
-    RunningNode, RunningParts, RunningRole, StartContext, TakeoverParts, TokenAuthorities, UnixSocketFile, WanJoiner,
-    bind_all, serve_dns_over_https, serve_dns_over_tls, share_open_files, start_lan_pool,
+    BoundSockets, CLIENT_SIXTEENTHS, HttpFrontend, NacosFrontend, NodeListenerContext, NodeSecurity, RunningNode,
+    RunningParts, RunningRole, StartContext, TakeoverParts, TokenAuthorities, UnixSocketFile, bind_all,
+    serve_dns_over_https, serve_dns_over_tls, serve_xds, share_open_files, start_lan_pool,
 };
-use crate::retry_join::PoolJoiner;
 use crate::settings::Settings;
-use crate::telemetry::{self, MetricsSender};
 use crate::watch::ConfiguredWatches;
 
 /// How long shutdown waits before logging that it is waiting.
@@ -167,19 +166,7 @@ impl Daemon {
     fn start_tasks(&mut self, bound: BoundSockets) -> anyhow::Result<()> {
         self.node.update_frontend();
         self.start_listeners(bound)?;
-        self.join_pools();
-        self.start_certificate_renewal();
-        self.start_server_verification();
-        self.start_metrics();
-        self.follow_events();
-        self.follow_sync_requests();
-        self.start_lookup_reports();
-        self.follow_provisional_catalogs();
-        self.follow_configuration();
-        self.start_coordinate_updates();
-        self.start_watches();
-        self.follow_access_control();
-        self.follow_takeover();
+        self.start_background_tasks();
         Ok(())
     }
 
@@ -213,6 +200,7 @@ impl Daemon {
     /// Shuts the node down gracefully, first leaving the datacenter if `leaves` is set. In-flight requests complete,
     /// and blocking queries are ended.
     pub async fn stop(mut self, leaves: bool) {
+        self.node.parts.frontend.readiness.begin_shutdown();
         self.join_tasks.shutdown().await;
         if leaves {
             self.leave_datacenter().await;
@@ -289,6 +277,12 @@ impl Daemon {
             };
             self.tasks.spawn_on(serving, &self.request_runtime);
         }
+        let over_tls = bound.xds_tls.into_iter().map(|listener| security.https_acceptor(acceptor(listener)));
+        let xds = bound.xds.into_iter().map(acceptor).map(Ok).chain(over_tls).collect::<Result<Vec<_>, _>>()?;
+        if !xds.is_empty() {
+            let serving = serve_xds(self.node.clone(), xds, self.stop_serving.clone());
+            self.tasks.spawn_on(serving.map(|()| "the xDS server"), &self.request_runtime);
+        }
         let secured_dns = |listener| security.dns_acceptor(acceptor(listener));
         let over_tls = bound.dns_tls.into_iter().map(secured_dns).collect::<Result<Vec<_>, _>>()?;
         let over_https = bound.dns_https.into_iter().map(secured_dns).collect::<Result<Vec<_>, _>>()?;
@@ -310,7 +304,8 @@ impl Daemon {
         if authorizer.default_policy().is_some() {
             let initial_management = settings.acl.initial_management.clone();
             let (own, configured_primary) = (settings.datacenter.clone(), settings.primary_datacenter.clone());
-            let config = AclDutiesConfig { own, configured_primary, initial_management };
+            let kubernetes = settings.acl.kubernetes.clone();
+            let config = AclDutiesConfig { own, configured_primary, initial_management, kubernetes };
             let (duties, stop) = (AclDuties::new(server.replica.clone(), config), self.stop_leading.clone());
             self.tasks.spawn(async move {
                 duties.run(stop).await;
@@ -369,7 +364,7 @@ impl Daemon {
             catalog: role.catalog(),
             has_whole_catalog,
             remote,
-            on_service_query: Some(role.dns_query_observer()),
+            on_service_query: Some(role.lookup_observer(DNS_PROGRAM)),
         };
         let server = DnsServer::new(&sockets, sources, self.node.parts.dns_config.clone())?;
         for acceptor in over_tls {
@@ -392,172 +387,6 @@ impl Daemon {
         };
         self.tasks.spawn_on(serving, &self.request_runtime);
         Ok(())
-    }
-
-    /// Starts joining the configured addresses.
-    fn join_pools(&mut self) {
-        let cluster = &self.node.settings.load().cluster;
-        let (pool, joining) = (self.node.parts.lan_pool.clone(), cluster.lan.clone());
-        let lan = PoolJoiner { pool, joining, own_address: self.node.parts.advertised.lan };
-        self.join_tasks.spawn(lan.run(self.stop_serving.clone()));
-        if let RunningRole::Server(_, Some(federation)) = &self.node.parts.role {
-            let wan = WanJoiner::new(Federation::clone(federation), cluster.wan.clone(), self.node.gossip_port(true));
-            self.join_tasks.spawn(wan.run(self.stop_serving.clone()));
-        }
-    }
-
-    /// Starts requesting and renewing this agent's certificate from the servers, if so configured.
-    fn start_certificate_renewal(&mut self) {
-        let (security, settings) = (&self.node.parts.security, self.node.settings.load());
-        let tokens = self.node.parts.tokens.clone();
-        let Some(renewal) = security.certificate_renewal(&settings, &self.node.parts.lan_pool, tokens) else { return };
-        let stop = self.stop_serving.clone();
-        self.tasks.spawn(async move {
-            stop.run_until_cancelled(renewal.run()).await;
-            stop.cancelled().await;
-            "the certificate renewal task"
-        });
-    }
-
-    /// Starts verifying server certificates, if this is a client agent that uses TLS.
-    fn start_server_verification(&mut self) {
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
-        if !(matches!(node.parts.role, RunningRole::Client(_)) && node.parts.security.uses_tls()) {
-            return;
-        }
-        self.tasks.spawn(async move {
-            let (security, datacenter) = (&node.parts.security, node.settings.load().datacenter.clone());
-            stop.run_until_cancelled(security.verified_servers.run(&node.parts.lan_pool, security, &datacenter)).await;
-            "the server verification task"
-        });
-    }
-
-    /// Starts tracking changes to the agent's tokens and their permissions.
-    fn follow_access_control(&mut self) {
-        let node = self.node.clone();
-        let (is_server, enabled) = {
-            let settings = node.settings.load();
-            (settings.cluster.is_server(), settings.acl.enabled)
-        };
-        let stop = self.stop_serving.clone();
-        self.tasks.spawn(async move {
-            let of_dns = async {
-                if enabled {
-                    node.follow_dns_authority().await
-                }
-            };
-            let of_servers = async {
-                if is_server {
-                    node.watch_access_control().await
-                }
-            };
-            let following = async { tokio::join!(of_dns, of_servers, node.follow_tokens()) };
-            stop.run_until_cancelled(following).await;
-            stop.cancelled().await;
-            "the ACL task"
-        });
-    }
-
-    fn follow_takeover(&mut self) {
-        let (takeover, stop) = (self.node.parts.takeover.clone(), self.stop_leading.clone());
-        let following = async move {
-            stop.run_until_cancelled(takeover.run()).await;
-            stop.cancelled().await;
-            "the takeover task"
-        };
-        self.tasks.spawn_on(following, &self.request_runtime);
-    }
-
-    fn follow_events(&mut self) {
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
-        self.tasks.spawn(async move {
-            stop.run_until_cancelled(node.follow_events()).await;
-            stop.cancelled().await;
-            "the user event task"
-        });
-    }
-
-    fn follow_sync_requests(&mut self) {
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
-        self.tasks.spawn(async move {
-            stop.run_until_cancelled(node.follow_sync_requests()).await;
-            "the sync request task"
-        });
-    }
-
-    fn start_lookup_reports(&mut self) {
-        let RunningRole::Client(uplink) = self.node.parts.role.clone() else { return };
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
-        let reporting = async move {
-            stop.run_until_cancelled(node.report_lookups(&uplink)).await;
-            "the lookup report task"
-        };
-        self.tasks.spawn_on(reporting, &self.request_runtime);
-    }
-
-    fn follow_provisional_catalogs(&mut self) {
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
-        self.tasks.spawn(async move {
-            stop.run_until_cancelled(node.follow_provisional_catalogs()).await;
-            "the provisional catalog task"
-        });
-    }
-
-    fn follow_configuration(&mut self) {
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
-        self.tasks.spawn(async move {
-            stop.run_until_cancelled(join(node.follow_recursors(), Box::pin(node.reload_on_changes()))).await;
-            stop.cancelled().await;
-            "the configuration task"
-        });
-    }
-
-    /// Keeps this node's coordinate in the catalog up to date, from the round trips to the other members.
-    fn start_coordinate_updates(&mut self) {
-        if !self.node.settings.load().cluster.measures_distances {
-            return;
-        }
-        let name = self.node.settings.load().identity.name.clone();
-        let updater = CoordinateUpdater::new(self.node.parts.role.catalog(), self.node.parts.authorities.clone(), name);
-        let (lan, stop) = (self.node.parts.lan_pool.clone(), self.stop_serving.clone());
-        self.tasks.spawn(async move {
-            updater.run(move || membership::measured_round_trips(&lan), stop).await;
-            "the coordinate updater"
-        });
-    }
-
-    /// Starts the configured watches.
-    fn start_watches(&mut self) {
-        let (watches, agent) = (self.node.parts.watches.clone(), self.node.parts.frontend.clone().into_agent());
-        let (trust, stop) = (self.node.parts.security.probe_credentials.clone(), self.stop_serving.clone());
-        let watching = async move {
-            watches.run(agent, trust, stop).await;
-            "the watch task"
-        };
-        self.tasks.spawn_on(watching, &self.request_runtime);
-    }
-
-    /// Closes a metrics interval every ten seconds.
-    fn start_metrics(&mut self) {
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
-        let runtimes = [Handle::current(), self.request_runtime.clone()];
-        self.tasks.spawn(async move {
-            let mut sender = MetricsSender::default();
-            let first = Instant::now() + telemetry::INTERVAL;
-            let mut ticks = tokio::time::interval_at(first, telemetry::INTERVAL);
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-                node.record_gauges();
-                // Tasks are the closest equivalent of goroutines.
-                let tasks: usize = runtimes.iter().map(|runtime| runtime.metrics().num_alive_tasks()).sum();
-                metrics::gauge!("runtime.num_goroutines").set(tasks as f64);
-                let metrics = telemetry::metrics();
-                metrics.close_interval(SystemTime::now());
-                let settings = node.settings.load().telemetry.clone();
-                stop.run_until_cancelled(sender.send_interval(metrics, &settings)).await;
-            }
-            "the telemetry task"
-        });
     }
 }
 

@@ -16,8 +16,10 @@ mod ephemeral_instances;
 mod gossip_quorum;
 #[cfg(test)]
 mod isolated_leader;
+mod kubernetes_access;
 mod mass_failure_guard;
 mod member_restriction;
+mod node_expiry;
 mod restored_nodes;
 pub(crate) mod session_expiry;
 

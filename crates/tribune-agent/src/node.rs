@@ -21,9 +21,11 @@ mod host_info;
 mod http_frontend;
 mod keyring_servers;
 mod listener_context;
+mod login;
 mod lookup_reports;
 mod nacos;
 mod operator;
+mod probes;
 mod provisional;
 mod raft_transport;
 mod recursors;
@@ -44,6 +46,7 @@ mod unix_socket;
 mod verified_servers;
 mod wan_service;
 mod web_ui;
+mod xds;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -96,6 +99,7 @@ pub(crate) use start::StartContext;
 pub(crate) use takeover::{TAKEOVER_FILE, TakeoverParts};
 pub(crate) use token_authority::TokenAuthorities;
 pub(crate) use unix_socket::UnixSocketFile;
+pub(crate) use xds::serve_xds;
 
 use agent_authorizer::AgentAuthorizer;
 use cross_site::CrossSiteGuard;
@@ -160,6 +164,8 @@ pub(crate) struct RunningNode {
     seen_event_ids: Mutex<BTreeSet<String>>,
     /// Login sessions of the web UI. Stored here because the UI is rebuilt on every reload.
     ui_sessions: tribune_ui::LoginSessions,
+    /// The xDS server while it runs. It refers to this node, so its listeners own it.
+    xds: Mutex<Weak<tribune_xds::XdsServer>>,
 }
 
 impl RunningNode {
@@ -176,6 +182,7 @@ impl RunningNode {
             received_events: ReceivedEvents::default(),
             seen_event_ids: Mutex::default(),
             ui_sessions: tribune_ui::LoginSessions::default(),
+            xds: Mutex::default(),
         })
     }
 
@@ -215,6 +222,7 @@ impl RunningNode {
     pub(crate) fn query_executor(&self, federation: Option<&Federation>) -> PreparedQueryExecutor {
         let alone = || PreparedQueryExecutor::new(self.settings.load().datacenter.clone(), self.parts.role.catalog());
         let executor = federation.map_or_else(alone, |federation| federation.query_executor.clone());
+        let executor = executor.with_catch_up(self.parts.frontend.readiness.caught_up.clone());
         match self.parts.takeover.datacenters.clone() {
             Some(on_consul) => executor.with_foreign(on_consul),
             None => executor,
@@ -301,6 +309,7 @@ impl RunningNode {
         if let Some(nacos) = &self.parts.nacos {
             nacos.record_gauges();
         }
+        self.record_xds_gauges();
         self.parts.takeover.record_gauges();
         let RunningRole::Server(server, federation) = &self.parts.role else { return };
         if let Some(federation) = federation {

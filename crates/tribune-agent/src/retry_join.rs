@@ -1,14 +1,16 @@
 //! Joins the LAN pool by resolving and trying the configured addresses until one responds. Joins again whenever this
-//! node is alone, because the names may resolve differently by then.
+//! node is alone or has no leader, because the names may resolve differently by then.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 use futures::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use tribune_discover::JoinSource;
 use tribune_gossip::{GossipPool, MemberStatus};
 
 use crate::host_port::resolve_host;
@@ -18,6 +20,8 @@ use crate::settings::JoinSettings;
 const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Interval between checks that the pool still has other members.
 const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum interval between attempts while there are other members but no leader.
+const LEADERLESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Time given to the members known before a restart to respond, if `retry_join` names none of them.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -26,6 +30,7 @@ pub(crate) struct PoolJoiner {
     pub(crate) joining: JoinSettings,
     /// This node's gossip address. Its port is the default for addresses without one.
     pub(crate) own_address: SocketAddr,
+    pub(crate) has_leader: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl PoolJoiner {
@@ -40,6 +45,7 @@ impl PoolJoiner {
             return "failed to join any start_join address (LAN); use retry_join to keep trying".to_owned();
         }
         self.warn_of_former_cluster().await;
+        let mut searched = Instant::now();
         loop {
             let has_names = !self.joining.retry_join.is_empty();
             if has_names
@@ -49,6 +55,23 @@ impl PoolJoiner {
                 return gave_up;
             }
             sleep(MEMBER_CHECK_INTERVAL).await;
+            if (self.has_leader)() || self.is_alone() {
+                searched = Instant::now();
+            } else if searched.elapsed() >= self.joining.retry_interval.min(LEADERLESS_INTERVAL) {
+                self.join_unknown_addresses().await;
+                searched = Instant::now();
+            }
+        }
+    }
+
+    /// Joins the addresses at which no member is alive. Servers that started together may have found each other only in
+    /// groups that are too small to elect a leader.
+    async fn join_unknown_addresses(&self) {
+        let (mut addresses, members) = (self.resolve_names(&self.joining.retry_join).await, self.pool.members());
+        addresses
+            .retain(|address| !members.iter().any(|it| it.address == *address && it.status == MemberStatus::Alive));
+        if !addresses.is_empty() {
+            self.join_addresses(&addresses).await;
         }
     }
 
@@ -59,7 +82,7 @@ impl PoolJoiner {
         if former.is_empty() {
             return;
         }
-        let lookups = self.joining.retry_join.iter().map(|name| resolve_address(name, self.own_address.port()));
+        let lookups = self.joining.retry_join.iter().map(|name| resolve_configured(name, self.own_address.port()));
         let mut configured: Vec<_> = join_all(lookups).await.into_iter().flatten().flatten().collect();
         configured.retain(|address| *address != self.own_address);
         if configured.is_empty() || configured.iter().any(|address| former.contains(address)) {
@@ -103,14 +126,17 @@ impl PoolJoiner {
 
     /// Tries all addresses. Returns `false` if none responded, unless they all belong to this node.
     async fn try_addresses(&self, names: &[String]) -> bool {
-        let mut addresses = Vec::new();
-        for name in names {
-            match resolve_address(name, self.own_address.port()).await {
-                Ok(found) => addresses.extend(found),
-                Err(error) => warn!(pool = "LAN", %error, "failed to resolve join address"),
-            }
-        }
-        let outcome = self.pool.join(&addresses).await;
+        self.join_addresses(&self.resolve_names(names).await).await
+    }
+
+    async fn resolve_names(&self, names: &[String]) -> Vec<SocketAddr> {
+        let lookups = join_all(names.iter().map(|name| resolve_configured(name, self.own_address.port()))).await;
+        let log = |error: &_| warn!(pool = "LAN", %error, "failed to resolve join address");
+        lookups.into_iter().filter_map(|found| found.inspect_err(log).ok()).flatten().collect()
+    }
+
+    async fn join_addresses(&self, addresses: &[SocketAddr]) -> bool {
+        let outcome = self.pool.join(addresses).await;
         for (address, why) in &outcome.failures {
             warn!(pool = "LAN", %address, %why, "failed to join");
         }
@@ -121,14 +147,29 @@ impl PoolJoiner {
     }
 }
 
+/// Resolves an entry of the configuration, which may also be a join string that calls a provider or runs a program.
+pub(crate) async fn resolve_configured(entry: &str, default_port: u16) -> anyhow::Result<Vec<SocketAddr>> {
+    let Some(source) = JoinSource::parse(entry).map_err(|why| anyhow!(why))? else {
+        return resolve_address(entry, default_port).await;
+    };
+    let names = source.discover().await.map_err(|why| {
+        metrics::counter!("tribune.join.discovery_failures").increment(1);
+        anyhow!(why)
+    })?;
+    let lookups = join_all(names.iter().map(|name| resolve_address(name, default_port))).await;
+    let (found, failed): (Vec<_>, Vec<_>) = lookups.into_iter().partition(Result::is_ok);
+    match failed.into_iter().next() {
+        Some(failure) if found.is_empty() => failure,
+        _ => Ok(found.into_iter().flatten().flatten().collect()),
+    }
+}
+
 /// Resolves a join address. As in Consul, it may be preceded by a node name and a slash.
 pub(crate) async fn resolve_address(name: &str, default_port: u16) -> anyhow::Result<Vec<SocketAddr>> {
     let name = name.trim();
     if name.contains('=') {
-        // Report only the provider, because the other arguments may contain secrets.
-        let provider = name.split_whitespace().find(|word| word.starts_with("provider="));
-        let provider = provider.unwrap_or("provider=");
-        bail!("{provider:?}: cloud auto-join is not supported; use host:port or a DNS name");
+        // The string is not shown, because it may contain secrets.
+        bail!("provider= and exec= are allowed only in the configuration; use host:port or a DNS name");
     }
     resolve_host(name.split_once('/').map_or(name, |(_, address)| address), default_port).await
 }
@@ -158,6 +199,6 @@ mod tests {
         let error = resolve_address("localhost:x", 8301).await.unwrap_err().to_string();
         assert!(error.contains("\"x\" is not a port"), "{error}");
         let error = resolve_address("provider=aws secret_access_key=a", 8301).await.unwrap_err().to_string();
-        assert!(error.starts_with("\"provider=aws\": cloud auto-join") && !error.contains("secret"), "{error}");
+        assert!(error.contains("only in the configuration") && !error.contains("secret"), "{error}");
     }
 }

@@ -40,7 +40,7 @@ use crate::logging::LoggingSettings;
 use crate::telemetry::TelemetrySettings;
 use crate::watch::WatchDefinition;
 
-pub use acl::AclSettings;
+pub use acl::{AclSettings, KubernetesAclSettings, LoginSettings};
 pub use cluster::{BootstrapMode, ClusterSettings, JoinSettings, NodeRole};
 pub use definitions::read_services;
 pub use federation::WanSettings;
@@ -190,7 +190,7 @@ impl Settings {
         if tls.https_files.is_none() {
             network.https.clear();
             network.https_sockets.clear();
-            network::refuse_secured_dns(config, &network);
+            network::refuse_tls_ports(config, &network);
         }
         let takeover = takeover::resolve_takeover(config, &datacenter, &network, is_server);
         let (data_dir, consul_data_dir) = crate::data_dir::locate(resolve_data_dir(config), takeover.agent.as_ref());

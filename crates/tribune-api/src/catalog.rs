@@ -246,12 +246,12 @@ impl RegistrationBody {
             node: object.take_text(&["Node"])?,
             address: object.take_text(&["Address"])?,
             tagged_addresses: object.take_text_map(&["TaggedAddresses"])?,
-            node_meta: object.take_text_map(&["NodeMeta"])?,
+            node_meta: object.take_meta_with_zone("NodeMeta")?,
             skip_node_update: object.take_bool(&["SkipNodeUpdate"])?.unwrap_or(false),
             service: object.take_nested(&["Service"], NodeService::decode)?,
             checks,
         };
-        object.skip_fields(&["WriteRequest", "Token", "Locality"])?;
+        object.skip_fields(&["WriteRequest", "Token"])?;
         object.refuse_unsupported(&["PeerName"], "cluster peering is not supported by Tribune; remove this field")?;
         object.refuse_enterprise()?;
         object.finish(read)
@@ -268,7 +268,7 @@ impl NodeService {
             tags: object.take_texts(&["Tags"])?,
             address: object.take_text(&["Address"])?,
             tagged_addresses: object.take_map(&["TaggedAddresses"], TaggedAddress::decode)?,
-            meta: object.take_text_map(&["Meta"])?,
+            meta: object.take_meta_with_zone("Meta")?,
             port: object.take_count(&["Port"], u16::MAX)?,
             socket_path: object.take_text(&["SocketPath"])?,
             weights: object.take_nested(&["Weights"], |weights| WeightsBody::decode(weights, 0))?.unwrap_or_default(),
@@ -280,7 +280,7 @@ impl NodeService {
             ..Self::default()
         };
         // Ignore response-only fields, ours and Consul's, so that clients can write back what they read.
-        object.skip_fields(&["CreateIndex", "ModifyIndex", "Locality", "LocallyRegisteredAsSidecar"])?;
+        object.skip_fields(&["CreateIndex", "ModifyIndex", "LocallyRegisteredAsSidecar"])?;
         object.refuse_unsupported(&["PeerName"], "cluster peering is not supported by Tribune; remove this field")?;
         object.refuse_enterprise()?;
         object.finish(read)

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use smol_str::SmolStr;
 use tribune_core::check::{ReservedCheck, truncate_output};
 use tribune_core::duration::GoDuration;
+use tribune_core::locality::LOCALITY_ZONE_KEY;
 use tribune_core::{
     Check, CheckDefinition as Probe, CheckId, CheckKind, CheckSpec, Command, Deregistration, DeregistrationTarget,
     HealthStatus, InstanceId, InvalidName, NamedPort, Node, NodeName, Registration, ServiceAddress, ServiceInstance,
@@ -331,7 +332,8 @@ fn convert_ports(port: u16, ports: Vec<PortBody>) -> Result<(u16, Box<[NamedPort
 
 /// Checks the metadata of a node or service against its limits.
 pub fn validate_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
-    if meta.len() > META_PAIRS_MAX {
+    // The zone is stored as metadata, but given separately.
+    if meta.len() - usize::from(meta.contains_key(LOCALITY_ZONE_KEY)) > META_PAIRS_MAX {
         return Err(format!("Node metadata cannot contain more than {META_PAIRS_MAX} key/value pairs"));
     }
     for (key, value) in meta {

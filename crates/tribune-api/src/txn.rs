@@ -1,7 +1,7 @@
 //! Response bodies of `/v1/txn`: the results or errors of a transaction. Requests are decoded in [`crate::convert`].
 
 use serde::ser::SerializeMap;
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 use tribune_core::acl::PermissionDenied;
 use tribune_core::{CatalogItem, CommandRefusal, KvRefusal, TXN_RESULTS_BYTES_MAX, TxnError, TxnRefusal, TxnResult};
 
@@ -25,7 +25,7 @@ pub struct TxnResponseJson<'a> {
 }
 
 /// The error of one operation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct TxnFailure {
     /// Zero-based index of the operation.

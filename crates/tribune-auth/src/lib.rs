@@ -1,9 +1,11 @@
 //! Authentication and authorization on a server: resolves ACL tokens from the replicated state, and verifies the JSON
-//! Web Tokens that clients log in with.
+//! Web Tokens and Kubernetes service accounts that clients log in with.
 
 mod authorizer;
 mod denial_counter;
+mod guarded_request;
 pub mod jwt;
+pub mod kubernetes;
 
 pub use authorizer::CatalogAuthorizer;
 

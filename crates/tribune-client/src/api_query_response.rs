@@ -50,6 +50,13 @@ impl<T> ApiQueryResponse<T> {
         }
     }
 
+    /// Converts the value, and keeps the metadata.
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> ApiQueryResponse<U> {
+        let Self { value, index, known_leader, last_contact, cache_age, is_filtered, unreachable, source } = self;
+        let value = convert(value);
+        ApiQueryResponse { value, index, known_leader, last_contact, cache_age, is_filtered, unreachable, source }
+    }
+
     /// Reads the metadata of `value` from the response headers. Missing or malformed headers yield defaults, because
     /// only some endpoints set them.
     pub(crate) fn new(value: T, head: &HeaderMap, source: ResponseSource) -> Self {

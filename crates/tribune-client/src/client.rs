@@ -12,7 +12,7 @@ use tracing::debug;
 
 use crate::api_query::ApiQuery;
 use crate::api_query_response::{ApiQueryResponse, ResponseSource};
-use crate::config::Config;
+use crate::config::{Config, SecretString};
 use crate::endpoint::{AgentEndpoint, AttemptError, RawResponse, current_instant};
 use crate::error::{AttemptFailure, Error};
 use crate::fallback_cache::FallbackCache;
@@ -75,6 +75,12 @@ impl Client {
     /// Returns the client's configuration.
     pub fn config(&self) -> &Config {
         &self.inner.config
+    }
+
+    /// Replaces the token that this client and its clones send. [`Client::config`] keeps the initial one.
+    pub(crate) fn set_token(&self, token: SecretString) -> Result<(), Error> {
+        let config = Config { token: Some(token), ..self.inner.config.clone() };
+        self.inner.endpoints.iter().try_for_each(|endpoint| endpoint.set_credentials(&config))
     }
 
     /// Sends a query. If no agent can serve it, returns the last known response, marked as such in

@@ -34,7 +34,7 @@ pub(crate) struct AgentEndpoint {
     base: Url,
     http: reqwest::Client,
     /// Authentication headers sent with every request.
-    headers: HeaderMap,
+    headers: Mutex<HeaderMap>,
     /// If set, requests go to this agent instead of the address.
     in_process: Option<InProcessAgent>,
     breaker: Mutex<CircuitBreaker>,
@@ -76,7 +76,7 @@ impl AgentEndpoint {
             address: address.to_string(),
             base,
             http,
-            headers: default_headers(config)?,
+            headers: Mutex::new(default_headers(config)?),
             in_process: None,
             breaker: Mutex::new(CircuitBreaker::new(config.breaker.clone())),
             request_timeout: config.request_timeout,
@@ -91,6 +91,12 @@ impl AgentEndpoint {
         Ok(Self { address: "this agent".to_owned(), in_process: Some(agent), ..endpoint })
     }
 
+    /// Sends the token and credentials of `config` from now on.
+    pub(crate) fn set_credentials(&self, config: &Config) -> Result<(), Error> {
+        *self.headers.lock() = default_headers(config)?;
+        Ok(())
+    }
+
     /// Acquires a permit to send one request, or returns how long the circuit breaker stays open.
     pub(crate) fn try_acquire(&self) -> Result<AgentPermit<'_>, Duration> {
         let permit = self.breaker.lock().try_acquire(current_instant())?;
@@ -100,7 +106,7 @@ impl AgentEndpoint {
     /// Sends `request` and returns once the response headers have arrived.
     async fn send_for_head(&self, request: &ApiRequest) -> Result<reqwest::Response, AttemptError> {
         let url = request.to_url(&self.base).map_err(AttemptError::Final)?;
-        let mut builder = self.http.request(request.method.clone(), url).headers(self.headers.clone());
+        let mut builder = self.http.request(request.method.clone(), url).headers(self.headers.lock().clone());
         if let Some(body) = &request.body {
             builder = builder.header(http::header::CONTENT_TYPE, "application/json").body(body.clone());
         }

@@ -64,6 +64,7 @@ pub mod prepared_query;
 pub mod session;
 pub mod status;
 pub mod takeover;
+pub mod txn;
 
 pub use agent_address::AgentAddress;
 pub use api_query::ApiQuery;

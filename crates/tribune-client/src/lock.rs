@@ -64,6 +64,9 @@ pub struct LockSettings {
     pub ttl: Duration,
     /// Number of consecutive watch failures, one second apart, that are tolerated before a held lock counts as lost.
     pub monitor_retries: u32,
+    /// The node of the session, which then depends on none of its checks and has no lock delay. For holders that fence
+    /// their writes with the session. `None` means the agent's node.
+    pub fenced_on_node: Option<String>,
 }
 
 impl LockSettings {
@@ -75,6 +78,7 @@ impl LockSettings {
             name: "Consul API Lock".to_owned(),
             ttl: Duration::from_secs(15),
             monitor_retries: 3,
+            fenced_on_node: None,
         }
     }
 }
@@ -155,7 +159,9 @@ impl DistributedLock {
             ttl: Some(settings.ttl),
             // Each semaphore contender has its own key, which must not outlive the session.
             deletes_keys: settings.holders_max > 1,
-            ..NewSession::default()
+            node_checks: settings.fenced_on_node.is_some().then(Vec::new),
+            lock_delay: settings.fenced_on_node.is_some().then_some(Duration::ZERO),
+            node: settings.fenced_on_node.unwrap_or_default(),
         };
         let lease = SessionLease::create(&client, &session, settings.ttl).await?;
         let prefix = settings.prefix.trim_end_matches('/');

@@ -12,6 +12,7 @@ mod bind_name;
 mod change;
 mod grants;
 mod jwt;
+mod kubernetes;
 mod login;
 mod object;
 mod permission;
@@ -26,7 +27,8 @@ pub use bind_name::{BindName, InvalidBindName};
 pub use change::{AclChange, AclRefusal};
 pub use grants::{Grants, NodeIdentity, PolicyTemplate, ServiceIdentity, TemplatedPolicy, is_identity_name};
 pub use jwt::{JwtAlgorithm, JwtKeySource};
-pub use login::{LoginClaims, LoginGrants};
+pub use kubernetes::{KubernetesCluster, POD_TOKEN_FILE, TokenReviewConfig};
+pub use login::{LoginClaims, LoginGrants, ServiceAccountClaims};
 pub use object::{
     ANONYMOUS_TOKEN, AclId, AclKey, AclObject, AclPolicy, AclRole, AclToken, DatacenterAdmission, GLOBAL_MANAGEMENT,
     GLOBAL_READ_ONLY, InvalidAclId, TokenSecret,

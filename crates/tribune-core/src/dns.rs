@@ -15,6 +15,7 @@ mod encoded_draft;
 mod extended_error;
 mod failover;
 mod lookup;
+mod node_metadata;
 mod record;
 mod remote_draft;
 mod subject;
@@ -34,7 +35,7 @@ pub use subject::DnsSubject;
 pub use zone::{ServiceTtls, SoaTimes, Zone};
 
 use lookup::{AliasBudget, DnsLookup};
-use subject::SubjectLocation;
+pub(crate) use subject::{SubjectLocation, parse_subject};
 
 use crate::authority::Authority;
 use crate::config_entry::SERVER_SERVICE;
@@ -117,7 +118,7 @@ pub fn needed_topic(question: &DnsQuestion, zone: &Zone) -> Option<Topic> {
         RecordType::AXFR | RecordType::IXFR => None,
         RecordType::SOA | RecordType::NS => servers(),
         kind => {
-            let target = subject::parse_subject(&labels, kind)?;
+            let target = parse_subject(&labels, kind)?;
             target.subject.topic().filter(|_| target.location.is_local(&zone.datacenter))
         }
     }
@@ -130,8 +131,8 @@ pub fn resolve_prepared_query(question: &DnsQuestion, zone: &Zone) -> Option<Dns
     if matches!(question.record_type, RecordType::AXFR | RecordType::IXFR | RecordType::SOA | RecordType::NS) {
         return None;
     }
-    let target = subject::parse_subject(&labels, question.record_type)
-        .filter(|it| matches!(it.subject, DnsSubject::Query(_)))?;
+    let target =
+        parse_subject(&labels, question.record_type).filter(|it| matches!(it.subject, DnsSubject::Query(_)))?;
     let datacenter = match target.location {
         SubjectLocation::Datacenter(named) => DatacenterName::new(named).ok()?,
         SubjectLocation::Default => zone.datacenter.clone(),
@@ -156,7 +157,7 @@ pub fn draft_from_slice(
     client: IpAddr,
 ) -> Option<AnswerDraft> {
     let (domain, labels) = zone.split_name(&question.name)?;
-    let target = subject::parse_subject(&labels, question.record_type)?;
+    let target = parse_subject(&labels, question.record_type)?;
     let lookup = DnsLookup { question, domain, zone, view, depth: 0, budget: None };
     Some(match (&target.subject, query) {
         (DnsSubject::Query(_), Some(query)) => lookup.answer_selected(query, Some(client)),
@@ -185,7 +186,7 @@ fn resolve_at_depth(
         _ => {}
     }
     let unknown = || lookup.nx_domain(DraftDependencies::Topics(Vec::new()));
-    let Some(target) = subject::parse_subject(&labels, question.record_type) else {
+    let Some(target) = parse_subject(&labels, question.record_type) else {
         return DnsResolution::Answer(unknown());
     };
     let (subject, is_local) = (target.subject, target.location.is_local(&zone.datacenter));

@@ -50,6 +50,7 @@ mod split_mix;
 
 pub mod coordinate;
 pub mod lease;
+pub mod node_lease;
 
 pub mod event;
 
@@ -61,6 +62,8 @@ pub mod federation;
 pub mod takeover;
 
 pub mod dns;
+pub mod endpoints;
+pub mod locality;
 
 mod access;
 mod watch;

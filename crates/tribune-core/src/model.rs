@@ -203,6 +203,11 @@ impl ServiceInstance {
         }
     }
 
+    /// Returns the port with this name, ignoring case.
+    pub fn named_port(&self, name: &str) -> Option<u16> {
+        self.named_ports.iter().find(|port| port.name.eq_ignore_ascii_case(name)).map(|port| port.port)
+    }
+
     /// Returns whether mesh clients reach `service` through this instance, as either its proxy or a Connect-native
     /// instance.
     pub fn serves_in_mesh(&self, service: &FoldedName) -> bool {

@@ -96,6 +96,7 @@ pub fn datacenter_router(
         .merge(clients::routes())
         .merge(routes::servers::routes())
         .merge(routes::maintenance::routes())
+        .merge(routes::node_lease::routes())
         .merge(session::routes())
         .merge(query::routes())
         .merge(acl::routes())

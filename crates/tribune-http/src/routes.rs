@@ -17,6 +17,7 @@ pub(crate) mod history;
 pub(crate) mod kv;
 pub(crate) mod maintenance;
 pub(crate) mod mesh;
+pub(crate) mod node_lease;
 pub(crate) mod operator;
 pub(crate) mod query;
 pub(crate) mod servers;

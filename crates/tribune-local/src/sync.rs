@@ -164,6 +164,11 @@ impl AgentState {
         target.write(command.clone(), &authority).await
     }
 
+    async fn propose_node_record(&self, command: &AgentCommand) -> Result<CommandOutcome, CallError> {
+        let authority = self.authorizer.node_writer().await.map_err(CallError::from)?;
+        self.catalog.write(command.clone(), &authority).await
+    }
+
     /// Reads this node for a full sync.
     async fn read_own_node(&self, target: &dyn SyncTarget, reader: &Authority) -> Result<Arc<State>, CallError> {
         let name = self.node.load().name.folded();
@@ -246,7 +251,7 @@ impl AgentState {
                 keys.extend(self.checks_with_other_tokens(&snapshot, &command));
                 continue;
             }
-            match self.propose(&self.catalog, &command, &SyncToken::Agent).await {
+            match self.propose_node_record(&command).await {
                 Ok(CommandOutcome::Refused(refusal)) => {
                     warn!(?refusal, "catalog rejected this node's record");
                     // The leader releases the name once it knows that the previous holder is gone.

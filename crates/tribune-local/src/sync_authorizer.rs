@@ -23,6 +23,11 @@ pub trait SyncAuthorizer: Send + Sync + 'static {
 
     /// Resolves a token to its authority.
     async fn writer(&self, token: &SyncToken) -> Result<Authority, AuthorizeError>;
+
+    /// Returns the authority for the node's own record and coordinate, but not for anything registered on it.
+    async fn node_writer(&self) -> Result<Authority, AuthorizeError> {
+        self.writer(&SyncToken::Agent).await
+    }
 }
 
 /// An authorizer for datacenters without ACLs. All access is unrestricted.

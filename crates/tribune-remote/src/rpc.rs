@@ -11,6 +11,7 @@ mod acl_replication;
 mod admission;
 mod call_kind;
 mod client_report;
+mod endpoints;
 mod feed;
 mod lookup;
 mod provisional;
@@ -24,6 +25,7 @@ pub(crate) use call_kind::{body_with_wait, call_kind};
 pub(crate) use client::{answered_at, call_server, send_call, wait_ms};
 pub use client_report::ServiceClientObserver;
 pub(crate) use client_report::{ClientReport, REPORTED_CLIENTS_MAX, ReportedClient};
+pub(crate) use endpoints::RemoteEndpoints;
 pub(crate) use feed::{
     FEED_WAIT_MAX, FeedChanges, FeedCursor, FeedNodes, FeedRequest, FeedResponse, WANTED_SLICES_MAX, last_feed_change,
 };

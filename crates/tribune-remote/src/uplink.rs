@@ -13,6 +13,7 @@ use http::{Request, Response, Uri};
 use http_body::Body;
 use tokio::time::Instant;
 use tribune_api::headers;
+use tribune_core::endpoints::EndpointSource;
 use tribune_core::federation::ALL_DATACENTERS;
 use tribune_core::{Authorizer, DatacenterName, NoAccessControl, NodeName, RemoteLookup};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeTransport};
@@ -23,6 +24,7 @@ use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFet
 use crate::forward::request;
 use crate::forward::response_body::RemoteBody;
 use crate::remote_catalog::RemoteCatalog;
+use crate::rpc::RemoteEndpoints;
 use crate::uplink::authorizer::{UplinkAuthorizer, UplinkAuthorizerConfig};
 use crate::uplink::client_tally::{ClientTally, client_of_cached_read};
 use crate::uplink::lookup_cache::LookupCache;
@@ -136,6 +138,16 @@ impl Uplink {
     /// Creates the lookup for DNS questions about other datacenters and prepared queries.
     pub fn remote_lookup(&self) -> Arc<dyn RemoteLookup> {
         Arc::new(LookupCache::new(self.transport.own.clone(), self.catalogs.clone()))
+    }
+
+    /// Creates the source of endpoints for xDS.
+    pub fn endpoint_source(&self) -> Arc<dyn EndpointSource> {
+        Arc::new(RemoteEndpoints { own: self.transport.own.clone(), slices: self.catalogs.clone() })
+    }
+
+    /// Returns whether gossip reports a server as alive.
+    pub fn has_live_server(&self) -> bool {
+        self.transport.discovery.has_live_gateway(&self.transport.own)
     }
 
     /// Returns the servers that this agent sends requests to.

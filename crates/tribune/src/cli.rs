@@ -49,6 +49,7 @@ mod tls;
 mod validate;
 mod version;
 mod watch;
+mod xds;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -123,6 +124,8 @@ enum TribuneCommand {
     Validate(validate::ValidateArguments),
     Version(version::VersionArguments),
     Watch(watch::WatchArguments),
+    #[command(subcommand)]
+    Xds(xds::XdsCommand),
 }
 
 impl TribuneCommand {
@@ -162,6 +165,7 @@ impl TribuneCommand {
             Self::Snapshot(command) => snapshot::run(&command),
             Self::Status(arguments) => status::run(&arguments),
             Self::Takeover(command) => takeover::run(&command),
+            Self::Xds(command) => xds::run(&command),
             Self::Tls(command) => tls::run(&command),
             Self::Validate(arguments) => validate::run(&arguments),
             Self::Version(arguments) => version::run(&arguments),

@@ -116,6 +116,12 @@ fn a_sameness_group_returns_the_first_member_with_a_healthy_instance() {
     let query = json!({"Name": "grouped", "Service": {"Service": "web", "SamenessGroup": "europe"}});
     step("create a query", || home.ok("POST", "/v1/query", &query));
     wait("the local instance comes first", || group_returns(&agents, HOME));
+    for (agent, port, address) in [(&home, "http", HOME), (&ams, "grpc", AMS)] {
+        let service = json!({"Service": "api", "Ports": [{"Name": port, "Port": 80}]});
+        let body = json!({"Node": "api", "Address": address, "Service": service});
+        step("register a named port", || agent.ok("PUT", "/v1/catalog/register", &body));
+    }
+    wait("a port name fails over", || agents.iter().try_for_each(|it| it.resolves("api.service.grpc.port", &[AMS])));
 
     step("the local instance fails", || home.set_health("web", HOME, "critical"));
     let dns_returns = |address| agents.iter().try_for_each(|agent| agent.resolves("web.service", &[address]));

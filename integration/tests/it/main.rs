@@ -31,6 +31,7 @@ mod leases;
 mod logins;
 mod metrics;
 mod nacos;
+mod orchestration;
 mod outages;
 mod partitions;
 mod rejoin;

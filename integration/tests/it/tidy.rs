@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use tribune_integration::Scenario;
 
 /// The workspace crates that each crate may depend on. Unlisted crates may depend on none.
-const EDGES: [(&str, &[&str]); 16] = [
+const EDGES: [(&str, &[&str]); 19] = [
     ("api", &["core"]),
     ("net", &["core", "trust"]),
     ("auth", &["core", "trust"]),
@@ -18,6 +18,8 @@ const EDGES: [(&str, &[&str]); 16] = [
     ("http", &["core", "api", "net", "auth", "history", "raft", "local"]),
     ("dns", &["core"]),
     ("nacos", &["core", "api", "net", "local"]),
+    ("xds", &["core", "net"]),
+    ("discover", &["auth", "trust"]),
     ("remote", &["core", "api", "net"]),
     ("client", &["core", "api", "trust"]),
     ("ui", &["api"]),
@@ -26,9 +28,10 @@ const EDGES: [(&str, &[&str]); 16] = [
         "agent",
         &[
             "core", "api", "net", "auth", "raft", "gossip", "local", "http", "dns", "nacos", "remote", "client", "ui",
-            "takeover",
+            "takeover", "xds", "discover",
         ],
     ),
+    ("kubernetes", &["core", "api", "net", "client", "discover"]),
     ("tribune", &["core", "api", "net", "raft", "gossip", "client", "agent"]),
 ];
 /// Module names that do not describe their contents.

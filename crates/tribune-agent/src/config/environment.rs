@@ -9,6 +9,8 @@ use super::sources::{ParsedSource, nest_at_path};
 
 const LOCAL_CONFIG: &str = "CONSUL_LOCAL_CONFIG";
 const CONFIG_DIR: &str = "CONSUL_CONFIG_DIR";
+/// Sets `encrypt`. Surrounding whitespace is ignored, because a Kubernetes Secret often ends with a newline.
+const GOSSIP_KEY: &str = "TRIBUNE_GOSSIP_KEY";
 
 /// Variables that name a network interface, with the key that is set to its first IPv4 address.
 const INTERFACE_VARIABLES: [(&str, &str); 2] =
@@ -25,7 +27,8 @@ pub struct ConfigEnvironment {
 
 impl ConfigEnvironment {
     /// The names of all variables that are read.
-    pub const VARIABLES: [&str; 4] = [LOCAL_CONFIG, CONFIG_DIR, INTERFACE_VARIABLES[0].0, INTERFACE_VARIABLES[1].0];
+    pub const VARIABLES: [&str; 5] =
+        [LOCAL_CONFIG, CONFIG_DIR, GOSSIP_KEY, INTERFACE_VARIABLES[0].0, INTERFACE_VARIABLES[1].0];
 
     /// Reads the environment of this process.
     pub fn of_process() -> Self {
@@ -36,7 +39,11 @@ impl ConfigEnvironment {
         let interfaces = INTERFACE_VARIABLES.into_iter().filter_map(|(name, key)| {
             Some(into_text(name, variable(name)?).map(|interface| interface_address(name, key, &interface)))
         });
-        let sources = local.into_iter().chain(interfaces).collect();
+        let gossip_key = variable(GOSSIP_KEY).map(|value| {
+            let value = ConfigValue::Text(into_text(GOSSIP_KEY, value)?.trim().to_owned());
+            Ok(nest_at_path("encrypt", ConfigNode { place: place_of(GOSSIP_KEY), value }))
+        });
+        let sources = local.into_iter().chain(gossip_key).chain(interfaces).collect();
         Self { directory: variable(CONFIG_DIR).map(PathBuf::from), sources }
     }
 }

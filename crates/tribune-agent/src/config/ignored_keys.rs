@@ -43,7 +43,7 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
         Unsupported(""),
         TEXT,
         "addresses.grpc addresses.grpc_tls autopilot.redundancy_zone_tag \
-         autopilot.upgrade_version_tag default_intention_policy license_path partition segment \
+         autopilot.upgrade_version_tag default_intention_policy license_path locality.region partition segment \
          telemetry.circonus_api_app telemetry.circonus_api_url telemetry.circonus_broker_id \
          telemetry.circonus_broker_select_tag telemetry.circonus_check_display_name \
          telemetry.circonus_check_force_metric_activation telemetry.circonus_check_id \
@@ -77,7 +77,7 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
         Unsupported(""),
         |_| Ok(()),
         "acl.tokens.managed_service_provider acl_enforce_version_8 audit auto_config cache cloud connect \
-         limits.request_limits locality peering raft_logstore reporting rpc segments snapshot_agent tls.grpc \
+         limits.request_limits peering raft_logstore reporting rpc segments snapshot_agent tls.grpc \
          ui_config.dashboard_url_templates ui_config.dir ui_config.metrics_provider ui_config.metrics_provider_files \
          ui_config.metrics_provider_options_json ui_config.metrics_proxy xds",
     ),

@@ -20,7 +20,8 @@ use tribune_raft::{Error, RaftRole, Replica};
 use uuid::Uuid;
 
 use super::acl_primary::run_for_each_primary;
-use super::current_timestamp;
+use super::{current_timestamp, kubernetes_access};
+use crate::settings::KubernetesAclSettings;
 
 /// Maximum number of expired tokens deleted per log entry, so that one entry does not delay the others.
 const EXPIRED_TOKENS_MAX: usize = 256;
@@ -44,6 +45,8 @@ pub(crate) struct AclDutiesConfig {
     pub(crate) configured_primary: DatacenterName,
     /// Secret of the initial management token, if configured (`acl.tokens.initial_management`).
     pub(crate) initial_management: Option<TokenSecret>,
+    /// The objects to maintain for Kubernetes, if any.
+    pub(crate) kubernetes: Option<KubernetesAclSettings>,
 }
 
 /// The leader's tasks in a datacenter with ACLs enabled.
@@ -191,6 +194,9 @@ impl AclDuties {
             }
             changes.extend(self.first_token(state, now));
         }
+        if let Some(settings) = &self.config.kubernetes {
+            changes.extend(kubernetes_access::due_changes(settings, acl, is_primary, now));
+        }
         // Replicated tokens are deleted when their originals are.
         let is_own = |accessor: &&AclId| is_primary || acl.token(accessor).is_some_and(|token| token.is_local);
         let expired = acl.expired_tokens(now).filter(is_own).take(EXPIRED_TOKENS_MAX);
@@ -216,6 +222,7 @@ impl AclDuties {
             AclChange::Put { .. } => "created a built-in ACL object",
             AclChange::Bootstrap { .. } => "created the configured initial management token",
             AclChange::Admit { .. } => "admitted this datacenter as the primary",
+            AclChange::Remove(keys) if matches!(keys[..], [AclKey::BindingRule(_)]) => "deleted a binding rule",
             _ => "deleted expired tokens",
         };
         match self.replica.propose_as_leader(term, &Authority::unrestricted(), Command::Acl(Box::new(change))).await {
@@ -274,7 +281,7 @@ mod tests {
 
     fn primary() -> AclDutiesConfig {
         let own = DatacenterName::new("dc1").unwrap();
-        AclDutiesConfig { configured_primary: own.clone(), own, initial_management: None }
+        AclDutiesConfig { configured_primary: own.clone(), own, initial_management: None, kubernetes: None }
     }
 
     fn secondary() -> AclDutiesConfig {

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -33,6 +33,8 @@ use tribune_core::{
 };
 use tribune_raft::faults::Fault;
 use tribune_raft::{LeaderService, RaftRole, Replica};
+
+use super::node_expiry::NodeLeases;
 
 /// Longest time between two checks of the state while there are no leases.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
@@ -64,6 +66,8 @@ pub(crate) struct SessionLeases {
     leases: Mutex<Option<LeaseTimers>>,
     /// Wakes renewals that arrived before this server claimed the leases, even if it then loses leadership.
     leases_started: Notify,
+    /// The leases of nodes, which share the leader's service with those of sessions.
+    nodes: NodeLeases,
 }
 
 impl SessionLeases {
@@ -71,7 +75,8 @@ impl SessionLeases {
     pub(crate) fn new(replica: Replica) -> Arc<Self> {
         let (authority, clock_start) = (Authority::unrestricted(), Instant::now());
         let (leases, leases_started) = (Mutex::new(None), Notify::new());
-        let sessions = Arc::new(Self { replica, authority, clock_start, leases, leases_started });
+        let nodes = NodeLeases::new(replica.clone());
+        let sessions = Arc::new(Self { replica, authority, clock_start, leases, leases_started, nodes });
         sessions.replica.set_leader_service(sessions.clone());
         sessions
     }
@@ -83,7 +88,7 @@ impl SessionLeases {
         while let Some(current) = role {
             let duty = async {
                 match current {
-                    RaftRole::Leader { term } => self.measure_leases(term).await,
+                    RaftRole::Leader { term } => drop(join(self.measure_leases(term), self.nodes.run(term)).await),
                     RaftRole::Other => std::future::pending().await,
                 }
             };
@@ -242,7 +247,10 @@ impl LeaderService for SessionLeases {
                 metrics::histogram!("session.renew").record(begun.elapsed().as_secs_f64() * 1e3);
                 renewal.map(|renewal| Bytes::from_static(renewal.as_str().as_bytes()))
             }
-            None => Err("this server does not support the request".to_owned()),
+            None => {
+                let request = serde_json::from_slice(&question).or(Err("this server does not support the request"))?;
+                serde_json::to_vec(&self.nodes.answer(&request)).map(Bytes::from).map_err(|error| error.to_string())
+            }
         }
     }
 }

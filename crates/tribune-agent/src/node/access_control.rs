@@ -44,6 +44,9 @@ impl RunningNode {
         let mut renewals = interval_at(Instant::now() + DNS_RENEWAL_INTERVAL, DNS_RENEWAL_INTERVAL);
         loop {
             tokens_changed.mark_unchanged();
+            if self.parts.tokens.awaits_login() && tokens_changed.changed().await.is_ok() {
+                continue;
+            }
             let secret = self.parts.tokens.load().for_use(AgentTokenPurpose::Dns);
             let resolved = self.parts.authorizer.authorize(&secret).await;
             let usable = resolved.as_ref().ok().filter(|authority| !self.is_denied_by_down_policy(authority));

@@ -38,7 +38,11 @@ pub(super) fn describe_agent(node: &RunningNode) -> AgentSelf {
         coord: Some(CoordinateBody::from(&node_coordinate(node, record))),
         member: node.api_member(),
         stats: agent_stats(node, &settings),
-        meta: record.meta.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect(),
+        meta: membership::own_node_record(&settings, &record.id)
+            .meta
+            .iter()
+            .map(|(key, value)| (key.to_string(), value.to_string()))
+            .collect(),
     }
 }
 
@@ -67,7 +71,7 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
         pool_section("serf_lan", &node.parts.lan_pool.members(), node.parts.lan_pool.is_encrypted()),
     ]);
     stats.extend(node.parts.security.certificate_expiry().map(certificate_section));
-    stats.extend(nacos_section(node));
+    stats.extend(nacos_section(node).into_iter().chain(xds_section(node)));
     let refusals = node.parts.security.refusals.current();
     if !refusals.is_empty() {
         let reasons = refusals.into_iter().map(|(address, why)| (address.to_string(), why)).collect();
@@ -167,6 +171,16 @@ fn nacos_section(node: &RunningNode) -> Option<(String, StatsSection)> {
         ("watches", stats.watches.to_string()),
     ];
     Some(named_section("nacos", entries))
+}
+
+fn xds_section(node: &RunningNode) -> Option<(String, StatsSection)> {
+    let stats = node.xds_stats()?;
+    let entries = [
+        ("port", first_port(&node.parts.served.xds).to_string()),
+        ("streams", stats.streams.to_string()),
+        ("watches", stats.watches.to_string()),
+    ];
+    Some(named_section("xds", entries))
 }
 
 fn agent_section(node: &RunningNode) -> (String, StatsSection) {

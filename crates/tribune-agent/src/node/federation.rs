@@ -106,6 +106,7 @@ impl Federation {
         let links = Links::new(config, catalog.clone(), log, transports);
         links.set_restricted(settings.federation.restricted.clone());
         let describer = Arc::new(ServerDescriber::new(context, links.clone(), lan.clone(), replica.clone()));
+        describer.resolve_hostname().await;
         describer.describe_self();
         let gossip_transport =
             WanGossipTransport { transport: transport.clone(), unverified, links: links.clone(), own: own.clone() };
@@ -136,8 +137,14 @@ impl Federation {
     pub(crate) fn spawn_tasks(&self, replica: Replica, tasks: &mut JoinSet<&'static str>, stop: &CancellationToken) {
         let (links, describer, stopped) = (self.links.clone(), self.describer.clone(), stop.clone());
         tasks.spawn(async move {
-            let linking =
-                async { tokio::join!(links.run(), describer.run(), watch_datacenter_links(&replica, &links)) };
+            let linking = async {
+                tokio::join!(
+                    links.run(),
+                    describer.run(),
+                    describer.follow_hostname(),
+                    watch_datacenter_links(&replica, &links)
+                )
+            };
             stopped.run_until_cancelled(linking).await;
             "the datacenter link task"
         });

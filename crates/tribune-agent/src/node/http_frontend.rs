@@ -32,6 +32,7 @@ use tribune_takeover::{ConsulDatacenters, TakeoverParticipant};
 use tribune_ui::ReaderAddress;
 
 use super::cross_site::CrossSiteGuard;
+use super::probes::NodeReadiness;
 use super::request_token::{move_token_to_header, restore_in_redirect};
 use super::web_ui::WebInterface;
 use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
@@ -70,6 +71,7 @@ pub(crate) struct HttpFrontend {
     active: Arc<ArcSwapOption<ActiveBackend>>,
     /// Provides the default token for requests without one.
     tokens: Arc<AgentTokenStore>,
+    pub(crate) readiness: NodeReadiness,
     listener: ListenerKind,
 }
 
@@ -109,7 +111,12 @@ pub(crate) enum Backend {
 impl HttpFrontend {
     /// Creates a front end that rejects every request until [`HttpFrontend::set_backend`] is called.
     pub(crate) fn new(tokens: Arc<AgentTokenStore>) -> Self {
-        Self { active: Arc::new(ArcSwapOption::empty()), tokens, listener: ListenerKind::Http }
+        Self {
+            active: Arc::new(ArcSwapOption::empty()),
+            tokens,
+            readiness: NodeReadiness::default(),
+            listener: ListenerKind::Http,
+        }
     }
 
     /// Adapts the front end for a TLS listener.
@@ -229,6 +236,9 @@ impl HttpFrontend {
         if let Some(text) = self.refusal_reason(&active.rules, request) {
             debug!(method = %request.method(), path = request.uri().path(), %text, "rejected HTTP request");
             return refusal_response(StatusCode::FORBIDDEN, text);
+        }
+        if let Some(response) = self.readiness.answer_probe(request) {
+            return response;
         }
         record_client_address(request);
         if let Some(takeover) = &active.takeover {

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use tribune_api::clients::DNS_PROGRAM;
 use tribune_core::{Authorizer, Catalog};
 use tribune_dns::ServiceQueryObserver;
 use tribune_gossip::GossipPool;
@@ -54,6 +53,14 @@ impl RunningRole {
         }
     }
 
+    /// Returns whether a server knows a leader. A client agent can tell only whether it knows a live server.
+    pub(crate) fn may_have_leader(&self) -> bool {
+        match self {
+            Self::Server(server, _) => server.replica.leader_status().known_leader,
+            Self::Client(uplink) => uplink.has_live_server(),
+        }
+    }
+
     /// Returns the authorizer, which uses local state on a server and queries the servers on a client agent.
     pub(crate) fn authorizer(&self) -> Arc<dyn Authorizer> {
         match self {
@@ -62,18 +69,18 @@ impl RunningRole {
         }
     }
 
-    /// Returns the callback that counts DNS queries by service and client.
-    pub(crate) fn dns_query_observer(&self) -> ServiceQueryObserver {
+    /// Returns the callback that counts the lookups of a protocol by service and client.
+    pub(crate) fn lookup_observer(&self, protocol: &'static str) -> ServiceQueryObserver {
         match self {
             Self::Server(server, _) => {
                 let clients = Arc::clone(&server.service_clients);
                 Arc::new(move |service, client, count, now| {
-                    clients.record_lookups(service, client, DNS_PROGRAM, count, now)
+                    clients.record_lookups(service, client, protocol, count, now)
                 })
             }
             Self::Client(uplink) => {
                 let uplink = uplink.clone();
-                Arc::new(move |service, client, count, _| uplink.count_lookups(service, client, DNS_PROGRAM, count))
+                Arc::new(move |service, client, count, _| uplink.count_lookups(service, client, protocol, count))
             }
         }
     }

@@ -14,6 +14,7 @@
 //! | `/rpc/provisional` | servers and client agents | reads or changes a node in this server's provisional catalog |
 //! | `/rpc/slice` | servers and client agents | returns a part of the catalog, optionally blocking |
 //! | `/rpc/query` | servers and client agents | executes a prepared query, optionally blocking |
+//! | `/rpc/endpoints` | servers and client agents | returns the endpoints of a name for xDS, optionally blocking |
 //! | `/rpc/authorize` | servers and client agents | resolves a token's permissions |
 //! | `/rpc/clients` | servers and client agents | reports the service lookups that an agent answered from its caches |
 //! | `/rpc/takeover` | servers and client agents | follows or starts a migration from Consul |

@@ -9,6 +9,7 @@ use anyhow::anyhow;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
+use tracing::info;
 use tribune_nacos::GRPC_PORT_OFFSET;
 use tribune_net::Listener;
 
@@ -34,6 +35,8 @@ pub(crate) struct BoundSockets {
     pub(crate) dns_tls: Vec<Listener>,
     pub(crate) dns_https: Vec<Listener>,
     pub(crate) nacos: Vec<NacosListeners>,
+    pub(crate) xds: Vec<Listener>,
+    pub(crate) xds_tls: Vec<Listener>,
     /// RPCs from the datacenter's other nodes. Servers only.
     pub(crate) rpc: Option<TcpListener>,
     /// Calls from other datacenters. Servers only.
@@ -54,6 +57,8 @@ pub(crate) struct ServedAddresses {
     pub(crate) https: Vec<SocketAddr>,
     pub(crate) dns: Vec<SocketAddr>,
     pub(crate) nacos: Vec<SocketAddr>,
+    /// Those without TLS first.
+    pub(crate) xds: Vec<SocketAddr>,
 }
 
 impl BoundSockets {
@@ -64,6 +69,7 @@ impl BoundSockets {
             https: of_listeners(&self.https),
             dns: self.dns.iter().filter_map(|it| it.local_addr().ok()).collect(),
             nacos: self.nacos.iter().filter_map(|it| it.http.local_addr().ok()).collect(),
+            xds: self.xds.iter().chain(&self.xds_tls).filter_map(|it| it.local_addr().ok()).collect(),
         }
     }
 }
@@ -103,6 +109,14 @@ pub(crate) fn bind_all(
     let dns_tls = listeners("DNS over TLS", "ports.dns_tls", &network.dns_tls, &[])?;
     let dns_https = listeners("DNS over HTTPS", "ports.dns_https", &network.dns_https, &[])?;
     let nacos = bind_each(&network.nacos, bind_nacos, |listeners| listeners.http.local_addr())?;
+    let xds = match listeners("xDS", "ports.xds", &network.xds, &[]) {
+        Err(error) if network.is_xds_optional => {
+            info!(%error, "not serving xDS");
+            Vec::new()
+        }
+        bound => bound?,
+    };
+    let xds_tls = listeners("xDS over TLS", "ports.xds_tls", &network.xds_tls, &[])?;
     drop(for_requests);
     let is_server = settings.cluster.is_server();
     let rpc = is_server.then(|| listen_tcp("server RPC", "ports.server", network.rpc, false)).transpose()?;
@@ -114,7 +128,10 @@ pub(crate) fn bind_all(
         lan: SocketAddr::new(network.advertise, lan.1.local_addr().map_or(network.lan.port(), |it| it.port())),
         wan: wan.as_ref().and_then(|socket| advertised_address(network.advertise_wan, socket)),
     };
-    Ok((BoundSockets { http, https, socket_files, dns, dns_tls, dns_https, nacos, rpc, wan, advertised }, lan))
+    Ok((
+        BoundSockets { http, https, socket_files, dns, dns_tls, dns_https, nacos, xds, xds_tls, rpc, wan, advertised },
+        lan,
+    ))
 }
 
 /// Binds the addresses of one client interface. `bind` is told whether to leave IPv4 to the other sockets.

@@ -54,4 +54,12 @@ impl SyncAuthorizer for TokenAuthorities {
             SyncToken::Agent => self.of(AgentTokenPurpose::Agent).await,
         }
     }
+
+    /// A server needs no token for its node, which the leader registers without one too.
+    async fn node_writer(&self) -> Result<Authority, AuthorizeError> {
+        if self.is_server && self.tokens.load().get(AgentTokenPurpose::Agent).is_none() {
+            return Ok(Authority::Unrestricted);
+        }
+        self.of(AgentTokenPurpose::Agent).await
+    }
 }

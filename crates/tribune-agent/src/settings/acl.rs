@@ -1,8 +1,10 @@
 //! ACL settings: whether ACLs are enabled, the default policy, and the agent's tokens.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
-use tribune_core::acl::{DefaultPolicy, TokenSecret};
+use tribune_client::AgentAddress;
+use tribune_core::acl::{DefaultPolicy, POD_TOKEN_FILE, TokenSecret, is_identity_name};
 use tribune_remote::DownPolicy;
 
 use crate::agent_tokens::{AgentTokenPurpose, AgentTokenSet};
@@ -29,6 +31,34 @@ pub struct AclSettings {
     pub initial_management: Option<TokenSecret>,
     /// The tokens of this agent.
     pub tokens: AgentTokenSet,
+    /// How the agent obtains a token from an auth method.
+    pub login: Option<LoginSettings>,
+    /// The ACL objects that the leader maintains for the Helm chart.
+    pub kubernetes: Option<KubernetesAclSettings>,
+}
+
+/// The settings of `acl.login`.
+#[derive(Debug, Clone, PartialEq)]
+pub struct LoginSettings {
+    /// The auth method.
+    pub method: String,
+    /// The file with the credential, which is read again for each login.
+    pub bearer_token_file: PathBuf,
+    /// The HTTPS address of the servers, or `None` to log in through this agent.
+    pub address: Option<AgentAddress>,
+}
+
+/// The settings of `acl.kubernetes`. A service account is a namespace and a name.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct KubernetesAclSettings {
+    /// The service account of client agents.
+    pub agent_account: Option<(String, String)>,
+    /// The service account of the sync.
+    pub sync_account: Option<(String, String)>,
+    /// The node that the sync writes.
+    pub sync_node: String,
+    /// The secret of the DNS token.
+    pub dns_token: Option<TokenSecret>,
 }
 
 /// Deprecated keys and their replacements.
@@ -98,8 +128,51 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
         persists_tokens,
         replicates_tokens,
         initial_management,
+        login: resolve_login(config).filter(|_| enabled),
+        kubernetes: resolve_kubernetes(config, &tokens),
         tokens,
     }
+}
+
+fn resolve_login(config: &mut Config) -> Option<LoginSettings> {
+    let about = "auth method from which the agent obtains its agent and DNS token";
+    let method = config.get("acl.login.method", String::new(), about);
+    let about = "file with the credential for the login";
+    let bearer_token_file = config.get("acl.login.bearer_token_file", POD_TOKEN_FILE.to_owned(), about).into();
+    let about = "https:// address of the servers, for an agent that needs the token to get its certificate";
+    let address = config.get("acl.login.address", None::<String>, about).and_then(|text| {
+        let address = text.parse().ok().filter(|_| text.starts_with("https://"));
+        if address.is_none() {
+            config.refuse("acl.login.address", "must be an address such as https://tribune.example.com:8501");
+        }
+        address
+    });
+    (!method.is_empty()).then_some(LoginSettings { method, bearer_token_file, address })
+}
+
+fn resolve_kubernetes(config: &mut Config, tokens: &AgentTokenSet) -> Option<KubernetesAclSettings> {
+    let about = "have the leader maintain the auth method `kubernetes`, its policies and the DNS token";
+    let is_enabled = config.get("acl.kubernetes.enabled", false, about);
+    let about = "`NAMESPACE/NAME` of the service account with which client agents log in";
+    let agent_account = read_account(config, "acl.kubernetes.agent_account", about);
+    let about = "`NAMESPACE/NAME` of the service account with which the sync logs in";
+    let sync_account = read_account(config, "acl.kubernetes.sync_account", about);
+    let sync_node = config.get("acl.kubernetes.sync_node", String::new(), "node that the sync may write");
+    if sync_account.is_some() && !is_identity_name(&sync_node) {
+        config.refuse("acl.kubernetes.sync_node", "must be a node name that contains only a-z, 0-9, _ and -");
+    }
+    let dns_token = tokens.get(AgentTokenPurpose::Dns).cloned();
+    is_enabled.then_some(KubernetesAclSettings { agent_account, sync_account, sync_node, dns_token })
+}
+
+fn read_account(config: &mut Config, key: &str, about: &'static str) -> Option<(String, String)> {
+    let text = config.get(key, None::<String>, about)?;
+    let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c));
+    let account = text.split_once('/').filter(|(namespace, name)| is_name(namespace) && is_name(name));
+    if account.is_none() {
+        config.refuse(key, &format!("must be NAMESPACE/NAME, not {text:?}"));
+    }
+    account.map(|(namespace, name)| (namespace.to_owned(), name.to_owned()))
 }
 
 /// Reads a key that accepts one of the `known` policies. The first is the default.

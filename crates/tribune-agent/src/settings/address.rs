@@ -85,7 +85,8 @@ pub(super) fn parse_address(text: &str, host: &HostAddresses) -> Result<Option<I
 pub(super) fn read_list(config: &mut Config, key: &str, about: &'static str) -> Vec<String> {
     let mut expanded = Vec::new();
     for text in config.get(key, Vec::<String>::new(), about) {
-        if !text.contains("{{") {
+        // A join string is not a template, but may pass one to its program.
+        if !text.contains("{{") || text.split("{{").next().is_some_and(|start| start.contains('=')) {
             expanded.extend(Some(text).filter(|text| !text.trim().is_empty()));
             continue;
         }

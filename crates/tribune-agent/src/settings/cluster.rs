@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tribune_discover::JoinSource;
 use tribune_gossip::{EncryptionStage, Keyring};
 
 use super::address;
@@ -188,8 +189,12 @@ fn resolve_joining(config: &mut Config, suffix: &str, rejoin_after_leave: bool) 
         false => "how long gossip retries a failed server of an older version; datacenters are never forgotten",
     };
     let mut joining = JoinSettings {
-        start_join: address::read_list(config, &start_join, "nodes to join once at startup: `host` or `host:port`"),
-        retry_join: address::read_list(config, &retry_join, "nodes to join, retried until one responds"),
+        start_join: read_join_list(config, &start_join, "nodes to join once at startup: `host` or `host:port`"),
+        retry_join: read_join_list(
+            config,
+            &retry_join,
+            "nodes to join, retried until one responds; also `provider=…` and `exec=…`",
+        ),
         retry_interval: config.get(&retry_interval, RETRY_INTERVAL, "maximum delay between join attempts"),
         retry_max: u64::try_from(retries).ok().filter(|max| *max > 0),
         rejoin_after_leave,
@@ -205,6 +210,14 @@ fn resolve_joining(config: &mut Config, suffix: &str, rejoin_after_leave: bool) 
         config.warn(&reconnect_timeout, why);
     }
     joining
+}
+
+fn read_join_list(config: &mut Config, key: &str, about: &'static str) -> Vec<String> {
+    let entries = address::read_list(config, key, about);
+    for why in entries.iter().filter_map(|entry| JoinSource::parse(entry).err()) {
+        config.refuse(key, &format!("has an invalid entry: {why}"));
+    }
+    entries
 }
 
 fn resolve_encryption_stage(config: &mut Config) -> EncryptionStage {

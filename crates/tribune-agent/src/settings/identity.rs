@@ -1,6 +1,7 @@
 //! A node's identity: its name, ID, metadata and datacenter.
 
 use tribune_api::convert::{META_PAIRS_MAX, validate_meta_pair};
+use tribune_core::locality::LOCALITY_ZONE_KEY;
 use tribune_core::{DatacenterName, NodeName};
 
 use super::naming;
@@ -44,16 +45,19 @@ pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {
     {
         config.refuse("node_id", &format!("must be a UUID such as 6d4a2f3c-0b1e-4c5d-8f7a-9e0b1c2d3e4f, not {id:?}"));
     }
-    let meta = config.get("node_meta", TextMap::new(), "metadata of this node, at most 64 pairs");
+    let mut meta = config.get("node_meta", TextMap::new(), "metadata of this node, at most 64 pairs");
+    if meta.len() > META_PAIRS_MAX {
+        config.refuse("node_meta", &format!("has {} pairs; at most {META_PAIRS_MAX} are allowed", meta.len()));
+    }
+    let about = "availability zone of this node, stored as its metadata `locality-zone`";
+    let zone = config.get("locality.zone", None::<String>, about).filter(|zone| !zone.is_empty());
+    meta.extend(zone.map(|zone| (LOCALITY_ZONE_KEY.to_owned(), zone)));
     for (key, value) in &meta {
         // Reserved keys are case-insensitive.
         if let Err(why) = validate_meta_pair(&key.to_ascii_lowercase(), value) {
             let why = format!("has an invalid pair {key:?}: {why}; keys may contain A-Z, a-z, 0-9, _ and -");
             config.refuse("node_meta", &why);
         }
-    }
-    if meta.len() > META_PAIRS_MAX {
-        config.refuse("node_meta", &format!("has {} pairs; at most {META_PAIRS_MAX} are allowed", meta.len()));
     }
     IdentitySettings { name, id, meta, host_name }
 }

@@ -12,6 +12,8 @@ use super::unix_sockets::{self, UnixSocketSettings};
 use crate::config::{Config, ConfiguredPort, TextMap};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+/// The xDS port in development mode.
+const XDS_DEV_PORT: u16 = 8504;
 
 /// Addresses and ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +32,8 @@ pub struct NetworkSettings {
     pub advertise: IpAddr,
     /// Address advertised to other datacenters.
     pub advertise_wan: IpAddr,
+    /// The hostname whose address replaces `advertise_wan` once it resolves.
+    pub advertise_wan_host: Option<String>,
     /// Tagged addresses, as listed in the catalog.
     pub tagged_addresses: TextMap,
     /// HTTP listen addresses, empty if disabled. With port 0, the OS chooses.
@@ -51,6 +55,12 @@ pub struct NetworkSettings {
     /// Nacos HTTP listen addresses, empty if disabled. Each also serves gRPC on a higher port. With port 0, the OS
     /// chooses.
     pub nacos: Vec<SocketAddr>,
+    /// xDS listen addresses, empty if disabled. With port 0, the OS chooses.
+    pub xds: Vec<SocketAddr>,
+    /// Whether xDS is enabled only by `-dev`, so that it is skipped if another process has its port.
+    pub is_xds_optional: bool,
+    /// Listen addresses for xDS over TLS, empty if disabled. With port 0, the OS chooses.
+    pub xds_tls: Vec<SocketAddr>,
     /// The client addresses, shown in the startup banner.
     pub client: Vec<IpAddr>,
 }
@@ -71,9 +81,13 @@ pub(super) fn read_networks(config: &mut Config, key: &str, about: &'static str)
     networks
 }
 
-/// Rejects the ports for encrypted DNS. Called when no certificate is configured.
-pub(super) fn refuse_secured_dns(config: &mut Config, network: &NetworkSettings) {
-    for (key, addresses) in [("ports.dns_tls", &network.dns_tls), ("ports.dns_https", &network.dns_https)] {
+/// Rejects the ports for encrypted DNS and xDS. Called when no certificate is configured.
+pub(super) fn refuse_tls_ports(config: &mut Config, network: &NetworkSettings) {
+    for (key, addresses) in [
+        ("ports.dns_tls", &network.dns_tls),
+        ("ports.dns_https", &network.dns_https),
+        ("ports.xds_tls", &network.xds_tls),
+    ] {
         if !addresses.is_empty() {
             let why = "needs a certificate: set cert_file and key_file (`tribune tls cert create` generates them)";
             config.refuse(key, why);
@@ -85,6 +99,10 @@ pub(super) fn refuse_secured_dns(config: &mut Config, network: &NetworkSettings)
 fn node_socket(bind: IpAddr, advertised: IpAddr, port: u16) -> SocketAddr {
     let is_widened = bind.is_unspecified() && advertised.is_ipv6();
     SocketAddr::new(if is_widened { Ipv6Addr::UNSPECIFIED.into() } else { bind }, port)
+}
+
+fn is_hostname(text: &str) -> bool {
+    text.contains(|letter: char| letter.is_ascii_alphabetic()) && !text.contains([' ', ':', '/', '{'])
 }
 
 struct NetworkResolver<'a> {
@@ -112,9 +130,11 @@ impl NetworkResolver<'_> {
         let client = if client.is_empty() { vec![LOOPBACK] } else { client };
         let (http, http_sockets) = self.sockets(["addresses.http", "ports.http"], 8500, &client);
         let (https, https_sockets) = self.sockets(["addresses.https", "ports.https"], 0, &client);
-        let (dns, dns_sockets) = self.sockets(["addresses.dns", "ports.dns"], 8600, &client);
-        let (dns_tls, dns_tls_sockets) = self.sockets(["addresses.dns_tls", "ports.dns_tls"], 0, &client);
-        let (dns_https, dns_https_sockets) = self.sockets(["addresses.dns_https", "ports.dns_https"], 0, &client);
+        let dns = self.network_sockets("dns", 8600, &client);
+        let [dns_tls, dns_https, xds_tls] =
+            ["dns_tls", "dns_https", "xds_tls"].map(|interface| self.network_sockets(interface, 0, &client));
+        let is_xds_optional = self.config.is_dev && !self.config.is_written("ports.xds");
+        let xds = self.network_sockets("xds", if is_xds_optional { XDS_DEV_PORT } else { 0 }, &client);
         let (nacos, nacos_grpc) = self.nacos_sockets(&client);
         self.refuse_equal_sockets(&[
             ("http", &http),
@@ -123,16 +143,9 @@ impl NetworkResolver<'_> {
             ("dns_tls", &dns_tls),
             ("dns_https", &dns_https),
             ("nacos", &[nacos.clone(), nacos_grpc].concat()),
+            ("xds", if is_xds_optional { &[] } else { &xds }),
+            ("xds_tls", &xds_tls),
         ]);
-        for (key, sockets) in [
-            ("addresses.dns", dns_sockets),
-            ("addresses.dns_tls", dns_tls_sockets),
-            ("addresses.dns_https", dns_https_sockets),
-        ] {
-            if !sockets.is_empty() {
-                self.config.refuse(key, "cannot be a Unix socket: DNS is served only over the network");
-            }
-        }
         if let Some(path) = https_sockets.iter().find(|path| http_sockets.contains(path)) {
             self.config.refuse("addresses.https", &format!("must differ from addresses.http: both are {path:?}"));
         }
@@ -148,6 +161,7 @@ impl NetworkResolver<'_> {
             wan_networks: self.allowed_networks("serf_wan_allowed_cidrs"),
             advertise,
             advertise_wan,
+            advertise_wan_host: self.wan_hostname(),
             tagged_addresses,
             http,
             https,
@@ -158,6 +172,9 @@ impl NetworkResolver<'_> {
             dns_tls,
             dns_https,
             nacos,
+            xds,
+            is_xds_optional,
+            xds_tls,
             client,
         }
     }
@@ -177,8 +194,10 @@ impl NetworkResolver<'_> {
         let [(_, ipv4), (_, ipv6), ..] = by_version;
         let bound = Some(bind).filter(|bind| !bind.is_unspecified());
         let lan = advertise.or(bound).or(ipv4).or(ipv6).unwrap_or_else(|| self.reachable_address(bind.is_ipv6()));
-        let about = "address advertised to other datacenters; defaults to the one advertised to other nodes";
-        let wan = self.advertised_address("advertise_addr_wan", about).unwrap_or(lan);
+        let about = "address or hostname advertised to other datacenters; defaults to the address for other nodes";
+        let wan_host = self.wan_hostname().and_then(|_| self.config.get("advertise_addr_wan", None::<String>, about));
+        let wan = if wan_host.is_some() { None } else { self.advertised_address("advertise_addr_wan", about) };
+        let wan = wan.unwrap_or(lan);
 
         let version = |ip: IpAddr| if ip.is_ipv4() { "ipv4" } else { "ipv6" };
         let mut tagged = TextMap::from([
@@ -187,12 +206,13 @@ impl NetworkResolver<'_> {
             (format!("lan_{}", version(lan)), lan.to_string()),
             (format!("wan_{}", version(wan)), wan.to_string()),
         ]);
+        tagged.extend(wan_host.map(|host| ("wan".to_owned(), host)));
         let by_version = by_version.into_iter().filter_map(|(purpose, ip)| Some((purpose.to_owned(), ip?)));
         tagged.extend(by_version.map(|(purpose, ip)| (purpose, ip.to_string())));
         let about = "additional addresses of this node, by tag";
         for (purpose, text) in self.config.get("tagged_addresses", TextMap::new(), about) {
             // A hostname is allowed, because clients resolve it themselves.
-            if text.contains(|letter: char| letter.is_ascii_alphabetic()) && !text.contains([' ', ':', '/', '{']) {
+            if is_hostname(&text) {
                 tagged.insert(purpose, text);
             } else if let Some(ip) = self.parse_address("tagged_addresses", &text) {
                 tagged.insert(purpose, ip.to_string());
@@ -242,6 +262,22 @@ impl NetworkResolver<'_> {
         let written = written.filter(|(ips, sockets)| !ips.is_empty() || !sockets.is_empty());
         let (ips, sockets) = written.unwrap_or_else(|| (client.to_vec(), Vec::new()));
         (ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect(), sockets)
+    }
+
+    /// Returns the addresses of an interface that cannot use a Unix socket.
+    fn network_sockets(&mut self, interface: &str, default_port: u16, client: &[IpAddr]) -> Vec<SocketAddr> {
+        let key = format!("addresses.{interface}");
+        let (addresses, unix_sockets) = self.sockets([&key, &format!("ports.{interface}")], default_port, client);
+        if !unix_sockets.is_empty() {
+            let protocol = if interface.starts_with("dns") { "DNS" } else { "xDS" };
+            self.config.refuse(&key, &format!("cannot be a Unix socket: {protocol} is served only over the network"));
+        }
+        addresses
+    }
+
+    /// Returns `advertise_addr_wan` if it is a hostname.
+    fn wan_hostname(&self) -> Option<String> {
+        self.config.peek::<String>("advertise_addr_wan").filter(|text| is_hostname(text))
     }
 
     /// Returns the HTTP and gRPC addresses for Nacos clients.

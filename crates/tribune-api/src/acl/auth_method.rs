@@ -7,14 +7,11 @@ use serde_json::Value;
 use tribune_core::Versioned;
 use tribune_core::acl::{AclObject, AuthMethod, TokenLocality};
 
-use super::jwt::JwtConfig;
+use super::method_config::{AuthMethodConfig, redacted_config, restore_redacted};
 use super::{NAME_CHARS, decode_acl_body};
 use crate::decode::ObjectDecoder;
 use crate::duration::GoDuration;
 use crate::error::ApiError;
-
-/// The only supported auth method type.
-const JWT: &str = "jwt";
 
 /// Maximum length of an auth method name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
@@ -78,8 +75,12 @@ impl AuthMethodBody {
         Err(ApiError::bad_request("AuthMethod Name in URL and payload do not match"))
     }
 
-    /// Validates the body and returns the auth method with its JWT configuration. `old` is the method it replaces.
-    pub fn into_method(self, name: &str, old: Option<&AuthMethod>) -> Result<(AuthMethod, JwtConfig), ApiError> {
+    /// Validates the body and returns the auth method with its configuration. `old` is the method it replaces.
+    pub fn into_method(
+        mut self,
+        name: &str,
+        old: Option<&AuthMethod>,
+    ) -> Result<(AuthMethod, AuthMethodConfig), ApiError> {
         let is_name_char = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         if name.is_empty() {
             return Err(invalid("no Name is set"));
@@ -94,8 +95,8 @@ impl AuthMethodBody {
             }
             _ => &self.kind,
         };
-        if kind != JWT {
-            return Err(invalid("Type should be one of: [jwt]"));
+        if !AuthMethodConfig::TYPES.contains(&kind) {
+            return Err(invalid(&format!("Type should be one of: [{}]", AuthMethodConfig::TYPES.join(" "))));
         }
         let token_locality = match self.token_locality.as_str() {
             "" => None,
@@ -107,10 +108,11 @@ impl AuthMethodBody {
             let (ttl, least) = (GoDuration::from(ttl), GoDuration::from(TOKEN_TTL_MIN));
             return Err(ApiError::server_error(format!("MaxTokenTTL {ttl} cannot be less than {least}")));
         }
-        let config = JwtConfig::decode(&self.config).map_err(|why| invalid(&why))?;
+        restore_redacted(&mut self.config, old).map_err(|why| invalid(&why))?;
+        let config = AuthMethodConfig::decode(kind, &self.config).map_err(|why| invalid(&why))?;
         let method = AuthMethod {
             name: name.into(),
-            kind: JWT.into(),
+            kind: kind.into(),
             display_name: self.display_name,
             description: self.description,
             token_ttl: self.token_ttl.unwrap_or_default(),
@@ -137,8 +139,7 @@ impl<'a> AuthMethodJson<'a> {
             display_name: &method.display_name,
             description: &method.description,
             token_locality: method.token_locality.map(TokenLocality::as_str),
-            // The configuration was serialized from JSON when the method was stored.
-            config: with_config.then(|| serde_json::from_str(&method.config).unwrap_or_default()),
+            config: with_config.then(|| redacted_config(method)),
             create_index: stored.created.0,
             modify_index: stored.modified.0,
         })
@@ -191,8 +192,8 @@ mod tests {
             ("{}", "500 Invalid Auth Method: no Name is set"),
             ("null", "500 Invalid Auth Method: no Name is set"),
             (r#"{"Name":"a b"}"#, "500 Invalid Auth Method: invalid Name. Only alphanumeric characters"),
-            (r#"{"Name":"j"}"#, "500 Invalid Auth Method: Type should be one of: [jwt]"),
-            (r#"{"Name":"j","Type":"oidc"}"#, "500 Invalid Auth Method: Type should be one of: [jwt]"),
+            (r#"{"Name":"j"}"#, "500 Invalid Auth Method: Type should be one of: [jwt kubernetes]"),
+            (r#"{"Name":"j","Type":"oidc"}"#, "500 Invalid Auth Method: Type should be one of: [jwt kubernetes]"),
             (r#"{"Name":"j","Type":"jwt"}"#, "500 Invalid Auth Method: exactly one of 'JWTValidationPubKeys', "),
             (
                 r#"{"Name":"j","Type":"jwt","TokenLocality":"x"}"#,

@@ -1,12 +1,12 @@
 //! Request and response bodies for binding rules, and their validation.
 
 use serde::Serialize;
-use tribune_core::acl::{AclId, AclObject, BindName, BindType, BindingRule, LoginClaims, PolicyTemplate};
+use tribune_core::Versioned;
+use tribune_core::acl::{AclId, AclObject, BindName, BindType, BindingRule, PolicyTemplate};
 use tribune_core::state::AclTable;
-use tribune_core::{Filter, Versioned};
 
 use super::decode_acl_body;
-use super::jwt::JwtConfig;
+use super::method_config::AuthMethodConfig;
 use crate::decode::ObjectDecoder;
 use crate::error::ApiError;
 
@@ -101,14 +101,14 @@ impl BindingRuleBody {
         if self.bind_name.is_empty() {
             return Err(invalid("no BindName is set"));
         }
+        let config = AuthMethodConfig::of_method(method).map_err(|why| invalid(&why))?;
         if !self.selector.is_empty() {
-            Filter::compile::<LoginClaims>(&self.selector).map_err(|error| {
+            config.validate_selector(&self.selector).map_err(|error| {
                 ApiError::server_error(format!("invalid Binding Rule: Selector is invalid: {error}"))
             })?;
         }
-        let config = JwtConfig::of_method(method).map_err(|why| invalid(&why))?;
         let check = |kind, text: &str| {
-            let valid = BindName { kind, text }.validate(|value| config.has_value(value));
+            let valid = BindName { kind, text }.validate(|value| config.has_variable(value));
             valid.map_err(|why| invalid(&why.to_string()))
         };
         check(bind_type, &self.bind_name)?;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 use smol_str::SmolStr;
 use tribune_core::Timestamp;
-use tribune_core::acl::{AuthMethod, JwtAlgorithm, JwtKeySource, LoginClaims};
+use tribune_core::acl::{JwtAlgorithm, JwtKeySource, LoginClaims};
 
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder, decode_text, decode_texts};
 use crate::duration::GoDuration;
@@ -39,11 +39,6 @@ pub struct JwtConfig {
 pub struct InvalidClaims(String);
 
 impl JwtConfig {
-    /// Decodes the configuration of a stored auth method.
-    pub fn of_method(method: &AuthMethod) -> Result<Self, String> {
-        Self::decode(&serde_json::from_str(&method.config).map_err(|error| error.to_string())?)
-    }
-
     /// Decodes a configuration. Errors use Consul's wording.
     pub fn decode(config: &Value) -> Result<Self, String> {
         let fields = ConfigFields::decode(config.clone()).map_err(|error| {

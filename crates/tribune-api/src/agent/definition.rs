@@ -153,7 +153,7 @@ impl ServiceDefinition {
             tagged_addresses: object.take_map(&["TaggedAddresses", "tagged_addresses"], TaggedAddress::decode)?,
             port: object.take_count(&["Port"], u16::MAX)?,
             socket_path: object.take_text(&["SocketPath", "socket_path"])?,
-            meta: object.take_text_map(&["Meta"])?,
+            meta: object.take_meta_with_zone("Meta")?,
             weights: object.take_nested(&["Weights"], |weights| WeightsBody::decode(weights, missing_weight))?,
             enable_tag_override: object.take_bool(&["EnableTagOverride", "enable_tag_override"])?.unwrap_or(false),
             token: object.take_text(&["Token"])?,
@@ -164,7 +164,6 @@ impl ServiceDefinition {
             proxy: mesh.proxy,
             sidecar: mesh.sidecar.map(Box::new),
         };
-        object.take_value(&["Locality"])?;
         object.refuse_enterprise()?;
         object.finish(read)
     }

@@ -175,9 +175,9 @@ fn decode_node_op(value: Value) -> Result<Result<TxnOp, ApiError>, DecodeError> 
     let read = object.take_nested(&["Node"], |value| {
         let mut node = ObjectDecoder::new(value)?;
         let read = (node.take_text(&["ID"])?, node.take_text(&["Node"])?, node.take_text(&["Address"])?);
-        let maps = (node.take_text_map(&["TaggedAddresses"])?, node.take_text_map(&["Meta"])?);
+        let maps = (node.take_text_map(&["TaggedAddresses"])?, node.take_meta_with_zone("Meta")?);
         let index = node.take_nested(&["ModifyIndex"], decode_number)?.unwrap_or(0);
-        node.skip_fields(&["Datacenter", "CreateIndex", "Locality"])?;
+        node.skip_fields(&["Datacenter", "CreateIndex"])?;
         node.refuse_unsupported(&["PeerName"], "cluster peering is not supported by Tribune; remove this field")?;
         node.refuse_enterprise()?;
         node.finish((read, maps, Index(index)))

@@ -1,22 +1,14 @@
 //! Fetches keys from the URLs configured in auth methods.
-//!
-//! Operators set these URLs, but a server can reach more than they can, such as files and host-local addresses. To
-//! prevent server-side request forgery, only HTTP and HTTPS are supported, addresses are validated before use, and
-//! redirects are not followed.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
-use reqwest::{Client, Url, redirect};
-use rustls::ClientConfig;
+use reqwest::Method;
 use serde::Deserialize;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tribune_core::acl::JwtKeySource;
-use tribune_trust::TrustedCertificates;
-use x509_parser::pem::Pem;
 
+use crate::guarded_request::{guarded_request, read_response};
 use crate::jwt::key::VerificationKey;
 
 /// Timeout for fetching keys, including discovery. A login blocks for this time.
@@ -27,9 +19,6 @@ const DOCUMENT_BYTES_MAX: usize = 512 << 10;
 
 /// Maximum number of concurrent fetches across all logins.
 const FETCHES_MAX: usize = 8;
-
-/// The IPv6 counterpart of 169.254.169.254, the cloud metadata service that gives machines their credentials.
-const CLOUD_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
 
 /// The reason keys could not be fetched. Meant for operators; login clients should not learn network details.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -111,124 +100,14 @@ async fn fetch_key_set(url: &str, authorities: &str) -> Result<Vec<VerificationK
 }
 
 async fn fetch_document(url: &str, authorities: &str) -> Result<Vec<u8>, String> {
-    let parsed = Url::parse(url).map_err(|error| format!("{url:?} is not a valid URL: {error}"))?;
-    let is_encrypted = match parsed.scheme() {
-        "https" => true,
-        "http" => false,
-        other => return Err(format!("unsupported protocol scheme {other:?}")),
-    };
-    let host = parsed.host_str().ok_or("the URL has no host")?.to_owned();
-    let addresses = resolve(&host, parsed.port_or_known_default().unwrap_or_default(), is_encrypted).await?;
-    let client = Client::builder()
-        .redirect(redirect::Policy::none())
-        .no_proxy()
-        .tls_backend_preconfigured(tls_config(authorities.to_owned()).await?)
-        .resolve_to_addrs(&host, &addresses)
-        .build()
-        .map_err(|error| error.to_string())?;
-    let mut response = client.get(parsed).send().await.map_err(|error| error_chain(&error))?;
-    if !response.status().is_success() {
-        return Err(format!("{url} responded with {}", response.status()));
-    }
-    let mut document = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(|error| error_chain(&error))? {
-        document.extend_from_slice(&chunk);
-        if document.len() > DOCUMENT_BYTES_MAX {
-            return Err(format!("{url} returned more than {DOCUMENT_BYTES_MAX} bytes"));
-        }
-    }
-    Ok(document)
-}
-
-/// Resolves a host to its allowed addresses. The connection is pinned to these to prevent DNS rebinding.
-async fn resolve(host: &str, port: u16, is_encrypted: bool) -> Result<Vec<SocketAddr>, String> {
-    let name = host.trim_matches(['[', ']']);
-    let found = tokio::net::lookup_host((name, port)).await.map_err(|error| format!("lookup {name}: {error}"))?;
-    let allowed: Vec<SocketAddr> = found.filter(|address| may_ask(address.ip(), is_encrypted)).collect();
-    match (allowed.is_empty(), is_encrypted) {
-        (false, _) => Ok(allowed),
-        (true, true) => Err(format!("{name} resolves to an address from which keys may not be fetched")),
-        (true, false) => {
-            Err(format!("keys must be fetched from {name} over https: http is only allowed for private addresses"))
-        }
-    }
-}
-
-/// Returns whether keys may be fetched from an address. Metadata service addresses are never allowed. Without TLS, only
-/// loopback and private addresses (where Nomad and similar issuers run) are allowed, because an attacker who can modify
-/// the response in transit can log in as anyone.
-fn may_ask(address: IpAddr, is_encrypted: bool) -> bool {
-    match address.to_canonical() {
-        IpAddr::V4(it) => {
-            let is_usual = !it.is_link_local() && !it.is_multicast() && !it.is_broadcast() && it.octets()[0] != 0;
-            is_usual && (is_encrypted || it.is_loopback() || it.is_private())
-        }
-        IpAddr::V6(it) => {
-            let is_usual = !it.is_unicast_link_local() && !it.is_multicast() && !it.is_unspecified();
-            is_usual && it != CLOUD_METADATA && (is_encrypted || it.is_loopback() || it.is_unique_local())
-        }
-    }
-}
-
-/// Builds a TLS configuration that trusts only the given CAs or, if there are none, the host's.
-async fn tls_config(authorities: String) -> Result<ClientConfig, String> {
-    // Loading a few hundred certificates takes milliseconds and disk I/O.
-    let trusted = tokio::task::spawn_blocking(move || trusted_certificates(&authorities)).await;
-    let verifier = trusted.map_err(|error| error.to_string())??.into_verifier().map_err(|error| error.to_string())?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let versions = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let versions = versions.map_err(|error| error.to_string())?;
-    let builder = versions.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-    Ok(builder.with_no_client_auth())
-}
-
-fn trusted_certificates(authorities: &str) -> Result<TrustedCertificates, String> {
-    if authorities.is_empty() {
-        return Ok(TrustedCertificates::of_host());
-    }
-    let blocks = Pem::iter_from_buffer(authorities.as_bytes()).map_while(Result::ok);
-    let certificates = blocks.filter(|block| block.label == "CERTIFICATE").map(|block| block.contents.into());
-    let mut trusted = TrustedCertificates::default();
-    match trusted.add(certificates) {
-        0 => Err("could not parse CA PEM value successfully".to_owned()),
-        _ => Ok(trusted),
-    }
-}
-
-/// Formats an error with its chain of causes, which hold the details.
-fn error_chain(error: &reqwest::Error) -> String {
-    let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    let request = guarded_request(Method::GET, url, authorities).await?;
+    let (status, document) = read_response(request, DOCUMENT_BYTES_MAX).await?;
+    if status.is_success() { Ok(document) } else { Err(format!("{url} responded with {status}")) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_server_lends_nobody_its_place_in_the_network() {
-        for (address, by_https, by_http) in [
-            ("93.184.215.14", true, false),
-            ("2606:2800::1", true, false),
-            ("10.1.2.3", true, true),
-            ("127.0.0.1", true, true),
-            ("::1", true, true),
-            ("fd12::1", true, true),
-            ("::ffff:192.168.1.1", true, true),
-            ("100.100.100.200", true, false),
-            ("169.254.169.254", false, false),
-            ("::ffff:169.254.169.254", false, false),
-            ("fe80::1", false, false),
-            ("fd00:ec2::254", false, false),
-            ("0.0.0.0", false, false),
-            ("::", false, false),
-            ("255.255.255.255", false, false),
-            ("224.0.0.1", false, false),
-        ] {
-            let ip: IpAddr = address.parse().unwrap();
-            assert_eq!((may_ask(ip, true), may_ask(ip, false)), (by_https, by_http), "{address}");
-        }
-    }
 
     #[tokio::test]
     async fn nothing_but_http_is_asked() {

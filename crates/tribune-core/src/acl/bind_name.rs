@@ -1,4 +1,4 @@
-//! Validation and interpolation of bind names, which contain `${value.x}` placeholders for claim values.
+//! Validation and interpolation of bind names, which contain placeholders for claims, such as `${value.x}`.
 
 use super::auth_method::BindType;
 use super::grants::{PolicyTemplate, is_identity_name};
@@ -85,8 +85,7 @@ fn interpolate<'v>(text: &str, value: impl Fn(&str) -> Option<&'v str>) -> Resul
         filled.push_str(before);
         let (variable, after) = after.split_once('}').ok_or(InvalidBindName::Unclosed)?;
         let variable = variable.trim();
-        let found = variable.strip_prefix("value.").and_then(&value);
-        let found = found.ok_or_else(|| InvalidBindName::UnknownVariable(variable.to_owned()))?;
+        let found = value(variable).ok_or_else(|| InvalidBindName::UnknownVariable(variable.to_owned()))?;
         filled.push_str(&found.to_ascii_lowercase());
         rest = after;
     }
@@ -118,7 +117,7 @@ mod tests {
             (Service, "${value.none}", Err(InvalidBindName::UnknownVariable("value.none".into()))),
             (Service, "${list.user}", Err(InvalidBindName::UnknownVariable("list.user".into()))),
         ] {
-            assert_eq!(BindName { kind, text }.validate(|name| name == "user"), expected, "{text}");
+            assert_eq!(BindName { kind, text }.validate(|name| name == "value.user"), expected, "{text}");
         }
     }
 
@@ -126,7 +125,7 @@ mod tests {
     fn what_a_proof_says_is_a_name_or_nothing() {
         let name = |value: &'static str| {
             let bound = BindName { kind: BindType::Node, text: "n-${value.user}" };
-            bound.compute(|name| (name == "user").then_some(value)).map_err(|error| error.to_string())
+            bound.compute(|name| (name == "value.user").then_some(value)).map_err(|error| error.to_string())
         };
         assert_eq!(name("Ann"), Ok("n-ann".to_owned()));
         let refused = r#"computed "node" bind name for bind target is invalid: "n-al ice""#;

@@ -15,6 +15,61 @@ pub struct LoginClaims {
     pub values: BTreeMap<SmolStr, String>,
     /// List-valued claims.
     pub lists: BTreeMap<SmolStr, Vec<SmolStr>>,
+    /// The identity of a Kubernetes login.
+    pub service_account: Option<ServiceAccountClaims>,
+}
+
+/// A Kubernetes service account.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServiceAccountClaims {
+    /// Its namespace.
+    pub namespace: String,
+    /// Its name, or the service name in its annotation.
+    pub name: String,
+    /// Its name, regardless of the annotation.
+    pub object_name: String,
+    /// Its UID.
+    pub uid: String,
+}
+
+impl LoginClaims {
+    /// Returns the value of a variable in a bind name, such as `value.user` or `serviceaccount.name`.
+    pub fn variable(&self, name: &str) -> Option<&str> {
+        match name.split_once('.')? {
+            ("value", name) => self.values.get(name).map(String::as_str),
+            ("serviceaccount", field) => self.service_account.as_ref()?.field(field),
+            _ => None,
+        }
+    }
+}
+
+impl ServiceAccountClaims {
+    /// Returns the field with this name.
+    pub fn field(&self, name: &str) -> Option<&str> {
+        match name {
+            "namespace" => Some(&self.namespace),
+            "name" => Some(&self.name),
+            "object_name" => Some(&self.object_name),
+            "uid" => Some(&self.uid),
+            _ => None,
+        }
+    }
+}
+
+impl Filterable for ServiceAccountClaims {
+    const FIELDS: &'static [FilterField] = &[FilterField {
+        name: "serviceaccount",
+        field_type: FilterFieldType::Object(&[
+            FilterField { name: "namespace", field_type: FilterFieldType::Text },
+            FilterField { name: "name", field_type: FilterFieldType::Text },
+            FilterField { name: "object_name", field_type: FilterFieldType::Text },
+            FilterField { name: "uid", field_type: FilterFieldType::Text },
+        ]),
+    }];
+
+    fn any_value(&self, path: &[SmolStr], probe: &mut dyn FnMut(FilterValue<'_>) -> bool) -> bool {
+        probe(path.get(1).and_then(|name| self.field(name)).map_or(FilterValue::Missing, FilterValue::Text))
+    }
 }
 
 /// The grants of a token created by a login.

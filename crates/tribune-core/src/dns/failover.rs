@@ -42,9 +42,9 @@ impl DnsLookup<'_> {
         scope: SearchScope,
         unknown: AnswerDraft,
     ) -> DnsResolution {
-        let DnsSubject::Service { name, tag, connect } = subject else { return DnsResolution::Answer(unknown) };
+        let DnsSubject::Service { name, tag, connect, port } = subject else { return DnsResolution::Answer(unknown) };
         let (service, only_passing) = (FoldedName::new(&name), self.zone.only_passing);
-        let target = RemoteDnsTarget::Search(ServiceSearch { scope, service, tag, connect, only_passing });
+        let target = RemoteDnsTarget::Search(ServiceSearch { scope, service, tag, port, connect, only_passing });
         DnsResolution::AskRemote { target, unknown }
     }
 

@@ -8,6 +8,7 @@ use smol_str::SmolStr;
 
 use super::answer_draft::{AnswerDraft, DraftDependencies, MessageSection, RecordBundle};
 use super::domain_name::DomainName;
+use super::node_metadata::txt_records;
 use super::record::{DnsRecord, RecordData, RecordOwner, RecordType, ResponseCode};
 use super::subject::DnsSubject;
 use super::zone::Zone;
@@ -74,7 +75,9 @@ impl<'a> DnsLookup<'a> {
     pub(super) fn answer_subject(self, subject: &DnsSubject) -> AnswerDraft {
         match subject {
             DnsSubject::Apex | DnsSubject::Unsupported => self.nx_domain(DraftDependencies::Topics(Vec::new())),
-            DnsSubject::Service { name, tag, connect } => self.answer_service(name, tag.as_ref(), *connect),
+            DnsSubject::Service { name, tag, connect, port } => {
+                self.answer_service(name, tag.as_ref(), *connect, port.as_deref())
+            }
             DnsSubject::Query(name) => self.answer_prepared_query(name),
             DnsSubject::Node(name) => self.answer_node(name),
             DnsSubject::Address(ip) => self.answer_literal_address(*ip),
@@ -101,18 +104,19 @@ impl<'a> DnsLookup<'a> {
         AnswerDraft { authority, ..AnswerDraft::empty(code, depends) }
     }
 
-    fn answer_service(self, name: &str, tag: Option<&SmolStr>, connect: bool) -> AnswerDraft {
+    fn answer_service(self, name: &str, tag: Option<&SmolStr>, connect: bool, port: Option<&str>) -> AnswerDraft {
         let depends = DraftDependencies::on_topics(self.view.state(), [Topic::Service(FoldedName::new(name))]);
         let tag = tag.map(|tag| tag.to_lowercase());
         let healthy: Vec<InstanceView<'a>> = self
             .healthy_instances(name)
             .filter(|instance| !connect || instance.service.value.connect_native)
             .filter(|instance| tag.as_ref().is_none_or(|tag| has_tag(instance, tag)))
+            .filter(|instance| port.is_none_or(|port| instance.service.value.named_port(port).is_some()))
             .collect();
         if healthy.is_empty() {
             return self.nx_domain(depends);
         }
-        self.answer_instances(&healthy, self.zone.service_ttl.ttl_of(name), depends)
+        self.answer_instances(&healthy, port, self.zone.service_ttl.ttl_of(name), depends)
     }
 
     /// Answers a prepared query from the local state.
@@ -162,15 +166,21 @@ impl<'a> DnsLookup<'a> {
             _ => u32::try_from(query.dns_ttl_span.as_secs()).unwrap_or(u32::MAX),
         };
         let is_ordered = near.zip(instances.first()).is_some_and(|(near, first)| near.knows_distance(self.view, first));
-        let draft = self.answer_instances(&instances, ttl, depends);
+        let draft = self.answer_instances(&instances, None, ttl, depends);
         let is_client_specific = query.service.near == NEAR_CLIENT;
         AnswerDraft { shuffled: draft.shuffled && !is_ordered, is_client_specific, ..draft }
     }
 
-    /// The records of these instances.
-    fn answer_instances(self, instances: &[InstanceView<'a>], ttl: u32, depends: DraftDependencies) -> AnswerDraft {
+    /// The records of these instances. SRV records have the port with the name `port`, or else the default one.
+    fn answer_instances(
+        self,
+        instances: &[InstanceView<'a>],
+        port: Option<&str>,
+        ttl: u32,
+        depends: DraftDependencies,
+    ) -> AnswerDraft {
         let draft = match self.question.record_type {
-            RecordType::SRV => self.answer_srv(instances, ttl, depends),
+            RecordType::SRV => self.answer_srv(instances, port, ttl, depends),
             RecordType::A | RecordType::AAAA | RecordType::ANY => self.answer_addresses(instances, ttl, depends),
             _ => return self.no_data(depends),
         };
@@ -215,18 +225,25 @@ impl<'a> DnsLookup<'a> {
     }
 
     /// SRV records, each combination of node, address and port once.
-    fn answer_srv(self, instances: &[InstanceView<'a>], ttl: u32, mut depends: DraftDependencies) -> AnswerDraft {
+    fn answer_srv(
+        self,
+        instances: &[InstanceView<'a>],
+        port: Option<&str>,
+        ttl: u32,
+        mut depends: DraftDependencies,
+    ) -> AnswerDraft {
         let mut units = Vec::new();
         let mut seen = BTreeSet::new();
         for instance in instances {
             let (node, service) = (&instance.node.value, &instance.service.value);
-            if !seen.insert((&node.name, service.address.as_str(), service.port)) {
+            let named = port.and_then(|name| service.named_port(name));
+            if !seen.insert((&node.name, service.address.as_str(), named.unwrap_or(service.port))) {
                 continue;
             }
             let Some((target, mut extras, outside, more)) = self.srv_target(instance, ttl) else { continue };
             depends = depends.merge(more);
             extras.extend(self.additional_txt_records(node, ttl));
-            let (_, port) = self.service_address_for_client(service);
+            let port = named.unwrap_or_else(|| self.service_address_for_client(service).1);
             let data = RecordData::Srv { priority: 1, weight: srv_weight(instance), port, target };
             let answer = DnsRecord { owner: RecordOwner::Question, ttl, data };
             units.push(RecordBundle { answer, additional: extras, external_name: outside });
@@ -509,34 +526,6 @@ fn srv_weight(instance: &InstanceView<'_>) -> u16 {
     }
 }
 
-/// One TXT record per entry of the node's metadata.
-fn txt_records(node: &Node, owner: RecordOwner, ttl: u32) -> impl Iterator<Item = DnsRecord> {
-    node.meta.iter().map(move |(key, value)| {
-        let data = RecordData::Txt(metadata_text(key, value).into_boxed_str());
-        DnsRecord { owner: owner.clone(), ttl, data }
-    })
-}
-
-/// Formats `key=value` with RFC 1464 quoting. Keys that start with `rfc1035-` yield only the value.
-fn metadata_text(key: &str, value: &str) -> String {
-    if key.as_bytes().get(..8).is_some_and(|start| start.eq_ignore_ascii_case(b"rfc1035-")) {
-        return value.to_owned();
-    }
-    let inner = key.trim_matches([' ', '\t']);
-    let leading = key.len() - key.trim_start_matches([' ', '\t']).len();
-    let mut text = String::with_capacity(key.len() + value.len() + 1);
-    for (at, letter) in key.char_indices() {
-        let blank_at_edge = at < leading || at >= leading + inner.len();
-        if matches!(letter, '`' | '=') || blank_at_edge {
-            text.push('`');
-        }
-        text.push(letter);
-    }
-    text.push('=');
-    text.push_str(&value.replace('`', "``"));
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -547,21 +536,6 @@ mod tests {
     use crate::command::Command;
     use crate::ids::{DatacenterName, Index};
     use crate::state::State;
-
-    #[test]
-    fn metadata_is_quoted_as_rfc_1464_says() {
-        for (key, value, text) in [
-            ("k", "v", "k=v"),
-            ("a=b", "c=d", "a`=b=c=d"),
-            ("a`b", "c`d", "a``b=c``d"),
-            (" k\t", "v", "` k`\t=v"),
-            ("RFC1035-any", "raw=`", "raw=`"),
-            ("consul-network-segment", "", "consul-network-segment="),
-            ("  ", "v", "` ` =v"),
-        ] {
-            assert_eq!(metadata_text(key, value), text);
-        }
-    }
 
     #[test]
     fn a_query_with_a_token_of_its_own_does_not_find_what_its_caller_may_see() {

@@ -22,6 +22,8 @@ pub enum DnsSubject {
         tag: Option<SmolStr>,
         /// Only Connect-native instances.
         connect: bool,
+        /// Only instances that have a port with this name, which replaces their default port.
+        port: Option<SmolStr>,
     },
     /// A node by name or by a prefix of its id.
     Node(SmolStr),
@@ -46,7 +48,7 @@ impl DnsSubject {
 
 /// A subject and where it is to be looked up in.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct LocatedSubject {
+pub(crate) struct LocatedSubject {
     /// The subject.
     pub subject: DnsSubject,
     /// The location that the question names.
@@ -55,7 +57,7 @@ pub(super) struct LocatedSubject {
 
 /// The datacenters that a name refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum SubjectLocation {
+pub(crate) enum SubjectLocation {
     /// The name has no location: the local datacenter, from which a service may fail over.
     Default,
     /// One datacenter, in lower case.
@@ -85,24 +87,42 @@ impl SubjectLocation {
 /// Parses the labels to the left of the zone; `None` when they have no known form.
 ///
 /// The rightmost keyword decides. An SRV question may leave the keyword out when a label begins with `_`.
-pub(super) fn parse_subject(labels: &[&[u8]], kind: RecordType) -> Option<LocatedSubject> {
+pub(crate) fn parse_subject(labels: &[&[u8]], kind: RecordType) -> Option<LocatedSubject> {
     let labels: Vec<&str> = labels.iter().map(|label| std::str::from_utf8(label)).collect::<Result<_, _>>().ok()?;
     if labels.is_empty() {
         return Some(LocatedSubject { subject: DnsSubject::Apex, location: SubjectLocation::Default });
     }
     for (at, label) in labels.iter().enumerate().rev() {
         let keyword = label.to_ascii_lowercase();
+        if is_port_name(&labels, at) {
+            continue;
+        }
         if let Some(subject) = parse_keyword(&keyword, &labels[..at]) {
-            return Some(LocatedSubject { subject: subject?, location: parse_location(&labels[at + 1..])? });
+            return locate_subject(subject?, &labels[at + 1..]);
         }
         // As the second label, `_all` is the tag of an RFC 2782 name.
         let is_location = at > 1 && keyword == ALL_DATACENTERS;
         if kind == RecordType::SRV && label.starts_with('_') && !is_location {
-            let subject = parse_service(&labels[..=at], false)?;
-            return Some(LocatedSubject { subject, location: parse_location(&labels[at + 1..])? });
+            return locate_subject(parse_service(&labels[..=at], false)?, &labels[at + 1..]);
         }
     }
     None
+}
+
+/// Returns whether a label is the `<port>` of `<name>.service.<port>.port`, where it may be spelled like a keyword.
+fn is_port_name(labels: &[&str], at: usize) -> bool {
+    let is = |at: usize, word| labels.get(at).is_some_and(|label| label.eq_ignore_ascii_case(word));
+    at > 1 && is(at - 1, "service") && is(at + 1, "port")
+}
+
+/// Applies the labels after the keyword: `<port>.port` for a service, and then the location.
+fn locate_subject(mut subject: DnsSubject, mut after: &[&str]) -> Option<LocatedSubject> {
+    if let (DnsSubject::Service { port, .. }, [name, keyword, rest @ ..]) = (&mut subject, after)
+        && keyword.eq_ignore_ascii_case("port")
+    {
+        (*port, after) = (Some((*name).into()), rest);
+    }
+    Some(LocatedSubject { subject, location: parse_location(after)? })
 }
 
 /// Returns `None` if `keyword` is not a keyword, and `Some(None)` if the preceding labels are invalid for it.
@@ -124,11 +144,11 @@ fn parse_service(before: &[&str], connect: bool) -> Option<DnsSubject> {
     {
         let transport = tag.eq_ignore_ascii_case("tcp") || tag.eq_ignore_ascii_case("udp");
         let tag = (!transport).then(|| tag.into());
-        return (!name.is_empty()).then(|| DnsSubject::Service { name: name.into(), tag, connect });
+        return (!name.is_empty()).then(|| DnsSubject::Service { name: name.into(), tag, connect, port: None });
     }
     let (name, tags) = before.split_last()?;
     let tag = (!tags.is_empty()).then(|| tags.join(".").into());
-    Some(DnsSubject::Service { name: (*name).into(), tag, connect })
+    Some(DnsSubject::Service { name: (*name).into(), tag, connect, port: None })
 }
 
 /// Parses a query name, which may contain dots except in the single-label RFC 2782 form.
@@ -215,7 +235,7 @@ mod tests {
     }
 
     fn service(name: &str, tag: Option<&str>) -> DnsSubject {
-        DnsSubject::Service { name: name.into(), tag: tag.map(Into::into), connect: false }
+        DnsSubject::Service { name: name.into(), tag: tag.map(Into::into), connect: false, port: None }
     }
 
     fn dc2() -> SubjectLocation {

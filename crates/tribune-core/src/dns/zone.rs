@@ -121,7 +121,7 @@ impl Zone {
     }
 
     /// The domain that holds `name`, and the labels of `name` to the left of it.
-    pub(super) fn split_name<'a>(&'a self, name: &'a DomainName) -> Option<(&'a DomainName, Vec<&'a [u8]>)> {
+    pub(crate) fn split_name<'a>(&'a self, name: &'a DomainName) -> Option<(&'a DomainName, Vec<&'a [u8]>)> {
         let domains = std::iter::once(&self.domain).chain(&self.alt_domain);
         domains.filter_map(|domain| Some((domain, name.labels_within(domain)?))).min_by_key(|(_, left)| left.len())
     }

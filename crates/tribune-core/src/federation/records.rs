@@ -95,6 +95,9 @@ pub struct ServiceSearch {
     pub service: FoldedName,
     /// The tag that an instance must have to end a failover.
     pub tag: Option<SmolStr>,
+    /// The named port that an instance must have to end a failover.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<SmolStr>,
     /// Whether only Connect-native instances end a failover.
     pub connect: bool,
     /// Whether instances with warnings are unhealthy.

@@ -15,6 +15,7 @@ fn fuzz_filter() {
     let claims = LoginClaims {
         values: [("name".into(), "ann".into())].into(),
         lists: [("groups".into(), vec!["ops".into()])].into(),
+        service_account: None,
     };
     fuzz_target!(seeds, "( ) [ ] . == != \" ` \\ \\U é {9} \t", |bytes| {
         let text = String::from_utf8_lossy(bytes);

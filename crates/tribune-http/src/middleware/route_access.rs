@@ -41,6 +41,8 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("*", "/", Open),
     ("*", "/v1/status/leader", Open),
     ("*", "/v1/status/peers", Open),
+    ("*", "/v1/tribune/live", Open),
+    ("*", "/v1/tribune/ready", Open),
     // The agent.
     ("*", "/v1/agent/version", Open),
     ("*", "/v1/agent/self", AGENT_READ),
@@ -102,6 +104,8 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     // Client addresses are as sensitive as node addresses.
     ("*", "/v1/tribune/clients", Needs(Node, Read)),
     ("*", "/v1/tribune/maintenance", ByName),
+    ("*", "/v1/tribune/lease/{*node}", ByName),
+    ("*", "/v1/tribune/leases", ByName),
     ("*", "/v1/tribune/servers", ByName),
     ("*", "/v1/tribune/history", ByName),
     ("*", "/v1/tribune/since", ByName),

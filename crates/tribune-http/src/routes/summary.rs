@@ -32,6 +32,9 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 }
 
 async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
+    if read.query.has_flag("indexes") {
+        return Box::pin(list_service_indexes(read)).await;
+    }
     let (dc, is_brief) = (read.context.dc.clone(), read.query.has_flag("brief"));
     let query = CacheableQuery::new("/v1/tribune/services", if is_brief { "brief" } else { "" }, Topic::Catalog);
     let render = move |view: View<'_>, layout| {
@@ -47,6 +50,16 @@ async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
         response.headers_mut().remove(headers::INDEX);
     }
     Ok(response)
+}
+
+/// Lists the index of each service, so that one blocking query tells a client which services to read again.
+async fn list_service_indexes(read: DatacenterRead) -> Result<Response, Error> {
+    let render = |view: View<'_>, layout| {
+        let index = |name: &tribune_core::ServiceName| view.state().index_of(&Topic::Service(name.folded())).0;
+        let indexes = view.services().map(|service| (service.name().as_str(), index(service.name())));
+        json::to_vec(&indexes.collect::<std::collections::BTreeMap<_, _>>(), layout)
+    };
+    read.respond(CacheableQuery::new("/v1/tribune/services", "indexes", Topic::Catalog), render).await
 }
 
 async fn list_nodes(read: DatacenterRead) -> Result<Response, Error> {

@@ -193,6 +193,15 @@ pub fn issue_certificate(
     Ok(CertificateAndKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
+/// Returns the number of days for which a PEM certificate remains valid, rounded up.
+pub fn days_left(certificate: &str) -> Result<u32, AuthorityError> {
+    let wrong = |error: &dyn std::fmt::Display| AuthorityError::Ca(error.to_string());
+    let (_, pem) = parse_x509_pem(certificate.as_bytes()).map_err(|error| wrong(&error))?;
+    let left = pem.parse_x509().map_err(|error| wrong(&error))?.validity().time_to_expiration();
+    let left = left.ok_or_else(|| wrong(&"the certificate has expired or is not valid yet"))?;
+    Ok(u32::try_from(left.whole_days() + 1).unwrap_or(DAYS_MAX).min(DAYS_MAX))
+}
+
 /// Returns the parameters of a node or CLI certificate.
 pub(crate) fn node_params(request: &CertificateRequest) -> Result<CertificateParams, AuthorityError> {
     let mut params = params_valid_for(request.days)?;

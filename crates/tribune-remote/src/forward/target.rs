@@ -30,6 +30,8 @@ pub enum NodeCall {
     Query,
     /// Looks up services of other datacenters in a server's cache, for a client agent.
     Lookup,
+    /// Reads or watches the endpoints of a name, for the xDS clients of a client agent.
+    Endpoints,
     /// Waits for changes to the directory of datacenters, and for a heartbeat.
     Link,
     /// Waits for changes to the services that another datacenter caches.
@@ -93,11 +95,12 @@ impl ApiPath {
 
 impl NodeCall {
     /// All calls.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Ping,
         Self::Slice,
         Self::Query,
         Self::Lookup,
+        Self::Endpoints,
         Self::Link,
         Self::Feed,
         Self::Prefetch,
@@ -115,6 +118,7 @@ impl NodeCall {
             Self::Slice => "/rpc/slice",
             Self::Query => "/rpc/query",
             Self::Lookup => "/rpc/lookup",
+            Self::Endpoints => "/rpc/endpoints",
             Self::Link => "/rpc/link",
             Self::Feed => "/rpc/feed",
             Self::Prefetch => "/rpc/prefetch",
@@ -131,7 +135,9 @@ impl NodeCall {
         match self {
             Self::Propose | Self::Provisional => Some("commands can be written only in the agent's own datacenter"),
             Self::Authorize => Some("tokens are resolved only in the datacenter where they are presented"),
-            Self::Lookup | Self::Prefetch => Some("the cache of remote services serves only its own datacenter"),
+            Self::Lookup | Self::Endpoints | Self::Prefetch => {
+                Some("the cache of remote services serves only its own datacenter")
+            }
             Self::ReportClients => Some("agents report lookups only to their own datacenter"),
             Self::Ping | Self::Slice | Self::Query | Self::Link | Self::Feed | Self::AclCopy => None,
         }

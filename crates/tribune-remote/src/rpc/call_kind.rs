@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tribune_core::Index;
 
+use super::endpoints::EndpointsCall;
 use super::{
     AclCopyRequest, FeedRequest, PreparedQueryRequest, SliceRequest, WAIT_MAX, decode_message, encode_message, wait_ms,
 };
@@ -23,6 +24,7 @@ pub(crate) fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
         NodeCall::Query => {
             decode_message::<PreparedQueryRequest>(body).ok().filter(|it| it.known.is_some()).map(|it| it.wait_ms)
         }
+        NodeCall::Endpoints => decode_message::<EndpointsCall>(body).ok().map(|it| it.wait_ms),
         NodeCall::AclCopy => {
             return decode_message::<AclCopyRequest>(body).map_or(RequestKind::Read, |question| question.kind());
         }
@@ -38,6 +40,7 @@ pub(crate) fn body_with_wait(call: NodeCall, body: &[u8], wait: Duration) -> Opt
     match call {
         NodeCall::Slice => encode_message(&SliceRequest { wait_ms, ..decode_message(body).ok()? }).ok(),
         NodeCall::Query => encode_message(&PreparedQueryRequest { wait_ms, ..decode_message(body).ok()? }).ok(),
+        NodeCall::Endpoints => encode_message(&EndpointsCall { wait_ms, ..decode_message(body).ok()? }).ok(),
         _ => None,
     }
 }

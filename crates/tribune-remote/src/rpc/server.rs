@@ -191,6 +191,11 @@ impl RpcService {
                 let here = text_response(StatusCode::OK, String::new());
                 return Ok(if self.has_leader() { here } else { mark_leaderless(here) });
             }
+            if call == NodeCall::Endpoints
+                && let Err(error) = self.query_executor.check_caught_up()
+            {
+                return refuse_caller(error.into());
+            }
             let authorized = self.authorizer.authorize(&forwarded.token()).await;
             if call == NodeCall::Authorize {
                 return result_response(AuthorizeResponse::from_result(authorized));
@@ -209,6 +214,7 @@ impl RpcService {
                 }
                 NodeCall::Provisional => self.answer_provisional(decode_message(body)?, caller).await,
                 NodeCall::Lookup => self.answer_lookup(decode_message(body)?, caller).await,
+                NodeCall::Endpoints => self.answer_endpoints(decode_message(body)?, caller).await,
                 NodeCall::ReportClients => self.answer_client_report(body, &caller),
                 NodeCall::Link | NodeCall::Feed | NodeCall::Prefetch | NodeCall::AclCopy => Err(agent_refusal()),
             }

@@ -4,12 +4,16 @@
 //! If nothing is found and a datacenter that may have instances is unreachable, the result of a prepared query is an
 //! error rather than an empty answer.
 
+mod endpoints;
+
 use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::select_all;
+use smol_str::SmolStr;
 use tokio::time::{Instant, sleep};
 use tribune_core::acl::TokenSecret;
 use tribune_core::config_entry::SERVER_SERVICE;
@@ -17,6 +21,7 @@ use tribune_core::dns::DnsSubject;
 use tribune_core::federation::{FederatedRecords, RemoteCatalogs, SearchScope, ServiceSearch};
 use tribune_core::prepared_query::{
     NEAR_AGENT, NEAR_CLIENT, PreparedQueryDefinition, QueryOrigin, ServiceQuery, failover_datacenters, has_match,
+    has_match_with_port,
 };
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{
@@ -59,6 +64,8 @@ struct QueryExecutorInner {
     catalog: Arc<dyn Catalog>,
     mirror: Option<CatalogMirror>,
     foreign: Option<Arc<dyn ForeignCatalogs>>,
+    /// Whether the catalog has caught up since the server started. `None` if it does not need to.
+    caught_up: Option<Arc<AtomicBool>>,
 }
 
 /// A search for the first datacenter that has a matching instance.
@@ -67,11 +74,17 @@ struct FailoverPlan {
     order: Vec<DatacenterName>,
     service: FoldedName,
     criteria: ServiceQuery,
+    /// The named port that the instance must have.
+    port: Option<SmolStr>,
 }
 
 impl FailoverPlan {
     fn matches(&self, found: &FoundRecords) -> bool {
-        has_match(found.state.view(&found.authority), &self.criteria)
+        let view = found.state.view(&found.authority);
+        match &self.port {
+            Some(port) => has_match_with_port(view, &self.criteria, port),
+            None => has_match(view, &self.criteria),
+        }
     }
 
     /// Returns the result without a remote call, if possible.
@@ -110,12 +123,12 @@ impl FailoverPlan {
 impl PreparedQueryExecutor {
     /// Creates an executor without failover, for datacenter `own`.
     pub fn new(own: DatacenterName, catalog: Arc<dyn Catalog>) -> Self {
-        Self(Arc::new(QueryExecutorInner { own, catalog, mirror: None, foreign: None }))
+        Self(Arc::new(QueryExecutorInner { own, catalog, mirror: None, foreign: None, caught_up: None }))
     }
 
     /// Creates an executor that fails over to other datacenters.
     pub fn with_failover(own: DatacenterName, catalog: Arc<dyn Catalog>, mirror: CatalogMirror) -> Self {
-        Self(Arc::new(QueryExecutorInner { own, catalog, mirror: Some(mirror), foreign: None }))
+        Self(Arc::new(QueryExecutorInner { own, catalog, mirror: Some(mirror), foreign: None, caught_up: None }))
     }
 
     /// Returns an executor that looks up the services and nodes of `foreign` datacenters there.
@@ -334,7 +347,7 @@ impl QueryExecutorInner {
         let order = failover_datacenters(criteria, &local.state, &self.own, &self.other_datacenters());
         let order = order.ok_or_else(|| CallError::Unknown("the query's sameness group does not exist".to_owned()))?;
         let (service, criteria) = (FoldedName::new(&criteria.service), criteria.clone());
-        Ok((local.clone(), Some(FailoverPlan { local, order, service, criteria })))
+        Ok((local.clone(), Some(FailoverPlan { local, order, service, criteria, port: None })))
     }
 
     fn plan_search(&self, search: &ServiceSearch, caller: &Authority) -> Result<FailoverPlan, CallError> {
@@ -347,7 +360,13 @@ impl QueryExecutorInner {
                 order = group.failover_order(&self.own, &self.other_datacenters());
             }
         }
-        Ok(FailoverPlan { local, order, service: search.service.clone(), criteria: search.to_query() })
+        Ok(FailoverPlan {
+            local,
+            order,
+            service: search.service.clone(),
+            criteria: search.to_query(),
+            port: search.port.clone(),
+        })
     }
 
     /// Returns the authority of the token stored in the query, or the caller's if there is none.

@@ -1,6 +1,7 @@
 //! `tribune agent`: runs a node until a signal, an API request or a failure stops it.
 
 mod flags;
+mod init;
 mod notify;
 
 use std::path::{Path, PathBuf};
@@ -36,6 +37,9 @@ const OPEN_FILES_WANTED: u64 = 65_536;
 pub(super) const EXIT_CONFIG: u8 = 78;
 
 pub(super) fn run(arguments: AgentArguments) -> CommandResult {
+    if std::process::id() == 1 {
+        return init::supervise_agent();
+    }
     let sources = arguments.0;
     let PreparedAgent { settings, log, thread, pid_file } = match prepare(&sources) {
         Ok(prepared) => prepared,

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use tribune_client::acl::LoginRequest;
+use tribune_core::acl::POD_TOKEN_FILE;
 
 use super::connection::ScopeArguments;
 use super::flag::parse_pair;
@@ -25,7 +26,7 @@ pub(super) struct LoginArguments {
     /// File to write the token to.
     #[arg(long, value_name = "FILE", default_value = "", hide_default_value = true)]
     token_sink_file: String,
-    /// File that contains the credential.
+    /// File that contains the credential. In a pod, defaults to the token of its service account.
     #[arg(long, value_name = "FILE", default_value = "", hide_default_value = true)]
     bearer_token_file: String,
     /// Metadata to include in the token's description. Can be repeated.
@@ -40,6 +41,8 @@ pub(super) struct LoginArguments {
 
 pub(super) fn run(arguments: &LoginArguments) -> CommandResult {
     let LoginArguments { method, token_sink_file, bearer_token_file, meta, scope, .. } = arguments;
+    let is_pod_token = bearer_token_file.is_empty() && Path::new(POD_TOKEN_FILE).exists();
+    let bearer_token_file = &if is_pod_token { POD_TOKEN_FILE.to_owned() } else { bearer_token_file.clone() };
     let needed = [("method", method), ("token-sink-file", token_sink_file), ("bearer-token-file", bearer_token_file)];
     if let Some((flag, _)) = needed.into_iter().find(|(_, value)| value.is_empty()) {
         bail!("Missing required '-{flag}' flag");

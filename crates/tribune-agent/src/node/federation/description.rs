@@ -10,17 +10,21 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
 use tribune_core::federation::{DatacenterEntry, WanServer, WanServerStatus};
 use tribune_core::{DatacenterName, FeatureLevel};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_raft::Replica;
 use tribune_remote::Links;
 
+use crate::host_port::resolve_host;
 use crate::membership;
 use crate::node::StartContext;
 
 /// Maximum time between rounds. Changes of the Raft configuration are not signaled.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between lookups of the advertised hostname.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which changes are collected. It also lets the probe that brought a change bring its link up.
 const BATCH_TIME: Duration = Duration::from_millis(200);
 /// Timeout for telling the other servers.
@@ -42,6 +46,8 @@ pub(super) struct ServerDescriber {
     primary: Option<DatacenterName>,
     has_configured_primary: bool,
     own: Mutex<WanServer>,
+    /// `advertise_addr_wan`, if it is a hostname.
+    hostname: Option<String>,
 }
 
 /// The last observation of each server. `None` stands for a server that has disappeared.
@@ -70,6 +76,7 @@ impl ServerDescriber {
             primary: settings.acl.enabled.then(|| settings.primary_datacenter.clone()),
             has_configured_primary: settings.federation.has_configured_primary,
             own: Mutex::new(own),
+            hostname: settings.network.advertise_wan_host.clone(),
         }
     }
 
@@ -93,6 +100,39 @@ impl ServerDescriber {
         if current != *own {
             *own = current;
             self.links.describe_self(self.name.clone(), own.clone());
+        }
+    }
+
+    /// Advertises an address of the configured hostname, if there is one. A failed lookup keeps the current address.
+    pub(super) async fn resolve_hostname(&self) {
+        let Some(hostname) = &self.hostname else { return };
+        let current = self.own.lock().address;
+        let mut found = match resolve_host(hostname, current.port()).await {
+            Ok(found) if found.contains(&current) => return,
+            Ok(found) => found,
+            Err(error) => return warn!(%error, advertised = %current, "failed to resolve advertise_addr_wan"),
+        };
+        // Many hosts map their own name to a loopback address, which is of no use to another datacenter.
+        found.retain(|it| !it.ip().is_unspecified() && (!it.ip().is_loopback() || current.ip().is_loopback()));
+        if found.is_empty() {
+            return warn!(hostname, advertised = %current, "advertise_addr_wan resolves only to local addresses");
+        }
+        // Callers learn only one address per server, so the servers choose different ones of the same family.
+        let is_ipv4 = found.iter().any(SocketAddr::is_ipv4);
+        found.retain(|address| address.is_ipv4() == is_ipv4);
+        found.sort();
+        let address = found[self.name.bytes().map(usize::from).sum::<usize>() % found.len()];
+        info!(hostname, %address, "resolved advertise_addr_wan");
+        let mut own = self.own.lock();
+        own.address = address;
+        self.links.describe_self(self.name.clone(), own.clone());
+    }
+
+    /// Resolves the configured hostname periodically, because the addresses of a load balancer can change.
+    pub(super) async fn follow_hostname(&self) {
+        while self.hostname.is_some() {
+            sleep(LOOKUP_INTERVAL).await;
+            self.resolve_hostname().await;
         }
     }
 

@@ -16,7 +16,7 @@ use tribune_gossip::{ConsulAgentFound, is_consul_agent};
 use tribune_remote::WanJoinError;
 
 use super::Federation;
-use crate::retry_join::resolve_address;
+use crate::retry_join::resolve_configured;
 use crate::settings::JoinSettings;
 
 /// Initial backoff after an attempt.
@@ -140,13 +140,18 @@ impl WanJoiner {
     async fn try_names(&mut self, names: &[String]) -> WanJoinRound {
         let (mut round, port) = (WanJoinRound::default(), self.port);
         let lookups =
-            stream::iter(names.to_vec()).map(|name| async move { (resolve_address(&name, port).await, name) });
+            stream::iter(names.to_vec()).map(|name| async move { (resolve_configured(&name, port).await, name) });
         let mut targets: BTreeMap<SocketAddr, Vec<String>> = BTreeMap::new();
         for (found, name) in lookups.buffer_unordered(CALLS_MAX).collect::<Vec<_>>().await {
             match found {
                 Ok(found) => found.into_iter().for_each(|it| targets.entry(it).or_default().push(name.clone())),
                 // The name may contain secrets of cloud auto-join. The error quotes what is safe.
-                Err(error) => drop(round.failures.insert("lookup".to_owned(), error.to_string())),
+                Err(error) => {
+                    let reasons = round.failures.entry("lookup".to_owned());
+                    reasons
+                        .and_modify(|reasons| *reasons += &format!("; {error}"))
+                        .or_insert_with(|| error.to_string());
+                }
             }
         }
         let (known, others) = (std::mem::take(&mut self.datacenters), self.federation.reachability());

@@ -11,7 +11,7 @@ use tribune_core::state::AclTable;
 
 use super::value::{ConsulValue, RecordFields, record};
 use super::{RecordError, msgpack, record_type};
-use crate::acl::{JwtConfig, builtin_policies, parse_rules};
+use crate::acl::{AuthMethodConfig, builtin_policies, parse_rules};
 
 pub(super) const LEGACY_TOKEN: &str = "legacy tokens must be converted in Consul first";
 
@@ -95,10 +95,10 @@ fn read_policy(fields: RecordFields<'_>) -> Result<AclPolicy, RecordError> {
 
 fn read_auth_method(fields: RecordFields<'_>) -> Result<AuthMethod, RecordError> {
     let (kind, config): (SmolStr, _) = (fields.string("Type")?, fields.get("Config").to_json());
-    if kind != "jwt" {
-        return Err(RecordError::Unsupported("Tribune has only the jwt type"));
+    if !AuthMethodConfig::TYPES.contains(&kind.as_str()) {
+        return Err(RecordError::Unsupported("Tribune has only the types jwt and kubernetes"));
     }
-    JwtConfig::decode(&config).map_err(RecordError::Rejected)?;
+    AuthMethodConfig::decode(&kind, &config).map_err(RecordError::Rejected)?;
     let locality = fields.text("TokenLocality")?;
     Ok(AuthMethod {
         name: fields.string("Name")?,

@@ -204,7 +204,7 @@ fn tokens_of_an_unsupported_auth_method_are_skipped_and_those_of_a_missing_one_r
     let (_, report) = import(&from_json(&[
         (17, json!({"AccessorID": id(1), "SecretID": "a", "AuthMethod": "pods"})),
         (17, json!({"AccessorID": id(2), "SecretID": "b", "AuthMethod": "lost"})),
-        (27, json!({"Name": "pods", "Type": "kubernetes"})),
+        (27, json!({"Name": "pods", "Type": "aws-iam"})),
     ]))
     .unwrap();
     assert_eq!(summary(&report), ["1 Auth methods Skipped", "1 ACL tokens Skipped", "1 ACL tokens Rejected"]);

@@ -3,7 +3,7 @@
 use super::AclTable;
 use crate::acl::{
     BindName, BindType, BindingRule, InvalidBindName, LoginClaims, LoginGrants, NodeIdentity, PolicyTemplate,
-    ServiceIdentity, TemplatedPolicy,
+    ServiceAccountClaims, ServiceIdentity, TemplatedPolicy,
 };
 use crate::filter::Filter;
 use crate::ids::DatacenterName;
@@ -41,7 +41,7 @@ impl AclTable {
         claims: &LoginClaims,
         datacenter: &DatacenterName,
     ) -> Result<(), InvalidBindName> {
-        let value = |name: &str| claims.values.get(name).map(String::as_str);
+        let value = |name: &str| claims.variable(name);
         let name = BindName { kind: rule.bind_type, text: &rule.bind_name }.compute(value)?;
         match rule.bind_type {
             BindType::Service => {
@@ -71,8 +71,13 @@ impl AclTable {
 impl BindingRule {
     /// Returns whether the selector matches `claims`. A selector that this version cannot compile matches nothing.
     fn applies_to(&self, claims: &LoginClaims) -> bool {
-        self.selector.is_empty()
-            || Filter::compile::<LoginClaims>(&self.selector).is_ok_and(|selector| selector.matches(claims))
+        match &claims.service_account {
+            _ if self.selector.is_empty() => true,
+            Some(account) => {
+                Filter::compile::<ServiceAccountClaims>(&self.selector).is_ok_and(|it| it.matches(account))
+            }
+            None => Filter::compile::<LoginClaims>(&self.selector).is_ok_and(|it| it.matches(claims)),
+        }
     }
 }
 
@@ -114,6 +119,7 @@ mod tests {
         let claims = LoginClaims {
             values: [("user".into(), user.to_owned())].into(),
             lists: [("groups".into(), vec!["eng".into(), "ops".into()])].into(),
+            service_account: None,
         };
         table(rules).grants_of_login("M", &claims, &DatacenterName::new("dc1").unwrap())
     }

@@ -6,8 +6,9 @@ use axum::response::Response;
 use axum::routing::{get, put};
 use axum::{Extension, Router};
 use bytes::Bytes;
-use tribune_api::acl::{ACL_NOT_FOUND, AuthMethodBody, AuthMethodJson};
+use tribune_api::acl::{ACL_NOT_FOUND, AuthMethodBody, AuthMethodConfig, AuthMethodJson};
 use tribune_api::{ApiError, json};
+use tribune_auth::kubernetes::check_review_config;
 use tribune_core::FoldedName;
 use tribune_core::acl::{AclKey, AclObject};
 use tribune_core::state::View;
@@ -73,7 +74,12 @@ async fn put_method(
     let name = body.name_for(&name)?;
     let state = context.dc.replica.confirmed_state().await?;
     let (method, config) = body.into_method(&name, state.acl().auth_method(&name))?;
-    let checked = Box::pin(desk.verifier.check_source(&config.keys)).await;
+    let checked = match &config {
+        AuthMethodConfig::Jwt(jwt) => {
+            Box::pin(desk.verifier.check_source(&jwt.keys)).await.map_err(|it| it.to_string())
+        }
+        AuthMethodConfig::Kubernetes(review) => Box::pin(check_review_config(review)).await,
+    };
     checked.map_err(|why| ApiError::server_error(format!("Invalid Auth Method: {why}")))?;
     let render = |stored: &_, _: &_, layout| json::found_to_vec(AuthMethodJson::from_stored(stored, true), layout);
     context.put_acl_object(AclObject::AuthMethod(method), true, query.layout, render).await

@@ -9,10 +9,13 @@ use axum::routing::post;
 use axum::{Extension, Router};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tribune_api::acl::{ACL_NOT_FOUND, JwtConfig, LoginBody, NewTokenIds, TokenJson};
+use tribune_api::acl::{ACL_NOT_FOUND, AuthMethodConfig, LoginBody, NewTokenIds, TokenJson};
 use tribune_api::{ApiError, json};
 use tribune_auth::jwt::JwtVerifier;
-use tribune_core::acl::{AclChange, AclKey, AclObject, AclRefusal, AclToken, AuthMethod, LoginClaims, TokenLocality};
+use tribune_auth::kubernetes::{TokenReviewError, review_token};
+use tribune_core::acl::{
+    AclChange, AclKey, AclObject, AclRefusal, AclToken, AuthMethod, LoginClaims, TokenLocality, TokenReviewConfig,
+};
 use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Timestamp, client_network};
 use tribune_net::ClientAddress;
 
@@ -124,7 +127,10 @@ async fn verify_proof(
     if proof.is_empty() {
         return Err(ApiError::new(403, "missing jwt"));
     }
-    let config = JwtConfig::of_method(method).map_err(ApiError::server_error)?;
+    let config = match AuthMethodConfig::of_method(method).map_err(ApiError::server_error)? {
+        AuthMethodConfig::Jwt(config) => config,
+        AuthMethodConfig::Kubernetes(config) => return Box::pin(review_proof(&config, proof)).await,
+    };
     let claims = Box::pin(verifier.verify(proof, &config.keys, &config.algorithms)).await;
     let claims = claims.map_err(|error| match error {
         // Only operators should learn which hosts a server can reach, so the cause goes to the log.
@@ -134,6 +140,16 @@ async fn verify_proof(
         refused => ApiError::new(403, refused.to_string()),
     })?;
     config.read_claims(&claims, now).map_err(|refused| ApiError::new(403, refused.to_string()))
+}
+
+async fn review_proof(config: &TokenReviewConfig, proof: &str) -> Result<LoginClaims, ApiError> {
+    match review_token(config, proof).await {
+        Ok(account) => Ok(LoginClaims { service_account: Some(account), ..LoginClaims::default() }),
+        Err(TokenReviewError::Rejected(why)) => Err(ApiError::new(403, why)),
+        Err(TokenReviewError::Unavailable(why)) => {
+            Err(ApiError::server_error("failed to have Kubernetes review the token: try again").with_detail(why))
+        }
+    }
 }
 
 /// Builds the token for the verified claims, using the current binding rules.

@@ -48,7 +48,7 @@ struct AuthMethodContent {
     /// Configuration of the auth method: JSON, @file, or - for standard input.
     #[arg(long, value_name = "JSON", default_value = "", hide_default_value = true)]
     config: String,
-    /// Address of the Kubernetes API.
+    /// Address of the Kubernetes API. Defaults to the cluster in which the servers run.
     #[arg(long, value_name = "ADDRESS", default_value = "", hide_default_value = true)]
     kubernetes_host: String,
     /// The CA certificate of the Kubernetes API: PEM text, or @file.
@@ -62,7 +62,7 @@ struct AuthMethodContent {
 /// Creates an auth method.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AuthMethodCreateArguments {
-    /// Type of the auth method, such as `jwt`.
+    /// Type of the auth method: `jwt` or `kubernetes`.
     #[arg(long = "type", value_name = "TYPE", default_value = "", hide_default_value = true)]
     method_type: String,
     #[command(flatten)]
@@ -143,8 +143,10 @@ impl AuthMethodContent {
         } else if method.method_type == "kubernetes" {
             let config = method.config.get_or_insert_default();
             config.extend(kubernetes);
+            // Without any of them, the servers use the cluster that they run in.
+            let names_cluster = KUBERNETES_FLAGS.iter().any(|(key, _)| config.contains_key(*key));
             for (key, flag) in KUBERNETES_FLAGS {
-                if !config.contains_key(key) {
+                if names_cluster && !config.contains_key(key) {
                     bail!("Missing required '-{flag}' flag");
                 }
             }

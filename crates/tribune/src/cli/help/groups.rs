@@ -8,7 +8,7 @@ use crate::columns::wrap_text;
 /// The headings and their commands, most used first.
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Diagnostic commands", &["status", "health", "history", "members", "monitor", "info", "rtt", "debug"]),
-    ("Service commands", &["catalog", "services", "maint", "query", "config"]),
+    ("Service commands", &["catalog", "services", "maint", "query", "config", "xds"]),
     ("Key/value and coordination commands", &["kv", "lock", "session", "watch", "event"]),
     ("Agent commands", &["agent", "demo", "validate", "reload", "join", "leave", "force-leave"]),
     ("Cluster commands", &["operator", "federation", "snapshot", "takeover"]),

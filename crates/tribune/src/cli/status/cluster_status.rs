@@ -13,12 +13,14 @@ use tribune_api::GoDuration;
 use tribune_api::agent::ProvisionalSummary;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use tribune_client::agent::{self, MemberBody};
+use tribune_client::catalog::{self, NodeLeaseBody};
 use tribune_client::federation::DatacenterBody;
 use tribune_client::health::{self, HealthCheck};
 use tribune_client::operator::{self, AclReplicationBody, AutopilotServer, AutopilotState};
 use tribune_client::takeover::{self, TakeoverRoute};
 use tribune_client::{ApiQuery, Client, Error, status};
 use tribune_core::membership::KEPT_OUTPUT;
+use tribune_core::state::LIVENESS_CHECK;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_gossip::MemberStatus;
 
@@ -63,6 +65,10 @@ pub(super) struct ClusterStatus {
     pub(super) left_out: BTreeMap<String, String>,
     /// This agent's Nacos server, or `None` if it is disabled.
     pub(super) nacos: Option<NacosStatus>,
+    /// This agent's xDS server, or `None` if it is disabled.
+    pub(super) xds: Option<XdsStatus>,
+    /// The leases of nodes without an agent.
+    pub(super) leases: Vec<NodeLeaseBody>,
     /// Where the agent sends requests during a migration from Consul. While that is Consul, nothing else is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) takeover: Option<TakeoverRoute>,
@@ -120,6 +126,14 @@ pub(super) struct NacosStatus {
     pub(super) ephemeral_instances: u64,
 }
 
+/// The load of an agent's xDS server.
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct XdsStatus {
+    pub(super) port: u64,
+    pub(super) streams: u64,
+}
+
 /// A critical check.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -172,19 +186,22 @@ impl ClusterStatus {
             let status = Self::query_servers(client, Some(name), async { !leader.is_empty() }).await;
             return Ok(Self { datacenter: name.to_owned(), node: own.config.node_name, ..status });
         }
-        let nacos = own.stats.get("nacos").map(|stats| {
-            let number = |name: &str| stats.get(name).and_then(|text| text.parse().ok()).unwrap_or_default();
-            NacosStatus {
-                port: number("port"),
-                connections: number("connections"),
-                ephemeral_instances: number("ephemeral_instances"),
-            }
+        let number = |section: &str, name: &str| {
+            own.stats.get(section).and_then(|stats| stats.get(name)?.parse().ok()).unwrap_or_default()
+        };
+        let nacos = own.stats.contains_key("nacos").then(|| NacosStatus {
+            port: number("nacos", "port"),
+            connections: number("nacos", "connections"),
+            ephemeral_instances: number("nacos", "ephemeral_instances"),
         });
+        let xds = XdsStatus { port: number("xds", "port"), streams: number("xds", "streams") };
+        let xds = own.stats.contains_key("xds").then_some(xds);
         let has_leader = async { ask(client, status::leader(), None).await.is_ok_and(|address| !address.is_empty()) };
         Ok(Self {
             blocked_by_acls: own.stats.remove("blocked_by_acls").unwrap_or_default(),
             left_out: own.stats.remove("left_out").unwrap_or_default(),
             nacos,
+            xds,
             takeover,
             datacenter: own.config.datacenter,
             node: own.config.node_name,
@@ -213,15 +230,19 @@ impl ClusterStatus {
             ask(client, operator::status_since(), remote),
             ask(client, operator::acl_replication(), remote),
         );
+        let leases = if has_leader { ask(client, catalog::leases(), remote).await } else { Ok(Vec::new()) };
         let mut unanswered = Vec::new();
-        let members = or_note(members, "the members", &mut unanswered);
+        let mut members = or_note(members, "the members", &mut unanswered);
         let is_too_old = matches!(federation, Ok(None));
         let federation = or_note(federation, "the datacenters", &mut unanswered).unwrap_or_default();
-        let checks = or_note(checks, "the critical checks", &mut unanswered);
+        let mut checks = or_note(checks, "the critical checks", &mut unanswered);
         let kept = or_note(kept, "the nodes kept after a mass failure", &mut unanswered);
         // Autopilot has no state without a leader, and briefly none after an election.
         let autopilot = has_leader.then(|| or_note(autopilot, "the servers' health", &mut unanswered));
         let autopilot = autopilot.filter(|report| !report.servers.is_empty());
+        let removed = autopilot.as_ref().map(|report| removed_servers(&members, report)).unwrap_or_default();
+        members.retain(|member| !removed.contains(&member.name));
+        checks.retain(|check| !(removed.contains(&check.node) && check.check_id == LIVENESS_CHECK));
         let since = since.unwrap_or_default().into_iter();
         let since = since.filter_map(|it| Some(((it.node, it.check_id), it.since?.parse().ok()?))).collect();
         Self {
@@ -239,6 +260,8 @@ impl ClusterStatus {
             kept_nodes: kept.into_iter().map(|check| check.node).collect(),
             // The replication request is rejected if ACLs are disabled.
             acl_copy: acl_copy.ok().and_then(read_acl_copy),
+            // Servers of earlier versions have no leases.
+            leases: leases.unwrap_or_default(),
             unanswered,
             ..Self::default()
         }
@@ -311,6 +334,18 @@ fn is_alive(member: &MemberBody) -> bool {
 fn servers(members: &[MemberBody]) -> impl Iterator<Item = &MemberBody> {
     let there = |member: &&MemberBody| MemberStatus::from_number(member.status) != Some(MemberStatus::Left);
     members.iter().filter(|member| tag(member, "role") == Some("consul")).filter(there)
+}
+
+/// Returns the stopped servers that Autopilot has removed from Raft, as it does after scaling down. They still count as
+/// failed while the datacenter has fewer voters than its servers expect.
+fn removed_servers(members: &[MemberBody], autopilot: &AutopilotState) -> BTreeSet<String> {
+    let alive = servers(members).filter(|server| is_alive(server));
+    let expected = alive.filter_map(|server| tag(server, "expect")?.parse().ok()).max().unwrap_or(0);
+    let voters = autopilot.servers.values().filter(|it| matches!(it.status.as_str(), "leader" | "voter")).count();
+    let is_removed = |server: &&MemberBody| {
+        voters >= expected && !is_alive(server) && autopilot.servers.values().all(|it| it.name != server.name)
+    };
+    servers(members).filter(is_removed).map(|server| server.name.clone()).collect()
 }
 
 fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -> Vec<ServerStatus> {

@@ -6,11 +6,14 @@ use jiff::Timestamp;
 use serde::Serialize;
 use tribune_agent::membership::AWAITS_LOG;
 use tribune_api::federation::is_certificate_problem;
+use tribune_api::node_lease::NodeLeaseBody;
 
 use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, ServerStatus};
 
 /// A certificate that expires in fewer days than this is reported.
 const CERTIFICATE_DAYS_MIN: i64 = 14;
+/// A node lease that has not been renewed for this long is reported.
+const LEASE_IDLE_SECONDS_MAX: i64 = 60;
 
 /// A problem and its suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -43,6 +46,7 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     );
     problems.extend(federation(status, now));
     problems.extend(status.acl_copy.as_ref().and_then(outdated_acl));
+    problems.extend(status.leases.iter().filter_map(overdue_lease));
     problems.extend(blocked_registrations(status));
     problems.extend(left_out_definitions(status));
     problems.extend(critical(status));
@@ -155,6 +159,14 @@ fn outdated_acl(copy: &AclCopy) -> Option<Problem> {
         "Tokens deleted in {source} since then still work here. Also check {source}: tribune status -http-addr=ADDRESS"
     );
     Some(problem(format!("ACL replication from {source} is failing: {why}."), next))
+}
+
+fn overdue_lease(lease: &NodeLeaseBody) -> Option<Problem> {
+    let NodeLeaseBody { node, ttl, idle_seconds } = lease;
+    let idle = format_seconds(i64::try_from(*idle_seconds).ok().filter(|idle| *idle >= LEASE_IDLE_SECONDS_MAX)?);
+    let what = format!("The lease of node {node} has not been renewed for {idle}, so its services may be outdated.");
+    let next = format!("Check the program that registers it, such as the Kubernetes sync. It is removed after {ttl}.");
+    Some(problem(what, next))
 }
 
 fn blocked_registrations(status: &ClusterStatus) -> Option<Problem> {

@@ -4,7 +4,9 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tribune_client::federation::DatacenterBody;
 
-use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, ServerStatus};
+use super::cluster_status::{
+    AclCopy, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, ServerStatus, XdsStatus,
+};
 use super::problem::{Problem, format_age};
 use crate::cli::federation::{SERVER_TOO_OLD, table};
 use crate::cli::output::replace_controls;
@@ -95,6 +97,9 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
     if status.takeover.is_some() {
         text.push_str("\n  Takeover: Tribune is in charge. To go back: tribune takeover undo\n");
+    }
+    if let Some(XdsStatus { port, streams }) = status.xds {
+        text.push_str(&format!("\n  xDS on port {port}: streams {streams}\n"));
     }
     if let Some(NacosStatus { port, connections, ephemeral_instances }) = status.nacos {
         let line =
@@ -291,6 +296,8 @@ mod tests {
             left_out: Default::default(),
             acl_copy: None,
             nacos: None,
+            xds: None,
+            leases: Vec::new(),
             takeover: None,
             unanswered: Vec::new(),
         }

@@ -1,0 +1,82 @@
+//! `acl.login`: obtains the agent's token from an auth method, and keeps it valid.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::io;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tracing::error;
+use tribune_client::acl::LoginRequest;
+use tribune_client::circuit_breaker::BreakerThresholds;
+use tribune_client::{Client, ClientTls, Config, InProcessAgent};
+use tribune_core::acl::TokenSecret;
+
+use super::RunningNode;
+use crate::config::list_folder;
+use crate::settings::{LoginSettings, Settings};
+
+/// Interval between checks whether the CA certificates for `acl.login.address` have changed.
+const CA_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+impl RunningNode {
+    /// Keeps the agent logged in, if so configured.
+    pub(crate) async fn stay_logged_in(&self) {
+        let settings = self.settings.load_full();
+        let Some(login) = &settings.acl.login else { return };
+        loop {
+            let authorities = self.login_authorities(login);
+            let rotated = async {
+                while self.login_authorities(login) == authorities {
+                    sleep(CA_CHECK_INTERVAL).await;
+                }
+            };
+            let logged_in = async {
+                let Err(error) = self.log_in_with(&settings, login, authorities.clone()).await;
+                error!(error = format!("{error:#}"), "cannot log in at acl.login.address");
+                pending().await
+            };
+            tokio::select! {
+                () = rotated => {}
+                () = Box::pin(logged_in) => {}
+            }
+        }
+    }
+
+    async fn log_in_with(
+        &self,
+        settings: &Settings,
+        login: &LoginSettings,
+        authorities: Vec<Vec<u8>>,
+    ) -> anyhow::Result<Infallible> {
+        let config = Config { fallback_responses_max: 0, breaker: BreakerThresholds::disabled(), ..Config::default() };
+        let client = if let Some(address) = login.address.clone() {
+            let domain = settings.dns.zone.domain.to_string();
+            let server_name = Some(format!("server.{}.{}", settings.datacenter, domain.trim_end_matches('.')));
+            let tls = ClientTls { authorities, server_name, ..ClientTls::default() };
+            Client::new(Config { addresses: vec![address], tls, ..config })?
+        } else {
+            // The rules for clients, such as `allow_write_http_from`, do not apply to the agent itself.
+            let api = self.parts.frontend.clone().for_nodes();
+            let agent = InProcessAgent::new(move |request| Box::pin(api.clone().answer_in_process(request)));
+            Client::in_process(agent, config)?
+        };
+        let credential = || async {
+            let path = &login.bearer_token_file;
+            let token = tokio::fs::read_to_string(path).await;
+            let token = token.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
+            let meta = [("node".to_owned(), settings.identity.name.to_string())].into();
+            Ok(LoginRequest { auth_method: login.method.clone(), bearer_token: token.trim().to_owned(), meta })
+        };
+        let on_token = |secret: &str| self.parts.tokens.set_login_token(TokenSecret::new(secret));
+        Ok(client.stay_logged_in(credential, on_token).await)
+    }
+
+    /// Returns the contents of the CA files. One that cannot be read is empty, which the client rejects.
+    fn login_authorities(&self, login: &LoginSettings) -> Vec<Vec<u8>> {
+        let settings = self.settings.load();
+        let Some(files) = settings.tls.files.as_ref().filter(|_| login.address.is_some()) else { return Vec::new() };
+        let in_folder = files.ca_path.iter().flat_map(|folder| list_folder(folder).unwrap_or_default());
+        files.ca_file.iter().cloned().chain(in_folder).map(|path| std::fs::read(path).unwrap_or_default()).collect()
+    }
+}

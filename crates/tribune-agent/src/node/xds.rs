@@ -1,0 +1,85 @@
+//! Runs the xDS server on this node, with the settings and the token of its DNS server.
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tribune_core::FoldedName;
+use tribune_core::acl::TokenSecret;
+use tribune_core::endpoints::{EndpointRequest, EndpointSubject};
+use tribune_core::locality::node_zone;
+use tribune_dns::ServiceQueryObserver;
+use tribune_net::Acceptor;
+use tribune_xds::{XdsHost, XdsServer, XdsStats};
+
+use super::{RunningNode, RunningRole};
+use crate::agent_tokens::AgentTokenPurpose;
+
+/// The program under which `/v1/tribune/clients` lists xDS clients.
+const XDS_PROGRAM: &str = "xDS";
+
+struct XdsAgent {
+    node: Arc<RunningNode>,
+    observer: ServiceQueryObserver,
+}
+
+/// Serves xDS on all acceptors until `stop`.
+pub(crate) async fn serve_xds(node: Arc<RunningNode>, acceptors: Vec<Acceptor>, stop: CancellationToken) {
+    let source = match &node.parts.role {
+        RunningRole::Server(_, federation) => {
+            node.query_executor(federation.as_deref()).endpoint_source(node.parts.authorizer.clone())
+        }
+        RunningRole::Client(uplink) => uplink.endpoint_source(),
+    };
+    let host = XdsAgent { node: node.clone(), observer: node.parts.role.lookup_observer(XDS_PROGRAM) };
+    let server = Arc::new(XdsServer::new(Arc::new(host), source, stop.clone()));
+    *node.xds.lock() = Arc::downgrade(&server);
+    let service = tower::service_fn(move |request| {
+        let server = server.clone();
+        async move { Ok::<_, Infallible>(server.answer(request).await) }
+    });
+    futures::future::join_all(acceptors.into_iter().map(|it| it.serve(service.clone(), stop.cancelled()))).await;
+}
+
+impl RunningNode {
+    /// Returns the load of the xDS server, or `None` if it is not running.
+    pub(super) fn xds_stats(&self) -> Option<XdsStats> {
+        self.xds.lock().upgrade().map(|server| server.stats())
+    }
+
+    pub(super) fn record_xds_gauges(&self) {
+        if let Some(stats) = self.xds_stats() {
+            metrics::gauge!("tribune.xds.streams").set(stats.streams as f64);
+            metrics::gauge!("tribune.xds.watches").set(stats.watches as f64);
+        }
+    }
+}
+
+impl XdsHost for XdsAgent {
+    fn endpoint_request(&self, name: Option<&str>) -> EndpointRequest {
+        let dns = &self.node.settings.load().dns;
+        let subject = name.map_or(EndpointSubject::ServiceNames, |name| EndpointSubject::parse(name, &dns.zone));
+        EndpointRequest { subject, translates_wan: dns.translate_wan_addrs, max_stale: dns.max_stale }
+    }
+
+    fn zone(&self) -> Option<String> {
+        let meta = &self.node.settings.load().identity.meta;
+        node_zone(|key| meta.get(key).map(String::as_str)).map(str::to_owned)
+    }
+
+    fn default_token(&self) -> Option<TokenSecret> {
+        let tokens = &self.node.parts.tokens;
+        (!tokens.awaits_login()).then(|| tokens.load().for_use(AgentTokenPurpose::Dns))
+    }
+
+    fn token_changes(&self) -> watch::Receiver<()> {
+        self.node.parts.tokens.subscribe()
+    }
+
+    fn count_lookup(&self, service: &str, client: IpAddr) {
+        (self.observer)(&FoldedName::new(service), client, 1, SystemTime::now().into());
+    }
+}

@@ -1,0 +1,72 @@
+//! Transactions on the catalog: `/v1/txn`.
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+pub use tribune_api::txn::{OPERATIONS_MAX, TxnFailure};
+
+use crate::catalog::{NodeBody, NodeService};
+use crate::client::Client;
+use crate::error::Error;
+use crate::health::HealthCheck;
+use crate::request::ApiRequest;
+
+/// One operation of a transaction.
+#[derive(Debug, Clone, PartialEq)]
+pub struct TxnOperation(Value);
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RejectedTxn {
+    errors: Vec<TxnFailure>,
+}
+
+impl TxnOperation {
+    /// Requires that `session` holds the lock on `key`.
+    pub fn check_session(key: &str, session: &str) -> Self {
+        Self(json!({"KV": {"Verb": "check-session", "Key": key, "Session": session}}))
+    }
+
+    /// Writes a node if it still has its `modify_index`. With 0, it must not exist.
+    pub fn compare_and_set_node(node: &NodeBody) -> Self {
+        let node = json!({
+            "ID": node.id, "Node": node.node, "Address": node.address, "TaggedAddresses": node.tagged_addresses,
+            "Meta": node.meta, "ModifyIndex": node.modify_index,
+        });
+        Self(json!({"Node": {"Verb": "cas", "Node": node}}))
+    }
+
+    /// Writes an instance on an existing node.
+    pub fn set_service(node: &str, service: &NodeService) -> Self {
+        Self(json!({"Service": {"Verb": "set", "Node": node, "Service": service}}))
+    }
+
+    /// Removes an instance with its checks.
+    pub fn delete_service(node: &str, id: &str) -> Self {
+        Self(json!({"Service": {"Verb": "delete", "Node": node, "Service": {"ID": id}}}))
+    }
+
+    /// Writes a check on the node that it names.
+    pub fn set_check(check: &HealthCheck) -> Self {
+        Self(json!({"Check": {"Verb": "set", "Check": check}}))
+    }
+
+    /// Returns the size of the operation in a request, in bytes.
+    pub fn encoded_len(&self) -> usize {
+        self.0.to_string().len()
+    }
+}
+
+impl Client {
+    /// Applies up to [`OPERATIONS_MAX`] operations atomically. Returns the failures if it was rolled back, and an empty
+    /// list if it was committed.
+    pub async fn transact(&self, operations: &[TxnOperation]) -> Result<Vec<TxnFailure>, Error> {
+        let body: Vec<&Value> = operations.iter().map(|operation| &operation.0).collect();
+        match self.send_change(&ApiRequest::put(&["txn"]).with_json(&body)?).await {
+            Err(Error::Refused { status: 409, message }) => match serde_json::from_str::<RejectedTxn>(&message) {
+                Ok(rejected) if !rejected.errors.is_empty() => Ok(rejected.errors),
+                _ => Err(Error::Refused { status: 409, message }),
+            },
+            outcome => outcome.map(|()| Vec::new()),
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! TXT records for the metadata of a node.
+
+use super::record::{DnsRecord, RecordData, RecordOwner};
+use crate::model::Node;
+
+/// One TXT record per entry of the node's metadata.
+pub(super) fn txt_records(node: &Node, owner: RecordOwner, ttl: u32) -> impl Iterator<Item = DnsRecord> {
+    node.meta.iter().map(move |(key, value)| {
+        let data = RecordData::Txt(metadata_text(key, value).into_boxed_str());
+        DnsRecord { owner: owner.clone(), ttl, data }
+    })
+}
+
+/// Formats `key=value` with RFC 1464 quoting. Keys that start with `rfc1035-` yield only the value.
+fn metadata_text(key: &str, value: &str) -> String {
+    if key.as_bytes().get(..8).is_some_and(|start| start.eq_ignore_ascii_case(b"rfc1035-")) {
+        return value.to_owned();
+    }
+    let inner = key.trim_matches([' ', '\t']);
+    let leading = key.len() - key.trim_start_matches([' ', '\t']).len();
+    let mut text = String::with_capacity(key.len() + value.len() + 1);
+    for (at, letter) in key.char_indices() {
+        let blank_at_edge = at < leading || at >= leading + inner.len();
+        if matches!(letter, '`' | '=') || blank_at_edge {
+            text.push('`');
+        }
+        text.push(letter);
+    }
+    text.push('=');
+    text.push_str(&value.replace('`', "``"));
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metadata_is_quoted_as_rfc_1464_says() {
+        for (key, value, text) in [
+            ("k", "v", "k=v"),
+            ("a=b", "c=d", "a`=b=c=d"),
+            ("a`b", "c`d", "a``b=c``d"),
+            (" k\t", "v", "` k`\t=v"),
+            ("RFC1035-any", "raw=`", "raw=`"),
+            ("consul-network-segment", "", "consul-network-segment="),
+            ("  ", "v", "` ` =v"),
+        ] {
+            assert_eq!(metadata_text(key, value), text);
+        }
+    }
+}

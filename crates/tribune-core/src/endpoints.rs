@@ -1,0 +1,273 @@
+//! The addresses behind a DNS name, for clients that balance load themselves.
+//!
+//! Unlike a DNS answer, an [`EndpointSet`] includes the datacenters that the name would fail over to, so that a client
+//! can fail over without waiting for an update.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+use crate::access::{AuthorizeError, FoundRecords};
+use crate::acl::TokenSecret;
+use crate::dns::{DnsSubject, DomainName, RecordType, SubjectLocation, Zone, parse_subject};
+use crate::federation::SearchScope;
+use crate::ids::{DatacenterName, FoldedName};
+use crate::locality::instance_zone;
+use crate::model::{HealthStatus, SmallMap};
+use crate::prepared_query::{ServiceQuery, matching_instances};
+use crate::state::InstanceView;
+use crate::wan_address::WanAddressUse;
+
+/// Looks up endpoints, on a server or through one.
+#[async_trait]
+pub trait EndpointSource: Send + Sync + 'static {
+    /// Returns the endpoints that `token` may see as soon as their version differs from `known`, or `None` if that has
+    /// not happened after some time.
+    ///
+    /// # Errors
+    ///
+    /// [`AuthorizeError::Call`] if they are unknown, because no datacenter that may have them is reachable.
+    async fn wait_for_endpoints(
+        &self,
+        request: &EndpointRequest,
+        known: Option<u64>,
+        token: &TokenSecret,
+    ) -> Result<Option<EndpointSet>, AuthorizeError>;
+}
+
+/// A lookup, with the DNS settings of the agent that received it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndpointRequest {
+    /// What to look up.
+    pub subject: EndpointSubject,
+    /// Whether other datacenters are reached at their `wan` addresses.
+    pub translates_wan: bool,
+    /// The age after which the cached records of an unreachable datacenter are no longer used.
+    pub max_stale: Option<Duration>,
+}
+
+/// The subject of a lookup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EndpointSubject {
+    /// The names of the local services, without endpoints.
+    ServiceNames,
+    /// The instances of a service.
+    Service {
+        /// The service, and the conditions for its instances.
+        criteria: Box<ServiceQuery>,
+        /// The name of the port, or `None` for the default one.
+        port: Option<SmolStr>,
+        /// The datacenters.
+        scope: EndpointScope,
+    },
+    /// The result of a prepared query, in the given datacenter or else the local one.
+    Query(SmolStr, Option<SmolStr>),
+}
+
+/// The datacenters that a service name refers to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EndpointScope {
+    /// The default failover group, or else the local datacenter.
+    Default,
+    /// One datacenter.
+    Datacenter(SmolStr),
+    /// A sameness group, or all datacenters.
+    Search(SearchScope),
+}
+
+/// The result of a lookup.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct EndpointSet {
+    /// Equal for equal content.
+    pub version: u64,
+    /// The service that was looked up in the local datacenter, or all that [`EndpointSubject::ServiceNames`] found.
+    pub services: Vec<SmolStr>,
+    /// The datacenters in order of preference.
+    pub datacenters: Vec<DatacenterEndpoints>,
+}
+
+/// The usable instances of one datacenter.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct DatacenterEndpoints {
+    /// The datacenter.
+    pub datacenter: DatacenterName,
+    /// Whether it is the one in which the lookup was made.
+    pub is_local: bool,
+    /// The instances, by node and ID.
+    pub endpoints: Vec<ServiceEndpoint>,
+    /// The address of an instance that was omitted because it is not an IP address.
+    pub omitted_host: Option<SmolStr>,
+}
+
+/// An instance that a client can connect to.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ServiceEndpoint {
+    /// Its address. The port is not 0.
+    pub address: SocketAddr,
+    /// Its zone, or empty.
+    pub zone: SmolStr,
+    /// Its share of the requests, at least 1.
+    pub weight: u16,
+}
+
+impl EndpointSubject {
+    /// Parses a DNS name, with or without the domain. Any other text is the name of a service.
+    pub fn parse(name: &str, zone: &Zone) -> Self {
+        let service = |name: &str, tag: Option<SmolStr>, connect, port, scope| {
+            let (service, tags) = (name.to_owned(), tag.into_iter().map(Into::into).collect());
+            let only_passing = zone.only_passing;
+            let criteria = Box::new(ServiceQuery { service, tags, connect, only_passing, ..ServiceQuery::default() });
+            Self::Service { criteria, port, scope }
+        };
+        let Some(parsed) = DomainName::parse(name) else {
+            return service(name, None, false, None, EndpointScope::Default);
+        };
+        let within = zone.split_name(&parsed).map(|(_, labels)| labels).filter(|labels| !labels.is_empty());
+        let labels = within.unwrap_or_else(|| parsed.labels().collect());
+        match parse_subject(&labels, RecordType::SRV).map(|found| (found.subject, found.location)) {
+            Some((DnsSubject::Service { name, tag, connect, port }, location)) => {
+                let scope = match location {
+                    SubjectLocation::Default => EndpointScope::Default,
+                    SubjectLocation::Datacenter(name) => EndpointScope::Datacenter(name),
+                    SubjectLocation::Search(scope) => EndpointScope::Search(scope),
+                };
+                service(&name, tag, connect, port, scope)
+            }
+            Some((DnsSubject::Query(name), SubjectLocation::Default)) => Self::Query(name, None),
+            Some((DnsSubject::Query(name), SubjectLocation::Datacenter(named))) => Self::Query(name, Some(named)),
+            _ => service(&String::from_utf8_lossy(&labels.join(&b'.')), None, false, None, EndpointScope::Default),
+        }
+    }
+}
+
+impl EndpointRequest {
+    /// Returns the instances in `found` that meet `criteria`, for a client in the datacenter `own`. Instances without a
+    /// port, a weight or an IP address are omitted, because clients would reject the whole list.
+    pub fn select(&self, found: &FoundRecords, criteria: &ServiceQuery, own: &DatacenterName) -> DatacenterEndpoints {
+        let (datacenter, is_local) = (found.datacenter.clone(), found.datacenter == *own);
+        let mut selected = DatacenterEndpoints { datacenter, is_local, endpoints: Vec::new(), omitted_host: None };
+        for instance in matching_instances(found.state.view(&found.authority), criteria) {
+            let (node, service) = (&instance.node.value, &instance.service.value);
+            let (host, port) = self.host_and_port(&instance, self.translates_wan && !is_local);
+            let has_warning = counted_status(&instance, criteria) == HealthStatus::Warning;
+            let weight = if has_warning { service.weights.warning } else { service.weights.passing };
+            if port == 0 || weight == 0 {
+                continue;
+            }
+            let Ok(ip) = host.parse::<IpAddr>() else {
+                selected.omitted_host.get_or_insert_with(|| host.into());
+                continue;
+            };
+            let zone = instance_zone(|key| text(&service.meta, key), |key| text(&node.meta, key)).unwrap_or_default();
+            let address = SocketAddr::new(ip.to_canonical(), port);
+            selected.endpoints.push(ServiceEndpoint { address, zone: zone.into(), weight });
+        }
+        selected
+    }
+
+    /// The port is 0 if the instance lacks the requested one.
+    fn host_and_port<'a>(&self, instance: &InstanceView<'a>, uses_wan: bool) -> (&'a str, u16) {
+        let (node, service) = (&instance.node.value, &instance.service.value);
+        let port = match &self.subject {
+            EndpointSubject::Service { port: Some(name), .. } => service.named_port(name).unwrap_or(0),
+            _ if uses_wan => service.wan_port(),
+            EndpointSubject::Service { .. } | EndpointSubject::Query(..) | EndpointSubject::ServiceNames => {
+                service.port
+            }
+        };
+        if !uses_wan {
+            return (instance.address(), port);
+        }
+        let tagged = |tag: &str| service.tagged_addresses.get(tag).map(|tagged| tagged.address.as_str());
+        match WanAddressUse::AnyRecord.select(&service.address, tagged) {
+            "" => (WanAddressUse::AnyRecord.select(&node.address, |tag| text(&node.tagged_addresses, tag)), port),
+            own => (own, port),
+        }
+    }
+}
+
+fn text<'a>(map: &'a SmallMap, key: &str) -> Option<&'a str> {
+    map.get(key).map(SmolStr::as_str)
+}
+
+/// Returns the worst status of the checks that the criteria do not ignore.
+fn counted_status(instance: &InstanceView<'_>, criteria: &ServiceQuery) -> HealthStatus {
+    let is_ignored = |id: FoldedName| criteria.ignore_check_ids.iter().any(|ignored| FoldedName::new(ignored) == id);
+    let checks = instance.node_checks().chain(instance.own_checks()).map(|check| &check.value);
+    let failing = checks.filter(|check| check.status != HealthStatus::Passing && !is_ignored(check.id.folded()));
+    failing.map(|check| check.status).max().unwrap_or(HealthStatus::Passing)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::{
+        Authority, Check, CheckId, Index, InstanceId, NamedPort, Node, NodeName, Registration, ServiceInstance,
+        ServiceName, ServiceWeights, State,
+    };
+
+    fn zone() -> Zone {
+        Zone::new(DomainName::parse("consul").unwrap(), DatacenterName::new("dc1").unwrap())
+    }
+
+    #[test]
+    fn names_are_those_of_dns_with_or_without_the_domain() {
+        let describe = |name| match EndpointSubject::parse(name, &zone()) {
+            EndpointSubject::Service { criteria, port, scope } => {
+                format!("{} {:?} {port:?} {scope:?}", criteria.service, criteria.tags)
+            }
+            other => format!("{other:?}"),
+        };
+        for name in ["web", "web.service", "web.service.consul", "web.consul."] {
+            assert_eq!(describe(name), "web [] None Default");
+        }
+        assert_eq!(describe("v1.web.service.query.port.dc2"), r#"web ["v1"] Some("query") Datacenter("dc2")"#);
+        assert_eq!(describe("near.query"), r#"Query("near", None)"#);
+        assert_eq!(
+            ["consul", "query", "a.b"].map(describe),
+            ["consul", "query", "a.b"].map(|it| format!("{it} [] None Default"))
+        );
+    }
+
+    #[test]
+    fn only_instances_that_a_client_can_use_are_selected() {
+        let mut state = State::default();
+        for (id, address, port, status) in [
+            ("a", "", 1, HealthStatus::Passing),
+            ("b", "10.0.0.2", 2, HealthStatus::Warning),
+            ("c", "10.0.0.3", 3, HealthStatus::Critical),
+            ("d", "db.example", 4, HealthStatus::Passing),
+            ("e", "10.0.0.5", 0, HealthStatus::Passing),
+        ] {
+            let mut service = ServiceInstance::new(InstanceId::new(id).unwrap(), ServiceName::new("web").unwrap());
+            (service.address, service.port, service.weights) =
+                (address.into(), port, ServiceWeights { passing: 5, warning: 2 });
+            if id == "b" {
+                service.meta = vec![("zone".into(), "own".into())].into();
+                service.named_ports = [NamedPort { name: "grpc".into(), port: 9, is_default: false }].into();
+            }
+            let check =
+                Check { service_id: Some(service.id.clone()), ..Check::new(CheckId::new(id).unwrap(), id, status) };
+            let meta = vec![("zone".into(), "of-node".into())].into();
+            let node = Node { meta, ..Node::new(NodeName::new("n").unwrap(), "10.0.0.1") };
+            let registration = Registration { service: Some(service), checks: vec![check], ..Registration::new(node) };
+            state.apply(Index(state.index().0 + 1), &registration.into());
+        }
+        let found = FoundRecords::new(zone().datacenter, Arc::new(state), Authority::Unrestricted);
+        let select = |name| {
+            let subject = EndpointSubject::parse(name, &zone());
+            let request = EndpointRequest { subject, translates_wan: false, max_stale: None };
+            let criteria = ServiceQuery { service: "web".to_owned(), ..ServiceQuery::default() };
+            let selected = request.select(&found, &criteria, &found.datacenter);
+            let lines = selected.endpoints.iter().map(|it| format!("{} {} {}", it.address, it.zone, it.weight));
+            lines.chain(selected.omitted_host.map(Into::into)).collect::<Vec<_>>()
+        };
+        assert_eq!(select("web"), ["10.0.0.1:1 of-node 5", "10.0.0.2:2 own 2", "db.example"]);
+        assert_eq!(select("web.service.grpc.port"), ["10.0.0.2:9 own 2"]);
+    }
+}

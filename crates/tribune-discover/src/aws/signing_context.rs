@@ -1,0 +1,89 @@
+//! Provides reqsign with HTTP, files and hashing, from the libraries that the agent already has.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use reqsign_core::crypto::CryptoProvider;
+use reqsign_core::{Context, Error, FileRead, HttpSend, OsEnv};
+use ring::{digest, hmac};
+use tribune_trust::TrustedCertificates;
+
+/// Maximum size of a response, in bytes.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+/// The metadata services, which a proxy cannot reach.
+const METADATA_HOSTS: &str = "169.254.0.0/16,fd00:ec2::/32,127.0.0.0/8,localhost";
+
+#[derive(Debug, Clone)]
+struct SigningEnvironment(reqwest::Client);
+
+/// Returns a context that trusts the host's CAs, and uses the proxy in `HTTPS_PROXY`.
+pub(super) async fn signing_context() -> Result<Context, String> {
+    // Loading the host's certificates takes disk I/O.
+    let client = tokio::task::spawn_blocking(build_client).await.map_err(|error| error.to_string())?;
+    let own = SigningEnvironment(client.map_err(|error| format!("failed to set up HTTPS: {error}"))?);
+    Ok(Context::new().with_env(OsEnv).with_file_read(own.clone()).with_http_send(own.clone()).with_crypto(own))
+}
+
+fn build_client() -> Result<reqwest::Client, Box<dyn std::error::Error + Send + Sync>> {
+    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(TrustedCertificates::of_host().into_verifier()?))
+        .with_no_client_auth();
+    let variable = |name: &str| std::env::var(name).or_else(|_| std::env::var(name.to_lowercase())).unwrap_or_default();
+    let mut builder = reqwest::Client::builder().tls_backend_preconfigured(tls).no_proxy();
+    if let Ok(proxy) = reqwest::Proxy::https(variable("HTTPS_PROXY")) {
+        let direct = reqwest::NoProxy::from_string(&format!("{METADATA_HOSTS},{}", variable("NO_PROXY")));
+        builder = builder.proxy(proxy.no_proxy(direct));
+    }
+    Ok(builder.redirect(reqwest::redirect::Policy::none()).build()?)
+}
+
+impl HttpSend for SigningEnvironment {
+    async fn http_send(&self, request: http::Request<Bytes>) -> Result<http::Response<Bytes>, Error> {
+        let mut response = self.0.execute(request.try_into().map_err(request_error)?).await.map_err(request_error)?;
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(request_error)? {
+            body.extend_from_slice(&chunk);
+            if body.len() > RESPONSE_BYTES_MAX {
+                return Err(Error::unexpected(format!("the response has more than {RESPONSE_BYTES_MAX} bytes")));
+            }
+        }
+        Ok(http::Response::<reqwest::Body>::from(response).map(|_| body.into()))
+    }
+}
+
+/// Describes a failure by its causes. The URL is omitted, because it can contain a web identity token.
+fn request_error(error: reqwest::Error) -> Error {
+    let error = error.without_url();
+    let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+    Error::unexpected(causes.map(ToString::to_string).collect::<Vec<_>>().join(": "))
+}
+
+impl FileRead for SigningEnvironment {
+    async fn file_read(&self, path: &str) -> Result<Vec<u8>, Error> {
+        tokio::fs::read(path).await.map_err(|error| Error::unexpected(format!("{path}: {error}")))
+    }
+}
+
+impl CryptoProvider for SigningEnvironment {
+    fn sha1(&self, input: &[u8]) -> Result<[u8; 20], Error> {
+        to_array(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, input))
+    }
+
+    fn sha256(&self, input: &[u8]) -> Result<[u8; 32], Error> {
+        to_array(digest::digest(&digest::SHA256, input))
+    }
+
+    fn hmac_sha1(&self, key: &[u8], input: &[u8]) -> Result<[u8; 20], Error> {
+        to_array(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, key), input))
+    }
+
+    fn hmac_sha256(&self, key: &[u8], input: &[u8]) -> Result<[u8; 32], Error> {
+        to_array(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), input))
+    }
+}
+
+fn to_array<const N: usize>(hash: impl AsRef<[u8]>) -> Result<[u8; N], Error> {
+    hash.as_ref().try_into().map_err(|_| Error::unexpected("a hash has the wrong length"))
+}

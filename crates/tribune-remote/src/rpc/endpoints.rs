@@ -1,0 +1,69 @@
+//! `/rpc/endpoints`: a client agent's blocking lookup of the endpoints of a name, for its xDS clients.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use http::Response;
+use serde::{Deserialize, Serialize};
+use tribune_core::acl::TokenSecret;
+use tribune_core::endpoints::{EndpointRequest, EndpointSet, EndpointSource};
+use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName};
+
+use super::server::{refuse_caller, result_response};
+use super::{CallErrorMessage, RpcService, WAIT_MAX, call_server, wait_ms};
+use crate::catalog_cache::CatalogCache;
+use crate::forward::cache_refresher::QUERY_WAIT;
+use crate::forward::error::ForwardError;
+use crate::forward::request::RequestKind;
+use crate::forward::response_body::RemoteBody;
+use crate::forward::target::NodeCall;
+
+/// A request for endpoints, unless they have a known version.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct EndpointsCall {
+    pub(super) request: EndpointRequest,
+    pub(super) known: Option<u64>,
+    pub(super) wait_ms: u64,
+}
+
+/// The [`EndpointSource`] of a client agent.
+pub(crate) struct RemoteEndpoints {
+    pub(crate) own: DatacenterName,
+    /// Provides the transport to the servers.
+    pub(crate) slices: CatalogCache,
+}
+
+#[async_trait]
+impl EndpointSource for RemoteEndpoints {
+    async fn wait_for_endpoints(
+        &self,
+        request: &EndpointRequest,
+        known: Option<u64>,
+        token: &TokenSecret,
+    ) -> Result<Option<EndpointSet>, AuthorizeError> {
+        let kind = if known.is_some() { RequestKind::Wait(QUERY_WAIT) } else { RequestKind::Read };
+        let call = EndpointsCall { request: request.clone(), known, wait_ms: wait_ms(QUERY_WAIT) };
+        let caller = Authority::Bearer(token.clone());
+        let called = call_server(self.slices.transport(), &self.own, NodeCall::Endpoints, &call, kind, &caller).await;
+        let (response, _): (Result<_, CallErrorMessage>, _) =
+            called.map_err(|error| match error.is_unknown_token() {
+                true => AuthorizeError::UnknownToken,
+                false => CallError::from(error).into(),
+            })?;
+        Ok(response.map_err(CallError::from)?)
+    }
+}
+
+impl RpcService {
+    pub(super) async fn answer_endpoints(
+        &self,
+        EndpointsCall { request, known, wait_ms }: EndpointsCall,
+        caller: Authority,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let wait = Duration::from_millis(wait_ms).min(WAIT_MAX);
+        match self.query_executor.endpoints_when_changed(&request, known, wait, &*self.authorizer, caller).await {
+            Ok(set) => result_response(Ok(set)),
+            Err(error) => refuse_caller(error),
+        }
+    }
+}

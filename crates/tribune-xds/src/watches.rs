@@ -1,0 +1,183 @@
+//! The lookups behind subscriptions. All streams that use the same name and token share one, and it ends with the last
+//! of them.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use envoy_types::pb::google::protobuf::Any;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+use tracing::{info, warn};
+use tribune_core::acl::TokenSecret;
+use tribune_core::endpoints::{EndpointSet, EndpointSource};
+use tribune_core::{AuthorizeError, LogThrottle};
+use tribune_net::{ClientConnection, MemoryReservation};
+
+use crate::resources;
+use crate::server::XdsHost;
+
+/// Maximum number of watches. On a client agent each is a request to a server, which allows 16,384 per connection.
+const WATCHES_MAX: usize = 8_192;
+/// The charge for a watch to the memory budget of the client that starts it. It keeps one client from taking them all.
+const WATCH_BYTES: usize = 64 << 10;
+/// Minimum time between two updates of a name.
+const UPDATE_PAUSE: Duration = Duration::from_millis(50);
+/// Average delay before a failed lookup is repeated.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// For an unknown token, the delay doubles up to this value.
+const UNKNOWN_TOKEN_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Maximum number of failed lookups that are logged per minute.
+const LOGGED_FAILURES_MAX: u32 = 10;
+
+/// What is watched.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) struct EndpointWatchKey {
+    /// The resource name, or `None` for the list of services.
+    pub(crate) name: Option<String>,
+    /// The client's token, or `None` for the agent's.
+    pub(crate) token: Option<TokenSecret>,
+}
+
+pub(crate) struct EndpointWatches {
+    host: Arc<dyn XdsHost>,
+    source: Arc<dyn EndpointSource>,
+    table: Mutex<HashMap<EndpointWatchKey, Weak<EndpointWatch>>>,
+    failure_log: Mutex<LogThrottle<Instant>>,
+}
+
+/// A running lookup.
+pub(crate) struct EndpointWatch {
+    /// `None` until the first result. A lookup that fails keeps the last one.
+    pub(crate) latest: watch::Receiver<Option<Arc<EndpointUpdate>>>,
+    key: EndpointWatchKey,
+    watches: Arc<EndpointWatches>,
+    _task: AbortOnDropHandle<()>,
+    _memory: MemoryReservation,
+}
+
+/// One result of a lookup.
+pub(crate) struct EndpointUpdate {
+    pub(crate) set: EndpointSet,
+    /// The assignments by the client's zone. Zones without instances share the entry `None`.
+    encoded: Mutex<HashMap<Option<String>, Arc<Any>>>,
+}
+
+impl EndpointWatches {
+    pub(crate) fn new(host: Arc<dyn XdsHost>, source: Arc<dyn EndpointSource>) -> Self {
+        Self {
+            host,
+            source,
+            table: Mutex::default(),
+            failure_log: Mutex::new(LogThrottle::per_minute(LOGGED_FAILURES_MAX)),
+        }
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.table.lock().len()
+    }
+
+    /// Returns the watch for `key`, and starts it at the expense of `client` if it is not running.
+    pub(crate) fn join(
+        self: &Arc<Self>,
+        key: EndpointWatchKey,
+        client: &ClientConnection,
+        reads: &Arc<Semaphore>,
+    ) -> Result<Arc<EndpointWatch>, Status> {
+        let mut table = self.table.lock();
+        if let Some(running) = table.get(&key).and_then(Weak::upgrade) {
+            return Ok(running);
+        }
+        let memory = client.try_reserve(WATCH_BYTES).filter(|_| table.len() < WATCHES_MAX);
+        let memory = memory.ok_or_else(|| Status::resource_exhausted("this agent watches too many names"))?;
+        let (updates, latest) = watch::channel(None);
+        let _task = AbortOnDropHandle::new(tokio::spawn(self.clone().follow(key.clone(), reads.clone(), updates)));
+        let started =
+            Arc::new(EndpointWatch { latest, key: key.clone(), watches: self.clone(), _task, _memory: memory });
+        table.insert(key, Arc::downgrade(&started));
+        Ok(started)
+    }
+
+    /// Publishes every result of a lookup. Never returns.
+    async fn follow(
+        self: Arc<Self>,
+        EndpointWatchKey { name, token }: EndpointWatchKey,
+        reads: Arc<Semaphore>,
+        updates: watch::Sender<Option<Arc<EndpointUpdate>>>,
+    ) {
+        let (name, mut agent_tokens) = (name.as_deref(), self.host.token_changes());
+        let (mut published, mut has_reported_host) = (None, false);
+        // The delay that followed the previous lookup, if it failed.
+        let mut retry_pause: Option<Duration> = None;
+        loop {
+            agent_tokens.mark_unchanged();
+            let Some(secret) = token.clone().or_else(|| self.host.default_token()) else {
+                sleep(RETRY_PAUSE).await;
+                continue;
+            };
+            // After a failure, the lookup starts again with a read, which does not block.
+            let (request, known) = (self.host.endpoint_request(name), published.filter(|_| retry_pause.is_none()));
+            let lookup = async {
+                sleep(retry_pause.map_or(Duration::ZERO, |it| it.mul_f32(rand::random_range(0.5..1.5)))).await;
+                let _permit = if known.is_none() { reads.acquire().await.ok() } else { None };
+                self.source.wait_for_endpoints(&request, known, &secret).await
+            };
+            let result = tokio::select! {
+                result = lookup => result,
+                Ok(()) = agent_tokens.changed(), if token.is_none() => {
+                    retry_pause = None;
+                    continue;
+                }
+            };
+            if let (Err(error), None) = (&result, retry_pause)
+                && self.failure_log.lock().admit((), Instant::now()).is_some()
+            {
+                info!(name, %error, "failed to look up endpoints for xDS clients");
+            }
+            let changed;
+            (changed, retry_pause) = match result {
+                Ok(changed) => (changed, None),
+                // A token that does not exist has no permissions.
+                Err(AuthorizeError::UnknownToken) => {
+                    let pause = retry_pause.map_or(RETRY_PAUSE, |it| UNKNOWN_TOKEN_PAUSE_MAX.min(it * 2));
+                    (Some(EndpointSet::default()), Some(pause))
+                }
+                // Clients keep what they have.
+                Err(_) => (None, Some(RETRY_PAUSE)),
+            };
+            if let Some(set) = changed.filter(|set| Some(set.version) != published) {
+                let omitted = set.datacenters.iter().find_map(|it| it.omitted_host.as_deref());
+                if let Some(address) = omitted.filter(|_| !has_reported_host) {
+                    warn!(name, address, "omitting instances from xDS that have a hostname instead of an IP address");
+                    has_reported_host = true;
+                }
+                published = Some(set.version);
+                updates.send_replace(Some(Arc::new(EndpointUpdate { set, encoded: Mutex::default() })));
+            }
+            sleep(UPDATE_PAUSE).await;
+        }
+    }
+}
+
+impl Drop for EndpointWatch {
+    fn drop(&mut self) {
+        let mut table = self.watches.table.lock();
+        // A new watch may have taken the key already.
+        if table.get(&self.key).is_some_and(|watch| watch.strong_count() == 0) {
+            table.remove(&self.key);
+        }
+    }
+}
+
+impl EndpointUpdate {
+    /// Returns the assignment for a client in `zone`, which is encoded once for all such clients.
+    pub(crate) fn assignment(&self, name: &str, zone: Option<&str>) -> Arc<Any> {
+        let mut local = self.set.datacenters.iter().filter(|it| it.is_local).flat_map(|it| &it.endpoints);
+        let zone = zone.filter(|zone| local.any(|endpoint| endpoint.zone == *zone));
+        let encode = || Arc::new(resources::assignment(name, &self.set, zone));
+        self.encoded.lock().entry(zone.map(str::to_owned)).or_insert_with(encode).clone()
+    }
+}
