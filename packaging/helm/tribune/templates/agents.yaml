@@ -1,0 +1,61 @@
+{{- if .Values.agents.enabled }}
+{{- $agent := list . "agent" }}
+{{- $config := list (include "tribune.agentConfig" .) .Values.agents.config }}
+{{- $checksum := dict "checksum/config" (include "tribune.configChecksum" $config) }}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- include "tribune.metadata" $agent | nindent 2 }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "tribune.metadata" $agent | nindent 2 }}
+data: {{- include "tribune.configFiles" $config | nindent 2 }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {{- include "tribune.metadata" $agent | nindent 2 }}
+spec:
+  selector:
+    matchLabels: {{- include "tribune.selector" $agent | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "tribune.selector" $agent | nindent 8 }}
+      annotations: {{- merge $checksum .Values.agents.podAnnotations | toYaml | nindent 8 }}
+    spec:
+      {{- include "tribune.pod" (list . .Values.agents "agent") | nindent 6 }}
+      containers:
+        - name: tribune
+          {{- include "tribune.container" (list . .Values.agents) | nindent 10 }}
+          command:
+            - /bin/tribune
+            - agent
+            - -node=$(NODE_NAME)
+            - -advertise=$(HOST_IP)
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: HOST_IP
+              valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+            - name: TRIBUNE_GOSSIP_KEY
+              valueFrom: {secretKeyRef: {name: {{ include "tribune.gossipSecret" . | quote }}, key: key}}
+          ports:
+            - {name: gossip-tcp, containerPort: 8301, hostPort: 8301}
+            - {name: gossip-udp, containerPort: 8301, hostPort: 8301, protocol: UDP}
+            - {name: http, containerPort: 8500, hostPort: 8500}
+            {{- if .Values.xds.enabled }}
+            - {name: xds, containerPort: 8504, hostPort: 8504}
+            {{- end }}
+            - {name: dns-tcp, containerPort: 8600, hostPort: 8600}
+            - {name: dns-udp, containerPort: 8600, hostPort: 8600, protocol: UDP}
+          {{- include "tribune.probes" "/v1/tribune" | nindent 10 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/tribune}
+            - {name: config, mountPath: /consul/config, readOnly: true}
+            - {name: ca, mountPath: /run/tribune-ca, readOnly: true}
+      volumes:
+        - name: data
+          emptyDir: {}
+        - name: config
+          configMap: {name: {{ .Release.Name }}-agent}
+        {{- include "tribune.caVolume" . | nindent 8 }}
+{{- end }}

@@ -1,0 +1,63 @@
+{{- if .Values.server.enabled }}
+{{- $server := list . "server" }}
+{{- $secrets := list (include "tribune.gossipSecret" .) }}
+{{- if not .Values.tls.existingSecret }}
+{{- $secrets = append $secrets (include "tribune.caSecret" .) }}
+{{- end }}
+{{- if .Values.acl.enabled }}
+{{- $secrets = concat $secrets (list (include "tribune.aclSecret" .) (print .Release.Name "-dns-token")) }}
+{{- end }}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- include "tribune.metadata" $server | nindent 2 }}
+---
+# For the init container.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- include "tribune.metadata" $server | nindent 2 }}
+rules:
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: {{ compact $secrets | uniq | toJson }}
+    verbs: [get]
+  # Kubernetes cannot restrict `create` to names.
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [create]
+  {{- if and .Values.wan.enabled (not .Values.wan.address) }}
+  - apiGroups: [""]
+    resources: [services]
+    resourceNames: [{{ .Release.Name }}-wan]
+    verbs: [get]
+  {{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{- include "tribune.metadata" $server | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .Release.Name }}-server}
+{{ include "tribune.subjects" $server }}
+{{- if .Values.acl.enabled }}
+{{- $name := include "tribune.globalName" $server }}
+---
+# For the `kubernetes` auth method.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}
+  labels: {{- include "tribune.labels" $server | nindent 4 }}
+rules:
+  - apiGroups: [""]
+    resources: [serviceaccounts]
+    verbs: [get]
+{{- range $binding, $role := dict $name $name (print $name ":auth-delegator") "system:auth-delegator" }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $binding }}
+  labels: {{- include "tribune.labels" $server | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ quote $role }}}
+{{ include "tribune.subjects" $server }}
+{{- end }}
+{{- end }}
+{{- end }}

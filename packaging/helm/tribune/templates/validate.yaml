@@ -1,0 +1,33 @@
+{{- /* Rules that involve several values. This file renders nothing. */}}
+{{- with .Values }}
+{{- if .server.enabled }}
+  {{- if .externalServers }}
+    {{- fail "externalServers requires server.enabled=false" }}
+  {{- end }}
+  {{- if ne .acl.authMethod "kubernetes" }}
+    {{- fail "acl.authMethod can be changed only with server.enabled=false" }}
+  {{- end }}
+{{- else }}
+  {{- if not .externalServers }}
+    {{- fail "server.enabled=false requires externalServers" }}
+  {{- end }}
+  {{- if not .tls.existingSecret }}
+    {{- fail "server.enabled=false requires tls.existingSecret, with the ca.crt of the external servers" }}
+  {{- end }}
+  {{- if and .agents.enabled (not .gossip.existingSecret) }}
+    {{- fail "agents of external servers require gossip.existingSecret" }}
+  {{- end }}
+  {{- if .wan.enabled }}
+    {{- fail "wan.enabled requires server.enabled" }}
+  {{- end }}
+{{- end }}
+{{- if and (not .wan.enabled) (or .wan.join .wan.address) }}
+  {{- fail "wan.join and wan.address require wan.enabled" }}
+{{- end }}
+{{- if and .wan.enabled (ne .wan.service.type "LoadBalancer") (not .wan.address) }}
+  {{- fail "wan.address is required unless wan.service.type is LoadBalancer" }}
+{{- end }}
+{{- if and .sync.enabled (not .sync.cluster) }}
+  {{- fail "sync.enabled requires sync.cluster, the name of this Kubernetes cluster in the registry" }}
+{{- end }}
+{{- end }}

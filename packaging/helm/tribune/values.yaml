@@ -1,0 +1,116 @@
+# docs/operations/kubernetes.md and docs/operations/kubernetes-sync.md explain these values.
+
+datacenter: dc1
+# Defaults to `datacenter`. Any other name makes this a secondary datacenter.
+primaryDatacenter: ""
+# Tribune's DNS domain.
+domain: consul
+# The cluster's own DNS domain.
+clusterDomain: cluster.local
+
+image:
+  repository: tribune
+  # Defaults to the chart version.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets.
+  pullSecrets: []
+
+server:
+  enabled: true
+  # 1, 3, 5 or 7. Each server needs its own node.
+  replicas: 3
+  storage: 10Gi
+  # Defaults to the cluster's default class.
+  storageClass: ""
+  # Any agent configuration keys. They replace the chart's single values and add to its lists.
+  config: {}
+  resources: {}
+  nodeSelector: {}
+  tolerations: []
+  podAnnotations: {}
+  priorityClassName: ""
+
+# Hostnames or addresses of the servers to use if `server.enabled` is false. Agents join all of them. Logins and the
+# sync use port 8501 of the first one.
+externalServers: []
+
+tls:
+  # A Secret with `ca.crt`, `tls.crt` and `tls.key`. By default, the servers generate a CA.
+  existingSecret: ""
+
+gossip:
+  # A Secret with `key`. By default, the servers generate a key.
+  existingSecret: ""
+
+acl:
+  enabled: true
+  # A Secret with `token`, the initial management token. By default, the servers generate one.
+  existingSecret: ""
+  # The auth method that agents and the sync log in with. Only external servers can have another one.
+  authMethod: kubernetes
+
+ui:
+  enabled: true
+
+dns:
+  # A fixed address for the DNS Service.
+  clusterIP: ""
+
+xds:
+  # Serves xDS on port 8504 of servers and agents.
+  enabled: false
+
+# A client agent on every node. It uses host ports, so the namespace must allow the `privileged` Pod Security level.
+agents:
+  enabled: false
+  config: {}
+  resources: {}
+  nodeSelector: {}
+  tolerations: []
+  podAnnotations: {}
+  priorityClassName: ""
+
+wan:
+  enabled: false
+  # The address or hostname at which other datacenters reach port 8302. Defaults to that of the load balancer.
+  address: ""
+  # The WAN addresses of other datacenters.
+  join: []
+  service:
+    # LoadBalancer, or ClusterIP together with `address`.
+    type: LoadBalancer
+    annotations: {}
+
+# The flags of `tribune-kubernetes sync`.
+sync:
+  enabled: false
+  # Required. The name of this Kubernetes cluster in the registry.
+  cluster: ""
+  # Defaults to k8s-CLUSTER.
+  node: ""
+  # 1, or 2 for a standby.
+  replicas: 1
+  defaultSync: true
+  allowNamespaces: ["*"]
+  denyNamespaces: [kube-system, kube-public]
+  namespaceSuffix: true
+  prefix: ""
+  tag: k8s
+  clusterIPServices: true
+  loadBalancerEndpoints: false
+  nodePortAddress: ExternalFirst
+  # 0s disables the lease.
+  lease: 1h
+  # An existing namespace in which to create a Service for each service of the registry. Empty disables this direction.
+  toNamespace: ""
+  toFilter: ""
+  # ClusterIP or ExternalName.
+  toType: ClusterIP
+  toGrace: 10m
+  logLevel: info
+  resources: {}
+  nodeSelector: {}
+  tolerations: []
+  podAnnotations: {}
+  priorityClassName: ""
