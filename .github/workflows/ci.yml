@@ -40,4 +40,8 @@ jobs:
       options: --init --privileged --shm-size=1g
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-go@v5
+        with:
+          go-version: stable
+      - uses: azure/setup-helm@v4
       - run: .ci/run

@@ -23,11 +23,13 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        script: [consul, deny, docs, faults, federation, nacos, upgrades, packages, simulations, fuzz]
+        script: [cloud, consul, deny, docs, faults, federation, kubernetes, nacos, upgrades, packages, simulations, fuzz]
         include:
           # These need namespaces and mounts. The volumes are there because an overlay file system cannot keep its
           # upper layer on the container's own overlay.
           - script: docs
+            options: --privileged --volume /tmp
+          - script: kubernetes
             options: --privileged --volume /tmp
           - script: packages
             options: --privileged --volume /tmp --volume /var/lib/containers
@@ -39,8 +41,10 @@ jobs:
         with:
           # .ci/upgrades builds older commits.
           fetch-depth: 0
-      - if: matrix.script == 'nacos'
+      - if: matrix.script == 'nacos' || matrix.script == 'cloud'
         uses: actions/setup-go@v5
         with:
           go-version: stable
+      - if: matrix.script == 'kubernetes'
+        uses: mamba-org/setup-micromamba@v2
       - run: .ci/${{ matrix.script }}
