@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 /// The `key=value` pairs of a join string that have not been taken yet.
-pub(crate) struct JoinArguments(BTreeMap<String, String>);
+pub(crate) struct JoinStringPairs(BTreeMap<String, String>);
 
-impl JoinArguments {
+impl JoinStringPairs {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut pairs = BTreeMap::new();
         for word in split_words(text)? {

@@ -11,7 +11,7 @@ use reqsign_core::{Context, ProvideCredentialDyn, SignRequest as _};
 use serde::Deserialize;
 
 use crate::ADDRESSES_MAX;
-use crate::arguments::JoinArguments;
+use crate::arguments::JoinStringPairs;
 use signing_context::signing_context;
 
 /// Instances per request. Each takes about five kilobytes.
@@ -69,7 +69,7 @@ struct Ec2Ipv6Address {
 }
 
 impl AwsInstances {
-    pub(crate) fn parse(arguments: &mut JoinArguments) -> Result<Self, String> {
+    pub(crate) fn parse(arguments: &mut JoinStringPairs) -> Result<Self, String> {
         let (tag_key, tag_value) = (arguments.require("tag_key")?, arguments.require("tag_value")?);
         let address_of: fn(Ec2Instance) -> _ = match arguments.take("addr_type").as_deref() {
             None | Some("private_v4") => |instance| instance.private_ip_address,
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn each_address_type_selects_its_own_field() {
         let read = |kind: &str| {
-            let mut arguments = JoinArguments::parse(&format!("tag_key=a tag_value=b addr_type={kind}")).unwrap();
+            let mut arguments = JoinStringPairs::parse(&format!("tag_key=a tag_value=b addr_type={kind}")).unwrap();
             let mut addresses = Vec::new();
             assert_eq!(AwsInstances::parse(&mut arguments).unwrap().read_page(PAGE, &mut addresses).unwrap(), "n");
             addresses.join(" ")

@@ -6,7 +6,7 @@ use serde_json::Value;
 use tribune_auth::kubernetes::{get_object, pod_cluster};
 
 use crate::ADDRESSES_MAX;
-use crate::arguments::JoinArguments;
+use crate::arguments::JoinStringPairs;
 
 /// The annotation of a pod that holds its gossip port, as a number or as the name of a container port.
 const PORT_ANNOTATION: &str = "consul.hashicorp.com/auto-join-port";
@@ -22,7 +22,7 @@ pub(crate) struct KubernetesPods {
 }
 
 impl KubernetesPods {
-    pub(crate) fn parse(arguments: &mut JoinArguments) -> Result<Self, String> {
+    pub(crate) fn parse(arguments: &mut JoinStringPairs) -> Result<Self, String> {
         let keys = ["kubeconfig", "namespace", "label_selector", "field_selector", "host_network"];
         let values = keys.map(|key| arguments.take(key));
         if values[0].is_some() {

@@ -11,7 +11,7 @@ mod srv;
 
 use std::time::Duration;
 
-use arguments::JoinArguments;
+use arguments::JoinStringPairs;
 use aws::AwsInstances;
 use kubernetes::KubernetesPods;
 pub use kubernetes::pod_address;
@@ -45,7 +45,7 @@ impl JoinSource {
         if let Some(command) = text.trim_start().strip_prefix("exec=") {
             return Ok(Some(Self(DiscoveryProvider::Program(program::parse_command(command)?))));
         }
-        let mut arguments = JoinArguments::parse(text)?;
+        let mut arguments = JoinStringPairs::parse(text)?;
         let provider = match arguments.require("provider")?.as_str() {
             "aws" => DiscoveryProvider::Aws(AwsInstances::parse(&mut arguments)?),
             "k8s" => DiscoveryProvider::Kubernetes(KubernetesPods::parse(&mut arguments)?),

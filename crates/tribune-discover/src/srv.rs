@@ -7,7 +7,7 @@ use hickory_resolver::config::{NameServerConfig, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::RData;
 
-use crate::arguments::JoinArguments;
+use crate::arguments::JoinStringPairs;
 
 pub(crate) struct SrvTargets {
     name: String,
@@ -16,7 +16,7 @@ pub(crate) struct SrvTargets {
 }
 
 impl SrvTargets {
-    pub(crate) fn parse(arguments: &mut JoinArguments) -> Result<Self, String> {
+    pub(crate) fn parse(arguments: &mut JoinStringPairs) -> Result<Self, String> {
         let (service, domain) = (arguments.require("service")?, arguments.require("domain")?);
         let protocol = arguments.take("proto").unwrap_or_else(|| "tcp".to_owned());
         let name_server = arguments.take("nameserver").map(|text| text.parse()).transpose();

@@ -27,7 +27,7 @@ pub(super) const METHOD: &str = "DNS";
 /// Response codes by their number.
 const RESPONSE_CODES: [&str; 6] = ["NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED"];
 /// The labels after which a name can have a datacenter.
-const KEYWORDS: [&str; 5] = ["service", "node", "query", "addr", "connect"];
+const KEYWORDS: [&str; 6] = ["service", "node", "query", "addr", "connect", "port"];
 
 /// Returns the number of a response code.
 pub(super) fn parse_response_code(name: &str) -> Option<u16> {

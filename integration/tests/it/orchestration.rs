@@ -52,15 +52,19 @@ fn a_server_without_an_agent_token_updates_its_node_but_removes_nothing_from_it(
         return skip("its servers need an agent token");
     }
     let mut node = TestNode::start_with(NodeSettings::with_access_control()).unwrap();
+    let writer = node.token("writer", r#"service_prefix "" { policy = "write" } node_prefix "" { policy = "write" }"#);
+    let reader = node.token("reader", r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }"#);
+    let restart_with = |node: &mut TestNode, changes| {
+        node.configure(&changes).unwrap();
+        node.kill().unwrap();
+        node.restart().unwrap();
+    };
+    restart_with(&mut node, json!({"acl": {"tokens": {"default": reader.unwrap()}}}));
     let service = json!({"Node": "scenario", "SkipNodeUpdate": true, "Service": {"Service": "external"}});
-    node.put("/v1/catalog/register", &service).unwrap();
-    let reader = r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
-    let reader = node.token("reader", reader).unwrap();
+    node.put(&format!("/v1/catalog/register?token={}", writer.unwrap()), &service).unwrap();
     // The zone does not count toward the limit of 64 pairs.
     let meta: serde_json::Map<_, _> = (0..64).map(|number| (format!("k{number}"), json!("v"))).collect();
-    let changes = json!({"acl": {"tokens": {"default": reader}}, "node_meta": meta, "locality": {"zone": "a"}});
-    node.configure(&changes).unwrap();
-    node.restart().unwrap();
+    restart_with(&mut node, json!({"node_meta": meta, "locality": {"zone": "a"}}));
     eventually("the node is updated, and the removal is denied", LIMIT, || {
         let zone = &node.json("/v1/catalog/node/scenario")?["Node"]["Meta"]["locality-zone"];
         Ok(zone == "a" && node.log().contains("deregistration blocked by ACLs"))

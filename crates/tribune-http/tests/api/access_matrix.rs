@@ -132,6 +132,7 @@ const CATALOG: &[Row] = &[
     ("GET /v1/tribune/since", "", "node:ill r", Hidden("ill-check")),
     ("GET /v1/tribune/live", "", "", Open),
     ("GET /v1/tribune/ready", "", "", Open),
+    ("PUT /v1/tribune/lease/far?ttl=1h", "", "node:far w", Refused),
     ("DELETE /v1/tribune/lease/far", "", "node:far w", Refused),
     ("GET /v1/tribune/leases", "", "", Same),
     ("GET /v1/tribune/services?indexes", "", "service:db r", Hidden("db")),

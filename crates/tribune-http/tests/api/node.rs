@@ -50,12 +50,15 @@ pub(crate) struct Answer {
     pub(crate) body: Bytes,
 }
 
-/// A leader that renews every session.
+/// A leader that renews every session, and has no node leases.
 struct Renewals;
 
 #[async_trait]
 impl LeaderService for Renewals {
     async fn ask(&self, question: Bytes) -> Result<Bytes, String> {
+        if serde_json::from_slice::<tribune_api::node_lease::NodeLeaseRequest>(&question).is_ok() {
+            return Ok(Bytes::from_static(b"[]"));
+        }
         assert!(SessionRenewal::decode_request(&question).is_some());
         Ok(Bytes::from_static(SessionRenewal::Renewed.as_str().as_bytes()))
     }
