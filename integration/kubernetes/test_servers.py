@@ -175,12 +175,14 @@ class Servers(unittest.TestCase):
 
         # A server with an empty volume generates a new one, which the others reject.
         first, *others = self.release.pods()
+        for name in set(SECRETS) - {"tribune-gossip"}:
+            kube.patch("secrets", "servers", name, metadata={"annotations": {"tribune/generated": None}})
         for pod in others:
             os.utime(pod.volumes["data"].directory / "node-id", (0, 0))
         kube.delete("persistentvolumeclaims", "servers", f"data-{first.name}")
         kubelet.destroy(first)
         for pod in others:
-            until("the rejection", lambda: "generated after" in pod.log("init"), timeout=60)
+            until("the rejection", lambda: "tribune-gossip was generated after" in pod.log("init"), timeout=60)
 
         kube.delete("secrets", "servers", "tribune-gossip")
         kube.create("secrets", "servers", "tribune-gossip", stringData=self.secrets["tribune-gossip"])

@@ -143,7 +143,10 @@ impl DatacenterSecrets<'_> {
         // A server without data cannot tell a new datacenter from one that has lost its Secrets while it was down.
         let generated = secret.annotations().get(GENERATED_KEY).and_then(|text| text.parse::<Timestamp>().ok());
         if generated.zip(self.data_created()?).is_some_and(|(it, data)| SystemTime::from(it) > data + CLOCK_SKEW) {
-            bail!("Secret {name} was generated after this server's data: replace it with the original one");
+            bail!(
+                "Secret {name} was generated after this server's data: replace it with the original one, or remove \
+                 its annotation {GENERATED_KEY} to use it anyway"
+            );
         }
         let data = secret.data.unwrap_or_default();
         let values = keys.map(|key| data.get(key).map(|value| String::from_utf8_lossy(&value.0).into_owned()));
