@@ -100,15 +100,18 @@ fn pod_backends<'a>(spec: &'a ServiceSpec, objects: &'a ServiceObjects) -> Vec<S
     let first_family = spec.ip_families.iter().flatten().next().map_or("IPv4", String::as_str);
     let identity = |it: &'a Endpoint| it.target_ref.as_ref().map(|pod| (&pod.namespace, &pod.name, &pod.uid));
     let (first, second): (Vec<_>, Vec<_>) = objects.slices.iter().partition(|it| it.address_type == first_family);
-    let (mut backends, mut positions) = (Vec::<ServiceBackend<'_>>::new(), BTreeMap::<_, usize>::new());
+    let (mut backends, mut positions) = (Vec::<ServiceBackend<'_>>::new(), BTreeMap::<_, Vec<usize>>::new());
     for slice in first.into_iter().chain(second) {
         let (ports, is_first) = (slice_ports(spec, slice), slice.address_type == first_family);
         for (endpoint, address) in slice.endpoints.iter().filter_map(|it| Some((it, it.addresses.first()?))) {
-            if let Some(&at) = identity(endpoint).and_then(|pod| positions.get(&pod)).filter(|_| !is_first) {
-                backends[at].second_address = Some(address);
+            // A pod that moves between slices is in both for a moment.
+            if let Some(same) = identity(endpoint).and_then(|pod| positions.get(&pod)).filter(|_| !is_first) {
+                same.iter().for_each(|at| backends[*at].second_address = Some(address));
                 continue;
             }
-            positions.extend(identity(endpoint).filter(|_| is_first).map(|pod| (pod, backends.len())));
+            if let Some(pod) = identity(endpoint).filter(|_| is_first) {
+                positions.entry(pod).or_default().push(backends.len());
+            }
             let (ports, readiness, endpoint) = (ports.clone(), readiness_of(endpoint), Some(endpoint));
             backends.push(ServiceBackend { address, second_address: None, ports, readiness, endpoint, is_pod: true });
         }
