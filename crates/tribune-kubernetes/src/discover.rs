@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use anyhow::anyhow;
+use clap::ArgAction::Set;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use kube::api::ListParams;
@@ -26,7 +27,7 @@ pub(crate) struct DiscoverArguments {
     #[arg(long, value_name = "SELECTOR")]
     field_selector: Option<String>,
     /// Prints the address of each pod's host instead of its own.
-    #[arg(long, action = clap::ArgAction::Set, num_args = 0..=1, default_value = "false", default_missing_value = "true")]
+    #[arg(long, action = Set, num_args = 0..=1, default_value = "false", default_missing_value = "true")]
     host_network: bool,
 }
 

@@ -1,5 +1,5 @@
-//! `tribune-kubernetes init`: the init container of a server. Reads or creates the Secrets of the datacenter, and writes
-//! the files that the agent needs.
+//! `tribune-kubernetes init`: the init container of a server. Reads or creates the Secrets of the datacenter, and
+//! writes the files that the agent needs.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;

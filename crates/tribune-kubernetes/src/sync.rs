@@ -199,6 +199,7 @@ impl SyncContext<'_> {
             let meta = [("sync".to_owned(), self.arguments.cluster.clone())].into();
             Ok(LoginRequest { auth_method: method.clone(), bearer_token: token.trim().to_owned(), meta })
         };
+        let on_token = |_: &str| _ = self.is_logged_in.send_replace(true);
         // A token keeps the grants from the time of its login, but the binding rules may have changed since.
         let mut pause = RELOGIN_PAUSE_MIN;
         loop {
@@ -207,7 +208,7 @@ impl SyncContext<'_> {
                 self.status.denied.notified().await;
             };
             tokio::select! {
-                never = self.registry.stay_logged_in(credential, |_| _ = self.is_logged_in.send_replace(true)) => return never,
+                never = self.registry.stay_logged_in(credential, on_token) => return never,
                 () = denied => pause = RELOGIN_PAUSE_MAX.min(pause * 2),
             }
         }
