@@ -23,7 +23,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        script: [cloud, consul, deny, docs, faults, federation, kubernetes, nacos, upgrades, packages, simulations, fuzz]
+        script:
+          [cloud, consul, deny, docs, entry-points, faults, federation, fuzz, kubernetes, nacos, packages, simulations,
+           upgrades]
         include:
           # These need namespaces and mounts. The volumes are there because an overlay file system cannot keep its
           # upper layer on the container's own overlay.

@@ -17,7 +17,7 @@ fn check(has_configuration: bool, has_acl: bool) {
 }
 
 #[test]
-fn default_configuration() {
+fn default_configuration_without_acls() {
     check(false, false);
 }
 
@@ -27,7 +27,7 @@ fn default_configuration_with_acls() {
 }
 
 #[test]
-fn custom_configuration() {
+fn custom_configuration_without_acls() {
     check(true, false);
 }
 
