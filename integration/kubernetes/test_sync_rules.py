@@ -151,13 +151,18 @@ class Rules(SyncTest):
             self.registry.call("DELETE", f"acl/token/{token['AccessorID']}")
         with self.unchanged():
             self.converge()
-        becomes(lambda: len(self.registry.get("acl/tokens?authmethod=kubernetes")), len(restarts))
+        pods = self.release.pods("sync")
+        becomes(lambda: len(self.registry.get("acl/tokens?authmethod=kubernetes")), len(pods))
 
         def errors():
-            return [endpoints_of(pod).metric("errors_total") for pod in self.release.pods("sync")]
+            return [endpoints_of(pod).metric("errors_total") for pod in pods]
+
+        def errors_have_stopped():
+            stays(errors, errors(), seconds=2)
+            return True
 
         # The standby retries every second, so it is waiting for the lock again once its errors have stopped.
-        becomes(lambda: stays(errors, errors(), seconds=2), None)
+        until("both pods to recover", errors_have_stopped, timeout=30)
         self.assertEqual([pod.restarts for pod in self.release.pods("sync")], restarts)
 
     def test_the_standby_is_ready_and_takes_over_at_once_after_sigterm(self):
