@@ -19,6 +19,8 @@ use crate::wire::{AskLeaderCall, AskLeaderReply};
 pub trait LeaderService: Send + Sync {
     /// Returns the response. Called only after a quorum has confirmed this server's leadership since the request
     /// arrived, so [`Replica::state`] includes every write acknowledged before the request.
+    ///
+    /// Requests must be idempotent: if the leadership ends first, the next leader receives the request too.
     async fn ask(&self, question: Bytes) -> Result<Bytes, String>;
 }
 
@@ -31,8 +33,8 @@ impl Replica {
 
     /// Sends a request to the leader's service, locally or remotely. Waits for a leader up to the hold timeout.
     ///
-    /// `NoLeader` means that the request was not delivered. After `Unknown`, the leader may have acted on it or
-    /// reported a failure.
+    /// `NoLeader` means that no leader served the request. After `Unknown`, the leader may have acted on it or reported
+    /// a failure.
     pub async fn ask_leader(&self, question: Bytes) -> Result<Bytes, Error> {
         let hold = self.0.config.rpc_hold_timeout;
         let deadline = Instant::now() + hold;
@@ -67,14 +69,16 @@ impl Replica {
     /// Handles a request if this server is the confirmed leader and has applied all previously acknowledged writes.
     pub(super) async fn answer_as_leader(&self, question: Bytes) -> AskLeaderReply {
         let Some(service) = self.0.leader_service.get() else { return AskLeaderReply::NotLeader };
-        let leads = matches!(self.watch_leadership().current_role(), RaftRole::Leader { .. })
-            && self.confirm_leadership().await;
+        let mut leadership = self.watch_leadership();
+        let leads =
+            matches!(leadership.next_role().await, Some(RaftRole::Leader { .. })) && self.confirm_leadership().await;
         if !leads {
             return AskLeaderReply::NotLeader;
         }
-        match service.ask(question).await {
-            Ok(answer) => AskLeaderReply::Answer(answer),
-            Err(reason) => AskLeaderReply::Failed(reason),
+        tokio::select! {
+            biased;
+            _ = leadership.next_role() => AskLeaderReply::NotLeader,
+            answer = service.ask(question) => answer.map_or_else(AskLeaderReply::Failed, AskLeaderReply::Answer),
         }
     }
 }

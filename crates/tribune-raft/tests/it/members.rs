@@ -10,6 +10,7 @@ use crate::harness::cluster::{Cluster, id, server, try_propose, until};
 use crate::harness::{holds, propose, register};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{
@@ -461,6 +462,33 @@ async fn questions_reach_the_leader_wherever_it_is() {
             cluster.kill(leader).await;
         }
     }
+    cluster.end().await;
+}
+
+/// A service that reports a request and never responds, like that of a server whose leader tasks have ended.
+struct Stalled(Notify);
+
+#[async_trait::async_trait]
+impl LeaderService for Stalled {
+    async fn ask(&self, _: Bytes) -> Result<Bytes, String> {
+        self.0.notify_one();
+        std::future::pending().await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_waits_at_a_stopping_leader_moves_to_the_next_one() {
+    let mut cluster = Cluster::bootstrap(3).await;
+    let (leader, stalled) = (cluster.leader().await, Arc::new(Stalled(Notify::new())));
+    for number in cluster.numbers() {
+        let service: Arc<dyn LeaderService> = if number == leader { stalled.clone() } else { Arc::new(Echo("")) };
+        assert!(cluster.get(number).set_leader_service(service));
+    }
+    let follower = cluster.get(cluster.follower().await).clone();
+    let request = tokio::spawn(async move { follower.ask_leader(Bytes::from_static(b"renew")).await });
+    stalled.0.notified().await;
+    cluster.stop(leader).await;
+    assert_eq!(request.await.unwrap(), Ok(Bytes::from_static(b"renew")));
     cluster.end().await;
 }
 
