@@ -8,6 +8,7 @@ use tribune_api::ApiError;
 use tribune_api::decode::DecodeError;
 use tribune_api::error::{NO_CLUSTER_LEADER, NOT_READY};
 use tribune_core::acl::PermissionDenied;
+use tribune_raft::ClusterAdminError;
 
 use crate::agent_operations::OperationError;
 use crate::response::forwarded_response;
@@ -26,7 +27,7 @@ pub(crate) enum Error {
     Replica(#[from] tribune_raft::Error),
     /// The replica failed to execute an administrative operation.
     #[error(transparent)]
-    Admin(#[from] tribune_raft::ClusterAdminError),
+    Admin(#[from] ClusterAdminError),
     /// The local agent failed to execute the operation.
     #[error(transparent)]
     Agent(#[from] tribune_local::Error),
@@ -56,7 +57,9 @@ impl From<Error> for ApiError {
             Error::Api(error) => error,
             Error::Decode(error) => error.into(),
             Error::Replica(error) => from_replica(error),
-            Error::Admin(tribune_raft::ClusterAdminError::NoLeader(_)) => Self::server_error(NO_CLUSTER_LEADER),
+            Error::Admin(error @ (ClusterAdminError::NoLeader(_) | ClusterAdminError::Stopped(_))) => {
+                Self::server_error(NO_CLUSTER_LEADER).with_detail(error)
+            }
             Error::Admin(error) => Self::server_error(error.to_string()),
             Error::Agent(error) => from_agent(error),
             Error::Operation(OperationError::BadRequest(text)) => Self::bad_request(text),
@@ -74,13 +77,13 @@ fn from_replica(error: tribune_raft::Error) -> ApiError {
         Busy, Denied, Deposed, DiskFull, Lags, NoLeader, NotUnderstood, Stopped, TokenDeleted, TooLong, Unknown,
     };
     match error {
-        NoLeader(_) | Deposed(_) => ApiError::server_error(NO_CLUSTER_LEADER).with_detail(error),
+        NoLeader(_) | Deposed(_) | Stopped(_) => ApiError::server_error(NO_CLUSTER_LEADER).with_detail(error),
         Lags(_) => ApiError::server_error(NOT_READY).with_detail(error),
         Denied(denied) => denied.into(),
         TokenDeleted => ApiError::new(403, error.to_string()),
         TooLong(_) => ApiError::new(413, error.to_string()),
         Busy => ApiError::new(429, error.to_string()),
-        Unknown(_) | DiskFull { .. } | NotUnderstood { .. } | Stopped(_) => ApiError::server_error(error.to_string()),
+        Unknown(_) | DiskFull { .. } | NotUnderstood { .. } => ApiError::server_error(error.to_string()),
     }
 }
 
@@ -106,7 +109,7 @@ fn from_agent(error: tribune_local::Error) -> ApiError {
     }
 }
 
-/// A response extension for errors caused by a missing leader or by a server that has not caught up with it. The
+/// A response extension for errors caused by a missing leader, or by a server that lags behind it or is stopping. The
 /// request had no effect, and another server may succeed.
 #[derive(Debug, Clone, Copy)]
 pub struct LeaderlessResponse;
@@ -153,15 +156,20 @@ mod tests {
     }
 
     #[test]
-    fn clients_know_the_words_and_the_log_knows_the_reason() {
+    fn errors_that_another_server_may_not_have_allow_failover() {
         let waited = Duration::from_secs(7);
-        for (error, said, noted) in [
-            (tribune_raft::Error::NoLeader(waited), "No cluster leader", "no leader was found within 7s"),
-            (tribune_raft::Error::Lags(waited), "Not ready to serve consistent reads", "has not caught up"),
-        ] {
-            let told = ApiError::from(Error::from(error));
-            assert_eq!((told.status, told.message.as_str()), (500, said));
-            assert!(told.detail.unwrap().contains(noted));
+        let cases: [(Error, _, _); 4] = [
+            (tribune_raft::Error::NoLeader(waited).into(), "No cluster leader", "no leader was found within 7s"),
+            (tribune_raft::Error::Lags(waited).into(), "Not ready to serve consistent reads", "has not caught up"),
+            (tribune_raft::Error::Stopped("disk failed".into()).into(), "No cluster leader", "disk failed"),
+            (ClusterAdminError::Stopped("disk failed".into()).into(), "No cluster leader", "disk failed"),
+        ];
+        for (error, message, detail) in cases {
+            let response = error.into_response();
+            assert!(response.extensions().get::<LeaderlessResponse>().is_some(), "{detail}");
+            let error = response.extensions().get::<ApiError>().unwrap();
+            assert_eq!((error.status, error.message.as_str()), (500, message));
+            assert!(error.detail.as_ref().unwrap().contains(detail));
         }
     }
 }

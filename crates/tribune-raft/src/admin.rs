@@ -58,7 +58,7 @@ pub enum ClusterAdminError {
     /// The step may still take effect. Check the server list before retrying.
     #[error("the outcome is unknown, the change may still take effect: {0}")]
     Unknown(String),
-    /// This replica has stopped.
+    /// This replica has stopped. Nothing was changed.
     #[error("the replica has stopped: {0}")]
     Stopped(String),
 }

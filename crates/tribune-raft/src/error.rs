@@ -58,7 +58,8 @@ pub enum Error {
         /// Bytes that must be free before anything is written.
         needed: u64,
     },
-    /// This replica has stopped for the given reason. Nothing was written; fix the cause and restart the server.
+    /// This replica has stopped for the given reason. Nothing was written, so it is safe to retry on another
+    /// server.
     #[error("the replica has stopped: {0}")]
     Stopped(String),
 }

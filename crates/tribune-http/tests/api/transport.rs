@@ -5,6 +5,7 @@ use std::io::Read;
 use flate2::read::GzDecoder;
 use http::Request;
 use tribune_api::EntrySettings;
+use tribune_core::{Authority, CallError, Catalog, ReadConsistency, Topic};
 use tribune_http::REQUEST_BYTES_MAX;
 
 use crate::node::TestNode;
@@ -80,4 +81,25 @@ async fn presentation_is_the_same_everywhere() {
     let plain = TestNode::start().await;
     assert_eq!(plain.get("/v1/catalog/datacenters").await.text(), "[\"dc1\"]");
     assert_eq!(plain.get("/v1/catalog/datacenters?pretty").await.text(), "[\n    \"dc1\"\n]\n");
+}
+
+#[tokio::test]
+async fn a_stopping_server_sends_its_clients_to_another_one() {
+    let node = TestNode::start().await;
+    node.replica.shutdown().await;
+    for (method, uri, body) in [
+        ("GET", "/v1/kv/key", ""),
+        ("GET", "/v1/kv/key?consistent", ""),
+        ("GET", "/v1/health/service/web?index=1&wait=1s&consistent", ""),
+        ("GET", "/v1/snapshot", ""),
+        ("PUT", "/v1/kv/key", "value"),
+        ("PUT", "/v1/txn", r#"[{"KV":{"Verb":"set","Key":"key"}}]"#),
+        ("PUT", "/v1/catalog/register", r#"{"Node":"other","Address":"10.0.0.2"}"#),
+        ("PUT", "/v1/session/renew/00000000-0000-0000-0000-000000000001", ""),
+    ] {
+        let response = node.ask(Request::builder().method(method).uri(uri), body).await;
+        assert_eq!(response.said(), (500, "No cluster leader"), "{method} {uri}");
+    }
+    let read = Catalog::read(&node.replica, &Topic::Nodes, ReadConsistency::Default, &Authority::Unrestricted).await;
+    assert_eq!(read.err(), Some(CallError::NotSent("No cluster leader".to_owned())));
 }

@@ -192,7 +192,7 @@ impl Replica {
         self.0.raft.trigger().transfer_leader(to).await.map_err(|_| self.stopped_error())?;
         match self.0.raft.wait(Some(timeout)).current_leader(to, "leadership is transferred").await {
             Ok(_) => Ok(()),
-            Err(WaitError::ShuttingDown) => Err(self.stopped_error().into()),
+            Err(WaitError::ShuttingDown) => Err(ClusterAdminError::Unknown(self.stopped_error().to_string())),
             Err(WaitError::Timeout(..)) => {
                 Err(ClusterAdminError::Unknown("the transfer target did not become leader in time".to_owned()))
             }

@@ -129,10 +129,17 @@ pub(super) fn is_known(authority: &Authority) -> Result<(), CallError> {
 impl From<Error> for CallError {
     fn from(error: Error) -> Self {
         match error {
-            // Another server may have a leader or have caught up with it. Clients match on this text.
-            Error::NoLeader(_) | Error::Lags(_) => Self::NotSent("No cluster leader".to_owned()),
+            // Another server may succeed. Clients match on this text.
+            Error::NoLeader(_) | Error::Lags(_) | Error::Deposed(_) | Error::Stopped(_) => {
+                Self::NotSent("No cluster leader".to_owned())
+            }
             Error::Unknown(reason) => Self::Unknown(reason),
-            other => Self::Refused(other.to_string()),
+            Error::Denied(_)
+            | Error::TokenDeleted
+            | Error::Busy
+            | Error::TooLong(_)
+            | Error::NotUnderstood { .. }
+            | Error::DiskFull { .. } => Self::Refused(error.to_string()),
         }
     }
 }

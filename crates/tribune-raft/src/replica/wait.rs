@@ -42,26 +42,20 @@ impl Replica {
             }
             Box::pin(self.read(consistency)).await
         };
-        let result = tokio::select! {
+        tokio::select! {
             biased;
             error = self.0.watches.next_failure() => Err(error),
             result = read => result,
-        };
-        // Callers fail over to another server after `NoLeader`, which is also the remedy for a stopped one.
-        result.map_err(|error| if matches!(error, Error::Stopped(_)) { self.leader_lost_error() } else { error })
+        }
     }
 
     /// Ends all waits because this server is stopping.
     pub(super) fn end_waits(&self) {
         if !self.leader_status().known_leader {
-            self.0.watches.fail_waits(self.leader_lost_error());
+            self.0.watches.fail_waits(Error::NoLeader(self.0.config.rpc_hold_timeout));
         }
         self.0.watches.close();
         self.history().end_waits();
-    }
-
-    fn leader_lost_error(&self) -> Error {
-        Error::NoLeader(self.0.config.rpc_hold_timeout)
     }
 }
 
