@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_that_another_server_may_not_have_allow_failover() {
+    fn retryable_errors_are_marked_leaderless_and_keep_their_reason() {
         let waited = Duration::from_secs(7);
         let cases: [(Error, _, _); 4] = [
             (tribune_raft::Error::NoLeader(waited).into(), "No cluster leader", "no leader was found within 7s"),

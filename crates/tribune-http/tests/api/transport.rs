@@ -84,7 +84,7 @@ async fn presentation_is_the_same_everywhere() {
 }
 
 #[tokio::test]
-async fn a_stopping_server_sends_its_clients_to_another_one() {
+async fn a_stopped_replica_reports_no_leader() {
     let node = TestNode::start().await;
     node.replica.shutdown().await;
     for (method, uri, body) in [
