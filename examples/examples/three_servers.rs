@@ -33,7 +33,8 @@ async fn main() -> anyhow::Result<()> {
     println!("servers in the datacenter: {}", peers.value.join(", "));
 
     // The client retries a failed read on the next server, so no failover code is needed here.
-    let (web, leader) = (health::service("web").passing(), status::leader());
+    let web = health::service("web").passing();
+    let leader = status::leader();
     for _ in 0..QUERIES {
         let found = client.query(&web).await?;
         let leads = client.query(&leader).await.map(|answer| answer.value).unwrap_or_default();

@@ -28,7 +28,8 @@ pub struct Browser {
 impl Browser {
     /// Starts Chromium, or returns `None` if it is not installed. Writes its log to `folder`.
     pub fn start(folder: &Path) -> Option<Result<Self>> {
-        let (program, _) = (Client::find("chromedriver")?, Client::find("chromium")?);
+        let program = Client::find("chromedriver")?;
+        let _ = Client::find("chromium")?;
         Some(Self::start_driver(&program, folder))
     }
 

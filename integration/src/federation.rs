@@ -246,9 +246,11 @@ impl Federation {
 }
 
 fn check_reaches(from: &TestCluster, number: usize, to: &TestCluster) -> Result<()> {
-    let (node, datacenter) = (from.name(number), to.datacenter());
+    let node = from.name(number);
+    let datacenter = to.datacenter();
     let answer = from.get(number, &format!("/v1/catalog/nodes?dc={datacenter}"))?;
-    let (status, text) = (answer.status, answer.text());
+    let status = answer.status;
+    let text = answer.text();
     ensure!(status == 200 && text.contains(&to.name(0)), "{node} does not reach {datacenter}: {status} {text}");
     Ok(())
 }

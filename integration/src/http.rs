@@ -189,7 +189,8 @@ fn dechunk(mut rest: &[u8]) -> Result<Vec<u8>> {
     loop {
         let line = rest.windows(2).position(|window| window == b"\r\n").context("response truncated inside a chunk")?;
         let size = usize::from_str_radix(std::str::from_utf8(&rest[..line])?.trim(), 16)?;
-        let (from, to) = (line + 2, line + 2 + size);
+        let from = line + 2;
+        let to = line + 2 + size;
         if size == 0 {
             return Ok(body);
         }

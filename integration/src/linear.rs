@@ -124,7 +124,8 @@ impl<'a, M: Model> Search<'a, M> {
 
     /// Adds the orders that are one call longer.
     fn extend(&mut self, order: &PartialOrder<M::State>) {
-        let (history, PartialOrder { done, state, assumed }) = (self.history, order);
+        let history = self.history;
+        let PartialOrder { done, state, assumed } = order;
         let next_answer = history[self.answered[done.in_a_row]].answered;
         // Calls whose intervals touch count as concurrent.
         let apply =

@@ -103,12 +103,14 @@ impl Link {
     /// Opens a link at `address` to the same ports of `target`.
     pub fn open(address: Ipv4Addr, target: Ipv4Addr, forwards: &[ForwardedPort]) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        let (condition, silenced) = (LinkCondition::Open, BTreeSet::new());
+        let condition = LinkCondition::Open;
+        let silenced = BTreeSet::new();
         let open = LinkState { condition, silenced, delay: Duration::ZERO, epoch: 0, version: 0 };
         let (state, states) = watch::channel(open);
         let counters = Arc::new(LinkCounters::default());
         for forward in forwards {
-            let (from, to) = ((address, forward.port).into(), (target, forward.port).into());
+            let from = (address, forward.port).into();
+            let to = (target, forward.port).into();
             let listener = runtime.block_on(tokio::net::TcpListener::bind(from))?;
             // The runtime owns these tasks and shuts down with the link.
             runtime.spawn(stream::forward(listener, from, to, states.clone(), counters.clone()));
@@ -283,7 +285,8 @@ mod tests {
     #[test]
     fn a_link_is_silent_only_for_the_silenced_sources() {
         let (_backend, link, entry) = linked();
-        let (own, other) = ([Ipv4Addr::LOCALHOST.into()], [Host::loopback().address.into()]);
+        let own = [Ipv4Addr::LOCALHOST.into()];
+        let other = [Host::loopback().address.into()];
         link.silence(&other).unwrap();
         assert_eq!(ask(entry, LIMIT).unwrap(), "behind");
         link.silence(&own).unwrap();

@@ -64,11 +64,14 @@ impl Network {
 
     /// Adds the machines. On failure, everything created so far is torn down.
     fn filled(mut self, count: usize) -> Result<Self> {
-        let (bridge, own) = (bridge(self.number), address(self.number, OWN));
+        let bridge = bridge(self.number);
+        let own = address(self.number, OWN);
         run("ip", &["-batch", "-"], &format!("addr add {own}/24 dev {bridge}\nlink set {bridge} up\n"))?;
         for at in 0..count {
-            let (name, last) = (namespace(self.number, at), u8::try_from(at + 1)?);
-            let (near, address) = (format!("tv{}x{at}", self.number), address(self.number, last));
+            let name = namespace(self.number, at);
+            let last = u8::try_from(at + 1)?;
+            let near = format!("tv{}x{at}", self.number);
+            let address = address(self.number, last);
             run("ip", &["netns", "add", &name], "")?;
             let wrapper = ["ip", "netns", "exec", &name].map(str::to_owned).to_vec();
             self.hosts.push(Host { address, wrapper });

@@ -78,7 +78,8 @@ impl CertificateAuthority {
     fn issue_for(&self, role: &str, datacenter: &str, [from, to]: [SystemTime; 2]) -> Result<CertificateFiles> {
         let number = self.issued.fetch_add(1, Ordering::Relaxed);
         let stem = self.folder.path().join(format!("{number}-{datacenter}-{role}"));
-        let (authority, key) = (self.folder.path().join(CERTIFICATE), self.folder.path().join(KEY));
+        let authority = self.folder.path().join(CERTIFICATE);
+        let key = self.folder.path().join(KEY);
         let signer = KeyPair::from_pem(&fs::read_to_string(key)?)?;
         let issuer = Issuer::from_ca_cert_pem(&fs::read_to_string(&authority)?, signer)?;
         let mut params = CertificateParams::new(vec![format!("{role}.{datacenter}.consul")])?;
@@ -99,9 +100,12 @@ impl CertificateAuthority {
         let number = self.issued.fetch_add(1, Ordering::Relaxed);
         let folder = self.folder.path().join(number.to_string());
         fs::create_dir(&folder)?;
-        let (authority, key) = (self.folder.path().join(CERTIFICATE), self.folder.path().join(KEY));
-        let (role_flag, dc_flag) = (format!("-{role}"), format!("-dc={datacenter}"));
-        let (ca_flag, key_flag) = (format!("-ca={}", authority.display()), format!("-key={}", key.display()));
+        let authority = self.folder.path().join(CERTIFICATE);
+        let key = self.folder.path().join(KEY);
+        let role_flag = format!("-{role}");
+        let dc_flag = format!("-dc={datacenter}");
+        let ca_flag = format!("-ca={}", authority.display());
+        let key_flag = format!("-key={}", key.display());
         run(&self.program, &folder, &["tls", "cert", "create", &role_flag, &dc_flag, &ca_flag, &key_flag])?;
         let stem = format!("{datacenter}-{role}-consul-0");
         Ok(CertificateFiles {
@@ -125,7 +129,8 @@ impl CertificateFiles {
 fn run(program: &Program, folder: &Path, arguments: &[&str]) -> Result<()> {
     let said = Command::new(program.path()?).args(arguments).current_dir(folder).output()?;
     if !said.status.success() {
-        let (out, error) = (String::from_utf8_lossy(&said.stdout), String::from_utf8_lossy(&said.stderr));
+        let out = String::from_utf8_lossy(&said.stdout);
+        let error = String::from_utf8_lossy(&said.stderr);
         bail!("`{}` failed ({}): {out}{error}", arguments.join(" "), said.status);
     }
     Ok(())

@@ -55,7 +55,8 @@ impl Program {
     /// Returns the port value that makes this build choose a free port: `"auto"`, or 0 in builds that predate it.
     pub(crate) fn any_port(&self) -> Result<Value> {
         static KNOWN: Mutex<BTreeMap<PathBuf, Value>> = Mutex::new(BTreeMap::new());
-        let (path, mut known) = (self.path()?, KNOWN.lock().unwrap_or_else(PoisonError::into_inner));
+        let path = self.path()?;
+        let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
         if !known.contains_key(&path) {
             let keys = Command::new(&path).args(["validate", "-keys"]).output();
             let keys = keys.with_context(|| format!("failed to start {}", path.display()))?;

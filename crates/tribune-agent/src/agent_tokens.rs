@@ -262,7 +262,8 @@ impl AgentTokenStore {
     /// Returns the tokens whose configuration change has no effect because a persisted token overrides it.
     fn overruled(&self, sources: &TokenSources, configured: &AgentTokenSet) -> Vec<AgentTokenPurpose> {
         let is_overruled = |kind: &AgentTokenPurpose| {
-            let (old, new) = (sources.configured.get(*kind), configured.get(*kind));
+            let old = sources.configured.get(*kind);
+            let new = configured.get(*kind);
             old != new && sources.set.get(kind).is_some_and(|kept| kept.as_ref() != new)
         };
         let kept = sources.set.keys().filter(|_| self.file.is_some());

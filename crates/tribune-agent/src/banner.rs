@@ -18,7 +18,8 @@ pub fn startup_banner(settings: &Settings, daemon: &Daemon) -> String {
     let is_server = settings.cluster.is_server();
     let founds_alone = settings.cluster.bootstraps_alone() && !settings.is_dev;
     let segment = if is_server { "<all>" } else { "<default>" };
-    let (encrypted, secured) = (settings.cluster.gossip_key.is_some(), daemon.node.parts.security.uses_tls());
+    let encrypted = settings.cluster.gossip_key.is_some();
+    let secured = daemon.node.parts.security.uses_tls();
     let auto_encrypt = settings.tls.issues_certificates || settings.tls.awaits_certificate;
     let lines = [
         ("Version", format!("'{}'", version::TRIBUNE)),

@@ -167,7 +167,8 @@ impl Config {
         }
         let entries = self.sources.iter().flatten().filter_map(|source| source.value.block_entries()).flatten();
         let written = entries.filter(|(name, _)| kind.keys().contains(&name.to_ascii_lowercase().as_str()));
-        let (mut definitions, mut mistakes) = (Vec::new(), Vec::new());
+        let mut definitions = Vec::new();
+        let mut mistakes = Vec::new();
         for (_, node) in written {
             let (read, misunderstood) = definition::read(kind, node);
             definitions.extend(read);

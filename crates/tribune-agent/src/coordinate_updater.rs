@@ -65,7 +65,8 @@ impl CoordinateUpdater {
     }
 
     async fn update_coordinate(&mut self, measured: &[PeerRoundTrip], seed: u64) -> Result<(), CallError> {
-        let (catalog, reader) = (&*self.catalog, &self.authorizer.reader());
+        let catalog = &*self.catalog;
+        let reader = &self.authorizer.reader();
         let stored = read_coordinate(catalog, reader, self.node.as_str()).await?;
         let locator =
             self.locator.get_or_insert_with(|| stored.map(CoordinateEstimator::starting_at).unwrap_or_default());
@@ -150,7 +151,8 @@ mod tests {
             let name = NodeName::new(name).unwrap();
             CoordinateUpdater::new(Arc::new(replica.clone()), Arc::new(tribune_local::OwnAuthority), name)
         };
-        let (mut first, mut second) = (updater("n1"), updater("n2"));
+        let mut first = updater("n1");
+        let mut second = updater("n2");
         for seed in 0..200 {
             first.run_round(&[("n2".to_owned(), Duration::from_millis(40))], seed).await;
             second.run_round(&[("n1".to_owned(), Duration::from_millis(40))], seed + 1000).await;

@@ -300,13 +300,16 @@ impl Daemon {
     ) -> anyhow::Result<()> {
         let RunningRole::Server(server, federation) = self.node.parts.role.clone() else { return Ok(()) };
         let forwarder = federation.as_ref().map(|federation| federation.forwarder.clone());
-        let (authorizer, catalog) = (self.node.parts.authorizer.clone(), Arc::new(server.replica.clone()));
+        let authorizer = self.node.parts.authorizer.clone();
+        let catalog = Arc::new(server.replica.clone());
         if authorizer.default_policy().is_some() {
             let initial_management = settings.acl.initial_management.clone();
-            let (own, configured_primary) = (settings.datacenter.clone(), settings.primary_datacenter.clone());
+            let own = settings.datacenter.clone();
+            let configured_primary = settings.primary_datacenter.clone();
             let kubernetes = settings.acl.kubernetes.clone();
             let config = AclDutiesConfig { own, configured_primary, initial_management, kubernetes };
-            let (duties, stop) = (AclDuties::new(server.replica.clone(), config), self.stop_leading.clone());
+            let duties = AclDuties::new(server.replica.clone(), config);
+            let stop = self.stop_leading.clone();
             self.tasks.spawn(async move {
                 duties.run(stop).await;
                 "the leader's ACL task"
@@ -321,13 +324,15 @@ impl Daemon {
         if let Some(federation) = &federation {
             federation.spawn_tasks(server.replica.clone(), &mut self.tasks, &self.stop_leading);
             if rpc_service.has_access_control() {
-                let (replica, tokens) = (server.replica.clone(), self.node.parts.tokens.clone());
+                let replica = server.replica.clone();
+                let tokens = self.node.parts.tokens.clone();
                 let token = Arc::new(move || tokens.load().get(AgentTokenPurpose::Replication).cloned());
                 let primary = settings.primary_datacenter.clone();
                 federation.replicate_acl(replica, primary, token, &mut self.tasks, self.stop_leading.clone());
             }
         }
-        let (frontend, stop) = (self.node.parts.frontend.clone(), self.stop_serving.clone());
+        let frontend = self.node.parts.frontend.clone();
+        let stop = self.stop_serving.clone();
         let nacos = self.node.parts.nacos.as_ref().map(|nacos| nacos.server.clone());
         let context = NodeListenerContext {
             settings,

@@ -166,7 +166,9 @@ fn check_marker(path: &Path, datacenter: &DatacenterName, consul: Option<&Path>)
         consul.map(|consul| consul::copy_identity(consul, path)).transpose()?;
         return write_atomically(&path.join(MARKER_FILE), DataDirMarker::json_for(datacenter.as_str()), OPEN_MODE);
     };
-    let (format, found, expected) = (marker.format, marker.datacenter, datacenter.as_str());
+    let format = marker.format;
+    let found = marker.datacenter;
+    let expected = datacenter.as_str();
     ensure!(
         format == FORMAT,
         RejectedDataDir(format!(

@@ -155,8 +155,10 @@ impl LogHandle {
     }
 
     fn write_event(&self, event: &Event<'_>) {
-        let (level, target) = (*event.metadata().level(), event.metadata().target());
-        let (mut words, now) = (LogRecord::from_event(event), Zoned::now());
+        let level = *event.metadata().level();
+        let target = event.metadata().target();
+        let mut words = LogRecord::from_event(event);
+        let now = Zoned::now();
         for monitor in self.0.monitors.load().iter().filter(|monitor| level <= monitor.level) {
             // If the queue is full, the monitor is too slow and misses the line.
             let _ = monitor.lines.try_send(words.format_line(monitor.form, &now, level, target).into());

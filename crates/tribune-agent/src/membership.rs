@@ -135,7 +135,8 @@ pub(crate) fn is_server(member: &Gossiped) -> bool {
 /// Returns the role of the member whose name or address is among a certificate's `names`. Servers take precedence.
 pub(crate) fn role_of_host(members: &[Gossiped], names: &[String]) -> Option<PeerRole> {
     let is_named = |member: &&Gossiped| {
-        let (node, address) = (member.name.to_lowercase(), member.address.ip().to_string());
+        let node = member.name.to_lowercase();
+        let address = member.address.ip().to_string();
         // A node name is often the first label of the hostname.
         let bears = |name: &String| *name == node || *name == address || name.split('.').next() == Some(node.as_str());
         member.status != MemberStatus::Left && names.iter().any(bears)

@@ -196,7 +196,8 @@ impl RunningNode {
     /// Returns the WAN member list of an unfederated node: only itself, if it is a server.
     fn members_without_federation(&self) -> Vec<MemberBody> {
         let RunningRole::Server(..) = &self.parts.role else { return Vec::new() };
-        let (mut own, settings) = (self.api_member(), self.settings.load());
+        let mut own = self.api_member();
+        let settings = self.settings.load();
         own.name = format!("{}.{}", own.name, settings.datacenter);
         own.port = settings.network.wan.map_or(0, |wan| wan.port());
         own.tags.insert(ALONE_TAG.to_owned(), "1".to_owned());
@@ -255,7 +256,8 @@ impl RunningNode {
         };
         let node = AgentApiConfig { name: settings.identity.name.clone(), waits: config.waits, seed };
         let authorizer = &self.parts.authorizer;
-        let (tokens, name) = (self.parts.tokens.clone(), &settings.identity.name);
+        let tokens = self.parts.tokens.clone();
+        let name = &settings.identity.name;
         let renewal = self.parts.security.certificate_renewal(&settings, &self.parts.lan_pool, tokens.clone());
         let agent_authorizer: Arc<dyn Authorizer> =
             Arc::new(AgentAuthorizer::new(authorizer.clone(), tokens, name).with_renewal(renewal));
@@ -290,7 +292,8 @@ impl RunningNode {
             write_networks: settings.http.allow_write_from.clone(),
             cross_site_guard: CrossSiteGuard::new(&settings),
         };
-        let (api, sessions) = (self.parts.frontend.clone().into_page_api(), self.ui_sessions.clone());
+        let api = self.parts.frontend.clone().into_page_api();
+        let sessions = self.ui_sessions.clone();
         let ui = settings.ui_path.clone().map(|path| WebInterface::new(api, sessions, &settings, path));
         self.parts.frontend.set_backend(rules, backend, ui, self.parts.takeover.participant.clone());
     }
@@ -416,7 +419,8 @@ impl AgentOperations for RunningNode {
 
     async fn set_token(&self, name: &str, secret: Option<TokenSecret>) -> Result<(), OperationError> {
         let unknown = || OperationError::NotFound(format!("Token {name:?} is unknown"));
-        let (kind, tokens) = (AgentTokenPurpose::parse(name).ok_or_else(unknown)?, self.parts.tokens.clone());
+        let kind = AgentTokenPurpose::parse(name).ok_or_else(unknown)?;
+        let tokens = self.parts.tokens.clone();
         let setting = tokio::task::spawn_blocking(move || tokens.set(kind, secret));
         setting.await.map_err(host_error)?.map_err(host_error)
     }

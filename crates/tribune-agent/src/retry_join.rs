@@ -67,7 +67,8 @@ impl PoolJoiner {
     /// Joins the addresses at which no member is alive. Servers that started together may have found each other only in
     /// groups that are too small to elect a leader.
     async fn join_unknown_addresses(&self) {
-        let (mut addresses, members) = (self.resolve_names(&self.joining.retry_join).await, self.pool.members());
+        let mut addresses = self.resolve_names(&self.joining.retry_join).await;
+        let members = self.pool.members();
         addresses
             .retain(|address| !members.iter().any(|it| it.address == *address && it.status == MemberStatus::Alive));
         if !addresses.is_empty() {

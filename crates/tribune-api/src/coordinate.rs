@@ -81,7 +81,9 @@ impl TryFrom<&CoordinateBody> for coordinate::Coordinate {
     fn try_from(place: &CoordinateBody) -> Result<Self, ApiError> {
         let vec: [f64; DIMENSIONS] =
             place.vec.as_slice().try_into().map_err(|_| ApiError::server_error("incompatible coordinate"))?;
-        let (error, adjustment, height) = (place.error, place.adjustment, place.height);
+        let error = place.error;
+        let adjustment = place.adjustment;
+        let height = place.height;
         let place = Self { vec, error, adjustment, height };
         if place.is_valid() { Ok(place) } else { Err(ApiError::bad_request("invalid coordinate")) }
     }

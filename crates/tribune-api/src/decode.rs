@@ -179,7 +179,8 @@ impl ObjectDecoder {
             if !self.left.iter().any(|(name, _)| name.len() == key.len()) {
                 continue;
             }
-            let (mut matching, mut is_ambiguous) = (None, false);
+            let mut matching = None;
+            let mut is_ambiguous = false;
             self.left.retain_mut(|(name, value)| {
                 let matches = name.eq_ignore_ascii_case(key);
                 if matches && !value.is_null() {

@@ -51,7 +51,8 @@ pub fn parse(text: &str, source: &str, format: ConfigFormat) -> Result<ConfigNod
 }
 
 fn json_error(source: &Arc<str>, error: &serde_json::Error) -> Diagnostic {
-    let (line, column) = (error.line() as u32, error.column() as u32);
+    let line = error.line() as u32;
+    let column = error.column() as u32;
     let whole = error.to_string();
     let message = whole.split(" at line ").next().unwrap_or(&whole);
     SourceLocation { source: source.clone(), line, column }.diagnostic(format!("invalid JSON: {message}"))
@@ -289,7 +290,8 @@ impl ConfigParser<'_> {
                 self.skip_bytes(length);
                 break;
             }
-            let (length, line) = (line.len(), line.trim_end_matches('\r').to_owned());
+            let length = line.len();
+            let line = line.trim_end_matches('\r').to_owned();
             self.skip_bytes(length);
             self.take_char('\n');
             lines.push(line);

@@ -242,7 +242,8 @@ impl PastChangeBody {
 
     /// Builds the marker for a gap in the history.
     pub fn gap(cursor: String, time: Timestamp) -> Self {
-        let (kind, what) = ("gap".to_owned(), "incomplete".to_owned());
+        let kind = "gap".to_owned();
+        let what = "incomplete".to_owned();
         Self { cursor, time: format_rfc3339_millis(time), kind, what, ..Self::default() }
     }
 }

@@ -34,7 +34,8 @@ impl<'a> MaintenanceParameters<'a> {
     /// not drain the whole node.
     pub fn from_query(query: &'a QueryParameters) -> Result<Self, ApiError> {
         let node = query.get_non_empty("node").ok_or_else(|| ApiError::bad_request("Missing node name"))?;
-        let (service_id, reason) = (query.get("service-id"), query.get("reason").unwrap_or_default());
+        let service_id = query.get("service-id");
+        let reason = query.get("reason").unwrap_or_default();
         if service_id == Some("") {
             return Err(ApiError::bad_request("Missing service ID"));
         }

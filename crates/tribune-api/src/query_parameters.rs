@@ -147,7 +147,8 @@ impl QueryParameters {
     /// Parses the options common to all reads. Fails if they are invalid or conflict.
     pub fn read_options(&self, waits: WaitLimits) -> Result<ReadOptions, ApiError> {
         self.refuse_enterprise()?;
-        let (index, wait) = (self.parse_index()?, self.parse_wait(waits)?);
+        let index = self.parse_index()?;
+        let wait = self.parse_wait(waits)?;
         let max_stale = self.parse_max_stale()?;
         let stale = self.has_flag("stale") || max_stale.is_some();
         let consistency = match (stale, self.has_flag("consistent")) {
@@ -303,7 +304,8 @@ fn percent_decode(text: &str, plus_is_blank: bool) -> Option<String> {
         out.push(match byte {
             b'%' => {
                 let digit = |byte: u8| char::from(byte).to_digit(16);
-                let (high, low) = (digit(bytes.next()?)?, digit(bytes.next()?)?);
+                let high = digit(bytes.next()?)?;
+                let low = digit(bytes.next()?)?;
                 u8::try_from(high * 16 + low).ok()?
             }
             b'+' if plus_is_blank => b' ',

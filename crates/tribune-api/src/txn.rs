@@ -80,7 +80,9 @@ impl Serialize for TxnResultJson<'_> {
             }
             TxnResult::Check { node, check, service } => {
                 let indexes = (check.created.0, check.modified.0);
-                let (node, check, service) = (node.as_str(), &check.value, service.as_deref());
+                let node = node.as_str();
+                let check = &check.value;
+                let service = service.as_deref();
                 let secrets = SecretVisibility::Masked;
                 out.serialize_entry("Check", &CheckJson { node, check, service, indexes, secrets })?;
             }

@@ -162,7 +162,8 @@ fn passwords_are_shown_only_to_those_who_run_checks_of_nodes_without_an_agent() 
         let checks: Vec<_> = view.node(node).unwrap().checks().map(CheckJson::from).collect();
         serde_json::to_value(checks).unwrap()[0]["Definition"].clone()
     };
-    let (plain, external) = (shown("plain"), shown("external"));
+    let plain = shown("plain");
+    let external = shown("external");
     assert_eq!(plain["HTTP"], "http://u:***@h/?token=***");
     assert_eq!(plain["Header"], serde_json::json!({"Accept": ["*/*"], "Authorization": ["***"]}));
     assert_eq!(external["HTTP"], "http://u:PW@h/?token=PW");
@@ -196,7 +197,8 @@ fn agent_checks() {
         .collect();
     checks.sort_by(|a, b| a.0.id.cmp(&b.0.id));
     let shown = checks.iter().map(|(check, service)| {
-        let (service, secrets) = (*service, SecretVisibility::Masked);
+        let service = *service;
+        let secrets = SecretVisibility::Masked;
         (check.id.as_str(), CheckJson { node: "n1", check, service, indexes: (0, 0), secrets })
     });
     assert_golden("agent-checks.json", json::object_to_vec(shown, Layout::Pretty).expect("JSON"));

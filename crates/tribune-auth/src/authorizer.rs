@@ -54,7 +54,8 @@ pub struct CatalogAuthorizer {
 impl CatalogAuthorizer {
     /// Creates an authorizer on a catalog that holds the whole state, such as a server's replica.
     pub fn new(catalog: Arc<dyn Catalog>, scope: AccessScope) -> Self {
-        let (known, shared) = (Cache::new(TOKENS_MAX), Cache::new(RIGHTS_MAX));
+        let known = Cache::new(TOKENS_MAX);
+        let shared = Cache::new(RIGHTS_MAX);
         Self {
             catalog,
             scope,

@@ -105,7 +105,8 @@ impl DenialCounter {
             }
             let granted = token.map(|token| state.acl().rules_of(token, scope.datacenter.as_str())).unwrap_or_default();
             let rights = |default| Rights::new(default, granted.iter().flat_map(|granted| granted.rules.iter()));
-            let (strict, actual) = (rights(DefaultPolicy::Deny), rights(scope.default));
+            let strict = rights(DefaultPolicy::Deny);
+            let actual = rights(scope.default);
             refusals.forget(|row| {
                 let rights = if row.is_dry_run { &strict } else { &actual };
                 let is_old = now.duration_since(Timestamp(row.last.load(Ordering::Relaxed))) > KEPT;
@@ -130,7 +131,8 @@ impl AccessObserver for TokenObserver {
             && !covers(strict, resource, name, access)
             && self.refusals.count(resource, name, access, true)
         {
-            let (token, permission) = (&self.label, Permission::new(resource, name, access));
+            let token = &self.label;
+            let permission = Permission::new(resource, name, access);
             info!(token, %permission, "default_policy = \"deny\" would deny this request: see tribune acl status");
         }
     }
@@ -182,7 +184,9 @@ impl RefusalRow {
             ("by", if is_dry_run { "dry-run" } else { "policy" }),
         ];
         let metric = metrics::counter!("tribune.acl.refusals", &labels);
-        let (names, count, last) = (ArcSwap::default(), AtomicU64::new(0), AtomicU64::new(0));
+        let names = ArcSwap::default();
+        let count = AtomicU64::new(0);
+        let last = AtomicU64::new(0);
         Self { resource, access, is_dry_run, metric, names, count, last }
     }
 

@@ -35,7 +35,8 @@ pub enum TokenReviewError {
 /// Returns the cluster in which this process runs, with the pod's current token.
 pub async fn pod_cluster() -> Result<KubernetesCluster, String> {
     let variable = |name| std::env::var(name).map_err(|_| format!("not running in a pod: {name} is not set"));
-    let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
+    let host = variable("KUBERNETES_SERVICE_HOST")?;
+    let port = variable("KUBERNETES_SERVICE_PORT")?;
     let host = if host.contains(':') { format!("https://[{host}]:{port}") } else { format!("https://{host}:{port}") };
     let read = async |path| tokio::fs::read_to_string(path).await.map_err(|error| format!("{path}: {error}"));
     let token = TokenSecret::new(read(POD_TOKEN_FILE).await?.trim());
@@ -131,7 +132,8 @@ async fn call_api<T: DeserializeOwned>(
     body: Option<&Value>,
     bytes_max: usize,
 ) -> Result<Option<T>, String> {
-    let (url, method) = (api_url(cluster, path), if body.is_some() { Method::POST } else { Method::GET });
+    let url = api_url(cluster, path);
+    let method = if body.is_some() { Method::POST } else { Method::GET };
     let request = guarded_request(method, &url, &cluster.authorities).await?.bearer_auth(cluster.token.expose_secret());
     match read_response(body.into_iter().fold(request, |request, body| request.json(body)), bytes_max).await? {
         (StatusCode::NOT_FOUND, _) => Ok(None),

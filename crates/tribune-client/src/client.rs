@@ -68,7 +68,8 @@ impl Client {
 
     fn with_endpoints(config: Config, endpoints: Vec<AgentEndpoint>) -> Self {
         let fallback_cache = Mutex::new(FallbackCache::new(config.fallback_responses_max));
-        let (preferred, budget) = (AtomicUsize::new(0), Mutex::new(RetryBudget::default()));
+        let preferred = AtomicUsize::new(0);
+        let budget = Mutex::new(RetryBudget::default());
         Self { inner: Arc::new(ClientInner { config, endpoints, preferred, budget, fallback_cache }) }
     }
 
@@ -182,7 +183,8 @@ impl Client {
     pub(crate) async fn try_each_agent(&self, request: &ApiRequest) -> Result<RawResponse, AttemptError> {
         let endpoints = &self.inner.endpoints;
         let first = self.inner.preferred.load(Ordering::Relaxed);
-        let (mut last, mut rest_min) = (None, Duration::MAX);
+        let mut last = None;
+        let mut rest_min = Duration::MAX;
         for number in (first..endpoints.len()).chain(0..first) {
             let permit = match endpoints[number].try_acquire() {
                 Ok(permit) => permit,

@@ -118,7 +118,8 @@ impl AgentEndpoint {
             return agent.send(request).await.map_err(|error| invalid_request(&error));
         }
         builder.send().await.map_err(|error| {
-            let (address, reason) = (self.address.clone(), root_cause(&error));
+            let address = self.address.clone();
+            let reason = root_cause(&error);
             if error.is_connect() {
                 AttemptError::NotDone(AttemptFailure::Connect { address, reason })
             } else {
@@ -129,7 +130,8 @@ impl AgentEndpoint {
 
     async fn send_for_response(&self, request: &ApiRequest) -> Result<RawResponse, AttemptError> {
         let response = self.send_for_head(request).await?;
-        let (status, headers) = (response.status(), response.headers().clone());
+        let status = response.status();
+        let headers = response.headers().clone();
         let limit = if status.is_success() { self.response_bytes_max } else { ERROR_TEXT_BYTES_MAX };
         let (body, whole) = self.read_body(response, limit).await?;
         if status == StatusCode::NOT_FOUND && request.not_found_is_empty && body.is_empty() {
@@ -159,7 +161,8 @@ impl AgentEndpoint {
                 }
                 Ok(None) => return Ok((body.freeze(), true)),
                 Err(error) => {
-                    let (address, reason) = (self.address.clone(), root_cause(&error));
+                    let address = self.address.clone();
+                    let reason = root_cause(&error);
                     return Err(AttemptError::OutcomeUnknown(AttemptFailure::ConnectionLost { address, reason }));
                 }
             }

@@ -21,7 +21,8 @@ impl InProcessAgent {
     }
 
     pub(crate) async fn send(&self, request: reqwest::Request) -> Result<reqwest::Response, http::Error> {
-        let (path, query) = (request.url().path(), request.url().query());
+        let path = request.url().path();
+        let query = request.url().query();
         let target = query.map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
         let body = request.body().and_then(reqwest::Body::as_bytes).map(Bytes::copy_from_slice);
         let mut passed = Request::builder().method(request.method()).uri(target).body(body.unwrap_or_default())?;

@@ -118,7 +118,8 @@ async fn watch_until_lost<T>(
 where
     T: DeserializeOwned + Send + 'static,
 {
-    let (mut changes, mut failures) = (watch(), 0);
+    let mut changes = watch();
+    let mut failures = 0;
     while let Some(change) = changes.next().await {
         match change {
             Ok(answer) if holds(&answer.value) => failures = 0,

@@ -60,7 +60,8 @@ fn trusted_certificates(files: &[Vec<u8>]) -> Result<TrustedCertificates, Error>
     if files.is_empty() {
         return Ok(TrustedCertificates::of_host());
     }
-    let (mut trusted, mut only_p521) = (TrustedCertificates::default(), true);
+    let mut trusted = TrustedCertificates::default();
+    let mut only_p521 = true;
     for file in files {
         let found = CertificateDer::pem_slice_iter(file).collect::<Result<Vec<_>, _>>();
         let found = found.map_err(|error| Error::InvalidConfig(format!("CA certificate: {error}")))?;

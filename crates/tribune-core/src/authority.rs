@@ -237,7 +237,8 @@ mod tests {
     fn bearer(secret: &str, level: AccessLevel) -> Authority {
         let rights = Rights::new(DefaultPolicy::Deny, [&Rule::prefix(Resource::Node, "", level)]);
         let accessor = Some(AclId::new("6ba7b810-9dad-11d1-80b4-00c04fd430c8").unwrap());
-        let (secret, rights) = (TokenSecret::new(secret), Arc::new(rights));
+        let secret = TokenSecret::new(secret);
+        let rights = Arc::new(rights);
         Authority::Token(Arc::new(TokenAuthority { accessor, ..TokenAuthority::configured(secret, rights) }))
     }
 

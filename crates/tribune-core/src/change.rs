@@ -376,7 +376,8 @@ mod tests {
             let rights = Arc::new(Rights::new(DefaultPolicy::Deny, &rules));
             Authority::Token(Arc::new(TokenAuthority::configured(TokenSecret::new("s"), rights)))
         };
-        let (node, service) = (NodeName::new("n").unwrap(), ServiceName::new("web").unwrap());
+        let node = NodeName::new("n").unwrap();
+        let service = ServiceName::new("web").unwrap();
         let check = Change::Check {
             node: node.clone(),
             check: CheckId::new("c").unwrap(),

@@ -258,9 +258,11 @@ mod tests {
 
     #[test]
     fn a_distance_is_points_heights_and_corrections() {
-        let (a, b) = (place(0.010, 0.001, 0.0), place(-0.020, 0.002, 0.0));
+        let a = place(0.010, 0.001, 0.0);
+        let b = place(-0.020, 0.002, 0.0);
         assert_eq!(a.distance_to(&b).as_micros(), 33_000);
-        let (a, b) = (place(0.010, 0.001, 0.002), place(-0.020, 0.002, -0.005));
+        let a = place(0.010, 0.001, 0.002);
+        let b = place(-0.020, 0.002, -0.005);
         assert_eq!(a.distance_to(&b).as_micros(), 30_000);
         // An adjustment that would make the distance negative is left out.
         let a = place(0.010, 0.001, -1.0);
@@ -295,7 +297,8 @@ mod tests {
             }
         }
         let from = nodes[0].coordinate();
-        let (near, far) = (nodes[1].coordinate(), nodes[3].coordinate());
+        let near = nodes[1].coordinate();
+        let far = nodes[3].coordinate();
         let mut sorted = vec![None, Some(&far), Some(&near)];
         sort_by_distance(&from, &mut sorted, |place| *place);
         assert_eq!(sorted, [Some(&near), Some(&far), None]);

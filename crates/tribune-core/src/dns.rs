@@ -189,7 +189,8 @@ fn resolve_at_depth(
     let Some(target) = parse_subject(&labels, question.record_type) else {
         return DnsResolution::Answer(unknown());
     };
-    let (subject, is_local) = (target.subject, target.location.is_local(&zone.datacenter));
+    let subject = target.subject;
+    let is_local = target.location.is_local(&zone.datacenter);
     let needs_no_records = matches!(subject, DnsSubject::Address(_) | DnsSubject::Unsupported);
     match target.location {
         SubjectLocation::Default => lookup.resolve_with_failover(subject),

@@ -150,7 +150,8 @@ impl fmt::Display for GoDuration {
 }
 
 fn write_decimal(f: &mut fmt::Formatter<'_>, nanos: u64, unit: u64, name: &str) -> fmt::Result {
-    let (whole, rest) = (nanos / unit, nanos % unit);
+    let whole = nanos / unit;
+    let rest = nanos % unit;
     if rest == 0 {
         return write!(f, "{whole}{name}");
     }

@@ -117,7 +117,8 @@ impl EndpointSubject {
     /// Parses a DNS name, with or without the domain. Any other text is the name of a service.
     pub fn parse(name: &str, zone: &Zone) -> Self {
         let service = |name: &str, tag: Option<SmolStr>, connect, port, scope| {
-            let (service, tags) = (name.to_owned(), tag.into_iter().map(Into::into).collect());
+            let service = name.to_owned();
+            let tags = tag.into_iter().map(Into::into).collect();
             let only_passing = zone.only_passing;
             let criteria = Box::new(ServiceQuery { service, tags, connect, only_passing, ..ServiceQuery::default() });
             Self::Service { criteria, port, scope }
@@ -147,10 +148,12 @@ impl EndpointRequest {
     /// Returns the instances in `found` that meet `criteria`, for a client in the datacenter `own`. Instances without a
     /// port, a weight or an IP address are omitted, because clients would reject the whole list.
     pub fn select(&self, found: &FoundRecords, criteria: &ServiceQuery, own: &DatacenterName) -> DatacenterEndpoints {
-        let (datacenter, is_local) = (found.datacenter.clone(), found.datacenter == *own);
+        let datacenter = found.datacenter.clone();
+        let is_local = found.datacenter == *own;
         let mut selected = DatacenterEndpoints { datacenter, is_local, endpoints: Vec::new(), omitted_host: None };
         for instance in matching_instances(found.state.view(&found.authority), criteria) {
-            let (node, service) = (&instance.node.value, &instance.service.value);
+            let node = &instance.node.value;
+            let service = &instance.service.value;
             let (host, port) = self.host_and_port(&instance, self.translates_wan && !is_local);
             let has_warning = counted_status(&instance, criteria) == HealthStatus::Warning;
             let weight = if has_warning { service.weights.warning } else { service.weights.passing };
@@ -170,7 +173,8 @@ impl EndpointRequest {
 
     /// The port is 0 if the instance lacks the requested one.
     fn host_and_port<'a>(&self, instance: &InstanceView<'a>, uses_wan: bool) -> (&'a str, u16) {
-        let (node, service) = (&instance.node.value, &instance.service.value);
+        let node = &instance.node.value;
+        let service = &instance.service.value;
         let port = match &self.subject {
             EndpointSubject::Service { port: Some(name), .. } => service.named_port(name).unwrap_or(0),
             _ if uses_wan => service.wan_port(),

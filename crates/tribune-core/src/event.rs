@@ -137,7 +137,9 @@ mod tests {
     use super::*;
 
     fn event(node: &str, service: &str, tag: &str) -> Event {
-        let (node_filter, service_filter, tag_filter) = (node.into(), service.into(), tag.into());
+        let node_filter = node.into();
+        let service_filter = service.into();
+        let tag_filter = tag.into();
         Event { name: "deploy".into(), node_filter, service_filter, tag_filter, ..Event::default() }
     }
 

@@ -81,8 +81,8 @@ impl<F: FnMut(&[u8]) -> bool> Fuzzer<F> {
         let at = usize::from(u16::from_le_bytes([at_low, at_high])) % (input.len() + 1);
         let pick = usize::from(u16::from_le_bytes([pick_low, pick_high]));
         let (before, after) = input.split_at(at);
-        let (token, donor) =
-            (&self.tokens[pick % self.tokens.len()], &self.seeds[usize::from(value) % self.seeds.len()]);
+        let token = &self.tokens[pick % self.tokens.len()];
+        let donor = &self.seeds[usize::from(value) % self.seeds.len()];
         let (start, end, replacement) = match kind % 8 {
             0 => (at, at + 1, vec![after.first().unwrap_or(&0) ^ (1 << (value % 8))]),
             1 => (at, at + 1, vec![value]),

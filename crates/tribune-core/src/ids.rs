@@ -53,7 +53,8 @@ impl FoldedName {
 /// for each, which musl implements byte by byte.
 #[inline]
 pub(crate) fn compare_names(name: &str, other: &str) -> Ordering {
-    let (mut own, mut others) = (name.as_bytes(), other.as_bytes());
+    let mut own = name.as_bytes();
+    let mut others = other.as_bytes();
     while let (Some((word, rest)), Some((other_word, other_rest))) =
         (own.split_first_chunk(), others.split_first_chunk())
     {

@@ -267,7 +267,8 @@ mod tests {
 
     #[test]
     fn a_restore_restarts_the_leases_that_it_keeps() {
-        let (Datacenter(old), mut timers) = (Datacenter::new(&[session(1, 10)]), LeaseTimers::default());
+        let Datacenter(old) = Datacenter::new(&[session(1, 10)]);
+        let mut timers = LeaseTimers::default();
         timers.follow_state(&old, Duration::ZERO);
         let mut restored = State::from_records(old.records().map(|record| record.rebased_to(Index(9)))).unwrap();
         restored.take_over_from(&old, Index(9), Some(crate::state::RestoreMark { at: Index(9), ..Default::default() }));
@@ -312,7 +313,8 @@ mod tests {
     #[test]
     fn a_new_leader_gives_everybody_the_full_time() {
         let datacenter = Datacenter::new(&[session(1, 10)]);
-        let (mut old, mut new) = (LeaseTimers::default(), LeaseTimers::default());
+        let mut old = LeaseTimers::default();
+        let mut new = LeaseTimers::default();
         old.follow_state(&datacenter.0, Duration::ZERO);
         new.follow_state(&datacenter.0, SECOND * 19);
         assert_eq!(old.next_deadline(), Some(SECOND * 20));

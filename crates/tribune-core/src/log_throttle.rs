@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn each_subject_is_told_of_once_per_interval() {
-        let (mut throttle, begun) = (LogThrottle::new(INTERVAL, 1, 32), Duration::ZERO);
+        let mut throttle = LogThrottle::new(INTERVAL, 1, 32);
+        let begun = Duration::ZERO;
         assert_eq!(throttle.admit(1, begun), Some(0));
         assert_eq!(throttle.admit(1, begun + INTERVAL / 2), None);
         assert_eq!(throttle.admit(2, begun + INTERVAL / 2), Some(1));
@@ -81,7 +82,8 @@ mod tests {
 
     #[test]
     fn however_many_subjects_come_there_are_few_lines() {
-        let (mut throttle, begun) = (LogThrottle::new(INTERVAL, 1, 32), Duration::ZERO);
+        let mut throttle = LogThrottle::new(INTERVAL, 1, 32);
+        let begun = Duration::ZERO;
         let mut lines = |now| (0..10_000).filter_map(|it| throttle.admit(it, now)).collect::<Vec<_>>();
         assert_eq!(lines(begun).len(), 32);
         assert_eq!(lines(begun + INTERVAL).iter().sum::<u64>(), 10_000 - 32);

@@ -370,8 +370,10 @@ mod tests {
 
     #[test]
     fn a_replaced_node_is_marked_as_failed_whatever_becomes_of_its_replacement() {
-        let (mut state, all) = (State::default(), Authority::unrestricted());
-        let (replaced, absent) = (member("a", Liveness::Alive), member("b", Liveness::Alive));
+        let mut state = State::default();
+        let all = Authority::unrestricted();
+        let replaced = member("a", Liveness::Alive);
+        let absent = member("b", Liveness::Alive);
         settle(&mut state, &[replaced.clone(), absent]);
         let failure = mark_failed(&replaced, state.view(&all).node("a")).unwrap();
         for liveness in [Liveness::Alive, Liveness::Failed, Liveness::Left] {

@@ -91,7 +91,8 @@ pub struct Node {
 impl Node {
     /// Creates a node with only a name and an address.
     pub fn new(name: NodeName, address: impl Into<SmolStr>) -> Self {
-        let (tagged_addresses, meta) = (SmallMap::default(), SmallMap::default());
+        let tagged_addresses = SmallMap::default();
+        let meta = SmallMap::default();
         Self { name, id: SmolStr::default(), address: address.into(), tagged_addresses, meta }
     }
 }

@@ -61,7 +61,9 @@ impl NodeLeaseTimers {
     pub fn follow_state(&mut self, view: View<'_>, now: Duration) {
         let mut known = std::mem::take(&mut self.0);
         for (node, ttl) in view.nodes().filter_map(|node| Some((node.node(), lease_ttl(node)?))) {
-            let (key, name, modified) = (node.value.name.folded(), node.value.name.clone(), node.modified);
+            let key = node.value.name.folded();
+            let name = node.value.name.clone();
+            let modified = node.modified;
             let running = known.remove(&key).filter(|timer| timer.modified == modified);
             let new = NodeLeaseTimer { node: name, ttl, renewed: now, modified, has_expired: false };
             self.0.insert(key, running.unwrap_or(new));
@@ -124,7 +126,8 @@ mod tests {
     }
 
     fn leased(checks: Vec<Check>) -> (State, NodeLeaseTimers) {
-        let (mut state, mut timers) = (State::default(), NodeLeaseTimers::default());
+        let mut state = State::default();
+        let mut timers = NodeLeaseTimers::default();
         let node = Node::new(NodeName::new("n").unwrap(), "10.0.0.1");
         apply(&mut state, &Registration { checks, ..Registration::new(node) }.into());
         set_lease(&mut state, Some(TTL));

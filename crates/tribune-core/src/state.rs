@@ -180,7 +180,8 @@ impl State {
 
     /// Records a link change. It appears only in the history, so no topic is touched.
     fn set_datacenter_link(&mut self, datacenter: &DatacenterName, is_cut: bool) -> CommandEffect {
-        let (touched, datacenter) = (Vec::new(), datacenter.clone());
+        let touched = Vec::new();
+        let datacenter = datacenter.clone();
         if self.is_cut_off(&datacenter) == is_cut {
             return CommandEffect { outcome: CommandOutcome::Unchanged, touched, changes: Vec::new() };
         }

@@ -81,7 +81,8 @@ mod tests {
             State::from_records(state.records()).unwrap()
         };
         let first = TakeoverState::default();
-        let (archived, running) = (first.resumed_on(ActiveRegistry::Tribune), first.paused());
+        let archived = first.resumed_on(ActiveRegistry::Tribune);
+        let running = first.paused();
         for (old, expected) in [(with(running), running), (State::default(), archived)] {
             let mut restored = with(archived);
             restored.take_over_from(&old, Index(2), None);

@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn default_tags_do_not_hide_a_configured_address() {
-        let (plain, public) = ("10.2.0.6", "198.51.100.6");
+        let plain = "10.2.0.6";
+        let public = "198.51.100.6";
         for (wan, wan_ipv4, expected) in [(public, plain, public), (plain, public, public), (plain, plain, plain)] {
             let tags = [("wan", wan), ("wan_ipv4", wan_ipv4)];
             let tagged = |tag: &str| tags.iter().find(|(name, _)| *name == tag).map(|(_, address)| *address);

@@ -34,7 +34,9 @@ impl JoinStringPairs {
 }
 
 pub(crate) fn split_words(text: &str) -> Result<Vec<String>, String> {
-    let (mut words, mut word, mut is_quoted) = (Vec::new(), None::<String>, false);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut is_quoted = false;
     let mut letters = text.chars();
     while let Some(letter) = letters.next() {
         match letter {

@@ -70,7 +70,8 @@ struct Ec2Ipv6Address {
 
 impl AwsInstances {
     pub(crate) fn parse(arguments: &mut JoinStringPairs) -> Result<Self, String> {
-        let (tag_key, tag_value) = (arguments.require("tag_key")?, arguments.require("tag_value")?);
+        let tag_key = arguments.require("tag_key")?;
+        let tag_value = arguments.require("tag_value")?;
         let address_of: fn(Ec2Instance) -> _ = match arguments.take("addr_type").as_deref() {
             None | Some("private_v4") => |instance| instance.private_ip_address,
             Some("public_v4") => |instance| instance.ip_address,
@@ -82,19 +83,23 @@ impl AwsInstances {
                 "only service=ec2 is built in; use \"exec=discover -q addrs provider=aws …\" instead".to_owned()
             );
         }
-        let (id, secret) = (arguments.take("access_key_id"), arguments.take("secret_access_key"));
+        let id = arguments.take("access_key_id");
+        let secret = arguments.take("secret_access_key");
         if id.is_some() != secret.is_some() {
             return Err("access_key_id and secret_access_key must be given together".to_owned());
         }
-        let (region, endpoint) = (arguments.take("region"), arguments.take("endpoint"));
+        let region = arguments.take("region");
+        let endpoint = arguments.take("endpoint");
         Ok(Self { tag_key, tag_value, region, endpoint, access_key: id.zip(secret), address_of })
     }
 
     pub(crate) async fn discover(&self) -> Result<Vec<String>, String> {
         let context = signing_context().await?;
         let region = self.find_region(&context).await?;
-        let (credential, signer) = (self.find_credential(&context, &region).await?, RequestSigner::new("ec2", &region));
-        let (mut addresses, mut next) = (Vec::new(), String::new());
+        let credential = self.find_credential(&context, &region).await?;
+        let signer = RequestSigner::new("ec2", &region);
+        let mut addresses = Vec::new();
+        let mut next = String::new();
         loop {
             let request = http::Request::get(self.page_url(&region, &next));
             let request = request.header("x-amz-content-sha256", EMPTY_STRING_SHA256).body(Bytes::new());

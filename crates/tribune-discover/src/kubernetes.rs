@@ -50,7 +50,9 @@ impl KubernetesPods {
     }
 
     pub(crate) async fn discover(&self) -> Result<Vec<String>, String> {
-        let (cluster, mut addresses, mut next) = (pod_cluster().await?, Vec::new(), String::new());
+        let cluster = pod_cluster().await?;
+        let mut addresses = Vec::new();
+        let mut next = String::new();
         loop {
             let query = form_urlencoded::Serializer::new(String::new())
                 .extend_pairs([("labelSelector", &self.label_selector), ("fieldSelector", &self.field_selector)])

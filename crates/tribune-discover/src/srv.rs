@@ -17,7 +17,8 @@ pub(crate) struct SrvTargets {
 
 impl SrvTargets {
     pub(crate) fn parse(arguments: &mut JoinStringPairs) -> Result<Self, String> {
-        let (service, domain) = (arguments.require("service")?, arguments.require("domain")?);
+        let service = arguments.require("service")?;
+        let domain = arguments.require("domain")?;
         let protocol = arguments.take("proto").unwrap_or_else(|| "tcp".to_owned());
         let name_server = arguments.take("nameserver").map(|text| text.parse()).transpose();
         let name_server = name_server.or(Err("nameserver must be an IP address and a port"))?;

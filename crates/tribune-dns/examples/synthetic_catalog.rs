@@ -58,7 +58,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let address: SocketAddr = arguments.next().as_deref().unwrap_or("127.0.0.1:8600").parse()?;
     let mut number = |default: &str| arguments.next().as_deref().unwrap_or(default).parse::<u32>();
-    let (services, instances, sockets) = (number("10")?, number("10")?, number("2")?);
+    let services = number("10")?;
+    let instances = number("10")?;
+    let sockets = number("2")?;
     let catalog = Arc::new(FixedCatalog(Arc::new(made_up(services, instances)?)));
     let domain = DomainName::parse("consul").ok_or("invalid domain name")?;
     let zone = Zone::new(domain, DatacenterName::new("dc1")?);

@@ -85,7 +85,8 @@ impl DatagramOutbox {
         let none: [ControlMessage<'_>; 0] = [];
         let mut done = 0;
         while done < slices.len() {
-            let (rest, addresses) = (&slices[done..], &self.addresses[done..]);
+            let rest = &slices[done..];
+            let addresses = &self.addresses[done..];
             let sent = sendmmsg(socket.as_raw_fd(), &mut self.headers, rest, addresses, none, MsgFlags::empty());
             // An error belongs to the first datagram that was not sent.
             done += sent.map_or(1, |sent| sent.count().max(1));

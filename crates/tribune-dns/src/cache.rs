@@ -141,7 +141,8 @@ impl DnsCacheKey {
 
     /// The key of the same question for an answer from another datacenter's state, which is cached separately.
     pub(crate) fn for_other_datacenter(&self) -> Self {
-        let (mut bytes, length) = (self.bytes, self.length);
+        let mut bytes = self.bytes;
+        let length = self.length;
         bytes[length] = 1;
         Self { bytes, length: length + 1 }
     }
@@ -264,7 +265,8 @@ mod tests {
     #[test]
     fn an_answer_prepared_under_one_authority_is_not_there_under_another() {
         let zone = Zone::new(DomainName::parse("consul").unwrap(), DatacenterName::new("dc1").unwrap());
-        let (mut cache, key) = (DnsAnswerCache::new(1 << 20), DnsCacheKey::new(b"\x03web", RecordType::A));
+        let mut cache = DnsAnswerCache::new(1 << 20);
+        let key = DnsCacheKey::new(b"\x03web", RecordType::A);
         let prepared = Arc::new(EncodedDraft::from_code(ResponseCode::NxDomain));
         for authority in [Authority::anonymous(), Authority::unrestricted(), Authority::anonymous()] {
             cache.use_config(&Arc::new(Config::new(zone.clone(), authority)));

@@ -241,7 +241,8 @@ impl DnsHandler {
         out: &mut Vec<u8>,
     ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
         let Config { zone, authority, is_authorized, .. } = &*reply.context.config;
-        let (asked, topic) = (resolve_prepared_query(&question, zone), needed_topic(&question, zone));
+        let asked = resolve_prepared_query(&question, zone);
+        let topic = needed_topic(&question, zone);
         let note_questions = |count| {
             if let Some(Topic::Service(service)) = &topic {
                 self.note_questions(service, reply, count);
@@ -423,7 +424,8 @@ impl DnsHandler {
     fn render_reply(&self, deferred: &DeferredQuery, prepared: &EncodedDraft) -> Option<Vec<u8>> {
         let query = DnsQuery::read(&deferred.packet, deferred.peer, deferred.transport).ok()?;
         let context = DnsContext { config: deferred.config.clone(), ..self.context() };
-        let (transport, client) = (deferred.transport, deferred.peer.ip());
+        let transport = deferred.transport;
+        let client = deferred.peer.ip();
         let mut out = Vec::with_capacity(512);
         DnsReply { context: &context, query: &query, transport, client }.write_prepared(prepared, &mut out);
         Some(out)
@@ -470,7 +472,8 @@ impl DeferredLookup {
 
 /// The answer, unless it contains names that have to be resolved first.
 fn finish_or_resolve(deferred: &DeferredQuery, draft: AnswerDraft, kind: RecordType) -> DeferredOutcome {
-    let (zone, recurses) = (&deferred.config.zone, deferred.recurses);
+    let zone = &deferred.config.zone;
+    let recurses = deferred.recurses;
     if resolvable_names(&draft, zone, recurses).is_empty() {
         return DeferredOutcome::Draft(draft);
     }

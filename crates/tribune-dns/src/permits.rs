@@ -47,7 +47,8 @@ impl DnsPermits {
 
     /// A permit for `client`, revoked from the client with the most if none is free.
     pub(crate) fn acquire(self: &Arc<Self>, client: IpAddr) -> DnsPermit {
-        let (client, revoked) = (client_network(client), CancellationToken::new());
+        let client = client_network(client);
+        let revoked = CancellationToken::new();
         let mut table = self.table.lock();
         if table.count >= self.permits_max {
             table.revoke_from_greediest();

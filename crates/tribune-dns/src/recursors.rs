@@ -135,7 +135,8 @@ impl RecursorClient {
             let first = rand::random_range(0..recursors.len());
             recursors.rotate_left(first);
         }
-        let (mut health, now) = (self.health.lock(), Instant::now());
+        let mut health = self.health.lock();
+        let now = Instant::now();
         recursors
             .into_iter()
             .partition(|recursor| !health.get_mut(recursor).is_some_and(|health| health.is_skipped(now)))
@@ -199,7 +200,8 @@ impl RecursorClient {
     }
 
     fn record_outcome(&self, recursor: SocketAddr, sent: Instant, exchanged: &Result<io::Result<Vec<u8>>, Elapsed>) {
-        let (mut health, now) = (self.health.lock(), Instant::now());
+        let mut health = self.health.lock();
+        let now = Instant::now();
         let health = health.entry(recursor).or_default();
         match exchanged {
             Ok(Ok(answer)) => {
@@ -249,7 +251,8 @@ async fn exchange_udp(
     socket.connect(recursor).await?;
     socket.send(question).await?;
     let mut answer = vec![0; MESSAGE_BYTES_MAX];
-    let (start, mut sends) = (Instant::now(), 1);
+    let start = Instant::now();
+    let mut sends = 1;
     loop {
         let length = tokio::select! {
             received = socket.recv(&mut answer) => received?,

@@ -57,7 +57,9 @@ impl DnsServer {
             let mut tasks = JoinSet::new();
             for sockets in sockets {
                 for socket in sockets.udp {
-                    let (handler, runtime, shutdown) = (handler.clone(), runtime.clone(), shutdown.clone());
+                    let handler = handler.clone();
+                    let runtime = runtime.clone();
+                    let shutdown = shutdown.clone();
                     let cache = DnsAnswerCache::new(cache_bytes_max);
                     let worker = udp::UdpWorker::new(socket, handler, runtime, cache)?;
                     tasks.spawn_blocking(move || worker.run(&shutdown));

@@ -37,7 +37,8 @@ pub(crate) async fn serve_tcp(listener: TcpListener, handler: Arc<DnsHandler>, s
                 continue;
             }
         };
-        let (handler, permit) = (handler.clone(), handler.connections.acquire(peer.ip()));
+        let permit = handler.connections.acquire(peer.ip());
+        let handler = handler.clone();
         connections.spawn(async move {
             // A failure only adds latency.
             let _ = stream.set_nodelay(true);
@@ -72,7 +73,8 @@ async fn answer_questions(
     handler: &DnsHandler,
     permit: &DnsPermit,
 ) -> io::Result<()> {
-    let (mut cache, metrics) = (DnsAnswerCache::new(CONNECTION_BYTES_MAX), QueryMetrics::new(transport));
+    let mut cache = DnsAnswerCache::new(CONNECTION_BYTES_MAX);
+    let metrics = QueryMetrics::new(transport);
     loop {
         let idle = handler.config.load().tcp_idle;
         let Some(packet) = tokio::time::timeout(idle, read_message(&mut stream)).await?? else {

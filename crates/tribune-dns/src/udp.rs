@@ -42,7 +42,9 @@ impl UdpWorker {
         // Reads block, but not for so long that a shutdown goes unnoticed.
         socket.set_nonblocking(false)?;
         socket.set_read_timeout(Some(STOP_CHECK_INTERVAL))?;
-        let (socket, deferred_queries, metrics) = (Arc::new(socket), JoinSet::new(), QueryMetrics::new("udp"));
+        let socket = Arc::new(socket);
+        let deferred_queries = JoinSet::new();
+        let metrics = QueryMetrics::new("udp");
         Ok(Self { socket, handler, cache, deferred_queries, runtime, metrics })
     }
 
@@ -51,7 +53,8 @@ impl UdpWorker {
         if self.socket.local_addr().is_ok_and(|address| address.ip().is_unspecified()) {
             return self.run_on_all_addresses(shutdown);
         }
-        let (mut inbox, mut outbox) = (DatagramInbox::new(), DatagramOutbox::new());
+        let mut inbox = DatagramInbox::new();
+        let mut outbox = DatagramOutbox::new();
         self.repeat(shutdown, |worker| worker.answer_batch(&mut inbox, &mut outbox));
     }
 
@@ -103,7 +106,8 @@ impl UdpWorker {
             DnsPacketOutcome::Ignored => false,
             DnsPacketOutcome::Deferred(deferred) => {
                 while self.deferred_queries.try_join_next().is_some() {}
-                let (handler, socket) = (self.handler.clone(), self.socket.clone());
+                let handler = self.handler.clone();
+                let socket = self.socket.clone();
                 let task = async move {
                     if let Some(answer) = handler.run_deferred(deferred).await {
                         reply_later(&socket, &answer);

@@ -49,7 +49,8 @@ enum ReplySource {
 impl UdpWorker {
     /// Like [`UdpWorker::run`], but handles one datagram at a time.
     pub(crate) fn run_on_all_addresses(self, shutdown: &CancellationToken) {
-        let (mut packet, mut control) = (vec![0; DATAGRAM_BYTES_MAX], cmsg_space!(in6_pktinfo));
+        let mut packet = vec![0; DATAGRAM_BYTES_MAX];
+        let mut control = cmsg_space!(in6_pktinfo);
         let mut answer = Vec::new();
         self.repeat(shutdown, |worker| {
             let Some((length, path)) = receive_datagram(&worker.socket, &mut packet, &mut control)? else {

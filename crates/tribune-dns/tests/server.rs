@@ -453,7 +453,9 @@ async fn floods_are_limited_and_real_clients_told_to_use_tcp() {
             for _ in 0..200 {
                 client.socket.send(&packet).unwrap();
             }
-            let (mut full, mut slipped, mut buffer) = (0, 0, [0; 4096]);
+            let mut full = 0;
+            let mut slipped = 0;
+            let mut buffer = [0; 4096];
             while let Ok(length) = client.receive(&mut buffer) {
                 took = begun.elapsed();
                 let answer = Message::from_vec(&buffer[..length]).unwrap();

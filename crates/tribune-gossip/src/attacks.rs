@@ -228,7 +228,8 @@ async fn a_clock_on_disk_that_has_ended_begins_anew() {
 
 /// Builds a packet that names unknown members.
 fn packet(to: GossipPeer, numbers: std::ops::Range<usize>, broadcast: Option<&GossipBroadcast>) -> Vec<u8> {
-    let (mut codec, mut packet) = (PostcardCodec, Vec::new());
+    let mut codec = PostcardCodec;
+    let mut packet = Vec::new();
     let header = Header { src: ghost(0), src_incarnation: 0, dst: to, message: Message::Gossip };
     codec.encode_header(&header, &mut packet).unwrap();
     packet.extend((numbers.len() as u16).to_be_bytes());
@@ -246,7 +247,8 @@ fn packet(to: GossipPeer, numbers: std::ops::Range<usize>, broadcast: Option<&Go
 async fn packets_do_not_fill_the_pool_with_ghosts() {
     const PER_PACKET: usize = 24;
     let [a, b] = cluster(["a", "b"]).await;
-    let (to, crypto) = (a.peer().await, &a.pool.shared.stream_client.crypto);
+    let to = a.peer().await;
+    let crypto = &a.pool.shared.stream_client.crypto;
     for first in (1..400 * PER_PACKET).step_by(PER_PACKET) {
         a.pool.receive_packet(&crypto.seal_packet(&packet(to, first..first + PER_PACKET, None)));
     }

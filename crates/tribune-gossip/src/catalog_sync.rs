@@ -9,7 +9,8 @@ impl GossipPool {
     /// Sends the request to a member. Returns the reason if it was not delivered. Earlier versions reject it.
     pub async fn request_catalog_sync(&self, member: &GossipMember) -> Result<(), String> {
         let to = MemberAddress { socket: member.address, datacenter: Some(member.datacenter.clone()) };
-        let (client, wait) = (&self.shared.stream_client, self.shared.exchange_timeout);
+        let client = &self.shared.stream_client;
+        let wait = self.shared.exchange_timeout;
         client.send_request(&to, &GossipRequest::SyncCatalog, wait).await.map(drop)
     }
 

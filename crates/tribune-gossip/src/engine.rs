@@ -473,14 +473,18 @@ impl GossipEngine {
         self.shared.changes.send_modify(|count| *count += 1);
         for conflict in conflicts {
             if let Some(more) = self.conflict_throttle.admit((), now) {
-                let (name, shown, hidden) = (&conflict.shown.name, conflict.shown.address, conflict.hidden.address);
+                let name = &conflict.shown.name;
+                let shown = conflict.shown.address;
+                let hidden = conflict.hidden.address;
                 warn!(%name, %shown, %hidden, more, "Node name conflicts: two live agents have this name; change node_name on one of them");
             }
         }
         if let Some(stranger) = strangers.first()
             && let Some(more) = self.other_cluster_throttle.admit((), now)
         {
-            let (name, address, count) = (&stranger.name, stranger.address, strangers.len());
+            let name = &stranger.name;
+            let address = stranger.address;
+            let count = strangers.len();
             warn!(%name, %address, count, more, "ignoring a server of another cluster in this pool: an agent has joined both clusters; correct its \
                  retry_join, or stop the server");
         }

@@ -279,7 +279,8 @@ mod tests {
 
     #[test]
     fn what_one_side_lacks_is_found_by_keys() {
-        let (mut one, mut two) = (new_log(0), new_log(0));
+        let mut one = new_log(0);
+        let mut two = new_log(0);
         one.insert_event(event(1, "a"));
         one.insert_event(event(2, "b"));
         two.insert_event(event(2, "b"));

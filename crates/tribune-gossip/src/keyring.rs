@@ -262,14 +262,16 @@ mod tests {
 
     #[test]
     fn generated_keys_are_keys_and_differ() {
-        let (one, two) = (generate_key(), generate_key());
+        let one = generate_key();
+        let two = generate_key();
         assert!(Keyring::from_keys([one.as_str(), two.as_str()]).is_ok());
         assert_ne!(one, two);
     }
 
     #[test]
     fn a_rotation_step_by_step() {
-        let (old, new) = (key(1, 16), key(2, 32));
+        let old = key(1, 16);
+        let new = key(2, 32);
         let mut ring = Keyring::new(&old).unwrap();
         assert_eq!(ring.use_key(&new), Err(KeyError::Absent));
         assert_eq!(ring.install(&new), Ok(true));

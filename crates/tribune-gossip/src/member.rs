@@ -175,7 +175,8 @@ impl MemberMetadata {
     /// Returns both cluster ids if the members belong to different clusters and so cannot share a pool. A member
     /// without a cluster (a new server or a client agent) may join any pool.
     pub(crate) fn conflicting_clusters<'a>(&'a self, other: &'a Self) -> Option<(&'a str, &'a str)> {
-        let (ours, theirs) = (self.tags.get(CLUSTER_TAG)?, other.tags.get(CLUSTER_TAG)?);
+        let ours = self.tags.get(CLUSTER_TAG)?;
+        let theirs = other.tags.get(CLUSTER_TAG)?;
         (ours != theirs).then_some((ours, theirs))
     }
 

@@ -355,7 +355,8 @@ mod tests {
 
     #[test]
     fn a_namesake_wins_by_the_registered_address_and_not_by_its_generation() {
-        let (mut broadcasts, now) = (BroadcastStore::new(facts("me", "0"), 0, HORIZON), Instant::now());
+        let mut broadcasts = BroadcastStore::new(facts("me", "0"), 0, HORIZON);
+        let now = Instant::now();
         let mut member_list = MemberList::default();
         let later = GossipPeer { address: SocketAddr::from(([10, 0, 0, 2], 1)), ..peer("web", "2", 1) };
         member_list.mark_up(peer("web", "1", 9), now);

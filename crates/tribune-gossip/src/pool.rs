@@ -180,7 +180,8 @@ async fn load_keyring(config: &Config) -> Result<Option<Keyring>, Error> {
             return Ok(configured);
         };
         if let Some(configured) = configured.as_ref().filter(|it| !saved.contains(it.primary())) {
-            let (file, encrypt) = (fingerprint(saved.primary()), fingerprint(configured.primary()));
+            let file = fingerprint(saved.primary());
+            let encrypt = fingerprint(configured.primary());
             warn!(path = %path.display(), %file, %encrypt, "the `encrypt` key is not in the keyring file, which takes precedence; remove the file to use \
                  `encrypt`");
         }
@@ -199,7 +200,8 @@ async fn start_pool(
     let (commands, commands_in) = mpsc::channel(COMMANDS_MAX);
     let (packets, packets_in) = mpsc::channel(PACKETS_MAX);
     let (outgoing, outgoing_in) = mpsc::channel(OUTGOING_MAX);
-    let (stop, state) = (CancellationToken::new(), open_state_file(&config).await);
+    let stop = CancellationToken::new();
+    let state = open_state_file(&config).await;
     let shared = Arc::new(PoolShared {
         commands,
         packets,
@@ -239,7 +241,8 @@ async fn start_pool(
 }
 
 async fn open_state_file(config: &Config) -> Option<StateFile> {
-    let (path, rejoin) = (config.state_file.clone()?, config.rejoin_after_leave);
+    let path = config.state_file.clone()?;
+    let rejoin = config.rejoin_after_leave;
     tokio::task::spawn_blocking(move || StateFile::open(&path, rejoin)).await.ok()
 }
 

@@ -197,7 +197,9 @@ impl GossipPool {
             if asked.len() >= MEMBERS_AT_ONCE {
                 report.add_result(asked.join_next().await);
             }
-            let (pool, member, operation) = (self.clone(), member.clone(), operation.clone());
+            let pool = self.clone();
+            let member = member.clone();
+            let operation = operation.clone();
             asked.spawn(async move { (member.name.clone(), pool.run_keyring_operation_on(&member, operation).await) });
         }
         while !asked.is_empty() {
@@ -212,7 +214,8 @@ impl GossipPool {
         operation: GossipKeyringOperation,
     ) -> Result<KeyringState, String> {
         let to = MemberAddress { socket: member.address, datacenter: Some(member.datacenter.clone()) };
-        let (client, wait) = (&self.shared.stream_client, self.shared.exchange_timeout);
+        let client = &self.shared.stream_client;
+        let wait = self.shared.exchange_timeout;
         let GossipResponse::Challenge(challenge) = client.send_request(&to, &GossipRequest::Challenge, wait).await?
         else {
             return Err("the member did not return a challenge".into());

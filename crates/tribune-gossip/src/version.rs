@@ -72,7 +72,8 @@ mod tests {
     #[test]
     fn a_host_without_a_clock_and_one_with_understand_each_other() {
         let now = Instant::now();
-        let (unset, set) = (0, 1_800_000_000_000);
+        let unset = 0;
+        let set = 1_800_000_000_000;
         assert!(GossipVersion::new(set) <= VersionHorizon::new(unset, now).at(now));
         assert!(GossipVersion::new(unset) <= VersionHorizon::new(set, now).at(now));
     }

@@ -45,7 +45,8 @@ impl MentionedName {
     }
 
     fn bits(self) -> impl Iterator<Item = usize> {
-        let (first, step) = (self.0, (self.0 >> 32) | 1);
+        let first = self.0;
+        let step = (self.0 >> 32) | 1;
         let bits = FILTER_BYTES as u64 * 8;
         (0..BITS_PER_NAME).map(move |round| (first.wrapping_add(step.wrapping_mul(round)) % bits) as usize)
     }

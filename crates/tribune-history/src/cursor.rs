@@ -45,7 +45,8 @@ impl FromStr for HistoryCursor {
         if !is_number(index) || !is_number(ordinal) {
             return Err(InvalidCursor);
         }
-        let (index, ordinal) = (index.parse().map_err(|_| InvalidCursor)?, ordinal.parse().map_err(|_| InvalidCursor)?);
+        let index = index.parse().map_err(|_| InvalidCursor)?;
+        let ordinal = ordinal.parse().map_err(|_| InvalidCursor)?;
         Ok(Self { index: Index(index), ordinal })
     }
 }

@@ -73,7 +73,8 @@ impl History {
     /// Opens or creates the history. `states` must always hold the newest state. Blocks while reading files, except
     /// those that [`History::wait_opened`] waits for.
     pub fn open(mut config: HistoryConfig, states: Arc<ArcSwap<State>>, now: Timestamp) -> io::Result<Self> {
-        let (timeline, progress) = (Arc::<ArcSwap<Timeline>>::default(), Arc::new(watch::Sender::default()));
+        let timeline = Arc::<ArcSwap<Timeline>>::default();
+        let progress = Arc::new(watch::Sender::default());
         let has_directory = config.directory.is_some();
         if !has_directory {
             config.bytes_max = config.bytes_max.min(MEMORY_BYTES_MAX);
@@ -178,7 +179,8 @@ impl History {
 
     /// Waits until the history advances past `after`, `until` is reached, or the history closes.
     pub async fn wait(&self, after: HistoryCursor, until: Instant) {
-        let (mut progress, mut closing) = (self.0.progress.subscribe(), self.0.is_closing.subscribe());
+        let mut progress = self.0.progress.subscribe();
+        let mut closing = self.0.is_closing.subscribe();
         tokio::select! {
             _ = progress.wait_for(|end| *end > after) => {}
             _ = closing.wait_for(|closing| *closing) => {}

@@ -217,7 +217,9 @@ impl<'a> PageBuilder<'a> {
             let entry = match record {
                 HistoryRecord::Changes(entry) if !self.is_too_old(entry.time) => entry,
                 HistoryRecord::Gap { at, time } if !self.is_too_old(*time) => {
-                    let (cursor, index, time) = (*at, Index(0), *time);
+                    let cursor = *at;
+                    let index = Index(0);
+                    let time = *time;
                     self.changes.push(PastChange { cursor, index, time, event: PastEvent::Gap, author: None });
                     continue;
                 }

@@ -81,7 +81,8 @@ impl EntryChanges {
         author: Option<Arc<ChangeAuthor>>,
         changes: Vec<Change>,
     ) -> impl Iterator<Item = HistoryRecord> {
-        let (count, mut rest) = (changes.len(), changes.into_iter().skip(from.ordinal as usize));
+        let count = changes.len();
+        let mut rest = changes.into_iter().skip(from.ordinal as usize);
         let mut from = from;
         std::iter::from_fn(move || {
             let changes: Vec<Change> = rest.by_ref().take(CHANGES_PER_RECORD).map(shorten_output).collect();

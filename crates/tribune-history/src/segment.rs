@@ -47,7 +47,9 @@ struct WrittenSummary {
 impl SegmentSummary {
     /// Creates the summary of an empty segment at `start`.
     pub(crate) fn new(start: HistoryCursor) -> Self {
-        let (last_gap, last_time, names) = (None, Timestamp::default(), BloomFilter::default());
+        let last_gap = None;
+        let last_time = Timestamp::default();
+        let names = BloomFilter::default();
         Self { start, end: start, last_gap, last_time, names, weight: 0 }
     }
 
@@ -79,7 +81,9 @@ impl SegmentSummary {
     /// Writes it beside the records.
     pub(crate) fn write_beside(&self, records: &Path) -> io::Result<()> {
         let Self { start, end, last_gap, last_time, .. } = *self;
-        let (weight, names, length) = (self.weight as u64, self.names.as_bytes(), fs::metadata(records)?.len());
+        let weight = self.weight as u64;
+        let names = self.names.as_bytes();
+        let length = fs::metadata(records)?.len();
         let written = WrittenSummary { start, end, last_gap, last_time, weight, names, length };
         write_whole(&summary_path(records), &written)
     }
@@ -133,7 +137,8 @@ impl ClosedSegment {
             SegmentContent::Memory(records) => Ok(records.clone()),
             SegmentContent::File(path) => {
                 let (mut records, _) = read_records::<HistoryRecord>(path)?;
-                let (end, time) = (self.summary.end, self.summary.last_time);
+                let end = self.summary.end;
+                let time = self.summary.last_time;
                 if records.last().is_none_or(|last| last.end() < end) {
                     // The file was damaged since it was written.
                     records.push(HistoryRecord::Gap { at: end, time });

@@ -71,7 +71,8 @@ impl StatusTimes {
                 }
             }
             Change::Instance { node, instance, what: RecordChange::Removed, .. } => {
-                let (node, instance) = (node_hash(node), instance_hash(Some(instance)));
+                let node = node_hash(node);
+                let instance = instance_hash(Some(instance));
                 self.remove_range((node, instance, 0), (node, instance, u64::MAX));
             }
             Change::Node { node, what: RecordChange::Removed, .. } => {

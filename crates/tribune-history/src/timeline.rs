@@ -23,7 +23,8 @@ pub(crate) struct Timeline {
 impl Timeline {
     /// Returns the index of the first record in the newest segment that ends after this position.
     pub(crate) fn newest_after(&self, after: HistoryCursor) -> usize {
-        let (mut low, mut high) = (0, self.newest.len());
+        let mut low = 0;
+        let mut high = self.newest.len();
         while low < high {
             let middle = low + (high - low) / 2;
             if self.newest[middle].end() <= after { low = middle + 1 } else { high = middle }

@@ -74,7 +74,8 @@ impl Server {
 
     /// Everything behind a position, page by page.
     fn all_after(&self, after: Option<HistoryCursor>, filter: &HistoryFilter) -> Vec<PastChange> {
-        let (mut all, mut after) = (Vec::new(), after);
+        let mut all = Vec::new();
+        let mut after = after;
         loop {
             let page: HistoryPage = self.history.read_after(after, filter, 7).unwrap();
             all.extend(page.changes);
@@ -86,7 +87,8 @@ impl Server {
     }
 
     fn all_before(&self, filter: &HistoryFilter) -> Vec<PastChange> {
-        let (mut all, mut before) = (Vec::new(), None);
+        let mut all = Vec::new();
+        let mut before = None;
         loop {
             let page = self.history.read_before(before, filter, 7).unwrap();
             all.extend(page.changes);
@@ -145,10 +147,12 @@ fn segment_files(directory: &Path) -> Vec<PathBuf> {
 fn servers_that_apply_one_log_in_other_batches_give_the_same_cursors() {
     let directory = tempfile::tempdir().unwrap();
     let commands = turning(400);
-    let (mut one, mut other) = (Server::in_directory(directory.path()), Server::start(HistoryConfig::default()));
+    let mut one = Server::in_directory(directory.path());
+    let mut other = Server::start(HistoryConfig::default());
     one.apply(1, &commands, 1);
     other.apply(1, &commands, 37);
-    let (seen, expected) = (one.all_after(None, &everything()), other.all_after(None, &everything()));
+    let seen = one.all_after(None, &everything());
+    let expected = other.all_after(None, &everything());
     assert_same(&seen, &expected);
     assert!(seen.len() > 400, "{}", seen.len());
     for past in &seen {
@@ -180,8 +184,10 @@ fn no_amount_of_what_is_applied_again_makes_a_gap() {
     let directory = tempfile::tempdir().unwrap();
     let mut server = Server::in_directory(directory.path());
     server.apply(1, &turning(100), 10);
-    let (before, mut server) = (server.all_after(None, &everything()), server.restart());
-    let (key, value) = (KvKey::new("large").unwrap(), Some((&KvValue::from(vec![7; 16 << 10])).into()));
+    let before = server.all_after(None, &everything());
+    let mut server = server.restart();
+    let key = KvKey::new("large").unwrap();
+    let value = Some((&KvValue::from(vec![7; 16 << 10])).into());
     let change = Change::Key { key, what: KeyChange::Written, session: None, flags: 0, value, previous: None };
     let heavy = |index| {
         let entries = vec![AppliedEntry { index: Index(index), author: None, changes: vec![change.clone(); 8192] }];

@@ -50,7 +50,8 @@ impl<S: Send + Sync> FromRequest<S> for ForwardedCall {
             let value = HeaderValue::from_bytes(request.headers().get(name)?.as_bytes()).ok()?;
             Some((HeaderName::from_static(name), value))
         });
-        let (method, headers) = (request.method().clone(), headers.collect());
+        let method = request.method().clone();
+        let headers = headers.collect();
         let path_and_query = request.uri().path().to_owned();
         let origin = ServiceContext::of(request.extensions()).origin_with_writer(&method, request.extensions());
         // Handlers that need the query reject an invalid one themselves.

@@ -75,7 +75,8 @@ impl Authorized<ServerContext> {
 
     /// Like [`Self::forward_unless_primary`], but does not wait for replication. For reads.
     pub(crate) async fn ask_unless_primary(&self, mut call: ForwardedCall) -> Result<(), Error> {
-        let (own, primary) = (&self.dc.config.name, &self.primary_datacenter());
+        let own = &self.dc.config.name;
+        let primary = &self.primary_datacenter();
         if own != primary && call.received_query.has_flag(FOR_PRIMARY) {
             let from =
                 String::from_utf8_lossy(call.headers.get(VIA).map_or(b"another datacenter", HeaderValue::as_bytes));

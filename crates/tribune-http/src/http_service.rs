@@ -73,7 +73,8 @@ impl HttpService {
                 response
             }
             None => {
-                let (method, uri) = (request.method().clone(), request.uri().clone());
+                let method = request.method().clone();
+                let uri = request.uri().clone();
                 let settings = self.context.origin_of(request.extensions()).settings;
                 let keeps_plan = allows_plan(request.headers());
                 let mut response = Box::pin(self.answer_by_route(&method, request)).await;
@@ -97,8 +98,8 @@ impl HttpService {
     where
         F: Future<Output = Response>,
     {
-        let (entered_here, origin) =
-            (has_entered_here(&request), self.context.origin_with_writer(request.method(), request.extensions()));
+        let entered_here = has_entered_here(&request);
+        let origin = self.context.origin_with_writer(request.method(), request.extensions());
         let limit = BodyLimit::of(&routed_path(request.uri().path()), &origin.settings);
         request.extensions_mut().insert(origin);
         let mut response = match limit.check_announced_length(request.body()) {
@@ -237,7 +238,8 @@ fn redirect_response(method: &Method, path: &str, query: Option<&str>) -> Result
 fn log_error(response: &Response, method: &Method, uri: &Uri) {
     let Some(error) = response.extensions().get::<ApiError>() else { return };
     let path = uri.path();
-    let (status, message) = (error.status, error.message.as_str());
+    let status = error.status;
+    let message = error.message.as_str();
     let detail = error.detail.as_deref().unwrap_or_default();
     match status {
         500.. => warn!(%method, path, status, message, detail, "HTTP request failed"),
@@ -286,7 +288,8 @@ mod tests {
             .route("/v1/node", get("node()"))
             .route("/v1/kv/{*key}", get(named("kv")).put(named("put")))
             .route("/v1/kv/a/b/{*key}", get(named("deep")));
-        let (node, datacenter) = (NodeName::new("n1").unwrap(), DatacenterName::new("dc1").unwrap());
+        let node = NodeName::new("n1").unwrap();
+        let datacenter = DatacenterName::new("dc1").unwrap();
         let own = OriginAgent { node, datacenter, settings: Default::default(), writer: None };
         Arc::new(HttpService::new(routes, Arc::new(own), Vec::new()))
     }

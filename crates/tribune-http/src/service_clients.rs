@@ -186,7 +186,8 @@ mod tests {
 
     #[test]
     fn a_rate_is_what_was_asked_lately_and_fades() {
-        let (clients, web) = (ServiceClients::with_filter(|_| true), FoldedName::new("web"));
+        let clients = ServiceClients::with_filter(|_| true);
+        let web = FoldedName::new("web");
         let mut now = Timestamp(1_000_000);
         for _ in 0..300 {
             now = now.saturating_add(SECOND);
@@ -199,7 +200,8 @@ mod tests {
 
     #[test]
     fn who_waits_is_counted_until_the_answer_and_never_forgotten() {
-        let (clients, web) = (ServiceClients::with_filter(|_| true), FoldedName::new("web"));
+        let clients = ServiceClients::with_filter(|_| true);
+        let web = FoldedName::new("web");
         let waiting = clients.record(&web, at(1), "app", 1, Timestamp(1)).unwrap().wait();
         for last in 2..=200 {
             clients.record(&web, at(last), "app", 1, Timestamp(u64::from(last)));

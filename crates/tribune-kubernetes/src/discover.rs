@@ -36,7 +36,8 @@ pub(crate) async fn run(arguments: &DiscoverArguments) -> anyhow::Result<()> {
         connect_to_cluster(arguments.kubeconfig.as_deref(), RESPONSE_TIMEOUT).await?,
         &arguments.namespace,
     );
-    let (label_selector, field_selector) = (arguments.label_selector.clone(), arguments.field_selector.clone());
+    let label_selector = arguments.label_selector.clone();
+    let field_selector = arguments.field_selector.clone();
     let pods = pods.list(&ListParams { label_selector, field_selector, ..ListParams::default() }).await;
     for pod in pods.map_err(|error| anyhow!("failed to list pods: {}", describe_error(&error)))? {
         if let Some(address) = tribune_discover::pod_address(&serde_json::to_value(pod)?, arguments.host_network) {

@@ -73,8 +73,10 @@ struct SyncContext<'a> {
 }
 
 pub(crate) async fn run(arguments: &SyncArguments) -> anyhow::Result<()> {
-    let (credentials, status) = (arguments.registry.read_credentials()?, Arc::<SyncStatus>::default());
-    let (registry, kubeconfig) = (arguments.registry.build_client(&credentials)?, arguments.kubeconfig.as_deref());
+    let credentials = arguments.registry.read_credentials()?;
+    let status = Arc::<SyncStatus>::default();
+    let registry = arguments.registry.build_client(&credentials)?;
+    let kubeconfig = arguments.kubeconfig.as_deref();
     let cluster = connect_to_cluster(kubeconfig, RESPONSE_TIMEOUT).await?;
     let (cache, watches) = ClusterCache::start(&connect_to_cluster(kubeconfig, WATCH_TIMEOUT).await?, &status);
     let node = SyncNode::new(registry.clone(), arguments.node());
@@ -112,7 +114,8 @@ impl SyncContext<'_> {
     }
 
     async fn run_until_stopped(&self, credentials: &RegistryCredentials) -> anyhow::Result<()> {
-        let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
         let listener = tokio::net::TcpListener::bind(self.arguments.listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {}; set -listen", self.arguments.listen))?;
         let renew = async {

@@ -70,7 +70,8 @@ impl LocalAgent {
         node_count: impl Fn() -> usize + Send + Sync + 'static,
         definitions: FileDefinitions,
     ) -> Result<(Self, LocalAgentTasks), Error> {
-        let (bytes_max, credentials) = (config.checks.output_bytes_max, config.probe_credentials.clone());
+        let bytes_max = config.checks.output_bytes_max;
+        let credentials = config.probe_credentials.clone();
         let prober = Prober::new(catalog.clone(), authorizer.clone(), bytes_max, credentials)?;
         let prober = Arc::new(prober);
         let at = config.store.clone();
@@ -148,7 +149,8 @@ impl LocalAgent {
 
     /// Waits until the sync has tried to send all earlier changes. Without a leader that can take indefinitely.
     pub async fn wait_for_sync(&self) {
-        let (begun, mut ended) = (self.state.round_begun.load(Ordering::SeqCst), self.state.round_ended.subscribe());
+        let begun = self.state.round_begun.load(Ordering::SeqCst);
+        let mut ended = self.state.round_ended.subscribe();
         self.state.sync_wanted.notify_one();
         // `self.state` owns the sender, so the channel cannot close.
         let _ = ended.wait_for(|ended| *ended > begun).await;
@@ -333,7 +335,8 @@ impl LocalAgentTasks {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         tasks.spawn(check_runner::run_checks(state.clone(), prober, stop.clone()));
-        let (synced, stopping) = (state.clone(), stop.clone());
+        let synced = state.clone();
+        let stopping = stop.clone();
         tasks.spawn(async move { sync::run_sync(&synced, stopping).await });
         let provisional = stop.clone().run_until_cancelled_owned(sync::run_provisional_sync(state.clone()));
         tasks.spawn(provisional.map(drop));
@@ -345,8 +348,8 @@ impl LocalAgentTasks {
 
     /// Resumes a suspended sync once every check has a result, or after the default timeout of a probe.
     pub fn resume_sync_after_first_results(&mut self) {
-        let (agent, stop) =
-            (LocalAgent { state: self.state.clone(), registrar: Registrar::client(None) }, self.stop.clone());
+        let agent = LocalAgent { state: self.state.clone(), registrar: Registrar::client(None) };
+        let stop = self.stop.clone();
         self.tasks.spawn(async move {
             stop.run_until_cancelled(agent.wait_for_first_results(FIRST_RESULT_WAIT)).await;
             agent.set_sync_suspended(false);

@@ -216,7 +216,8 @@ impl AgentState {
             .collect::<Result<_, Error>>()?;
         let checks = self.validate_checks(definitions.checks, RegistrationOrigin::File)?;
         let checks = self.with_known_services(checks, &services);
-        let (service_tokens, check_tokens) = (definitions.service_tokens, definitions.check_tokens);
+        let service_tokens = definitions.service_tokens;
+        let check_tokens = definitions.check_tokens;
         let unusable = definitions.unusable_services.iter().map(InstanceId::folded).collect();
         let permit = self.store.reserve().await?;
         let saving = self.update_registry(|registry, now| {
@@ -251,7 +252,8 @@ impl AgentState {
         now: Timestamp,
     ) {
         for (spec, token) in saved {
-            let (id, key) = (spec.id.clone(), spec.id.folded());
+            let id = spec.id.clone();
+            let key = spec.id.folded();
             let owned = spec.service_id.as_ref().is_none_or(|id| registry.view().service(id.as_str()).is_some());
             let redefined = registry.view().check(id.as_str()).is_some();
             match spec.kind() {
@@ -389,7 +391,8 @@ impl AgentState {
 
 /// Logs a check's status and output. A check that is passing from the start is logged only at debug level.
 fn log_status(check: &RegisteredCheck, before: Option<HealthStatus>) {
-    let (id, service) = (&check.spec.id, check.spec.service_id.as_ref().map(|id| id.as_str()));
+    let id = &check.spec.id;
+    let service = check.spec.service_id.as_ref().map(|id| id.as_str());
     let output = check.output.trim();
     match check.status {
         HealthStatus::Critical => tracing::warn!(check = %id, service, output, "Check is now critical"),

@@ -67,7 +67,9 @@ impl AlertQueue {
         }
         let service_id = check.spec.service_id.as_ref().map(|id| id.as_str());
         if self.log {
-            let (check_id, status, output) = (&check.spec.id, check.status, &check.output);
+            let check_id = &check.spec.id;
+            let status = check.status;
+            let output = &check.output;
             info!(check = %check_id, service = ?service_id, %from, to = %status, %output, "check alert");
         }
         let Some(queue) = &self.queue else { return };

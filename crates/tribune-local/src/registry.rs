@@ -377,7 +377,8 @@ mod tests {
         let interval = Some(Duration::from_secs(1));
         let definition = CheckDefinition { interval, ..CheckDefinition::default() };
         let check = CheckSpec::new(CheckId::new("c").unwrap(), "c", definition);
-        let (key, now) = (check.id.folded(), Timestamp(1));
+        let key = check.id.folded();
+        let now = Timestamp(1);
         registry.put_check(check, CheckKind::Tcp, &Registrar::client(None), now, &mut PutResult::default());
         let mut news = |status, output: &str| {
             let seen = ProbeObservation { status, output: output.into(), took: Duration::ZERO };

@@ -87,7 +87,8 @@ impl AgentState {
             return Ok(());
         }
         let node = self.node.load_full();
-        let (mut failed, reader) = (None, &self.authorizer.reader());
+        let mut failed = None;
+        let reader = &self.authorizer.reader();
         for commands in in_write_order(self.build_commands(&node, &unsynced.keys)) {
             let mut answers = stream::iter(commands)
                 .map(|sync| async move {

@@ -238,7 +238,8 @@ mod tests {
 
     #[test]
     fn only_the_latest_connection_can_deregister() {
-        let (mut table, id) = (claimed_twice(), instance().id);
+        let mut table = claimed_twice();
+        let id = instance().id;
         assert!(!table.deregister(3, &web(), &id) && !table.deregister(1, &web(), &id));
         assert!(table.deregister(2, &web(), &id));
         let mut table = claimed_twice();
@@ -248,7 +249,8 @@ mod tests {
 
     #[test]
     fn missing_heartbeats_make_an_instance_critical_and_then_remove_it() {
-        let (mut table, id) = (ClaimTable::default(), instance().id);
+        let mut table = ClaimTable::default();
+        let id = instance().id;
         assert!(!table.beat(&instance()));
         assert_eq!(run(&mut table, 20), [(16, HeartbeatExpiry::Critical(id.clone()))]);
         assert!(table.beat(&instance()));

@@ -38,7 +38,8 @@ impl ConfigListeners {
     where
         F: Future<Output = Result<WatchSubscription<String>, Error>>,
     {
-        let (mut configs, mut failure) = (Vec::new(), None);
+        let mut configs = Vec::new();
+        let mut failure = None;
         for (name, md5) in entries {
             let subscribed = match name {
                 Ok(name) => {
@@ -56,7 +57,8 @@ impl ConfigListeners {
 
     /// Returns the configurations that differ from the client's version. Reports errors only if there are none.
     pub(crate) async fn changed(&mut self) -> Result<Vec<ConfigName>, Error> {
-        let (mut changed, mut failure) = (Vec::new(), self.failure.clone());
+        let mut changed = Vec::new();
+        let mut failure = self.failure.clone();
         for config in &mut self.configs {
             match config.subscription.current().await {
                 Ok((md5, _)) if *md5 == config.md5 => {}

@@ -27,7 +27,8 @@ pub(crate) use stream::OpenStreams;
 const STREAM_MESSAGE_BYTES_MAX: usize = 32 * 1024;
 
 pub(crate) async fn answer(server: &Arc<NacosServer>, request: Request<RequestBody>) -> Response<Body> {
-    let (address, connection) = (client_address(&request), request.body().connection());
+    let address = client_address(&request);
+    let connection = request.body().connection();
     // Browsers use HTTP/2 only with TLS, so this also keeps web pages out.
     let path = if request.version() == Version::HTTP_2 { request.uri().path() } else { "" };
     match path {

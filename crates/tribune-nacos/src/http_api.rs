@@ -44,13 +44,15 @@ pub(crate) async fn answer(server: &NacosServer, request: Request<RequestBody>) 
 }
 
 async fn route(server: &NacosServer, request: Request<RequestBody>) -> Result<HttpResponse, Error> {
-    let (address, connection) = (client_address(&request), request.body().connection());
+    let address = client_address(&request);
+    let connection = request.body().connection();
     let (head, body) = request.into_parts();
     let body =
         collect_body(body, BODY_BYTES_MAX, BODY_TIMEOUT).await.map_err(|error| Error::Invalid(error.to_string()))?;
     let parameters = &RequestParameters::new(&head, &body)?;
     drop(body);
-    let (method, path) = (head.method.as_str(), head.uri.path());
+    let method = head.method.as_str();
+    let path = head.uri.path();
     if method == "POST" && LOGIN_PATHS.contains(&path) {
         return log_in(server, parameters).await;
     }
@@ -72,7 +74,8 @@ async fn route(server: &NacosServer, request: Request<RequestBody>) -> Result<Ht
             Ok(response)
         }
         ("POST", "cs/configs") => {
-            let (content, md5) = (parameters.text("content").to_owned(), parameters.text_or_header("casMd5"));
+            let content = parameters.text("content").to_owned();
+            let md5 = parameters.text_or_header("casMd5");
             config_name(parameters)?.publish(&server.api, caller, content, md5).await?;
             json_response(&true)
         }

@@ -60,7 +60,8 @@ impl NacosInstance {
 
     /// Returns the instance's ID, `<service>-<ip>-<port>-<cluster>`.
     pub(crate) fn id(&self, service: &ServiceName) -> Result<InstanceId, Error> {
-        let ((ip, port), cluster) = (self.address()?, self.cluster());
+        let (ip, port) = self.address()?;
+        let cluster = self.cluster();
         if cluster.contains(',') {
             return Err(Error::Invalid("clusterName must not contain a comma".to_owned()));
         }
@@ -82,8 +83,11 @@ impl NacosInstance {
 
     /// Validates the instance and converts it.
     pub(crate) fn to_registration(&self, service: &ServiceName) -> Result<InstanceRegistration, Error> {
-        let (id, (ip, port), cluster) = (self.id(service)?, self.address()?, self.cluster());
-        let (weight, enabled) = (self.weight.unwrap_or(1.0), self.enabled.unwrap_or(true));
+        let id = self.id(service)?;
+        let (ip, port) = self.address()?;
+        let cluster = self.cluster();
+        let weight = self.weight.unwrap_or(1.0);
+        let enabled = self.enabled.unwrap_or(true);
         if !(0.0..=WEIGHT_MAX).contains(&weight) {
             return Err(Error::Invalid(format!("weight must be between 0 and {WEIGHT_MAX}")));
         }

@@ -184,7 +184,8 @@ impl InstanceRegistry {
         service: &NacosService,
         instance: NacosInstance,
     ) -> Result<(), Error> {
-        let (service, is_removal) = (service.writable_name()?, action == InstanceAction::Deregister);
+        let service = service.writable_name()?;
+        let is_removal = action == InstanceAction::Deregister;
         let id = instance.to_registration(&service)?.instance.id;
         let authority =
             self.authorize(caller, if is_removal { DEREGISTER_PATH } else { REGISTER_PATH }, &service).await?;
@@ -288,7 +289,8 @@ impl InstanceRegistry {
 
     /// Fails if a registration would replace something that is not an earlier version of itself.
     fn check_replacement(&self, authority: &Authority, new: &InstanceRegistration) -> Result<(), Error> {
-        let (ServiceInstance { id, name, .. }, snapshot) = (&new.instance, self.agent.snapshot());
+        let ServiceInstance { id, name, .. } = &new.instance;
+        let snapshot = self.agent.snapshot();
         self.held_instance(authority, name, id)?;
         let was_ephemeral = snapshot.service(id.as_str()).map(|held| held.origin() == RegistrationOrigin::Ephemeral);
         if was_ephemeral == Some(!is_ephemeral(&new.instance)) {
@@ -332,7 +334,8 @@ impl InstanceRegistry {
         change: &ForwardedChange,
     ) -> Result<Option<InstanceRegistration>, Error> {
         let ForwardedChange { action, service, instance, .. } = change;
-        let (id, mut claims) = (instance.id(service)?, self.claims.lock());
+        let id = instance.id(service)?;
+        let mut claims = self.claims.lock();
         let registration = match (action, self.held_instance(authority, service, &id)?) {
             (InstanceAction::Update | InstanceAction::Heartbeat, None) => {
                 return Err(Error::NotFound(format!("instance {id} is not registered with this agent or a server")));

@@ -65,7 +65,8 @@ impl NacosServer {
         stop: CancellationToken,
     ) -> Self {
         let quota = WatchQuota::new(host.watches_max());
-        let (api, tasks) = (AgentApi::new(host, authorizer), TaskTracker::new());
+        let api = AgentApi::new(host, authorizer);
+        let tasks = TaskTracker::new();
         Self {
             registry: InstanceRegistry::new(api.clone(), agent),
             services: SharedWatches::new(api.clone(), quota.clone(), tasks.clone(), stop.clone()),

@@ -32,7 +32,8 @@ impl WatchQuota {
 
     /// Takes as much of the quota as `cost` ordinary watches do.
     pub(crate) fn try_acquire(&self, client: IpAddr, cost: usize) -> Result<WatchPermit, Error> {
-        let (client, mut usage) = (client_network(client), self.0.lock());
+        let client = client_network(client);
+        let mut usage = self.0.lock();
         if usage.by_client.get(&client).unwrap_or(&0) + cost >= usage.free {
             let reason = "your address has too many watches on this agent; unsubscribe from some, or use another agent";
             return Err(Error::Failed(reason.to_owned()));

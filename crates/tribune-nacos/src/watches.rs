@@ -125,7 +125,8 @@ impl<S: FollowedSubject> SharedWatches<S> {
             )
         };
         let memory = caller.connection.try_reserve(SUBSCRIPTION_BYTES).ok_or_else(exceeded)?;
-        let (key, mut running) = ((subject.clone(), caller.token.clone()), self.running.lock());
+        let key = (subject.clone(), caller.token.clone());
+        let mut running = self.running.lock();
         if let Some(states) = running.get(&key) {
             return Ok(WatchSubscription { states: states.subscribe(), _memory: memory });
         }
@@ -197,10 +198,12 @@ impl<S: FollowedSubject> WatchTask<S> {
 
     async fn follow(&self) {
         let (subject, token) = &self.key;
-        let (mut position, mut backoff) = (None::<WatchPosition>, POLL_INTERVAL);
+        let mut position = None::<WatchPosition>;
+        let mut backoff = POLL_INTERVAL;
         let mut _memory = self.payer.reserve(WATCH_BYTES);
         loop {
-            let (begun, after) = (Instant::now(), position.take());
+            let begun = Instant::now();
+            let after = position.take();
             match (subject.read(&self.api, token.as_ref(), after).await, after) {
                 // The server that responded is behind, or has failed. The leader decides what clients see.
                 (Ok((_, next)), Some(after)) if next.index < after.index => {}

@@ -462,7 +462,8 @@ impl ConnectionServer {
         permit: ConnectionPermit,
     ) {
         let ConnectedClient { address: client, identity, clear_text, certificate_changes: changes } = caller;
-        let (limits, activity) = (&self.limits, &permit.activity);
+        let limits = &self.limits;
+        let activity = &permit.activity;
         // Servers are never evicted and have their own memory budget, because the datacenter depends on them.
         let memory = match identity.as_ref().map(|it| it.role) {
             Some(PeerRole::Server) => {

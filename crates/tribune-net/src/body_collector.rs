@@ -51,7 +51,8 @@ async fn collect_untimed<B: Body<Data = Bytes>>(body: B, bytes_max: usize) -> Re
     };
     within(body.size_hint().lower())?;
     let mut body = pin!(body);
-    let (mut first, mut all) = (Bytes::new(), BytesMut::new());
+    let mut first = Bytes::new();
+    let mut all = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame.map_err(CollectError::Broken)?.into_data() else { continue };
         within((first.len() + all.len() + data.len()) as u64)?;

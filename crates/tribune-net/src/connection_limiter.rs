@@ -116,7 +116,8 @@ impl ConnectionLimiter {
         }
         // Recount, because the evicted connection may have belonged to this client.
         let count = open.clients.get(&client).map_or(0, |it| it.connections.len());
-        let (number, activity) = (open.next_number, ConnectionActivity::new());
+        let number = open.next_number;
+        let activity = ConnectionActivity::new();
         let new = || ClientConnections {
             connections: BTreeMap::new(),
             next_search: 0,
@@ -174,7 +175,8 @@ impl OpenConnections {
 impl ClientConnections {
     /// Returns the next idle connection in arrival order, wrapping around. With `takes_busy`, falls back to a busy one.
     fn find_evictable(&mut self, takes_busy: bool) -> Option<(u64, Arc<ConnectionActivity>)> {
-        let (before, behind) = (..self.next_search, self.next_search..);
+        let before = ..self.next_search;
+        let behind = self.next_search..;
         let all = self.connections.range(behind).chain(self.connections.range(before));
         let mut seen = all.take(SEARCHED_CONNECTIONS_MAX).filter(|(_, activity)| !activity.is_protected());
         let first = seen.next()?;

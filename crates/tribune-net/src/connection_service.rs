@@ -104,7 +104,8 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
         // For HTTP/1, hyper omits the body itself.
         let wants_header_only = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         let bytes = REQUEST_BYTES + header_bytes(&request);
-        let (memory, has_room) = (Arc::clone(&self.memory), self.memory.has_room(bytes));
+        let memory = Arc::clone(&self.memory);
+        let has_room = self.memory.has_room(bytes);
         let held = Arc::new(memory.reserve(bytes));
         request.extensions_mut().insert(self.client);
         if let Some(identity) = &self.identity {

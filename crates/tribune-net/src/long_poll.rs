@@ -179,7 +179,8 @@ impl Service<Request<Incoming>> for LongPollService<'_> {
             return self.service.call(request);
         }
         copy_out_of_buffer(&mut request);
-        let (version, keeps_alive) = (request.version(), keeps_alive(&request));
+        let version = request.version();
+        let keeps_alive = keeps_alive(&request);
         *phase = LongPollPhase::Received(LongPoll { response: self.service.call(request), version, keeps_alive });
         Box::pin(pending())
     }

@@ -55,7 +55,9 @@ impl MemoryShare {
 
     fn within(whole: Option<Arc<Self>>, bytes_max: usize) -> Arc<Self> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
-        let (parts, held, answers) = (AtomicUsize::new(0), AtomicUsize::new(0), Mutex::default());
+        let parts = AtomicUsize::new(0);
+        let held = AtomicUsize::new(0);
+        let answers = Mutex::default();
         Arc::new(Self { id: NEXT_ID.fetch_add(1, Relaxed), whole, bytes_max, parts, held, answers })
     }
 
@@ -186,8 +188,11 @@ mod tests {
     #[test]
     fn whoever_fills_a_whole_shuts_out_only_himself() {
         let all = MemoryShare::new(1000);
-        let (greedy, modest) = (all.part(600), all.part(600));
-        let (first, second, third) = (greedy.part(0), greedy.part(0), modest.part(0));
+        let greedy = all.part(600);
+        let modest = all.part(600);
+        let first = greedy.part(0);
+        let second = greedy.part(0);
+        let third = modest.part(0);
         assert!(first.has_room(5000), "what is longer than all is let in while there is room");
         let much = first.reserve(700);
         assert!(!first.has_room(1), "the client has used up what it may hold");

@@ -60,7 +60,8 @@ pub(crate) struct StreamExecutor {
 impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
     fn execute(&self, stream: F) {
         // Box the future, or the task would store it twice.
-        let (stream, stall_max) = (Box::pin(stream), self.stall_max);
+        let stream = Box::pin(stream);
+        let stall_max = self.stall_max;
         // hyper ends the task when its connection closes.
         tokio::spawn(with_stall_detection(async move {
             tokio::select! {
@@ -132,7 +133,8 @@ impl<B: Body<Data = Bytes> + Unpin> Body for OutgoingBody<B> {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let (held, to_come) = (self.unsent.len() as u64, self.body.as_ref().map(Body::size_hint));
+        let held = self.unsent.len() as u64;
+        let to_come = self.body.as_ref().map(Body::size_hint);
         let to_come = to_come.unwrap_or_else(|| SizeHint::with_exact(0));
         let mut hint = SizeHint::new();
         hint.set_lower(to_come.lower() + held);

@@ -37,7 +37,9 @@ pub(crate) struct RequestLineEscaper {
 impl RequestLineEscaper {
     /// Returns the bytes with request lines escaped, or `None` in the common case that nothing needs escaping.
     pub(crate) fn escape(&mut self, read: &[u8]) -> Option<Vec<u8>> {
-        let (mut escaped, mut copied, mut at) = (Vec::new(), 0, 0);
+        let mut escaped = Vec::new();
+        let mut copied = 0;
+        let mut at = 0;
         while at < read.len() {
             let is_request_line = self.part == ConnectionPart::RequestLine;
             let end = at + self.advance(&read[at..]);
@@ -152,7 +154,8 @@ mod tests {
             ("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nRAW", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nRAW"),
         ] {
             let fill = |text: &str| text.replace("RAW", RAW).replace("LENGTH", &RAW.len().to_string());
-            let (sent, expected) = (fill(sent), fill(expected).replace("ESC", ESCAPED));
+            let sent = fill(sent);
+            let expected = fill(expected).replace("ESC", ESCAPED);
             for length in 1..=sent.len() {
                 let given = escape_pieces(sent.as_bytes(), length);
                 assert_eq!(String::from_utf8_lossy(&given), expected, "in pieces of {length}");

@@ -115,7 +115,8 @@ async fn request_lines_are_taken_unescaped_and_bodies_stay_as_they_are() {
     let answers = rest(&mut stream).await;
     let echoed: Vec<&str> =
         answers.split("\r\n\r\n").skip(1).map(|it| it.split("HTTP/1.1 200").next().unwrap()).collect();
-    let (plain, with_body) = ("<?%22%3Ca%3E%22|>", format!("<?%22%3Ca%3E%22|{line}>"));
+    let plain = "<?%22%3Ca%3E%22|>";
+    let with_body = format!("<?%22%3Ca%3E%22|{line}>");
     assert_eq!(echoed, [plain, &with_body, plain, &with_body, "<?end|>"], "{answers}");
 }
 

@@ -41,7 +41,9 @@ impl Server {
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let limits = AcceptorLimits { stop_grace: Duration::from_secs(600), ..limits };
         let acceptor = Acceptor::new(socket.listen(64).unwrap(), limits).with_long_polls(is_long_poll);
-        let (address, stop, mut task) = (acceptor.local_addr().unwrap(), CancellationToken::new(), JoinSet::new());
+        let address = acceptor.local_addr().unwrap();
+        let stop = CancellationToken::new();
+        let mut task = JoinSet::new();
         let (holding, held) = mpsc::unbounded_channel();
         let service = tower::service_fn(move |request| answer(request, holding.clone()));
         task.spawn(acceptor.serve(service, stop.clone().cancelled_owned()));
@@ -126,7 +128,8 @@ async fn any_two_requests_are_answered_byte_for_byte_as_without_parking() {
         "HEAD /a?wait HTTP/1.1\r\n\r\n",
         "no request\r\n\r\n",
     ];
-    let (parking, plain) = (Server::parking(), Server::start(|_| false, AcceptorLimits::new("")));
+    let parking = Server::parking();
+    let plain = Server::start(|_| false, AcceptorLimits::new(""));
     for first in REQUESTS {
         for second in REQUESTS {
             let sent = [first, second, LAST].concat();
@@ -161,7 +164,9 @@ async fn a_connection_is_parked_only_when_the_answer_before_is_sent() {
 async fn the_next_request_may_begin_at_any_time() {
     let mut server = Server::parking();
     for at in 0..LAST.len() {
-        let (with_it, meanwhile, afterwards) = (&LAST[..at / 2], &LAST[at / 2..at], &LAST[at..]);
+        let with_it = &LAST[..at / 2];
+        let meanwhile = &LAST[at / 2..at];
+        let afterwards = &LAST[at..];
         let mut stream = server.send(&[HELD, with_it].concat()).await;
         let release = server.next_held().await;
         stream.write_all(meanwhile.as_bytes()).await.unwrap();
@@ -200,7 +205,8 @@ async fn a_stop_closes_those_who_were_answered_and_answers_those_who_wait() {
 
 #[tokio::test]
 async fn only_who_has_been_answered_counts_as_idle() {
-    let (header_timeout, idle_timeout) = (Duration::from_secs(1), Duration::from_secs(1));
+    let header_timeout = Duration::from_secs(1);
+    let idle_timeout = Duration::from_secs(1);
     let mut server =
         Server::start(|_| true, AcceptorLimits { header_timeout, idle_timeout, ..AcceptorLimits::new("") });
     let mut waiting = server.send(HELD).await;

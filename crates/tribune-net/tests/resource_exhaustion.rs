@@ -176,7 +176,8 @@ async fn answers_that_nobody_reads_are_few_and_end() {
     .await;
     let mut tasks = JoinSet::new();
     let mut asking = http2(GREEDY, server.address, &mut tasks).await;
-    let (mut unread, mut refused) = (Vec::new(), 0);
+    let mut unread = Vec::new();
+    let mut refused = 0;
     for _ in 0..50 {
         let (answer, _) = asking.send_request(get("/long"), true).unwrap();
         let answer = answer.await.unwrap();

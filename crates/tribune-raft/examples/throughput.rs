@@ -42,7 +42,8 @@ async fn measure(replica: &Replica, number: &Arc<AtomicU32>, tasks: u32, span: D
     let first = number.load(Ordering::Relaxed);
     let mut writers = tokio::task::JoinSet::new();
     for _ in 0..tasks {
-        let (replica, number) = (replica.clone(), number.clone());
+        let replica = replica.clone();
+        let number = number.clone();
         writers.spawn(async move {
             let mut slowest = Duration::ZERO;
             while begun.elapsed() < span {

@@ -197,7 +197,8 @@ mod tests {
         let check = |from: &ClusterIdentity, to: &str, at: &ClusterIdentity| {
             at.check_envelope(&from.wrap_call(to, ())).map_err(|stranger| stranger.to_string())
         };
-        let (one, two) = (identity("one", Some("aa")), identity("two", Some("aa")));
+        let one = identity("one", Some("aa"));
+        let two = identity("two", Some("aa"));
         assert_eq!(check(&one, "two", &two), Ok(()));
         assert_eq!(check(&one, "two", &identity("two", None)), Ok(()), "a new server is taken in");
         let refused = |from: &ClusterIdentity, to: &str, at: &ClusterIdentity, why: &str| {

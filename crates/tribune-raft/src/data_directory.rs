@@ -67,7 +67,8 @@ impl RaftDataDirectory {
     /// Opens or creates this server's data directory. Blocks the thread.
     pub(crate) fn open(path: &Path, options: LogOptions<'_>) -> Result<OpenedDataDirectory, ReplicaStartError> {
         let server = options.server;
-        let (log, snapshots) = (path.join(LOG), path.join(SNAPSHOTS));
+        let log = path.join(LOG);
+        let snapshots = path.join(SNAPSHOTS);
         // Opening the log fsyncs the directory, and with it the entry of this one.
         std::fs::create_dir_all(&snapshots).map_err(|error| io_error("create", &snapshots, error))?;
         let identity = DirectoryIdentity::read(&path.join(IDENTITY))?;

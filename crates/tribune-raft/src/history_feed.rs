@@ -41,7 +41,8 @@ impl HistoryFeed {
         states: Arc<ArcSwap<State>>,
         offload: BlockingPool,
     ) -> io::Result<Self> {
-        let (in_memory, shared) = (HistoryConfig { directory: None, ..config.clone() }, states.clone());
+        let in_memory = HistoryConfig { directory: None, ..config.clone() };
+        let shared = states.clone();
         let opened = offload.run_blocking(move || History::open(config, shared, now())).await?;
         let history = match opened {
             Ok(history) => history,

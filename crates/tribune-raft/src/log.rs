@@ -102,7 +102,8 @@ impl LogStore {
 
     /// Starts the writer for a log that has already been recovered.
     pub(crate) fn start(disk: LogDatabase, tail: LogTail, offload: BlockingPool) -> Result<Self, io::Error> {
-        let (disk, tail) = (Arc::new(disk), Arc::new(RwLock::new(tail)));
+        let disk = Arc::new(disk);
+        let tail = Arc::new(RwLock::new(tail));
         let failure = LogFailure::default();
         let growth = LogGrowth::default();
         let leads = Arc::new(AtomicBool::new(false));

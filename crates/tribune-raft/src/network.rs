@@ -321,8 +321,10 @@ impl NetworkClient {
         let deadline = Instant::now() + timeout;
         let Snapshot { meta, snapshot: state } = snapshot;
         let position = meta.last_log_id.as_ref().map(Into::into);
-        let (place, offload) = (self.factory.snapshot_location.clone(), self.factory.offload);
-        let (opening, rewriting) = ((meta.clone(), state.clone()), (meta, state));
+        let place = self.factory.snapshot_location.clone();
+        let offload = self.factory.offload;
+        let opening = (meta.clone(), state.clone());
+        let rewriting = (meta, state);
         let mut outgoing =
             offload.run_blocking(move || OutgoingSnapshot::open(&place, &opening.0, &opening.1)).await.flatten();
         let mut offset = 0;

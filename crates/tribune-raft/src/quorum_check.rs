@@ -114,7 +114,8 @@ mod tests {
 
     #[test]
     fn silence_and_trying_take_turns() {
-        let (lease, phase) = (Duration::from_millis(400), Duration::from_millis(900));
+        let lease = Duration::from_millis(400);
+        let phase = Duration::from_millis(900);
         let at = |millis| permit_after(Duration::from_millis(millis), lease, phase);
         assert_eq!([0, 399].map(at), [AppendPermit::WithQuorum; 2]);
         assert_eq!([400, 1299, 2200].map(at), [AppendPermit::Paused; 3]);

@@ -113,7 +113,8 @@ fn replay_log(snapshot: Option<Snapshot>, entries: Vec<Entry>) -> Result<(Option
             continue;
         }
         last = Some(entry.log_id);
-        let (position, term) = (entry.log_id.index, entry.log_id.committed_leader_id().term);
+        let position = entry.log_id.index;
+        let term = entry.log_id.committed_leader_id().term;
         let index = state.index_at(position);
         staging.drop_overtaken(term, position);
         match entry.payload {

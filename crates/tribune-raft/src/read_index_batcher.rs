@@ -59,7 +59,9 @@ mod tests {
         let asked = Arc::new(AtomicUsize::new(0));
         let gate = Arc::new(Semaphore::new(0));
         let ask = || {
-            let (questions, asked, gate) = (questions.clone(), asked.clone(), gate.clone());
+            let questions = questions.clone();
+            let asked = asked.clone();
+            let gate = gate.clone();
             tokio::spawn(async move {
                 let question = || async {
                     let number = asked.fetch_add(1, Ordering::SeqCst) + 1;

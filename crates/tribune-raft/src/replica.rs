@@ -189,7 +189,8 @@ impl Replica {
         let mut servers: Vec<ClusterServer> = membership
             .nodes()
             .filter_map(|(id, node)| {
-                let (server, voter) = (self.server_info(*id, node)?, is_settled_voter(&metrics, id));
+                let server = self.server_info(*id, node)?;
+                let voter = is_settled_voter(&metrics, id);
                 Some(ClusterServer { server, voter, last_log: last_log(id).map(Index) })
             })
             .collect();

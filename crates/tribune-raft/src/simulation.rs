@@ -159,7 +159,10 @@ impl SimulatedDisk {
     /// Returns a separate disk with the same content, like a backup.
     pub fn copy(&self) -> Self {
         let DiskContent { log, journal, snapshot, cluster, provisional_ceiling, rng, .. } = &mut *self.0.lock();
-        let (log, journal, snapshot, cluster) = (log.clone(), journal.clone(), snapshot.clone(), cluster.clone());
+        let log = log.clone();
+        let journal = journal.clone();
+        let snapshot = snapshot.clone();
+        let cluster = cluster.clone();
         let rng = StdRng::seed_from_u64(rng.random());
         let provisional_ceiling = *provisional_ceiling;
         Self(Arc::new(Mutex::new(DiskContent {

@@ -165,7 +165,9 @@ impl SnapshotStore {
     /// [`Self::store_newest`] need not encode it again.
     async fn receive(&self, [decoded, hashed, written]: [Chunks; 3]) -> ReceptionOutcome {
         let turn = self.take_turn(&self.receiving).await?;
-        let (place, received, is_abandoned) = (self.location.clone(), self.received.clone(), self.is_abandoned.clone());
+        let place = self.location.clone();
+        let received = self.received.clone();
+        let is_abandoned = self.is_abandoned.clone();
         let receive = move || {
             let decode = || file::decode_arriving_chunks([decoded, hashed]);
             let SnapshotLocation::Directory(directory) = place else {
@@ -220,10 +222,12 @@ impl SnapshotStore {
             return Ok(());
         }
         self.growth.reset_written();
-        let (place, written) = (self.location.clone(), (meta.clone(), state.clone()));
+        let place = self.location.clone();
+        let written = (meta.clone(), state.clone());
         metrics::histogram!("raft.snapshot.create").record(asked.elapsed().as_secs_f64() * 1e3);
         let begun = Instant::now();
-        let (received, is_abandoned) = (self.received.clone(), self.is_abandoned.clone());
+        let received = self.received.clone();
+        let is_abandoned = self.is_abandoned.clone();
         let growth = self.growth.clone();
         let write = move || {
             let mut received = received.lock();
@@ -298,7 +302,8 @@ mod tests {
         growth.start_tracking(100, 0, SINCE);
         let meta = SnapshotMeta { last_log_id: Some(log_id(1, 5)), ..SnapshotMeta::default() };
         let newest = Snapshot { meta: meta.clone(), snapshot: Arc::default() };
-        let (place, offload) = (SnapshotLocation::Nowhere, BlockingPool::Inline);
+        let place = SnapshotLocation::Nowhere;
+        let offload = BlockingPool::Inline;
         let snapshots = SnapshotStore::new(place, offload, Duration::ZERO, growth.clone(), Some(newest));
         snapshots.store_newest(meta, Arc::default()).await.unwrap();
         assert_eq!(growth.next_snapshot_bytes_max(), SINCE);
@@ -359,7 +364,8 @@ mod tests {
     async fn a_snapshot_whose_last_chunk_never_comes_is_begun_holds_up_no_other_and_leaves_nothing() {
         let directory = tempfile::tempdir().unwrap();
         let snapshots = store_in(directory.path());
-        let (reception, own) = (SnapshotReception::begin(snapshots.clone()), sent(3).0);
+        let reception = SnapshotReception::begin(snapshots.clone());
+        let own = sent(3).0;
         reception.add_chunk(&sent(5).1[0].slice(..20));
         let store_beside = async {
             while std::fs::read_dir(directory.path()).unwrap().count() == 0 {

@@ -53,7 +53,9 @@ impl StateHashes {
         if !self.is_compared(index, state) || self.busy.swap(true, Ordering::AcqRel) {
             return;
         }
-        let (known, state, offload) = (self.known.clone(), state.clone(), self.offload);
+        let known = self.known.clone();
+        let state = state.clone();
+        let offload = self.offload;
         let work = move || {
             let hash = hash_state(&state);
             let mut known = known.lock();

@@ -99,7 +99,8 @@ impl StateMachine {
                 ApplyResult::Outcome(CommandOutcome::Applied)
             }
             EntryPayload::Normal(LogProposal::Command(command, author)) => {
-                let (begun, author) = (Instant::now(), self.describe_author(author));
+                let begun = Instant::now();
+                let author = self.describe_author(author);
                 let effect = self.state.apply(index, &command);
                 self.metrics.record_command(&command, begun.elapsed());
                 batch.topics.extend(effect.touched);
@@ -237,7 +238,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.lapse.wait_delay().await;
         let mut effects = BatchEffects::default();
         let mut answers = Vec::new();
-        let (begun, mut entry_count) = (Instant::now(), 0_u64);
+        let begun = Instant::now();
+        let mut entry_count = 0_u64;
         if Fault::AppliedOutOfOrder.is_planted() {
             return self.apply_out_of_order(entries).await;
         }

@@ -54,7 +54,8 @@ pub(crate) struct AppendEntriesCall {
 impl AppendEntriesCall {
     /// Returns a request to a voter that appends nothing and matches any log.
     pub(crate) fn probe(vote: Vote) -> Self {
-        let (vote, entries) = ((&vote).into(), Vec::new());
+        let vote = (&vote).into();
+        let entries = Vec::new();
         Self {
             vote,
             previous: None,

@@ -164,7 +164,9 @@ fn entries(random: &mut SplitMix64, term: u64, first: u64) -> Vec<Entry> {
 
 /// Bursts of operations as a server does them; those of one burst are queued together.
 fn script(random: &mut SplitMix64) -> Vec<Vec<Operation>> {
-    let (mut term, mut next, mut purged) = (1, 0, 0);
+    let mut term = 1;
+    let mut next = 0;
+    let mut purged = 0;
     let mut bursts = vec![];
     for round in 0..36 {
         let mut burst = vec![];

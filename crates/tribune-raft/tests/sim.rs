@@ -163,8 +163,10 @@ fn the_same_seed_gives_the_same_trace() {
         return;
     }
     for seed in 1..=2 {
-        let (one, other) = (start(seed, None, None), start(seed, None, None));
-        let (one, other) = (finish(seed, one), finish(seed, other));
+        let one = start(seed, None, None);
+        let other = start(seed, None, None);
+        let one = finish(seed, one);
+        let other = finish(seed, other);
         assert!(one.passed && !one.trace.is_empty(), "{}", one.text);
         assert_eq!(one.trace, other.trace, "seed {seed}");
     }

@@ -221,7 +221,8 @@ impl SliceTable {
     fn peek(&mut self, key: &SliceKey, now: Instant) -> Option<FoundRecords> {
         let entry = self.entries.get_mut(key)?;
         entry.last_use = now;
-        let (age, mut records) = (now.saturating_duration_since(entry.confirmed_at), entry.slice.records.clone());
+        let age = now.saturating_duration_since(entry.confirmed_at);
+        let mut records = entry.slice.records.clone();
         if entry.is_lost || age > UNCONFIRMED_MAX || records.age.is_some() {
             // A server that executed a query may have used stale records itself.
             records.age = Some(age + records.age.unwrap_or_default());
@@ -243,7 +244,9 @@ impl Forwarder {
 
 impl CatalogCache {
     pub(crate) fn new(transport: Arc<dyn DatacenterTransport>, config: CatalogCacheConfig) -> Self {
-        let (single_flight, followers, fetch_timeout) = (SingleFlight::new(), Mutex::default(), config.fetch_timeout);
+        let single_flight = SingleFlight::new();
+        let followers = Mutex::default();
+        let fetch_timeout = config.fetch_timeout;
         let table = Arc::new(Mutex::new(SliceTable { config, entries: HashMap::new(), bytes: 0 }));
         Self(Arc::new(CatalogCacheInner { transport, table, single_flight, followers, fetch_timeout }))
     }
@@ -267,7 +270,8 @@ impl CatalogCache {
         if let Some(cached) = self.peek(&key) {
             return Ok(cached);
         }
-        let (inner, wanted) = (Arc::downgrade(&self.0), key.clone());
+        let inner = Arc::downgrade(&self.0);
+        let wanted = key.clone();
         let call = move || async move {
             match inner.upgrade() {
                 Some(inner) => inner.fetch_and_follow(wanted).await,
@@ -312,7 +316,8 @@ impl CatalogCache {
         authority: &Authority,
     ) -> Result<FoundRecords, CallError> {
         let Some(key) = SliceKey::of_subject(datacenter, subject, origin, authority) else {
-            let (datacenter, authority) = (datacenter.clone(), authority.clone());
+            let datacenter = datacenter.clone();
+            let authority = authority.clone();
             return Ok(FoundRecords::new(datacenter, Arc::default(), authority));
         };
         let shared = self.get(key.clone()).await?;
@@ -356,7 +361,8 @@ fn unavailable_error(key: &SliceKey, error: &dyn std::error::Error) -> CallError
 
 /// Refreshes one entry until it becomes idle.
 async fn follow_slice(transport: Arc<dyn DatacenterTransport>, table: Arc<Mutex<SliceTable>>, key: SliceKey) {
-    let (mut pause, mut is_lost) = (BACKOFF_MIN, false);
+    let mut pause = BACKOFF_MIN;
+    let mut is_lost = false;
     loop {
         let Some(known) = table.lock().next_request(&key, Instant::now()) else { return };
         // After a failure, do not block, so that recovery is detected immediately.
@@ -437,7 +443,8 @@ pub(crate) async fn request_slice(
     let called = rpc::call_server(transport, datacenter, NodeCall::Slice, &question, kind, authority).await?;
     let (answer, bytes): (Result<SliceResponse, CallErrorMessage>, _) = called;
     Ok(answer.map_err(CallError::from).and_then(|answer| {
-        let (datacenter, state) = (datacenter.clone(), state_from_records(answer.records)?);
+        let datacenter = datacenter.clone();
+        let state = state_from_records(answer.records)?;
         let records =
             FoundRecords { version: Some(rand::random()), ..FoundRecords::new(datacenter, state, authority.clone()) };
         Ok(CatalogSlice { index: answer.index, records, version: None, bytes })
@@ -453,13 +460,15 @@ async fn request_query(
     known: Option<QueryResultVersion>,
 ) -> Fetched {
     let kind = if known.is_some() { RequestKind::Wait(QUERY_WAIT) } else { RequestKind::Read };
-    let (name, origin) = (name.as_str().to_owned(), origin.clone());
+    let name = name.as_str().to_owned();
+    let origin = origin.clone();
     let question = PreparedQueryRequest { name, origin, known, wait_ms: rpc::wait_ms(QUERY_WAIT) };
     let called = rpc::call_server(transport, datacenter, NodeCall::Query, &question, kind, authority).await?;
     let (answer, bytes): (Result<PreparedQueryResponse, CallErrorMessage>, _) = called;
     Ok(answer.map_err(CallError::from).and_then(|answer| {
         let PreparedQueryResponse { mark, query, datacenter, records, age } = answer;
-        let (state, authority) = (state_from_records(records)?, authority.clone());
+        let state = state_from_records(records)?;
+        let authority = authority.clone();
         let records =
             FoundRecords { query: query.map(Arc::new), age, ..FoundRecords::new(datacenter, state, authority) };
         Ok(CatalogSlice { index: mark.index, records, version: Some(mark), bytes })
@@ -479,7 +488,8 @@ mod tests {
     async fn slices_of_single_clients_do_not_evict_shared_ones() {
         let config = CatalogCacheConfig { entries_max: 3, ..CatalogCacheConfig::default() };
         let mut table = SliceTable { config, entries: HashMap::new(), bytes: 0 };
-        let (datacenter, authority) = (DatacenterName::new("dc1").unwrap(), Authority::anonymous());
+        let datacenter = DatacenterName::new("dc1").unwrap();
+        let authority = Authority::anonymous();
         let shared = SliceKey::of_topic(&datacenter, &Topic::Nodes, &authority);
         let of_client = |last: u8| {
             let origin = QueryOrigin { node: None, client: Some([10, 0, 0, last].into()) };

@@ -98,7 +98,8 @@ impl Catalog for RemoteCatalog {
             address: Some(address),
             with_failover_group: false,
         };
-        let (transport, kind) = (self.cache.transport(), RequestKind::Read);
+        let transport = self.cache.transport();
+        let kind = RequestKind::Read;
         let called = rpc::call_server(transport, &self.datacenter, NodeCall::Slice, &request, kind, authority).await?;
         let (response, _): (Result<SliceResponse, CallErrorMessage>, _) = called;
         state_from_records(response?.records)
@@ -106,7 +107,8 @@ impl Catalog for RemoteCatalog {
 
     /// Sent once. Only the servers of the agent's own datacenter accept it.
     async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
-        let (transport, kind) = (self.cache.transport(), RequestKind::Write);
+        let transport = self.cache.transport();
+        let kind = RequestKind::Write;
         let called =
             rpc::call_server(transport, &self.datacenter, NodeCall::Propose, &command, kind, authority).await?;
         let (answer, _): (Result<_, CallErrorMessage>, _) = called;

@@ -126,7 +126,8 @@ impl ConsulApi {
         if head.status == StatusCode::OK {
             return Ok(http::Response::from_parts(head, body));
         }
-        let (path, message) = (target.split('?').next().unwrap_or(target), String::from_utf8_lossy(&body));
+        let path = target.split('?').next().unwrap_or(target);
+        let message = String::from_utf8_lossy(&body);
         let text =
             format!("Consul responded to {method} {path} with {}: {:.300}", head.status.as_u16(), message.trim());
         Err(ConsulFailure { status: Some(head.status), is_unsent: false, text })

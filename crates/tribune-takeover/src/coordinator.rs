@@ -196,7 +196,8 @@ impl TakeoverCoordinator {
 
     /// Returns the instruction once it differs from `followed`, or when the poll's time is up.
     async fn wait_for_instruction(&self, followed: Option<AgentInstruction>) -> Option<AgentInstruction> {
-        let (deadline, mut surveys) = (Instant::now() + poll_wait(followed), self.survey.subscribe());
+        let deadline = Instant::now() + poll_wait(followed);
+        let mut surveys = self.survey.subscribe();
         loop {
             let survey = *surveys.borrow_and_update();
             let state = self.config.replica.confirmed_state().await.ok().filter(|_| self.is_leader())?.takeover();

@@ -32,7 +32,9 @@ pub fn read_registrations(directory: &Path) -> Result<ImportedRegistrations, Str
     read_files(&directory.join("checks"), |file, registered| {
         let Some(SavedCheck { spec, token }) = SavedCheck::decode(file)? else { return Ok(()) };
         if let Some(ttl) = spec.definition.ttl.filter(|_| !renewed.contains(&spec.id.folded())) {
-            let (id, status, expires) = (spec.id.clone(), spec.status, registered.saturating_add(ttl));
+            let id = spec.id.clone();
+            let status = spec.status;
+            let expires = registered.saturating_add(ttl);
             imported.ttl_results.push(ImportedTtlResult { id, status, output: String::new(), expires });
         }
         imported.checks.push((spec, token));
@@ -65,7 +67,8 @@ fn read_files(folder: &Path, mut take: impl FnMut(&[u8], Timestamp) -> Result<()
 }
 
 fn read_file(path: &Path) -> io::Result<(Vec<u8>, Timestamp)> {
-    let (file, mut content) = (File::open(path)?, Vec::new());
+    let file = File::open(path)?;
+    let mut content = Vec::new();
     let modified = file.metadata()?.modified()?;
     file.take(FILE_BYTES_MAX).read_to_end(&mut content)?;
     Ok((content, modified.into()))

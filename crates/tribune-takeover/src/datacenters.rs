@@ -64,7 +64,8 @@ impl ConsulAgents {
     where
         F: Future<Output = Result<T, ConsulFailure>>,
     {
-        let (first, mut last) = (self.preferred.load(Ordering::Relaxed), String::new());
+        let first = self.preferred.load(Ordering::Relaxed);
+        let mut last = String::new();
         for at in (first..self.agents.len()).chain(0..first) {
             let is_unsent;
             (is_unsent, last) = match timeout(limit, send(&self.agents[at])).await {
@@ -96,7 +97,8 @@ impl ConsulDatacenters {
     /// Forwards a request that names `datacenter` in `?dc=`.
     pub async fn forward(&self, datacenter: &DatacenterName, request: Request) -> Response {
         metrics::counter!("tribune.takeover.forwarded").increment(1);
-        let (token, may_repeat) = (request_token(&request), is_read(request.method()));
+        let token = request_token(&request);
+        let may_repeat = is_read(request.method());
         let limit =
             if request.uri().query().is_some_and(is_likely_blocking) { BLOCKING_TIMEOUT } else { RESPONSE_TIMEOUT };
         let (mut head, body) = request.into_parts();

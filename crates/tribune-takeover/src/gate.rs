@@ -49,7 +49,8 @@ impl RequestGate {
         loop {
             // Count first. A pause that begins later then waits for this write, and an earlier one is seen below.
             self.writes.send_modify(|writes| *writes += 1);
-            let (admitted, route) = (AdmittedWrite(self), self.route());
+            let admitted = AdmittedWrite(self);
+            let route = self.route();
             if !route.paused {
                 return (route.registry, admitted);
             }
@@ -83,7 +84,8 @@ mod tests {
         let gate = RequestGate::new(TakeoverRoute::default());
         let (registry, earlier) = gate.admit_write().await;
         assert_eq!(registry, ActiveRegistry::Consul);
-        let (mut pause, mut later) = (pin!(gate.pause()), pin!(gate.admit_write()));
+        let mut pause = pin!(gate.pause());
+        let mut later = pin!(gate.admit_write());
         assert!(poll!(&mut pause).is_pending() && poll!(&mut later).is_pending());
         drop(earlier);
         assert!(poll!(&mut pause).is_ready() && poll!(&mut later).is_pending());

@@ -152,8 +152,10 @@ impl TakeoverParticipant {
 
     /// Calls each server in turn, for at most `limit` each, until one is the leader.
     pub(crate) async fn call_leader(&self, call: LeaderCall, limit: Duration) -> Result<LeaderReply, String> {
-        let (servers, request) = (self.config.host.servers(), TakeoverRequest(call));
-        let (first, mut failure) = (self.leader.load(Ordering::Relaxed), String::new());
+        let servers = self.config.host.servers();
+        let request = TakeoverRequest(call);
+        let first = self.leader.load(Ordering::Relaxed);
+        let mut failure = String::new();
         for at in (0..servers.len()).map(|offset| (first + offset) % servers.len()) {
             match self.config.rpc_client.call(&servers[at], TAKEOVER_PATH, &request, Instant::now() + limit).await {
                 Ok(LeaderReply::NotLeader) => {}
@@ -264,7 +266,8 @@ impl TakeoverParticipant {
         if from == ActiveRegistry::Tribune {
             return self.hand_back(in_consul).await;
         }
-        let (agent, warning) = (&self.config.local_agent, self.config.host.adopt_tokens().await?);
+        let agent = &self.config.local_agent;
+        let warning = self.config.host.adopt_tokens().await?;
         agent.import_registrations(in_consul).await.map_err(|error| error.to_string())?;
         agent.wait_for_first_results(probe_wait).await;
         Ok(warning.into_iter().collect())

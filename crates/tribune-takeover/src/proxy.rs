@@ -127,8 +127,8 @@ impl TakeoverParticipant {
 
     async fn answer_operator(&self, path: &str, request: Request) -> Response {
         let action = TakeoverAction::ALL.into_iter().find(|action| path.strip_prefix('/') == Some(action.as_str()));
-        let (method, query) =
-            (request.method().clone(), QueryParameters::parse(request.uri().query().unwrap_or_default()));
+        let method = request.method().clone();
+        let query = QueryParameters::parse(request.uri().query().unwrap_or_default());
         let call = match (method, action, path.strip_prefix("/jobs/")) {
             (Method::GET, ..) if path.is_empty() => return json_response(&self.gate.route()),
             (Method::GET, _, Some(id)) => LeaderCall::ReadJob { id: id.to_owned() },

@@ -39,7 +39,8 @@ fn forward(client: reqwest::Client, agent: String, request: Request<Bytes>) -> B
         let sent = client.request(head.method, format!("{agent}{}", head.uri)).headers(head.headers).body(body);
         let answer = async {
             let answer = sent.send().await?;
-            let (status, headers) = (answer.status(), answer.headers().clone());
+            let status = answer.status();
+            let headers = answer.headers().clone();
             let mut response = Response::new(answer.bytes().await?);
             *response.status_mut() = status;
             *response.headers_mut() = headers;

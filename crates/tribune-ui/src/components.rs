@@ -144,7 +144,9 @@ impl StatusCounts {
         const WIDTH: usize = 100;
         // The minimum width keeps one unhealthy instance in a thousand visible.
         let width = |part: usize| if part == 0 { 0 } else { (part * WIDTH / self.total()).max(3) };
-        let (bad, warn, maint) = (width(self.critical), width(self.warning), width(self.maintenance));
+        let bad = width(self.critical);
+        let warn = width(self.warning);
+        let maint = width(self.maintenance);
         html! {
             svg.share viewBox={ "0 0 " (WIDTH) " 6" } preserveAspectRatio="none" aria-hidden="true" {
                 rect.ok width=(WIDTH) height="6" {}

@@ -55,7 +55,8 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     }
     let path = older.into_iter().fold(newest(PAGE_CHANGES, &chosen), |path, cursor| path.parameter("before", cursor));
     let answer = visit.api.get::<PastChanges>(path).await?;
-    let (page, sees_authors) = (answer.value, visit.api.may_read_acls().await);
+    let page = answer.value;
+    let sees_authors = visit.api.may_read_acls().await;
     let body = html! {
         div.heading {
             h1 { "History" }

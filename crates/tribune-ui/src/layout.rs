@@ -189,7 +189,8 @@ fn icon(outline: &str) -> Markup {
 
 /// Renders the current user as a link to the login page. Renders nothing if ACLs are disabled.
 fn reader_link(visit: &PageRequest, reader: &Reader) -> Markup {
-    let (login, person) = (visit.login_link(), icon("M11 5a3 3 0 1 1-6 0 3 3 0 0 1 6 0M2.5 14c1-5 10-5 11 0"));
+    let login = visit.login_link();
+    let person = icon("M11 5a3 3 0 1 1-6 0 3 3 0 0 1 6 0M2.5 14c1-5 10-5 11 0");
     html! {
         @match reader {
             Reader::Everybody => "",

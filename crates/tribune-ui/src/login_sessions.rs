@@ -51,12 +51,15 @@ pub(crate) struct LoginSession {
 impl LoginSessions {
     /// Starts a session and returns the value of its cookie, or `None` if the system provides no randomness.
     pub(crate) fn start(&self, secret: &str, accessor: &str, browser: Option<IpAddr>, ttl: Duration) -> Option<String> {
-        let (mut id, mut key, random) = (LoginId::default(), [0; 32], SystemRandom::new());
+        let mut id = LoginId::default();
+        let mut key = [0; 32];
+        let random = SystemRandom::new();
         random.fill(&mut id).and_then(|()| random.fill(&mut key)).ok()?;
         let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key).ok()?);
         let mut sealed = secret.as_bytes().to_vec();
         key.seal_in_place_append_tag(Nonce::assume_unique_for_key(NONCE), Aad::empty(), &mut sealed).ok()?;
-        let (mut sessions, now) = (self.0.lock(), Instant::now());
+        let mut sessions = self.0.lock();
+        let now = Instant::now();
         sessions.retain(|_, session| now < session.expires);
         evict_at_limit(&mut sessions, SESSIONS_PER_TOKEN_MAX, |session| session.accessor == accessor);
         evict_at_limit(&mut sessions, SESSIONS_MAX, |_| true);

@@ -63,7 +63,8 @@ impl<'a> MaintenanceTarget<'a> {
 
 /// Renders the button that starts or ends the maintenance of an instance.
 pub(crate) fn instance_button(visit: &PageRequest, instance: &InstanceEntry) -> Markup {
-    let (node, service) = (&instance.node.node, &instance.service);
+    let node = &instance.node.node;
+    let service = &instance.service;
     MaintenanceTarget { node, id: &service.id, service: &service.service }.button(visit, &instance.checks)
 }
 

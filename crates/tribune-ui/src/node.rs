@@ -67,7 +67,8 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
 async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     let name = visit.name();
     let ApiAnswer { value, index, age } = NodeDetails::load(visit, name, visit.known.as_deref()).await?;
-    let (visit, NodeDetails { node, checks, instances }) = (&visit.after_wait(), value);
+    let visit = &visit.after_wait();
+    let NodeDetails { node, checks, instances } = value;
     let since = FailingSince::load(&visit.api).await;
     let own: Vec<_> = checks.iter().filter(|check| check.service_id.is_empty()).cloned().collect();
     let mut services: Vec<_> = instances.iter().map(|instance| instance.service.service.as_str()).collect();
@@ -219,7 +220,9 @@ mod tests {
     use crate::health::LIVENESS_CHECK;
 
     fn check(id: &str, service_id: &str, status: &str) -> CheckEntry {
-        let (check_id, service_id, status) = (id.to_owned(), service_id.to_owned(), status.to_owned());
+        let check_id = id.to_owned();
+        let service_id = service_id.to_owned();
+        let status = status.to_owned();
         CheckEntry { check_id, service_id, status, ..CheckEntry::default() }
     }
 

@@ -163,8 +163,8 @@ impl OverviewData<'_> {
     }
 
     fn unhealthy_service(&self, visit: &PageRequest, service: &ServiceSummary) -> Markup {
-        let (counts, since) =
-            (StatusCounts::of(service), service.since.as_deref().and_then(|since| since.parse().ok()));
+        let counts = StatusCounts::of(service);
+        let since = service.since.as_deref().and_then(|since| since.parse().ok());
         let causes = group_causes(self.causes.own.get(&service.name).into_iter().flatten());
         html! {
             li data-key={ "service " (service.name) } {

@@ -85,7 +85,8 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
 }
 
 fn line(visit: &PageRequest, query: &PreparedQueryRow) -> Markup {
-    let (selection, is_template) = (&query.service, !query.template.r#type.is_empty());
+    let selection = &query.service;
+    let is_template = !query.template.r#type.is_empty();
     let name = if query.name.is_empty() && !is_template { &query.id } else { &query.name };
     html! {
         tr data-key={ "query " (query.id) } {

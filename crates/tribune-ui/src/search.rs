@@ -48,7 +48,8 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
 }
 
 async fn search(visit: &PageRequest, datacenter: &DatacenterBody, wanted: &str) -> Result<SearchBody, ApiFailure> {
-    let (api, limit) = (visit.api_in(&datacenter.name), (LINES_MAX + 1).to_string());
+    let api = visit.api_in(&datacenter.name);
+    let limit = (LINES_MAX + 1).to_string();
     let request =
         api.get_current(ApiTarget::new("/v1/tribune/search").parameter("matching", wanted).parameter("limit", &limit));
     let round_trip =
@@ -66,7 +67,9 @@ impl SearchResults<'_> {
     /// Returns the page of the only match. A service counts once, because its page lists its datacenters. Instances have
     /// no page of their own.
     fn only_link(&self, visit: &PageRequest) -> Option<String> {
-        let (services, nodes, keys) = (self.all(|it| &it.services), self.all(|it| &it.nodes), self.all(|it| &it.keys));
+        let services = self.all(|it| &it.services);
+        let nodes = self.all(|it| &it.nodes);
+        let keys = self.all(|it| &it.keys);
         let names: BTreeSet<_> = services.iter().map(|(_, service)| &service.name).collect();
         if names.len() + nodes.len() + keys.len() != 1 || !self.all(|it| &it.instances).is_empty() {
             return None;
@@ -82,8 +85,9 @@ impl SearchResults<'_> {
             services.entry(&service.name).or_default().push((datacenter, service));
         }
         let services: Vec<_> = services.into_values().collect();
-        let (nodes, instances, keys) =
-            (self.all(|it| &it.nodes), self.all(|it| &it.instances), self.all(|it| &it.keys));
+        let nodes = self.all(|it| &it.nodes);
+        let instances = self.all(|it| &it.instances);
+        let keys = self.all(|it| &it.keys);
         html! {
             div.heading { h1 { "Results for “" (wanted) "”" } }
             @for (datacenter, failure) in &self.failed {

@@ -49,8 +49,10 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
         FailingSince::load(api),
         log(visit),
     );
-    let (answer, pools) = (answer?, pools.map(|answer| answer.value).unwrap_or_default());
-    let (ServersBody { servers, versions }, autopilot) = (&answer.value, state.as_ref().ok().map(|it| &it.value));
+    let answer = answer?;
+    let pools = pools.map(|answer| answer.value).unwrap_or_default();
+    let ServersBody { servers, versions } = &answer.value;
+    let autopilot = state.as_ref().ok().map(|it| &it.value);
     let backup =
         format!("tribune snapshot save {} backup.snap", shell_word(&format!("-datacenter={}", api.datacenter)));
     let body = html! {

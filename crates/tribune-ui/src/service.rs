@@ -113,7 +113,8 @@ fn heading(
 /// Renders one row per instance, which expands to its checks and metadata.
 fn instance_table(visit: &PageRequest, instances: &[InstanceEntry], since: &FailingSince, may_write: bool) -> Markup {
     let line = |instance: &InstanceEntry| {
-        let (service, node) = (&instance.service, &instance.node.node);
+        let service = &instance.service;
+        let node = &instance.node.node;
         html! {
             tr data-key={ "instance " (node) " " (service.id) } {
                 td.name { (instance.condition().sign()) strong { (service.id) } div { (tag_list(&service.tags)) } }

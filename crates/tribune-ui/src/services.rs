@@ -153,7 +153,8 @@ fn table(visit: &PageRequest, services: &[ServiceSummary], rates: &HashMap<Strin
 }
 
 fn line(visit: &PageRequest, service: &ServiceSummary, rate: f64) -> Markup {
-    let (counts, since) = (StatusCounts::of(service), service.since.as_deref().and_then(|since| since.parse().ok()));
+    let counts = StatusCounts::of(service);
+    let since = service.since.as_deref().and_then(|since| since.parse().ok());
     let condition = (counts.total() > 0).then(|| counts.condition());
     html! {
         tr data-key={ "service " (service.name) } {

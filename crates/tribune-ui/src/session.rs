@@ -199,7 +199,8 @@ async fn start_session(visit: &PageRequest, headers: &HeaderMap, secret: &str) -
     let own = api.get::<OwnToken>(ApiTarget::new("/v1/acl/token/self")).await?.value;
     // The next request may come through another instance of the proxy.
     let is_proxied = headers.contains_key(FORWARDED_FOR) || headers.contains_key(FORWARDED);
-    let (config, browser) = (&visit.site.config, (!is_proxied).then_some(api.reader.0));
+    let config = &visit.site.config;
+    let browser = (!is_proxied).then_some(api.reader.0);
     config.sessions.start(secret, &own.accessor_id, browser, config.session_ttl).ok_or_else(|| ApiFailure {
         status: StatusCode::INTERNAL_SERVER_ERROR,
         text: "failed to generate a session key: try again".to_owned(),
@@ -236,7 +237,8 @@ mod tests {
 
     #[test]
     fn the_form_of_one_reader_is_of_no_use_to_another() {
-        let (secret, sessions) = (FormSecret::default(), crate::LoginSessions::default());
+        let secret = FormSecret::default();
+        let sessions = crate::LoginSessions::default();
         let log_in = || {
             let cookie = sessions.start("secret", "a", None, std::time::Duration::from_secs(3600)).unwrap();
             sessions.open(&cookie, [10, 0, 0, 1].into()).map(|(login, _)| login)

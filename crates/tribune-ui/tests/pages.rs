@@ -42,7 +42,8 @@ impl Site {
         let notes = asked.clone();
         let api = Api::new(move |request: Request<Bytes>| {
             let token = request.headers().get("x-consul-token").map_or("", |token| token.to_str().unwrap()).to_owned();
-            let (method, path) = (request.method().to_string(), request.uri().to_string());
+            let method = request.method().to_string();
+            let path = request.uri().to_string();
             let body = String::from_utf8(request.body().to_vec()).unwrap();
             let found = answers.iter().find(|(begins, _)| path.starts_with(begins));
             notes.lock().unwrap().push((method, path, token, body));
@@ -445,7 +446,8 @@ async fn a_service_without_instances_still_has_its_history() {
     let page = Site::over(ANSWERS).get("/ui/dc1/services/orders").await;
     let text = read_text(&page);
     assert!(page.status == StatusCode::OK && text.contains("No instances"), "{text}");
-    let (gone, came) = (text.find("Agent on h9 is unreachable"), text.find("orders-1 was registered on h9"));
+    let gone = text.find("Agent on h9 is unreachable");
+    let came = text.find("orders-1 was registered on h9");
     assert!(gone.is_some() && gone < came && !text.contains("other-1"), "{text}");
 }
 

@@ -66,7 +66,8 @@ pub(crate) fn cluster(name: &str) -> Any {
 /// the client has a zone.
 pub(crate) fn assignment(name: &str, set: &EndpointSet, zone: Option<&str>) -> Any {
     let mut assignment = endpoint::ClusterLoadAssignment { cluster_name: name.to_owned(), ..Default::default() };
-    let (mut priority, mut seen) = (0, HashSet::new());
+    let mut priority = 0;
+    let mut seen = HashSet::new();
     for datacenter in &set.datacenters {
         let is_near = |it: &&ServiceEndpoint| datacenter.is_local && Some(it.zone.as_str()) == zone;
         let tiers: (Vec<_>, Vec<_>) = datacenter.endpoints.iter().partition(is_near);
@@ -133,7 +134,8 @@ mod tests {
         let datacenters = datacenters.iter().enumerate().map(datacenter).collect();
         let encoded = assignment("web", &EndpointSet { datacenters, ..EndpointSet::default() }, zone);
         let line = |it: endpoint::LocalityLbEndpoints| {
-            let (place, weight) = (it.locality.unwrap(), it.load_balancing_weight.unwrap().value);
+            let place = it.locality.unwrap();
+            let weight = it.load_balancing_weight.unwrap().value;
             format!("{} {}/{} weight {weight} of {}", it.priority, place.region, place.zone, it.lb_endpoints.len())
         };
         endpoint::ClusterLoadAssignment::decode(&*encoded.value).unwrap().endpoints.into_iter().map(line).collect()

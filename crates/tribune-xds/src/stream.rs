@@ -115,7 +115,8 @@ impl AdsStream {
             if let Some((type_url, resources)) = self.due_resources() {
                 metrics::counter!("tribune.xds.responses").increment(1);
                 self.nonce += 1;
-                let (version_info, nonce) = (self.nonce.to_string(), self.nonce.to_string());
+                let version_info = self.nonce.to_string();
+                let nonce = self.nonce.to_string();
                 return Ok(Some(DiscoveryResponse { version_info, resources, type_url, nonce, ..Default::default() }));
             }
             let request = {
@@ -234,7 +235,9 @@ impl AdsStream {
 
     /// Unlike the other types, assignments that have not changed may be omitted.
     fn due_assignments(&mut self) -> Option<(String, Vec<Any>)> {
-        let (zone, mut changed, mut bytes) = (self.zone.as_ref()?.as_deref(), Vec::new(), 0);
+        let zone = self.zone.as_ref()?.as_deref();
+        let mut changed = Vec::new();
+        let mut bytes = 0;
         // Start after the previous response's first name, so that a busy name cannot starve the others.
         let previous = self.last_names.get(ASSIGNMENT).cloned().unwrap_or_default();
         let (earlier, later): (Vec<_>, Vec<_>) = self.assignments.iter_mut().partition(|(name, _)| **name <= previous);

@@ -108,8 +108,10 @@ impl EndpointWatches {
         reads: Arc<Semaphore>,
         updates: watch::Sender<Option<Arc<EndpointUpdate>>>,
     ) {
-        let (name, mut agent_tokens) = (name.as_deref(), self.host.token_changes());
-        let (mut published, mut has_reported_host) = (None, false);
+        let name = name.as_deref();
+        let mut agent_tokens = self.host.token_changes();
+        let mut published = None;
+        let mut has_reported_host = false;
         // The delay that followed the previous lookup, if it failed.
         let mut retry_pause: Option<Duration> = None;
         loop {
@@ -119,7 +121,8 @@ impl EndpointWatches {
                 continue;
             };
             // After a failure, the lookup starts again with a read, which does not block.
-            let (request, known) = (self.host.endpoint_request(name), published.filter(|_| retry_pause.is_none()));
+            let request = self.host.endpoint_request(name);
+            let known = published.filter(|_| retry_pause.is_none());
             let lookup = async {
                 sleep(retry_pause.map_or(Duration::ZERO, |it| it.mul_f32(rand::random_range(0.5..1.5)))).await;
                 let _permit = if known.is_none() { reads.acquire().await.ok() } else { None };

@@ -93,7 +93,8 @@ async fn run_until_signal(servers: u8, script: bool, keep_alive: bool) -> anyhow
 
 async fn run_tour(demo: &mut RunningDemo, script: bool, keep_alive: bool) -> anyhow::Result<()> {
     tour::wait_until_ready(demo).await?;
-    let (took, pages) = (format_duration(demo.began.elapsed()), guide::web_address(&demo.plan));
+    let took = format_duration(demo.began.elapsed());
+    let pages = guide::web_address(&demo.plan);
     demo.screen.text(&format!("\nReady in {took}. Watch it live in the web UI: {pages}\n"));
     demo.screen.text(guide::server_table(&demo.plan).trim_end());
     if script {

@@ -67,7 +67,8 @@ pub(crate) async fn run(
     let mut rows = Vec::new();
     for attack in &attacks {
         for program in programs {
-            let (number, all) = (rows.len() + 1, attacks.len() * programs.len());
+            let number = rows.len() + 1;
+            let all = attacks.len() * programs.len();
             progress.say(format!("{number} of {all}, {}: {}", program.label, attack.about));
             rows.push(AttackRow {
                 attack,

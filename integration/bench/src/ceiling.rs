@@ -52,7 +52,8 @@ impl BareHyper {
     ) -> Result<Self> {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         listener.set_nonblocking(true)?;
-        let (address, runtime) = (listener.local_addr()?, Runtime::new()?);
+        let address = listener.local_addr()?;
+        let runtime = Runtime::new()?;
         runtime.spawn(serve(listener, Arc::new(answer)));
         Ok(Self { address, runtime: Some(runtime) })
     }
@@ -69,9 +70,11 @@ impl Drop for BareHyper {
 type AnswerRequest = dyn Fn(&Request<Incoming>) -> io::Result<Response<Bytes>> + Send + Sync;
 
 async fn serve(listener: std::net::TcpListener, answer: Arc<AnswerRequest>) -> Result<Infallible> {
-    let (listener, mut connections) = (TcpListener::from_std(listener)?, JoinSet::new());
+    let listener = TcpListener::from_std(listener)?;
+    let mut connections = JoinSet::new();
     loop {
-        let ((stream, _), answer) = (listener.accept().await?, Arc::clone(&answer));
+        let (stream, _) = listener.accept().await?;
+        let answer = Arc::clone(&answer);
         stream.set_nodelay(true)?;
         connections.spawn(async move {
             let service = service_fn(|request| ready(answer(&request).map(|response| response.map(Full::new))));
@@ -83,7 +86,8 @@ async fn serve(listener: std::net::TcpListener, answer: Arc<AnswerRequest>) -> R
 
 /// Measures how many small sequential appends per second the servers' disk can fsync. Blocks.
 pub(crate) fn durable_appends_per_second(duration: Duration) -> Result<f64> {
-    let (file, started) = (AppendFile::create()?, Instant::now());
+    let file = AppendFile::create()?;
+    let started = Instant::now();
     while started.elapsed() < duration {
         file.append_durably()?;
     }

@@ -33,7 +33,8 @@ pub(crate) fn write(path: &Path, run: &RunInfo, records: &Records, measure: Meas
     );
     write!(svg, r#"<text class="title" x="0" y="20">{title}</text>"#)?;
     for (place, program) in run.programs.iter().enumerate() {
-        let (x, class) = (BARS_LEFT + place * 150, class_of(place));
+        let x = BARS_LEFT + place * 150;
+        let class = class_of(place);
         write!(svg, r#"<rect class="{class}" x="{x}" y="36" width="12" height="12" rx="2"/>"#)?;
         let name = program.version.split(" (").next().unwrap_or_default();
         write!(svg, r#"<text x="{}" y="47">{name}</text>"#, x + 18)?;
@@ -47,7 +48,8 @@ pub(crate) fn write(path: &Path, run: &RunInfo, records: &Records, measure: Meas
                 write!(svg, r#"<text x="{BARS_LEFT}" y="{}">not measured</text>"#, y + 13)?;
                 continue;
             };
-            let (width, class) = ((value / longest * BARS_WIDTH as f64).max(2.0), class_of(place));
+            let width = (value / longest * BARS_WIDTH as f64).max(2.0);
+            let class = class_of(place);
             write!(
                 svg,
                 r#"<rect class="{class}" x="{BARS_LEFT}" y="{y}" width="{width:.0}" height="{BAR_HEIGHT}" rx="2"/>"#

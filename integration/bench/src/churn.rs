@@ -56,11 +56,13 @@ pub(crate) async fn run(
     progress: &Progress,
     json: Option<&Path>,
 ) -> Result<()> {
-    let (machine, minutes) = (MachineInfo::detect(), arguments.minutes);
+    let machine = MachineInfo::detect();
+    let minutes = arguments.minutes;
     let mut clients = JoinSet::new();
     let mut servers = Vec::new();
     for program in programs {
-        let (server, names) = (Server::start(program).await?, Arc::new(NameCounters::default()));
+        let server = Server::start(program).await?;
+        let names = Arc::new(NameCounters::default());
         for _ in 0..CLIENTS {
             clients.spawn(run_client(server.http(), server.dns(), names.clone()));
         }
@@ -158,7 +160,8 @@ impl Client {
     async fn open(http: SocketAddr, dns: SocketAddr) -> Result<Self> {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         socket.connect(dns).await?;
-        let (connection, watcher) = (Connection::open(http).await?, Connection::open(http).await?);
+        let connection = Connection::open(http).await?;
+        let watcher = Connection::open(http).await?;
         Ok(Self { connection, watcher, dns: socket })
     }
 

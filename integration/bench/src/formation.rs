@@ -53,7 +53,8 @@ impl Bench {
             let rounds = if failover { self.arguments.kills } else { self.arguments.rounds };
             let instances = self.arguments.sizes.last().copied().filter(|_| figure == Figure::Install).unwrap_or(0);
             for turn in 0..rounds * programs.len() {
-                let (round, which) = (turn / programs.len(), (turn + turn / programs.len()) % programs.len());
+                let round = turn / programs.len();
+                let which = (turn + turn / programs.len()) % programs.len();
                 let label = &programs[which].label;
                 self.progress.say(format!("{label}: {figure:?}, round {} of {rounds}", round + 1));
                 let readings = figure.clustered(&mut clusters[which], instances, &self.options).await;
@@ -76,7 +77,8 @@ impl Bench {
             }
             let rounds = self.arguments.rounds;
             for turn in 0..rounds * programs.len() {
-                let (round, which) = (turn / programs.len(), (turn + turn / programs.len()) % programs.len());
+                let round = turn / programs.len();
+                let which = (turn + turn / programs.len()) % programs.len();
                 let label = &programs[which].label;
                 self.progress.say(format!("{label}: wan, {distance:?}, round {} of {rounds}", round + 1));
                 let readings = figure::wan(&federations[which], distance, &self.options).await;

@@ -74,11 +74,13 @@ where
     R: Fn(usize, u64) -> Bytes + Send + Sync + 'static,
     C: Fn(&Response) -> bool + Send + Sync + 'static,
 {
-    let (request, right) = (Arc::new(request), Arc::new(right));
+    let request = Arc::new(request);
+    let right = Arc::new(right);
     let mut clients = JoinSet::new();
     for client in 0..profile.clients {
         let mut connection = Connection::open(address).await?;
-        let (request, right) = (request.clone(), right.clone());
+        let request = request.clone();
+        let right = right.clone();
         clients.spawn(async move {
             let mut pacer = RequestPacer::new(profile, client);
             let mut stats = LoadStats::new();

@@ -164,8 +164,10 @@ async fn measure(mut arguments: Arguments) -> Result<()> {
         }
         None => {}
     }
-    let (rounds, seconds) = (arguments.rounds, arguments.seconds);
-    let (json, chart) = (arguments.json.clone(), arguments.chart.clone());
+    let rounds = arguments.rounds;
+    let seconds = arguments.seconds;
+    let json = arguments.json.clone();
+    let chart = arguments.chart.clone();
     let bench = Bench::start(arguments, &programs, progress).await?;
     let (records, failures) = bench.run(&programs).await?;
     let run = RunInfo { machine, programs, rounds, seconds, failures };
@@ -264,7 +266,8 @@ impl Bench {
             for turn in 0..self.servers.len() {
                 let server = &self.servers[(turn + round) % self.servers.len()];
                 let label = &server.program.label;
-                let (number, rounds) = (round + 1, self.arguments.rounds);
+                let number = round + 1;
+                let rounds = self.arguments.rounds;
                 let message = format!("{label}: {figure:?} at {size} instances, round {number} of {rounds}");
                 self.progress.say(message);
                 match figure.round(server, size, &self.options).await {

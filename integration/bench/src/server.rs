@@ -115,7 +115,8 @@ impl Server {
     pub(crate) fn disk_bytes(&self) -> Result<u64> {
         /// The kernel's block unit, independent of the file system's block size.
         const BLOCK_BYTES: u64 = 512;
-        let (mut blocks, mut folders) = (0, vec![self.folder.path().join("data")]);
+        let mut blocks = 0;
+        let mut folders = vec![self.folder.path().join("data")];
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(folder)? {
                 // Skip entries that are deleted during the scan.

@@ -99,7 +99,8 @@ impl Connection {
     }
 
     async fn chunks(&mut self, start: usize) -> Result<Vec<u8>> {
-        let (mut body, mut at) = (Vec::new(), start);
+        let mut body = Vec::new();
+        let mut at = start;
         loop {
             let Some(line) = find(&self.buffer[at..], b"\r\n") else {
                 self.more().await?;
@@ -107,7 +108,8 @@ impl Connection {
             };
             let size = std::str::from_utf8(&self.buffer[at..at + line])?;
             let size = usize::from_str_radix(size.trim(), 16).context("invalid chunk size")?;
-            let (from, end) = (at + line + 2, at + line + 2 + size + 2);
+            let from = at + line + 2;
+            let end = at + line + 2 + size + 2;
             while self.buffer.len() < end {
                 self.more().await?;
             }

@@ -69,7 +69,8 @@ impl AttackTarget {
         let tries = AtomicU64::new(0);
         thread::scope(|scope| {
             for client in 0..clients {
-                let (act, tries) = (&act, &tries);
+                let act = &act;
+                let tries = &tries;
                 scope.spawn(move || {
                     while self.time_left().is_some() {
                         // Each attempt gets a unique number.
@@ -86,7 +87,8 @@ impl AttackTarget {
 
     /// Calls `act` at a fixed rate, at most `most` times. Returns the number of attempts.
     pub(super) fn repeat_at_rate(&self, per_second: u32, most: u64, mut act: impl FnMut(u64)) -> u64 {
-        let (started, mut tries) = (Instant::now(), 0);
+        let started = Instant::now();
+        let mut tries = 0;
         while self.time_left().is_some() {
             let due = (started.elapsed().as_secs_f64() * f64::from(per_second)) as u64;
             while tries < due.min(most) && self.time_left().is_some() {

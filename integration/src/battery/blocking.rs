@@ -12,8 +12,9 @@ use super::{TestedAgent, expect_ok, index};
 const WAIT: Duration = Duration::from_secs(30);
 
 pub(super) fn wakes(tested: &TestedAgent) -> Result<()> {
-    let (node, name, key) =
-        (tested.unique_name("wake-node"), tested.unique_name("wake"), tested.unique_name("wake-key"));
+    let node = tested.unique_name("wake-node");
+    let name = tested.unique_name("wake");
+    let key = tested.unique_name("wake-key");
     let service = |port: u16| json!({"Node": node, "Address": "10.9.0.5", "Service": {"Service": name, "Port": port}});
     tested.catalog("register", service(1))?;
     expect_ok("PUT", &key, tested.send("PUT", &format!("/v1/kv/{key}"), "before")?)?;
@@ -75,7 +76,8 @@ pub(super) fn times_out(tested: &TestedAgent) -> Result<()> {
 }
 
 pub(super) fn indexes_rise(tested: &TestedAgent) -> Result<()> {
-    let (node, name) = (tested.unique_name("rise-node"), tested.unique_name("rise"));
+    let node = tested.unique_name("rise-node");
+    let name = tested.unique_name("rise");
     let path = format!("/v1/health/service/{name}?consistent");
     let index_now = || index(&expect_ok("GET", &path, tested.send("GET", &path, "")?)?);
     let mut last = index_now()?;

@@ -41,7 +41,8 @@ pub(super) fn health_follows_the_check(tested: &TestedAgent) -> Result<()> {
 }
 
 pub(super) fn outside_node(tested: &TestedAgent) -> Result<()> {
-    let (node, name) = (tested.unique_name("outside"), tested.unique_name("legacy"));
+    let node = tested.unique_name("outside");
+    let name = tested.unique_name("legacy");
     let body = json!({
         "Node": node, "Address": "10.9.0.1",
         "Service": {"Service": name, "Port": 5432, "Meta": {"version": "9"}},
@@ -62,7 +63,8 @@ pub(super) fn outside_node(tested: &TestedAgent) -> Result<()> {
 }
 
 pub(super) fn datacenter_in_the_body(tested: &TestedAgent) -> Result<()> {
-    let (node, name) = (tested.unique_name("body-node"), tested.unique_name("body"));
+    let node = tested.unique_name("body-node");
+    let name = tested.unique_name("body");
     let service = json!({"Service": name, "Port": 1});
     let mut body = json!({"Node": node, "Address": "10.9.0.7", "Service": service});
     if let Some(datacenter) = &tested.datacenter {
@@ -75,7 +77,8 @@ pub(super) fn datacenter_in_the_body(tested: &TestedAgent) -> Result<()> {
 }
 
 pub(super) fn filters(tested: &TestedAgent) -> Result<()> {
-    let (node, name) = (tested.unique_name("filtered"), tested.unique_name("filter"));
+    let node = tested.unique_name("filtered");
+    let name = tested.unique_name("filter");
     for (id, colour) in [("one", "red"), ("two", "blue"), ("three", "blue")] {
         let service = json!({"ID": format!("{name}-{id}"), "Service": name, "Tags": [id], "Meta": {"colour": colour}});
         tested.catalog("register", json!({"Node": node, "Address": "10.9.0.2", "Service": service}))?;
@@ -94,15 +97,18 @@ pub(super) fn filters(tested: &TestedAgent) -> Result<()> {
 }
 
 pub(super) fn dns(tested: &TestedAgent) -> Result<()> {
-    let (node, name) = (tested.unique_name("dns-node"), tested.unique_name("dns"));
+    let node = tested.unique_name("dns-node");
+    let name = tested.unique_name("dns");
     let service = json!({"Service": name, "Port": 4242, "Address": "10.9.0.3", "Tags": ["first"]});
     tested.catalog("register", json!({"Node": node, "Address": "10.9.0.4", "Service": service}))?;
     let label = tested.datacenter.as_ref().map(|datacenter| format!("{datacenter}.")).unwrap_or_default();
     let probe = DnsProbe::new(tested.dns);
-    let (srv, address) = (format!("first.{name}.service.{label}consul."), format!("{name}.service.{label}consul."));
+    let srv = format!("first.{name}.service.{label}consul.");
+    let address = format!("{name}.service.{label}consul.");
     let mut last = String::new();
     let answered = eventually("DNS answers", SHOW_LIMIT, || {
-        let (ports, addresses) = (probe.query(&srv, RecordType::SRV)?, probe.query(&address, RecordType::A)?);
+        let ports = probe.query(&srv, RecordType::SRV)?;
+        let addresses = probe.query(&address, RecordType::A)?;
         last = format!("{:?} {:?}", ports.answers, addresses.answers);
         let port = ports.answers.iter().any(|record| matches!(&record.data, RData::SRV(srv) if srv.port == 4242));
         let at =

@@ -55,7 +55,8 @@ pub(super) fn tree(tested: &TestedAgent) -> Result<()> {
 }
 
 pub(super) fn sessions(tested: &TestedAgent) -> Result<()> {
-    let (one, other) = (session(tested, "10s")?, session(tested, "")?);
+    let one = session(tested, "10s")?;
+    let other = session(tested, "")?;
     let path = format!("/v1/kv/{}", tested.unique_name("lock"));
     is(tested, "PUT", &format!("{path}?acquire={one}"), "by one", "true")?;
     is(tested, "PUT", &format!("{path}?acquire={other}"), "by other", "false")?;
@@ -84,7 +85,8 @@ pub(super) fn sessions(tested: &TestedAgent) -> Result<()> {
 }
 
 pub(super) fn transactions(tested: &TestedAgent) -> Result<()> {
-    let (one, two) = (tested.unique_name("txn/one"), tested.unique_name("txn/two"));
+    let one = tested.unique_name("txn/one");
+    let two = tested.unique_name("txn/two");
     let set = |key: &str| json!({"KV": {"Verb": "set", "Key": key, "Value": "eA=="}});
     let get = |key: &str| json!({"KV": {"Verb": "get", "Key": key}});
     let done = tested.put("/v1/txn", &json!([set(&one), set(&two), get(&one)]))?.json()?;

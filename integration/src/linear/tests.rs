@@ -79,7 +79,8 @@ fn simulate<M: Model>(
     forge: impl Fn(M::Call) -> M::Call,
     lose: impl Fn(M::Call) -> Option<M::Call>,
 ) -> Vec<Event<M::Call>> {
-    let (mut state, mut history) = (M::initial(), Vec::new());
+    let mut state = M::initial();
+    let mut history = Vec::new();
     for (number, seed) in seeds.iter().enumerate() {
         let (.., before, after, fate) = *seed;
         let now = 100 + 10 * number as u64;
@@ -106,7 +107,8 @@ fn kv_history(seeds: &[CallSeed]) -> Vec<Event<KvCall>> {
     // What the key really is: value, and the index of the call that wrote it.
     let mut truth: Option<(u32, u64)> = None;
     let make = |number: usize, (kind, pick, .., fate): &CallSeed, _: &KeyState| {
-        let (value, now) = (number as u32, Some((number as u32, index(number))));
+        let value = number as u32;
+        let now = Some((number as u32, index(number)));
         let (call, after) = match kind {
             0..4 => (KvCall::Read(truth), truth),
             4..7 => (KvCall::Put(value), now),
@@ -165,7 +167,8 @@ fn lock_history(seeds: &[CallSeed]) -> Vec<Event<LockCall>> {
 
 fn catalog_history(seeds: &[CallSeed]) -> Vec<Event<CatalogCall>> {
     let make = |number: usize, (kind, instance, ..): &CallSeed, service: &<CatalogModel as Model>::State| {
-        let (instance, version) = (u32::from(*instance), number as u32);
+        let instance = u32::from(*instance);
+        let version = number as u32;
         match kind {
             0..4 => CatalogCall::Register { instance, version },
             4..6 => CatalogCall::Deregister(instance),

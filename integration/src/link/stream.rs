@@ -34,7 +34,8 @@ pub(super) async fn forward(
 ) {
     let mut listener = Some(listener);
     let mut connections = JoinSet::new();
-    let (mut applied, mut epoch) = (0, states.borrow().epoch);
+    let mut applied = 0;
+    let mut epoch = states.borrow().epoch;
     loop {
         let state = states.borrow_and_update().clone();
         if state.condition == LinkCondition::Refused {
@@ -92,7 +93,8 @@ async fn connection(
     // Disable Nagle's algorithm so that small packets are not delayed. A failure only makes them slower.
     let _ = stream.set_nodelay(true);
     let _ = target.set_nodelay(true);
-    let ((client_read, client_write), (target_read, target_write)) = (stream.into_split(), target.into_split());
+    let (client_read, client_write) = stream.into_split();
+    let (target_read, target_write) = target.into_split();
     let to_target = copy_delayed(client_read, target_write, source, Direction::ToTarget, states.clone(), &counters);
     let from_target = copy_delayed(target_read, client_write, source, Direction::FromTarget, states.clone(), &counters);
     tokio::join!(to_target, from_target);

@@ -37,7 +37,8 @@ pub(super) fn parse_response_code(name: &str) -> Option<u16> {
 /// Sends the question of a step. `datacenter` is inserted into a name that can have one and does not.
 pub(super) fn send(request: &Request, server: SocketAddr, datacenter: Option<&str>) -> Result<Response> {
     let (name, record_type) = request.target.split_once(' ').context("a DNS step needs a name and a type")?;
-    let (name, record_type) = (qualified_name(name, datacenter), record_type.parse()?);
+    let name = qualified_name(name, datacenter);
+    let record_type = record_type.parse()?;
     let option = request.headers.first().map(|(option, value)| (option.as_str(), value.as_str()));
     let probe = DnsProbe::new(server);
     let answer = match option {

@@ -61,7 +61,8 @@ impl EntryPointMatrix {
     /// Runs a scenario through each entry point. Returns one message for each entry point at which a step failed or got
     /// a different response than at an earlier one.
     pub fn run(&self, scenario: &Scenario) -> Result<Vec<String>> {
-        let (mut first_responses, mut failures) = (BTreeMap::new(), Vec::new());
+        let mut first_responses = BTreeMap::new();
+        let mut failures = Vec::new();
         let entries = self.entry_points()?;
         let leader = &entries[0];
         // Requests about the agent are never sent to a remote entry point, so it would only repeat a local run.
@@ -113,7 +114,8 @@ impl EntryPointMatrix {
     /// The leader comes first.
     fn entry_points(&self) -> Result<[EntryPoint<'_>; 5]> {
         use Condition::{Client, Remote};
-        let (local, remote) = (self.federation.dc(0), self.federation.dc(1));
+        let local = self.federation.dc(0);
+        let remote = self.federation.dc(1);
         let (leader, followers) = local.roles()?;
         let client = |dc: &TestCluster| dc.clients().start;
         let entry = |label, node, agent: usize, conditions: &[Condition]| EntryPoint {
@@ -168,8 +170,8 @@ fn remove_listed(entry: &EntryPoint<'_>, list: &str, method: &str, path: &str) -
 
 /// Deregisters all nodes that are not agents, and the checks that were added to the node `agent`.
 fn reset_catalog(entry: &EntryPoint<'_>, agent: &str) -> Result<()> {
-    let (nodes, checks) =
-        (get(entry, "/v1/catalog/nodes?leader")?, get(entry, &format!("/v1/health/node/{agent}?leader"))?);
+    let nodes = get(entry, "/v1/catalog/nodes?leader")?;
+    let checks = get(entry, &format!("/v1/health/node/{agent}?leader"))?;
     let nodes = field_values(&nodes, "Node").filter(|node| !node.starts_with(NODE_LABEL));
     let checks = field_values(&checks, "CheckID").filter(|check| *check != "serfHealth");
     let checks = checks.map(|check| json!({"Node": agent, "CheckID": check}));

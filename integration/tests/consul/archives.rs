@@ -111,7 +111,8 @@ fn assert_same_responses(original: Api, restored: Api) {
 #[test]
 #[ignore = "needs Consul; run .ci/consul"]
 fn every_type_survives_an_import_and_an_export() {
-    let ((_original, original), (node, tribune)) = (start(consul(), "original"), start(Program::Tribune, "tribune"));
+    let (_original, original) = start(consul(), "original");
+    let (node, tribune) = start(Program::Tribune, "tribune");
     write_every_type(original);
     let files = ["consul.snap", "export.snap"].map(|name| node.folder().join(name).display().to_string());
     original.cli(&["snapshot", "save", &files[0]]).unwrap();
@@ -143,10 +144,12 @@ fn every_type_survives_an_import_and_an_export() {
 #[test]
 #[ignore = "needs Consul; run .ci/consul"]
 fn an_import_that_drops_or_exposes_data_must_be_forced() {
-    let ((_original, original), node) = (start(consul(), "original"), TestNode::start().unwrap());
+    let (_original, original) = start(consul(), "original");
+    let node = TestNode::start().unwrap();
     original.put("/v1/kv/a%FFb", &json!(1));
     original.put("/v1/kv/kept", &json!(1));
-    let (file, tribune) = (node.folder().join("consul.snap").display().to_string(), Api(node.http(), ""));
+    let file = node.folder().join("consul.snap").display().to_string();
+    let tribune = Api(node.http(), "");
     original.cli(&["snapshot", "save", &file]).unwrap();
     let text = tribune.cli(&["snapshot", "restore", &file]).unwrap_err();
     assert!(text.contains("a\\xffb") && text.contains("acl.enabled is not set"), "{text}");

@@ -28,7 +28,8 @@ fn files_of_consul(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 #[ignore = "needs Consul; run .ci/consul"]
 fn agents_take_over_their_data_directories_and_no_instance_goes_missing() {
     let mut site = Site::start(3);
-    let (client, consul) = (site.client(), site.consul_api(site.client()));
+    let client = site.client();
+    let consul = site.consul_api(site.client());
     let workload = Workload::prepare(consul.0);
     // These two must outlast the downtime.
     let app = Api(consul.0, APP);
@@ -43,8 +44,8 @@ fn agents_take_over_their_data_directories_and_no_instance_goes_missing() {
     app.put(&format!("/v1/kv/app/leader?acquire={}", session.as_str().unwrap()), &Value::Null);
     let gone = json!({"Node": "gone", "Address": "10.0.0.1", "Check": {"CheckID": "serfHealth", "Status": "passing"}});
     consul.put("/v1/catalog/register", &gone);
-    let (archive, before) =
-        (consul.try_send("GET", "/v1/snapshot", "").unwrap().body, consul.get("/v1/catalog/node/dc1-client-0"));
+    let archive = consul.try_send("GET", "/v1/snapshot", "").unwrap().body;
+    let before = consul.get("/v1/catalog/node/dc1-client-0");
     (0..=client).for_each(|host| site.consul.kill(host).unwrap());
     let directories: Vec<_> = (0..=client).map(|host| site.consul.node(host).data_dir()).collect();
     let files: Vec<_> = directories.iter().map(|directory| files_of_consul(directory)).collect();

@@ -12,8 +12,10 @@ use crate::workload::Workload;
 /// Runs a takeover command, and calls `fault` during its pause. A request to join a peer that never responds keeps the
 /// client agent from confirming the pause until `fault` closes the peer's connection, or for two seconds.
 fn with_fault_in_pause(tribune: &TestCluster, command: &str, fault: impl FnOnce(TcpStream)) -> Result<String, String> {
-    let (client, peer) = (tribune.clients().start, TcpListener::bind("127.0.0.1:0").unwrap());
-    let (mut caller, address) = (TcpStream::connect(tribune.http(client)).unwrap(), peer.local_addr().unwrap());
+    let client = tribune.clients().start;
+    let peer = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut caller = TcpStream::connect(tribune.http(client)).unwrap();
+    let address = peer.local_addr().unwrap();
     write!(caller, "PUT /v1/agent/join/{address}?token={ROOT} HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
     let (write, _) = peer.accept().unwrap();
     drop(peer);
@@ -50,8 +52,10 @@ fn when_ready(root: Api, command: &str) {
 #[ignore = "needs Consul; run .ci/consul"]
 fn the_registry_in_charge_stays_when_tribune_fails_in_the_pause() {
     let site = Site::start(3);
-    let (client, mut tribune) = (site.client(), site.start_proxies(&json!({})));
-    let (root, workload) = (Api(tribune.http(client), ROOT), Workload::prepare(tribune.http(client)));
+    let client = site.client();
+    let mut tribune = site.start_proxies(&json!({}));
+    let root = Api(tribune.http(client), ROOT);
+    let workload = Workload::prepare(tribune.http(client));
     let failures = workload.run_during(tribune.http(client), tribune.node(client).dns(), || {
         for (command, in_charge) in [("run", "Consul"), ("undo", "Tribune")] {
             let still = format!("{in_charge} is still in charge");
@@ -79,8 +83,10 @@ fn the_registry_in_charge_stays_when_tribune_fails_in_the_pause() {
 #[ignore = "needs Consul; run .ci/consul"]
 fn consul_stays_when_an_agent_or_consul_does_not_respond() {
     let site = Site::start(3);
-    let (client, tribune) = (site.client(), site.start_proxies(&json!({})));
-    let (root, workload) = (Api(tribune.http(client), ROOT), Workload::prepare(tribune.http(client)));
+    let client = site.client();
+    let tribune = site.start_proxies(&json!({}));
+    let root = Api(tribune.http(client), ROOT);
+    let workload = Workload::prepare(tribune.http(client));
     let failures = workload.run_during(tribune.http(client), tribune.node(client).dns(), || {
         let stopped = (leader(&tribune) + 1) % 3;
         tribune.pause(stopped).unwrap();
@@ -109,7 +115,8 @@ fn consul_stays_when_an_agent_or_consul_does_not_respond() {
 #[ignore = "needs Consul; run .ci/consul"]
 fn an_agent_that_cannot_learn_the_outcome_holds_requests_even_after_a_restart() {
     let site = Site::start(3);
-    let (client, mut tribune) = (site.client(), site.start_proxies(&json!({})));
+    let client = site.client();
+    let mut tribune = site.start_proxies(&json!({}));
     let root = Api(tribune.http(client), ROOT);
     let lose_quorum = |_write| {
         tribune.servers().for_each(|server| tribune.pause(server).unwrap());

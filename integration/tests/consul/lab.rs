@@ -138,7 +138,8 @@ impl Site {
         let mut configuration =
             json!({"acl": acl, "primary_datacenter": "dc1", "encrypt": "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="});
         merge_json(&mut configuration, extra);
-        let (datacenter, label) = (name.to_owned(), name.to_owned());
+        let datacenter = name.to_owned();
+        let label = name.to_owned();
         let mut settings = ClusterSettings {
             program: consul(),
             datacenter,
@@ -188,8 +189,8 @@ impl Site {
     pub(crate) fn start_proxies(&self, extra: &Value) -> TestCluster {
         let mut tribune = self.launch_tribune(self.settings.clone(), |host| {
             let NodeLocation { host: machine, ports } = self.consul.location(host);
-            let (http, dns) =
-                (format!("{}:{}", machine.address, ports.http), format!("{}:{}", machine.address, ports.dns));
+            let http = format!("{}:{}", machine.address, ports.http);
+            let dns = format!("{}:{}", machine.address, ports.dns);
             let mut configuration =
                 json!({"takeover": {"http": http, "dns": dns, "data_dir": self.consul.node(host).data_dir()}});
             merge_json(&mut configuration, extra);

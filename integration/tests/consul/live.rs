@@ -15,11 +15,13 @@ use crate::workload::Workload;
 #[ignore = "needs Consul; run .ci/consul"]
 fn a_datacenter_switches_and_switches_back_without_a_failed_request() {
     let site = Site::start(3);
-    let (client, consul) = (site.client(), site.consul_api(site.client()));
+    let client = site.client();
+    let consul = site.consul_api(site.client());
     consul.put("/v1/config", &json!({"Kind": "service-defaults", "Name": "web", "Protocol": "http"}));
     consul.put("/v1/agent/service/register", &json!({"Name": "retired"}));
     let tribune = site.start_proxies(&json!({}));
-    let (root, workload) = (Api(tribune.http(client), ROOT), Workload::prepare(tribune.http(client)));
+    let root = Api(tribune.http(client), ROOT);
+    let workload = Workload::prepare(tribune.http(client));
     assert!(Api(root.0, APP).cli(&["takeover", "run"]).unwrap_err().contains("management token"));
     assert!(root.cli(&["takeover", "undo"]).unwrap_err().contains("Consul is already in charge"));
     assert!(root.cli(&["status"]).unwrap().contains("Consul is in charge"));
@@ -136,7 +138,8 @@ fn an_agent_that_has_missed_an_undo_cannot_write_to_the_idle_copy() {
 #[test]
 #[ignore = "needs Consul; run .ci/consul"]
 fn watches_follow_the_registry_in_charge_and_a_new_host_needs_no_consul() {
-    let (site, folder) = (Site::start(1), tempfile::tempdir().unwrap());
+    let site = Site::start(1);
+    let folder = tempfile::tempdir().unwrap();
     let seen = folder.path().join("seen");
     let handler = json!(["sh", "-c", format!("cat >> {}", seen.display())]);
     let watch = json!({"type": "keyprefix", "prefix": "app/", "token": APP, "args": handler});
@@ -165,14 +168,16 @@ fn a_large_datacenter_pauses_briefly() {
     let site = Site::start(3);
     load_bulk_data(site.consul_api(0));
     let tribune = site.start_proxies(&json!({}));
-    let (root, workload) = (Api(tribune.http(site.client()), ROOT), Workload::prepare(tribune.http(site.client())));
+    let root = Api(tribune.http(site.client()), ROOT);
+    let workload = Workload::prepare(tribune.http(site.client()));
     let failures = workload.run_during(tribune.http(0), tribune.node(site.client()).dns(), || {
         for command in ["run", "undo", "run", "undo", "run", "undo"] {
             workload.wait_for_progress();
             workload.take_slowest();
             let text = root.cli(&["takeover", command]).unwrap();
             workload.wait_for_progress();
-            let (held, slowest) = (text.lines().last().unwrap(), workload.take_slowest().as_millis());
+            let held = text.lines().last().unwrap();
+            let slowest = workload.take_slowest().as_millis();
             println!("figure: {command}: {held} The slowest request took {slowest} ms (goal: 1,500).");
             assert!(has_length(20_000)(&root.get("/v1/kv/bulk/?keys")));
             assert!(has_length(20)(&root.get("/v1/health/service/bulk-499?passing")));
@@ -185,7 +190,8 @@ fn a_large_datacenter_pauses_briefly() {
 fn load_bulk_data(consul: Api) {
     let mut operations = Vec::new();
     for number in 0..10_000 {
-        let (node, id) = (format!("node-{}", number / 10), format!("instance-{number}"));
+        let node = format!("node-{}", number / 10);
+        let id = format!("instance-{number}");
         if number % 10 == 0 {
             operations.push(json!({"Node": {"Verb": "set", "Node": {"Node": node, "Address": "10.0.0.1"}}}));
         }

@@ -35,7 +35,8 @@ pub(crate) struct Workload {
 impl Workload {
     /// Registers everything through the agent at `address`.
     pub(crate) fn prepare(address: SocketAddr) -> Self {
-        let (app, backend) = (Api(address, APP), Backend::start("web", Ipv4Addr::LOCALHOST).unwrap());
+        let app = Api(address, APP);
+        let backend = Backend::start("web", Ipv4Addr::LOCALHOST).unwrap();
         let probe =
             json!({"HTTP": format!("http://{}/", backend.address()), "Interval": "1s", "SuccessBeforePassing": 2});
         for (id, port, check) in [("probed", 1, probe), ("renewed", 2, json!({"TTL": "60s"}))] {
@@ -57,7 +58,8 @@ impl Workload {
     /// Runs the applications during `test`. A second counter increments through `other`. Returns the failed requests,
     /// after asserting that the counter is exact and the lock still held.
     pub(crate) fn run_during(&self, other: SocketAddr, dns: SocketAddr, test: impl FnOnce()) -> Vec<String> {
-        let (stop, stop_watching) = (AtomicBool::new(false), AtomicBool::new(false));
+        let stop = AtomicBool::new(false);
+        let stop_watching = AtomicBool::new(false);
         let repeat = |stop: &AtomicBool, step: &mut dyn FnMut() -> Result<()>| {
             while !stop.load(SeqCst) {
                 if let Err(error) = step() {
@@ -105,7 +107,8 @@ impl Workload {
     /// Returns the final value of the counter.
     fn assert_nothing_lost(&self) -> u64 {
         let (counter, _) = read_counter(&self.request(self.app, "GET", "/v1/kv/app/counter", "").unwrap()).unwrap();
-        let (acknowledged, unknown) = (self.acknowledged.load(SeqCst), self.unknown.load(SeqCst));
+        let acknowledged = self.acknowledged.load(SeqCst);
+        let unknown = self.unknown.load(SeqCst);
         assert!((acknowledged..=acknowledged + unknown).contains(&counter), "{counter}: {acknowledged} + {unknown}");
         let lock = &self.app.get("/v1/kv/app/lock")[0];
         assert_eq!((&lock["Session"], &lock["LockIndex"]), (&json!(self.holder), &json!(1)));

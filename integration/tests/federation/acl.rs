@@ -13,7 +13,8 @@ use crate::step::{figure, hold, step, wait};
 #[ignore = "slow; run .ci/federation"]
 fn a_promoted_secondary_replaces_the_primary_everywhere() {
     let mut lab = Lab::start([single("dc1"), Member::new("dc2", 3, 1), single("dc3")], &acls(Some("dc1")));
-    let ([dc1, dc2, dc3], agents) = (lab.servers(), lab.agents(1));
+    let [dc1, dc2, dc3] = lab.servers();
+    let agents = lab.agents(1);
 
     // The delay lets a read overtake replication, unless the write waits for it.
     step("add latency", || lab.delay(Duration::from_millis(80)));

@@ -79,7 +79,8 @@ impl Agent {
     /// Checks that a request without a body fails with this status and text.
     pub(crate) fn fails(&self, method: &str, target: &str, status: u16, text: &str) -> Result<()> {
         let response = self.send(method, target, &Value::Null)?;
-        let (found, body) = (response.status, response.text());
+        let found = response.status;
+        let body = response.text();
         ensure!(found == status && body.contains(text), "{}: {method} {target}: {found} {body}", self.name);
         Ok(())
     }

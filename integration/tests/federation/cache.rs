@@ -39,7 +39,8 @@ fn replicated_services_survive_a_restart_during_a_partition() {
     const CACHED: &str = "/v1/health/service/web-5?dc=hub&cached";
     let edge = Member::new("edge", 1, 1).configured(&json!({"federation": {"replicate_from": ["hub"]}}));
     let mut lab = Lab::start([single("hub"), edge], &acls(Some("hub")));
-    let ([hub, edge], agents) = (lab.servers(), lab.agents(1));
+    let [hub, edge] = lab.servers();
+    let agents = lab.agents(1);
     let file = lab.dc(1).node(0).data_dir().join("federation/hub.cache");
     step("register 10,000 instances", || register_instances(&hub).and_then(|()| hub.register("last", "10.2.0.1")));
     wait("the last one arrives", || edge.resolves("last.service.hub", &["10.2.0.1"]));
@@ -53,7 +54,8 @@ fn replicated_services_survive_a_restart_during_a_partition() {
     wait("the cache rejects it", || agents.iter().try_for_each(|it| it.using(&revoked).fails("GET", CACHED, 403, "")));
 
     step("change a service", || hub.register("last", "10.2.0.2"));
-    let (changed, last) = (SystemTime::now(), || edge.resolves("last.service.hub", &["10.2.0.1", "10.2.0.2"]));
+    let changed = SystemTime::now();
+    let last = || edge.resolves("last.service.hub", &["10.2.0.1", "10.2.0.2"]);
     timing("delivery of a change to a replica", wait("the change arrives", last), "1 s");
     hold("the cache has time to persist it", 12, last);
     let written = step("the cache file exists", || Ok(fs::metadata(&file)?.modified()?));
@@ -110,7 +112,8 @@ fn queried_services_are_marked_as_stale_until_max_stale() {
     let members =
         [single("hub"), limited(Member::new("edge", 1, 1), MAX_STALE.as_secs()), limited(single("uncached"), 0)];
     let lab = Lab::start(members, &acls(Some("hub")));
-    let ([hub, edge, uncached], agents) = (lab.servers(), lab.agents(1));
+    let [hub, edge, uncached] = lab.servers();
+    let agents = lab.agents(1);
     step("register services", || hub.register("web", WEB[0]).and_then(|()| hub.register("unqueried", WEB[0])));
     step("create a query", || edge.create_query("web", &json!({"Datacenters": ["hub"]})));
     for agent in agents.iter().chain([&uncached]) {

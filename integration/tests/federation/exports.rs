@@ -63,7 +63,8 @@ fn a_restricted_datacenter_reads_only_exports_whatever_its_token() {
     const HEALTH: &str = "/v1/health/service/billing?dc=hub";
     let shop = Member::new("shop-1", 1, 1).configured(&json!({"federation": {"replicate_from": ["hub"]}}));
     let mut lab = Lab::start([Member::new("hub", 3, 0), shop, single("office")], &acls(Some("hub")));
-    let ([hub, shop, office], agents) = (lab.servers(), lab.agents(1));
+    let [hub, shop, office] = lab.servers();
+    let agents = lab.agents(1);
     step("register services", || register_services(&hub));
     let reader = step("create a reader", || hub.create_token("reader", READ_ALL));
     let outsider = step("create a token without rules", || hub.create_token("outsider", ""));

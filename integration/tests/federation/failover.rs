@@ -61,7 +61,8 @@ fn watch_change(
         let started = Instant::now();
         loop {
             let response = agent.get(&format!("{target}&index={index}&wait=30s"))?;
-            let (next, found) = (index_of(&response)?, node_addresses(&response)?);
+            let next = index_of(&response)?;
+            let found = node_addresses(&response)?;
             if found.len() == count && found[0] == first {
                 ensure!(next > index, "the response changed, but the index went from {index} to {next}");
                 return Ok(());
@@ -105,7 +106,8 @@ fn assert_monotonic(agents: &[Agent], target: &str) {
 #[ignore = "slow; run .ci/federation"]
 fn a_sameness_group_returns_the_first_member_with_a_healthy_instance() {
     let lab = start();
-    let ([home, fra, ams], agents) = (lab.servers(), lab.agents(0));
+    let [home, fra, ams] = lab.servers();
+    let agents = lab.agents(0);
     let file = lab.dc(0).node(0).folder().join("europe.hcl");
     step("write the group", || {
         fs::write(&file, EUROPE)?;
@@ -177,7 +179,8 @@ fn a_sameness_group_returns_the_first_member_with_a_healthy_instance() {
 #[ignore = "slow; run .ci/federation"]
 fn all_returns_the_union_of_the_datacenters() {
     let lab = start();
-    let ([home, fra, ams], agents) = (lab.servers(), lab.agents(0));
+    let [home, fra, ams] = lab.servers();
+    let agents = lab.agents(0);
     step("register a service in one datacenter", || ams.register("remote-only", AMS));
     for agent in &agents {
         wait("DNS returns all instances", || agent.resolves("web.service._all", &[HOME, FRA, AMS]));

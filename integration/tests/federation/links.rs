@@ -23,7 +23,8 @@ fn rides_out(what: &str, agent: &Agent, disturb: impl Fn() -> Result<()> + Sync)
     let attempt = |_| {
         wait("the link is up", || agent.reaches("hub"));
         let results: Vec<_> = thread::scope(|scope| {
-            let (disturbance, mut reads) = (scope.spawn(&disturb), Vec::new());
+            let disturbance = scope.spawn(&disturb);
+            let mut reads = Vec::new();
             while !disturbance.is_finished() {
                 reads.push(scope.spawn(|| agent.reaches("hub")));
                 sleep(Duration::from_millis(100));

@@ -14,7 +14,8 @@ fn an_unreachable_datacenter_is_remembered_across_a_restart_and_a_long_partition
     const ALL: &[&str] = &["dc3", "edge", "hub"];
     let members = [Member::new("hub", 3, 0), Member::new("edge", 3, 1), single("dc3")];
     let mut lab = Lab::start(members, &json!({"reconnect_timeout_wan": "5s"}));
-    let ([hub, edge], agents) = (lab.servers(), lab.agents(1));
+    let [hub, edge] = lab.servers();
+    let agents = lab.agents(1);
     step("register a service", || hub.register("web", "10.1.0.1"));
     step("create a query", || edge.create_query("web", &json!({"Datacenters": ["hub", "dc3"]})));
     hold("all datacenters are listed", 3, || edge.lists(ALL));

@@ -16,7 +16,8 @@ const NEW_GOSSIP_KEY: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
 fn parameters_addresses_and_keys_apply_to_the_right_datacenter() {
     let shared = json!({"translate_wan_addrs": true, "encrypt": GOSSIP_KEY});
     let mut lab = Lab::start([single("hub"), Member::new("edge", 1, 1)], &shared);
-    let ([hub, edge], agents) = (lab.servers(), lab.agents(1));
+    let [hub, edge] = lab.servers();
+    let agents = lab.agents(1);
     let tagged = json!({"wan": {"Address": "198.51.100.6", "Port": 8080}});
     let service = json!({"Service": "web", "Address": "10.2.0.6", "Port": 80, "TaggedAddresses": tagged});
     let instance = json!({"Node": "outside", "Address": "10.2.0.2", "Service": service});

@@ -58,7 +58,9 @@ impl Lab {
                     break;
                 }
                 if !step.retry || Instant::now() > deadline {
-                    let (logs, script, expected) = (self.call("logs", &[]).1, &step.script, &step.expected);
+                    let logs = self.call("logs", &[]).1;
+                    let script = &step.script;
+                    let expected = &step.expected;
                     panic!("{logs}\n{place} failed:\n{script}\n\nexpected: {expected:?}\noutput:\n{output}");
                 }
                 std::thread::sleep(RETRY_INTERVAL);

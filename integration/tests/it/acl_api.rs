@@ -100,14 +100,16 @@ pub(crate) fn compare(requests: &str, names: &[(&str, &str)]) {
             None => return,
         },
     };
-    let (mut theirs, mut ours) = (Side::start(peer), Side::start(Program::under_test()));
+    let mut theirs = Side::start(peer);
+    let mut ours = Side::start(Program::under_test());
     for side in [&mut theirs, &mut ours] {
         side.names.extend(names.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())));
     }
     let mut differences = Vec::new();
     for line in requests.lines().filter(|line| !line.is_empty()) {
         let (is_newer, line) = line.strip_prefix("~ ").map_or((false, line), |line| (true, line));
-        let (expected, found) = (theirs.ask(line), ours.ask(line));
+        let expected = theirs.ask(line);
+        let found = ours.ask(line);
         let is_same = if is_newer { (expected.0 < 400) == (found.0 < 400) } else { expected == found };
         if !is_same {
             differences.push(format!("{line}\n--- consul\n{expected:?}\n--- tribune\n{found:?}"));
@@ -148,7 +150,9 @@ impl Side {
         };
         let line = self.names.iter().fold(line.to_owned(), |line, (name, id)| line.replace(&format!("{{{name}}}"), id));
         let mut words = line.splitn(3, ' ');
-        let (method, path, body) = (words.next().unwrap(), words.next().unwrap(), words.next().unwrap_or_default());
+        let method = words.next().unwrap();
+        let path = words.next().unwrap();
+        let body = words.next().unwrap_or_default();
         let request = Request::new(method, &format!("/v1/acl/{path}")).header("X-Consul-Token", &self.secret);
         let answer = request.body(body).send_within(self.node.http(), LIMIT).unwrap();
         let text = answer.text();

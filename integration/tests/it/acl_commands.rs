@@ -188,11 +188,13 @@ impl Side {
             std::fs::write(&path, text).unwrap();
             (name.to_owned(), path.to_string_lossy().into_owned())
         };
-        let (config, jwt) = (include_str!("acl_commands/jwt-config.json"), include_str!("acl_commands/jwt"));
+        let config = include_str!("acl_commands/jwt-config.json");
+        let jwt = include_str!("acl_commands/jwt");
         let sink = ("sink".to_owned(), node.folder().join("sink").to_string_lossy().into_owned());
         let root_policy = ("root-policy".to_owned(), "00000000-0000-0000-0000-000000000001".to_owned());
         let names = [file("config", config), file("jwt", jwt), file("empty", ""), sink, root_policy];
-        let (secret, names) = (String::new(), BTreeMap::from(names));
+        let secret = String::new();
+        let names = BTreeMap::from(names);
         Self { node, program: program.to_owned(), secret, names, ids: Vec::new() }
     }
 
@@ -257,7 +259,8 @@ fn uuid() -> Regex {
 
 /// Words as a shell splits them, with single quotes.
 fn split_words(line: &str) -> Vec<String> {
-    let (mut words, mut quoted) = (vec![String::new()], false);
+    let mut words = vec![String::new()];
+    let mut quoted = false;
     for letter in line.chars() {
         match letter {
             '\'' => quoted = !quoted,

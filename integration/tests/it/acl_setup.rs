@@ -87,7 +87,8 @@ fn what_deny_keeps_out_is_told_and_not_waited_for() {
     // Whoever follows the log does not hold up the stop.
     let monitor = ["monitor", "-log-level=trace"];
     let mut reader = command(&node, ROOT, &monitor).stdout(Stdio::piped()).spawn().unwrap();
-    let (mut lines, (sender, has_begun)) = (reader.stdout.take().unwrap(), mpsc::channel());
+    let mut lines = reader.stdout.take().unwrap();
+    let (sender, has_begun) = mpsc::channel();
     let reading = std::thread::spawn(move || {
         let mut text = vec![0; 1];
         lines.read_exact(&mut text).and_then(|()| {
@@ -136,7 +137,8 @@ fn command(node: &TestNode, token: &str, words: &[&str]) -> Command {
 /// Runs a Tribune command, which must succeed, and returns its output.
 fn run(node: &TestNode, token: &str, words: &[&str]) -> String {
     let said = command(node, token, words).output().unwrap();
-    let (out, error) = (String::from_utf8_lossy(&said.stdout), String::from_utf8_lossy(&said.stderr));
+    let out = String::from_utf8_lossy(&said.stdout);
+    let error = String::from_utf8_lossy(&said.stderr);
     assert!(said.status.success(), "{words:?} ended {}:\n{out}{error}", said.status);
     out.into_owned()
 }

@@ -34,7 +34,8 @@ impl Datacenter {
         let configuration = json!({"acl": acl});
         let settings = ClusterSettings { servers: 1, clients: 1, configuration, ..ClusterSettings::default() };
         let cluster = TestCluster::start_with(settings).unwrap();
-        let (server, client) = (cluster.servers().start, cluster.clients().start);
+        let server = cluster.servers().start;
+        let client = cluster.clients().start;
         Self { cluster, server, client }
     }
 
@@ -121,7 +122,8 @@ fn agents_keep_their_services_and_names_to_those_who_may_see_them() {
 #[test]
 fn an_agent_without_servers_still_knows_whom_it_serves() {
     let mut dc = Datacenter::start();
-    let (server, client) = (dc.server, dc.client);
+    let server = dc.server;
+    let client = dc.client;
     let web = dc.token("web", "service \"web\" { policy = \"write\" }");
     dc.put(client, "/v1/agent/service/register", &web, &json!({"Name": "web"}));
     let file = dc.cluster.node(client).data_dir().join("acl-tokens.json");

@@ -38,7 +38,8 @@ fn another_datacenter_does_everything_in_both_directions() {
     let federation = Federation::start(members).unwrap();
     let mut failures = Vec::new();
     for (here, there) in [(0, 1), (1, 0)] {
-        let (asked, meant) = (federation.dc(here), federation.dc(there));
+        let asked = federation.dc(here);
+        let meant = federation.dc(there);
         let (leader, followers) = asked.roles().unwrap();
         let agents = [("leader", leader), ("follower", followers[0]), ("client", asked.clients().start)];
         for (name, agent) in agents {

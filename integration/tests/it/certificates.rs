@@ -75,17 +75,24 @@ fn only_the_right_certificates_are_let_in() {
     cluster.wait_formed().unwrap();
     let location = cluster.location(0);
     let at = |port: u16| SocketAddr::from((location.host.address, port));
-    let (rpc, wan, https) = (at(location.ports.server), at(location.ports.serf_wan), at(https));
+    let rpc = at(location.ports.server);
+    let wan = at(location.ports.serf_wan);
+    let https = at(https);
 
-    let (server, client) = (own.server("dc1").unwrap(), own.client("dc1").unwrap());
-    let (remote_server, remote_client) = (own.server("dc2").unwrap(), own.client("dc2").unwrap());
-    let (expired, not_yet_valid) = (own.expired("server", "dc1").unwrap(), own.not_yet("server", "dc1").unwrap());
-    let (remote_expired, forged) = (own.expired("server", "dc2").unwrap(), other.server("dc1").unwrap());
+    let server = own.server("dc1").unwrap();
+    let client = own.client("dc1").unwrap();
+    let remote_server = own.server("dc2").unwrap();
+    let remote_client = own.client("dc2").unwrap();
+    let expired = own.expired("server", "dc1").unwrap();
+    let not_yet_valid = own.not_yet("server", "dc1").unwrap();
+    let remote_expired = own.expired("server", "dc2").unwrap();
+    let forged = other.server("dc1").unwrap();
     let remote_forged = other.server("dc2").unwrap();
     let read = ("GET", "/v1/status/leader");
     let vote = ("POST", "/raft/vote");
     // Whoever may ask for what is registered may not command the agent, however that is written.
-    let (stop, stop_escaped) = (("PUT", "/v1/agent/leave"), ("PUT", "/v1/%61gent/leave"));
+    let stop = ("PUT", "/v1/agent/leave");
+    let stop_escaped = ("PUT", "/v1/%61gent/leave");
     let gossip = ("POST", "/gossip/packet");
     let cases = [
         ("a server of this datacenter on the RPC port", rpc, Some(&server), read, Allowed),

@@ -139,7 +139,9 @@ impl ChaosCluster {
         let mut faults = FaultInjector::new(&mut self.cluster, self.network.as_ref(), &self.disks);
         thread::scope(|scope| {
             for client in 0..CLIENTS {
-                let (run, histories, new_client) = (&run, &histories, &new_client);
+                let run = &run;
+                let histories = &histories;
+                let new_client = &new_client;
                 scope.spawn(move || run_client::<M, C>(new_client(client), run, histories));
             }
             let _until = SetOnDrop(&run.over);
@@ -203,7 +205,8 @@ where
             Verdict::Linearizable => {}
             Verdict::Undecided => undecided += 1,
             Verdict::Violated(call) => {
-                let (call, lines) = (&history[call], format_history(history));
+                let call = &history[call];
+                let lines = format_history(history);
                 return Err(format!(
                     "{object} is not linearizable, look at {call:#?} in\n{lines}\nfaults: {faults:#?}"
                 ));

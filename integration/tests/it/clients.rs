@@ -30,7 +30,8 @@ impl Web {
             .map(|(last, name)| Backend::start(name, Ipv4Addr::new(127, 0, 1, last)).unwrap())
             .collect();
         for backend in &backends {
-            let (name, address) = (backend.name(), backend.address());
+            let name = backend.name();
+            let address = backend.address();
             let registration = json!({
                 "ID": format!("web-{name}"), "Name": "web", "Address": address.ip(), "Port": address.port(),
                 "Tags": ["http", name], "Meta": {"colour": name},

@@ -281,7 +281,9 @@ pub(crate) fn restart_one_by_one(cluster: &mut TestCluster, order: &[usize], bet
     .unwrap();
     let servers = cluster.server_addresses();
     let turns: Vec<_> = servers.iter().map(|_| AtomicU64::new(0)).collect();
-    let (over, written, reads) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
+    let over = AtomicBool::new(false);
+    let written = AtomicU64::new(0);
+    let reads = AtomicU64::new(0);
     thread::scope(|scope| {
         let _until = SetOnDrop(&over);
         scope.spawn(|| {
@@ -294,7 +296,9 @@ pub(crate) fn restart_one_by_one(cluster: &mut TestCluster, order: &[usize], bet
             }
         });
         for (server, address) in servers.iter().enumerate() {
-            let (turn, over, reads) = (&turns[server], &over, &reads);
+            let turn = &turns[server];
+            let over = &over;
+            let reads = &reads;
             scope.spawn(move || {
                 while !over.load(Ordering::Relaxed) {
                     read(server, *address, turn);

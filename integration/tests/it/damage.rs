@@ -121,8 +121,10 @@ fn is_refused(node: &mut TestNode, files: &Files, file: &Path, damage: Damage) -
 #[test]
 fn a_flipped_bit_on_one_follower_erases_nothing_on_the_others() {
     lose_data_on_the_only_follower(|cluster, _, follower| {
-        let (directory, node) = (cluster.node(follower).data_dir(), cluster.node_mut(follower));
-        let (whole, file) = (read_files(&directory), directory.join("raft/log.redb"));
+        let directory = cluster.node(follower).data_dir();
+        let node = cluster.node_mut(follower);
+        let whole = read_files(&directory);
+        let file = directory.join("raft/log.redb");
         // Most pages are harmless. Each start that succeeds must have the keys, and one that fails needs a new disk.
         for damage in Damage::all_for(&whole[&file]) {
             let mut damaged = whole.clone();

@@ -80,7 +80,8 @@ fn a_failing_check_reaches_the_catalog_after_its_token_was_deleted() {
     let cluster = federation.dc(0);
     let create_token = |body: Value| cluster.node(0).put("/v1/acl/token", &body).unwrap().json().unwrap();
     for node in [0, 1] {
-        let (agent, name) = (cluster.node(node), cluster.name(node));
+        let agent = cluster.node(node);
+        let name = cluster.name(node);
         let own = create_token(json!({"NodeIdentities": [{"NodeName": name, "Datacenter": "dc1"}]}));
         agent.put("/v1/agent/token/agent", &json!({"Token": own["SecretID"]})).unwrap();
         let token = create_token(json!({"ServiceIdentities": [{"ServiceName": "web"}]}));

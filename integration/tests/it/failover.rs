@@ -183,7 +183,9 @@ fn run_with_watchers(
         let _until = SetOnDrop(&progress.over);
         let watchers: Vec<_> = (0..WATCHERS)
             .map(|number| {
-                let (question, agents, progress) = (questions[number % 2], &agents, &progress);
+                let question = questions[number % 2];
+                let agents = &agents;
+                let progress = &progress;
                 scope.spawn(move || (question, watch(question, agents, number, progress)))
             })
             .collect();
@@ -224,8 +226,10 @@ fn change(cluster: &TestCluster, version: u64) {
 
 /// Follows a question to the last version, at another agent whenever one fails.
 fn watch(question: &str, agents: &[SocketAddr], number: usize, progress: &Progress) -> WatcherHistory {
-    let (mut seen, mut agent) = (WatcherHistory::new(), number / 2);
-    let (mut failing, mut unseen_since) = (None, Instant::now());
+    let mut seen = WatcherHistory::new();
+    let mut agent = number / 2;
+    let mut failing = None;
+    let mut unseen_since = Instant::now();
     while !progress.over.load(Ordering::Acquire) {
         let before = seen.last().copied();
         let index = before.map_or(0, |(index, _)| index);

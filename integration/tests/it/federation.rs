@@ -113,7 +113,8 @@ fn wait_healed(federation: &Federation) -> Duration {
 
 /// Asserts that an event for a datacenter reaches only the agents there.
 fn assert_events_go_there(from: &TestCluster, agent: usize, to: &TestCluster) {
-    let (name, there) = (format!("from-{}", from.name(agent)), to.datacenter());
+    let name = format!("from-{}", from.name(agent));
+    let there = to.datacenter();
     let fire = format!("/v1/event/fire/{name}?dc={there}");
     from.send_until_ok(agent, &Request::new("PUT", &fire)).unwrap();
     let has_it = |cluster: &TestCluster, agent: usize, more: &str| {
@@ -152,7 +153,8 @@ fn two_datacenters_reach_each_other() {
 #[test]
 fn a_storm_of_equal_questions_is_one_on_the_wire() {
     let federation = Federation::start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)]).unwrap();
-    let (here, there) = (federation.dc(0), federation.dc(1));
+    let here = federation.dc(0);
+    let there = federation.dc(1);
     for number in 0..300 {
         let service = json!({"ID": format!("many-{number}"), "Service": "many", "Port": 1000 + number});
         let body = json!({"Node": format!("node-{number}"), "Address": "10.0.0.1", "Service": service});
@@ -184,7 +186,8 @@ fn other_datacenters_answer_while_the_own_one_has_no_leader() {
     let mut federation = Federation::start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)]).unwrap();
     register_whereabouts(&federation);
     let left = federation.dc_mut(0).kill_all_but_one().unwrap();
-    let (here, there) = (federation.dc(0), federation.dc(1));
+    let here = federation.dc(0);
+    let there = federation.dc(1);
     for agent in [left, here.clients().start] {
         let reached = || Ok(answered(here, agent, there, ""));
         eventually("the other datacenter answers", promised(LIMIT), reached).unwrap();
@@ -200,7 +203,8 @@ fn a_datacenter_that_can_only_dial_out_is_asked_over_its_own_connection() {
     register_whereabouts(&federation);
     federation.set(1, LinkCondition::Refused).unwrap();
     federation.lose_connections().unwrap();
-    let (outside, behind) = (federation.dc(0), federation.dc(1));
+    let outside = federation.dc(0);
+    let behind = federation.dc(1);
     assert!(!answered(outside, 0, behind, ""), "the way in is closed");
     eventually("the way out carries requests in", LIMIT, || Ok(answered(outside, 0, behind, ""))).unwrap();
     eventually("requests go out as before", LIMIT, || Ok(answered(behind, 0, outside, ""))).unwrap();

@@ -93,7 +93,8 @@ fn policies_in_the_field_are_enough_and_no_more() {
     let mut wrong = String::new();
     for (number, policy) in POLICIES.trim().split("\n\n").enumerate() {
         let mut lines = policy.lines();
-        let (title, rules) = (lines.next().unwrap(), lines.next().unwrap());
+        let title = lines.next().unwrap();
+        let rules = lines.next().unwrap();
         let secret = node.token(&format!("field-{number}"), rules).unwrap();
         let mut user = PolicyUser { node: &node, secret, last_id: String::new() };
         for line in lines {
@@ -120,7 +121,10 @@ impl PolicyUser<'_> {
         let (request, expected) = line.split_once(" -> ").unwrap_or((&line, ""));
         let mut words = request.splitn(4, ' ');
         let mut word = || words.next().unwrap_or_default();
-        let (status, method, path, body) = (word(), word(), word(), word());
+        let status = word();
+        let method = word();
+        let path = word();
+        let body = word();
         let answer = self.ask(method, path, body);
         if answer.status.to_string() != status || !answer.text().contains(expected) {
             return Err(format!("{}: {}", answer.status, answer.text()));

@@ -56,7 +56,8 @@ fn all_changes(cluster: &TestCluster, server: usize) -> Value {
 #[test]
 fn a_reader_sees_each_change_once_whichever_server_answers() {
     let mut cluster = TestCluster::start(3, 1).unwrap();
-    let (mut reader, mut written) = (Reader { cursor: "0.0".to_owned(), seen: Vec::new() }, 0);
+    let mut reader = Reader { cursor: "0.0".to_owned(), seen: Vec::new() };
+    let mut written = 0;
     write_keys(&cluster, &mut written);
     let leader = cluster.wait_leader().unwrap();
     reader.read_until(cluster.http(leader), written);

@@ -50,7 +50,8 @@ fn a_lock_lasts_over_leaders_as_long_as_it_is_renewed_and_ends_no_earlier_than_p
     configuration["session_ttl_min"] = json!("1s");
     let settings = ClusterSettings { configuration, ..ClusterSettings::default() };
     let mut cluster = TestCluster::start_with(settings).unwrap();
-    let (renewed, next) = (session(&cluster, RENEWED_TTL), session(&cluster, RENEWED_TTL));
+    let renewed = session(&cluster, RENEWED_TTL);
+    let next = session(&cluster, RENEWED_TTL);
     let left = session(&cluster, LEFT_TTL);
     for (key, session) in [("left", &left), ("renewed", &renewed)] {
         eventually("a free lock is had", LIMIT, || Ok(acquire(&cluster, key, session) == Some(true))).unwrap();
@@ -72,7 +73,8 @@ fn a_lock_lasts_over_leaders_as_long_as_it_is_renewed_and_ends_no_earlier_than_p
     let since = since;
     // When it was last asked for and held. It is freed later.
     let mut held = since;
-    let (mut is_free, mut killed) = (false, false);
+    let mut is_free = false;
+    let mut killed = false;
     while !is_free {
         assert!(since.elapsed() < LEFT_TTL * 2 + LIMIT, "the lock of a dead holder is held for ever");
         let leader = cluster.leader().ok();

@@ -105,7 +105,8 @@ fn metrics_have_the_names_that_dashboards_ask_for() {
     let mut listed = read_list();
     listed.retain(|listed| program.is_consul() || !listed.is_left_out);
     let mut missing = Vec::new();
-    let (mut servers, clients) = (cluster.servers(), cluster.clients());
+    let mut servers = cluster.servers();
+    let clients = cluster.clients();
     // A client agent counts failed calls once there was one.
     let after_failure = listed.extract_if(.., |listed| listed.name == "consul_client_rpc_failed").collect::<Vec<_>>();
     let all_there = eventually("all metrics are there", LIMIT, || {
@@ -133,7 +134,8 @@ fn tokens_keys_lookups_and_a_lost_leader_are_measured() {
     merge_json(&mut configuration, &long_election_timeout());
     let settings = ClusterSettings { servers: 2, clients: 1, configuration, ..ClusterSettings::default() };
     let mut cluster = TestCluster::start_with(settings).unwrap();
-    let ((leader, followers), client) = (cluster.roles().unwrap(), cluster.clients().start);
+    let (leader, followers) = cluster.roles().unwrap();
+    let client = cluster.clients().start;
     let wait_for = |node: &TestNode, lines: &[&str]| {
         let mut text = String::new();
         let found = eventually("the metrics are there", LIMIT, || {
@@ -165,11 +167,13 @@ fn tokens_keys_lookups_and_a_lost_leader_are_measured() {
 
 /// Sends all requests to one agent and queries its DNS server.
 fn make_requests(cluster: &TestCluster, agent: usize) {
-    let (mut session, mut query) = (String::new(), String::new());
+    let mut session = String::new();
+    let mut query = String::new();
     for line in REQUESTS.lines().filter(|line| !line.is_empty()) {
         let line = line.replace("{session}", &session).replace("{query}", &query);
         let mut words = line.splitn(3, ' ');
-        let (method, target) = (words.next().unwrap(), words.next().unwrap());
+        let method = words.next().unwrap();
+        let target = words.next().unwrap();
         let request = Request::new(method, target).body(words.next().unwrap_or_default());
         let mut text = String::new();
         // The agent's own node, or its service, may not be in the catalog yet.
@@ -239,7 +243,9 @@ fn read_list() -> Vec<ListedMetric> {
         };
         let mut words = entry.split(' ').map(str::to_owned);
         let mut next = || words.next().expect("place, type and name");
-        let (place, kind, name) = (next(), next(), next());
+        let place = next();
+        let kind = next();
+        let name = next();
         ListedMetric { place, name, metric: Metric { kind, labels: words.collect() }, is_left_out }
     };
     lines.map(read).collect()

@@ -35,7 +35,8 @@ fn a_lease_expires_under_a_new_leader_and_readiness_outlasts_the_quorum() {
     let has_reason = || Ok(cluster.get(client, "/v1/tribune/history?node=abandoned")?.text().contains("Lease expired"));
     eventually("the history has the reason", LIMIT, has_reason).unwrap();
 
-    let (stopped, survivor) = ((leader + 1) % 3, (leader + 2) % 3);
+    let stopped = (leader + 1) % 3;
+    let survivor = (leader + 2) % 3;
     cluster.kill(stopped).unwrap();
     eventually("the quorum is lost", LIMIT, || Ok(cluster.get(survivor, "/v1/status/leader")?.json()? == "")).unwrap();
     assert_eq!([readiness(&cluster, survivor), readiness(&cluster, client)], [200, 200]);

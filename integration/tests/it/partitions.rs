@@ -147,7 +147,8 @@ fn a_leader_on_the_smaller_side_acknowledges_nothing_and_answers_nothing_old() {
     cluster.write("sides", "old").unwrap();
     cluster.servers().for_each(|server| wait_for(&cluster, server, "sides", "old"));
     let (leader, followers) = cluster.roles().unwrap();
-    let (minority, majority) = (vec![leader, followers[0]], followers[1..].to_vec());
+    let minority = vec![leader, followers[0]];
+    let majority = followers[1..].to_vec();
     network.part(&minority, &majority).unwrap();
     let put = Request::new("PUT", "/v1/kv/sides").body("new");
     eventually("the larger side takes writes", LIMIT, || {

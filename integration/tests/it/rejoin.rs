@@ -79,7 +79,8 @@ fn restart_watched(cluster: &mut TestCluster, signal: Signal, probes: &[DnsProbe
 
 /// Queries until `over` is set. Returns the number of queries and the names that had no instance.
 fn watch(probe: &DnsProbe, over: &AtomicBool) -> (usize, Vec<&'static str>) {
-    let (mut asked, mut gone) = (0, Vec::new());
+    let mut asked = 0;
+    let mut gone = Vec::new();
     while !over.load(Ordering::Relaxed) {
         for name in SERVICES {
             asked += 1;
@@ -171,10 +172,12 @@ fn comes_back_without_data(extra: &[Value]) {
     cluster.wait_formed().unwrap();
     cluster.write("kept", "yes").unwrap();
     let (leader, followers) = cluster.roles().unwrap();
-    let (lost, others) = (followers[0], [leader, followers[1]]);
+    let lost = followers[0];
+    let others = [leader, followers[1]];
     cluster.kill(lost).unwrap();
     std::fs::remove_dir_all(cluster.node(lost).data_dir()).unwrap();
-    let (probe, over) = (DnsProbe::new(cluster.node(lost).dns()), AtomicBool::new(false));
+    let probe = DnsProbe::new(cluster.node(lost).dns());
+    let over = AtomicBool::new(false);
     let refusals = AtomicUsize::new(0);
     let denials = thread::scope(|scope| {
         let until = SetOnDrop(&over);
@@ -272,7 +275,8 @@ fn a_server_with_the_data_of_another_cluster_is_refused_and_changes_nothing() {
         cluster.write("whose", label).unwrap();
         cluster
     };
-    let (production, mut former) = (start("production"), start("former"));
+    let production = start("production");
+    let mut former = start("former");
     let location = production.location(0);
     let join = [format!("{}:{}", location.host.address, location.ports.serf_lan)];
     former.kill(0).unwrap();
@@ -305,7 +309,8 @@ fn an_agent_that_returns_to_its_former_cluster_says_how_to_move_it() {
         let settings = ClusterSettings { servers: 1, clients, label: label.to_owned(), ..ClusterSettings::default() };
         TestCluster::start_with(settings).unwrap()
     };
-    let (mut former, other) = (start("former", 1), start("other", 0));
+    let mut former = start("former", 1);
+    let other = start("other", 0);
     let state_file = former.node(1).data_dir().join("serf/local.snapshot");
     let has_saved = || Ok(std::fs::read_to_string(&state_file).is_ok_and(|text| text.contains("former-server-0")));
     eventually("the agent has saved its members", LIMIT, has_saved).unwrap();

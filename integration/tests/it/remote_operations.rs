@@ -37,7 +37,8 @@ fn a_datacenter_is_operated_through_any_agent() {
 /// works only with the right token. Registers the instance.
 fn restrict_host(cluster: &mut TestCluster) -> PartyTokens {
     let token = |name, rules: &str| cluster.node(0).token(name, rules).unwrap();
-    let (nodes, web) = (r#"node_prefix "" { policy = "read" }"#, r#"service "web" { policy = "write" }"#);
+    let nodes = r#"node_prefix "" { policy = "read" }"#;
+    let web = r#"service "web" { policy = "write" }"#;
     let tokens = PartyTokens {
         service: token("service", &format!("{nodes} {web}")),
         operator: token("operator", &format!("{} {web}", nodes.replace("read", "write"))),
@@ -96,7 +97,8 @@ fn refuse_tokens_without_permission(cluster: &TestCluster) {
 }
 
 fn drain_through_other_agents(federation: &Federation, tokens: &PartyTokens) {
-    let (cluster, operator) = (federation.dc(0), &tokens.operator);
+    let cluster = federation.dc(0);
+    let operator = &tokens.operator;
     let instance = format!("node={}&service-id=web-1", cluster.name(HOST));
     set_confirmed(federation.dc(1).node(0), operator, &format!("{instance}&enable=true&reason=upgrade&dc=dc1"));
     assert_eq!(status_on_host(cluster, tokens), "maintenance");
@@ -140,7 +142,8 @@ fn drain_while_the_agent_is_down(cluster: &mut TestCluster, tokens: &PartyTokens
 
 /// No server of `dc1` answers any of these lookups.
 fn count_cached_lookups(federation: &Federation, tokens: &PartyTokens) {
-    let (cluster, host) = (federation.dc(0), federation.dc(0).node(HOST));
+    let cluster = federation.dc(0);
+    let host = federation.dc(0).node(HOST);
     let read_cached = |program: &str| {
         let request = Request::new("GET", "/v1/health/service/web?cached").header("X-Consul-Token", &tokens.service);
         request.header("User-Agent", program).send(host.http())
@@ -161,7 +164,8 @@ fn count_cached_lookups(federation: &Federation, tokens: &PartyTokens) {
 }
 
 fn list_servers(federation: &Federation) {
-    let (cluster, other) = (federation.dc(0), federation.dc(1).node(0));
+    let cluster = federation.dc(0);
+    let other = federation.dc(1).node(0);
     let has_disk = |server: &Value| server["Disk"]["DataBytes"].as_u64() > Some(0);
     eventually("another datacenter lists the servers with their disks", LIMIT, || {
         let body = other.json("/v1/tribune/servers?dc=dc1&stale&cached")?;

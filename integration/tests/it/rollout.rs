@@ -119,7 +119,8 @@ fn certificates_and_their_ca_are_replaced_on_disk() {
     let mut configuration = long_election_timeout();
     merge_json(&mut configuration, &json!({"auto_reload_config": true, "encrypt": GOSSIP_KEY}));
     let settings = ClusterSettings { servers: 2, clients: 2, configuration, ..ClusterSettings::default() };
-    let (files, locations) = (tls_configurations(&old, settings.servers), settings.locations().unwrap());
+    let files = tls_configurations(&old, settings.servers);
+    let locations = settings.locations().unwrap();
     let mut cluster = TestCluster::launch(settings, locations, &files).unwrap();
     cluster.wait_formed().unwrap();
     let agents = 0..files.len();

@@ -25,8 +25,10 @@ pub(crate) fn selected_scenarios() -> Vec<Scenario> {
 
 #[test]
 fn every_scenario_is_answered_as_written() {
-    let (program, scenarios) = (Program::under_test(), selected_scenarios());
-    let (next, failures) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let program = Program::under_test();
+    let scenarios = selected_scenarios();
+    let next = AtomicUsize::new(0);
+    let failures = Mutex::new(Vec::new());
     thread::scope(|scope| {
         for _ in 0..AT_ONCE {
             scope.spawn(|| {

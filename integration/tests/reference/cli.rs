@@ -107,7 +107,8 @@ impl CommandHelp {
     fn render(&self, universal: &[HelpRow]) -> String {
         let level = if self.name.split(' ').count() == 2 { "##" } else { "###" };
         let mut section = format!("{level} {}\n\n", self.name);
-        let (mut options, mut connection) = (Vec::new(), String::new());
+        let mut options = Vec::new();
+        let mut connection = String::new();
         for block in &self.blocks {
             match block {
                 HelpBlock::Text(text) => section += &wrap(&escape(text)),

@@ -53,7 +53,8 @@ fn manual_pages() -> Vec<PathBuf> {
 /// Returns the lines of a page outside fenced code blocks and HTML comments that start a line.
 fn prose_lines(page: &Path) -> Vec<String> {
     let mut lines = Vec::new();
-    let (mut in_code, mut in_comment) = (false, false);
+    let mut in_code = false;
+    let mut in_comment = false;
     for line in fs::read_to_string(page).unwrap().lines() {
         if in_comment || (!in_code && line.trim_start().starts_with("<!--")) {
             in_comment = !line.contains("-->");

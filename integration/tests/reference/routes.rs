@@ -61,7 +61,8 @@ fn documented_routes() -> Operations {
 }
 
 fn openapi_operations() -> Operations {
-    let (mut operations, mut path) = (Operations::new(), "");
+    let mut operations = Operations::new();
+    let mut path = "";
     let specification = Page::read("openapi.yaml").text;
     for key in specification.lines().filter_map(|line| line.strip_suffix(':')) {
         if key.starts_with("  /") {

@@ -75,7 +75,8 @@ impl Config {
 
     /// Returns warnings for ignored keys, or errors for unknown keys and invalid values.
     pub(crate) fn check_keys(&self) -> Result<Vec<Diagnostic>, ConfigError> {
-        let (mut mistakes, mut warnings) = (Vec::new(), Vec::new());
+        let mut mistakes = Vec::new();
+        let mut warnings = Vec::new();
         for source in &self.sources {
             match source {
                 Ok(source) => self.check_block(source, "", &mut mistakes, &mut warnings),
@@ -94,7 +95,8 @@ impl Config {
         warnings: &mut Vec<Diagnostic>,
     ) {
         let Some(entries) = block.value.block_entries() else {
-            let (path, found) = (section.trim_end_matches('.'), block.value.kind_name());
+            let path = section.trim_end_matches('.');
+            let found = block.value.kind_name();
             return mistakes.push(block.diagnostic(format!("{path} must be a block {{ … }}, not {found}")));
         };
         for (name, node) in entries {

@@ -56,7 +56,8 @@ impl ConfigSources {
         parsed.extend(self.environment.sources.iter().cloned());
         last.into_iter().for_each(|source| read_source(source, self.format, &mut parsed));
         parsed.extend(self.flags.iter().map(|(path, node)| Ok(nest_at_path(path, node.clone()))));
-        let (text_only, refuses_faults) = (self.text_only, self.refuses_faults);
+        let text_only = self.text_only;
+        let refuses_faults = self.refuses_faults;
         Config { text_only, refuses_faults, ..Config::new(parsed, self.is_dev) }
     }
 

@@ -34,7 +34,8 @@ impl Daemon {
 
     /// Starts the login, if one is configured, and the checks behind the readiness probe.
     fn follow_readiness(&mut self) {
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        let node = self.node.clone();
+        let stop = self.stop_serving.clone();
         self.tasks.spawn(async move {
             stop.run_until_cancelled(Box::pin(join(node.stay_logged_in(), node.become_ready()))).await;
             stop.cancelled().await;
@@ -45,7 +46,8 @@ impl Daemon {
     /// Starts joining the configured addresses.
     fn join_pools(&mut self) {
         let cluster = &self.node.settings.load().cluster;
-        let (pool, joining) = (self.node.parts.lan_pool.clone(), cluster.lan.clone());
+        let pool = self.node.parts.lan_pool.clone();
+        let joining = cluster.lan.clone();
         let role = self.node.parts.role.clone();
         let has_leader = Arc::new(move || role.may_have_leader());
         let lan = PoolJoiner { pool, joining, own_address: self.node.parts.advertised.lan, has_leader };
@@ -58,7 +60,8 @@ impl Daemon {
 
     /// Starts requesting and renewing this agent's certificate from the servers, if so configured.
     fn start_certificate_renewal(&mut self) {
-        let (security, settings) = (&self.node.parts.security, self.node.settings.load());
+        let security = &self.node.parts.security;
+        let settings = self.node.settings.load();
         let tokens = self.node.parts.tokens.clone();
         let Some(renewal) = security.certificate_renewal(&settings, &self.node.parts.lan_pool, tokens) else { return };
         let stop = self.stop_serving.clone();
@@ -71,12 +74,14 @@ impl Daemon {
 
     /// Starts verifying server certificates, if this is a client agent that uses TLS.
     fn start_server_verification(&mut self) {
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        let node = self.node.clone();
+        let stop = self.stop_serving.clone();
         if !(matches!(node.parts.role, RunningRole::Client(_)) && node.parts.security.uses_tls()) {
             return;
         }
         self.tasks.spawn(async move {
-            let (security, datacenter) = (&node.parts.security, node.settings.load().datacenter.clone());
+            let security = &node.parts.security;
+            let datacenter = node.settings.load().datacenter.clone();
             stop.run_until_cancelled(security.verified_servers.run(&node.parts.lan_pool, security, &datacenter)).await;
             "the server verification task"
         });
@@ -109,7 +114,8 @@ impl Daemon {
     }
 
     fn follow_takeover(&mut self) {
-        let (takeover, stop) = (self.node.parts.takeover.clone(), self.stop_leading.clone());
+        let takeover = self.node.parts.takeover.clone();
+        let stop = self.stop_leading.clone();
         let following = async move {
             stop.run_until_cancelled(takeover.run()).await;
             stop.cancelled().await;
@@ -119,7 +125,8 @@ impl Daemon {
     }
 
     fn follow_events(&mut self) {
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        let node = self.node.clone();
+        let stop = self.stop_serving.clone();
         self.tasks.spawn(async move {
             stop.run_until_cancelled(node.follow_events()).await;
             stop.cancelled().await;
@@ -128,7 +135,8 @@ impl Daemon {
     }
 
     fn follow_sync_requests(&mut self) {
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        let node = self.node.clone();
+        let stop = self.stop_serving.clone();
         self.tasks.spawn(async move {
             stop.run_until_cancelled(node.follow_sync_requests()).await;
             "the sync request task"
@@ -137,7 +145,8 @@ impl Daemon {
 
     fn start_lookup_reports(&mut self) {
         let RunningRole::Client(uplink) = self.node.parts.role.clone() else { return };
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        let node = self.node.clone();
+        let stop = self.stop_serving.clone();
         let reporting = async move {
             stop.run_until_cancelled(node.report_lookups(&uplink)).await;
             "the lookup report task"
@@ -146,7 +155,8 @@ impl Daemon {
     }
 
     fn follow_provisional_catalogs(&mut self) {
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        let node = self.node.clone();
+        let stop = self.stop_serving.clone();
         self.tasks.spawn(async move {
             stop.run_until_cancelled(node.follow_provisional_catalogs()).await;
             "the provisional catalog task"
@@ -154,7 +164,8 @@ impl Daemon {
     }
 
     fn follow_configuration(&mut self) {
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        let node = self.node.clone();
+        let stop = self.stop_serving.clone();
         self.tasks.spawn(async move {
             stop.run_until_cancelled(join(node.follow_recursors(), Box::pin(node.reload_on_changes()))).await;
             stop.cancelled().await;
@@ -169,7 +180,8 @@ impl Daemon {
         }
         let name = self.node.settings.load().identity.name.clone();
         let updater = CoordinateUpdater::new(self.node.parts.role.catalog(), self.node.parts.authorities.clone(), name);
-        let (lan, stop) = (self.node.parts.lan_pool.clone(), self.stop_serving.clone());
+        let lan = self.node.parts.lan_pool.clone();
+        let stop = self.stop_serving.clone();
         self.tasks.spawn(async move {
             updater.run(move || membership::measured_round_trips(&lan), stop).await;
             "the coordinate updater"
@@ -178,8 +190,10 @@ impl Daemon {
 
     /// Starts the configured watches.
     fn start_watches(&mut self) {
-        let (watches, agent) = (self.node.parts.watches.clone(), self.node.parts.frontend.clone().into_agent());
-        let (trust, stop) = (self.node.parts.security.probe_credentials.clone(), self.stop_serving.clone());
+        let watches = self.node.parts.watches.clone();
+        let agent = self.node.parts.frontend.clone().into_agent();
+        let trust = self.node.parts.security.probe_credentials.clone();
+        let stop = self.stop_serving.clone();
         let watching = async move {
             watches.run(agent, trust, stop).await;
             "the watch task"
@@ -189,7 +203,8 @@ impl Daemon {
 
     /// Closes a metrics interval every ten seconds.
     fn start_metrics(&mut self) {
-        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        let node = self.node.clone();
+        let stop = self.stop_serving.clone();
         let runtimes = [Handle::current(), self.request_runtime.clone()];
         self.tasks.spawn(async move {
             let mut sender = MetricsSender::default();

@@ -41,7 +41,8 @@ pub(crate) fn locate(
 /// Copies the node ID, the gossip keys and the agent's tokens to a new data directory.
 pub(super) fn copy_identity(consul: &Path, own: &Path) -> anyhow::Result<()> {
     for name in IDENTITY_FILES {
-        let (from, to) = (consul.join(name), own.join(name));
+        let from = consul.join(name);
+        let to = own.join(name);
         match fs::read(&from) {
             Ok(content) => {
                 create_directory(to.parent().unwrap_or(own))?;
@@ -68,7 +69,8 @@ pub(crate) fn needs_consul_import(settings: &Settings) -> bool {
 pub(crate) async fn import_consul_registrations(settings: &Settings, agent: &LocalAgent) -> anyhow::Result<()> {
     let (Some(consul), Some(own)) = (&settings.consul_data_dir, &settings.data_dir) else { return Ok(()) };
     let imported = tribune_takeover::read_registrations(consul).map_err(|why| anyhow!("data_dir: {why}"))?;
-    let (services, checks) = (imported.services.len(), imported.checks.len());
+    let services = imported.services.len();
+    let checks = imported.checks.len();
     let in_mesh = imported.services.iter().filter(|(instance, _)| instance.mesh.is_some());
     let in_mesh: Vec<_> = in_mesh.map(|(instance, _)| instance.id.to_string()).collect();
     agent.import_registrations(imported).await?;

@@ -89,7 +89,8 @@ impl AclDuties {
     async fn record_origin(&self, term: u64) {
         loop {
             let state = self.replica.state();
-            let (federation, seen) = (state.federation(), state.index_of(&Topic::Federation));
+            let federation = state.federation();
+            let seen = state.index_of(&Topic::Federation);
             let due = federation.identity(&self.config.own).filter(|_| federation.acl_origin().is_none()).cloned();
             drop(state);
             let Some(origin) = due else {
@@ -180,7 +181,8 @@ impl AclDuties {
 
     /// Returns the changes that create missing objects and delete expired tokens.
     fn due_changes(&self, state: &State, now: Timestamp) -> Vec<AclChange> {
-        let (acl, is_primary) = (state.acl(), self.is_primary(state));
+        let acl = state.acl();
+        let is_primary = self.is_primary(state);
         let mut changes = Vec::new();
         if is_primary {
             // A promoted datacenter may be admitted only through a replication token, which can be deleted.
@@ -289,7 +291,8 @@ mod tests {
     }
 
     async fn lead(config: AclDutiesConfig) -> (Replica, CancellationToken) {
-        let (replica, stop) = (start_leader().await, CancellationToken::new());
+        let replica = start_leader().await;
+        let stop = CancellationToken::new();
         tokio::spawn(AclDuties::new(replica.clone(), config).run(stop.clone()));
         (replica, stop)
     }
@@ -363,7 +366,8 @@ mod tests {
     #[tokio::test]
     async fn the_bearer_of_the_first_token_waits_until_it_is_made() {
         let replica = start_leader().await;
-        let (first, other) = (TokenSecret::new("first"), TokenSecret::new("other"));
+        let first = TokenSecret::new("first");
+        let other = TokenSecret::new("other");
         let scope = AccessScope { datacenter: DatacenterName::new("dc1").unwrap(), default: DefaultPolicy::Deny };
         let authorizer =
             CatalogAuthorizer::new(std::sync::Arc::new(replica.clone()), scope).expect_first_token(Some(first.clone()));

@@ -116,7 +116,8 @@ impl ReplicationRun<'_> {
     /// Never returns.
     async fn follow_primary(&self) {
         let status = &self.replicator.status;
-        let (mut synced, mut pause) = (None, BACKOFF_MIN);
+        let mut synced = None;
+        let mut pause = BACKOFF_MIN;
         loop {
             let request = status.latest_request();
             let error = match self.copy_changes(synced.as_ref()).await {
@@ -238,7 +239,8 @@ impl ReplicationRun<'_> {
     async fn adopt_origin(&self, offered: Option<&ClusterId>) -> anyhow::Result<()> {
         let state = self.replica.state();
         if !state.accepts_acl_origin(offered) {
-            let (primary, advice) = (&self.primary, self.advice(&state));
+            let primary = &self.primary;
+            let advice = self.advice(&state);
             match offered {
                 Some(origin) => bail!("the ACLs of {primary} come from another cluster ({origin}): {advice}"),
                 None => bail!("{primary} does not report where its ACLs come from: upgrade it, then {advice}"),
@@ -253,7 +255,8 @@ impl ReplicationRun<'_> {
     }
 
     fn advice(&self, state: &State) -> String {
-        let (own, primary) = (&self.replicator.own, &self.primary);
+        let own = &self.replicator.own;
+        let primary = &self.primary;
         if state.has_own_acl_data(own) {
             return format!(
                 "to replace the policies, roles and global tokens of {own} with those of the primary, run \
@@ -295,7 +298,9 @@ impl ReplicationRun<'_> {
             Err(Ok(error)) => return Err(error.into()),
             Err(Err(error)) => return Err(error),
         };
-        let (state, mut put, mut is_complete) = (self.replica.state(), Vec::new(), true);
+        let state = self.replica.state();
+        let mut put = Vec::new();
+        let mut is_complete = true;
         for object in &received {
             let storable = for_older_servers(object, state.acl());
             is_complete &= storable.is_some();

@@ -69,7 +69,8 @@ impl CertifiedServers {
     /// Returns the members, excluding unverified servers and members that use a live server's ID under another name.
     pub(crate) fn trusted_members(&self) -> Vec<GossipMember> {
         let unproven: BTreeSet<(String, SocketAddr)> = self.uncertified_servers().into_iter().collect();
-        let (members, cluster) = (self.pool.members(), self.replica.cluster());
+        let members = self.pool.members();
+        let cluster = self.replica.cluster();
         let is_alive = |server: &&ServerInfo| {
             members
                 .iter()

@@ -21,7 +21,8 @@ pub(super) async fn create_missing_entries(replica: &Replica, term: u64, entries
 }
 
 async fn create_if_missing(replica: &Replica, term: u64, entry: &ConfigEntry) {
-    let (kind, name) = (kind_name(entry.kind()), entry.name.as_str());
+    let kind = kind_name(entry.kind());
+    let name = entry.name.as_str();
     let mut has_warned = false;
     loop {
         // The expected index makes it safe to repeat a write whose outcome is unknown.

@@ -20,7 +20,9 @@ const DISAGREEMENT_ROUNDS: u32 = 3;
 
 /// Monitors the links. Only the leader writes the history. Never returns.
 pub(crate) async fn watch_datacenter_links(replica: &Replica, links: &Links) {
-    let (mut disagreement, mut rounds, mut logged) = (None, 0_u32, None);
+    let mut disagreement = None;
+    let mut rounds = 0_u32;
+    let mut logged = None;
     loop {
         sleep(INTERVAL).await;
         let status = links.status();
@@ -48,9 +50,11 @@ pub(crate) async fn watch_datacenter_links(replica: &Replica, links: &Links) {
 
 /// Logs and returns the datacenters whose recorded state is outdated, each with whether it is cut off.
 fn link_changes(replica: &Replica, links: &Links, status: &FederationStatus) -> Vec<(DatacenterName, bool)> {
-    let (state, mut changes) = (replica.state(), Vec::new());
+    let state = replica.state();
+    let mut changes = Vec::new();
     for other in status.datacenters.iter().filter(|it| it.state != LinkState::Local && it.entry.is_member()) {
-        let (datacenter, was_cut) = (&other.entry.name, state.is_cut_off(&other.entry.name));
+        let datacenter = &other.entry.name;
+        let was_cut = state.is_cut_off(&other.entry.name);
         if was_cut && other.state.is_reachable() {
             info!(%datacenter, "remote datacenter reachable again");
             changes.push((datacenter.clone(), false));

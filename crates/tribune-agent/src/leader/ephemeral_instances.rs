@@ -38,7 +38,8 @@ pub(super) async fn remove_from_failed_nodes(replica: &Replica, pool: &GossipPoo
 }
 
 fn due_removals(replica: &Replica, pool: &GossipPool, authority: &Authority) -> Vec<Command> {
-    let (members, state) = (pool.members(), replica.state());
+    let members = pool.members();
+    let state = replica.state();
     let failed = members.iter().filter(|it| it.status == MemberStatus::Failed && it.since.elapsed() >= FAILOVER_GRACE);
     let nodes = failed.filter_map(|member| state.view(authority).node_by_id(&member.id));
     nodes.flat_map(removal_commands).take(REMOVALS_MAX).collect()

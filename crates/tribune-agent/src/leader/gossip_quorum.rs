@@ -32,7 +32,8 @@ impl GossipQuorum {
         now: Instant,
     ) -> UnknownNodes {
         let lives = |id: &str| members.iter().any(|it| it.node.id == id && it.liveness == Liveness::Alive);
-        let (mut all, mut living) = (0, 0);
+        let mut all = 0;
+        let mut living = 0;
         for voter in voters {
             all += 1;
             living += usize::from(lives(voter));
@@ -64,7 +65,8 @@ mod tests {
 
     #[test]
     fn nobody_goes_before_a_majority_was_seen_for_a_minute() {
-        let (mut quorum, start) = (GossipQuorum::default(), Instant::now());
+        let mut quorum = GossipQuorum::default();
+        let start = Instant::now();
         let mut look = |members: &[&str], seconds: u64| {
             let members: Vec<Member> = members.iter().map(|id| member(id)).collect();
             quorum.judge_unknown_nodes(&members, ["a", "b", "c"].into_iter(), start + Duration::from_secs(seconds))
@@ -80,7 +82,8 @@ mod tests {
 
     #[test]
     fn failed_voters_are_no_majority() {
-        let (mut quorum, start) = (GossipQuorum::default(), Instant::now());
+        let mut quorum = GossipQuorum::default();
+        let start = Instant::now();
         let failed = Member { liveness: Liveness::Failed, ..member("b") };
         for minute in 0..3 {
             let now = start + QUORUM_TIME_MIN * minute;

@@ -53,7 +53,8 @@ async fn start_leader_loop(replica: &Replica, info: &ServerInfo) -> (LeaderLoop,
         initial_config: Default::default(),
         health_report: SharedHealthReport::default(),
     };
-    let (own_record, authority) = (node(info.name.as_str()), Authority::unrestricted());
+    let own_record = node(info.name.as_str());
+    let authority = Authority::unrestricted();
     let replica = replica.clone();
     let restored_node_timeout = Duration::ZERO;
     (
@@ -74,9 +75,12 @@ async fn start_leader_loop(replica: &Replica, info: &ServerInfo) -> (LeaderLoop,
 
 /// Whether an agent that is no member is in the catalog of so many servers after a while.
 async fn agent_stays(servers: u16) -> bool {
-    let (fabric, stop) = (SimulatedNetwork::new(1), CancellationToken::new());
+    let fabric = SimulatedNetwork::new(1);
+    let stop = CancellationToken::new();
     let infos: Vec<_> = (0..servers).map(server).collect();
-    let (mut replicas, mut pools, mut tasks) = (Vec::new(), Vec::new(), Vec::new());
+    let mut replicas = Vec::new();
+    let mut pools = Vec::new();
+    let mut tasks = Vec::new();
     for (number, info) in (0..).zip(&infos) {
         let storage = ReplicaStorage::Simulated(SimulatedDisk::new(number));
         let config = Config { transport: fabric.transport(&info.id), ..Config::new(storage, info.clone()) };

@@ -186,7 +186,8 @@ mod tests {
 
     #[test]
     fn it_gives_the_last_members_time_to_return() {
-        let (guard, none) = (MassFailureGuard::new(TIMEOUT), Suspicions::default());
+        let guard = MassFailureGuard::new(TIMEOUT);
+        let none = Suspicions::default();
         assert_eq!(state(&guard, 2, &[1, 2, 3], &none, 50), "engaged");
         assert_eq!(state(&guard, 4, &[3], &none, 60), "engaged");
         assert_eq!(state(&guard, 4, &[3], &none, 65), "off");

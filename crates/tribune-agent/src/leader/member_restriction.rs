@@ -39,10 +39,12 @@ impl MemberRestriction {
         unknown: UnknownNodes,
         view: View<'_>,
     ) {
-        let (now, before) = (Instant::now(), std::mem::take(&mut self.unverified_servers));
+        let now = Instant::now();
+        let before = std::mem::take(&mut self.unverified_servers);
         let mut count = 0;
         for member in members.iter_mut().filter(|member| !servers.iter().any(|server| is_server(member, server))) {
-            let (address, is_alive) = (member.node.address.clone(), member.liveness == Liveness::Alive);
+            let address = member.node.address.clone();
+            let is_alive = member.liveness == Liveness::Alive;
             let claims_server = member.server.is_some();
             if !(member.restrict_to_catalog(unknown, view) && is_alive) {
                 continue;
@@ -91,7 +93,8 @@ pub(crate) async fn share_registered_addresses(replica: &Replica, pool: &GossipP
             let address: IpAddr = state.registered_address(&name)?.parse().ok()?;
             Some((name, address))
         };
-        let (addresses, seen) = (pool.members().iter().filter_map(registered).collect(), state.index());
+        let addresses = pool.members().iter().filter_map(registered).collect();
+        let seen = state.index();
         drop(state);
         pool.set_registered_addresses(addresses).await;
         sleep(ROUND_PAUSE).await;

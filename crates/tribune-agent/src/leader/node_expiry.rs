@@ -76,7 +76,8 @@ impl NodeLeases {
     /// Runs `work` on timers that reflect the current state, with the current time.
     fn with_timers<T>(&self, work: impl FnOnce(&mut NodeLeaseTimers, Duration) -> T) -> T {
         let (timers, seen) = &mut *self.timers.lock();
-        let (state, now) = (self.replica.state(), self.clock_start.elapsed());
+        let state = self.replica.state();
+        let now = self.clock_start.elapsed();
         let index = Some(state.index_of(&Topic::Nodes));
         if std::mem::replace(seen, index) != index {
             timers.follow_state(state.view(&Authority::Unrestricted), now);

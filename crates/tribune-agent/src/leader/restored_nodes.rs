@@ -98,7 +98,8 @@ mod tests {
 
     /// The nodes that are removed in a round with these members.
     fn removed(nodes: &mut RestoredNodes, state: &State, members: &[Member], seconds: u64) -> Vec<String> {
-        let (everything, mut members) = (Authority::unrestricted(), members.to_vec());
+        let everything = Authority::unrestricted();
+        let mut members = members.to_vec();
         let view = state.view(&everything);
         nodes.add_awaited(&mut members, view, RESTORED + seconds);
         let commands = reconcile_members(&members, UnknownNodes::Remove, view).unwrap();

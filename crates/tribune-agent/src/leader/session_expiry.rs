@@ -73,8 +73,10 @@ pub(crate) struct SessionLeases {
 impl SessionLeases {
     /// Registers with `replica` as the service that handles renewals while this server is the leader.
     pub(crate) fn new(replica: Replica) -> Arc<Self> {
-        let (authority, clock_start) = (Authority::unrestricted(), Instant::now());
-        let (leases, leases_started) = (Mutex::new(None), Notify::new());
+        let authority = Authority::unrestricted();
+        let clock_start = Instant::now();
+        let leases = Mutex::new(None);
+        let leases_started = Notify::new();
         let nodes = NodeLeases::new(replica.clone());
         let sessions = Arc::new(Self { replica, authority, clock_start, leases, leases_started, nodes });
         sessions.replica.set_leader_service(sessions.clone());
@@ -158,7 +160,8 @@ impl SessionLeases {
     async fn end_expired(&self, term: u64, state: &State, expired: ExpiredLeases) {
         let ExpiredLeases { sessions, lock_delays: delays } = expired;
         if !sessions.is_empty() {
-            let (count, begun) = (sessions.len(), Instant::now());
+            let count = sessions.len();
+            let begun = Instant::now();
             debug!(sessions = count, "session TTLs expired");
             if state.lease_term() > term {
                 let ends = sessions.into_iter().map(|id| self.propose_change(term, SessionChange::Destroy(id)));
@@ -218,7 +221,8 @@ impl SessionLeases {
             let leases_started = self.leases_started.notified();
             let mut seen = Index(0);
             let renewal = self.with_leases(|leases| {
-                let (state, now) = (self.replica.state(), self.elapsed_time());
+                let state = self.replica.state();
+                let now = self.elapsed_time();
                 seen = state.index();
                 leases.follow_state(&state, now);
                 leases.renew_session(id, now)
@@ -359,7 +363,8 @@ mod tests {
         let datacenter = TestDatacenter::start().await;
         let task = tokio::spawn(datacenter.sessions.clone().run(datacenter.stop.clone()));
         let delay = Duration::from_millis(300);
-        let (one, two) = (datacenter.create(1, None, delay).await, datacenter.create(2, None, delay).await);
+        let one = datacenter.create(1, None, delay).await;
+        let two = datacenter.create(2, None, delay).await;
         assert!(datacenter.acquire(&one).await);
         let begun = Instant::now();
         datacenter.propose(Command::Session(Box::new(SessionChange::Destroy(one)))).await;
@@ -380,7 +385,8 @@ mod tests {
     async fn a_renewal_waits_until_the_leader_keeps_the_leases() {
         let datacenter = TestDatacenter::start().await;
         let id = datacenter.create(1, Some(TTL), Duration::ZERO).await;
-        let (sessions, stop) = (datacenter.sessions.clone(), datacenter.stop.clone());
+        let sessions = datacenter.sessions.clone();
+        let stop = datacenter.stop.clone();
         let task = tokio::spawn(async move {
             // The question is there first, or the test says less.
             sleep(Duration::from_millis(100)).await;

@@ -124,7 +124,8 @@ fn format_datagram(facility: SyslogFacility, level: Level, now: &Zoned, text: &s
         Level::INFO => 6,
         Level::DEBUG | Level::TRACE => 7,
     };
-    let (priority, process) = (u32::from(facility.0) * 8 + severity, std::process::id());
+    let priority = u32::from(facility.0) * 8 + severity;
+    let process = std::process::id();
     format!("<{priority}>{} {PROGRAM}[{process}]: {text}", now.strftime("%b %e %H:%M:%S")).into_bytes()
 }
 
@@ -153,7 +154,8 @@ mod tests {
     #[test]
     fn the_first_socket_that_answers_is_used() {
         let folder = tempfile::tempdir().unwrap();
-        let (missing, there) = (folder.path().join("a"), folder.path().join("b"));
+        let missing = folder.path().join("a");
+        let there = folder.path().join("b");
         assert_eq!(connect(&[&missing]).unwrap_err().kind(), io::ErrorKind::NotFound);
         let daemon = UnixDatagram::bind(&there).unwrap();
         let socket = Some(connect(&[&missing, &there]).unwrap());

@@ -37,7 +37,8 @@ mod tests {
             name: "place", target: "test", level: tracing::Level::WARN, fields: &[],
             callsite: &PLACE, kind: tracing::metadata::Kind::EVENT
         };
-        let (throttle, begun) = (CallsiteThrottle::default(), Instant::now());
+        let throttle = CallsiteThrottle::default();
+        let begun = Instant::now();
         let admit = |now| throttle.admit(PLACE.metadata().callsite(), now);
         assert_eq!((0..5 * LINES_MAX).filter_map(|_| admit(begun)).count() as u32, LINES_MAX);
         assert_eq!(admit(begun + INTERVAL), Some(4 * u64::from(LINES_MAX)));

@@ -40,7 +40,8 @@ impl RunningNode {
     /// Keeps DNS authorized with its token as the token or its permissions change.
     pub(crate) async fn follow_dns_authority(&self) {
         let mut tokens_changed = self.parts.tokens.subscribe();
-        let (mut is_known, mut sees_something) = (true, true);
+        let mut is_known = true;
+        let mut sees_something = true;
         let mut renewals = interval_at(Instant::now() + DNS_RENEWAL_INTERVAL, DNS_RENEWAL_INTERVAL);
         loop {
             tokens_changed.mark_unchanged();
@@ -106,7 +107,8 @@ impl RunningNode {
             RunningRole::Server(server, _) => {
                 let replica = server.replica.clone();
                 Box::pin(async move {
-                    let (topic, wait) = (Topic::Acl, ACL_WAIT);
+                    let topic = Topic::Acl;
+                    let wait = ACL_WAIT;
                     let changed = Catalog::wait_for_change(&replica, &topic, index, wait, &Authority::Unrestricted);
                     // A stopping replica returns immediately, so enforce a minimum delay.
                     let (changed, ()) = tokio::join!(changed, sleep(ROUND_PAUSE));
@@ -143,7 +145,8 @@ impl RunningNode {
     /// Warns about servers whose `acl.enabled` differs from this one's, because a client's permissions would then
     /// depend on which server it reaches.
     pub(crate) async fn watch_access_control(&self) {
-        let (pool, enabled) = (&self.parts.lan_pool, self.settings.load().acl.enabled);
+        let pool = &self.parts.lan_pool;
+        let enabled = self.settings.load().acl.enabled;
         let own = u8::from(enabled).to_string();
         let mut changes = pool.changes();
         let mut told = BTreeSet::new();
@@ -176,7 +179,8 @@ mod tests {
     #[test]
     fn who_needs_a_rule_and_has_none_sees_nothing() {
         let check = |default, rules: &[Rule], expected| {
-            let (secret, rights) = (TokenSecret::ANONYMOUS, Arc::new(Rights::new(default, rules)));
+            let secret = TokenSecret::ANONYMOUS;
+            let rights = Arc::new(Rights::new(default, rules));
             let token = TokenAuthority::configured(secret, rights);
             assert_eq!(sees_nothing(&Authority::Token(Arc::new(token))), expected, "{default:?} {rules:?}");
         };

@@ -129,7 +129,8 @@ impl AgentCaStore {
 
 /// Returns the CA of another server, `Some(None)` if it has none, and `None` if that is unknown.
 async fn fetch_ca(server: &ServerAgent, other: &ServerInfo) -> Option<Option<AgentCa>> {
-    let (to, deadline) = (server.current_endpoint(other), Instant::now() + FETCH_TIMEOUT);
+    let to = server.current_endpoint(other);
+    let deadline = Instant::now() + FETCH_TIMEOUT;
     let response = server.rpc_client.post(&to, AGENT_CA_PATH, Bytes::new(), deadline).await.ok()?;
     rmp_serde::from_slice::<Option<AgentCa>>(&response).ok().map(|ca| ca.filter(AgentCa::is_usable))
 }

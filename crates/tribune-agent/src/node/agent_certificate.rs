@@ -113,7 +113,8 @@ impl CertificateRenewal {
 
     /// Retries a certificate request with exponential backoff, or immediately after a token change.
     async fn retry_until_issued<F: Future<Output = anyhow::Result<()>>>(&self, purpose: &str, renew: impl Fn() -> F) {
-        let (mut pause, mut reported) = (RETRY_PAUSE, String::new());
+        let mut pause = RETRY_PAUSE;
+        let mut reported = String::new();
         let mut token_changes = self.tokens.subscribe();
         while let Err(error) = renew().await {
             // Log each distinct error only once in a row.
@@ -260,7 +261,8 @@ mod tests {
 
     #[test]
     fn a_step_of_the_clock_makes_the_renewal_due() {
-        let (now, day) = (SystemTime::now(), Duration::from_secs(24 * 3600));
+        let now = SystemTime::now();
+        let day = Duration::from_secs(24 * 3600);
         let schedule = RenewalSchedule::new(Some(now + 3 * day), now);
         let clocks = [now, now + day, now - Duration::from_secs(5), now + 2 * day, now + 5 * day, now - day];
         assert_eq!(clocks.map(|clock| schedule.is_due(clock)), [false, false, false, true, true, true]);

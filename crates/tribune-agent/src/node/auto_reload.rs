@@ -56,7 +56,8 @@ impl RunningNode {
     }
 
     async fn current_stamps(&self, sources: &ConfigSources) -> Vec<FileStamp> {
-        let (sources, settings) = (sources.clone(), self.settings.load_full());
+        let sources = sources.clone();
+        let settings = self.settings.load_full();
         tokio::task::spawn_blocking(move || read_stamps(&sources, &settings.tls)).await.unwrap_or_default()
     }
 }

@@ -25,7 +25,8 @@ pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &N
         cluster_affinity: ClusterAffinity::default(),
     });
     let config = ForwardingConfig { hold_timeout: settings.raft.rpc_hold_timeout, ..ForwardingConfig::default() };
-    let (node, acl) = (settings.identity.name.clone(), &settings.acl);
+    let node = settings.identity.name.clone();
+    let acl = &settings.acl;
     if !acl.enabled {
         return Uplink::new(own_datacenter, node, client, discovery, config);
     }

@@ -45,7 +45,8 @@ impl ClusterAffinity {
         let Some(chosen) = chosen.filter(|chosen| !chosen.foreign_servers.is_empty()) else { return servers };
         let is_new = before.as_ref().is_none_or(|before| before.foreign_servers != chosen.foreign_servers);
         if is_new && alive_servers(&servers).any(|server| chosen.foreign_servers.contains(&server.name)) {
-            let (cluster, foreign_servers) = (&chosen.id, &chosen.foreign_servers);
+            let cluster = &chosen.id;
+            let foreign_servers = &chosen.foreign_servers;
             warn!(%cluster, ?foreign_servers, "ignoring servers of another cluster in this pool: correct retry_join \
                              or stop them; if they replace lost servers, force-leave the lost ones");
         }
@@ -55,7 +56,8 @@ impl ClusterAffinity {
 }
 
 fn choose_cluster(before: Option<&ChosenCluster>, servers: &[&GossipMember], now: Instant) -> Option<ChosenCluster> {
-    let (mut clusters, mut without_cluster) = (BTreeMap::<&str, Vec<&GossipMember>>::new(), Vec::new());
+    let mut clusters = BTreeMap::<&str, Vec<&GossipMember>>::new();
+    let mut without_cluster = Vec::new();
     for server in servers {
         match server.tags.get(CLUSTER_TAG) {
             Some(id) => clusters.entry(id).or_default().push(server),
@@ -131,7 +133,8 @@ mod tests {
 
     /// Presents each server list to an agent in turn, and checks which servers it uses immediately and a minute later.
     fn check(steps: &[(&str, &str)]) {
-        let (affinity, mut now) = (ClusterAffinity::default(), Instant::now());
+        let affinity = ClusterAffinity::default();
+        let mut now = Instant::now();
         for (servers, expected) in steps {
             for pause in [1, 60] {
                 assert_eq!(asked(&affinity, servers, now), *expected, "{servers}");
@@ -172,7 +175,8 @@ mod tests {
 
     #[test]
     fn the_first_server_seen_may_be_the_stranger() {
-        let (affinity, start) = (ClusterAffinity::default(), Instant::now());
+        let affinity = ClusterAffinity::default();
+        let start = Instant::now();
         assert_eq!(asked(&affinity, "s Y", start), "s");
         assert_eq!(asked(&affinity, "s Y, a X, b X", start + Duration::from_millis(10)), "ab");
         assert_eq!(asked(&affinity, "s Y, t Y, u Y, a X, b X", start + CHOICE_OPEN_TIME), "ab");

@@ -31,7 +31,8 @@ pub(crate) struct CrossSiteGuard {
 
 impl CrossSiteGuard {
     pub(crate) fn new(settings: &Settings) -> Self {
-        let (http, zone) = (&settings.http, &settings.dns.zone);
+        let http = &settings.http;
+        let zone = &settings.dns.zone;
         let plain = |name: &str| name.trim_matches('.').to_ascii_lowercase();
         let own = [settings.identity.name.as_str(), settings.identity.host_name.as_str()];
         let writers: Vec<String> = http.allowed_hosts.iter().map(|name| plain(name)).collect();

@@ -44,7 +44,8 @@ pub(super) fn debug_config(node: &RunningNode, settings: &Settings) -> BTreeMap<
 }
 
 fn node_fields(node: &RunningNode, settings: &Settings) -> DebugFields {
-    let (checks, logging) = (&settings.checks, &settings.logging);
+    let checks = &settings.checks;
+    let logging = &settings.logging;
     let log = json!({
         "EnableSyslog": logging.syslog.is_some(),
         "LogFilePath": path_text(logging.file.as_ref().map(|file| &file.path)),
@@ -113,7 +114,9 @@ fn telemetry_fields(telemetry: &TelemetrySettings) -> Value {
 }
 
 fn address_fields(node: &RunningNode, settings: &Settings) -> DebugFields {
-    let (network, advertised, served) = (&settings.network, &node.parts.advertised, &node.parts.served);
+    let network = &settings.network;
+    let advertised = &node.parts.advertised;
+    let served = &node.parts.served;
     // As in Consul, these show the configured port on a node that does not listen on it.
     let rpc_port = advertised.rpc.unwrap_or(network.rpc).port();
     let wan_port = advertised.wan.or(network.wan).map(|wan| wan.port());
@@ -146,7 +149,9 @@ fn address_fields(node: &RunningNode, settings: &Settings) -> DebugFields {
 }
 
 fn cluster_fields(settings: &Settings) -> DebugFields {
-    let (cluster, raft, autopilot) = (&settings.cluster, &settings.raft, &settings.autopilot);
+    let cluster = &settings.cluster;
+    let raft = &settings.raft;
+    let autopilot = &settings.autopilot;
     // The arguments of a cloud auto-join entry may be credentials.
     let addresses =
         |all: &[String]| all.iter().map(|it| if it.contains('=') { "hidden" } else { it.as_str() }).collect::<Value>();
@@ -181,7 +186,9 @@ fn cluster_fields(settings: &Settings) -> DebugFields {
 }
 
 fn security_fields(settings: &Settings) -> DebugFields {
-    let (acl, tls, stage) = (&settings.acl, &settings.tls, settings.cluster.encryption_stage);
+    let acl = &settings.acl;
+    let tls = &settings.tls;
+    let stage = settings.cluster.encryption_stage;
     let files = tls.files.as_ref().or(tls.https_files.as_ref()).cloned().unwrap_or_default();
     vec![
         ("ACLDatacenter", json!(settings.primary_datacenter.as_str())),
@@ -211,7 +218,8 @@ fn security_fields(settings: &Settings) -> DebugFields {
 }
 
 fn http_fields(settings: &Settings) -> DebugFields {
-    let (api, entry) = (&settings.api, &settings.entry);
+    let api = &settings.api;
+    let entry = &settings.entry;
     vec![
         ("DefaultQueryTime", json!(go_duration(api.waits.default))),
         ("DiscoveryMaxStale", json!(go_duration(entry.discovery_max_stale.unwrap_or_default()))),
@@ -228,7 +236,9 @@ fn http_fields(settings: &Settings) -> DebugFields {
 }
 
 fn dns_fields(settings: &Settings) -> DebugFields {
-    let (dns, zone, soa) = (&settings.dns, &settings.dns.zone, &settings.dns.zone.soa);
+    let dns = &settings.dns;
+    let zone = &settings.dns.zone;
+    let soa = &settings.dns.zone.soa;
     vec![
         ("DNSARecordLimit", json!(zone.a_record_limit)),
         ("DNSAltDomain", json!(zone.alt_domain.as_ref().map(ToString::to_string).unwrap_or_default())),

@@ -43,7 +43,9 @@ pub(super) async fn measure_disk_usage(data_dir: PathBuf) -> Option<DiskUsageBod
 /// Returns the allocated size of everything below a directory. Does not follow links, and skips entries that cannot be
 /// read, such as `lost+found` or a snapshot that has just been deleted.
 fn directory_bytes(root: &Path) -> Option<u64> {
-    let (mut directories, mut bytes, mut entries_left) = (vec![root.to_owned()], 0, ENTRIES_MAX);
+    let mut directories = vec![root.to_owned()];
+    let mut bytes = 0;
+    let mut entries_left = ENTRIES_MAX;
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             entries_left = entries_left.checked_sub(1)?;

@@ -85,9 +85,12 @@ impl Federation {
         security: &NodeSecurity,
         tls: TlsCredentials,
     ) -> anyhow::Result<Self> {
-        let (settings, replica) = (context.settings, &server.replica);
-        let (own, catalog): (_, Arc<dyn Catalog>) = (settings.datacenter.clone(), Arc::new(replica.clone()));
-        let (client, unverified) = (security.wan_client(tls.clone(), true), security.wan_client(tls, false));
+        let settings = context.settings;
+        let replica = &server.replica;
+        let own = settings.datacenter.clone();
+        let catalog: Arc<dyn Catalog> = Arc::new(replica.clone());
+        let client = security.wan_client(tls.clone(), true);
+        let unverified = security.wan_client(tls, false);
         let transport = TwoWayTransport::new(client.clone());
         let transports = LinkTransports {
             requests: Arc::new(transport.clone()),
@@ -113,7 +116,8 @@ impl Federation {
         let gossip = Arc::new(GossipBridge::new(gossip_pools::wan_pool_config(context, lan)?, gossip_transport));
         let token_ttl = settings.acl.enabled.then_some(settings.acl.token_ttl);
         let config = ForwardingConfig { token_ttl, ..ForwardingConfig::default() };
-        let (requests, topology) = (Arc::new(transport.clone()), Arc::new(links.clone()));
+        let requests = Arc::new(transport.clone());
+        let topology = Arc::new(links.clone());
         let forwarder = Forwarder::new(own.clone(), catalog, requests, topology, config);
         let discovery = Arc::new(replica.discovery());
         let mirror = load_mirror(context, server, forwarder.clone()).await?;
@@ -135,7 +139,9 @@ impl Federation {
 
     /// Starts the links, the cache and the tasks that follow them, until `stop`.
     pub(crate) fn spawn_tasks(&self, replica: Replica, tasks: &mut JoinSet<&'static str>, stop: &CancellationToken) {
-        let (links, describer, stopped) = (self.links.clone(), self.describer.clone(), stop.clone());
+        let links = self.links.clone();
+        let describer = self.describer.clone();
+        let stopped = stop.clone();
         tasks.spawn(async move {
             let linking = async {
                 tokio::join!(
@@ -148,12 +154,14 @@ impl Federation {
             stopped.run_until_cancelled(linking).await;
             "the datacenter link task"
         });
-        let (gossip, stopped) = (self.gossip.clone(), stop.clone());
+        let gossip = self.gossip.clone();
+        let stopped = stop.clone();
         tasks.spawn(async move {
             gossip.run(stopped).await;
             "the WAN gossip task"
         });
-        let (mirror, stopped) = (self.mirror.clone(), stop.clone());
+        let mirror = self.mirror.clone();
+        let stopped = stop.clone();
         let mirroring = async move {
             stopped.run_until_cancelled(mirror.run()).await;
             if timeout(SAVE_TIMEOUT, mirror.save()).await.is_err() {
@@ -174,8 +182,10 @@ impl Federation {
         tasks: &mut JoinSet<&'static str>,
         stop: CancellationToken,
     ) {
-        let (status, forwarder) = (self.acl_replication.clone(), self.forwarder.clone());
-        let (own, topology) = (self.own_datacenter.clone(), Arc::new(self.links.clone()));
+        let status = self.acl_replication.clone();
+        let forwarder = self.forwarder.clone();
+        let own = self.own_datacenter.clone();
+        let topology = Arc::new(self.links.clone());
         let replicator = AclReplicator { replica, forwarder, topology, own, configured_primary, token, status };
         tasks.spawn(async move {
             replicator.run(stop).await;
@@ -204,8 +214,10 @@ impl Federation {
         // Peers must present a server certificate of their datacenter.
         let acceptor = acceptor.with_reverse(self.transport.clone()).with_tls(tls, ClientAuth::Server(None))?;
         let wan_service = wan_service::wan_router(frontend, rpc_service, self);
-        let (links, client) = (self.links.clone(), self.client.clone());
-        let (tunnels, stopped) = (ReverseTunnels { links, client, wan_service: wan_service.clone() }, stop.clone());
+        let links = self.links.clone();
+        let client = self.client.clone();
+        let tunnels = ReverseTunnels { links, client, wan_service: wan_service.clone() };
+        let stopped = stop.clone();
         tasks.spawn(async move {
             stopped.run_until_cancelled(tunnels.run()).await;
             "the reverse tunnel task"

@@ -28,7 +28,8 @@ fn memory_usage(meminfo: &str) -> Value {
         let line = meminfo.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         line.and_then(|text| text.split_whitespace().next()?.parse::<u64>().ok()).unwrap_or(0) * 1024
     };
-    let (total, available) = (bytes("MemTotal"), bytes("MemAvailable"));
+    let total = bytes("MemTotal");
+    let available = bytes("MemAvailable");
     let used = total.saturating_sub(available);
     let percent = if total == 0 { 0.0 } else { used as f64 * 100.0 / total as f64 };
     json!({
@@ -57,7 +58,8 @@ fn operating_system(host_name: &str) -> Value {
 fn disk_usage(folder: &Path) -> Value {
     let Ok(space) = statvfs(folder) else { return Value::Null };
     let block = space.fragment_size();
-    let (total, free) = (space.blocks() * block, space.blocks_available() * block);
+    let total = space.blocks() * block;
+    let free = space.blocks_available() * block;
     let used = total.saturating_sub(space.blocks_free() * block);
     let percent = if total == 0 { 0.0 } else { used as f64 * 100.0 / total as f64 };
     json!({ "path": folder, "total": total, "free": free, "used": used, "usedPercent": percent })

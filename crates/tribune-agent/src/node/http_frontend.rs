@@ -324,7 +324,9 @@ impl Backend {
             Self::Client(uplink, service, metrics)
                 if !is_answered_by_agent(request.uri().path()) || uplink.is_for_remote(request.uri()) =>
             {
-                let (method, uri, begun) = (request.method().clone(), request.uri().clone(), Instant::now());
+                let method = request.method().clone();
+                let uri = request.uri().clone();
+                let begun = Instant::now();
                 let forward = async |request| uplink.answer(request).await.into_response();
                 let response = Box::pin(service.answer_by_forwarding(take(request), forward)).await;
                 metrics.record_response(&method, uri.path(), response.status(), begun.elapsed());

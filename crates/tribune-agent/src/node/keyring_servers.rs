@@ -43,9 +43,11 @@ impl KeyringServers for TlsKeyringServers {
             |member: &&GossipMember| membership::is_server(member) && member.status != MemberStatus::Left;
         let mut servers: Vec<&GossipMember> = members.iter().filter(is_candidate).collect();
         servers.sort_by_key(|server| (server.status, server.since));
-        let (deadline, mut calls) = (Instant::now() + ANSWER_TIMEOUT, stream::FuturesUnordered::new());
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        let mut calls = stream::FuturesUnordered::new();
         for address in servers.into_iter().filter_map(membership::rpc_address).take(SERVERS_MAX) {
-            let (to, request) = (NodeEndpoint { address, datacenter: self.datacenter.clone() }, request.clone());
+            let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
+            let request = request.clone();
             calls.push(async move { self.client.post(&to, KEYRING_PATH, request, deadline).await });
         }
         let mut failure = "no server is known".to_owned();

@@ -16,7 +16,8 @@ impl RunningNode {
     pub(crate) async fn report_lookups(&self, uplink: &Uplink) {
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
-            let (address, authority) = (self.parts.advertised.lan.ip(), self.parts.authorities.reader());
+            let address = self.parts.advertised.lan.ip();
+            let authority = self.parts.authorities.reader();
             if let Err(error) = uplink.report_lookups(address, &authority).await {
                 debug!(%error, "failed to report service lookups to a server");
             }

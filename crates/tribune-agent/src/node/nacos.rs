@@ -71,16 +71,19 @@ impl NacosFrontend {
             role: parts.role.clone(),
             client: parts.security.lan_client(),
         });
-        let (agent, stop) = (parts.local_agent.clone(), stop.child_token());
+        let agent = parts.local_agent.clone();
+        let stop = stop.child_token();
         let server = NacosServer::new(host.clone(), parts.authorizer.clone(), agent.clone(), stop.clone());
         Self { server: Arc::new(server), host, agent, stop }
     }
 
     /// Serves the HTTP and gRPC listeners until the server is stopped.
     pub(crate) async fn serve(&self, http: Vec<Acceptor>, grpc: Vec<Acceptor>) {
-        let (server, frontend) = (self.server.clone(), self.host.frontend.clone());
+        let server = self.server.clone();
+        let frontend = self.host.frontend.clone();
         let answer_http = tower::service_fn(move |request: Request<RequestBody>| {
-            let (server, refusal) = (server.clone(), frontend.cross_site_refusal(&request));
+            let server = server.clone();
+            let refusal = frontend.cross_site_refusal(&request);
             async move {
                 Ok::<_, Infallible>(match refusal {
                     Some(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
@@ -172,7 +175,8 @@ impl NacosHost for NacosAgent {
     /// Calls only Raft peers, because the change carries a token and anyone can claim to be a server in gossip.
     async fn forward(&self, change: &ForwardedChange) -> Vec<(String, ForwardOutcome)> {
         let RunningRole::Server(own, _) = &self.role else { return Vec::new() };
-        let (servers, deadline) = (own.replica.cluster().servers, Instant::now() + FORWARD_TIMEOUT);
+        let servers = own.replica.cluster().servers;
+        let deadline = Instant::now() + FORWARD_TIMEOUT;
         let is_failed = |name: &str| self.member(name).is_some_and(|member| member.status != MemberStatus::Alive);
         let others = servers
             .iter()

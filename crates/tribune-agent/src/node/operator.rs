@@ -90,7 +90,8 @@ impl ServerOperations for RunningNode {
         timeout: Duration,
     ) -> Vec<(String, Result<Response<Bytes>, OperationError>)> {
         let Ok(server) = self.require_server() else { return Vec::new() };
-        let (members, cluster) = (self.parts.lan_pool.members(), server.replica.cluster());
+        let members = self.parts.lan_pool.members();
+        let cluster = server.replica.cluster();
         let others = cluster.servers.iter().map(|it| &it.server).filter(|it| it.id != self.record.id.as_str());
         let deadline = Instant::now() + timeout;
         let answers = others.map(async |other| {
@@ -111,7 +112,8 @@ impl ServerOperations for RunningNode {
     }
 
     fn list_servers(&self, caller: &Authority) -> ServersBody {
-        let (members, mut body) = (self.parts.lan_pool.members(), ServersBody::default());
+        let members = self.parts.lan_pool.members();
+        let mut body = ServersBody::default();
         let present = members.iter().filter(|member| member.status != MemberStatus::Left);
         for member in present.filter(|member| caller.allows(Resource::Node, &member.name, Access::Read)) {
             *body.versions.entry(membership::release(member).to_owned()).or_default() += 1;

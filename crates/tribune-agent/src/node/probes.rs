@@ -89,8 +89,10 @@ impl RunningNode {
                 RunningRole::Client(_) if self.parts.tokens.awaits_login() => Err("has not logged in yet"),
                 RunningRole::Client(uplink) if uplink.servers().is_empty() => Err("knows no server yet"),
                 RunningRole::Client(uplink) => {
-                    let (topic, nobody) = (Topic::Node(self.record.name.folded()), TokenSecret::ANONYMOUS);
-                    let (catalog, nobody) = (uplink.catalog(), Authority::Bearer(nobody));
+                    let topic = Topic::Node(self.record.name.folded());
+                    let nobody = TokenSecret::ANONYMOUS;
+                    let catalog = uplink.catalog();
+                    let nobody = Authority::Bearer(nobody);
                     let read = catalog.wait_for_change(&topic, Index(0), Duration::ZERO, &nobody).await;
                     read.map(drop).or(Err("has not reached a server yet"))
                 }
@@ -104,7 +106,8 @@ impl RunningNode {
     }
 
     async fn check_server(&self, server: &ServerAgent, started: Instant) -> Result<(), &'static str> {
-        let (replica, caught_up) = (&server.replica, &self.parts.frontend.readiness.caught_up);
+        let replica = &server.replica;
+        let caught_up = &self.parts.frontend.readiness.caught_up;
         if !replica.leader_status().known_leader {
             caught_up.fetch_or(started.elapsed() >= LEADER_WAIT, Ordering::Release);
             return Err("has no leader yet");

@@ -107,7 +107,8 @@ impl RunningNode {
         let mut next_shift = Instant::now();
         loop {
             sleep(SCAN_INTERVAL).await;
-            let (cluster, index) = (server.replica.cluster(), server.replica.state().index());
+            let cluster = server.replica.cluster();
+            let index = server.replica.state().index();
             let members = self.parts.lan_pool.members();
             for member in members.iter().filter(|member| cluster.servers.iter().any(|it| it.server.id == member.id)) {
                 let ceiling = membership::provisional_status(member).map(|status| status.ceiling).unwrap_or_default();
@@ -147,7 +148,8 @@ pub(super) fn record_gauges(status: Option<ProvisionalStatus>) {
 
 /// Keeps the tag with the status of this server's provisional catalog up to date.
 async fn announce_status(server: &ServerAgent) {
-    let (mut announced, mut announced_at) = (None, Instant::now());
+    let mut announced = None;
+    let mut announced_at = Instant::now();
     let essentials = |status: Option<ProvisionalStatus>| status.map(|it| (it.id, it.ceiling));
     loop {
         let status = server.replica.provisional_status();

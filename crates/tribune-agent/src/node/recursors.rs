@@ -35,7 +35,8 @@ impl RunningNode {
 
     /// Returns whether all were found.
     async fn look_up_recursors(&self, settings: &Settings) -> bool {
-        let (mut dns, mut found_all) = (settings.dns.clone(), true);
+        let mut dns = settings.dns.clone();
+        let mut found_all = true;
         if !settings.named_recursors.is_empty() {
             dns.recursors.clear();
         }

@@ -27,7 +27,8 @@ impl RunningNode {
             warn!(place = %warning.place, "{}", warning.text);
         }
         let old = self.settings.load_full();
-        let (mut new, tls) = (Settings::clone(&old), read.tls.clone());
+        let mut new = Settings::clone(&old);
+        let tls = read.tls.clone();
         for key in new.apply_reloadable(read) {
             warn!(key, "this key was changed; restart the agent to apply it");
         }

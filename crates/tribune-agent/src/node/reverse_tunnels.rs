@@ -34,7 +34,8 @@ impl ReverseTunnels {
     /// Opens tunnels to the servers that need one. Never returns; dropping the future closes them.
     pub(crate) async fn run(self) {
         let mut tunnels: HashMap<NodeEndpoint, AbortHandle> = HashMap::new();
-        let (mut tasks, mut changes) = (JoinSet::new(), self.links.changes());
+        let mut tasks = JoinSet::new();
+        let mut changes = self.links.changes();
         loop {
             tunnels.retain(|endpoint, task| {
                 // A tunnel rarely outlives its link, and would otherwise block its replacement until a ping fails.

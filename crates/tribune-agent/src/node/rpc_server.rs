@@ -124,7 +124,8 @@ impl RpcServer {
             Some(peer) if peer.datacenter == self.datacenter => Ok(peer.role),
             // If certificates are optional, one for another datacenter is treated like none.
             Some(peer) if self.requires_certificate => {
-                let (own, other) = (&self.datacenter, &peer.datacenter);
+                let own = &self.datacenter;
+                let other = &peer.datacenter;
                 let text = format!("this is datacenter {own}, but the certificate is for {other}");
                 Err((StatusCode::FORBIDDEN, text))
             }

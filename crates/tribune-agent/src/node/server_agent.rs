@@ -186,7 +186,8 @@ impl ServerAgent {
             requests: metrics::counter!("rpc.request"),
         };
         if let Some(store) = self.agent_ca.clone() {
-            let (server, stop) = (self.clone(), stop.clone());
+            let server = self.clone();
+            let stop = stop.clone();
             tasks.spawn(async move {
                 stop.run_until_cancelled(store.run(&server, &server.own_info.id)).await;
                 "the auto_encrypt CA sync task"
@@ -224,7 +225,8 @@ impl ServerAgent {
                 "the bootstrap task"
             });
         }
-        let (server, stopped) = (self.clone(), stop.clone());
+        let server = self.clone();
+        let stopped = stop.clone();
         tasks.spawn(async move {
             let announce = async {
                 server.announce_cluster_id().await;
@@ -234,24 +236,28 @@ impl ServerAgent {
             stopped.cancelled().await;
             "the gossip tag task"
         });
-        let (server, stopped) = (self.clone(), stop.clone());
+        let server = self.clone();
+        let stopped = stop.clone();
         tasks.spawn(async move {
             stopped.run_until_cancelled(server.addresses.update_membership(&server.replica, &server.own_info)).await;
             "the server address task"
         });
         if settings.acl.enabled {
-            let (server, stopped) = (self.clone(), stop.clone());
+            let server = self.clone();
+            let stopped = stop.clone();
             tasks.spawn(async move {
                 stopped.run_until_cancelled(share_registered_addresses(&server.replica, &server.pool)).await;
                 "the registered address task"
             });
         }
-        let (replica, stopped) = (self.replica.clone(), stop.clone());
+        let replica = self.replica.clone();
+        let stopped = stop.clone();
         tasks.spawn(async move {
             announce_leaders(replica, stopped).await;
             "the leader announcement task"
         });
-        let (session_leases, stopped) = (SessionLeases::new(self.replica.clone()), stop.clone());
+        let session_leases = SessionLeases::new(self.replica.clone());
+        let stopped = stop.clone();
         let measuring = async move {
             session_leases.run(stopped).await;
             "the session lease task"

@@ -37,13 +37,15 @@ impl StartContext<'_> {
         authorities: Arc<TokenAuthorities>,
         record: tribune_core::Node,
     ) -> anyhow::Result<(LocalAgent, tribune_local::LocalAgentTasks)> {
-        let (catalog, lan) = (role.catalog(), lan.clone());
+        let catalog = role.catalog();
+        let lan = lan.clone();
         let node_count = move || lan.members().len();
         let store = match self.data_dir {
             Some(data_dir) => StoreLocation::Directory(data_dir.create_folder(LOCAL_AGENT_FOLDER)?),
             None => StoreLocation::Memory,
         };
-        let (settings, imports) = (self.settings, needs_consul_import(self.settings));
+        let settings = self.settings;
+        let imports = needs_consul_import(self.settings);
         let config = tribune_local::Config {
             checks: settings.checks,
             alerts: settings.alerts.clone(),

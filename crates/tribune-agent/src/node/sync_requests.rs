@@ -36,7 +36,8 @@ impl RunningNode {
 
     /// Returns the member with a node's name, unless it has left.
     pub(super) fn member_of_node(&self, node: &NodeName) -> Option<GossipMember> {
-        let (members, name) = (self.parts.lan_pool.members(), node.folded());
+        let members = self.parts.lan_pool.members();
+        let name = node.folded();
         members.iter().find(|it| it.status != MemberStatus::Left && FoldedName::new(&it.name) == name).cloned()
     }
 }

@@ -175,7 +175,8 @@ impl TakeoverHost for AgentTakeoverHost {
     }
 
     async fn adopt_tokens(&self) -> Result<Option<String>, String> {
-        let (tokens, directory) = (self.tokens.clone(), self.consul.data_dir.clone());
+        let tokens = self.tokens.clone();
+        let directory = self.consul.data_dir.clone();
         run_blocking(move || tokens.adopt(&directory)).await?;
         let is_denied = self.role.authorizer().default_policy() == Some(DefaultPolicy::Deny)
             && self.tokens.load().for_use(AgentTokenPurpose::Agent) == TokenSecret::ANONYMOUS;
@@ -184,7 +185,8 @@ impl TakeoverHost for AgentTakeoverHost {
     }
 
     async fn refresh_permissions(&self) -> bool {
-        let (authorizer, secret) = (self.role.authorizer(), self.tokens.load().for_use(AgentTokenPurpose::Dns));
+        let authorizer = self.role.authorizer();
+        let secret = self.tokens.load().for_use(AgentTokenPurpose::Dns);
         if authorizer.default_policy().is_none() {
             return true;
         }

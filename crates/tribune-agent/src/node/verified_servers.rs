@@ -79,7 +79,8 @@ impl VerifiedServers {
     pub(crate) fn select(&self, members: &[GossipMember]) -> Vec<GossipMember> {
         let verified = self.servers.load();
         let listed: Vec<&GossipMember> = members.iter().filter(|member| membership::is_server(member)).collect();
-        let (mut selected, mut leaving) = (Vec::new(), Vec::new());
+        let mut selected = Vec::new();
+        let mut leaving = Vec::new();
         for server in verified.values() {
             match listed.iter().find(|member| is_same_server(member, &server.member)) {
                 Some(&member) if may_serve(member) => selected.push(member.clone()),
@@ -213,7 +214,8 @@ impl VerifiedServers {
 
 impl SavedServer {
     fn new(member: &GossipMember) -> Self {
-        let (name, id) = (member.name.clone(), member.id.clone());
+        let name = member.name.clone();
+        let id = member.id.clone();
         Self { name, id, address: member.address, tags: BTreeMap::clone(&member.tags) }
     }
 

@@ -35,7 +35,8 @@ struct WanService {
 
 /// Builds the WAN port's router.
 pub(crate) fn wan_router(frontend: HttpFrontend, rpc_service: RpcService, federation: &Federation) -> Router {
-    let (own, forwarder) = (federation.own_datacenter.clone(), federation.forwarder.clone());
+    let own = federation.own_datacenter.clone();
+    let forwarder = federation.forwarder.clone();
     let service = WanService {
         gossip: federation.gossip.clone(),
         gateway: Gateway::router(own, frontend.for_datacenters().into_router(), rpc_service, forwarder),

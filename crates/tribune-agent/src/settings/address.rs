@@ -51,7 +51,8 @@ pub(super) fn parse_addresses(text: &str, host: &HostAddresses) -> Result<Vec<Ip
 /// Like `parse_addresses`, but also returns Unix socket paths, written as `unix:///path`.
 pub(super) fn parse_listen_addresses(text: &str, host: &HostAddresses) -> Result<(Vec<IpAddr>, Vec<PathBuf>), String> {
     let plain = expand_templates(text, host)?;
-    let (mut addresses, mut sockets) = (Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut sockets = Vec::new();
     for word in plain.split_whitespace() {
         match word.strip_prefix(UNIX_SCHEME) {
             Some("") => return Err(format!("{word:?} has no path: use unix:///run/consul/http.sock")),

@@ -123,7 +123,8 @@ pub(super) fn resolve_connections(config: &mut Config) -> [AcceptorLimits; 2] {
         (AcceptorLimits::for_nodes(), "rpc_max_conns_per_client", "rpc_handshake_timeout"),
     ]
     .map(|(mut limits, connections, handshake)| {
-        let (connections, handshake) = (format!("limits.{connections}"), format!("limits.{handshake}"));
+        let connections = format!("limits.{connections}");
+        let handshake = format!("limits.{handshake}");
         let mut most = limits.per_client_max.and_then(|max| i64::try_from(max).ok()).unwrap_or(0);
         config.read_within(
             &connections,

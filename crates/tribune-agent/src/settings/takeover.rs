@@ -58,7 +58,8 @@ pub(super) fn resolve_takeover(
     network: &NetworkSettings,
     is_server: bool,
 ) -> TakeoverSettings {
-    let (agent, mut datacenters) = (resolve_agent(config, network), BTreeMap::new());
+    let agent = resolve_agent(config, network);
+    let mut datacenters = BTreeMap::new();
     let about = "datacenters that still run Consul, by name: `http` (URLs), `ca_file`, `cert_file`, `key_file`, `tls_server_name`";
     for block in config.read_blocks(DATACENTER, about) {
         for (name, node) in block.value.block_entries().unwrap_or_default() {

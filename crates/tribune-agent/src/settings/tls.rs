@@ -114,7 +114,8 @@ pub(super) struct TlsResolver<'a> {
 
 impl TlsResolver<'_> {
     pub(super) fn resolve(&mut self, serves_https: bool) -> TlsSettings {
-        let (rpc_files, https_files) = (self.read_files("internal_rpc"), self.read_files("https"));
+        let rpc_files = self.read_files("internal_rpc");
+        let https_files = self.read_files("https");
         let [verify_outgoing, verify_names] = self.read_verify_outgoing(&rpc_files);
         let accepts_host_names = !matches!(verify_names, Some((_, true))) && rpc_files.has_authority();
         let files = self.load_files(&rpc_files, accepts_host_names);
@@ -456,7 +457,8 @@ impl TlsResolver<'_> {
         let identity = tls.identity(self.datacenter);
         let fits = identity.is_some_and(|identity| !self.is_server || identity.role == PeerRole::Server);
         if named.has_authority() && !fits {
-            let (dc, domain) = (self.datacenter.as_str(), tls.domain());
+            let dc = self.datacenter.as_str();
+            let domain = tls.domain();
             let role = if self.is_server { "server" } else { "client" };
             let consequence = match accepts_host_names && !tls.names_role() {
                 _ if tls.stands_for_all_nodes(self.datacenter) => "it is valid only within this datacenter",
@@ -591,7 +593,8 @@ mod tests {
         );
         let (tls, warnings) = resolve(&folder.text(&text)).unwrap();
         assert!(tls.verify_incoming_rpc && !tls.verify_incoming_https);
-        let (files, https) = (tls.files.unwrap(), tls.https_files.unwrap());
+        let files = tls.files.unwrap();
+        let https = tls.https_files.unwrap();
         assert!(files.cert_file.unwrap().ends_with("server.pem") && https.cert_file.unwrap().ends_with("other.pem"));
         assert_eq!((files.min_version, https.min_version), (TlsVersion::V1_3, TlsVersion::V1_2));
         let [warning] = &warnings[..] else { panic!("{warnings:?}") };

@@ -88,7 +88,8 @@ fn read_watch(node: &ConfigNode) -> Result<WatchDefinition, String> {
 }
 
 fn read_handler(fields: &mut BlockFields<'_>) -> Result<WatchHandler, String> {
-    let (kind, program) = (fields.take::<String>("handler_type")?, fields.take_texts("args")?);
+    let kind = fields.take::<String>("handler_type")?;
+    let program = fields.take_texts("args")?;
     let line: String = fields.take("handler")?;
     let http = fields.0.remove("http_handler_config");
     let program = match (program.is_empty(), line.is_empty()) {
@@ -109,8 +110,10 @@ fn read_handler(fields: &mut BlockFields<'_>) -> Result<WatchHandler, String> {
 
 fn read_http_handler(written: &ConfigValue) -> Result<HttpWatchHandler, String> {
     let mut fields = BlockFields::of(written);
-    let (url, method) = (fields.take::<String>("path")?, fields.take::<String>("method")?);
-    let (timeout, skip_verify) = (fields.take::<Duration>("timeout")?, fields.take("tls_skip_verify")?);
+    let url = fields.take::<String>("path")?;
+    let method = fields.take::<String>("method")?;
+    let timeout = fields.take::<Duration>("timeout")?;
+    let skip_verify = fields.take("tls_skip_verify")?;
     let headers = fields.0.remove("header").map(read_headers).transpose()?.unwrap_or_default();
     fields.finish()?;
     let is_url = url.parse::<http::Uri>().is_ok_and(|url| url.scheme().is_some() && url.host().is_some());

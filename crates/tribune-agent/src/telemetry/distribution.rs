@@ -83,7 +83,8 @@ mod tests {
         for scale in [0.01, 1.0, 12_345.0] {
             let counts = counts((1..=1000).map(|value| f64::from(value) * scale));
             for fraction in [0.5, 0.9, 0.99, 1.0] {
-                let (found, exact) = (quantile(&counts, fraction), fraction * 1000.0 * scale);
+                let found = quantile(&counts, fraction);
+                let exact = fraction * 1000.0 * scale;
                 assert!((found - exact).abs() <= exact / 30.0, "{fraction} of {scale}: {found}, not {exact}");
             }
         }

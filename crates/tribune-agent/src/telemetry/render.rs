@@ -41,7 +41,8 @@ impl VisibleSeries {
         let label = |name: &str| self.labels.get(name);
         let name = match self.name.strip_suffix("api.http") {
             Some(prefix) => {
-                let (method, path) = (label("method")?, label("path")?);
+                let method = label("method")?;
+                let path = label("path")?;
                 let (path, rest) = path.strip_suffix('_').map_or((path.as_str(), ""), |path| (path, "._"));
                 format!("{prefix}http.{method}.{}{rest}", path.replace('_', "."))
             }
@@ -126,7 +127,8 @@ pub fn render_text(metrics: &MetricsRegistry, settings: &TelemetrySettings) -> S
     shown.sort_by_key(|series| series.kind);
     let mut text = String::new();
     for series in shown {
-        let (name, it) = (series.flat_name(), &series.summary);
+        let name = series.flat_name();
+        let it = &series.summary;
         let _ = match series.kind {
             MetricKind::Gauge => writeln!(text, "[{time}][G] '{name}': {:.3}", it.total),
             MetricKind::Counter => writeln!(text, "[{time}][C] '{name}': {}", describe_summary(it)),
@@ -137,7 +139,8 @@ pub fn render_text(metrics: &MetricsRegistry, settings: &TelemetrySettings) -> S
 }
 
 fn describe_summary(it: &SeriesSummary) -> String {
-    let (mean, stddev) = (it.mean(), it.stddev());
+    let mean = it.mean();
+    let stddev = it.stddev();
     if stddev == 0.0 {
         return format!("Count: {} Sum: {:.3}", it.count, it.sum);
     }

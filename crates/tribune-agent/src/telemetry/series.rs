@@ -92,8 +92,10 @@ impl MetricSeries {
     /// `read` returns a per-interval value and may reset it to the given initial value. `read_count` does the same for
     /// counts.
     fn summarize(&self, read: fn(&AtomicFloat, f64) -> f64, read_count: fn(&AtomicU32) -> u32) -> SeriesSummary {
-        let (min, max) = (read(&self.min, f64::INFINITY), read(&self.max, f64::NEG_INFINITY));
-        let (total, total_count) = (self.total.get(), self.total_count.load(Ordering::Relaxed));
+        let min = read(&self.min, f64::INFINITY);
+        let max = read(&self.max, f64::NEG_INFINITY);
+        let total = self.total.get();
+        let total_count = self.total_count.load(Ordering::Relaxed);
         let values = self.distribution.as_ref().map(|distribution| distribution.counts(min, max, read_count));
         SeriesSummary {
             count: total_count - self.count_before.load(Ordering::Relaxed),

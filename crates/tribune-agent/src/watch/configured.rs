@@ -40,7 +40,8 @@ impl ConfiguredWatches {
     /// handlers.
     pub(crate) async fn run(&self, agent: InProcessAgent, trust: ProbeCredentials, stop: CancellationToken) {
         let mut wanted = self.0.subscribe();
-        let (mut running, mut tasks) = (Vec::<(WatchDefinition, DropGuard)>::new(), JoinSet::new());
+        let mut running = Vec::<(WatchDefinition, DropGuard)>::new();
+        let mut tasks = JoinSet::new();
         loop {
             let mut before = std::mem::take(&mut running);
             let definitions = wanted.borrow_and_update().clone();
@@ -81,7 +82,8 @@ async fn follow_changes(
         (Err(error), _) => return error!(%error, handler = watch.handler.name(), "failed to start watch"),
         (_, Err(error)) => return error!(%error, handler = watch.handler.name(), "failed to start watch"),
     };
-    let (mut changes, mut format) = (client.watch(query), watch.subject.output_format());
+    let mut changes = client.watch(query);
+    let mut format = watch.subject.output_format();
     let mut outage = Outage::default();
     while let Some(Some(change)) = stop.run_until_cancelled(changes.next()).await {
         match change {
@@ -133,7 +135,8 @@ mod tests {
 
     #[test]
     fn only_an_outage_that_lasts_is_news() {
-        let (begun, mut outage) = (Instant::now(), Outage::default());
+        let begun = Instant::now();
+        let mut outage = Outage::default();
         let mut is_new = |second| outage.is_new(begun + Duration::from_secs(second));
         assert_eq!([0, 2, 6, 36, 600, 601, 610].map(&mut is_new), [false, false, true, true, false, false, true]);
     }

@@ -45,7 +45,8 @@ impl WatchFormat {
 
 /// Removes whitespace outside of strings, preserving values and their order.
 fn compact_json(json: &str) -> String {
-    let (mut in_string, mut escaped) = (false, false);
+    let mut in_string = false;
+    let mut escaped = false;
     let kept = |letter: &char| {
         let keeps = in_string || !letter.is_ascii_whitespace();
         if in_string {
@@ -80,7 +81,9 @@ mod tests {
     fn a_handler_is_given_each_event_once() {
         let mut fresh = WatchFormat::NewEvents { last: None };
         assert_eq!(fresh.format_answer("[]").unwrap(), "[]");
-        let (a, b, c) = (r#"{"ID":"a"}"#, r#"{"ID":"b"}"#, r#"{"ID":"c"}"#);
+        let a = r#"{"ID":"a"}"#;
+        let b = r#"{"ID":"b"}"#;
+        let c = r#"{"ID":"c"}"#;
         assert_eq!(fresh.format_answer(&format!("[{a},{b}]")).unwrap(), format!("[{a},{b}]"));
         assert_eq!(fresh.format_answer(&format!("[{a},{b},{c}]")).unwrap(), format!("[{c}]"));
         assert_eq!(fresh.format_answer(&format!("[{a}]")).unwrap(), format!("[{a}]"));

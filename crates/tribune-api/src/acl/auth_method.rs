@@ -105,7 +105,8 @@ impl AuthMethodBody {
             _ => return Err(invalid("TokenLocality should be one of 'local' or 'global'")),
         };
         if let Some(ttl) = self.token_ttl.filter(|ttl| *ttl < TOKEN_TTL_MIN) {
-            let (ttl, least) = (GoDuration::from(ttl), GoDuration::from(TOKEN_TTL_MIN));
+            let ttl = GoDuration::from(ttl);
+            let least = GoDuration::from(TOKEN_TTL_MIN);
             return Err(ApiError::server_error(format!("MaxTokenTTL {ttl} cannot be less than {least}")));
         }
         restore_redacted(&mut self.config, old).map_err(|why| invalid(&why))?;

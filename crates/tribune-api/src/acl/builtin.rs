@@ -12,7 +12,8 @@ use super::template::write_rules;
 pub fn builtin_policies() -> [AclPolicy; 2] {
     let policy = |id, name: &'static str, description: &str, level| {
         let rules = rules_for_everything(level);
-        let (name, text) = (name.into(), write_rules(&rules));
+        let name = name.into();
+        let text = write_rules(&rules);
         AclPolicy { id, name, description: description.to_owned(), text, rules, datacenters: Vec::new() }
     };
     [

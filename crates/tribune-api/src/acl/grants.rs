@@ -128,7 +128,8 @@ impl GrantsBody {
     /// Resolves the grants. Fails if a referenced object does not exist.
     pub(super) fn resolve(&self, acl: &AclTable, owner: GrantOwner) -> Result<Grants, ApiError> {
         let id_of = |policy: &AclPolicy| policy.id.clone();
-        let (by_id, by_name) = (|id: &AclId| acl.policy(id).map(id_of), |name: &str| acl.policy_named(name).map(id_of));
+        let by_id = |id: &AclId| acl.policy(id).map(id_of);
+        let by_name = |name: &str| acl.policy_named(name).map(id_of);
         let policies = LinkBody::resolve_list(&self.policies, "policy", by_id, by_name)?;
         let templated_policies = self.templates.iter().map(TemplatedPolicyBody::resolve);
         let templated_policies: BTreeSet<TemplatedPolicy> = templated_policies.collect::<Result<_, _>>()?;

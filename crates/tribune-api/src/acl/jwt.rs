@@ -98,7 +98,9 @@ impl JwtConfig {
     /// Checks `iat`, `nbf` and `exp`. A missing start or end time is derived from the other one and the leeway.
     fn check_times(&self, claims: &Value, now: i64) -> Result<(), InvalidClaims> {
         let [issued, not_before, expires] = ["iat", "nbf", "exp"].map(|name| time_claim(claims, name));
-        let (issued, not_before, expires) = (issued?, not_before?, expires?);
+        let issued = issued?;
+        let not_before = not_before?;
+        let expires = expires?;
         let begin = not_before.max(issued);
         let refusal = || InvalidClaims("no issue time, notbefore, or expiration time encoded in token".to_owned());
         let end = expires.or(begin.map(|begin| begin.saturating_add(self.expiration_leeway))).ok_or_else(refusal)?;
@@ -303,8 +305,9 @@ mod tests {
 
     #[test]
     fn tokens_count_from_their_beginning_to_their_end() {
-        let (early, late, future) =
-            ("token not valid yet (nbf)", "token is expired (exp)", "token issued in the future");
+        let early = "token not valid yet (nbf)";
+        let late = "token is expired (exp)";
+        let future = "token issued in the future";
         let none = json!({"ClockSkewLeeway": -1, "NotBeforeLeeway": -1, "ExpirationLeeway": -1});
         for (config, claims, expected) in [
             (json!({}), json!({"iat": NOW - 10, "exp": NOW + 300}), ""),

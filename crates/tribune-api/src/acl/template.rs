@@ -140,7 +140,8 @@ pub(super) fn write_rules(rules: &[Rule]) -> String {
     };
     let mut text = String::new();
     for rule in rules.iter().filter(|rule| rule.resource != Resource::Intention) {
-        let (resource, level) = (rule.resource, rule.level.as_str());
+        let resource = rule.resource;
+        let level = rule.level.as_str();
         let kind = if rule.is_prefix { "_prefix" } else { "" };
         // Writing to a `String` cannot fail.
         let _ = match resource.has_names() {

@@ -216,7 +216,8 @@ impl TokenBody {
         }
         let left = expires.duration_since(now);
         if left < TOKEN_TTL_MIN {
-            let (least, left) = (GoDuration::from(TOKEN_TTL_MIN), GoDuration::from(left));
+            let least = GoDuration::from(TOKEN_TTL_MIN);
+            let left = GoDuration::from(left);
             let text = format!("ExpirationTime cannot be less than {least} in the future (was {left})");
             return Err(ApiError::server_error(text));
         }

@@ -88,7 +88,8 @@ fn decode_group(mut object: ObjectDecoder) -> Result<SamenessGroup, DecodeError>
 /// Decodes a member of a group. `None` is the default partition, which means the local datacenter.
 fn decode_member(value: Value) -> Result<Option<SmolStr>, DecodeError> {
     let mut object = ObjectDecoder::new(value)?;
-    let (peer, partition) = (object.take_text(&["Peer"])?, object.take_text(&["Partition"])?);
+    let peer = object.take_text(&["Peer"])?;
+    let partition = object.take_text(&["Partition"])?;
     object.finish(())?;
     match (peer.as_str(), partition.as_str()) {
         ("", DEFAULT) => Ok(None),

@@ -48,7 +48,8 @@ fn parse_ttl(text: &str, min: Duration) -> Result<Option<Duration>, ApiError> {
         return Ok(None);
     }
     span.to_positive_duration().filter(|ttl| (min..=TTL_MAX).contains(ttl)).map(Some).ok_or_else(|| {
-        let (min, max) = (GoDuration::from(min), GoDuration::from(TTL_MAX));
+        let min = GoDuration::from(min);
+        let max = GoDuration::from(TTL_MAX);
         ApiError::server_error(format!("Invalid Session TTL '{}', must be between [{min}={max}]", span.0))
     })
 }

@@ -60,7 +60,8 @@ pub fn decode_transaction(body: &[u8], value_bytes_max: usize) -> Result<TxnRequ
         let text = format!("Transaction contains too many operations ({} > {OPERATIONS_MAX})", items.len());
         return Err(ApiError::new(413, text));
     }
-    let (mut operations, mut failures) = (Vec::with_capacity(items.len()), Vec::new());
+    let mut operations = Vec::with_capacity(items.len());
+    let mut failures = Vec::new();
     let mut is_late = true;
     for item in items {
         match decode_operation(item).map_err(failed)? {
@@ -86,7 +87,8 @@ fn refuse_large(op: &TxnOp, bytes_max: usize) -> Result<(), ApiError> {
     if let TxnOp::Kv(KvChange::Put(put)) = op
         && put.value.as_bytes().len() > bytes_max
     {
-        let (key, bytes) = (&put.key, put.value.as_bytes().len());
+        let key = &put.key;
+        let bytes = put.value.as_bytes().len();
         let text = format!("Value for key \"{key}\" is too large ({bytes} > {bytes_max} bytes)");
         return Err(ApiError::new(413, text));
     }
@@ -153,7 +155,8 @@ impl KvOperationFields {
     }
 
     fn to_put(&self, mode: KvPutMode) -> Result<TxnOp, ApiError> {
-        let (key, value) = (self.require_key()?, self.value.clone());
+        let key = self.require_key()?;
+        let value = self.value.clone();
         Ok(TxnOp::Kv(KvChange::Put(KvPut { key, value, flags: self.flags, mode })))
     }
 
@@ -205,7 +208,8 @@ fn decode_node_op(value: Value) -> Result<Result<TxnOp, ApiError>, DecodeError> 
 
 fn decode_service_op(value: Value) -> Result<Result<TxnOp, ApiError>, DecodeError> {
     let mut object = ObjectDecoder::new(value)?;
-    let (verb, node) = (object.take_text(&["Verb"])?, object.take_text(&["Node"])?);
+    let verb = object.take_text(&["Verb"])?;
+    let node = object.take_text(&["Node"])?;
     let value = object.take_value(&["Service"])?.unwrap_or_default();
     object.refuse_enterprise()?;
     object.finish(())?;

@@ -82,7 +82,9 @@ fn has_common_cause(cut_off: &[&DatacenterStatus]) -> bool {
 /// Describes the loss of all other datacenters. The reason is that of the one that was lost last.
 fn describe_isolation(cut_off: &[&DatacenterStatus], disclosure: FederationDisclosure) -> String {
     let Some(last) = cut_off.iter().max_by_key(|it| it.since) else { return String::new() };
-    let (count, state, since) = (cut_off.len(), &last.state, format_rfc3339(last.since));
+    let count = cut_off.len();
+    let state = &last.state;
+    let since = format_rfc3339(last.since);
     let what = format!("All {count} other datacenters have been {state} since {since}");
     let next = "Check the network, port 8302 and the certificates of this datacenter; `tribune federation` lists each \
                 reason.";

@@ -13,7 +13,8 @@ use crate::fuzzer::fuzz_target;
 
 #[test]
 fn fuzz_snapshot_archive() {
-    let (original, mut tar) = (read_archive(archive().as_slice()).unwrap(), Vec::new());
+    let original = read_archive(archive().as_slice()).unwrap();
+    let mut tar = Vec::new();
     GzDecoder::new(archive().as_slice()).read_to_end(&mut tar).unwrap();
     fuzz_target!([tar], "", |tar| {
         let mut gzip = GzEncoder::new(Vec::new(), Compression::none());

@@ -91,7 +91,8 @@ impl VerificationKey {
         }
         let decode = |text: &str| BASE64_URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok();
         let point = |bytes: usize| {
-            let (x, y) = (decode(&key.x)?, decode(&key.y)?);
+            let x = decode(&key.x)?;
+            let y = decode(&key.y)?;
             (x.len() == bytes && y.len() == bytes).then(|| [&[4], x.as_slice(), &y].concat())
         };
         let material = match (key.kty.as_str(), key.crv.as_str()) {

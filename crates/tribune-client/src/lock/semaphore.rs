@@ -128,7 +128,9 @@ mod tests {
     use super::*;
 
     fn pair(key: &str, session: &str, value: &str) -> KvPair {
-        let (key, session, value) = (key.to_owned(), session.to_owned(), value.as_bytes().to_vec());
+        let key = key.to_owned();
+        let session = session.to_owned();
+        let value = value.as_bytes().to_vec();
         KvPair { key, session, value, flags: SEMAPHORE_FLAGS, modify_index: 7, ..KvPair::default() }
     }
 

@@ -35,7 +35,8 @@ impl FakeAgent {
     /// Starts an agent. `answer` is given the number of the request, from 0, and its path with parameters.
     pub(crate) async fn start(answer: impl Fn(usize, &str) -> Reply + Send + Sync + 'static) -> Self {
         let seen = Arc::new(AtomicUsize::new(0));
-        let (answer, count) = (Arc::new(answer), seen.clone());
+        let answer = Arc::new(answer);
+        let count = seen.clone();
         let router = Router::new().fallback(move |request: Request| {
             let reply = answer(count.fetch_add(1, Ordering::SeqCst), &request.uri().to_string());
             respond(reply)

@@ -74,7 +74,8 @@ impl BindType {
 /// Substitutes `${value.x}`; `$${` escapes `${`. Only ASCII is lowercased, because Unicode case mapping could make a
 /// value collide with another name.
 fn interpolate<'v>(text: &str, value: impl Fn(&str) -> Option<&'v str>) -> Result<String, InvalidBindName> {
-    let (mut filled, mut rest) = (String::with_capacity(text.len()), text);
+    let mut filled = String::with_capacity(text.len());
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once("${") {
         if let Some(before) = before.strip_suffix('$') {
             filled.push_str(before);

@@ -111,7 +111,8 @@ impl TokenSecret {
 
     /// Compares two secrets in time independent of how many bytes match.
     pub fn is_same(&self, other: &Self) -> bool {
-        let (own, other) = (self.0.as_bytes(), other.0.as_bytes());
+        let own = self.0.as_bytes();
+        let other = other.0.as_bytes();
         let difference = own.iter().zip(other).fold(0, |difference, (own, other)| difference | (own ^ other));
         own.len() == other.len() && difference == 0
     }

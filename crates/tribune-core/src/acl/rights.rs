@@ -62,7 +62,8 @@ impl Rights {
         for rule in rules {
             merged[rule.resource as usize].add_rule(rule);
         }
-        let (services, intentions) = (Resource::Service as usize, Resource::Intention as usize);
+        let services = Resource::Service as usize;
+        let intentions = Resource::Intention as usize;
         let implied = merged[services].implied_intentions();
         merged[intentions].add_missing(implied);
         let mut hasher = DefaultHasher::new();

@@ -165,7 +165,8 @@ impl Rule {
 /// Formats the rule in policy syntax.
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (resource, level) = (self.resource, self.level.as_str());
+        let resource = self.resource;
+        let level = self.level.as_str();
         if !resource.has_names() {
             return write!(f, "{resource} = {level:?}");
         }

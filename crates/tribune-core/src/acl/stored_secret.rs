@@ -77,7 +77,8 @@ mod tests {
     #[test]
     fn a_hash_is_never_decoded_as_a_secret() {
         let secret = TokenSecret::new("s3cret");
-        let (plain, hashed) = (StoredSecret::from(secret.clone()), StoredSecret::Hashed(SecretHash::of(&secret)));
+        let plain = StoredSecret::from(secret.clone());
+        let hashed = StoredSecret::Hashed(SecretHash::of(&secret));
         let encode = |stored: &StoredSecret| rmp_serde::to_vec_named(stored).unwrap();
         assert_eq!(rmp_serde::from_slice::<TokenSecret>(&encode(&plain)).unwrap(), secret, "as older versions read it");
         assert!(rmp_serde::from_slice::<TokenSecret>(&encode(&hashed)).is_err());

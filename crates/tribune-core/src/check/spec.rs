@@ -290,7 +290,8 @@ impl CheckSpec {
             return Err(InvalidCheck::SlowThresholds);
         }
         let Some(host) = &self.host else { return Ok(()) };
-        let (warning, critical) = (host.warning_percent, host.critical_percent);
+        let warning = host.warning_percent;
+        let critical = host.critical_percent;
         let in_order = critical == 0 || warning <= critical;
         let usable = warning <= 100 && critical <= 100 && (warning, critical) != (0, 0);
         if in_order && usable { Ok(()) } else { Err(InvalidCheck::HostThresholds) }

@@ -146,7 +146,8 @@ impl EncodedDraft {
             return (0..kept as u32).collect();
         }
         let mut order: Vec<u32> = (0..count as u32).collect();
-        let (mut group_ends, mut end) = (self.group_ends.iter().copied(), 0);
+        let mut group_ends = self.group_ends.iter().copied();
+        let mut end = 0;
         for at in 0..kept {
             while end <= at {
                 end = group_ends.next().unwrap_or(count).min(count);

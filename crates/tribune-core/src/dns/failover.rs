@@ -43,7 +43,8 @@ impl DnsLookup<'_> {
         unknown: AnswerDraft,
     ) -> DnsResolution {
         let DnsSubject::Service { name, tag, connect, port } = subject else { return DnsResolution::Answer(unknown) };
-        let (service, only_passing) = (FoldedName::new(&name), self.zone.only_passing);
+        let service = FoldedName::new(&name);
+        let only_passing = self.zone.only_passing;
         let target = RemoteDnsTarget::Search(ServiceSearch { scope, service, tag, port, connect, only_passing });
         DnsResolution::AskRemote { target, unknown }
     }

@@ -235,7 +235,8 @@ impl<'a> DnsLookup<'a> {
         let mut units = Vec::new();
         let mut seen = BTreeSet::new();
         for instance in instances {
-            let (node, service) = (&instance.node.value, &instance.service.value);
+            let node = &instance.node.value;
+            let service = &instance.service.value;
             let named = port.and_then(|name| service.named_port(name));
             if !seen.insert((&node.name, service.address.as_str(), named.unwrap_or(service.port))) {
                 continue;
@@ -288,7 +289,8 @@ impl<'a> DnsLookup<'a> {
         };
         let topics = [Topic::Node(node.name().folded()), Topic::Node(FoldedName::new(name)), Topic::Nodes];
         let depends = DraftDependencies::on_topics(self.view.state(), topics);
-        let (node, ttl) = (&node.node().value, self.zone.node_ttl);
+        let node = &node.node().value;
+        let ttl = self.zone.node_ttl;
         let meta = || txt_records(node, RecordOwner::Question, ttl);
         let mut draft = AnswerDraft::empty(ResponseCode::NoError, depends);
         match self.question.record_type {
@@ -365,7 +367,8 @@ impl<'a> DnsLookup<'a> {
         let is_complete = |draft: &AnswerDraft| !draft.external_names().iter().any(|name| self.zone.contains(name));
         match super::resolve_at_depth(&question, self.view, self.zone, self.depth + 1, self.budget) {
             DnsResolution::Answer(draft) if is_complete(&draft) => {
-                let (outside, depends) = (draft.unresolved_alias_target(), draft.dependencies.clone());
+                let outside = draft.unresolved_alias_target();
+                let depends = draft.dependencies.clone();
                 (draft.into_alias_records(host, ttl), outside, depends)
             }
             DnsResolution::Answer(_) | DnsResolution::AskRemote { .. } => (Vec::new(), Some(host.clone()), no_more),
@@ -378,7 +381,8 @@ impl<'a> DnsLookup<'a> {
     /// Returns the instance's address, falling back to the node's if it has none or if its address is the queried name
     /// itself.
     fn instance_address(self, instance: &InstanceView<'a>) -> Option<IpOrHost> {
-        let (node, service) = (&instance.node.value, &instance.service.value);
+        let node = &instance.node.value;
+        let service = &instance.service.value;
         let tagged = |tag: &str| service.tagged_addresses.get(tag).map(|address| address.address.as_str());
         let own = self.preferred_address(&service.address, tagged);
         let of_node =

@@ -31,7 +31,8 @@ pub fn draft_from_records(
     let (domain, labels) = zone.split_name(&question.name)?;
     let location = parse_subject(&labels, question.record_type)?.location;
     let draft_part = |part: &FoundRecords| {
-        let (query, view) = (part.query.as_deref(), part.state.view(&part.authority));
+        let query = part.query.as_deref();
+        let view = part.state.view(&part.authority);
         if part.datacenter == zone.datacenter {
             return draft_from_slice(question, query, view, zone, client);
         }
@@ -76,7 +77,9 @@ fn unite(drafts: Vec<(AnswerDraft, bool)>) -> Option<AnswerDraft> {
     let Some(records_max) = listing.first().map(|(draft, _)| draft.records_max) else {
         return others.into_iter().map(|(draft, _)| draft).min_by_key(|draft| draft.sets.is_empty());
     };
-    let (mut bundles, mut group_ends, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut bundles = Vec::new();
+    let mut group_ends = Vec::new();
+    let mut seen = BTreeSet::new();
     for (draft, is_local) in listing {
         for mut bundle in draft.sets.into_iter().flatten().filter(|bundle| seen.insert(bundle.answer.data.clone())) {
             if !is_local && let RecordData::Srv { priority, .. } = &mut bundle.answer.data {

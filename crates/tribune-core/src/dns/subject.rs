@@ -190,7 +190,8 @@ fn parse_location(after: &[&str]) -> Option<SubjectLocation> {
     }
     let mut location = SubjectLocation::Default;
     for pair in after.chunks(2) {
-        let (value, key) = (pair[0], pair[1].to_ascii_lowercase());
+        let value = pair[0];
+        let key = pair[1].to_ascii_lowercase();
         let is_first = location == SubjectLocation::Default;
         match key.as_str() {
             "dc" if is_first => location = SubjectLocation::from_datacenter_label(value),

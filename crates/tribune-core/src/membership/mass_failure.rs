@@ -134,7 +134,8 @@ mod tests {
 
     /// Reconciles with nodes that have failed, are guarded and are suspected; then compares the healthy instances.
     fn check(state: &mut State, [failed, guarded, suspected]: [&str; 3], expected: &str) {
-        let (all, names) = (Authority::unrestricted(), |list: &str| list.split(' ').map(FoldedName::new).collect());
+        let all = Authority::unrestricted();
+        let names = |list: &str| list.split(' ').map(FoldedName::new).collect();
         let failure = MassFailure { failed: names(guarded), suspected: names(suspected) };
         let round = |state: &State| {
             let liveness = |name| if failed.contains(name) { Liveness::Failed } else { Liveness::Alive };
@@ -176,7 +177,8 @@ mod tests {
 
     #[test]
     fn a_node_that_returns_loses_the_marks_of_the_guard() {
-        let (mut state, all) = (datacenter(), Authority::unrestricted());
+        let mut state = datacenter();
+        let all = Authority::unrestricted();
         check(&mut state, ["b c d", "b c d", ""], "db@b db@c web@a");
         check(&mut state, ["", "", ""], "db@b db@c web@a web@b web@d");
         assert!(state.view(&all).checks().all(|it| *it.check.value.output == *crate::membership::ALIVE_OUTPUT));

@@ -90,7 +90,8 @@ mod tests {
 
     /// Runs a round of the leader with one member.
     fn reconcile(state: &mut State, node: &Node, liveness: Liveness, has_acl: bool) {
-        let (all, mut member) = (Authority::unrestricted(), Member { node: node.clone(), liveness, server: None });
+        let all = Authority::unrestricted();
+        let mut member = Member { node: node.clone(), liveness, server: None };
         if has_acl {
             member.restrict_to_catalog(UnknownNodes::FailReplaced, state.view(&all));
         }
@@ -105,7 +106,8 @@ mod tests {
     }
 
     fn state_with_agent() -> (State, Node) {
-        let (mut state, agent) = (State::default(), node("a", "1", "10.0.0.1"));
+        let mut state = State::default();
+        let agent = node("a", "1", "10.0.0.1");
         apply(&mut state, Command::RaiseFeatureLevel(FeatureLevel::DEPARTED_NODES));
         apply(&mut state, Registration::new(own_record(agent.clone())));
         reconcile(&mut state, &agent, Liveness::Alive, true);
@@ -131,7 +133,8 @@ mod tests {
         let service = ServiceInstance::new(InstanceId::new("web").unwrap(), ServiceName::new("web").unwrap());
         let check = Check::new(CheckId::new(LIVENESS_CHECK).unwrap(), "", HealthStatus::Passing);
         let checks = vec![Check { service_id: Some(service.id.clone()), ..check }];
-        let (mut state, all) = (State::default(), Authority::unrestricted());
+        let mut state = State::default();
+        let all = Authority::unrestricted();
         apply(&mut state, Registration { service: Some(service), checks, ..Registration::new(node("db", "", "x")) });
         assert_eq!(reconcile_members(&[], UnknownNodes::Remove, state.view(&all)).unwrap(), []);
     }

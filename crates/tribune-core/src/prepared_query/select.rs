@@ -135,7 +135,8 @@ impl<'q> InstanceCriteria<'q> {
     }
 
     fn is_met_by(&self, instance: &InstanceView<'_>) -> bool {
-        let (node, service) = (&instance.node.value, &instance.service.value);
+        let node = &instance.node.value;
+        let service = &instance.service.value;
         let worst = if self.query.only_passing { HealthStatus::Passing } else { HealthStatus::Warning };
         let holds = |held: &crate::model::SmallMap, wanted: &crate::model::SmallMap| {
             wanted.iter().all(|(key, value)| held.get(key) == Some(value))

@@ -72,7 +72,8 @@ impl QueryTemplate {
             Ok(filled)
         };
         let mut list = |texts: &[String]| texts.iter().map(|text| fill(text)).collect::<Result<Vec<_>, _>>();
-        let (datacenters, ignore_check_ids) = (list(&service.datacenters)?, list(&service.ignore_check_ids)?);
+        let datacenters = list(&service.datacenters)?;
+        let ignore_check_ids = list(&service.ignore_check_ids)?;
         let mut tags = list(&service.tags)?;
         if self.remove_empty_tags {
             tags.retain(|tag| !tag.is_empty());
@@ -80,7 +81,8 @@ impl QueryTemplate {
         let mut pairs = |pairs: &SmallMap| -> Result<SmallMap, QueryRefusal> {
             pairs.iter().map(|(key, value)| Ok((key.clone(), fill(value)?.into()))).collect()
         };
-        let (node_meta, service_meta) = (pairs(&service.node_meta)?, pairs(&service.service_meta)?);
+        let node_meta = pairs(&service.node_meta)?;
+        let service_meta = pairs(&service.service_meta)?;
         let mut targets = Vec::with_capacity(service.targets.len());
         for target in &service.targets {
             targets.push(FailoverTarget { peer: fill(&target.peer)?, datacenter: fill(&target.datacenter)? });

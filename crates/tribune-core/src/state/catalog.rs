@@ -100,7 +100,8 @@ impl<'a> StateChange<'a> {
         let new = registration.service.as_ref().map(|service| service.id.folded());
         for instance in registration.checks.iter().filter_map(|check| check.service_id.as_ref()) {
             if new != Some(instance.folded()) && !self.state.has_instance(&registration.node.name, instance) {
-                let (node, instance) = (registration.node.name.clone(), instance.clone());
+                let node = registration.node.name.clone();
+                let instance = instance.clone();
                 return Err(CommandRefusal::MissingInstance { node, instance });
             }
         }
@@ -164,7 +165,8 @@ impl<'a> StateChange<'a> {
     /// Fast path for a new instance whose checks are all new. Equivalent to [`Self::put_instance`] followed by
     /// [`Self::put_check`], but stores the instance once.
     fn add_instance(&mut self, node_key: &FoldedName, service: &ServiceInstance, checks: &[&Check]) {
-        let (created, modified) = (self.index, self.index);
+        let created = self.index;
+        let modified = self.index;
         let stored = Versioned { value: service.clone(), created, modified };
         let mut checks_by_id: Vec<_> =
             checks.iter().map(|&check| Arc::new(Versioned { value: check.clone(), created, modified })).collect();

@@ -397,7 +397,8 @@ pub(super) fn retain_visible(records: &mut Vec<SnapshotRecord>, authority: &Auth
     if !matches!(authority, Authority::Token(_)) {
         return;
     }
-    let (mut sees_node, mut hidden) = (true, BTreeSet::new());
+    let mut sees_node = true;
+    let mut hidden = BTreeSet::new();
     records.retain(|record| match record {
         SnapshotRecord::Node(node) => {
             hidden.clear();

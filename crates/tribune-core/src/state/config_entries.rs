@@ -105,7 +105,8 @@ mod tests {
     }
 
     fn delete(name: &str, expected: Option<u64>) -> ConfigChange {
-        let (kind, name) = (ConfigKind::SamenessGroup, FoldedName::new(name));
+        let kind = ConfigKind::SamenessGroup;
+        let name = FoldedName::new(name);
         ConfigChange::Delete { kind, name, expected: expected.map(Index) }
     }
 

@@ -94,7 +94,8 @@ impl ProvisionalCatalog {
 
     /// Returns the number of nodes that agents have changed here and that differ in the log's state.
     pub fn differing_nodes(&self, log: &State) -> usize {
-        let (own, log) = (self.state.view(&Authority::Unrestricted), log.view(&Authority::Unrestricted));
+        let own = self.state.view(&Authority::Unrestricted);
+        let log = log.view(&Authority::Unrestricted);
         let differs = |name: &&FoldedName| match (own.node(name.as_str()), log.node(name.as_str())) {
             (Some(own), Some(logged)) => !has_same_registrations(own, logged),
             (own, logged) => own.is_some() != logged.is_some(),

@@ -70,7 +70,8 @@ impl State {
         }
         let changed = self.services.iter().filter(|(key, service)| service.index > after && is_visible(key));
         let changed = changed.filter_map(|(_, service)| {
-            let (name, tags) = (service.name()?.clone(), service.tags().cloned().collect());
+            let name = service.name()?.clone();
+            let tags = service.tags().cloned().collect();
             Some(ServiceOutline { name, index: service.index, tags })
         });
         let removed = self.topics.service_tombstones.indexes.iter();

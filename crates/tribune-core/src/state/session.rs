@@ -95,7 +95,8 @@ impl SessionTable {
 
     /// Adds a session to all tables; touching topics is left to the caller.
     pub(super) fn insert_session(&mut self, session: Versioned<Session>) {
-        let (id, node) = (session.value.id.clone(), session.value.node.folded());
+        let id = session.value.id.clone();
+        let node = session.value.node.folded();
         for check in session.value.checks() {
             self.bindings.insert((node.clone(), check.folded(), id.clone()));
         }
@@ -247,7 +248,8 @@ impl StateChange<'_> {
     }
 
     fn touch_session(&mut self, session: &Session) {
-        let (id, node) = (session.id.clone(), session.node.folded());
+        let id = session.id.clone();
+        let node = session.node.folded();
         self.touched.extend([Topic::Sessions, Topic::Session(id), Topic::NodeSessions(node)]);
         if session.ttl.is_some() {
             self.touched.insert(Topic::Leases);

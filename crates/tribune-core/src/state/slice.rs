@@ -162,7 +162,8 @@ impl State {
 
 /// Returns the records of a node that has only the address and the coordinate of a client's node.
 fn client_placeholder(address: IpAddr, coordinate: Option<Coordinate>) -> Option<[SnapshotRecord; 2]> {
-    let (name, coordinate) = (NodeName::new(CLIENT_PLACEHOLDER).ok()?, coordinate?);
+    let name = NodeName::new(CLIENT_PLACEHOLDER).ok()?;
+    let coordinate = coordinate?;
     let node = Versioned { value: Node::new(name.clone(), address.to_string()), created: Index(0), modified: Index(0) };
     Some([SnapshotRecord::Node(Box::new(node)), SnapshotRecord::Coordinate(NodeCoordinate { node: name, coordinate })])
 }

@@ -253,7 +253,8 @@ impl State {
 
     /// The coordinate of a node, if it has one.
     pub(super) fn coordinate_record(&self, key: &FoldedName) -> Option<SnapshotRecord> {
-        let (coordinate, node) = (*self.coordinates.get(key)?, self.nodes.get(key)?.node.value.name.clone());
+        let coordinate = *self.coordinates.get(key)?;
+        let node = self.nodes.get(key)?.node.value.name.clone();
         Some(SnapshotRecord::Coordinate(NodeCoordinate { node, coordinate }))
     }
 

@@ -28,7 +28,8 @@ impl State {
         let before = self.clone();
         let mut change = StateChange::new(self, index, recorder);
         change.reader = reader;
-        let (mut results, mut errors) = (TxnResults::default(), Vec::new());
+        let mut results = TxnResults::default();
+        let mut errors = Vec::new();
         for (at, op) in transaction.0.iter().enumerate() {
             match change.apply_operation(op, results.bytes_left()) {
                 Ok(gave) => results.push_results(gave),
@@ -161,7 +162,9 @@ impl StateChange<'_> {
                 None => Err(TxnRefusal::NoKeyToCheckIndex(key.clone())),
                 Some(entry) if entry.modified == *wanted => Ok(vec![without_value(&entry)]),
                 Some(entry) => {
-                    let (key, current, wanted) = (key.clone(), entry.modified, *wanted);
+                    let key = key.clone();
+                    let current = entry.modified;
+                    let wanted = *wanted;
                     Err(TxnRefusal::OtherIndex { key, current, wanted })
                 }
             },
@@ -169,7 +172,9 @@ impl StateChange<'_> {
                 None => Err(TxnRefusal::NoKeyToCheckSession(key.clone())),
                 Some(entry) if entry.value.session == *wanted => Ok(vec![without_value(&entry)]),
                 Some(entry) => {
-                    let (key, current, wanted) = (key.clone(), entry.value.session, wanted.clone());
+                    let key = key.clone();
+                    let current = entry.value.session;
+                    let wanted = wanted.clone();
                     Err(TxnRefusal::OtherSession { key, current, wanted })
                 }
             },
@@ -271,7 +276,8 @@ impl StateChange<'_> {
                 let check = on.checks.get(&id.folded())?;
                 let owner = check.value.service_id.as_ref().and_then(|owner| on.instances.get(&owner.folded()));
                 let service = owner.map(|owner| Box::new(owner.service.value.clone()));
-                let (node, check) = (on.node.value.name.clone(), Versioned::clone(check));
+                let node = on.node.value.name.clone();
+                let check = Versioned::clone(check);
                 Some((check.modified, TxnResult::Check { node, check, service }))
             }
         }
@@ -290,7 +296,8 @@ fn without_value(entry: &Versioned<KvEntry>) -> TxnResult {
 }
 
 fn empty_entry(key: &KvKey) -> Versioned<KvEntry> {
-    let (value, session) = (KvValue::default(), None);
+    let value = KvValue::default();
+    let session = None;
     let value = KvEntry { key: key.clone(), value, flags: 0, lock_index: 0, session };
     Versioned { value, created: Index(0), modified: Index(0) }
 }

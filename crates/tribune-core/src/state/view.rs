@@ -199,7 +199,8 @@ impl<'a> NodeView<'a> {
 
     /// Returns the node's instances, ordered by ID.
     pub fn instances(&self) -> impl Iterator<Item = InstanceView<'a>> + use<'a> {
-        let (view, entry) = (self.view, self.entry);
+        let view = self.view;
+        let entry = self.entry;
         let instances = entry.instances.values().map(|instance| InstanceView::new(entry, instance));
         instances.filter(move |instance| view.may_read_service(&instance.service.value.name))
     }
@@ -213,7 +214,8 @@ impl<'a> NodeView<'a> {
 
     /// Returns all checks on the node, including those of its instances, ordered by check ID.
     pub fn checks(&self) -> impl Iterator<Item = CheckView<'a>> + use<'a> {
-        let (view, entry) = (self.view, self.entry);
+        let view = self.view;
+        let entry = self.entry;
         entry.checks.values().filter_map(move |check| {
             let seen = CheckView::new(entry, check);
             let service = seen.service.map(|service| &service.name);

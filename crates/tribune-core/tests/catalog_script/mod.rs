@@ -85,7 +85,8 @@ fn describe_node(node: &tribune_core::Versioned<Node>) -> String {
 }
 
 fn describe_instance(view: &InstanceView<'_>) -> String {
-    let (stored, value) = (view.service, &view.service.value);
+    let stored = view.service;
+    let value = &view.service.value;
     let tags = value.tags.join(",");
     let at = format!("{}:{}", view.address(), value.port);
     format!(
@@ -97,7 +98,8 @@ fn describe_instance(view: &InstanceView<'_>) -> String {
 fn describe_check(view: &CheckView<'_>) -> String {
     let check = view.check;
     let service = view.service.map_or("-", |service| service.name.as_str());
-    let (id, status) = (&check.value.id, check.value.status);
+    let id = &check.value.id;
+    let status = check.value.status;
     format!("{}/{id} {status} of {service} {}..{}", view.node.value.name, check.created, check.modified)
 }
 

@@ -72,7 +72,9 @@ impl Reader<'_> {
     }
 
     fn name(&mut self) -> String {
-        let (mut at, mut end, mut name) = (self.at, None, String::new());
+        let mut at = self.at;
+        let mut end = None;
+        let mut name = String::new();
         loop {
             match self.message[at] {
                 0 => break,
@@ -96,7 +98,10 @@ impl Reader<'_> {
 
     fn record(&mut self) -> String {
         let owner = self.name();
-        let (kind, class, ttl, length) = (RecordType(self.u16()), self.u16(), self.u32(), usize::from(self.u16()));
+        let kind = RecordType(self.u16());
+        let class = self.u16();
+        let ttl = self.u32();
+        let length = usize::from(self.u16());
         let end = self.at + length;
         if kind == RecordType(41) {
             let options = self.bytes(length).to_vec();

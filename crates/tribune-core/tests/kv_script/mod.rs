@@ -119,7 +119,8 @@ fn entry(stored: &Versioned<KvEntry>) -> String {
     let entry = &stored.value;
     let value = String::from_utf8_lossy(entry.value.as_bytes());
     let held = entry.session.as_ref().map_or("-", short);
-    let (created, modified) = (stored.created, stored.modified);
+    let created = stored.created;
+    let modified = stored.modified;
     format!("{} {value:?} flags={} locked={} by {held} {created}..{modified}", entry.key, entry.flags, entry.lock_index)
 }
 

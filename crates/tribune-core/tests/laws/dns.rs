@@ -195,7 +195,8 @@ proptest! {
 
 /// Returns the number of questions and records if they fill the message exactly.
 fn records_in(message: &[u8]) -> Option<usize> {
-    let (mut at, mut count) = (12, 0);
+    let mut at = 12;
+    let mut count = 0;
     while at < message.len() {
         at = after_name(message, at)?;
         at += 4;

@@ -19,7 +19,8 @@ fn fuzz_dns_query() {
 }
 
 fn check(packet: &[u8]) -> bool {
-    let (peer, transport) = (SocketAddr::from(([127, 0, 0, 1], 53)), DnsTransport::Udp);
+    let peer = SocketAddr::from(([127, 0, 0, 1], 53));
+    let transport = DnsTransport::Udp;
     let Ok(query) = DnsQuery::read(packet, peer, transport) else { return false };
     assert!(query.to_question().is_some());
     assert_eq!(query.subnet_address().is_some(), query.edns.is_some_and(|edns| edns.subnet.is_some()));

@@ -84,7 +84,8 @@ impl DnsHandler {
     /// Returns the aliases and addresses behind a name in the zone, within the limits of a lookup in one state.
     /// Returns `None` if they are unknown because a lookup failed.
     async fn follow_alias(&self, deferred: &DeferredQuery, name: DomainName) -> Option<FollowedAlias> {
-        let (mut followed, mut next) = (FollowedAlias::default(), Some(name));
+        let mut followed = FollowedAlias::default();
+        let mut next = Some(name);
         for _ in 0..ALIAS_DEPTH_MAX {
             let Some(name) = next else { break };
             let question = DnsQuestion { name, record_type: RecordType::ANY };

@@ -38,7 +38,8 @@ impl DnsHandler {
         asked: RemoteDnsQuestion,
         out: &mut Vec<u8>,
     ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
-        let (config, remote) = (&*reply.context.config, &self.sources.remote);
+        let config = &*reply.context.config;
+        let remote = &self.sources.remote;
         let cached = match &asked.target {
             RemoteDnsTarget::Datacenter { datacenter, subject } => {
                 let origin = query_origin(&config.zone, datacenter, reply.source());
@@ -62,7 +63,8 @@ impl DnsHandler {
         self.note_prepared_query(&asked, &records, &config.zone, reply.client);
         // A prepared query's result also depends on its definition and on the client, which no version covers.
         let is_kept = !asked.is_prepared_query();
-        let (cache, key) = (slot.cache, slot.key.for_other_datacenter());
+        let cache = slot.cache;
+        let key = slot.key.for_other_datacenter();
         if is_kept && let Some(prepared) = cache.get_remote(&key, &records) {
             return Ok(reply.write_prepared(prepared, out));
         }
@@ -76,7 +78,8 @@ impl DnsHandler {
 
     /// Fetches the remote records and drafts the answer, which is a SERVFAIL if they are unavailable.
     pub(super) async fn ask_remote(&self, deferred: &DeferredQuery, asked: &RemoteDnsQuestion) -> AnswerDraft {
-        let (config, remote) = (&*deferred.config, &self.sources.remote);
+        let config = &*deferred.config;
+        let remote = &self.sources.remote;
         let fetched = match &asked.target {
             RemoteDnsTarget::Datacenter { datacenter, subject } => {
                 let origin = query_origin(&config.zone, datacenter, deferred.source);

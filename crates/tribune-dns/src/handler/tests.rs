@@ -181,9 +181,11 @@ async fn whoever_has_most_questions_waiting_gives_way_and_ours_are_apart() {
     let handler = server(Some(Arc::default()), Arc::new(Silent), LiveDnsConfig::new(config()));
     let recursors = vec![silent.local_addr().unwrap()];
     handler.config.replace(Config { recursors, ..Config::clone(&handler.config.load()) });
-    let (context, mut cache) = (handler.context(), cache());
+    let context = handler.context();
+    let mut cache = cache();
     let mut ask = |client: u8, name: &str| {
-        let (from, packet) = (SocketAddr::from(([127, 0, 0, client], 5353)), foreign(name));
+        let from = SocketAddr::from(([127, 0, 0, client], 5353));
+        let packet = foreign(name);
         match handler.answer_packet(&context, &mut cache, &packet, from, DnsTransport::Udp, &mut Vec::new()) {
             DnsPacketOutcome::Deferred(deferred) => deferred,
             DnsPacketOutcome::Reply | DnsPacketOutcome::Ignored => panic!("nobody can answer that at once"),
@@ -325,7 +327,8 @@ impl Servers {
 /// Returns the response code, the addresses, and whether a remote lookup was needed.
 async fn resolve(handler: &DnsHandler, name: &str) -> (u8, Vec<String>, bool) {
     let packet = foreign(name);
-    let (context, mut out) = (handler.context(), Vec::new());
+    let context = handler.context();
+    let mut out = Vec::new();
     let next = handler.answer_packet(&context, &mut cache(), &packet, PEER, DnsTransport::Udp, &mut out);
     let asked = matches!(next, DnsPacketOutcome::Deferred(_));
     if let DnsPacketOutcome::Deferred(deferred) = next {
@@ -373,7 +376,8 @@ async fn answers_about_other_datacenters_are_at_hand_too_and_give_wan_addresses(
         assert_eq!(resolve(&agent, "db.service.dc2.consul").await, (3, Vec::new(), asked));
     }
     // With one cache for all, what is kept of one datacenter is not given for another.
-    let (agent, mut cache) = (agent(true, true), cache());
+    let agent = agent(true, true);
+    let mut cache = cache();
     let mut ask = |name: &str| {
         let mut out = Vec::new();
         let context = agent.context();
@@ -389,7 +393,8 @@ async fn answers_about_other_datacenters_are_at_hand_too_and_give_wan_addresses(
 
 #[tokio::test]
 async fn without_a_catalog_servers_execute_prepared_queries() {
-    let (home, wan) = (vec!["10.0.0.1".to_owned()], vec!["198.51.100.1".to_owned()]);
+    let home = vec!["10.0.0.1".to_owned()];
+    let wan = vec!["198.51.100.1".to_owned()];
     for (cached, asked) in [(true, false), (false, true)] {
         let agent = agent(cached, true);
         for (name, found) in [("here", &home), ("there", &wan), ("here.query.dc2", &wan)] {
@@ -405,7 +410,8 @@ async fn without_a_catalog_servers_execute_prepared_queries() {
 
 #[tokio::test]
 async fn what_is_found_for_a_query_is_not_kept_beyond_the_question() {
-    let (agent, mut cache) = (agent(true, true), cache());
+    let agent = agent(true, true);
+    let mut cache = cache();
     let mut ask = |name: &str| {
         let mut out = Vec::new();
         agent.answer_packet(&agent.context(), &mut cache, &foreign(name), PEER, DnsTransport::Udp, &mut out);
@@ -460,7 +466,8 @@ async fn a_server_whose_catalog_is_still_to_come_never_says_that_a_name_does_not
 #[tokio::test]
 async fn a_client_agent_counts_each_way_of_answering_for_a_local_service() {
     for is_cached in [false, true] {
-        let (mut handler, (counted, counts)) = (agent(is_cached, true), std::sync::mpsc::channel());
+        let mut handler = agent(is_cached, true);
+        let (counted, counts) = std::sync::mpsc::channel();
         handler.sources.on_service_query =
             Some(Arc::new(move |service, _, count, _| counted.send(format!("{service} {count}")).unwrap()));
         for name in ["web.service.consul", "here.query.consul", "web.service.dc2.consul", "here.query.dc2.consul"] {
@@ -471,7 +478,9 @@ async fn a_client_agent_counts_each_way_of_answering_for_a_local_service() {
                 "{name}"
             );
         }
-        let (context, mut cache, packet) = (handler.context(), cache(), foreign("web.service.consul"));
+        let context = handler.context();
+        let mut cache = cache();
+        let packet = foreign("web.service.consul");
         for _ in 0..2 {
             handler.answer_packet(&context, &mut cache, &packet, PEER, DnsTransport::Udp, &mut Vec::new());
         }

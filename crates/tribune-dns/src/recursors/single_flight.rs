@@ -97,7 +97,8 @@ impl RecursorFlights {
         let (packet, question) = normalize_packet(packet)?;
         let packet_hash = self.hasher.hash_one((&packet, transport == DnsTransport::Tcp));
         let client_question_hash = self.hasher.hash_one((client, &packet[question]));
-        let (mut table, now) = (self.table.lock(), Instant::now());
+        let mut table = self.table.lock();
+        let now = Instant::now();
         if table.is_failure_cached(packet_hash, now) || table.is_failure_cached(client_question_hash, now) {
             return None;
         }
@@ -231,7 +232,8 @@ mod tests {
     async fn only_the_failure_of_a_shared_flight_is_cached() {
         let flights = RecursorFlights::default();
         flights.wait_for_answer(&join(&flights, 1, QUESTION).unwrap(), async { None }).await;
-        let (retry, _returned) = (join(&flights, 1, QUESTION).unwrap(), join(&flights, 2, QUESTION).unwrap());
+        let retry = join(&flights, 1, QUESTION).unwrap();
+        let _returned = join(&flights, 2, QUESTION).unwrap();
         assert_eq!(retry.failures, 1);
         flights.wait_for_answer(&retry, async { None }).await;
         assert!(join(&flights, 3, QUESTION).is_none());

@@ -106,7 +106,8 @@ impl Server {
         }
         let sockets = DnsSockets::bind((ip, 0).into(), 2).unwrap();
         let address = sockets.local_addr().unwrap();
-        let (config, shutdown) = (LiveDnsConfig::new(config), CancellationToken::new());
+        let config = LiveDnsConfig::new(config);
+        let shutdown = CancellationToken::new();
         let sources = DnsSources { catalog: catalog.clone(), has_whole_catalog: true, remote, on_service_query: None };
         let sockets = vec![sockets];
         let server = DnsServer::new(&sockets, sources, config.clone()).unwrap();

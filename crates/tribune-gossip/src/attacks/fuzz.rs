@@ -41,7 +41,8 @@ fn fuzz_gossip_packet() {
 fn fuzz_gossip_request() {
     let version = GossipVersion::new(1);
     let records = vec![PeerRecord { peer: ghost(1), incarnation: 0, life: PeerState::Suspect, version, seconds: 1 }];
-    let (purpose, from) = (PushPullPurpose::Join, ghost(0));
+    let purpose = PushPullPurpose::Join;
+    let from = ghost(0);
     let sync = PushPullRequest { purpose, from, facts: facts("ghost-0", 1), records, lamport: 7, events: vec![1] };
     let requests = [
         GossipRequest::Sync(Box::new(sync)),

@@ -11,7 +11,8 @@ fn as_server(config: &mut Config) {
 
 /// Sends a packet from `from` with these changes and a broadcast.
 async fn send(to: &AttackedNode, from: GossipPeer, changes: &[(GossipPeer, State)], broadcast: &GossipBroadcast) {
-    let (mut codec, mut packet) = (PostcardCodec, Vec::new());
+    let mut codec = PostcardCodec;
+    let mut packet = Vec::new();
     let header = Header { src: from, src_incarnation: 0, dst: to.peer().await, message: Message::Gossip };
     codec.encode_header(&header, &mut packet).unwrap();
     packet.extend((changes.len() as u16).to_be_bytes());

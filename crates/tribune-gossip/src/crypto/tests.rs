@@ -18,10 +18,12 @@ fn new_crypto(label: PoolLabel, keys: &[&str]) -> GossipCrypto {
 #[test]
 fn a_packet_is_opened_by_whoever_has_the_key() {
     for keys in [&[][..], &[OLD], &[NEW], &[ODD]] {
-        let (one, two) = (new_crypto(dc("dc1"), keys), new_crypto(dc("dc1"), keys));
+        let one = new_crypto(dc("dc1"), keys);
+        let two = new_crypto(dc("dc1"), keys);
         assert_eq!(two.open_packet(&one.seal_packet(b"hello")), Ok(b"hello".to_vec()));
     }
-    let (one, two) = (new_crypto(dc("dc1"), &[NEW, OLD]), new_crypto(dc("dc1"), &[OLD, NEW]));
+    let one = new_crypto(dc("dc1"), &[NEW, OLD]);
+    let two = new_crypto(dc("dc1"), &[OLD, NEW]);
     assert_eq!(two.open_packet(&one.seal_packet(b"hello")), Ok(b"hello".to_vec()), "in the middle of a rotation");
     let packet = one.seal_packet(b"secret words");
     assert!(!packet.windows(6).any(|part| part == b"secret"));
@@ -30,7 +32,8 @@ fn a_packet_is_opened_by_whoever_has_the_key() {
 
 #[test]
 fn forged_packets_are_refused() {
-    let (ours, theirs) = (new_crypto(dc("dc1"), &[OLD]), new_crypto(dc("dc1"), &[NEW]));
+    let ours = new_crypto(dc("dc1"), &[OLD]);
+    let theirs = new_crypto(dc("dc1"), &[NEW]);
     assert_eq!(ours.open_packet(&theirs.seal_packet(b"x")), Err(GossipRefusal::Undecryptable));
     assert_eq!(ours.open_packet(&new_crypto(dc("dc1"), &[]).seal_packet(b"x")), Err(GossipRefusal::Plaintext));
     assert_eq!(
@@ -51,7 +54,8 @@ fn forged_packets_are_refused() {
 
 #[test]
 fn the_pool_is_authenticated_and_not_only_named() {
-    let (ours, theirs) = (new_crypto(dc("dc1"), &[OLD]), new_crypto(dc("dc2"), &[OLD]));
+    let ours = new_crypto(dc("dc1"), &[OLD]);
+    let theirs = new_crypto(dc("dc2"), &[OLD]);
     let mut forged = theirs.seal_packet(b"x").to_vec();
     forged[2..6].copy_from_slice(&ours.seal_packet(b"x")[2..6]);
     assert_eq!(ours.open_packet(&forged), Err(GossipRefusal::Undecryptable));
@@ -59,7 +63,8 @@ fn the_pool_is_authenticated_and_not_only_named() {
 
 #[test]
 fn an_answer_belongs_to_its_request() {
-    let (one, two) = (new_crypto(dc("dc1"), &[OLD]), new_crypto(dc("dc1"), &[OLD]));
+    let one = new_crypto(dc("dc1"), &[OLD]);
+    let two = new_crypto(dc("dc1"), &[OLD]);
     let (request, nonce) = one.seal_request(b"question");
     let opened = two.open_request(&request).ok().unwrap();
     assert_eq!(opened.body, b"question");
@@ -73,7 +78,8 @@ fn an_answer_belongs_to_its_request() {
 
 #[test]
 fn who_was_away_during_a_rotation_can_read_the_answer() {
-    let (away, there) = (new_crypto(dc("dc1"), &[OLD]), new_crypto(dc("dc1"), &[NEW, OLD]));
+    let away = new_crypto(dc("dc1"), &[OLD]);
+    let there = new_crypto(dc("dc1"), &[NEW, OLD]);
     let (request, nonce) = away.seal_request(b"question");
     let opened = there.open_request(&request).ok().unwrap();
     assert!(opened.envelope.old_key);
@@ -82,7 +88,8 @@ fn who_was_away_during_a_rotation_can_read_the_answer() {
 
 #[test]
 fn an_answer_never_goes_in_clear_text_because_its_key_was_removed() {
-    let (away, there) = (new_crypto(dc("dc1"), &[OLD]), new_crypto(dc("dc1"), &[NEW, OLD]));
+    let away = new_crypto(dc("dc1"), &[OLD]);
+    let there = new_crypto(dc("dc1"), &[NEW, OLD]);
     let (request, nonce) = away.seal_request(b"question");
     let opened = there.open_request(&request).ok().unwrap();
     there.set_keyring(Keyring::new(NEW).unwrap());
@@ -94,7 +101,8 @@ fn an_answer_never_goes_in_clear_text_because_its_key_was_removed() {
 
 #[test]
 fn refusals_name_both_datacenters_to_both_sides() {
-    let (ours, theirs) = (new_crypto(dc("dc1"), &[OLD]), new_crypto(dc("dc2"), &[OLD]));
+    let ours = new_crypto(dc("dc1"), &[OLD]);
+    let theirs = new_crypto(dc("dc2"), &[OLD]);
     let (request, nonce) = theirs.seal_request(b"question");
     let refusal = ours.open_request(&request).err().unwrap();
     assert!(refusal.to_string().contains("this agent is in datacenter 'dc1', the other in 'dc2'"), "{refusal}");

@@ -120,7 +120,8 @@ impl GossipEngine {
     }
 
     fn ask_holder(&mut self, dispute: OpenDispute) {
-        let (key, timeout) = (dispute.holder.key, self.timing.stream_timeout);
+        let key = dispute.holder.key;
+        let timeout = self.timing.stream_timeout;
         let probe = GossipRequest::Ping { target: key, suspected: None };
         let (request, wait) = match dispute.step {
             DisputeStep::FirstProbe => (probe, timeout),
@@ -139,7 +140,8 @@ impl GossipEngine {
 
     /// Handles the response from a disputed member.
     pub(super) fn continue_dispute(&mut self, dispute: OpenDispute, answer: Option<GossipResponse>, now: Instant) {
-        let (holder, step) = (dispute.holder, dispute.step);
+        let holder = dispute.holder;
+        let step = dispute.step;
         self.disputes.in_flight -= 1;
         self.disputes.busy.remove(&holder.key);
         let entry = self.member_list.get(holder.key).filter(|entry| entry.peer.address == holder.address);

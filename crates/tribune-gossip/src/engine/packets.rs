@@ -35,7 +35,8 @@ impl GossipEngine {
             if header.src.address != self.own_peer().address
                 && let Some(more) = self.duplicate_throttle.admit((), now)
             {
-                let (here, there) = (self.own_peer().address, header.src.address);
+                let here = self.own_peer().address;
+                let there = header.src.address;
                 warn!(%here, %there, more, "another agent is using this agent's node name and node id");
             }
             return;

@@ -124,7 +124,8 @@ impl GossipEngine {
         if facts.is_empty() && events.is_empty() {
             return;
         }
-        let (to, wait) = (self.member_address(to), self.push_pull_timeout());
+        let to = self.member_address(to);
+        let wait = self.push_pull_timeout();
         self.start_exchange(PendingExchange::PushFacts, to, GossipRequest::Tell { facts, events }, wait);
     }
 
@@ -161,7 +162,8 @@ impl GossipEngine {
         let mut changes = Vec::new();
         let mut contested = Vec::new();
         let mut left = Vec::new();
-        let (mut unknown, mut left_over) = (0, false);
+        let mut unknown = 0;
+        let mut left_over = false;
         for record in records.iter().take(MEMBERS_MAX) {
             let peer = record.peer;
             if peer.generation > horizon || !self.shared.allowed_networks.admits(peer.address.ip()) {

@@ -128,7 +128,8 @@ impl GossipEngine {
 
     fn refuse_join(&mut self, held: PendingPushPull, reason: String, now: Instant) {
         if let Some(more) = self.refused_join_throttle.admit((), now) {
-            let (from, address) = (&held.request.facts.name, held.request.from.address);
+            let from = &held.request.facts.name;
+            let address = held.request.from.address;
             warn!(%from, %address, %reason, more, "rejected join request");
         }
         metrics::counter!("serf.member.refused", "network" => self.shared.network).increment(1);
@@ -277,8 +278,12 @@ fn is_same_name_or_id(one: &MemberMetadata, two: &MemberMetadata) -> bool {
 
 /// Returns one of Consul's two conflict messages, extended with both addresses and a remedy.
 pub(super) fn conflict_text(holder: &MemberMetadata, at: GossipPeer, request: &PushPullRequest) -> String {
-    let (name, id, there) = (&holder.name, &holder.id, at.address);
-    let (other_name, other_id, here) = (&request.facts.name, &request.facts.id, request.from.address);
+    let name = &holder.name;
+    let id = &holder.id;
+    let there = at.address;
+    let other_name = &request.facts.name;
+    let other_id = &request.facts.id;
+    let here = request.from.address;
     if FoldedName::new(name) == FoldedName::new(other_name) {
         format!(
             "Node name conflicts: '{name}' is the live agent {id} at {there}; the agent {other_id} at {here} needs \

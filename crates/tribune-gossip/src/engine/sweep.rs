@@ -70,7 +70,8 @@ impl GossipEngine {
             && let Some(&peer) = self.sweep.pending.last()
         {
             let request = GossipRequest::Ping { target: peer.key, suspected: None };
-            let (to, timeout) = (self.member_address(peer), self.timing.stream_timeout);
+            let to = self.member_address(peer);
+            let timeout = self.timing.stream_timeout;
             if self.start_exchange(PendingExchange::Sweep { peer }, to, request, timeout).is_some() {
                 return;
             }

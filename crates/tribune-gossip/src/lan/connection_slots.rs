@@ -61,7 +61,8 @@ impl ConnectionSlots {
             let loser = *loser?.0;
             table.connections.remove(&loser)?.revoked.cancel();
         }
-        let (number, revoked) = (table.next_number, CancellationToken::new());
+        let number = table.next_number;
+        let revoked = CancellationToken::new();
         table.next_number += 1;
         table.connections.insert(number, SlotConnection { client, awaits_request: true, revoked: revoked.clone() });
         Some(ConnectionSlot { slots: self.clone(), number, revoked })

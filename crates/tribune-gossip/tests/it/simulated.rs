@@ -72,10 +72,12 @@ async fn a_wave_of_joins_is_a_few_lists() {
         hosts.push(network.host(number, GossipTiming::lan()).await);
     }
     let first = hosts[0].pool.clone();
-    let (start, before) = (Instant::now(), *first.changes().borrow());
+    let start = Instant::now();
+    let before = *first.changes().borrow();
     let mut joins = tokio::task::JoinSet::new();
     for host in &hosts[1..] {
-        let (pool, to) = (host.pool.clone(), hosts[0].address);
+        let pool = host.pool.clone();
+        let to = hosts[0].address;
         joins.spawn(async move { pool.join(&[to]).await.joined });
     }
     eventually_within(Duration::from_secs(1), "the first knows all", || alive(&first) == 50).await;
@@ -176,7 +178,8 @@ async fn who_does_not_answer_for_a_moment_keeps_its_name() {
     let network = SimulatedNetwork::new(14);
     let hosts = network.hosts(3, &GossipTiming::lan()).await;
     settled(&hosts, 10).await;
-    let (asked, holder) = (&hosts[0], &hosts[1]);
+    let asked = &hosts[0];
+    let holder = &hosts[1];
     let newcomer = network.host_with(9, GossipTiming::lan(), |config| config.name = holder.name.clone()).await;
     network.cut(asked.address, holder.address);
     let moment = async {
@@ -253,7 +256,8 @@ async fn failed_members_are_forgotten_in_time_and_left_ones_earlier() {
         hosts[usize::from(number)].pool.join(&[hosts[0].address]).await;
     }
     settled(&hosts, 20).await;
-    let (failed, left) = (hosts[3].name.clone(), hosts[4].name.clone());
+    let failed = hosts[3].name.clone();
+    let left = hosts[4].name.clone();
     hosts[4].pool.leave().await;
     network.kill(&mut hosts[4]);
     network.kill(&mut hosts[3]);
@@ -354,7 +358,8 @@ async fn a_server_detects_a_lost_zone_within_ten_seconds() {
             settled(&hosts, 20).await;
             sleep(Duration::from_millis(5000 + 370 * seed)).await;
             hosts[survivors..].iter_mut().for_each(|host| network.kill(host));
-            let (server, deadline) = (&hosts[0].pool, Instant::now() + Duration::from_secs(10));
+            let server = &hosts[0].pool;
+            let deadline = Instant::now() + Duration::from_secs(10);
             eventually_within(deadline - Instant::now(), "one has failed", || alive(server) < hosts.len()).await;
             // The mass-failure guard must know the extent of a failure before the first member is marked as failed.
             let suspicions = server.suspicions();

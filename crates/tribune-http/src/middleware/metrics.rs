@@ -64,7 +64,8 @@ impl RouteMetrics {
         let counted = COUNTED_ROUTES.iter().find(|(route, _)| *route == path);
         let count =
             |prefix| counted.map_or_else(Counter::noop, |(_, name)| counter!(format!("client.api.{prefix}{name}")));
-        let (requests, successes) = (count(""), count("success."));
+        let requests = count("");
+        let successes = count("success.");
         Self { latency: histogram!("api.http", "method" => method.to_string(), "path" => path), requests, successes }
     }
 

@@ -63,7 +63,8 @@ impl Service<Request> for GuardedRoute {
             access: RouteAccess::of(request.method(), route),
             metrics: Arc::new(RouteMetrics::new(request.method(), route)),
         });
-        let (service, access) = (ServiceContext::of(request.extensions()), profile.access);
+        let service = ServiceContext::of(request.extensions());
+        let access = profile.access;
         if request.body().is_end_stream()
             && !access.needs_permission()
             && let Some(Ok(authority)) = authorize_cached(&service, access, &request)
@@ -107,7 +108,8 @@ impl GuardedRoute {
     }
 
     fn handle(&mut self, request: Request) -> BoxFuture<'static, Result<Response, Infallible>> {
-        let (profile, begun) = (Arc::clone(&self.profile), Instant::now());
+        let profile = Arc::clone(&self.profile);
+        let begun = Instant::now();
         let record = move |mut response: Response| {
             // Clients can send arbitrary methods, so unhandled ones are not recorded.
             if response.status() != StatusCode::METHOD_NOT_ALLOWED

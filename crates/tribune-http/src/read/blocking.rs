@@ -221,7 +221,8 @@ impl DatacenterContext {
         state: Arc<State>,
         render: &Renderer,
     ) -> Result<CachedAnswer, Error> {
-        let (mut caller, known) = (read_options.authority.clone(), read_options.index);
+        let mut caller = read_options.authority.clone();
+        let known = read_options.index;
         let has_reached = state.has_reached(known);
         let shared = self.find_or_render(entry, query, read_options, state, &mut caller, render).await?;
         if shared.is_cache_hit {
@@ -271,7 +272,8 @@ impl DatacenterContext {
         mut caller: Authority,
         render: &Renderer,
     ) -> Result<CachedAnswer, Error> {
-        let (until, is_cache_hit) = (Instant::now() + self.jitter.add_to(read_options.wait), last.is_cache_hit);
+        let until = Instant::now() + self.jitter.add_to(read_options.wait);
+        let is_cache_hit = last.is_cache_hit;
         loop {
             let after = last.index.max(read_options.index);
             let WatchOutcome { state, authority } =
@@ -309,8 +311,10 @@ impl DatacenterContext {
             match entry.lookup(query.topics.data_index(state.view(caller)).max(Index(1))) {
                 ResponseLookup::Hit(answer) => break (answer, true),
                 ResponseLookup::Miss(rendering) => {
-                    let (is_large, state) = (query.is_large(&state), Arc::clone(&state));
-                    let (render, authority) = (Arc::clone(render), caller.clone());
+                    let is_large = query.is_large(&state);
+                    let state = Arc::clone(&state);
+                    let render = Arc::clone(render);
+                    let authority = caller.clone();
                     let render = move || {
                         let omission = AtomicBool::new(false);
                         let plain = render(state.view(&authority).noting_omissions(&omission))?;

@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn the_clock_never_runs_backward() {
-        let (clock, start) = (IndexClock::default(), UNIX_EPOCH + FIRST_TICK);
+        let clock = IndexClock::default();
+        let start = UNIX_EPOCH + FIRST_TICK;
         assert_eq!(clock.tick_at(UNIX_EPOCH), 1);
         assert_eq!(clock.tick_at(start + Duration::from_secs(1)), 15_625);
         assert_eq!(clock.tick_at(start), 15_625);

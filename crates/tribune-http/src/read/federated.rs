@@ -96,7 +96,8 @@ impl FederatedAnswer {
         records: FederatedRecords,
         render: impl FnOnce(&[FoundRecords], &AtomicBool) -> Result<Vec<u8>, ApiError> + Send + 'static,
     ) -> Result<Self, Error> {
-        let (age, FederatedRecords { parts, unreachable }) = (records.age(), records);
+        let age = records.age();
+        let FederatedRecords { parts, unreachable } = records;
         let version = parts.iter().fold(0, |before: u64, part| {
             // A random version is never found again.
             let version = part.version.unwrap_or_else(|| read.dc.jitter.next_random());

@@ -79,7 +79,8 @@ impl LocalDependency {
         authority: Authority,
     ) -> (FoundRecords, Self) {
         let view = state.view(&authority);
-        let (version, index) = (Some(topics.data_index(view).0), topics.visible_index(view));
+        let version = Some(topics.data_index(view).0);
+        let index = topics.visible_index(view);
         let records = FoundRecords::new(read.dc.config.name.clone(), state, authority.clone());
         (FoundRecords { version, ..records }, Self { topics, authority, index })
     }
@@ -114,9 +115,12 @@ pub(crate) async fn wait_for_content<T, F>(
 where
     F: Future<Output = Result<FederatedEvaluation<T>, Error>>,
 {
-    let (known, mut caller) = (read.options.index, read.context.authority.clone());
+    let known = read.options.index;
+    let mut caller = read.context.authority.clone();
     let until = Instant::now() + read.dc.jitter.add_to(read.options.wait);
-    let (mut first_hash, mut is_over, mut waiting) = (None, false, None);
+    let mut first_hash = None;
+    let mut is_over = false;
+    let mut waiting = None;
     loop {
         let generation = read.server.remote_catalogs().map_or(0, |remote| remote.generation());
         caller = read.dc.current_authority(&state, &caller).await?;
@@ -152,7 +156,8 @@ pub(crate) async fn respond_from_remote_cache<F>(
 where
     F: Future<Output = Result<(FederatedAnswer, Index), Error>>,
 {
-    let (known, mut caller) = (read.options.index, read.context.authority.clone());
+    let known = read.options.index;
+    let mut caller = read.context.authority.clone();
     let mut waiting = None;
     loop {
         let generation = remote.generation();
@@ -186,7 +191,8 @@ fn cached_index(read: &DatacenterRead, answer: &FederatedAnswer, at_source: Inde
         return at_source.max(Index(1));
     }
     // A change of permissions changes the response, but not the index at the source.
-    let (known, hash) = (read.options.index, answer.content_hash());
+    let known = read.options.index;
+    let hash = answer.content_hash();
     match describes_content(known, hash) {
         true => known,
         false => next_content_index(known, read.dc.index_clock.tick_at(SystemTime::now()), hash),

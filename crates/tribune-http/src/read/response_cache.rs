@@ -256,7 +256,8 @@ impl Rendering {
 
     /// Returns the latest completed response of this or an earlier rendering, and the incomplete renderings since then.
     fn last_answer(self: Arc<Self>) -> (Option<Arc<RenderedAnswer>>, Vec<Arc<Self>>) {
-        let (mut late, mut last) = (Vec::new(), Some(self));
+        let mut late = Vec::new();
+        let mut last = Some(self);
         while let Some(rendering) = last {
             if let Some(answer) = rendering.answer.get() {
                 return (Some(Arc::clone(answer)), late);
@@ -439,7 +440,8 @@ mod tests {
         let answers = Arc::new(ResponseCache::new(1 << 20));
         let renderings = Arc::new(AtomicUsize::new(0));
         let tasks = (0..200).map(|_| {
-            let (answers, renderings) = (Arc::clone(&answers), Arc::clone(&renderings));
+            let answers = Arc::clone(&answers);
+            let renderings = Arc::clone(&renderings);
             tokio::spawn(async move {
                 let render = move || {
                     renderings.fetch_add(1, Ordering::Relaxed);
@@ -465,7 +467,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_text_is_compressed_once_and_counted() {
-        let (answers, client) = (ResponseCache::new(1 << 20), RenderingClient::any());
+        let answers = ResponseCache::new(1 << 20);
+        let client = RenderingClient::any();
         for length in [GZIP_BYTES_MIN - 1, GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX + 1] {
             let text = "x".repeat(length);
             let (answer, _) = show(&answers, length as u64, &text).await.unwrap();

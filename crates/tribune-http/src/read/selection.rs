@@ -35,7 +35,8 @@ pub(crate) struct CompiledFilter(Option<Filter>);
 impl ListSelection {
     /// Creates the basic selection, for lists of nodes and checks.
     pub(crate) fn new(read: &DatacenterRead) -> Self {
-        let (node_meta, filter) = (read.requested.node_meta.clone(), read.requested.filter.clone());
+        let node_meta = read.requested.node_meta.clone();
+        let filter = read.requested.filter.clone();
         Self { node_meta, filter, ..Self::default() }
     }
 

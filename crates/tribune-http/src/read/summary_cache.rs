@@ -44,7 +44,8 @@ impl SummaryCache {
 pub(crate) fn summarize_service(view: View<'_>, service: &ServiceView<'_>, history: &History) -> ServiceSummary {
     let tags = service.tags().map(ToString::to_string).collect();
     let mut summary = ServiceSummary { name: service.name().to_string(), tags, ..ServiceSummary::default() };
-    let (mut failing, mut planned) = (None, None);
+    let mut failing = None;
+    let mut planned = None;
     for instance in view.instances(service.name().as_str()) {
         let checks = || instance.node_checks().chain(instance.own_checks());
         let (count, since, is_planned) = match instance.status() {

@@ -147,7 +147,8 @@ async fn join_pool(context: Authorized<AgentContext>, address: PathTail, query: 
 
 async fn force_leave(context: Authorized<AgentContext>, name: PathTail, query: Query) -> Result<(), Error> {
     let name = name.require("Missing node name")?;
-    let (prune, wan) = (query.has_flag("prune"), query.get_non_empty("wan").is_some());
+    let prune = query.has_flag("prune");
+    let wan = query.get_non_empty("wan").is_some();
     Ok(context.operations.force_leave(name, prune, wan).await?)
 }
 

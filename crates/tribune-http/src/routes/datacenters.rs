@@ -56,7 +56,8 @@ async fn list_service_datacenters(
 ) -> Result<Response, Error> {
     let caller = &context.authority;
     caller.require(Resource::Service, &name, Access::Read)?;
-    let (service, mut others) = (FoldedName::new(&name), context.other_datacenters());
+    let service = FoldedName::new(&name);
+    let mut others = context.other_datacenters();
     others.sort();
     let results = match context.server.remote_catalogs() {
         Some(remote) => {

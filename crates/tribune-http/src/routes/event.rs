@@ -105,8 +105,10 @@ async fn list_received_events(
     // Filter by name only: list requests may carry `node`, `service` and `tag`, but those apply only to firing.
     let name = query.get_non_empty("name");
     let until = Instant::now() + asked.wait;
-    let (received, mut authority) = (events.received_events(), events.authority.clone());
-    let (mut log, mut is_closed) = (received.log.subscribe(), received.is_closed.subscribe());
+    let received = events.received_events();
+    let mut authority = events.authority.clone();
+    let mut log = received.log.subscribe();
+    let mut is_closed = received.is_closed.subscribe();
     let mut is_over = false;
     loop {
         let is_wanted = |event: &&Arc<Event>| {

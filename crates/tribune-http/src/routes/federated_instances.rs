@@ -62,7 +62,8 @@ pub(super) fn list_federated_instances(
     if matches!(scope, FederatedScope::Group(_)) {
         query.topics.add_topic(Topic::Config);
     }
-    let (addresses, layout) = (AddressPolicy::of(read), read.query.layout);
+    let addresses = AddressPolicy::of(read);
+    let layout = read.query.layout;
     let listing = Arc::new(InstanceListing { form, service, selection, query, addresses, layout });
     match scope {
         FederatedScope::Cached(datacenter) => Box::pin(listing.respond_cached(read, datacenter)),
@@ -156,7 +157,8 @@ impl InstanceListing {
     }
 
     fn has_healthy_instance(&self, part: &FoundRecords, filter: &CompiledFilter) -> bool {
-        let (datacenter, addresses) = (part.datacenter.as_str(), self.addresses.translation_for(&part.datacenter));
+        let datacenter = part.datacenter.as_str();
+        let addresses = self.addresses.translation_for(&part.datacenter);
         self.selection.instances_of(part.state.view(&part.authority), &self.service).any(|instance| {
             instance.status() != HealthStatus::Critical
                 && filter.matches(&HealthEntryJson { instance, datacenter, addresses })

@@ -54,7 +54,8 @@ async fn read_cached(
     caller: Authority,
 ) -> Result<(FederatedAnswer, Index), Error> {
     let list = remote.list_services(datacenter, &caller).await.map_err(remote_read_error)?;
-    let (index, mut lists) = (list.index, ServiceLists::default());
+    let index = list.index;
+    let mut lists = ServiceLists::default();
     lists.add(datacenter, Ok(list));
     Ok((lists.into_answer(read, query, caller).await?, index))
 }
@@ -99,13 +100,14 @@ impl ServiceLists {
         query: &CacheableQuery,
         authority: Authority,
     ) -> Result<FederatedAnswer, Error> {
-        let (age, unreachable) =
-            (self.remote.iter().filter_map(|list| list.age).max(), std::mem::take(&mut self.unreachable));
+        let age = self.remote.iter().filter_map(|list| list.age).max();
+        let unreachable = std::mem::take(&mut self.unreachable);
         // The index of a remote list does not cover the caller's permissions there, so its content is the version.
         let own_version = self.own.as_ref().and_then(|own| own.version).unwrap_or_default();
         let version = self.remote.iter().fold(own_version, |before, list| stable_hash((before, &list.services)));
         let is_provisional = self.own.as_ref().is_some_and(|own| own.state.is_provisional());
-        let (key, layout) = (ResponseKey { authority, query: query.key.clone(), is_provisional }, read.query.layout);
+        let key = ResponseKey { authority, query: query.key.clone(), is_provisional };
+        let layout = read.query.layout;
         let prepare = move || (self.is_large(), move |omission: &AtomicBool| self.render(omission, layout));
         let shared = read.dc.render_version(key, version, &read.options.client, prepare).await?;
         Ok(FederatedAnswer { shared, unreachable, age })

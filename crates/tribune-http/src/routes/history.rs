@@ -63,7 +63,8 @@ async fn read_history(context: Authorized<ServerContext>, query: Query, headers:
         if after.is_some() || query.get_non_empty("wait").is_some() {
             return Err(ApiError::bad_request("Cannot specify ?reverse with ?after or ?wait: use ?before").into());
         }
-        let (history, before) = (context.dc.replica.history().clone(), parse_cursor(query.get_non_empty("before"))?);
+        let history = context.dc.replica.history().clone();
+        let before = parse_cursor(query.get_non_empty("before"))?;
         context.client.run_in_pool(move || history.read_before(before, &filter, limit)).await?
     } else {
         let wait = match query.get_non_empty("wait") {
@@ -210,8 +211,10 @@ impl HistoryFollower {
     }
 
     async fn read_page(&self) -> Result<Result<HistoryPage, HistoryReadError>, Error> {
-        let (history, filter) = (self.context.dc.replica.history().clone(), self.filter.clone());
-        let (after, limit) = (self.after, self.limit);
+        let history = self.context.dc.replica.history().clone();
+        let filter = self.filter.clone();
+        let after = self.after;
+        let limit = self.limit;
         if after.is_some_and(|after| history.is_in_memory(after)) {
             return Ok(history.read_after(after, &filter, limit));
         }
@@ -253,9 +256,12 @@ fn render_events(page: &HistoryPage) -> String {
 async fn list_since(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
     query.refuse_unsupported()?;
     let state = context.dc.replica.read(ReadConsistency::Stale).await?;
-    let (history, authority) = (context.dc.replica.history().clone(), context.authority.clone());
+    let history = context.dc.replica.history().clone();
+    let authority = context.authority.clone();
     let folded = |name| query.get_non_empty(name).map(FoldedName::new);
-    let (node, service, layout) = (folded("node"), folded("service"), query.layout);
+    let node = folded("node");
+    let service = folded("service");
+    let layout = query.layout;
     let now = SystemTime::now().into();
     let list = move || {
         let is_all = node.is_some() || service.is_some();

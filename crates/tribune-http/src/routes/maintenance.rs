@@ -51,7 +51,8 @@ async fn change_and_wait(
     wanted: MaintenanceParameters<'_>,
 ) -> Result<bool, Error> {
     let mut state = context.dc.replica.confirmed_state().await?;
-    let (topic, deadline) = (Topic::Node(FoldedName::new(wanted.node)), Instant::now() + CONFIRMATION_TIMEOUT);
+    let topic = Topic::Node(FoldedName::new(wanted.node));
+    let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
     let mut was_recorded = false;
     loop {
         context.authority = context.dc.current_authority(&state, &context.authority).await?;

@@ -50,7 +50,8 @@ async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
         address: it.server.address.to_string(),
     });
     let meta = ArchiveMeta::new(saved.term, saved.index.0, millis, servers.collect());
-    let (state, index) = (saved.state, saved.index);
+    let state = saved.state;
+    let index = saved.index;
     let write = move || snapshot::write_archive(meta, since.as_secs(), state.records()).map(Bytes::from);
     let archive = read.options.client.with_pool(&read.dc.archive_pool).run_in_pool(write).await??;
     let mut response = ([(CONTENT_TYPE, ARCHIVE)], archive).into_response();
@@ -118,7 +119,8 @@ async fn bootstrap_from_archive(
     if !context.is_primary() && !context.dc.config.consul_datacenters.contains(&primary) {
         return Err(denied("a secondary datacenter gets its first tokens from the primary").into());
     }
-    let (archived, now) = (State::with_acl_of(records), SystemTime::now().into());
+    let archived = State::with_acl_of(records);
+    let now = SystemTime::now().into();
     let accessor = archived.acl().management_accessor(secret, now).cloned();
     let accessor = accessor.ok_or_else(|| denied("the token is not a management token of the archive"))?;
     let token = management_token(NewTokenIds { accessor, secret: secret.clone() }, "Token of the first restore", now);

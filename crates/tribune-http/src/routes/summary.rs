@@ -35,7 +35,8 @@ async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
     if read.query.has_flag("indexes") {
         return Box::pin(list_service_indexes(read)).await;
     }
-    let (dc, is_brief) = (read.context.dc.clone(), read.query.has_flag("brief"));
+    let dc = read.context.dc.clone();
+    let is_brief = read.query.has_flag("brief");
     let query = CacheableQuery::new("/v1/tribune/services", if is_brief { "brief" } else { "" }, Topic::Catalog);
     let render = move |view: View<'_>, layout| {
         let summaries = dc.summary_cache.summarize(view, dc.replica.history());
@@ -110,9 +111,11 @@ async fn respond_with_matches(
 ) -> Result<Response, Error> {
     query.refuse_unsupported()?;
     let wanted = query.get_non_empty("matching").unwrap_or_default().to_lowercase();
-    let (limit, layout) = (query.parse_change_limit()?, query.layout);
+    let limit = query.parse_change_limit()?;
+    let layout = query.layout;
     let state = context.dc.discovery.read_state(ReadConsistency::Stale).await?;
-    let (authority, is_provisional) = (context.authority.clone(), state.is_provisional());
+    let authority = context.authority.clone();
+    let is_provisional = state.is_provisional();
     let found = context.client.run_in_pool(move || find(state.view(&authority), &wanted, limit, layout));
     let mut response = JsonBody::from(found.await??).into_response();
     mark_provisional(response.headers_mut(), is_provisional);

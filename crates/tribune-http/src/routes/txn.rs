@@ -49,7 +49,8 @@ async fn run_transaction(
             let (transaction, places) = transaction.readable_part(&context.authority);
             let outcome = context.propose(Command::Transaction(Box::new(transaction))).await?;
             let outcome = show_outcome(outcome, &places, &context.authority);
-            let (datacenter, layout) = (context.dc.config.name.clone(), query.layout);
+            let datacenter = context.dc.config.name.clone();
+            let layout = query.layout;
             let write = move || render_outcome(outcome, datacenter.as_str(), None, layout);
             if !is_large {
                 return Ok(write()?.into_response());
@@ -114,7 +115,8 @@ async fn read_transaction(read: DatacenterRead, transaction: Transaction) -> Res
     let last_contact = u64::try_from(behind).unwrap_or(u64::MAX);
     let meta = QueryMeta { last_contact, known_leader: contact.known_leader, ..QueryMeta::default() };
     let is_large = transaction.reads_trees();
-    let (datacenter, layout) = (read.dc.config.name.clone(), read.query.layout);
+    let datacenter = read.dc.config.name.clone();
+    let layout = read.query.layout;
     let write = move || {
         let (transaction, places) = transaction.readable_part(&authority);
         let outcome = show_outcome(state.read_transaction(&transaction, &authority), &places, &authority);

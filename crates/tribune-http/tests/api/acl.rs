@@ -288,7 +288,8 @@ async fn tokens_that_cannot_be_are_refused_in_consuls_words() {
     let node = start().await;
     let root = bootstrap(&node).await;
     let made = root.put("acl/token", json!({"ExpirationTTL": "2h"})).await.json();
-    let (accessor, secret) = (made["AccessorID"].as_str().unwrap(), made["SecretID"].as_str().unwrap());
+    let accessor = made["AccessorID"].as_str().unwrap();
+    let secret = made["SecretID"].as_str().unwrap();
     let reserved = "Invalid Token: UUIDs with the prefix \"00000000-0000-0000-0000-0000000000\" are reserved";
     for (path, body, status, text) in [
         ("acl/token", json!({"Policies": [{"Name": "x"}]}), 500, "No such ACL policy with name \"x\""),
@@ -543,7 +544,8 @@ async fn a_parked_read_depends_on_its_own_token_and_not_on_that_of_an_equal() {
     let node = start().await;
     let root = bootstrap(&node).await;
     let rules = "node_prefix \"\" { policy = \"read\" }";
-    let (first, second) = (root.with_rules("first", rules).await, root.with_rules("second", rules).await);
+    let first = root.with_rules("first", rules).await;
+    let second = root.with_rules("second", rules).await;
     let seen = first.get("catalog/nodes").await;
     let path = format!("catalog/nodes?index={}", seen.headers["x-consul-index"].to_str().unwrap());
     let own = second.get("acl/token/self").await.json();

@@ -259,7 +259,8 @@ async fn an_auth_method_reads_no_local_file() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("keys");
     std::fs::write(&file, "s3cret of this host").unwrap();
-    let (path, url) = (file.to_str().unwrap(), format!("file://{}", file.display()));
+    let path = file.to_str().unwrap();
+    let url = format!("file://{}", file.display());
     for (at, config) in [
         json!({"JWTValidationPubKeys": [path]}),
         json!({"JWTValidationPubKeys": [url]}),
@@ -365,13 +366,15 @@ async fn rights_that_change_while_somebody_waits_change_what_they_wait_for() {
     put_hidden_service(&manager).await;
     let rules = r#"service "topsecret" { policy = "read" } node_prefix "" { policy = "read" }"#;
     let less = r#"node_prefix "" { policy = "read" }"#;
-    let (reader, other) = (manager.with_rules("r", rules).await, manager.with_rules("o", less).await);
+    let reader = manager.with_rules("r", rules).await;
+    let other = manager.with_rules("o", less).await;
     let policy = manager.get("acl/policy/name/r").await.json()["ID"].as_str().unwrap().to_owned();
     let index = reader.get("health/service/topsecret").await.index();
     assert_eq!(manager.put("catalog/register", json!({"Node": "new", "Address": "10.0.0.9"})).await.status, 200);
     let hidden = other.get("health/service/topsecret").await;
     let waiting = format!("health/service/topsecret?index={index}&wait=1s");
-    let (policy, changed) = (format!("acl/policy/{policy}"), json!({"Name": "r", "Rules": less}));
+    let policy = format!("acl/policy/{policy}");
+    let changed = json!({"Name": "r", "Rules": less});
     let (answer, changed) = tokio::join!(reader.get(&waiting), manager.put(&policy, changed));
     assert_eq!(changed.status, 200, "{}", changed.text());
     assert_eq!((answer.said(), hidden.text()), ((200, "[]"), "[]"));
@@ -421,7 +424,8 @@ async fn what_is_hidden_looks_absent() {
                        {"KV": {"Verb": "check-not-exists", "Key": "*"}}]);
     assert_alike(&caller, "PUT", ["txn", &tried.to_string()], names).await;
     for kind in ["Checks", "NodeChecks", "ServiceChecks"] {
-        let (here, there) = (["here-check", "none"], checks);
+        let here = ["here-check", "none"];
+        let there = checks;
         let body = |node: &str| match kind {
             "ServiceChecks" => json!({"Node": node, "NodeChecks": [], kind: [{"ID": "*"}]}).to_string(),
             _ => json!({"Node": node, kind: ["*"]}).to_string(),
@@ -457,7 +461,8 @@ async fn sessions_depend_on_what_their_owner_may_see() {
 #[tokio::test]
 async fn a_local_manager_sees_no_shared_secret() {
     let node = TestNode::with_default_policy("dc2", DefaultPolicy::Deny).await;
-    let (manager, local) = (put_manager(&node, false).await, put_manager(&node, true).await);
+    let manager = put_manager(&node, false).await;
+    let local = put_manager(&node, true).await;
     let query = json!({"Name": "q", "Token": manager.token, "Service": {"Service": "web"}});
     let id = manager.ask("POST", "query", query).await.json()["ID"].as_str().unwrap().to_owned();
     let accessor = manager.get("acl/token/self").await.json()["AccessorID"].as_str().unwrap().to_owned();

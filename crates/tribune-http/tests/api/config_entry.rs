@@ -39,7 +39,8 @@ async fn a_blocking_query_waits_for_an_entry_to_appear() {
     register(&node, "web").await;
     let absent = node.get(EUROPE).await;
     assert_eq!(absent.said(), (404, r#"Config entry not found for "sameness-group" / "europe""#));
-    let (uri, body) = (format!("{EUROPE}?index={}", absent.index()), group("Europe", "fra"));
+    let uri = format!("{EUROPE}?index={}", absent.index());
+    let body = group("Europe", "fra");
     let (found, _) = tokio::join!(node.get(&uri), node.put("/v1/config", &body));
     assert_eq!(found.json()["Name"], "Europe");
 }

@@ -27,7 +27,8 @@ impl FakeCatalogs {
     /// Caches the current state of `source` as that of a datacenter. With an age, the datacenter is unreachable.
     fn store(&self, name: &str, source: &TestNode, age: Option<u64>) {
         let state = source.replica.state();
-        let (version, age) = (Some(state.index().0), age.map(Duration::from_secs));
+        let version = Some(state.index().0);
+        let age = age.map(Duration::from_secs);
         let found = FoundRecords::new(DatacenterName::new(name).unwrap(), state, Authority::Anonymous);
         let mut records = self.records.lock().unwrap();
         records.retain(|other| other.datacenter != found.datacenter);

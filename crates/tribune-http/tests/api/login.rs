@@ -23,7 +23,8 @@ struct Issuer(EcdsaKeyPair);
 
 impl Issuer {
     fn new() -> Self {
-        let (scheme, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
+        let scheme = &ECDSA_P256_SHA256_FIXED_SIGNING;
+        let random = SystemRandom::new();
         let document = EcdsaKeyPair::generate_pkcs8(scheme, &random).unwrap();
         Self(EcdsaKeyPair::from_pkcs8(scheme, document.as_ref(), &random).unwrap())
     }
@@ -59,7 +60,8 @@ async fn log_in(node: &TestNode, method: &str, proof: &str) -> Answer {
 
 #[tokio::test]
 async fn a_proof_becomes_a_token_with_what_the_rules_say_until_its_bearer_logs_out() {
-    let (node, issuer) = (start().await, Issuer::new());
+    let node = start().await;
+    let issuer = Issuer::new();
     let root = bootstrap(&node).await;
     root.put("acl/auth-method", issuer.method("j")).await.json();
     let ann = issuer.sign(json!({"aud": "tribune", "name": "Ann", "groups": ["eng"]}));
@@ -90,7 +92,8 @@ async fn a_proof_becomes_a_token_with_what_the_rules_say_until_its_bearer_logs_o
 
 #[tokio::test]
 async fn what_is_no_proof_gives_no_token() {
-    let (node, issuer) = (start().await, Issuer::new());
+    let node = start().await;
+    let issuer = Issuer::new();
     let root = bootstrap(&node).await;
     root.put("acl/auth-method", issuer.method("j")).await.json();
     let rule = json!({"AuthMethod": "j", "BindType": "node", "BindName": "n-${value.user}"});
@@ -115,7 +118,8 @@ async fn what_is_no_proof_gives_no_token() {
 
 #[tokio::test]
 async fn auth_methods_are_written_read_and_removed_with_all_that_hangs_on_them() {
-    let (node, issuer) = (start().await, Issuer::new());
+    let node = start().await;
+    let issuer = Issuer::new();
     let root = bootstrap(&node).await;
     let made = root.put("acl/auth-method", issuer.method("j")).await.json();
     assert_eq!((&made["Config"], &made["MaxTokenTTL"]), (&issuer.method("j")["Config"], &json!("5m0s")));
@@ -150,7 +154,8 @@ async fn auth_methods_are_written_read_and_removed_with_all_that_hangs_on_them()
 
 #[tokio::test]
 async fn only_who_may_write_access_control_sets_up_logins() {
-    let (node, issuer) = (start().await, Issuer::new());
+    let node = start().await;
+    let issuer = Issuer::new();
     let root = bootstrap(&node).await;
     let reader = root.with_rules("reader", "acl = \"read\"").await;
     assert_eq!(reader.get("acl/auth-methods").await.text(), "[]");

@@ -43,7 +43,8 @@ async fn a_target_without_an_agent_is_changed_directly() {
 
 #[tokio::test]
 async fn a_failed_agent_is_not_waited_for() {
-    let (node, begun) = (start(Some("critical")).await, Instant::now());
+    let node = start(Some("critical")).await;
+    let begun = Instant::now();
     for (enable, status) in [(true, "critical"), (false, "passing")] {
         assert_eq!(set(&node, &format!("service-id=web-1&enable={enable}")).await, false);
         let check = &checks(&node, "web").await[0];

@@ -12,7 +12,8 @@ use tribune_core::{DatacenterName, NodeName};
 use crate::node::{Answer, TestNode};
 
 async fn get_from(node: &TestNode, (agent, datacenter): (&str, &str), settings: EntrySettings, uri: &str) -> Answer {
-    let (agent, datacenter) = (NodeName::new(agent).unwrap(), DatacenterName::new(datacenter).unwrap());
+    let agent = NodeName::new(agent).unwrap();
+    let datacenter = DatacenterName::new(datacenter).unwrap();
     node.ask(Request::get(uri).extension(Arc::new(OriginAgent { node: agent, datacenter, settings, writer: None })), "")
         .await
 }

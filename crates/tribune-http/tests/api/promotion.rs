@@ -15,7 +15,8 @@ async fn start_secondary() -> TestNode {
 #[tokio::test]
 async fn a_promoted_datacenter_writes_acls_itself_and_stays_closed_to_bootstrap() {
     let node = start_secondary().await;
-    let (manager, local) = (put_manager(&node, false).await, put_manager(&node, true).await);
+    let manager = put_manager(&node, false).await;
+    let local = put_manager(&node, true).await;
     assert_eq!(manager.ask("PUT", "tribune/datacenters/dc3/primary", "").await.status, 400);
     assert_eq!(local.ask("PUT", "tribune/datacenters/dc2/primary", "").await.status, 403);
     for _ in 0..2 {

@@ -68,7 +68,8 @@ async fn everybody_gets_what_they_may_see_now() {
     let reader =
         manager.with_rules("reader", r#"service_prefix "" { policy = "read" } node "far" { policy = "read" }"#);
     let stranger = manager.with_rules("stranger", r#"service "db" { policy = "read" }"#);
-    let (reader, stranger) = (reader.await, stranger.await);
+    let reader = reader.await;
+    let stranger = stranger.await;
     let path = URL.strip_prefix("/v1/").unwrap();
     for _ in 0..3 {
         assert_eq!(manager.get(path).await.json().as_array().unwrap().len(), 1);

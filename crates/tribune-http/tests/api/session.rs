@@ -86,7 +86,8 @@ async fn sessions_that_cannot_be_are_refused_in_consuls_words() {
 #[tokio::test]
 async fn a_key_has_one_holder() {
     let node = alive().await;
-    let (one, two) = (create(&node, r#"{"LockDelay":"0s"}"#).await, create(&node, "").await);
+    let one = create(&node, r#"{"LockDelay":"0s"}"#).await;
+    let two = create(&node, "").await;
     let held = async || -> Value { node.get("/v1/kv/lock").await.json()[0].clone() };
     assert_eq!(node.put(&format!("/v1/kv/lock?acquire={one}"), "1").await.text(), "true");
     assert_eq!(node.put(&format!("/v1/kv/lock?acquire={two}"), "2").await.text(), "false");

@@ -71,7 +71,8 @@ pub(super) fn find_backends<'a>(
         "NodePort" => {
             let on_node = |endpoint: &'a Endpoint| {
                 let node = front(node_address(nodes, endpoint.node_name.as_ref()?, rules.node_port_address)?);
-                let (ports, readiness) = (ports(|port| port.node_port), readiness_of(endpoint));
+                let ports = ports(|port| port.node_port);
+                let readiness = readiness_of(endpoint);
                 Some(ServiceBackend { ports, readiness, endpoint: Some(endpoint), ..node })
             };
             endpoints().filter_map(on_node).collect()
@@ -100,9 +101,11 @@ fn pod_backends<'a>(spec: &'a ServiceSpec, objects: &'a ServiceObjects) -> Vec<S
     let first_family = spec.ip_families.iter().flatten().next().map_or("IPv4", String::as_str);
     let identity = |it: &'a Endpoint| it.target_ref.as_ref().map(|pod| (&pod.namespace, &pod.name, &pod.uid));
     let (first, second): (Vec<_>, Vec<_>) = objects.slices.iter().partition(|it| it.address_type == first_family);
-    let (mut backends, mut positions) = (Vec::<ServiceBackend<'_>>::new(), BTreeMap::<_, Vec<usize>>::new());
+    let mut backends = Vec::<ServiceBackend<'_>>::new();
+    let mut positions = BTreeMap::<_, Vec<usize>>::new();
     for slice in first.into_iter().chain(second) {
-        let (ports, is_first) = (slice_ports(spec, slice), slice.address_type == first_family);
+        let ports = slice_ports(spec, slice);
+        let is_first = slice.address_type == first_family;
         for (endpoint, address) in slice.endpoints.iter().filter_map(|it| Some((it, it.addresses.first()?))) {
             // A pod that moves between slices is in both for a moment.
             if let Some(same) = identity(endpoint).and_then(|pod| positions.get(&pod)).filter(|_| !is_first) {
@@ -112,7 +115,9 @@ fn pod_backends<'a>(spec: &'a ServiceSpec, objects: &'a ServiceObjects) -> Vec<S
             if let Some(pod) = identity(endpoint).filter(|_| is_first) {
                 positions.entry(pod).or_default().push(backends.len());
             }
-            let (ports, readiness, endpoint) = (ports.clone(), readiness_of(endpoint), Some(endpoint));
+            let ports = ports.clone();
+            let readiness = readiness_of(endpoint);
+            let endpoint = Some(endpoint);
             backends.push(ServiceBackend { address, second_address: None, ports, readiness, endpoint, is_pod: true });
         }
     }

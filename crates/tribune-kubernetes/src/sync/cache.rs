@@ -54,7 +54,9 @@ pub(super) struct ServiceObjects {
 impl ClusterCache {
     /// Returns the cache and the future that fills it.
     pub(super) fn start(client: &kube::Client, status: &Arc<SyncStatus>) -> (Self, impl Future<Output = ()> + use<>) {
-        let ((services, service_writer), (slices, slice_writer), (nodes, node_writer)) = (store(), store(), store());
+        let (services, service_writer) = store();
+        let (slices, slice_writer) = store();
+        let (nodes, node_writer) = store();
         let cache = Self { services, slices, nodes, changes: watch::Sender::new(()) };
         let follower =
             ObjectFollower { client: client.clone(), changes: cache.changes.clone(), status: status.clone() };
@@ -134,7 +136,8 @@ impl ObjectFollower {
         K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static,
     {
         let config = watcher::Config::default().page_size(PAGE_OBJECTS);
-        let (mut events, mut pause) = (watcher(Api::<K>::all(self.client.clone()), config).boxed(), RETRY_MIN);
+        let mut events = watcher(Api::<K>::all(self.client.clone()), config).boxed();
+        let mut pause = RETRY_MIN;
         while let Some(event) = events.next().await {
             match event {
                 Ok(mut event) => {

@@ -34,7 +34,8 @@ pub(super) async fn report_failures(
 ) -> Infallible {
     let mut next_report = BTreeMap::new();
     loop {
-        let (current, mut known) = (failures.borrow_and_update().clone(), std::mem::take(&mut next_report));
+        let current = failures.borrow_and_update().clone();
+        let mut known = std::mem::take(&mut next_report);
         for ((namespace, name), (service, reason)) in current {
             let reason: String = reason.chars().take(MESSAGE_CHARS_MAX).collect();
             let key = (service.uid(), reason.clone());

@@ -47,7 +47,8 @@ pub(super) struct DesiredInstance {
 
 impl DesiredService {
     pub(super) fn new(objects: &ServiceObjects, nodes: &NodeAddresses, rules: &RegistrationRules) -> Self {
-        let (service, found) = (&*objects.service, find_backends(objects, nodes, rules));
+        let service = &*objects.service;
+        let found = find_backends(objects, nodes, rules);
         let hashed: Vec<_> = found.values().map(|backend| (backend_hash(service, backend.address), backend)).collect();
         let instances = ServiceOptions::read(service, rules).and_then(|options| {
             if options.name.len() > NAME_BYTES_MAX || options.name.eq_ignore_ascii_case("consul") {
@@ -84,7 +85,8 @@ pub(super) fn fingerprint(record: &NodeService) -> u64 {
 /// Applies the registry's own rules, so that one invalid instance cannot fail a transaction. The Service has `count`
 /// such instances.
 fn validate(record: &NodeService, count: usize) -> Result<(), String> {
-    let (node, service) = ("k8s".to_owned(), Some(record.clone()));
+    let node = "k8s".to_owned();
+    let service = Some(record.clone());
     let registration = RegistrationBody { node, service, skip_node_update: true, ..RegistrationBody::default() };
     validate_meta(&record.meta).map_err(|why| format!("invalid metadata: {why}"))?;
     Command::try_from(registration).map_err(|error| error.message)?;

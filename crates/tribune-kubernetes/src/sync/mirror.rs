@@ -60,7 +60,9 @@ impl<'a> ServiceMirror<'a> {
     }
 
     pub(super) async fn run(mut self) -> Infallible {
-        let (mut changes, mut resynced, mut written) = (self.context.cache.changes(), Instant::now(), Instant::now());
+        let mut changes = self.context.cache.changes();
+        let mut resynced = Instant::now();
+        let mut written = Instant::now();
         loop {
             if resynced.elapsed() >= RESYNC_INTERVAL {
                 (self.services, resynced) = (BTreeMap::new(), Instant::now());
@@ -99,7 +101,8 @@ impl<'a> ServiceMirror<'a> {
     async fn read_services(&mut self) -> Result<bool, tribune_client::Error> {
         let SyncContext { registry, arguments, node, .. } = self.context;
         let listed = registry.query(&catalog::service_indexes().consistent()).await?;
-        let (mut indexes, before) = (listed.value, self.services.len());
+        let mut indexes = listed.value;
+        let before = self.services.len();
         indexes.remove(SERVER_SERVICE);
         self.is_partial = listed.is_filtered;
         self.services.retain(|name, _| indexes.contains_key(name));
@@ -117,7 +120,8 @@ impl<'a> ServiceMirror<'a> {
                 (name, registry.query(&query).await.map(|it| (index, MirroredService::new(&it.value, it.is_filtered))))
             }
         });
-        let (mut has_news, mut failure) = (has_removals, None);
+        let mut has_news = has_removals;
+        let mut failure = None;
         for (name, read) in reads.buffer_unordered(READS_MAX).collect::<Vec<_>>().await {
             has_news |= read.is_ok();
             match read {
@@ -152,9 +156,11 @@ impl<'a> ServiceMirror<'a> {
     async fn write_objects(&mut self) {
         let in_namespace = self.context.cache.services().into_iter().filter(|((it, _), _)| it == self.namespace);
         let existing: BTreeMap<_, _> = in_namespace.map(|((_, name), objects)| (name, objects)).collect();
-        let (mut empty_since, mut retry_at) = (BTreeMap::new(), self.retry_at.clone());
+        let mut empty_since = BTreeMap::new();
+        let mut retry_at = self.retry_at.clone();
         retry_at.retain(|_, at| Instant::now() < *at);
-        let (wanted, none) = (self.wanted_services(), MirroredService::default());
+        let wanted = self.wanted_services();
+        let none = MirroredService::default();
         let unwanted = existing.keys().filter(|label| !self.is_partial && !wanted.contains_key(*label));
         for label in wanted.keys().chain(unwanted) {
             let old = existing.get(label);
@@ -199,7 +205,8 @@ impl<'a> ServiceMirror<'a> {
         mirrored: &MirroredService,
         objects: Option<&ServiceObjects>,
     ) -> kube::Result<()> {
-        let (arguments, old) = (&self.context.arguments.mirror, objects.map(|objects| &*objects.service));
+        let arguments = &self.context.arguments.mirror;
+        let old = objects.map(|objects| &*objects.service);
         let wants_alias = arguments.to_type == MirrorType::ExternalName;
         let is_alias = |service: &Service| service.spec.as_ref().is_some_and(|spec| spec.external_name.is_some());
         if let Some(old) = old.filter(|old| is_alias(old) != wants_alias) {
@@ -235,7 +242,8 @@ impl<'a> ServiceMirror<'a> {
 
     /// Creates or replaces an object if it differs from the `old` one, and returns it as stored.
     async fn put<K: MirroredObject>(&self, new: K, old: Option<&K>) -> kube::Result<K> {
-        let (api, options) = (Api::namespaced(self.context.cluster.clone(), self.namespace), PostParams::default());
+        let api = Api::namespaced(self.context.cluster.clone(), self.namespace);
+        let options = PostParams::default();
         let stored = match old {
             Some(old) if *old == new => return Ok(new),
             Some(_) => api.replace(&new.name_any(), &options, &new).await?,

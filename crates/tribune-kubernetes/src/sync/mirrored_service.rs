@@ -143,9 +143,11 @@ impl MirroredService {
 
     /// Returns the slices of `owner`. An endpoint stays in its `old` slice, so that a change rewrites only that one.
     pub(super) fn slices(&self, owner: &Service, old: &[Arc<EndpointSlice>]) -> Vec<EndpointSlice> {
-        let (mut unplaced, mut slices) = (self.endpoints.clone(), Vec::new());
+        let mut unplaced = self.endpoints.clone();
+        let mut slices = Vec::new();
         for slice in old.iter().filter(|slice| is_mirrored(&slice.metadata)) {
-            let (mut slice, shape) = (EndpointSlice::clone(slice), shape_of(slice));
+            let shape = shape_of(slice);
+            let mut slice = EndpointSlice::clone(slice);
             let wanted = unplaced.entry(shape.clone()).or_default();
             let current = |old: Endpoint| wanted.remove(old.addresses.first()?).or(self.is_partial.then_some(old));
             slice.endpoints = std::mem::take(&mut slice.endpoints).into_iter().filter_map(current).collect();
@@ -162,7 +164,8 @@ impl MirroredService {
             slices[at].1.endpoints.push(endpoint.clone());
         }
         let finish = |((_, ports), mut slice): (SliceShape, EndpointSlice)| {
-            let (protocol, app_protocol) = (Some("TCP".to_owned()), &self.app_protocol);
+            let protocol = Some("TCP".to_owned());
+            let app_protocol = &self.app_protocol;
             let to_port = |(name, port)| EndpointPort {
                 name: Some(name),
                 port: Some(port),

@@ -44,7 +44,8 @@ impl RegisteredInstances {
     pub(super) fn new(services: impl IntoIterator<Item = NodeService>, checks: &[HealthCheck]) -> Self {
         let synced = services.into_iter().filter(|it| it.meta.get(SOURCE_KEY).is_some_and(|source| source == SOURCE));
         let describe = |it: NodeService| {
-            let (key, fingerprint) = (it.id.to_lowercase(), fingerprint(&it));
+            let key = it.id.to_lowercase();
+            let fingerprint = fingerprint(&it);
             let adopted = it.meta.get(NAMESPACE_KEY).cloned().zip(Some(it.address));
             (key, RegisteredInstance { id: it.id, fingerprint, readiness: None, adopted })
         };
@@ -73,7 +74,9 @@ impl RegisteredInstances {
         desired: impl Iterator<Item = (&'a ServiceKey, &'a DesiredService)>,
         is_rejected: impl Fn(&ServiceKey) -> bool,
     ) -> Vec<InstanceChange<'a>> {
-        let (mut changes, mut wanted, mut frozen) = (Vec::new(), HashSet::new(), HashMap::new());
+        let mut changes = Vec::new();
+        let mut wanted = HashSet::new();
+        let mut frozen = HashMap::new();
         // Adopted instances have other IDs. They stay while their addresses are ready and cannot be registered anew.
         let mut irreplaceable = HashSet::new();
         for (owner, service) in desired {
@@ -115,7 +118,8 @@ impl RegisteredInstances {
         owner: &'a ServiceKey,
         new: &'a DesiredInstance,
     ) -> Option<InstanceChange<'a>> {
-        let (fingerprint, readiness) = (new.fingerprint, Some(new.readiness));
+        let fingerprint = new.fingerprint;
+        let readiness = Some(new.readiness);
         let same = self.0.get(key).filter(|old| old.fingerprint == fingerprint);
         same.is_none_or(|old| old.readiness != readiness).then(|| InstanceChange {
             key: key.to_owned(),

@@ -75,7 +75,8 @@ impl<'a> ServiceRegistrar<'a> {
 
     /// Returns when the lock or the node has been lost. Every transaction requires that `session` holds `lock_key`.
     pub(super) async fn run(mut self, lock_key: String, session: &str) -> anyhow::Error {
-        let (fence, failures) = (TxnOperation::check_session(&lock_key, session), watch::Sender::default());
+        let fence = TxnOperation::check_session(&lock_key, session);
+        let failures = watch::Sender::default();
         let events = report_failures(&self.context.cluster, failures.subscribe());
         tokio::select! {
             error = Box::pin(self.run_rounds(&fence, &failures)) => error,
@@ -84,9 +85,11 @@ impl<'a> ServiceRegistrar<'a> {
     }
 
     async fn run_rounds(&mut self, fence: &TxnOperation, failures: &watch::Sender<ServiceFailures>) -> anyhow::Error {
-        let (status, mut changes) = (&self.context.status, self.context.cache.changes());
+        let status = &self.context.status;
+        let mut changes = self.context.cache.changes();
         loop {
-            let (started, written) = (Instant::now(), status.transactions.load(Relaxed));
+            let started = Instant::now();
+            let written = status.transactions.load(Relaxed);
             changes.mark_unchanged();
             match self.run_round(fence).await {
                 Ok(()) => {}
@@ -142,7 +145,8 @@ impl<'a> ServiceRegistrar<'a> {
     /// Maps the Services whose objects have changed.
     fn update_desired(&mut self) {
         let SyncContext { cache, arguments, .. } = self.context;
-        let (mut known, nodes) = (std::mem::take(&mut self.desired), cache.node_addresses());
+        let mut known = std::mem::take(&mut self.desired);
+        let nodes = cache.node_addresses();
         let has_same_nodes = nodes == self.nodes;
         for (key, objects) in cache.services().into_iter().filter(|(_, it)| is_selected(&it.service, &arguments.rules))
         {
@@ -207,7 +211,8 @@ impl<'a> ServiceRegistrar<'a> {
         let mut rows = vec![["Kubernetes", "Service", "Address", "Port", "Readiness"].map(str::to_owned)];
         for ((namespace, name), (_, desired)) in &self.desired {
             for it in desired.instances.iter().flatten() {
-                let (record, readiness) = (&it.record, status_and_output(it.readiness).1.to_owned());
+                let record = &it.record;
+                let readiness = status_and_output(it.readiness).1.to_owned();
                 let source = format!("{namespace}/{name}");
                 rows.push([source, record.service.clone(), record.address.clone(), record.port.to_string(), readiness]);
             }
@@ -240,7 +245,9 @@ fn next_transaction<'c, 'a>(
     node: &str,
     rest: &mut &'c [InstanceChange<'a>],
 ) -> (Vec<TxnOperation>, Vec<&'c InstanceChange<'a>>) {
-    let (mut operations, mut origins, mut bytes) = (vec![fence.clone()], Vec::new(), 0);
+    let mut operations = vec![fence.clone()];
+    let mut origins = Vec::new();
+    let mut bytes = 0;
     while let Some((change, later)) = rest.split_first() {
         let own = change.operations(node);
         if operations.len() + own.len() > OPERATIONS_MAX || bytes > TRANSACTION_BYTES {

@@ -69,8 +69,8 @@ impl SyncStatus {
             ("kubernetes_writes_total", self.kubernetes_writes.load(Relaxed), "Services and slices written."),
             ("errors_total", self.errors.load(Relaxed), "Failed calls to the registry or to Kubernetes."),
         ] {
-            let (kind, name) =
-                (if name.ends_with("_total") { "counter" } else { "gauge" }, format!("tribune_sync_{name}"));
+            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+            let name = format!("tribune_sync_{name}");
             // Writing to a `String` cannot fail.
             let _ = writeln!(text, "# HELP {name} {about}\n# TYPE {name} {kind}\n{name} {value}");
         }

@@ -44,7 +44,8 @@ async fn cpu_percent() -> f64 {
 fn memory_percent() -> Result<f64, String> {
     let mut system = System::new();
     system.refresh_memory();
-    let (total, available) = (system.total_memory(), system.available_memory());
+    let total = system.total_memory();
+    let available = system.available_memory();
     if total == 0 {
         return Err("the operating system reports no total memory".into());
     }

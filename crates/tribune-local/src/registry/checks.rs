@@ -70,7 +70,8 @@ impl LocalRegistry {
             machine.report(now, HealthStatus::Critical, Arc::from(why));
         }
         self.view.owned.insert((owner_key(&spec), key.clone()));
-        let (status, output) = (machine.status(), machine.output().clone());
+        let status = machine.status();
+        let output = machine.output().clone();
         let registrar = registrar.clone();
         let check = RegisteredCheck { spec: Arc::new(spec), kind, registrar, status, output };
         self.generations += 1;
@@ -141,7 +142,8 @@ impl LocalRegistry {
             return;
         }
         machine.probe = None;
-        let (status, output) = (seen.status, seen.output.clone());
+        let status = seen.status;
+        let output = seen.output.clone();
         let change = machine.machine.record_result(now, seen);
         if change.is_none() && machine.machine.status() == status {
             // A first failure with empty output changes nothing, but must still be logged.
@@ -221,7 +223,8 @@ impl LocalRegistry {
         let machine = self.machines.get_mut(&key)?;
         let expires = machine.machine.expires_at()?;
         machine.saved_until = expires;
-        let (status, output) = (machine.machine.status(), machine.machine.output().to_string());
+        let status = machine.machine.status();
+        let output = machine.machine.output().to_string();
         Some(StoreOperation::PutState(key, SavedTtlState { status, output, expires }))
     }
 
@@ -229,7 +232,8 @@ impl LocalRegistry {
     pub(super) fn apply_check_change(&mut self, key: &FoldedName, change: Option<CheckChange>, now: Timestamp) {
         let Some(change) = change else { return };
         let Some(machine) = self.machines.get(key) else { return };
-        let (status, output) = (machine.machine.status(), machine.machine.output().clone());
+        let status = machine.machine.status();
+        let output = machine.machine.output().clone();
         self.log_status(key, status, &output);
         let Some(old) = self.view.checks.get(key) else { return };
         let output = if self.settings.discard_output { Arc::from("") } else { output };

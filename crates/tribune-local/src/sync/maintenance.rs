@@ -51,7 +51,8 @@ impl AgentState {
         &self,
         known: Option<NodeView<'_>>,
     ) -> Result<BTreeMap<FoldedName, RecordedRequest>, CallError> {
-        let (snapshot, name) = (self.snapshot(), &self.node.load().name.folded());
+        let snapshot = self.snapshot();
+        let name = &self.node.load().name.folded();
         let hidden =
             snapshot.services().filter(|it| known.and_then(|on| on.instance(it.instance.id.as_str())).is_none());
         let tokens: BTreeSet<SyncToken> = hidden.map(|service| service.sync_token()).collect();
@@ -71,7 +72,8 @@ impl AgentState {
     /// request for an ephemeral instance that may still return.
     async fn adopt_request(&self, (request, service): RecordedRequest) -> Result<bool, Error> {
         let MaintenanceRequest { spec, enable } = request;
-        let (id, permit) = (spec.id.clone(), self.store.reserve().await?);
+        let id = spec.id.clone();
+        let permit = self.store.reserve().await?;
         let applied = self.update_registry(|registry, now| {
             let owner = match &spec.service_id {
                 Some(instance) => Some(&registry.view().service(instance.as_str())?.instance.name),

@@ -46,7 +46,8 @@ pub(crate) async fn run_provisional_sync(state: Arc<AgentState>) {
         tasks.retain(|id, _| current.contains_key(id));
         for (id, target) in current {
             tasks.entry(id).or_insert_with(|| {
-                let (state, snapshot) = (state.clone(), state.snapshot());
+                let snapshot = state.snapshot();
+                let state = state.clone();
                 let (unsent, restart_grace) = Default::default();
                 let sync = ProvisionalSync { state, target, snapshot, unsent, restart_grace };
                 AbortOnDropHandle::new(tokio::spawn(sync.run()))
@@ -101,7 +102,8 @@ impl ProvisionalSync {
 
     /// Writes the node's record if it differs, and notes all other differences as unsent.
     async fn compare(&mut self, reader: &Authority) -> Result<(), CallError> {
-        let (state, node) = (&self.state, self.state.node.load_full());
+        let state = &self.state;
+        let node = self.state.node.load_full();
         // The agent token may be unable to see the services that have to be removed.
         self.unsent.extend(state.update_registry(|registry, _| registry.departed_keys()));
         let known = state.read_own_node(&*self.target, reader).await?;

@@ -33,7 +33,8 @@ fn services(catalog: &Datacenter) -> Vec<&'static str> {
 
 #[tokio::test(start_paused = true)]
 async fn a_restarted_agent_removes_ephemeral_services_only_after_the_grace_period() {
-    let (catalog, provisional) = (left_behind().await, left_behind().await);
+    let catalog = left_behind().await;
+    let provisional = left_behind().await;
     let (agent, running) = start(memory(), &catalog).await;
     let target: Arc<dyn Catalog> = provisional.clone();
     agent.set_provisional_targets([(1, Arc::new(target) as _)].into());

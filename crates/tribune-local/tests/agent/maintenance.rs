@@ -27,7 +27,8 @@ fn stored(catalog: &Datacenter, id: &str) -> Option<Check> {
 
 #[tokio::test]
 async fn an_adopted_request_is_saved_and_synced_with_the_token_of_its_owner() {
-    let (catalog, folder) = (Datacenter::new(), tempfile::tempdir().unwrap());
+    let catalog = Datacenter::new();
+    let folder = tempfile::tempdir().unwrap();
     let config = || Config::new(node(), StoreLocation::Directory(folder.path().to_owned()));
     let (agent, running) = start(config(), &catalog).await;
     agent.with_token(Some(TokenSecret::new("web"))).register_service(service("Web"), vec![], false).await.unwrap();
@@ -72,7 +73,8 @@ async fn a_request_for_another_service_with_the_same_instance_id_is_reverted() {
 
 #[tokio::test(start_paused = true)]
 async fn a_request_in_a_provisional_catalog_is_neither_adopted_nor_reverted() {
-    let (catalog, provisional) = (Datacenter::new(), Datacenter::new());
+    let catalog = Datacenter::new();
+    let provisional = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     request(&provisional, None, true);
     let target: Arc<dyn SyncTarget> = Arc::new(provisional.clone() as Arc<dyn tribune_core::Catalog>);

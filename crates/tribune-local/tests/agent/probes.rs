@@ -313,7 +313,8 @@ async fn tls_is_verified_unless_told_otherwise() {
 
 #[tokio::test]
 async fn services_that_want_a_certificate_are_shown_that_of_the_agent() {
-    let ((ca, own), (client_ca, shown)) = (certificate_for("node-1"), certificate_for("agent.test"));
+    let (ca, own) = certificate_for("node-1");
+    let (client_ca, shown) = certificate_for("agent.test");
     let (address, _server) = serve_tls(own, Some(client_ca)).await;
     let config = Config { probe_credentials: ProbeCredentials::new(trusted(&ca), None), ..memory() };
     let credentials = config.probe_credentials.clone();

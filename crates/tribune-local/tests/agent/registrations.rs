@@ -24,7 +24,8 @@ async fn the_same_registration_again_writes_nothing_and_keeps_the_status() {
     agent.update_ttl(&CheckId::new("c").unwrap(), HealthStatus::Passing, "fine").await.unwrap();
     catalog.eventually("c passes", |catalog| catalog.status("c") == Some(HealthStatus::Passing)).await;
 
-    let (writes, before) = (catalog.writes.load(Ordering::Relaxed), agent.snapshot());
+    let writes = catalog.writes.load(Ordering::Relaxed);
+    let before = agent.snapshot();
     agent.register_service(service("web"), vec![ttl("c", 60)], false).await.unwrap();
     assert_eq!(catalog.writes.load(Ordering::Relaxed), writes);
     assert_eq!(agent.snapshot().check("C").unwrap(), before.check("c").unwrap());
@@ -250,7 +251,8 @@ async fn a_waiter_sees_its_service_change_and_nothing_else() {
     agent.register_service(service("web"), vec![ttl("c", 60)], false).await.unwrap();
     let seen = agent.snapshot().service("web").unwrap().clone();
     let waiter = {
-        let (agent, seen) = (agent.clone(), seen.clone());
+        let agent = agent.clone();
+        let seen = seen.clone();
         let until = Instant::now() + Duration::from_secs(30);
         tokio::spawn(async move { agent.wait_for_service_change(&instance("web"), Some(&seen), until).await })
     };

@@ -33,7 +33,8 @@ async fn a_registration_without_a_leader_succeeds_and_is_told_later() {
 
 #[tokio::test(start_paused = true)]
 async fn a_registration_waits_for_the_log_in_a_short_outage_but_not_in_a_long_one() {
-    let (catalog, provisional) = (Datacenter::new(), Datacenter::new());
+    let catalog = Datacenter::new();
+    let provisional = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     let target: Arc<dyn Catalog> = provisional.clone();
     agent.set_provisional_targets([(1, Arc::new(target) as _)].into());

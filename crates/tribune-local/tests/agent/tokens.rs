@@ -107,7 +107,8 @@ async fn the_agent_token_reports_failures_but_no_recovery_and_nothing_new() {
     use HealthStatus::{Critical, Passing, Warning};
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
-    let (owner, id) = (bearer(&agent, "revoked"), CheckId::new("c").unwrap());
+    let owner = bearer(&agent, "revoked");
+    let id = CheckId::new("c").unwrap();
     owner.register_service(service("web"), vec![ttl("c", 3600)], false).await.unwrap();
     agent.update_ttl(&id, Passing, "").await.unwrap();
     catalog.eventually("the check passes", |catalog| catalog.status("c") == Some(Passing)).await;
@@ -154,7 +155,8 @@ async fn a_waiting_alias_shows_nothing_after_its_token_is_deleted() {
         }
     }
 
-    let (catalog, tokens) = (Datacenter::new(), Arc::new(Revocable(AtomicBool::new(false))));
+    let catalog = Datacenter::new();
+    let tokens = Arc::new(Revocable(AtomicBool::new(false)));
     let started =
         LocalAgent::start_with_authorizer(memory(), catalog.clone(), tokens.clone(), || 1, Default::default());
     let (agent, running) = started.await.unwrap();
@@ -176,7 +178,8 @@ async fn a_waiting_alias_shows_nothing_after_its_token_is_deleted() {
 
 #[tokio::test]
 async fn tokens_survive_a_restart() {
-    let (catalog, folder) = (Datacenter::new(), tempfile::tempdir().unwrap());
+    let catalog = Datacenter::new();
+    let folder = tempfile::tempdir().unwrap();
     let config = || Config::new(node(), StoreLocation::Directory(folder.path().to_owned()));
     let (agent, running) = start(config(), &catalog).await;
     bearer(&agent, "a").register_service(service("web"), vec![ttl("c", 600)], false).await.unwrap();

@@ -67,7 +67,9 @@ pub(super) async fn answer(
     connection: &ClientConnection,
     mut request: Payload,
 ) -> Payload {
-    let (token, request_type, json) = (request.take_token(), request.metadata.type_name, request.body.json);
+    let token = request.take_token();
+    let request_type = request.metadata.type_name;
+    let json = request.body.json;
     let known = RESPONSE_TYPES.iter().find(|(name, _)| *name == request_type);
     let common = decode_flat::<CommonFields>("the request", &json);
     let mut call = UnaryCall {
@@ -88,7 +90,8 @@ pub(super) async fn answer(
 
 impl UnaryCall<'_> {
     async fn run(&mut self, request_type: &str, token: &str) -> Result<Payload, Error> {
-        let (api, connection) = (&self.server.api, self.caller.connection.id());
+        let api = &self.server.api;
+        let connection = self.caller.connection.id();
         if request_type == "ServerCheckRequest" {
             return Ok(self.success(json!({"connectionId": connection.to_string(), "supportAbilityNegotiation": true})));
         }
@@ -118,7 +121,8 @@ impl UnaryCall<'_> {
         let InstanceFields { operation, instance, .. } = decode_bounded("the request", &self.json)?;
         let mut instance = instance.ok_or_else(|| Error::missing("instance"))?;
         instance.ephemeral = ephemeral.or(instance.ephemeral);
-        let (registry, caller) = (&self.server.registry, &self.caller);
+        let registry = &self.server.registry;
+        let caller = &self.caller;
         let service = &self.fields::<ServiceFields>()?.service()?;
         match (operation.as_str(), instance.is_ephemeral()) {
             ("registerInstance", true) => registry.register_on_connection(caller, service, &[instance]).await?,
@@ -137,8 +141,8 @@ impl UnaryCall<'_> {
         if operation != "batchRegisterInstance" {
             return Err(Error::Invalid("type must be batchRegisterInstance".to_owned()));
         }
-        let (service, instances) =
-            (self.fields::<ServiceFields>()?.service()?, instances.ok_or_else(|| Error::missing("instances"))?);
+        let service = self.fields::<ServiceFields>()?.service()?;
+        let instances = instances.ok_or_else(|| Error::missing("instances"))?;
         self.server.registry.register_on_connection(&self.caller, &service, &instances).await?;
         Ok(self.success(json!({"type": operation})))
     }
@@ -177,7 +181,8 @@ impl UnaryCall<'_> {
 
     async fn list_services(&self) -> Result<Payload, Error> {
         let ServiceFields { namespace, group_name, page_no, page_size, .. } = self.fields()?;
-        let (group, token) = (ServiceGroup::new(&namespace, &group_name)?, self.caller.token.as_ref());
+        let group = ServiceGroup::new(&namespace, &group_name)?;
+        let token = self.caller.token.as_ref();
         let (count, names) = list_services(&self.server.api, token, &group, page_no, page_size).await?;
         Ok(self.success(json!({"count": count, "serviceNames": names})))
     }
@@ -249,7 +254,8 @@ impl UnaryCall<'_> {
             Error::Invalid(_) => (400, "ErrorResponse"),
             Error::NotFound(_) | Error::Failed(_) => (500, "ErrorResponse"),
         };
-        let (request_id, mut fields) = (self.request_id.as_str(), json!({"message": error.to_string()}));
+        let request_id = self.request_id.as_str();
+        let mut fields = json!({"message": error.to_string()});
         if response_type == "ServiceListResponse" {
             // The Python client cannot decode the response without these.
             (fields["count"], fields["serviceNames"]) = (json!(0), json!([]));

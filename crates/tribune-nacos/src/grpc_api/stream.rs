@@ -167,7 +167,8 @@ fn merge_pushes(
     mut added: mpsc::Receiver<Abortable<PushStream>>,
     mut ended: oneshot::Receiver<Status>,
 ) -> BoxStream<'static, Result<Payload, Status>> {
-    let (mut subscriptions, mut has_ended) = (SelectAll::new(), false);
+    let mut subscriptions = SelectAll::new();
+    let mut has_ended = false;
     let pushes = stream::poll_fn(move |cx| {
         if has_ended {
             return Poll::Ready(None);

@@ -90,7 +90,8 @@ pub(super) async fn list_services(
     parameters: &RequestParameters<'_>,
 ) -> Result<HttpResponse, Error> {
     let group = ServiceGroup::new(parameters.text("namespaceId"), parameters.text("groupName"))?;
-    let (page, size) = (parameters.parse("pageNo")?, parameters.parse("pageSize")?);
+    let page = parameters.parse("pageNo")?;
+    let size = parameters.parse("pageSize")?;
     let (count, names) = discovery::list_services(&server.api, caller.token.as_ref(), &group, page, size).await?;
     json_response(&json!({"count": count, "doms": names}))
 }

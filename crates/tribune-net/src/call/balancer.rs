@@ -288,9 +288,11 @@ impl Balancer {
         order: &'a [NodeEndpoint],
         routed: &RoutedRequest<'_>,
     ) -> Result<(&'a NodeEndpoint, Response<RemoteBody>), CallError> {
-        let (request, contact_timeout) = (routed.request, routed.contact_timeout);
+        let request = routed.request;
+        let contact_timeout = routed.contact_timeout;
         let mut ping_until = Instant::now() + contact_timeout;
-        let (mut refusal, mut resort) = (None, None);
+        let mut refusal = None;
+        let mut resort = None;
         for endpoint in order.iter().take(ATTEMPTS_MAX) {
             if !routed.is_usable(endpoint) {
                 continue;
@@ -338,7 +340,8 @@ impl Balancer {
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, CallError> {
         let request = routed.request;
-        let (current, blocks) = (request.current(), request.kind.blocks());
+        let current = request.current();
+        let blocks = request.kind.blocks();
         let (_, sent, result) = tokio::select! {
             biased;
             attempt = self.attempt(endpoint.clone(), &current, routed, deadline) => attempt,

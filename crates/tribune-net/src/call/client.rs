@@ -144,7 +144,8 @@ impl NodeClient {
 
     fn new(connector: NodeConnector, runtime: Option<Handle>) -> Self {
         let pool = |version| ConnectionPool::new(connector.clone(), version, runtime.clone());
-        let (http1, http2) = (pool(HttpVersion::Http1), pool(HttpVersion::Http2));
+        let http1 = pool(HttpVersion::Http1);
+        let http2 = pool(HttpVersion::Http2);
         Self(Arc::new(NodeClientInner { connector, runtime, http2, http1 }))
     }
 
@@ -198,7 +199,8 @@ impl NodeClient {
 
     /// Opens a reverse tunnel: a connection on which the peer sends requests and this node responds.
     pub async fn open_reverse(&self, to: &NodeEndpoint) -> Result<ReverseTunnel, CallError> {
-        let (connector, clock) = (&self.0.connector, ReadClock::default());
+        let connector = &self.0.connector;
+        let clock = ReadClock::default();
         let opened = timeout(connector.config.connect_timeout, connector.open_stream(to, ALPN_REVERSE, &clock)).await;
         let (stream, identity, _) =
             opened.unwrap_or_else(|_| Err(connect_timed_out())).map_err(|error| error.with_peer(to))?;

@@ -184,7 +184,8 @@ pub(crate) enum ConnectionState {
 
 impl PooledConnection {
     pub(crate) fn new(state: ConnectionState, material: Option<Arc<CertificateMaterial>>, clock: ReadClock) -> Self {
-        let (created_at, aborted) = (Instant::now(), CancellationToken::new());
+        let created_at = Instant::now();
+        let aborted = CancellationToken::new();
         Self { state: watch::Sender::new(state), material, clock, created_at, aborted }
     }
 

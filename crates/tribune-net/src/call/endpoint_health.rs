@@ -361,7 +361,8 @@ mod tests {
 
     #[test]
     fn those_that_are_alike_share_and_the_near_ones_are_preferred() {
-        let (mut peers, now) = (EndpointHealth::default(), Instant::now());
+        let mut peers = EndpointHealth::default();
+        let now = Instant::now();
         let alike = firsts(&mut peers, &[candidate(1, Some(20)), candidate(2, Some(21))], now);
         assert!(alike.iter().all(|count| *count > 300), "{alike:?}");
         let apart = firsts(&mut peers, &[candidate(1, Some(80)), candidate(2, Some(10)), candidate(3, None)], now);
@@ -374,7 +375,8 @@ mod tests {
 
     #[test]
     fn a_node_that_failed_is_left_out_until_it_answers() {
-        let (mut peers, now) = (EndpointHealth::default(), Instant::now());
+        let mut peers = EndpointHealth::default();
+        let now = Instant::now();
         let both = [candidate(1, Some(10)), candidate(2, Some(10))];
         assert!(
             peers.note_failure(&both[0].endpoint, EndpointFailure::Unreachable, now, 1),
@@ -393,7 +395,8 @@ mod tests {
 
     #[test]
     fn one_lost_answer_makes_a_node_dearer_and_another_one_opens() {
-        let (mut peers, now) = (EndpointHealth::default(), Instant::now());
+        let mut peers = EndpointHealth::default();
+        let now = Instant::now();
         let both = [candidate(1, Some(10)), candidate(2, Some(10))];
         let endpoint = &both[0].endpoint;
         peers.note_success(endpoint, None, now);
@@ -417,7 +420,8 @@ mod tests {
 
         peers.note_success(endpoint, None, later + secs(2));
         assert!(peers.answered_lately(endpoint, later + secs(2), secs(60)));
-        let (sent, lost) = (later + secs(2), later + secs(3));
+        let sent = later + secs(2);
+        let lost = later + secs(3);
         assert!(
             !peers.note_failure(endpoint, EndpointFailure::AnswerLost(sent), lost, 1),
             "an answer in between counts"
@@ -427,7 +431,8 @@ mod tests {
 
     #[test]
     fn a_server_without_a_leader_is_asked_last_and_knocked_at_first() {
-        let (mut peers, now) = (EndpointHealth::default(), Instant::now());
+        let mut peers = EndpointHealth::default();
+        let now = Instant::now();
         let both = [candidate(1, Some(10)), candidate(2, Some(80))];
         let endpoint = &both[0].endpoint;
         peers.note_success(endpoint, None, now);
@@ -444,7 +449,8 @@ mod tests {
 
     #[test]
     fn a_failure_is_forgotten_by_and_by() {
-        let (mut peers, now) = (EndpointHealth::default(), Instant::now());
+        let mut peers = EndpointHealth::default();
+        let now = Instant::now();
         let both = [candidate(1, Some(10)), candidate(2, Some(10))];
         peers.note_failure(&both[0].endpoint, EndpointFailure::Unreachable, now, 1);
         peers.note_success(&both[0].endpoint, None, now);
@@ -455,7 +461,8 @@ mod tests {
 
     #[test]
     fn rests_grow_and_are_bounded_and_end_when_nobody_asks() {
-        let (mut peers, mut now) = (EndpointHealth::default(), Instant::now());
+        let mut peers = EndpointHealth::default();
+        let mut now = Instant::now();
         let one = [candidate(1, None)];
         let mut rests = Vec::new();
         for _ in 0..8 {

@@ -83,8 +83,8 @@ pub(crate) async fn run_reverse_connection(
     let name = identity::certificate_name(identity.role, &identity.datacenter, "peer");
     let authority = name.parse().unwrap_or_else(|_| Authority::from_static("peer"));
     let origin = RequestOrigin { scheme: Scheme::HTTPS, authority };
-    let (clock, keep_alive) =
-        (ReadClock::default(), KeepAlive { interval: keep_alive_interval, ..KeepAlive::DATACENTERS });
+    let clock = ReadClock::default();
+    let keep_alive = KeepAlive { interval: keep_alive_interval, ..KeepAlive::DATACENTERS };
     let (connection, driver, _) = http_connection::open_http2(clock.track(stream), origin, keep_alive).await?;
     let connection = Arc::new(PooledConnection::new(ConnectionState::Connected(connection), None, clock));
     transport.register_connection(ReverseConnection { identity, address, connection: connection.clone() });
@@ -116,7 +116,8 @@ impl ReverseTunnel {
     /// Serves the peer's requests until the connection closes or `stop` resolves. In-flight requests then get a few
     /// seconds to finish. As with an acceptor, requests carry the peer's identity and address as extensions.
     pub async fn serve(self, service: impl RequestHandler, stop: impl Future<Output = ()>) -> Result<(), CallError> {
-        let (tasks, limits) = (ConnectionTasks::default(), AcceptorLimits::for_nodes().for_datacenters());
+        let tasks = ConnectionTasks::default();
+        let limits = AcceptorLimits::for_nodes().for_datacenters();
         let mut builder = http2_builder(tasks.executor(), &limits);
         let ping_interval = self.keep_alive.interval.min(PING_INTERVAL_MAX);
         builder.keep_alive_interval(ping_interval).keep_alive_timeout(self.keep_alive.timeout);

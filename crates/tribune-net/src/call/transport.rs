@@ -127,7 +127,8 @@ impl TwoWayTransport {
             tracing::warn!(datacenter = %identity.datacenter, "rejected reverse tunnel from a client agent");
             return;
         }
-        let (datacenter, mut opened) = (identity.datacenter.clone(), self.reverse_connections.lock());
+        let datacenter = identity.datacenter.clone();
+        let mut opened = self.reverse_connections.lock();
         let connections = opened.entry(datacenter.clone()).or_default();
         connections.retain(ReverseConnection::is_open);
         if connections.len() == REVERSE_CONNECTIONS_MAX {

@@ -51,7 +51,8 @@ async fn exchange(sent: &[u8], is_long_poll: LongPollPredicate) -> String {
         let http = HttpServer::new(&AcceptorLimits::new(""), is_long_poll);
         let _ = http.serve(&mut stream, &service, &CancellationToken::new()).await;
     };
-    let ((mut reader, mut writer), mut received) = (tokio::io::split(client), Vec::new());
+    let (mut reader, mut writer) = tokio::io::split(client);
+    let mut received = Vec::new();
     // The input also selects the size of the writes, and whether the client is faster than the handler.
     let pace: usize = sent.iter().copied().map(usize::from).sum();
     let send = async {

@@ -169,7 +169,8 @@ impl TlsCredentials {
         let _changing = self.0.changing.lock();
         let current = self.0.current.load();
         if material.own_certificate.is_none() && current.is_issued {
-            let (own_certificate, validity) = (current.own_certificate.clone(), current.validity);
+            let own_certificate = current.own_certificate.clone();
+            let validity = current.validity;
             material = CertificateMaterial { own_certificate, validity, is_issued: true, ..material };
         }
         let missing = match &material {
@@ -316,7 +317,8 @@ impl CertificateMaterial {
             (Some(cert), Some(key)) => Some((PemSource::read("cert_file", cert)?, PemSource::read("key_file", key)?)),
             _ => None,
         };
-        let (min_version, mut authorities) = (files.min_version, Vec::new());
+        let min_version = files.min_version;
+        let mut authorities = Vec::new();
         // Deduplicate: a Linux distribution's CA directory contains each CA three times, and every handshake iterates
         // over all.
         let mut seen = BTreeSet::new();
@@ -358,7 +360,8 @@ impl CertificateMaterial {
                 return Err(certificate.error(why));
             }
         }
-        let (own_certificate, validity) = (Some(Arc::new(own)), Some((from, until)));
+        let own_certificate = Some(Arc::new(own));
+        let validity = Some((from, until));
         Ok(Self { authorities, own_certificate, is_issued: false, validity, min_version })
     }
 

@@ -82,7 +82,8 @@ impl TlsCredentials {
     pub(crate) fn describe_unknown_host(&self, certificate: &[u8]) -> Option<String> {
         let rules = self.rules().filter(|rules| rules.host_role.is_some())?;
         let (names, _) = identity::host_names(certificate)?;
-        let (names, datacenter) = (names.join(", "), &rules.datacenter);
+        let names = names.join(", ");
+        let datacenter = &rules.datacenter;
         Some(match self.host_identity(certificate) {
             Some(_) => format!(
                 "it contains [{names}], which does not grant the server role when servers have certificates with a \

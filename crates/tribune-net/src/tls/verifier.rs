@@ -74,7 +74,8 @@ impl ClientAuth {
             Self::Node(datacenter) => ("server or client", datacenter),
             Self::Server(datacenter) => ("server", datacenter),
         };
-        let (wanted, domain) = (datacenter.as_ref().map_or("<dc>", DatacenterName::as_str), tls.domain());
+        let wanted = datacenter.as_ref().map_or("<dc>", DatacenterName::as_str);
+        let domain = tls.domain();
         let why = || {
             let remedy = format!(
                 "the DNS name <role>.{wanted}.{domain} among its subject alternative names (`tribune tls cert \

@@ -77,7 +77,8 @@ async fn a_flood_of_cancelled_requests_closes_the_connection() {
 
 /// Starts a request that ends when the returned set is dropped.
 fn start_request(client: &NodeClient, address: SocketAddr) -> JoinSet<bool> {
-    let (client, server) = (client.clone(), NodeEndpoint { address, datacenter: dc("dc1") });
+    let client = client.clone();
+    let server = NodeEndpoint { address, datacenter: dc("dc1") };
     let mut request = JoinSet::new();
     request.spawn(async move { ask(&client, &server, "/").await.is_ok() });
     request
@@ -87,7 +88,8 @@ fn start_request(client: &NodeClient, address: SocketAddr) -> JoinSet<bool> {
 async fn late_responses_to_cancelled_requests_leave_the_connection_open() {
     let exchange = async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (client, address) = (NodeClient::plain(), listener.local_addr().unwrap());
+        let client = NodeClient::plain();
+        let address = listener.local_addr().unwrap();
         let mut live = start_request(&client, address);
         let (mut socket, _) = listener.accept().await.unwrap();
         socket.set_nodelay(true).unwrap();

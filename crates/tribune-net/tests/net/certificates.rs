@@ -294,8 +294,8 @@ async fn a_certificate_is_of_no_use_without_its_key() {
     use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
     let ca = pki::ca();
     let node = Node::tls(&pki::server(&ca, "dc1"), ClientAuth::Server(None)).await;
-    let (stolen, other) =
-        (issued(&ca, CertificateHolder::Server, "dc1"), issued(&ca, CertificateHolder::Client, "dc1"));
+    let stolen = issued(&ca, CertificateHolder::Server, "dc1");
+    let other = issued(&ca, CertificateHolder::Client, "dc1");
     let of = |text: &str| CertificateDer::from_pem_slice(text.as_bytes()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let key = PrivateKeyDer::from_pem_slice(other.key.as_bytes()).unwrap();

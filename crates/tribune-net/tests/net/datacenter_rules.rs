@@ -26,8 +26,10 @@ fn of_dc1() -> ClientAuth {
 #[tokio::test]
 async fn servers_make_client_agents_of_those_who_have_no_certificate() {
     let ca = pki::ca();
-    let (first, second) = (issuing_server(&ca), issuing_server(&ca));
-    let (node, other) = (Node::tls(&first, of_dc1()).await, Node::tls(&second, of_dc1()).await);
+    let first = issuing_server(&ca);
+    let second = issuing_server(&ca);
+    let node = Node::tls(&first, of_dc1()).await;
+    let other = Node::tls(&second, of_dc1()).await;
     let agent = pki::from_pem(&ca.certificate, None).unwrap();
     agent.set_rules(DatacenterRules { awaits_certificate: true, ..rules() });
     let dialer = NodeClient::tls(agent.clone(), true);
@@ -49,10 +51,12 @@ async fn servers_make_client_agents_of_those_who_have_no_certificate() {
         let refused = ask(&dialer, &node.endpoint("dc1"), "/who").await.unwrap_err();
         assert!(refused.reason().contains("server-issued certificate (auto_encrypt)"), "{refused}");
     }
-    let (forged, key) = (pki::from_pem(&ca.certificate, None).unwrap(), AgentKey::generate().unwrap());
+    let forged = pki::from_pem(&ca.certificate, None).unwrap();
+    let key = AgentKey::generate().unwrap();
     forged.install_certificate(&key, agent.issue_certificate(&dc("dc1"), &key.public_key()).unwrap()).unwrap();
     assert!(ask(&NodeClient::tls(forged, true), &node.endpoint("dc1"), "/who").await.is_err());
-    let (elsewhere, key) = (pki::from_pem(&ca.certificate, None).unwrap(), AgentKey::generate().unwrap());
+    let elsewhere = pki::from_pem(&ca.certificate, None).unwrap();
+    let key = AgentKey::generate().unwrap();
     let chain = pki::server(&ca, "dc2").issue_certificate(&dc("dc1"), &key.public_key()).unwrap();
     elsewhere.install_certificate(&key, chain).unwrap();
     assert!(ask(&NodeClient::tls(elsewhere, true), &node.endpoint("dc1"), "/who").await.is_err());
@@ -100,7 +104,8 @@ async fn nobody_becomes_a_server_by_the_name_of_a_host_where_servers_have_certif
         tls.set_rules(DatacenterRules { host_role: Some(host_role), ..rules() });
         tls
     };
-    let (server, host) = (of("server.dc1.consul"), of("web7.example.com"));
+    let server = of("server.dc1.consul");
+    let host = of("web7.example.com");
     let node = Node::tls(&server, of_dc1()).await;
     let told = ask(&NodeClient::tls(host.clone(), true), &node.endpoint("dc1"), "/who").await;
     assert_eq!(told.unwrap(), "client dc1");
@@ -172,7 +177,8 @@ async fn no_certificate_outlives_that_of_the_server_that_gave_it() {
     let company = root(ca_params("company"));
     let own = Odd::named(&["server.dc1.consul"]).signed_by(&company);
     let server = pki::from_pem(&company.pem(), Some(&own)).unwrap();
-    let (agent, key) = (pki::from_pem(&company.pem(), None).unwrap(), AgentKey::generate().unwrap());
+    let agent = pki::from_pem(&company.pem(), None).unwrap();
+    let key = AgentKey::generate().unwrap();
     agent.install_certificate(&key, server.issue_certificate(&dc("dc1"), &key.public_key()).unwrap()).unwrap();
     assert_eq!(agent.expiry(), server.expiry());
 }

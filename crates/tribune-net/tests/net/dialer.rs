@@ -53,7 +53,8 @@ async fn many_requests_share_one_connection() {
     let dialer = NodeClient::plain();
     let mut asking = JoinSet::new();
     for _ in 0..200 {
-        let (dialer, to) = (dialer.clone(), fake.endpoint());
+        let dialer = dialer.clone();
+        let to = fake.endpoint();
         asking.spawn(async move { ask(&dialer, &to, "/").await.unwrap() });
     }
     eventually("a connection is dialled", || fake.accepted() > 0).await;
@@ -85,10 +86,12 @@ async fn an_impatient_caller_does_not_take_the_attempt_with_it() {
 #[tokio::test]
 async fn a_peer_that_dies_is_dialled_again_when_it_is_back() {
     let node = Node::apart().await;
-    let (dialer, to) = (NodeClient::plain(), node.endpoint("dc1"));
+    let dialer = NodeClient::plain();
+    let to = node.endpoint("dc1");
     ask(&dialer, &to, "/").await.unwrap();
     let asked = {
-        let (dialer, to) = (dialer.clone(), to.clone());
+        let dialer = dialer.clone();
+        let to = to.clone();
         tokio::spawn(async move { ask(&dialer, &to, "/wait/60000").await })
     };
     // On the same connection, so it is behind the other.
@@ -108,10 +111,12 @@ async fn a_peer_that_dies_is_dialled_again_when_it_is_back() {
 #[tokio::test]
 async fn a_peer_that_stops_in_order_loses_no_request() {
     let node = Node::apart().await;
-    let (dialer, to) = (NodeClient::plain(), node.endpoint("dc1"));
+    let dialer = NodeClient::plain();
+    let to = node.endpoint("dc1");
     ask(&dialer, &to, "/").await.unwrap();
     let slow = {
-        let (dialer, to) = (dialer.clone(), to.clone());
+        let dialer = dialer.clone();
+        let to = to.clone();
         tokio::spawn(async move { ask(&dialer, &to, "/wait/300").await })
     };
     tokio::task::yield_now().await;
@@ -147,7 +152,8 @@ async fn answers_that_do_not_come_or_do_not_end_are_told_apart() {
 #[tokio::test]
 async fn answers_are_collected_up_to_a_limit() {
     let node = Node::plain().await;
-    let (dialer, to) = (NodeClient::plain(), node.endpoint("dc1"));
+    let dialer = NodeClient::plain();
+    let to = node.endpoint("dc1");
     for (size, limit, is_taken) in [(0, 0, true), (1000, 1000, true), (1001, 1000, false), (5 << 20, 1000, false)] {
         let answer = dialer.send(&to, request(&format!("/big/{size}")), Instant::now() + PATIENCE).await;
         let body = collect_body(answer.unwrap().into_body(), limit, PATIENCE).await;
@@ -207,7 +213,8 @@ async fn connections_are_bounded() {
     }
     let mut busy = JoinSet::new();
     for node in &nodes[..2] {
-        let (asking, to) = (dialer.clone(), node.endpoint("dc1"));
+        let asking = dialer.clone();
+        let to = node.endpoint("dc1");
         busy.spawn(async move { ask(&asking, &to, "/wait/6000").await });
         // On the same connection, so it is behind the other.
         ask(&dialer, &node.endpoint("dc1"), "/wait/20").await.unwrap();

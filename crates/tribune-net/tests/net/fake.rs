@@ -60,7 +60,8 @@ impl Fake {
                 let (stream, _) = listener.accept().await.unwrap();
                 seen.accepted.fetch_add(1, SeqCst);
                 seen.open.fetch_add(1, SeqCst);
-                let (seen, is_frozen) = (Arc::clone(&seen), is_frozen.clone());
+                let seen = Arc::clone(&seen);
+                let is_frozen = is_frozen.clone();
                 let mut may_speak = may_speak.clone();
                 let script = scripts.pop_front();
                 serving.spawn(async move {

@@ -147,8 +147,8 @@ async fn versions_of_tls_are_kept_to() {
         ..TlsFiles::default()
     };
     let newest = TlsFiles { min_version: TlsVersion::V1_3, ..files.clone() };
-    let (both, newest) =
-        (TlsCredentials::load(&files, "consul").unwrap(), TlsCredentials::load(&newest, "consul.").unwrap());
+    let both = TlsCredentials::load(&files, "consul").unwrap();
+    let newest = TlsCredentials::load(&newest, "consul.").unwrap();
     let lenient = Node::tls(&both, ClientAuth::None).await;
     let strict = Node::tls(&newest, ClientAuth::None).await;
     for (node, version, is_taken) in [
@@ -287,7 +287,8 @@ async fn nodes_with_and_without_tls_reach_each_other_where_it_is_optional() {
     let ca = pki::ca();
     let tls = pki::server(&ca, "dc1");
     let acceptor = acceptor().await.with_optional_tls().with_tls(tls.clone(), ClientAuth::Optional).unwrap();
-    let (mixed, old) = (Node::start(acceptor), Node::plain().await);
+    let mixed = Node::start(acceptor);
+    let old = Node::plain().await;
     let secured = NodeClient::tls(tls.clone(), true);
     assert_eq!(ask(&NodeClient::plain(), &mixed.endpoint("dc1"), "/who").await.unwrap(), "nobody");
     assert_eq!(ask(&secured, &mixed.endpoint("dc1"), "/who").await.unwrap(), "server dc1");

@@ -77,7 +77,8 @@ async fn calls_at_once_do_not_wait_for_one_another() {
     let to = node.endpoint("dc1");
     let mut calls = JoinSet::new();
     calls.spawn({
-        let (dialer, to) = (dialer.clone(), to.clone());
+        let dialer = dialer.clone();
+        let to = to.clone();
         async move { call(&dialer, &to, "/wait/60000").await.map(drop) }
     });
     for _ in 0..20 {

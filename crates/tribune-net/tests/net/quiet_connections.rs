@@ -28,8 +28,10 @@ async fn wan_node() -> Node {
 
 #[tokio::test(start_paused = true)]
 async fn a_long_poll_is_pinged_every_two_minutes() {
-    let (client, node) = (wan_client(), wan_node().await);
-    let (to, begun) = (node.endpoint("dc2"), Instant::now());
+    let client = wan_client();
+    let node = wan_node().await;
+    let to = node.endpoint("dc2");
+    let begun = Instant::now();
     // A ping in either direction makes the client receive bytes.
     let mut arrivals = BTreeSet::new();
     let observe = async {
@@ -47,7 +49,8 @@ async fn a_long_poll_is_pinged_every_two_minutes() {
 
 #[tokio::test]
 async fn disconnect_aborts_requests_and_the_next_one_reconnects() {
-    let (client, node) = (wan_client(), wan_node().await);
+    let client = wan_client();
+    let node = wan_node().await;
     let to = node.endpoint("dc2");
     assert_eq!(client.last_heard(&to), None);
     let (pending, ()) = tokio::join!(ask(&client, &to, "/wait/60000"), async {
@@ -63,7 +66,8 @@ async fn disconnect_aborts_requests_and_the_next_one_reconnects() {
 async fn disconnect_cancels_only_an_old_connection_attempt() {
     let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let to = NodeEndpoint { address: mute.local_addr().unwrap(), datacenter: dc("dc2") };
-    let (client, begun) = (wan_client(), Instant::now());
+    let client = wan_client();
+    let begun = Instant::now();
     let (pending, ()) = tokio::join!(ask(&client, &to, "/"), async {
         sleep(STEP).await;
         client.disconnect(&to);

@@ -20,17 +20,21 @@ fn bundle(authorities: &[&CertificateAndKey]) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_ca_is_exchanged_under_load_without_a_dropped_request() {
-    let (old, new) = (pki::ca(), pki::ca());
+    let old = pki::ca();
+    let new = pki::ca();
     let ours = pki::from_pem(&old.certificate, Some(&issued(&old, CertificateHolder::Server, "dc1"))).unwrap();
     let theirs = pki::from_pem(&old.certificate, Some(&issued(&old, CertificateHolder::Server, "dc2"))).unwrap();
     let node = Node::tls(&ours, ClientAuth::Server(None)).await;
     let dialer = NodeClient::tls(theirs.clone(), true);
     let to = node.endpoint("dc1");
-    let (is_over, answered) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let is_over = Arc::new(AtomicBool::new(false));
+    let answered = Arc::new(AtomicUsize::new(0));
     let mut load = JoinSet::new();
     for worker in 0..8 {
-        let (dialer, to) = (dialer.clone(), to.clone());
-        let (is_over, answered) = (Arc::clone(&is_over), Arc::clone(&answered));
+        let dialer = dialer.clone();
+        let to = to.clone();
+        let is_over = Arc::clone(&is_over);
+        let answered = Arc::clone(&answered);
         load.spawn(async move {
             let path = if worker == 0 { "/wait/30" } else { "/who" };
             while !is_over.load(SeqCst) {
@@ -41,7 +45,8 @@ async fn a_ca_is_exchanged_under_load_without_a_dropped_request() {
         });
     }
     let long = {
-        let (dialer, to) = (dialer.clone(), to.clone());
+        let dialer = dialer.clone();
+        let to = to.clone();
         tokio::spawn(async move { ask(&dialer, &to, "/wait/1500").await })
     };
     let more = || {
@@ -51,7 +56,8 @@ async fn a_ca_is_exchanged_under_load_without_a_dropped_request() {
     };
     more().await;
     // First everyone believes both, then certificates change hands, then the old CA is forgotten.
-    let (both, new_only) = (bundle(&[&old, &new]), bundle(&[&new]));
+    let both = bundle(&[&old, &new]);
+    let new_only = bundle(&[&new]);
     let mut certificates =
         [issued(&old, CertificateHolder::Server, "dc1"), issued(&old, CertificateHolder::Server, "dc2")];
     let renewed = [issued(&new, CertificateHolder::Server, "dc1"), issued(&new, CertificateHolder::Server, "dc2")];
@@ -74,12 +80,14 @@ async fn a_ca_is_exchanged_under_load_without_a_dropped_request() {
 
 #[tokio::test]
 async fn who_is_not_believed_any_more_loses_the_connection_too() {
-    let (old, new) = (pki::ca(), pki::ca());
+    let old = pki::ca();
+    let new = pki::ca();
     let ours = pki::server(&old, "dc1");
     let node = Node::tls(&ours, ClientAuth::Server(None)).await;
     let both = bundle(&[&old, &new]);
     let theirs = pki::from_pem(&both, Some(&issued(&old, CertificateHolder::Server, "dc2"))).unwrap();
-    let (dialer, to) = (NodeClient::tls(theirs, true), node.endpoint("dc1"));
+    let dialer = NodeClient::tls(theirs, true);
+    let to = node.endpoint("dc1");
     assert_eq!(ask(&dialer, &to, "/who").await.unwrap(), "server dc2");
     pki::replace(&ours, &new.certificate, &issued(&new, CertificateHolder::Server, "dc1"));
     eventually("the connection is given up", || dialer.connection_count() == 0).await;
@@ -183,7 +191,8 @@ fn short_lived(name: &str) -> (TlsCredentials, TlsCredentials) {
 async fn who_was_dialled_gives_up_a_connection_whose_certificate_is_over() {
     let (theirs, ours) = short_lived("server.dc2.consul");
     let node = Node::tls(&ours, ClientAuth::Server(None)).await;
-    let (dialer, to) = (NodeClient::tls(theirs, true), node.endpoint("dc1"));
+    let dialer = NodeClient::tls(theirs, true);
+    let to = node.endpoint("dc1");
     assert_eq!(ask(&dialer, &to, "/who").await.unwrap(), "server dc2");
     eventually("the connection is given up", || dialer.connection_count() == 0).await;
     let error = ask(&dialer, &to, "/who").await.unwrap_err();
@@ -194,7 +203,8 @@ async fn who_was_dialled_gives_up_a_connection_whose_certificate_is_over() {
 async fn who_dialled_gives_up_a_connection_whose_certificate_is_over() {
     let (theirs, ours) = short_lived("server.dc1.consul");
     let node = Node::tls(&theirs, ClientAuth::None).await;
-    let (dialer, to) = (NodeClient::tls(ours, true), node.endpoint("dc1"));
+    let dialer = NodeClient::tls(ours, true);
+    let to = node.endpoint("dc1");
     assert_eq!(ask(&dialer, &to, "/").await.unwrap(), "hello");
     eventually("the connection is given up", || dialer.connection_count() == 0).await;
     let error = ask(&dialer, &to, "/").await.unwrap_err();

@@ -113,7 +113,8 @@ impl RemoteServers {
             begun: Instant::now(),
             with_wait: |request, _| request.clone(),
         };
-        let (balancer, candidates) = (self.balancer.clone(), self.candidates.clone());
+        let balancer = self.balancer.clone();
+        let candidates = self.candidates.clone();
         tokio::spawn(async move { balancer.send(&candidates, &request, WAN_SILENCE_MAX).await })
     }
 
@@ -163,7 +164,8 @@ async fn a_slow_response_is_not_silence() {
 #[tokio::test(start_paused = true)]
 async fn a_partition_costs_one_silence_limit_and_heals() {
     for (kind, is_warm) in cases() {
-        let (servers, begun) = (RemoteServers::new(3, is_warm).await, Instant::now());
+        let servers = RemoteServers::new(3, is_warm).await;
+        let begun = Instant::now();
         servers.stall(3, ms(20_000));
         let error = servers.send(kind, "/").await.unwrap().unwrap_err();
         let is_lost = is_warm && matches!(kind, RequestKind::Write | RequestKind::Watch(_));
@@ -183,7 +185,8 @@ async fn a_partition_costs_one_silence_limit_and_heals() {
 #[tokio::test(start_paused = true)]
 async fn one_dead_server_is_bypassed() {
     for kind in KINDS {
-        let (servers, begun) = (RemoteServers::new(3, false).await, Instant::now());
+        let servers = RemoteServers::new(3, false).await;
+        let begun = Instant::now();
         servers.stall(1, WAIT);
         assert!(servers.send(kind, "/").await.unwrap().is_ok(), "{kind:?}");
         assert!(begun.elapsed() < ms(500), "{kind:?}: {:?}", begun.elapsed());

@@ -78,7 +78,8 @@ impl ClusterAdmin {
     ) -> Result<(), ClusterAdminError> {
         self.raise_feature_level(&records).await?;
         let mark = self.prepare_mark(&records).await?;
-        let (offload, index) = (self.0.0.offload, self.0.state().index());
+        let offload = self.0.0.offload;
+        let index = self.0.state().index();
         let (id, pieces) =
             offload.run_blocking(move || prepare_restore(records, index)).await.map_err(preparation_error)??;
         let length: u64 = pieces.iter().map(|piece| piece.len() as u64).sum();

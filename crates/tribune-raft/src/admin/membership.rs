@@ -46,7 +46,8 @@ impl Replica {
 
     async fn add_learner(&self, server: &ServerInfo) -> Result<(), ClusterAdminError> {
         let status = self.replication_status()?;
-        let (id, node) = (consensus_id(&server.id), ServerNode::from(server));
+        let id = consensus_id(&server.id);
+        let node = ServerNode::from(server);
         let changes = match status.membership.get_node(&id) {
             Some(known) if *known == node => return Ok(()),
             Some(_) => MembershipChange::SetNodes(BTreeMap::from([(id, node)])),

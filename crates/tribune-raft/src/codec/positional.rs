@@ -159,7 +159,8 @@ mod tests {
         for change in changes {
             let mut registration = registration();
             change(registration.service.as_mut().unwrap(), &mut registration.checks[0]);
-            let (command, mut state) = (Command::from(registration), State::default());
+            let command = Command::from(registration);
+            let mut state = State::default();
             state.apply(Index(1), &command);
             assert_eq!(state.record_count(), 2);
             assert_eq!(decode(&encode(&Positional(&command)).unwrap()), Ok(command));

@@ -174,7 +174,8 @@ impl LogDatabase {
         let purged: Option<LogId> = read_mark::<LogIdRecord>(&marks, PURGED)?.map(Into::into);
         let status = read_mark::<LogStatus>(&marks, STATUS)?;
         let first = purged.map_or(0, |id| id.index + 1);
-        let (mut sizes, mut end) = (EntrySizes::default(), first);
+        let mut sizes = EntrySizes::default();
+        let mut end = first;
         for row in read.open_table(ENTRIES)?.iter()? {
             let (index, bytes) = row?;
             verify_row(index.value(), bytes.value())?;

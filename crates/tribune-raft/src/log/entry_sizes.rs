@@ -85,7 +85,8 @@ mod tests {
     #[test]
     fn what_is_too_much_is_found_from_either_end() {
         let sizes = sizes();
-        let (from, until) = (8, 6);
+        let from = 8;
+        let until = 6;
         assert_eq!((sizes.sum_bytes(0..100), sizes.sum_bytes(6..8), sizes.sum_bytes(from..until)), (150, 50, 0));
         for (upto, bytes_max, expected) in [(9, 150, 0), (9, 149, 5), (9, 90, 7), (9, 0, 9), (7, 50, 5), (100, 50, 8)] {
             assert_eq!(sizes.newest_over_budget(upto, bytes_max), expected, "{upto} {bytes_max}");

@@ -43,7 +43,8 @@ enum DeferredOperation {
 impl GuardedFile {
     /// Wraps a file, which stays unmodified until [`Self::accept`].
     pub(super) fn inspect(file: impl StorageBackend) -> Self {
-        let (file, deferred) = (Box::new(file), Mutex::new(Some(Vec::new())));
+        let file = Box::new(file);
+        let deferred = Mutex::new(Some(Vec::new()));
         Self(Arc::new(GuardedFileInner { file, deferred, waits_for_space: AtomicBool::new(false) }))
     }
 

@@ -103,7 +103,8 @@ impl Journal {
     /// Formats the file, which must hold nothing that is still needed. It accepts no record before the next generation.
     pub(super) fn create(file: GuardedFile, length: usize, stamp: LogStamp) -> Result<Self, io::Error> {
         file.set_len(length as u64)?;
-        let (header, end) = (JournalHeader { stamp, length }, length / SECTOR_BYTES);
+        let header = JournalHeader { stamp, length };
+        let end = length / SECTOR_BYTES;
         let journal = Self { file, header, end, unstored: JournalRecord::default() };
         journal.erase_records()?;
         Ok(journal)
@@ -204,7 +205,8 @@ fn scan_records(
         records.push(decode_record(&payload).map_err(|error| format!("the record at byte {offset}: {error}"))?);
         at += payload.len() / PAYLOAD_BYTES;
     };
-    let (unused, offset) = (sectors.get(at..).unwrap_or_default(), at * SECTOR_BYTES);
+    let unused = sectors.get(at..).unwrap_or_default();
+    let offset = at * SECTOR_BYTES;
     let mut written = unused.iter().flatten().filter(|sector| sector.record.generation == generation);
     // A record is written only after the previous one is durable, so none can follow an incomplete one.
     if written.clone().any(|sector| sector.record != last) {
@@ -315,7 +317,8 @@ mod tests {
 
     #[test]
     fn every_torn_write_is_discarded() {
-        let (before, after) = (journal_with(1).1.content(), journal_with(2).1.content());
+        let before = journal_with(1).1.content();
+        let after = journal_with(2).1.content();
         for written in 0..0b111 {
             let mut torn = before.clone();
             for sector in (0..3).filter(|sector| written >> sector & 1 == 1) {

@@ -64,7 +64,8 @@ impl LogGrowth {
 
     /// Whether a snapshot is due.
     pub(crate) fn is_exceeded(&self) -> bool {
-        let (budget, snapshot) = (self.budget(), self.0.snapshot.load(Ordering::Relaxed));
+        let budget = self.budget();
+        let snapshot = self.0.snapshot.load(Ordering::Relaxed);
         budget > 0 && self.written_bytes() >= snapshot.max(budget)
     }
 

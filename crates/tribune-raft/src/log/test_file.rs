@@ -52,7 +52,8 @@ impl StorageBackend for TestFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let (state, offset) = (self.0.lock(), offset as usize);
+        let state = self.0.lock();
+        let offset = offset as usize;
         out.copy_from_slice(state.content.get(offset..offset + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }

@@ -148,7 +148,8 @@ impl LogWriterLoop {
         let begun = Instant::now();
         let compacts = jobs.iter().any(|job| matches!(job, LogWriteJob::Compact));
         let rewrites = jobs.iter().any(|job| matches!(job, LogWriteJob::Rewrite(..)));
-        let (committed, purging) = (self.committed.take(), self.purging.take());
+        let committed = self.committed.take();
+        let purging = self.purging.take();
         if self.failure.reason().is_none() {
             // Compaction happens when space is short, so purge as much as possible.
             let purged_max = if compacts || rewrites { u64::MAX } else { PURGED_ENTRIES_MAX };

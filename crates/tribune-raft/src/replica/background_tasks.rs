@@ -52,14 +52,18 @@ pub(super) struct RaftBackgroundTasks(Mutex<Option<JoinHandle<()>>>);
 
 impl RaftBackgroundTasks {
     pub(super) fn spawn_tasks(&self, replica: &Replica) {
-        let (inner, growth) = (Arc::downgrade(&replica.0), replica.0.log.growth());
-        let (servers, applied_term) = (replica.0.raft.server_metrics(), replica.0.applied_term.clone());
+        let inner = Arc::downgrade(&replica.0);
+        let growth = replica.0.log.growth();
+        let servers = replica.0.raft.server_metrics();
+        let applied_term = replica.0.applied_term.clone();
         let elections = count_elections(servers, applied_term, replica.0.log.leads());
         let recovery = run_log_recovery(inner.clone(), replica.watch_log_recovery());
         let refills = serve_refill_requests(inner.clone(), replica.0.network.lost_logs.clone());
         *self.0.lock() = Some(tokio::spawn(async move {
-            let (readable, waits) = (wait_until_readable(inner.clone()), fail_waits_without_leader(inner.clone()));
-            let (maintenance, erasure) = (run_maintenance(inner.clone()), run_secret_erasure(inner.clone()));
+            let readable = wait_until_readable(inner.clone());
+            let waits = fail_waits_without_leader(inner.clone());
+            let maintenance = run_maintenance(inner.clone());
+            let erasure = run_secret_erasure(inner.clone());
             let rounds = async { tokio::join!(readable, maintenance, elections, waits, recovery, refills, erasure) };
             tokio::select! {
                 biased;
@@ -149,7 +153,8 @@ fn purge_upto(metrics: &RaftMetrics<TypeConfig>, sizes: &EntrySizes, trailing: u
 fn report_divergence(index: u64, decided: bool, odd: &[ServerInfo]) {
     metrics::counter!("raft.state.diverged").increment(odd.len() as u64);
     for server in odd {
-        let (name, id) = (&server.name, &server.id);
+        let name = &server.name;
+        let id = &server.id;
         match decided {
             true => tracing::error!(
                 %name, id, index,
@@ -179,7 +184,8 @@ impl Replica {
 
     /// Purges log entries that are no longer needed.
     async fn purge_log(&self) {
-        let (metrics, budget) = (self.0.metrics.borrow_watched().clone(), self.0.log.growth().budget());
+        let metrics = self.0.metrics.borrow_watched().clone();
+        let budget = self.0.log.growth().budget();
         let trailing = self.0.config.trailing_logs;
         let upto = self.0.log.with_sizes(|sizes| purge_upto(&metrics, sizes, trailing, budget));
         if let Some(upto) = upto {

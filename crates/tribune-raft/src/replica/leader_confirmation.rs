@@ -29,7 +29,8 @@ impl Replica {
             let others = leads_in_own_term(&metrics).then(|| last_heard_majority(&metrics))??;
             (VoteRecord::from(&metrics.vote), others)
         };
-        let (until, client) = (Instant::now() + self.0.config.heartbeat_interval, &self.0.client);
+        let until = Instant::now() + self.0.config.heartbeat_interval;
+        let client = &self.0.client;
         let asked = others.iter().map(|server| client.call(server, RaftMethod::CurrentVote, CurrentVoteCall, until));
         let (own, others) = future::join(self.current_vote(), future::join_all(asked)).await;
         let (own, committed) = own.ok()?;

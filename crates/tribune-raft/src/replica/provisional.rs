@@ -189,7 +189,8 @@ impl Replica {
     async fn start_provisional(&self) {
         let mut saved_ceiling = self.0.provisional.saved_ceiling.lock().await;
         let leader_contact = self.leader_status().last_contact.and_then(|ago| Instant::now().checked_sub(ago));
-        let (log, servers) = (self.state(), self.cluster().servers);
+        let log = self.state();
+        let servers = self.cluster().servers;
         let position = servers.iter().position(|it| it.server.id == self.0.config.server.id).unwrap_or_default();
         let used = log.index().max(*saved_ceiling);
         let Some(range) = ProvisionalRange::above(used, position, servers.len(), random_number()) else {

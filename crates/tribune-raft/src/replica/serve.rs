@@ -133,7 +133,8 @@ impl Replica {
         }
         // Once the identity names a cluster, an empty log counts as lost data. So the log must not be empty by then.
         self.save_log_status().await?;
-        let (identity, cluster) = (self.0.identity.clone(), cluster.to_owned());
+        let identity = self.0.identity.clone();
+        let cluster = cluster.to_owned();
         self.0.offload.run_blocking(move || identity.join_cluster(&cluster)).await?
     }
 

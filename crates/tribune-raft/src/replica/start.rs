@@ -82,8 +82,11 @@ impl Replica {
         let history = HistoryConfig { directory: history, ..config.history.clone() };
         let history = HistoryFeed::open(history, machine.published.clone(), offload).await.map_err(consensus_error)?;
         (machine.history, machine.leads) = (Some(history.clone()), log.leads());
-        let (published, watches, lapse) = (machine.published.clone(), machine.watches.clone(), machine.lapse.clone());
-        let (applied_term, applied) = (machine.applied_term.subscribe(), machine.applied_index.subscribe());
+        let published = machine.published.clone();
+        let watches = machine.watches.clone();
+        let lapse = machine.lapse.clone();
+        let applied_term = machine.applied_term.subscribe();
+        let applied = machine.applied_index.subscribe();
         let id = consensus_id(&config.server.id);
         let identity = Arc::new(ClusterIdentity::new(&config, notes));
         let client = RaftClient::new(&config, identity.clone());
@@ -245,7 +248,8 @@ impl ReplicaParts {
 }
 
 async fn open_storage(config: &Config) -> Result<ReplicaParts, ReplicaStartError> {
-    let (interval, offload) = (config.snapshot_interval, BlockingPool::Threads);
+    let interval = config.snapshot_interval;
+    let offload = BlockingPool::Threads;
     let path = match config.storage.clone() {
         ReplicaStorage::Directory(path) => path,
         ReplicaStorage::Memory => {
@@ -282,7 +286,9 @@ const SIMULATED_JOURNAL_BYTES: usize = 16 << 10;
 
 #[cfg(feature = "testing")]
 fn open_simulated(disk: &crate::simulation::SimulatedDisk, config: &Config) -> Result<ReplicaParts, ReplicaStartError> {
-    let (disk, offload, interval) = (disk.open(), BlockingPool::Inline, config.snapshot_interval);
+    let disk = disk.open();
+    let offload = BlockingPool::Inline;
+    let interval = config.snapshot_interval;
     let options = LogOptions { journal_bytes: SIMULATED_JOURNAL_BYTES, ..LogOptions::new(&config.server.id) };
     let log = LogDatabase::open_files(disk.log(), disk.journal(), options)
         .and_then(|disk| LogStore::open(disk, offload))
@@ -362,8 +368,10 @@ mod tests {
 
     #[tokio::test]
     async fn tables_that_fail_lose_nothing_that_the_journal_has_acknowledged() {
-        let (tables, journal) = (TestFile::default(), TestFile::default());
-        let (replica, anyone) = (start_on(open_log(&tables, &journal)).await, Authority::unrestricted());
+        let tables = TestFile::default();
+        let journal = TestFile::default();
+        let replica = start_on(open_log(&tables, &journal)).await;
+        let anyone = Authority::unrestricted();
         tables.fail_writes(Some(io::ErrorKind::Other));
         let mut acknowledged = 0;
         while replica.propose(&anyone, put(&format!("node-{acknowledged}"))).await.is_ok() {
@@ -380,7 +388,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_that_stops_between_joining_and_its_first_vote_starts_again() {
-        let (folder, name) = (tempfile::tempdir().unwrap(), NodeName::new("server").unwrap());
+        let folder = tempfile::tempdir().unwrap();
+        let name = NodeName::new("server").unwrap();
         let server = ServerInfo { id: "server".into(), name, address: ([127, 0, 0, 1], 8300).into() };
         let config = Config::new(ReplicaStorage::Directory(folder.path().into()), server);
         let replica = Replica::start(config.clone()).await.unwrap();
@@ -391,7 +400,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_vote_is_stored_without_free_disk_space() {
-        let (tables, journal) = (TestFile::default(), TestFile::default());
+        let tables = TestFile::default();
+        let journal = TestFile::default();
         let mut log = LogStore::open(open_log(&tables, &journal), BlockingPool::Threads).unwrap();
         log.save_vote(&Vote::new(1, 1)).await.unwrap();
         tables.fail_writes(Some(io::ErrorKind::StorageFull));
@@ -405,7 +415,8 @@ mod tests {
     #[tokio::test]
     async fn writes_resume_without_a_restart_when_a_full_disk_has_space_again() {
         let tables = TestFile::default();
-        let (replica, anyone) = (start_on(open_log(&tables, &TestFile::default())).await, Authority::unrestricted());
+        let replica = start_on(open_log(&tables, &TestFile::default())).await;
+        let anyone = Authority::unrestricted();
         tables.fail_writes(Some(io::ErrorKind::StorageFull));
         let overflow_journal = async {
             for number in 0..100 {

@@ -402,7 +402,8 @@ fn decode_snapshot(
 
 /// Decodes all records. Stops early if the receiver is dropped, which means that a record was invalid.
 fn decode_records(input: &mut impl Read, batches: SyncSender<Vec<SnapshotRecord>>) -> Result<(), SnapshotReadError> {
-    let (mut batch, mut buffer) = (Vec::with_capacity(BATCH_RECORDS), Vec::new());
+    let mut batch = Vec::with_capacity(BATCH_RECORDS);
+    let mut buffer = Vec::new();
     while let Some(record) = read_record(input, &mut buffer)? {
         batch.push(record);
         if batch.len() == BATCH_RECORDS {
@@ -446,7 +447,8 @@ fn verify_end(mut input: impl Read) -> Result<(), SnapshotReadError> {
 
 /// Verifies the trailing hash. The last bytes read are held back, because they may be the hash itself.
 fn verify_hash(mut input: impl Read) -> Result<(), SnapshotReadError> {
-    let (mut hasher, mut unhashed) = (Context::new(&SHA256), Vec::new());
+    let mut hasher = Context::new(&SHA256);
+    let mut unhashed = Vec::new();
     while input.by_ref().take(HASH_BYTES).read_to_end(&mut unhashed)? > 0 {
         let content = unhashed.len().saturating_sub(SHA256_OUTPUT_LEN);
         hasher.update(&unhashed[..content]);
@@ -524,7 +526,8 @@ mod tests {
     /// The null device accepts all writes but fails fsync, which reveals when fsync is called.
     #[test]
     fn a_snapshot_is_synced_while_it_is_written() {
-        let (directory, is_abandoned) = (tempfile::tempdir().unwrap(), &AtomicBool::new(false));
+        let directory = tempfile::tempdir().unwrap();
+        let is_abandoned = &AtomicBool::new(false);
         let file = File::options().write(true).open("/dev/null").unwrap();
         let mut file = SnapshotFile { file, directory: directory.path(), is_abandoned, unsynced_bytes: 0 };
         file.write_all(&vec![0; SYNC_BYTES as usize]).unwrap();

@@ -114,11 +114,14 @@ mod tests {
     /// Each step is a sender, which of the three parts of a snapshot it sends, and how many parts are there afterwards.
     async fn check(steps: &[(&str, usize, usize)]) {
         let whole = file::encode_chunks(&SnapshotMeta::default(), State::default().records()).unwrap().remove(0);
-        let (place, offload) = (SnapshotLocation::Nowhere, BlockingPool::Threads);
+        let place = SnapshotLocation::Nowhere;
+        let offload = BlockingPool::Threads;
         let store = Arc::new(SnapshotStore::new(place, offload, Duration::ZERO, LogGrowth::default(), None));
-        let (incoming, vote) = (IncomingSnapshot::default(), VoteRecord { term: 1, server: 1, committed: true });
+        let incoming = IncomingSnapshot::default();
+        let vote = VoteRecord { term: 1, server: 1, committed: true };
         for &(from, part, parts) in steps {
-            let (offset, last) = (part * PART_BYTES, part == 2);
+            let offset = part * PART_BYTES;
+            let last = part == 2;
             let bytes = whole.slice(offset..if last { whole.len() } else { offset + PART_BYTES });
             let piece = SnapshotChunkCall { vote, position: None, offset: offset as u64, bytes, last, total_bytes: 0 };
             match incoming.take_chunk(from, piece, &store) {

@@ -90,7 +90,8 @@ mod tests {
     #[test]
     fn the_file_and_the_state_give_the_same_bytes() {
         let directory = tempfile::tempdir().unwrap();
-        let (meta, state) = (SnapshotMeta::default(), State::default());
+        let meta = SnapshotMeta::default();
+        let state = State::default();
         file::write_snapshot(directory.path(), &meta, state.records(), &AtomicBool::new(false)).unwrap();
         let place = SnapshotLocation::Directory(directory.path().to_owned());
         let from_file = OutgoingSnapshot::open(&place, &meta, &state).unwrap();

@@ -34,7 +34,8 @@ pub(crate) type ReceptionOutcome = Result<Result<ReceivedSnapshot, SnapshotReadE
 impl SnapshotReception {
     pub(crate) fn begin(snapshots: Arc<SnapshotStore>) -> Self {
         let [decoded, hashed, written] = [(); 3].map(|()| mpsc::channel());
-        let (queues, chunks) = ([decoded.0, hashed.0, written.0], [decoded.1, hashed.1, written.1]);
+        let queues = [decoded.0, hashed.0, written.0];
+        let chunks = [decoded.1, hashed.1, written.1];
         let interest = Arc::new(());
         let offload = snapshots.offload;
         let receiving = receive(snapshots, chunks, Arc::downgrade(&interest));

@@ -65,7 +65,8 @@ mod tests {
 
     /// The pauses in milliseconds, each after the log has grown by so many bytes during so many milliseconds of work.
     fn pauses<const N: usize>(last_snapshot_bytes: u64, steps: [(u64, u64); N]) -> [u128; N] {
-        let (growth, directory) = (LogGrowth::default(), tempfile::tempdir().unwrap());
+        let growth = LogGrowth::default();
+        let directory = tempfile::tempdir().unwrap();
         growth.set_snapshot_bytes(last_snapshot_bytes);
         let mut pace = SnapshotPace::new(growth.clone(), directory.path());
         steps.map(|(written, worked)| {

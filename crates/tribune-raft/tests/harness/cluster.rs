@@ -40,7 +40,8 @@ impl Cluster {
     /// A network without servers.
     pub(crate) fn new(adjust: impl Fn(Config) -> Config + 'static) -> Self {
         seed_randomness(1);
-        let (network, adjust) = (SimulatedNetwork::new(1), Box::new(adjust));
+        let network = SimulatedNetwork::new(1);
+        let adjust = Box::new(adjust);
         Self { network, running: BTreeMap::new(), disks: BTreeMap::new(), adjust }
     }
 

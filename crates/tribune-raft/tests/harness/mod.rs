@@ -65,7 +65,8 @@ pub(crate) fn register_with_meta(number: u32, service: &str, text: &str) -> Comm
 }
 
 pub(crate) fn put_key(key: &str, value: impl Into<Vec<u8>>) -> Command {
-    let (key, value) = (KvKey::new(key).unwrap(), KvValue::from(value.into()));
+    let key = KvKey::new(key).unwrap();
+    let value = KvValue::from(value.into());
     let put = KvPut { key, value, flags: 0, mode: KvPutMode::Always };
     Command::Kv(Box::new(KvChange::Put(put)))
 }
@@ -81,7 +82,8 @@ pub(crate) fn session(id: SessionId, on: u32) -> Session {
 
 /// Creates a session with a time to live.
 pub(crate) fn create_session(id: u32, on: u32) -> Command {
-    let (ttl, ttl_text) = (Some(Duration::from_secs(10)), "10s".into());
+    let ttl = Some(Duration::from_secs(10));
+    let ttl_text = "10s".into();
     change_sessions(SessionChange::Create(Session { ttl, ttl_text, ..session(session_id(id), on) }))
 }
 

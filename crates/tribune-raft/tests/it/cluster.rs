@@ -43,7 +43,8 @@ async fn three_servers_elect_replicate_and_answer_everywhere() {
         assert!(contact.known_leader && contact.last_contact.unwrap() < Duration::from_secs(2));
         assert_eq!(cluster.get(server).cluster().servers.len(), 3);
     }
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let known = |server| {
         let view = cluster.get(server).cluster();
         view.servers.iter().filter(|one| one.last_log == Some(view.last_log)).count()
@@ -378,7 +379,8 @@ async fn a_leader_that_is_stopped_hands_over_first() {
 #[tokio::test(start_paused = true)]
 async fn what_a_leader_decides_is_written_in_its_own_term_or_never() {
     let cluster = Cluster::bootstrap(3).await;
-    let (old, new) = (cluster.leader().await, cluster.follower().await);
+    let old = cluster.leader().await;
+    let new = cluster.follower().await;
     let term = cluster.get(old).cluster().term;
     cluster.get(old).admin().transfer_leader(Some(&id(new))).await.unwrap();
     until("that another leads", || cluster.get(new).cluster().is_leader).await;
@@ -425,7 +427,8 @@ async fn all_servers_start_again_with_what_was_acknowledged() {
 #[tokio::test(start_paused = true)]
 async fn a_change_that_is_too_long_is_refused_and_the_others_go_on() {
     let cluster = Cluster::bootstrap(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     for number in [leader, follower] {
         let long = harness::put_key("long", vec![b'v'; tribune_raft::BODY_BYTES_MAX]);
         let refused = try_propose(cluster.get(number), long).await;

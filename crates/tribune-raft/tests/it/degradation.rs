@@ -99,7 +99,8 @@ async fn check_degradations(level: FeatureLevel) {
     let with_service = |check| Registration { service: Some(instance("web")), ..registration(check) };
     propose(&replica, with_service(check("alive", Passing)).into()).await;
     replica.set_common_features(replica.cluster().term, CommonFeatureLevel::of([("n1".into(), level)]));
-    let (own, other) = (token_for("node-1"), token_for("node-2"));
+    let own = token_for("node-1");
+    let other = token_for("node-2");
     let through_catalog_api = replica.propose(&own, registration(check("alive", Critical)).into()).await;
     assert!(through_catalog_api.is_err());
     for (token, registration, is_allowed) in [

@@ -89,7 +89,8 @@ fn info(number: usize) -> ServerInfo {
 impl Datacenter {
     async fn bootstrap() -> Self {
         seed_randomness(1);
-        let (disks, replicas) = (Vec::new(), Vec::new());
+        let disks = Vec::new();
+        let replicas = Vec::new();
         let mut datacenter =
             Self { network: SimulatedNetwork::new(1), disks, numbers: (0..SERVERS).collect(), replicas };
         for number in 0..SERVERS {
@@ -118,7 +119,8 @@ impl Datacenter {
 
     /// Stops a server and replaces it with one that has an empty disk, as the alarm advises.
     async fn replace(&mut self, position: usize) {
-        let (old, new) = (info(self.numbers[position]), self.disks.len());
+        let old = info(self.numbers[position]);
+        let new = self.disks.len();
         self.replicas[position].kill().await;
         self.network.disconnect_server(&old.id);
         self.disks.push(SimulatedDisk::new(new as u64));

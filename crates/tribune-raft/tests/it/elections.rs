@@ -50,7 +50,8 @@ impl ElectionCluster {
     async fn bootstrap(count: usize, seed: u64) -> Self {
         let network = SimulatedNetwork::new(seed);
         network.set_delay(DELAY);
-        let (mut replicas, mut times) = (Vec::new(), Default::default());
+        let mut replicas = Vec::new();
+        let mut times = Default::default();
         for number in 0..count {
             let transport = network.transport(&id(number));
             let storage = ReplicaStorage::Simulated(SimulatedDisk::new(seed * 10 + number as u64));
@@ -119,9 +120,11 @@ impl ElectionCluster {
 
     /// Waits for a stable new leader. `unnoticed` extends the timeout by the time that followers need to notice.
     async fn wait_until_replaced(&mut self, unnoticed: Duration) -> usize {
-        let (term, begun) = (self.term(), Instant::now());
+        let term = self.term();
+        let begun = Instant::now();
         let leader = timeout(self.silence_max * 20, self.leader_after(term)).await.expect("somebody leads");
-        let (took, terms) = (begun.elapsed(), self.term() - term);
+        let took = begun.elapsed();
+        let terms = self.term() - term;
         // Two rounds of votes, each written to disks, take less than the time between two signs of life. Candidates
         // that have split the votes wait again.
         let round = self.silence_max + self.heartbeat;
@@ -223,7 +226,8 @@ async fn a_follower_that_hears_nobody(servers: &mut ElectionCluster, leader: usi
 }
 
 async fn a_flapping_link(servers: &mut ElectionCluster, leader: usize) {
-    let (term, other) = (servers.term(), servers.others(leader)[0]);
+    let term = servers.term();
+    let other = servers.others(leader)[0];
     for _ in 0..FLAPS {
         servers.cut(&[leader], &[other]);
         servers.cut(&[other], &[leader]);

@@ -136,7 +136,8 @@ async fn scenario_of_a_handover() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         cluster.network.cut_one_way(&id(new), &id(old));
         cluster.network.cut_one_way(&id(third), &id(old));
-        let (admin, new_id) = (cluster.get(old).admin(), id(new));
+        let admin = cluster.get(old).admin();
+        let new_id = id(new);
         let handing_over = tokio::spawn(async move { admin.transfer_leader(Some(&new_id)).await });
         until("that the other leads", || cluster.get(new).cluster().is_leader).await;
         propose(cluster.get(new), register(round * 10 + 1, "web")).await;
@@ -199,7 +200,8 @@ async fn scenario_of_a_leader_that_never_was() {
         return;
     }
     let cluster = Cluster::bootstrap(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let term = cluster.get(leader).cluster().term;
     let keep = |term| harness::change_sessions(SessionChange::KeepLeases { term });
     assert_eq!(propose(cluster.get(leader), keep(term)).await, CommandOutcome::Applied);
@@ -222,7 +224,8 @@ async fn scenario_of_a_leader_that_applies_late() {
         return;
     }
     let cluster = Cluster::bootstrap(3).await;
-    let (leader, follower) = (cluster.get(cluster.leader().await), cluster.get(cluster.follower().await));
+    let leader = cluster.get(cluster.leader().await);
+    let follower = cluster.get(cluster.follower().await);
     propose(leader, register(1, "web")).await;
     leader.delay_applying(Duration::from_millis(200));
     let read_twice = async {

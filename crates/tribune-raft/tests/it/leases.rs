@@ -25,7 +25,8 @@ impl LeaderService for Echo {
 }
 
 fn acquire(session: u32) -> Command {
-    let (key, mode) = (KvKey::new("lock").unwrap(), KvPutMode::Acquire(session_id(session)));
+    let key = KvKey::new("lock").unwrap();
+    let mode = KvPutMode::Acquire(session_id(session));
     Command::Kv(Box::new(KvChange::Put(KvPut { key, value: KvValue::default(), flags: 0, mode })))
 }
 
@@ -69,7 +70,8 @@ async fn a_restarted_follower_helps_nobody_to_lead_within_the_lease() {
     let lease = cluster.config(1).election_timeout_min;
     // The candidate's attempts come at random times, so the restart is repeated at different moments.
     for round in 0..10 {
-        let (leader, restarted) = (cluster.leader().await, cluster.follower().await);
+        let leader = cluster.leader().await;
+        let restarted = cluster.follower().await;
         let candidate = 6 - leader - restarted;
         sleep(Duration::from_millis(300)).await;
         cluster.network.cut_link(&id(leader), &id(candidate));

@@ -33,7 +33,8 @@ async fn wait_for_stage(cluster: &Cluster, number: usize, wanted: LogRecoverySta
 
 /// Returns the leader and the two followers of three servers, once all have the first write.
 async fn roles(cluster: &Cluster) -> [usize; 3] {
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     propose(cluster.get(leader), register(WRITES, "web")).await;
     until("the write on all servers", || (1..=3).all(|number| holds(&cluster.get(number).state(), WRITES))).await;
     [leader, follower, 6 - leader - follower]
@@ -350,7 +351,8 @@ async fn a_learner_is_not_promoted_before_its_log_is_complete() {
 async fn a_wiped_voter_of_five_waits_for_a_dead_one_until_that_is_removed() {
     let mut cluster = Cluster::bootstrap(5).await;
     let leader = cluster.leader().await;
-    let (dead, wiped) = (leader % 5 + 1, (leader + 1) % 5 + 1);
+    let dead = leader % 5 + 1;
+    let wiped = (leader + 1) % 5 + 1;
     cluster.kill(dead).await;
     cluster.wipe(wiped).await;
     cluster.start(wiped).await;

@@ -74,7 +74,8 @@ async fn a_server_does_not_count_as_voter_before_its_vote_is_agreed_upon() {
     cluster.start(3).await;
     let leader = cluster.leader().await;
     let replica = cluster.get(leader).clone();
-    let (admin, new) = (replica.admin(), id(3));
+    let admin = replica.admin();
+    let new = id(3);
     eventually_ok(|| admin.add_learner(server(3))).await;
     until("that it has the log", || cluster.get(3).cluster().servers.len() == 3).await;
     cluster.network.drop_answers(RaftMethod::AppendEntries, u32::MAX);
@@ -142,8 +143,10 @@ async fn all_servers_are_replaced_under_writes() {
     let number = Arc::new(AtomicU32::new(0));
     let writers: Vec<_> = (0..3)
         .map(|_| {
-            let (go_on, acknowledged) = (go_on.clone(), acknowledged.clone());
-            let (target, number) = (target.clone(), number.clone());
+            let go_on = go_on.clone();
+            let acknowledged = acknowledged.clone();
+            let target = target.clone();
+            let number = number.clone();
             tokio::spawn(async move {
                 while go_on.load(Ordering::SeqCst) {
                     let write = number.fetch_add(1, Ordering::SeqCst);
@@ -160,7 +163,8 @@ async fn all_servers_are_replaced_under_writes() {
         let admin = replica.admin();
         let helper = cluster.get(if old == 3 { 4 } else { 3 }).admin();
         eventually_ok(|| helper.add_learner(server(new))).await;
-        let (new_id, old_id) = (id(new), id(old));
+        let new_id = id(new);
+        let old_id = id(old);
         eventually_ok(|| helper.promote_learner(&new_id)).await;
         *target.lock() = replica.clone();
         eventually_ok(|| admin.remove_server(&old_id)).await;
@@ -279,7 +283,8 @@ async fn a_restored_state_is_the_same_everywhere_and_no_index_falls() {
     let follower = cluster.follower().await;
     let watched = [service("web"), key("kept"), Topic::Session(harness::session_id(1))];
     let watchers = watched.map(|topic| {
-        let (replica, after) = (cluster.get(1).clone(), before.index_of(&topic));
+        let replica = cluster.get(1).clone();
+        let after = before.index_of(&topic);
         tokio::spawn(async move {
             let until = Instant::now() + crate::harness::cluster::TIMEOUT;
             let state = replica.changed(&topic, after, until).await;
@@ -479,7 +484,8 @@ impl LeaderService for Stalled {
 #[tokio::test(start_paused = true)]
 async fn a_request_that_waits_at_a_stopping_leader_moves_to_the_next_one() {
     let mut cluster = Cluster::bootstrap(3).await;
-    let (leader, stalled) = (cluster.leader().await, Arc::new(Stalled(Notify::new())));
+    let leader = cluster.leader().await;
+    let stalled = Arc::new(Stalled(Notify::new()));
     for number in cluster.numbers() {
         let service: Arc<dyn LeaderService> = if number == leader { stalled.clone() } else { Arc::new(Echo("")) };
         assert!(cluster.get(number).set_leader_service(service));

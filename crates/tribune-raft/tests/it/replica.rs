@@ -44,7 +44,8 @@ async fn acknowledged_proposals_survive_a_restart() {
 async fn an_index_that_was_never_given_is_not_waited_for() {
     let replica = start(&ReplicaStorage::Memory).await;
     propose(&replica, register(1, "web")).await;
-    let (asked, far) = (Instant::now(), Instant::now() + Duration::from_secs(600));
+    let asked = Instant::now();
+    let far = Instant::now() + Duration::from_secs(600);
     let state = replica.changed(&service("web"), Index(1_000_000), far).await;
     assert!(asked.elapsed() < Duration::from_secs(1));
     // With the index it gets instead it waits, as others do.
@@ -84,7 +85,8 @@ async fn a_snapshot_and_the_rest_of_the_log_give_the_same_state() {
 async fn proposing_the_same_again_moves_nothing() {
     let replica = start(&ReplicaStorage::Memory).await;
     propose(&replica, register(1, "web")).await;
-    let (state, cluster) = (replica.state(), replica.cluster());
+    let state = replica.state();
+    let cluster = replica.cluster();
     for _ in 0..10 {
         assert_eq!(propose(&replica, register(1, "web")).await, CommandOutcome::Unchanged);
     }
@@ -125,7 +127,8 @@ async fn thousands_of_waiters_are_woken_by_their_own_topic_only() {
     let far = Instant::now() + Duration::from_secs(60);
     let waiters: Vec<_> = (0..WAITERS)
         .map(|_| {
-            let (replica, woken) = (replica.clone(), woken.clone());
+            let replica = replica.clone();
+            let woken = woken.clone();
             tokio::spawn(async move {
                 let state = replica.changed(&service("web"), after, far).await;
                 woken.fetch_add(1, Ordering::Relaxed);
@@ -151,7 +154,8 @@ async fn a_watcher_misses_no_last_change_and_never_wakes_without_one() {
     let last = service("last");
     let watchers: Vec<_> = (0..50)
         .map(|_| {
-            let (replica, last) = (replica.clone(), last.clone());
+            let replica = replica.clone();
+            let last = last.clone();
             tokio::spawn(async move {
                 let mut seen = Index(0);
                 while replica.state().index_of(&last) == Index(0) {

@@ -16,7 +16,8 @@ const LONG: Duration = Duration::from_secs(20);
 
 /// Waits for a new node. Returns whether node 1 exists afterwards, and how long the wait took.
 async fn wait(replica: Replica, consistency: ReadConsistency, time: Duration) -> (Result<bool, Error>, Duration) {
-    let (begun, seen) = (Instant::now(), replica.state().index());
+    let begun = Instant::now();
+    let seen = replica.state().index();
     let changed = replica.changed(&Topic::Nodes, seen, begun + time);
     let state = replica.read_after_wait(consistency, begun + time, changed).await;
     (state.map(|state| holds(&state, 1)), begun.elapsed())
@@ -50,7 +51,8 @@ async fn an_isolated_server_fails_all_waits_but_stale_ones() {
 #[tokio::test(start_paused = true)]
 async fn an_election_fails_no_wait() {
     let mut cluster = Cluster::bootstrap(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let replica = cluster.get(follower).clone();
     let waits = [Default, Consistent].map(|consistency| tokio::spawn(wait(replica.clone(), consistency, LONG)));
     cluster.kill(leader).await;

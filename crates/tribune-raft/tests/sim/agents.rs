@@ -212,7 +212,8 @@ impl Agents {
 
 impl Agent {
     fn check_listed(&self, state: &State) -> Result<(), Violation> {
-        let (authority, list) = (Authority::unrestricted(), self.local.snapshot());
+        let authority = Authority::unrestricted();
+        let list = self.local.snapshot();
         let node = state.view(&authority).node(self.node.as_str());
         let services: Vec<&ServiceInstance> = list.services().map(|service| &service.instance).collect();
         let shown: Vec<&ServiceInstance> =
@@ -233,7 +234,8 @@ pub(crate) async fn run_programs(simulation: Rc<Simulation>, agent: LocalAgent, 
     while !simulation.are_faults_over() {
         tokio::time::sleep(Duration::from_millis(rng.random_range(1..500))).await;
         let number = rng.random_range(0..SERVICES);
-        let (id, check) = (format!("s{number}"), CheckId::new(format!("c{number}")).unwrap());
+        let id = format!("s{number}");
+        let check = CheckId::new(format!("c{number}")).unwrap();
         // Not every service is there to be taken away or to say something.
         match rng.random_range(0..10) {
             0..4 => {

@@ -38,7 +38,8 @@ fn any(rng: &mut StdRng) -> usize {
 
 fn cut_links(simulation: &Simulation, rng: &mut StdRng) {
     for _ in 0..rng.random_range(1..4) {
-        let (from, to) = (id(any(rng)), id(any(rng)));
+        let from = id(any(rng));
+        let to = id(any(rng));
         if rng.random() {
             simulation.note(&format!("cut {from} -> {to}"));
             simulation.network.cut_one_way(&from, &to);
@@ -82,7 +83,9 @@ async fn restart_some(simulation: &Simulation, rng: &mut StdRng) {
 
 /// Requests a membership change from any server. A rejection is acceptable.
 async fn change_members(simulation: &Rc<Simulation>, rng: &mut StdRng) {
-    let (asked, whom, step) = (any(rng), any(rng), rng.random_range(0..6));
+    let asked = any(rng);
+    let whom = any(rng);
+    let step = rng.random_range(0..6);
     let Some(replica) = simulation.server(asked) else { return };
     let admin = replica.admin();
     let target = id(whom);

@@ -106,7 +106,9 @@ pub(crate) async fn run_server(simulation: Rc<Simulation>, server: usize) {
 }
 
 async fn watch(simulation: &Simulation, server: usize, replica: &Replica) {
-    let (catalog, topic, all) = (replica.discovery(), topic(), Authority::Unrestricted);
+    let catalog = replica.discovery();
+    let topic = topic();
+    let all = Authority::Unrestricted;
     while catalog.cached(&topic, &all).is_none() {
         // It has lost its disk, or was no voter.
         simulation.discovery.borrow_mut().seen.remove(&server);
@@ -132,7 +134,8 @@ pub(crate) async fn check_ended(simulation: &Simulation, servers: &[usize], dead
         let replica = simulation.server(*server).unwrap();
         let seen = || simulation.discovery.borrow().seen.get(server).copied();
         while replica.provisional_status().is_some() || seen() != Some(replica.state().index_of(&topic())) {
-            let (status, seen) = (replica.provisional_status(), seen());
+            let status = replica.provisional_status();
+            let seen = seen();
             assert!(Instant::now() < deadline, "BROKEN: server {server} has {status:?}, and its watcher {seen:?}");
             sleep(RETRY_PAUSE).await;
         }

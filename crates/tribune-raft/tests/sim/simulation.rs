@@ -445,7 +445,8 @@ async fn check_progress(simulation: &Rc<Simulation>) {
 /// Checks that the chain grows again and that every contender gets the lock.
 async fn check_turns(simulation: &Rc<Simulation>, deadline: Instant) {
     let mut rng = StdRng::seed_from_u64(0);
-    let (mut grows, mut turns) = (false, false);
+    let mut grows = false;
+    let mut turns = false;
     while !grows || !turns {
         assert!(Instant::now() < deadline, "BROKEN: the chain grows: {grows}; the lock is had: {turns}");
         if let Some((number, replica)) = simulation.choose_server(&mut rng) {

@@ -35,7 +35,8 @@ pub(crate) struct WatcherOracle {
 impl WatcherOracle {
     /// Invariant: an index never decreases on a server, and changes exactly when the result does or it is shifted.
     fn record_answer(&mut self, server: usize, topic: &Topic, state: &State) -> Result<(), Violation> {
-        let (index, size) = (state.index_of(topic), size(state, topic));
+        let index = state.index_of(topic);
+        let size = size(state, topic);
         let before = self.seen.insert((server, topic.clone()), index).unwrap_or_default();
         if index < before {
             return Err(format!("BROKEN: {topic:?} fell from {before} to {index} on server {server}"));
@@ -93,7 +94,8 @@ async fn follow(simulation: &Simulation, server: usize, replica: &Replica, topic
     let mut state = replica.state();
     loop {
         simulation.expect(simulation.watchers.borrow_mut().record_answer(server, &topic, &state));
-        let (seen, until) = (state.index_of(&topic), Instant::now() + WAIT);
+        let seen = state.index_of(&topic);
+        let until = Instant::now() + WAIT;
         state = replica.changed(&topic, seen, until).await;
         let index = state.index_of(&topic);
         simulation.note(&format!("{topic:?} is at {index} on {server}"));
@@ -131,7 +133,8 @@ pub(crate) async fn check_told(simulation: &Simulation, servers: &[usize], deadl
         let newest = || simulation.server(server).unwrap().state().index_of(&topic);
         let seen = || simulation.watchers.borrow().seen.get(&(server, topic.clone())).copied();
         while seen() != Some(newest()) {
-            let (seen, newest) = (seen(), newest());
+            let seen = seen();
+            let newest = newest();
             assert!(
                 Instant::now() < deadline,
                 "BROKEN: the watcher of {topic:?} on {server} has seen {seen:?}, not {newest}"

@@ -164,7 +164,9 @@ impl ForwardCache {
             Some(old) => ForwardCacheEntry { answer, confirmed_at: now, bytes, ..old },
             None => {
                 self.uses += 1;
-                let (is_live, has_refresher, use_number) = (false, false, self.uses);
+                let is_live = false;
+                let has_refresher = false;
+                let use_number = self.uses;
                 ForwardCacheEntry {
                     answer,
                     confirmed_at: now,
@@ -259,7 +261,8 @@ mod tests {
 
     #[test]
     fn an_answer_is_given_within_what_the_client_accepts() {
-        let (start, mut cache) = (Instant::now(), ForwardCache::new(1 << 20));
+        let start = Instant::now();
+        let mut cache = ForwardCache::new(1 << 20);
         cache.insert(&"k".into(), answer("a"), start);
         let mut age = |header: &str, seconds: u64| {
             let found = cache.get_fresh("k", &control(header), start + secs(seconds), None);
@@ -277,7 +280,8 @@ mod tests {
 
     #[test]
     fn without_a_newer_answer_the_last_one_goes_to_those_who_allow_it() {
-        let (start, mut cache) = (Instant::now(), ForwardCache::new(1 << 20));
+        let start = Instant::now();
+        let mut cache = ForwardCache::new(1 << 20);
         cache.insert(&"k".into(), answer("a"), start);
         let mut age = |header: &str, seconds: u64| {
             let now = start + secs(seconds);
@@ -295,7 +299,8 @@ mod tests {
 
     #[test]
     fn an_answer_that_came_old_is_as_old_as_that_and_does_not_replace_a_younger_one() {
-        let (start, mut cache) = (Instant::now(), ForwardCache::new(1 << 20));
+        let start = Instant::now();
+        let mut cache = ForwardCache::new(1 << 20);
         let aged = |body, seconds| Arc::new(ForwardedResponse { age: secs(seconds), ..(*answer(body)).clone() });
         cache.insert(&"k".into(), aged("old", 30), start);
         let found = |cache: &mut ForwardCache, seconds| {
@@ -311,7 +316,8 @@ mod tests {
 
     #[test]
     fn an_entry_that_is_kept_fresh_is_as_old_as_the_last_sign_of_life() {
-        let (start, mut cache) = (Instant::now(), ForwardCache::new(1 << 20));
+        let start = Instant::now();
+        let mut cache = ForwardCache::new(1 << 20);
         cache.insert(&"k".into(), answer("a"), start);
         assert!(cache.claim_refresh("k"));
         assert!(!cache.claim_refresh("k"), "one task is enough");
@@ -328,7 +334,8 @@ mod tests {
 
     #[test]
     fn what_is_unused_for_longest_goes_first() {
-        let (now, mut cache) = (Instant::now(), ForwardCache::new(3 * ENTRY_BYTES + 100));
+        let now = Instant::now();
+        let mut cache = ForwardCache::new(3 * ENTRY_BYTES + 100);
         for key in ["a", "b", "c"] {
             cache.insert(&key.into(), answer("x"), now);
         }
@@ -346,7 +353,8 @@ mod tests {
 
     #[test]
     fn to_be_kept_fresh_is_no_use() {
-        let (now, mut cache) = (Instant::now(), ForwardCache::new(3 * ENTRY_BYTES + 100));
+        let now = Instant::now();
+        let mut cache = ForwardCache::new(3 * ENTRY_BYTES + 100);
         for key in ["unused", "used", "late"] {
             cache.insert(&key.into(), answer("x"), now);
         }
@@ -361,7 +369,8 @@ mod tests {
 
     #[test]
     fn care_ends_when_an_entry_is_not_used() {
-        let (start, mut cache) = (Instant::now(), ForwardCache::new(1 << 20));
+        let start = Instant::now();
+        let mut cache = ForwardCache::new(1 << 20);
         cache.insert(&"k".into(), answer("a"), start);
         assert!(cache.claim_refresh("k"));
         assert_eq!(cache.next_index("k", secs(60), start + secs(60)), Some(7));

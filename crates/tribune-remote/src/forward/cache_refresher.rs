@@ -52,7 +52,8 @@ impl CacheRefresher {
         cache: Arc<Mutex<ForwardCache>>,
         config: &ForwardingConfig,
     ) -> Self {
-        let (entries_max, idle_max) = (config.refreshed_max, config.idle_max);
+        let entries_max = config.refreshed_max;
+        let idle_max = config.idle_max;
         Self { transport, cache, tasks: Mutex::default(), entries_max, idle_max }
     }
 

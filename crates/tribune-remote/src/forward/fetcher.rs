@@ -291,7 +291,8 @@ impl ResponseFetcher {
 
     /// Returns the cached response that the client accepts if no server responds.
     fn fallback(&self, datacenter: &DatacenterName, key: &str, control: &CacheControl) -> Option<AgedResponse> {
-        let (last_contact, age_max) = (self.transport.last_contact(datacenter), self.config.stale_max);
+        let last_contact = self.transport.last_contact(datacenter);
+        let age_max = self.config.stale_max;
         self.cache.lock().get_stale(key, control, age_max, Instant::now(), last_contact)
     }
 
@@ -314,8 +315,10 @@ impl ResponseFetcher {
         let has_fallback = is_kept && self.fallback(datacenter, &key, &question.stale_limits).is_some();
         let hold = if has_fallback { HoldPolicy::Never } else { forwarded.hold };
         let forwarded = ForwardedRequest { hold, ..forwarded.clone() };
-        let (transport, datacenter) = (self.transport.clone(), datacenter.clone());
-        let (room, fresh) = (self.memory_permits.clone(), accepts.map(|control| self.fresh_within(control)));
+        let transport = self.transport.clone();
+        let datacenter = datacenter.clone();
+        let room = self.memory_permits.clone();
+        let fresh = accepts.map(|control| self.fresh_within(control));
         // Blocking queries are shared only if they wait on the same index.
         let flight_key: Arc<str> = match forwarded.kind {
             RequestKind::Wait(_) | RequestKind::Watch(_) => format!("{key}\n{}", forwarded.query.as_str()).into(),

@@ -133,7 +133,8 @@ impl ForwardedRequest {
 
     /// Creates an internal call to another node.
     pub(crate) fn node_call(call: NodeCall, body: Bytes, kind: RequestKind) -> Self {
-        let (target, query) = (RequestTarget::Call(call), ForwardedQuery::default());
+        let target = RequestTarget::Call(call);
+        let query = ForwardedQuery::default();
         Self {
             method: Method::POST,
             target,
@@ -284,7 +285,8 @@ impl ForwardedRequest {
 
     /// Builds the request for a balancer.
     pub(crate) fn to_balanced(&self) -> Result<BalancedRequest, ForwardError> {
-        let (request, answer_timeout) = (self.to_request()?, self.answer_timeout());
+        let request = self.to_request()?;
+        let answer_timeout = self.answer_timeout();
         Ok(BalancedRequest { request, kind: self.kind, answer_timeout, begun: Instant::now(), with_wait })
     }
 }
@@ -424,7 +426,8 @@ mod tests {
     }
 
     fn origin(settings: EntrySettings) -> Arc<OriginAgent> {
-        let (node, datacenter) = (NodeName::new("agent").unwrap(), DatacenterName::new("dc1").unwrap());
+        let node = NodeName::new("agent").unwrap();
+        let datacenter = DatacenterName::new("dc1").unwrap();
         Arc::new(OriginAgent { node, datacenter, settings, writer: None })
     }
 

@@ -94,7 +94,8 @@ impl Forwarder {
         question: &AclCopyRequest,
         authority: &Authority,
     ) -> Result<AclUpdate, CallError> {
-        let (transport, kind) = (self.datacenter_transport(), question.kind());
+        let transport = self.datacenter_transport();
+        let kind = question.kind();
         let called = call_server(&*transport, primary, NodeCall::AclCopy, question, kind, authority).await?;
         let (answer, _): (Result<AclUpdate, CallErrorMessage>, _) = called;
         answer.map_err(CallError::from)
@@ -140,7 +141,8 @@ impl RpcService {
         forwarded: &ForwardedRequest,
         question: &AclCopyRequest,
     ) -> Result<Result<Arc<State>, CallError>, ForwardError> {
-        let (topic, everything) = (Topic::Acl, Authority::unrestricted());
+        let topic = Topic::Acl;
+        let everything = Authority::unrestricted();
         let mut read = self.catalog.read(&topic, ReadConsistency::Default, &everything).await;
         let mut may_wait = question.may_wait();
         // Runs twice if the call waits, so that the caller is authorized again afterwards.
@@ -167,7 +169,8 @@ impl RpcService {
     }
 
     fn check_serves_replication(&self, state: &State) -> Result<(), ForwardError> {
-        let (own, primary) = (&self.own, state.federation().primary(&self.configured_primary));
+        let own = &self.own;
+        let primary = state.federation().primary(&self.configured_primary);
         if primary != own {
             let text =
                 format!("datacenter {own} replicates ACLs from {primary}: set primary_datacenter to that datacenter");
@@ -185,7 +188,8 @@ impl RpcService {
 }
 
 fn compare(question: &AclCopyRequest, state: &State) -> AclUpdate {
-    let (index, acl) = (state.index_of(&Topic::Acl), state.acl());
+    let index = state.index_of(&Topic::Acl);
+    let acl = state.acl();
     let origin = state.federation().acl_origin().cloned();
     if index == question.known || question.first == NO_BUCKET {
         return AclUpdate { index, next: None, origin, differing: Vec::new() };

@@ -170,7 +170,8 @@ impl RpcService {
     fn feed_view(&self, request: &FeedRequest, caller: &RemoteCaller) -> Result<FeedView, FeedResponse> {
         let state = self.discovery.cached(&Topic::Catalog, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
         let log = self.catalog.cached(&Topic::Acl, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
-        let (is_leaderless, ceiling) = (!self.has_leader() || state.is_provisional(), state.provisional_ceiling());
+        let is_leaderless = !self.has_leader() || state.is_provisional();
+        let ceiling = state.provisional_ceiling();
         let log_id = self.forwarder.as_ref().and_then(|it| it.topology().log_id());
         let lineage = (log_id, ceiling.unwrap_or(state.restored().at));
         let is_behind = |known: &FeedCursor| match known.lineage == lineage {
@@ -242,13 +243,15 @@ impl FeedView {
 
     fn into_changes(self, request: &FeedRequest, held: Duration) -> Result<FeedChanges, ForwardError> {
         let changes = self.summaries_after(request.cursor.as_ref());
-        let (is_full, known) = (changes.is_none(), request.cursor.as_ref().map_or(Index(0), |known| known.index));
+        let is_full = changes.is_none();
+        let known = request.cursor.as_ref().map_or(Index(0), |known| known.index);
         let all = || self.state.summaries_after(Index(0), |service| self.is_visible(service));
         let mut summaries = changes.or_else(all).unwrap_or_default();
         // Blocking queries must see a change of the exports.
         let exports = self.cursor.exports.unwrap_or_default();
         summaries.changed.iter_mut().for_each(|summary| summary.index = summary.index.max(exports));
-        let (mut slices, mut bytes) = (Vec::new(), 0);
+        let mut slices = Vec::new();
+        let mut bytes = 0;
         for (topic, known) in request.wanted.iter().take(WANTED_SLICES_MAX) {
             let (slice, size) = self.slice(topic, if is_full { Index(0) } else { *known })?;
             slices.push((topic.clone(), slice));
@@ -281,7 +284,8 @@ impl FeedView {
             Topic::Nodes => self.state.node_records_after(known, None),
             _ => NodeRecords::new(),
         };
-        let (mut encoded, mut bytes) = (Vec::with_capacity(nodes.len()), 0);
+        let mut encoded = Vec::with_capacity(nodes.len());
+        let mut bytes = 0;
         for (name, records) in nodes {
             let records = records.as_ref().map(encode_message).transpose()?;
             bytes += name.as_str().len() + records.as_ref().map_or(0, Bytes::len);

@@ -49,7 +49,8 @@ impl RemoteProvisionalCatalog {
         request: ProvisionalRequest,
         authority: &Authority,
     ) -> Result<T, CallError> {
-        let (datacenter, call) = (&self.server.datacenter, NodeCall::Provisional);
+        let datacenter = &self.server.datacenter;
+        let call = NodeCall::Provisional;
         let called = call_server(self, datacenter, call, &request, RequestKind::Write, authority).await?;
         let (response, _): (Result<T, CallErrorMessage>, _) = called;
         Ok(response?)

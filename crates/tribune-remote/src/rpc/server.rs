@@ -59,7 +59,8 @@ impl RpcService {
         forwarder: Option<Forwarder>,
     ) -> Self {
         let executor = PreparedQueryExecutor::new(own.clone(), catalog.clone());
-        let (configured_primary, shared_slices) = (own.clone(), Arc::default());
+        let configured_primary = own.clone();
+        let shared_slices = Arc::default();
         Self {
             own,
             configured_primary,

@@ -56,7 +56,8 @@ impl RpcService {
                 result_response(Ok(SliceResponse { index: Index(0), records }))
             }
             None => {
-                let (view, known) = (read.state.view(&read.authority), request.index);
+                let view = read.state.view(&read.authority);
+                let known = request.index;
                 let is_behind = !request.fresh
                     && !read.state.has_reached(known)
                     && slice_topics(&request, view).visible_index(view) < known;
@@ -71,7 +72,8 @@ impl RpcService {
 
     /// Returns the state to take a slice from, and the caller's rights as of that state.
     async fn read_slice(&self, request: &SliceRequest, caller: Authority) -> Result<WatchOutcome, AuthorizeError> {
-        let (catalog, authorizer) = (&*self.discovery, &*self.authorizer);
+        let catalog = &*self.discovery;
+        let authorizer = &*self.authorizer;
         let (state, consistency) = match request.fresh {
             true => (catalog.read(&request.topic, ReadConsistency::Default, &caller).await?, ReadConsistency::Default),
             false => (catalog.cached(&request.topic, &caller).ok_or_else(leaderless_error)?, ReadConsistency::Stale),
@@ -94,9 +96,11 @@ impl RpcService {
         let WatchOutcome { state, authority } = read;
         let is_long = state.estimated_bytes(&request.topic, SHARED_SLICE_BYTES_MIN) >= SHARED_SLICE_BYTES_MIN;
         let shared = is_long.then(|| {
-            let (state_index, rights_index) = (state.index(), authority.rights_index(&state));
-            let (authority, topic, with_failover_group) =
-                (authority.clone(), request.topic.clone(), request.with_failover_group);
+            let state_index = state.index();
+            let rights_index = authority.rights_index(&state);
+            let authority = authority.clone();
+            let topic = request.topic.clone();
+            let with_failover_group = request.with_failover_group;
             self.shared_slices.cell(SharedSliceKey { authority, topic, with_failover_group, state_index, rights_index })
         });
         let response = move || {

@@ -141,7 +141,8 @@ impl ServerTokens {
     }
 
     async fn ask(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Authority, AuthorizeError> {
-        let (bearer, asked) = (Authority::Bearer(secret.clone()), Instant::now());
+        let bearer = Authority::Bearer(secret.clone());
+        let asked = Instant::now();
         let body = encode_message(&()).map_err(CallError::from)?;
         let call = ForwardedRequest::node_call(NodeCall::Authorize, body, RequestKind::Read).on_authority_of(&bearer);
         let answer = send_call(&*self.transport, &self.transport.own, ForwardedRequest { hold, ..call }).await;
@@ -171,7 +172,8 @@ impl UplinkAuthorizer {
     }
 
     pub(crate) fn new(transport: Arc<ServerTransport>, config: UplinkAuthorizerConfig) -> Self {
-        let (known, next_version) = (Cache::new(TOKENS_MAX), AtomicU64::new(1));
+        let known = Cache::new(TOKENS_MAX);
+        let next_version = AtomicU64::new(1);
         let servers = Arc::new(ServerTokens { transport, known, leaderless_since: Mutex::default(), next_version });
         Self {
             servers,
@@ -229,7 +231,8 @@ impl UplinkAuthorizer {
             Some(current) => Op::Put(KnownAuthority { attempted: Instant::now(), ..current.into_value() }),
             None => Op::Nop,
         });
-        let (servers, secret) = (Arc::clone(&self.servers), secret.clone());
+        let servers = Arc::clone(&self.servers);
+        let secret = secret.clone();
         refreshes.spawn(async move {
             // If this fails, the first request after another `token_ttl` retries.
             let _ = servers.ask(&secret, HoldPolicy::WhilePaused).await;

@@ -77,7 +77,8 @@ mod tests {
 
     #[test]
     fn a_full_tally_keeps_counting_known_clients() {
-        let (tally, own) = (ClientTally::default(), IpAddr::from([10, 0, 0, 1]));
+        let tally = ClientTally::default();
+        let own = IpAddr::from([10, 0, 0, 1]);
         let client = |number: usize, address: &str| ReportedClient {
             service: FoldedName::new(&number.to_string()),
             address: address.parse().unwrap(),

@@ -72,7 +72,8 @@ struct CachedLookup {
 impl CachedLookup {
     /// Returns the records as they are served while no server responds.
     fn to_stale(&self) -> Option<FederatedRecords> {
-        let (age, mut records) = (self.confirmed_at.elapsed(), self.records.clone());
+        let age = self.confirmed_at.elapsed();
+        let mut records = self.records.clone();
         records.parts.iter_mut().for_each(|part| part.age = Some(age + part.age.unwrap_or_default()));
         let has_nodes = |part: &FoundRecords| part.state.view(&part.authority).nodes().next().is_some();
         (age < STALE_MAX && records.parts.iter().any(has_nodes)).then_some(records)
@@ -93,7 +94,8 @@ impl LookupCache {
     }
 
     fn peek(&self, key: &LookupKey) -> Option<FederatedRecords> {
-        let (cached, now) = (self.results.get(key)?, Instant::now());
+        let cached = self.results.get(key)?;
+        let now = Instant::now();
         let mut attempt = cached.attempt.lock();
         let (attempted_at, has_failed) = *attempt;
         if now - attempted_at > if has_failed { RETRY_PAUSE } else { REFRESH_AFTER } {
@@ -107,7 +109,8 @@ impl LookupCache {
     }
 
     async fn get(&self, key: LookupKey) -> LookupOutcome {
-        let (cache, wanted) = (self.clone(), key.clone());
+        let cache = self.clone();
+        let wanted = key.clone();
         self.single_flight.run(&key, JoinPolicy::Any, move || async move { cache.refresh(wanted).await }).await
     }
 
@@ -206,7 +209,7 @@ fn to_cached(
         version: Some(version),
         ..FoundRecords::new(datacenter, state, authority.clone())
     };
-    let (records, now) =
-        (FederatedRecords { parts: parts.into_iter().zip(states).map(to_part).collect(), unreachable }, Instant::now());
+    let records = FederatedRecords { parts: parts.into_iter().zip(states).map(to_part).collect(), unreachable };
+    let now = Instant::now();
     Ok(CachedLookup { records, version, bytes, confirmed_at: now, attempt: Mutex::new((now, false)) })
 }

@@ -65,7 +65,8 @@ impl AclDigests {
                 bucket.push(object.with_hashed_secret().into_owned());
             }
         }
-        let (mut buckets, mut bytes) = (Vec::new(), 0);
+        let mut buckets = Vec::new();
+        let mut bytes = 0;
         for (number, objects) in objects {
             if bytes >= bytes_max {
                 return (buckets, Some(number));

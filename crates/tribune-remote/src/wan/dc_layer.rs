@@ -51,7 +51,8 @@ impl DcLayer {
         if request.method() != Method::GET {
             return true;
         }
-        let (path, name) = (routed_path(request.uri().path()), query.datacenter().unwrap_or_default());
+        let path = routed_path(request.uri().path());
+        let name = query.datacenter().unwrap_or_default();
         if name.eq_ignore_ascii_case(ALL_DATACENTERS) {
             return !supports_all_datacenters(&path);
         }

@@ -127,7 +127,8 @@ impl Forwarder {
         let FederationTransport { own, nodes, topology, .. } = &*self.transport;
         let forwarded = ForwardedRequest::node_call(call, body, RequestKind::Read).via(own);
         let Ok(request) = forwarded.to_request() else { return };
-        let (servers, deadline) = (topology.gateways(own), Instant::now() + WAN_SILENCE_MAX);
+        let servers = topology.gateways(own);
+        let deadline = Instant::now() + WAN_SILENCE_MAX;
         let calls: Vec<_> = servers.iter().map(|to| nodes.fetch(&to.endpoint, request.clone(), deadline)).collect();
         for error in join_all(calls).await.into_iter().filter_map(Result::err) {
             tracing::debug!(?call, %error, "failed to notify a server of this datacenter");
@@ -376,7 +377,8 @@ impl FederationTransport {
     /// Returns the candidates that may be able to relay to `to`.
     fn usable_relays(&self, mut candidates: Vec<DatacenterName>, to: &DatacenterName) -> Vec<DatacenterName> {
         candidates.retain(|dc| *dc != self.own && dc != to && self.may_relay(dc));
-        let (now, mut failed) = (Instant::now(), self.failed_relays.lock());
+        let now = Instant::now();
+        let mut failed = self.failed_relays.lock();
         failed.retain(|_, until| *until > now);
         candidates.retain(|dc| !failed.contains_key(&(dc.clone(), to.clone())));
         candidates

@@ -253,7 +253,8 @@ impl Gateway {
         caller: &RemoteCaller,
         claims: &PeerClaims,
     ) -> Result<Response, ForwardError> {
-        let (call, was_restricted) = (forwarded.target.node_call(), caller.is_restricted());
+        let call = forwarded.target.node_call();
+        let was_restricted = caller.is_restricted();
         if was_restricted && RestrictedAccess::of(&forwarded, datacenter) == RestrictedAccess::Denied {
             return Err(RestrictedAccess::denial(caller.origin()));
         }

@@ -123,7 +123,8 @@ impl Links {
         transports: LinkTransports,
     ) -> Self {
         let table = RwLock::new(LinkTable::new(config.datacenter.clone(), config.address_filter.clone()));
-        let (restricted, changes) = (RwLock::default(), watch::Sender::new(()));
+        let restricted = RwLock::default();
+        let changes = watch::Sender::new(());
         Self(Arc::new(LinksShared {
             config,
             catalog,
@@ -142,7 +143,8 @@ impl Links {
     }
 
     async fn run_dialers(&self) {
-        let (mut changes, mut dialers) = (self.changes(), BTreeMap::new());
+        let mut changes = self.changes();
+        let mut dialers = BTreeMap::new();
         loop {
             changes.mark_unchanged();
             {
@@ -230,7 +232,8 @@ impl Links {
 
     /// Edits the table, recomputes the routes, and notifies the receivers if anything has changed.
     fn update<T>(&self, edit: impl FnOnce(&mut LinkTable) -> T) -> T {
-        let (state, config) = (self.state(), &self.0.config);
+        let state = self.state();
+        let config = &self.0.config;
         let judge = |name: &DatacenterName| {
             let Some(state) = state.as_ref().filter(|_| !self.is_restricted(name)) else {
                 return (PeerTrust::Restricted, false);

@@ -165,7 +165,8 @@ impl CatalogMirror {
             let replicated = config.replicate_from.iter().filter(|name| self.replicates(name));
             replicated.filter(|name| self.0.forwarder.topology().route(name).is_ok()).for_each(|name| self.add(name));
             {
-                let (now, mut datacenters) = (Instant::now(), self.0.datacenters.lock());
+                let now = Instant::now();
+                let mut datacenters = self.0.datacenters.lock();
                 datacenters.retain(|name, mirror| {
                     mirror.forget_unused(self.replicates(name), config.retention(), now);
                     self.replicates(name) || now - mirror.last_use <= config.retention()

@@ -191,7 +191,8 @@ impl PreparedQueryExecutor {
         authorizer: &dyn Authorizer,
         mut caller: Authority,
     ) -> Result<PreparedQueryResponse, QueryFailure> {
-        let (known, mut has_waited) = (request.known.as_ref(), false);
+        let known = request.known.as_ref();
+        let mut has_waited = false;
         loop {
             let generation = self.mirror().map(|mirror| (mirror, mirror.generation()));
             let (local, plan) = self.0.look_up_locally(&request.name, &caller)?;
@@ -201,7 +202,8 @@ impl PreparedQueryExecutor {
             }
             let generation = generation.filter(|_| plan.is_some());
             let remote = self.fail_over(plan).await?;
-            let (topics, context) = (query_topics(local.query.as_deref()), context_topics(local.query.as_deref()));
+            let topics = query_topics(local.query.as_deref());
+            let context = context_topics(local.query.as_deref());
             let version = result_version(&local, remote.as_ref(), &topics, &context);
             if known.is_none_or(|known| version.is_newer_than(known, has_waited)) || Instant::now() >= until {
                 // Reject a token that was deleted during the failover. Other changes need no new result: the state was
@@ -336,7 +338,8 @@ impl QueryExecutorInner {
         let Some(query) = state.find_prepared_query(name).ok().flatten().map(|found| Arc::new(found.value)) else {
             return Ok((FoundRecords::new(self.own.clone(), state, caller.clone()), None));
         };
-        let (authority, criteria) = (self.executing_authority(&state, &query, caller)?, &query.service);
+        let authority = self.executing_authority(&state, &query, caller)?;
+        let criteria = &query.service;
         let is_settled = !criteria.fails_over()
             || (criteria.sameness_group.is_empty() && has_match(state.view(&authority), criteria));
         let local =
@@ -346,7 +349,8 @@ impl QueryExecutorInner {
         }
         let order = failover_datacenters(criteria, &local.state, &self.own, &self.other_datacenters());
         let order = order.ok_or_else(|| CallError::Unknown("the query's sameness group does not exist".to_owned()))?;
-        let (service, criteria) = (FoldedName::new(&criteria.service), criteria.clone());
+        let service = FoldedName::new(&criteria.service);
+        let criteria = criteria.clone();
         Ok((local.clone(), Some(FailoverPlan { local, order, service, criteria, port: None })))
     }
 

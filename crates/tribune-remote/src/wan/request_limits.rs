@@ -170,7 +170,8 @@ mod tests {
 
     #[test]
     fn blocking_queries_have_a_total_limit() {
-        let (limits, large) = (GatewayLimits::default(), Blocking { bytes: 1 << 20 });
+        let limits = GatewayLimits::default();
+        let large = Blocking { bytes: 1 << 20 };
         let held = ["a", "b", "c", "d", "e"].map(|from| exhaust(&limits, from, large));
         assert_eq!(held[3].len(), held[0].len());
         assert!(held[4].len() < 4, "{}", held[4].len());

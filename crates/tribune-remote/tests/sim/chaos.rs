@@ -44,9 +44,12 @@ fn any(world: &World, dice: &mut StdRng) -> usize {
 
 /// Cuts everything from one datacenter to another, or both ways.
 fn cut_datacenters(world: &World, dice: &mut StdRng) {
-    let (one, other, is_one_way) = (any(world, dice), any(world, dice), dice.random());
+    let one = any(world, dice);
+    let other = any(world, dice);
+    let is_one_way = dice.random();
     world.oracle.note(&format!("cut dc{one} {} dc{other}", if is_one_way { "->" } else { "-" }));
-    let (ones, others) = (world.addresses(one), world.addresses(other));
+    let ones = world.addresses(one);
+    let others = world.addresses(other);
     cut_all(world, &ones, &others, is_one_way);
 }
 
@@ -65,7 +68,8 @@ pub(crate) fn cut_all(world: &World, ones: &[SocketAddr], others: &[SocketAddr],
 
 fn cut_gateways(world: &World, dice: &mut StdRng) {
     let plans = &world.plans;
-    let (one, other) = (dice.random_range(0..plans.len()), dice.random_range(0..plans.len()));
+    let one = dice.random_range(0..plans.len());
+    let other = dice.random_range(0..plans.len());
     let is_one_way = dice.random();
     world.oracle.note(&format!("cut gateway {one} from {other}, one way: {is_one_way}"));
     cut_all(world, &[plans[one].address], &[plans[other].address], is_one_way);
@@ -92,7 +96,8 @@ pub(crate) fn mend_all(world: &World) {
 }
 
 fn break_lines(world: &World, dice: &mut StdRng) {
-    let (one, other) = (any(world, dice), any(world, dice));
+    let one = any(world, dice);
+    let other = any(world, dice);
     world.oracle.note(&format!("connections between dc{one} and dc{other} break"));
     for one in world.addresses(one) {
         for other in world.addresses(other) {
@@ -120,13 +125,15 @@ fn trouble(world: &World, dice: &mut StdRng) {
 }
 
 fn be_slow(world: &World, dice: &mut StdRng) {
-    let (number, is_slow) = (any(world, dice), dice.random());
+    let number = any(world, dice);
+    let is_slow = dice.random();
     world.oracle.note(&format!("dc{number} is slow: {is_slow}"));
     world.sites[number].set_slow(is_slow);
 }
 
 fn lose_leader(world: &World, dice: &mut StdRng) {
-    let (number, is_leaderless) = (any(world, dice), dice.random());
+    let number = any(world, dice);
+    let is_leaderless = dice.random();
     world.oracle.note(&format!("dc{number} has no leader: {is_leaderless}"));
     world.sites[number].set_leaderless(is_leaderless);
 }

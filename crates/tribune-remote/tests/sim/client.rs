@@ -119,7 +119,8 @@ impl Client {
 
     /// Returns the response, unless the gateway stops first.
     async fn ask(&self, gateway: &Alive, target: usize, request: Request<Full<Bytes>>) -> Option<Said> {
-        let (sent, asked) = (Instant::now(), format!("{} {}", request.method(), request.uri()));
+        let sent = Instant::now();
+        let asked = format!("{} {}", request.method(), request.uri());
         let answered = async {
             let (head, body) = gateway.answer(request).await.into_parts();
             (head, body.collect().await)
@@ -139,7 +140,8 @@ impl Client {
             Ok(body) => String::from_utf8(body.to_bytes().to_vec()).unwrap(),
             Err(error) => format!("{BROKE_OFF}: {error}"),
         };
-        let (status, headers) = (head.status.as_u16(), head.headers);
+        let status = head.status.as_u16();
+        let headers = head.headers;
         let kept = ["x-cache", "age", "x-consul-knownleader"].map(|name| headers.get(name));
         self.world.oracle.note(&format!("client {} asked {asked}: {status} {body} {kept:?}", self.number));
         let ours = headers.keys().all(|name| !name.as_str().starts_with("x-tribune-"));
@@ -292,7 +294,8 @@ impl Client {
             return None;
         }
         let (name, version) = said.body.split_once(' ').unwrap_or_default();
-        let (expected, version) = (self.site(target).label.as_str(), version.parse());
+        let expected = self.site(target).label.as_str();
+        let version = version.parse();
         self.expect(name == expected, || format!("asked for {expected}, and {} was told", said.body));
         let version = version.ok()?;
         self.is_true(version, target, known);
@@ -302,7 +305,8 @@ impl Client {
 
     fn is_true(&self, version: u64, target: usize, known: Instant) {
         let site = self.site(target);
-        let (oldest, newest) = (site.version_at(known), site.version());
+        let oldest = site.version_at(known);
+        let newest = site.version();
         self.expect(version <= newest, || format!("{}: version {version}, and {newest} is the newest", site.name));
         self.expect(version >= oldest, || {
             let behind = known.elapsed();

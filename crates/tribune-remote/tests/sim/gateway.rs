@@ -69,7 +69,9 @@ pub(crate) struct MemoryStore(Mutex<BTreeMap<DatacenterName, Vec<u8>>>);
 impl Plan {
     /// Starts the gateway for the `life`th time.
     pub(crate) fn start(&self, network: &Network, life: u64) -> Alive {
-        let (site, own, seed) = (self.site.clone(), self.site.name.clone(), self.seed.wrapping_add(life));
+        let site = self.site.clone();
+        let own = self.site.name.clone();
+        let seed = self.seed.wrapping_add(life);
         let fate = Arc::new(Fate::default());
         let plug =
             |verifies| Arc::new(Plug { network: network.clone(), here: self.address, fate: fate.clone(), verifies });
@@ -97,13 +99,15 @@ impl Plan {
         let rpc = RpcService::new(Arc::new(NoAccessControl), own.clone(), site.clone(), Some(forwarder.clone()));
         let layer = DcLayer::new(own.clone(), Some(forwarder.clone()), Arc::new(NoAccessControl));
         network.connect(self.address, &own, serve(Gateway::router(own.clone(), site.api(), rpc, forwarder)));
-        let (mut tasks, running) = (JoinSet::new(), (links.clone(), mirror.clone()));
+        let mut tasks = JoinSet::new();
+        let running = (links.clone(), mirror.clone());
         tasks.spawn(async move { running.0.run().await });
         tasks.spawn(async move { running.1.run().await });
         if site.newest().federation().datacenters().next().is_none() {
             tasks.spawn(join(links.clone(), self.others.clone()));
         }
-        let (has_restarted, started) = (life > 1, Instant::now());
+        let has_restarted = life > 1;
+        let started = Instant::now();
         Alive { site, links, mirror, fate, has_restarted, started, layer, tasks: Mutex::new(tasks) }
     }
 

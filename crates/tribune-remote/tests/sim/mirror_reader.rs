@@ -31,8 +31,10 @@ pub(crate) enum MirrorRead {
 impl MirrorReader<'_> {
     /// Reads the service of the cluster that owns a datacenter name.
     pub(crate) async fn read(&self, target: usize) -> MirrorRead {
-        let (site, sent) = (&self.world.sites[target], Instant::now());
-        let (service, caller) = (FoldedName::new(SERVICE), Authority::anonymous());
+        let site = &self.world.sites[target];
+        let sent = Instant::now();
+        let service = FoldedName::new(SERVICE);
+        let caller = Authority::anonymous();
         let read = match self.in_time(self.gateway.mirror.read_service(&site.name, &service, &caller)).await {
             Some(Ok(records)) => self.check(&records, site, sent),
             Some(Err(CallError::Refused(reason))) => {
@@ -48,7 +50,9 @@ impl MirrorReader<'_> {
 
     /// Reads the union of the first `datacenters` clusters, which must name each one that it lacks.
     pub(crate) async fn read_all(&self, datacenters: usize) {
-        let (home, sent, service) = (&self.gateway.site, Instant::now(), FoldedName::new(SERVICE));
+        let home = &self.gateway.site;
+        let sent = Instant::now();
+        let service = FoldedName::new(SERVICE);
         let local = FoundRecords::new(home.name.clone(), home.newest(), Authority::anonymous());
         let Some(union) = self.in_time(self.gateway.mirror.union(&local, &service)).await else { return };
         for site in &self.world.sites[..datacenters] {

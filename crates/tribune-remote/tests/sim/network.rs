@@ -123,7 +123,8 @@ impl Network {
             changed_at: Instant::now(),
             in_pieces: 0,
         };
-        let (calls, mended) = (Mutex::default(), Notify::new());
+        let calls = Mutex::default();
+        let mended = Notify::new();
         Self(Arc::new(Inside { wires: Mutex::new(wires), calls, mended, oracle }))
     }
 
@@ -369,7 +370,8 @@ impl Network {
     /// Returns the destination's handler, and the request with the sender's certificate identity attached.
     fn arrive(&self, (from, to): Ends, mut request: Request<Bytes>) -> Option<(Serve, Request<Bytes>)> {
         let wires = self.0.wires.lock();
-        let (sender, here) = (wires.places.get(&from)?.clone(), wires.places.get(&to)?);
+        let sender = wires.places.get(&from)?.clone();
+        let here = wires.places.get(&to)?;
         self.0.oracle.arrived(&sender, here, &request);
         let role = PeerRole::Server;
         request.extensions_mut().insert(PeerIdentity { role, datacenter: sender, expires: UNIX_EPOCH });
@@ -415,7 +417,8 @@ impl Network {
         };
         let mut first = body.to_bytes();
         let second = first.split_off(first.len() / 2);
-        let (network, line) = (self.clone(), line.clone());
+        let network = self.clone();
+        let line = line.clone();
         let second = async move {
             tokio::select! {
                 biased;

@@ -49,7 +49,8 @@ async fn live(world: &Arc<World>, chaos: Duration) {
     let members: Vec<usize> = (0..datacenters(world)).collect();
     world.federate(&members).await;
     world.start_sites(&[datacenters(world)]);
-    let (mut changes, mut clients) = (JoinSet::new(), JoinSet::new());
+    let mut changes = JoinSet::new();
+    let mut clients = JoinSet::new();
     for site in &world.sites {
         changes.spawn(change(site.clone(), world.seed));
     }

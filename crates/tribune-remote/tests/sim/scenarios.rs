@@ -239,7 +239,8 @@ fn the_direct_link_and_the_relay_are_found_silent_together() {
     check(build, async |world| {
         world.federate(&[0, 1, 2]).await;
         world.recover(&[0, 1, 2]).await;
-        let (gateway, name) = (&world.gateways(&[1])[0], &world.sites[0].name);
+        let gateway = &world.gateways(&[1])[0];
+        let name = &world.sites[0].name;
         isolate(world, 0);
         let isolated = Instant::now();
         assert_eq!(world.ask(gateway, 0).await, (500, UNREACHABLE.to_owned()));
@@ -256,13 +257,15 @@ fn a_response_that_a_partition_delayed_does_not_confirm_the_cache() {
     check(build, async |world| {
         world.federate(&[0, 1]).await;
         world.recover(&[0, 1]).await;
-        let (gateway, source) = (&world.gateways(&[1])[0], &world.sites[0]);
+        let gateway = &world.gateways(&[1])[0];
+        let source = &world.sites[0];
         sleep(MINUTE).await;
         let age = || gateway.mirror.cache_age(&source.name).unwrap();
         assert!(age() < 8 * SECOND, "heartbeats confirm an idle cache: {:?}", age());
         world.within(MINUTE, "a heartbeat", async || age() < 2 * SECOND).await;
         // The response with the first change arrives three seconds late, and the next call does not get through.
-        let (sources, readers) = (world.addresses(0), world.addresses(1));
+        let sources = world.addresses(0);
+        let readers = world.addresses(1);
         cut_all(world, &sources, &readers, true);
         source.change();
         sleep(SECOND / 10).await;
@@ -306,9 +309,11 @@ fn check_star(sets_via: bool) {
         let spokes: Vec<_> = (1..=SPOKES).flat_map(|spoke| world.addresses(spoke)).collect();
         cut_all(world, &spokes, &spokes, false);
         world.federate(&all).await;
-        let (gateways, begun) = (world.gateways(&all), Instant::now());
+        let gateways = world.gateways(&all);
+        let begun = Instant::now();
         let stay_stable = async |gateway: &Arc<Alive>| {
-            let (mut changes, states) = (gateway.links.changes(), gateway.states());
+            let mut changes = gateway.links.changes();
+            let states = gateway.states();
             while changes.changed().await.is_ok() {
                 assert_eq!(gateway.states(), states, "{} after {:?}", gateway.site.label, begun.elapsed());
             }

@@ -67,7 +67,8 @@ impl Site {
     pub(crate) fn new(number: usize, name: DatacenterName, seed: u64, oracle: Arc<Oracle>) -> Arc<Self> {
         let ledger =
             Ledger { state: Arc::new(State::default()), versions: Vec::new(), is_slow: false, leaderless: None };
-        let (label, luck) = (format!("dc{number}"), Luck::new(seed));
+        let label = format!("dc{number}");
+        let luck = Luck::new(seed);
         let site = Self { name, label, number, luck, ledger: Mutex::new(ledger), changed: Notify::new(), oracle };
         site.change();
         Arc::new(site)
@@ -174,7 +175,8 @@ impl Site {
 
     async fn answer(&self, request: Request<Body>) -> Response<RemoteBody> {
         let (head, body) = request.into_parts();
-        let (path, query) = (head.uri.path().to_owned(), head.uri.query().unwrap_or_default().to_owned());
+        let path = head.uri.path().to_owned();
+        let query = head.uri.query().unwrap_or_default().to_owned();
         if path == LOCAL_PATH {
             return text(StatusCode::OK, self.name.to_string());
         }
@@ -211,7 +213,8 @@ impl Site {
         let mut state = self.newest();
         if let Some(index) = value("index").and_then(|index| index.parse().ok()) {
             let wait: u64 = value("wait").and_then(|wait| wait.strip_suffix('s')?.parse().ok()).unwrap_or(300);
-            let (wait, authority) = (Duration::from_secs(wait), Authority::anonymous());
+            let wait = Duration::from_secs(wait);
+            let authority = Authority::anonymous();
             state = self.wait_for_change(&topic, Index(index), wait, &authority).await.unwrap();
         }
         let told = format!("{} {}", self.label, version_of(&state, &self.label).unwrap());

@@ -46,7 +46,8 @@ async fn measure(world: &World) -> Vec<Traffic> {
     let all: Vec<usize> = (0..world.sites.len()).collect();
     world.federate(&all).await;
     for gateway in &world.gateways(&all) {
-        let (reader, states) = (MirrorReader { world, gateway }, gateway.states());
+        let reader = MirrorReader { world, gateway };
+        let states = gateway.states();
         let linked = world.sites.iter().filter(|site| states.get(&site.name) == Some(&LinkState::Direct));
         let reads = join_all(linked.map(|site| reader.read(site.number))).await;
         assert!(reads.iter().all(|read| *read == MirrorRead::Current));
@@ -70,7 +71,8 @@ async fn measure_hub_restart(world: &World) {
 fn report(topology: &str, datacenters: usize, server: &str, traffic: &[Traffic]) -> f64 {
     let rate = |bytes: u64| bytes as f64 / 1000.0 / f64::from(MINUTES);
     let mean = |bytes: fn(&Traffic) -> u64| rate(traffic.iter().map(bytes).sum()) / traffic.len() as f64;
-    let (sent, received) = (mean(|it| it.sent), mean(|it| it.received));
+    let sent = mean(|it| it.sent);
+    let received = mean(|it| it.received);
     let most = rate(traffic.iter().map(|it| it.sent).max().unwrap());
     println!("| {topology} | {datacenters} | {server} | {sent:.1} | {most:.1} | {received:.1} |");
     most

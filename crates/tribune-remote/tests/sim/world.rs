@@ -88,7 +88,8 @@ impl World {
     /// Adds a cluster that joins the first gateway, and returns its gateways' plans. It is called `dc{name}`, which is a
     /// duplicate unless `name` is the number of clusters so far.
     pub(crate) fn add(&mut self, name: usize, gateways: u8) -> &mut [Plan] {
-        let (number, first) = (self.sites.len(), self.plans.len());
+        let number = self.sites.len();
+        let first = self.plans.len();
         let name = DatacenterName::new(format!("dc{name}")).unwrap();
         let site = Site::new(number, name, self.seed, self.oracle.clone());
         let others: Vec<_> = self.plans.first().map(|plan| plan.address).into_iter().collect();

@@ -30,7 +30,8 @@ impl Authorizer for Server {
     fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
         let level = self.0.lock().unwrap().filter(|_| secret.expose_secret() == "known")?;
         let rules = [Rule::exact(Resource::Service, "web", level), Rule::prefix(Resource::Node, "", AccessLevel::Read)];
-        let (accessor, rights) = (AclId::new(ACCESSOR).ok(), Arc::new(Rights::new(DefaultPolicy::Deny, &rules)));
+        let accessor = AclId::new(ACCESSOR).ok();
+        let rights = Arc::new(Rights::new(DefaultPolicy::Deny, &rules));
         let secret = secret.clone();
         Some(Authority::Token(Arc::new(TokenAuthority { accessor, ..TokenAuthority::configured(secret, rights) })))
     }
@@ -86,7 +87,8 @@ fn agent_of(
         let rpc = rpc.clone();
         async move { rpc.answer_call(request.map(Full::new)).await }
     });
-    let (roads, roster) = (world.roads("dc1"), world.roster("dc1"));
+    let roads = world.roads("dc1");
+    let roster = world.roster("dc1");
     let node = NodeName::new("n").unwrap();
     let config = UplinkAuthorizerConfig { default_policy, down_policy, token_ttl: TTL };
     (
@@ -189,7 +191,8 @@ async fn a_report_of_lookups_requires_write_access_to_the_node() {
     let server = Arc::new(Server(Arc::new(Mutex::new(Some(AccessLevel::Write)))));
     let unrestricted: Arc<dyn Authorizer> = Arc::new(tribune_core::NoAccessControl);
     for (authorizer, expected) in [(unrestricted, "web 10.0.0.1 DNS 2"), (server, "")] {
-        let (world, (observed, reports)) = (World::default(), std::sync::mpsc::channel());
+        let world = World::default();
+        let (observed, reports) = std::sync::mpsc::channel();
         let rpc = RpcService::new(authorizer, dc("dc1"), Arc::new(Shelf::default()), None).with_client_observer(
             Arc::new(move |service, address, program, count| {
                 observed.send(format!("{service} {address} {program} {count}")).unwrap();

@@ -47,7 +47,8 @@ async fn count(shelf: &Shelf, request: &Request<Bytes>) -> Response<RemoteBody> 
 }
 
 fn world() -> (World, Arc<Shelf>, Forwarder) {
-    let (world, shelf) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let shelf = Arc::new(Shelf::default());
     put_counting(&world, "a", shelf.clone());
     let forwarder = world.forwarder("dc1");
     (world, shelf, forwarder)
@@ -124,7 +125,8 @@ async fn with_the_link_down_the_last_good_answer_goes_to_those_who_allow_it() {
 
 #[tokio::test(start_paused = true)]
 async fn an_entry_that_nobody_uses_is_no_longer_asked_about() {
-    let (world, shelf) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let shelf = Arc::new(Shelf::default());
     put_counting(&world, "a", shelf.clone());
     let config = ForwardingConfig { idle_max: secs(60), ..ForwardingConfig::default() };
     let forwarder = world.forwarder_with("dc1", config);
@@ -140,7 +142,8 @@ async fn an_entry_that_nobody_uses_is_no_longer_asked_about() {
 
 #[tokio::test(start_paused = true)]
 async fn an_entry_is_kept_fresh_again_when_the_same_request_comes_after_a_long_time() {
-    let (world, shelf) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let shelf = Arc::new(Shelf::default());
     put_counting(&world, "a", shelf.clone());
     let forwarder = world.forwarder_with("dc1", ForwardingConfig { idle_max: secs(60), ..ForwardingConfig::default() });
     let instances = async || ask_with(&forwarder, "max-age=3600").await.2;
@@ -155,10 +158,11 @@ async fn an_entry_is_kept_fresh_again_when_the_same_request_comes_after_a_long_t
 
 #[tokio::test(start_paused = true)]
 async fn without_the_cache_in_the_configuration_nothing_is_kept() {
-    let (world, shelf) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let shelf = Arc::new(Shelf::default());
     put_counting(&world, "a", shelf);
-    let (forwarder, settings) =
-        (world.forwarder("dc1"), EntrySettings { use_cache: false, ..EntrySettings::default() });
+    let forwarder = world.forwarder("dc1");
+    let settings = EntrySettings { use_cache: false, ..EntrySettings::default() };
     for _ in 0..3 {
         let (_, headers, _) = read(forwarder.answer(&dc("dc2"), entered_in("dc1", settings, CACHED)).await).await;
         assert!(!headers.contains_key("x-cache"));
@@ -229,13 +233,16 @@ async fn an_answer_that_has_become_too_long_to_keep_is_passed_on_and_not_asked_f
 /// do not prove that the entry is fresh.
 #[tokio::test(start_paused = true)]
 async fn an_entry_whose_question_does_not_stand_any_more_ages() {
-    let (world, shelf) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let shelf = Arc::new(Shelf::default());
     shelf.register("web", "n1");
     let standing = Arc::new(std::sync::atomic::AtomicUsize::new(0));
     for name in ["a", "b"] {
-        let (shelf, standing) = (shelf.clone(), standing.clone());
+        let shelf = shelf.clone();
+        let standing = standing.clone();
         world.put("dc2", name, move |request: Request<Bytes>| {
-            let (shelf, standing) = (shelf.clone(), standing.clone());
+            let shelf = shelf.clone();
+            let standing = standing.clone();
             async move {
                 if !request.uri().to_string().contains("index=") {
                     return count(&shelf, &request).await;
@@ -261,12 +268,14 @@ async fn an_entry_whose_question_does_not_stand_any_more_ages() {
 
 #[tokio::test(start_paused = true)]
 async fn a_gateway_without_a_place_takes_nothing_away_from_the_cache() {
-    let (world, shelf) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let shelf = Arc::new(Shelf::default());
     let is_full = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let full = is_full.clone();
     let held = shelf.clone();
     world.put("dc2", "a", move |request: Request<Bytes>| {
-        let (shelf, is_full) = (held.clone(), is_full.clone());
+        let shelf = held.clone();
+        let is_full = is_full.clone();
         async move {
             if !is_full.load(std::sync::atomic::Ordering::Relaxed) {
                 return count(&shelf, &request).await;
@@ -301,7 +310,8 @@ async fn wan_addresses_are_requested_for_an_origin_that_translates() {
     let world = World::default();
     world.put_echo("dc2", "a", Duration::ZERO);
     let plain = EntrySettings::default();
-    let (forwarder, translating) = (world.forwarder("dc1"), EntrySettings { translates_addresses: true, ..plain });
+    let forwarder = world.forwarder("dc1");
+    let translating = EntrySettings { translates_addresses: true, ..plain };
     for (settings, uri, sent) in [
         (translating, "/v1/health/service/web?dc=dc2", "a /v1/health/service/web?dc=dc2&addresses=wan"),
         (translating, "/v1/kv/a?dc=dc2", "a /v1/kv/a?dc=dc2"),
@@ -310,7 +320,8 @@ async fn wan_addresses_are_requested_for_an_origin_that_translates() {
         assert_eq!(read(forwarder.answer(&dc("dc2"), entered_in("dc1", settings, uri)).await).await.2, sent);
     }
     // A client agent does so for other datacenters, not for its own.
-    let (agent, config) = (NodeName::new("agent-1").unwrap(), ForwardingConfig::default());
+    let agent = NodeName::new("agent-1").unwrap();
+    let config = ForwardingConfig::default();
     let uplink = tribune_remote::Uplink::new(dc("dc2"), agent, world.roads("dc2"), world.roster("dc2"), config);
     for (uri, sent) in [
         ("/v1/catalog/nodes", "a /v1/catalog/nodes"),

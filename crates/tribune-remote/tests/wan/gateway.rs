@@ -234,7 +234,8 @@ fn slow_gateway(world: &World) -> Router {
 /// Sends a request from a server of the last datacenter in `via`, and returns the status.
 async fn status_of(gateway: Router, via: &'static str, mut request: Request<Body>) -> u16 {
     request.headers_mut().insert("x-tribune-via", via.parse().unwrap());
-    let (role, datacenter) = (PeerRole::Server, dc(via.rsplit(',').next().unwrap()));
+    let role = PeerRole::Server;
+    let datacenter = dc(via.rsplit(',').next().unwrap());
     request.extensions_mut().insert(PeerIdentity { role, datacenter, expires: UNIX_EPOCH });
     gateway.oneshot(request).await.unwrap().status().as_u16()
 }

@@ -16,7 +16,8 @@ const UP: Link = Link::Up(Duration::from_millis(1));
 const HOLD: Duration = Duration::from_secs(7);
 
 fn agent_of(servers: usize) -> (World, Uplink) {
-    let (world, state) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let state = Arc::new(Shelf::default());
     for number in 0..servers {
         let rpc = RpcService::new(Arc::new(NoAccessControl), dc("dc1"), state.clone(), None);
         world.put("dc1", &number.to_string(), move |request: Request<Bytes>| {

@@ -64,7 +64,8 @@ impl Servers {
 
     /// Runs `faults` during a one-minute blocking query. Returns the server that responded and the number of attempts.
     async fn wait_through(&self, faults: impl Future<Output = ()>) -> (String, usize) {
-        let (begun, before) = (Instant::now(), self.world.sent().len());
+        let begun = Instant::now();
+        let before = self.world.sent().len();
         let faults = async {
             sleep(Duration::from_secs(10)).await;
             faults.await;
@@ -125,7 +126,8 @@ async fn stale_reads_prefer_a_server_with_a_leader() {
 #[tokio::test(start_paused = true)]
 async fn a_cached_slice_follows_the_server_with_a_leader() {
     let servers = Servers::start().await;
-    let (catalog, authority) = (servers.uplink.catalog(), Authority::unrestricted());
+    let catalog = servers.uplink.catalog();
+    let authority = Authority::unrestricted();
     let instances = async || {
         let state = catalog.read(&Topic::Service(FoldedName::new("web")), ReadConsistency::Stale, &authority).await;
         state.unwrap().view(&authority).instances("web").count()
@@ -144,7 +146,8 @@ async fn a_cached_slice_follows_the_server_with_a_leader() {
 #[tokio::test(start_paused = true)]
 async fn a_cached_slice_does_not_go_back_to_a_server_that_is_behind() {
     let servers = Servers::start().await;
-    let (catalog, authority) = (servers.uplink.catalog(), Authority::unrestricted());
+    let catalog = servers.uplink.catalog();
+    let authority = Authority::unrestricted();
     let instances = async || {
         let state = catalog.read(&Topic::Service(FoldedName::new("web")), ReadConsistency::Stale, &authority).await;
         state.unwrap().view(&authority).instances("web").count()
@@ -162,7 +165,8 @@ async fn a_cached_slice_does_not_go_back_to_a_server_that_is_behind() {
 #[tokio::test(start_paused = true)]
 async fn a_lagging_server_sends_no_watcher_of_the_log_to_a_provisional_catalog() {
     let servers = Servers::start().await;
-    let (catalog, authority) = (servers.uplink.catalog(), Authority::unrestricted());
+    let catalog = servers.uplink.catalog();
+    let authority = Authority::unrestricted();
     servers.states["near"].register("web", "n2");
     let topic = Topic::Service(FoldedName::new("web"));
     catalog.read(&topic, ReadConsistency::Stale, &authority).await.unwrap();

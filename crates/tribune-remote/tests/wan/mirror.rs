@@ -67,7 +67,8 @@ impl MirrorStore for MemoryMirrorStore {
 
 /// `hub` has one instance each of `web` and `db`.
 fn world() -> (World, Arc<Shelf>) {
-    let (world, hub) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let hub = Arc::new(Shelf::default());
     hub.register("web", "n1");
     hub.register("db", "n2");
     world.put_server("hub", "hub", hub.clone(), Router::new());
@@ -157,7 +158,8 @@ async fn a_silent_link_is_suspected_by_a_read() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failover_does_not_wait_for_a_leaderless_member_without_the_service() {
-    let ((world, hub), office) = (world(), Arc::new(Shelf::default()));
+    let (world, hub) = world();
+    let office = Arc::new(Shelf::default());
     office.register("api", "n1");
     world.put_server("office", "office", office, Router::new());
     let shop = start(&world, config());
@@ -165,7 +167,8 @@ async fn a_failover_does_not_wait_for_a_leaderless_member_without_the_service() 
     *hub.refuses.lock().unwrap() = Some(no_leader());
     sleep(5 * SECOND).await;
     let local = FoundRecords::new(dc("shop-1"), Arc::default(), Authority::anonymous());
-    let (order, service) = ([dc("hub"), dc("office")], FoldedName::new("api"));
+    let order = [dc("hub"), dc("office")];
+    let service = FoldedName::new("api");
     let has_instances = |found: &FoundRecords| found.state.view(&found.authority).instances("api").next().is_some();
     let records = timeout(SECOND, shop.mirror.first_match(&local, &order, &service, &has_instances)).await.unwrap();
     assert_eq!(records.parts[0].datacenter, dc("office"));

@@ -24,7 +24,8 @@ const SOON: Duration = Duration::from_secs(4);
 fn query(name: &str, datacenters: &[&str]) -> PreparedQueryDefinition {
     let datacenters = datacenters.iter().map(|name| (*name).to_owned()).collect();
     let service = ServiceQuery { service: "web".into(), datacenters, ..ServiceQuery::default() };
-    let (token, session) = ("secret".into(), "".into());
+    let token = "secret".into();
+    let session = "".into();
     PreparedQueryDefinition {
         id: format!("id-{name}").into(),
         name: name.into(),
@@ -58,7 +59,8 @@ impl Federation {
             world.put_server(name, server, shelf.clone(), inner());
         }
         world.put_echo("dc1", "home", Duration::ZERO);
-        let (desk, forwarder) = (shelves[0].clone(), world.forwarder("dc1"));
+        let desk = shelves[0].clone();
+        let forwarder = world.forwarder("dc1");
         desk.apply(&put(query("q", &["dc2", "dc9", "dc3"]), true));
         let running = RunningMirror::start(MirrorConfig::new(dc("dc1")), desk.clone(), forwarder);
         let seeker = PreparedQueryExecutor::with_failover(dc("dc1"), desk, running.mirror.clone());
@@ -79,7 +81,8 @@ impl Federation {
             async move { rpc.answer_call(request.map(Full::new)).await }
         });
         let agent = NodeName::new("agent-1").unwrap();
-        let (roads, roster) = (self.world.roads("dc1"), self.world.roster("dc1-agents"));
+        let roads = self.world.roads("dc1");
+        let roster = self.world.roster("dc1-agents");
         Uplink::new(dc("dc1-agents"), agent, roads, roster, Default::default()).remote_lookup()
     }
 

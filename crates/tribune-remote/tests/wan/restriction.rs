@@ -34,7 +34,8 @@ async fn api(shelf: Arc<Shelf>, request: Request) -> axum::response::Response {
         return ([("x-consul-results-filtered-by-acls", "true")], r#"{"billing":["v1"],"secret":[]}"#).into_response();
     };
     let query = QueryParameters::parse(request.uri().query().unwrap_or_default()).unwrap();
-    let (topic, all) = (Topic::Service(FoldedName::new(name)), Authority::Unrestricted);
+    let topic = Topic::Service(FoldedName::new(name));
+    let all = Authority::Unrestricted;
     if let Some(index) = query.get("index") {
         shelf.wait_for_change(&topic, Index(index.parse().unwrap()), WAIT, &all).await.unwrap();
     }
@@ -45,7 +46,8 @@ async fn api(shelf: Arc<Shelf>, request: Request) -> axum::response::Response {
 
 /// `hub` has `billing`, which it exports, and `secret`. Nothing is restricted yet.
 fn world() -> (World, Arc<Shelf>) {
-    let (world, hub) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let hub = Arc::new(Shelf::default());
     hub.register("billing", "n1");
     hub.register("secret", "n2");
     export(&hub, &["billing"]);
@@ -117,7 +119,8 @@ async fn blocking_queries_follow_the_exports_and_not_hidden_services() {
         let uri = format!("/v1/health/service/{name}?index={}&wait=60s", index.to_str().unwrap());
         timeout(5 * SECOND, ask(&shop, "hub", &uri)).await.ok().map(|(_, _, body)| body)
     };
-    let (register, revoke) = (|| hub.register("secret", "n3"), || export(&hub, &["secret"]));
+    let register = || hub.register("secret", "n3");
+    let revoke = || export(&hub, &["secret"]);
     let later = async |change: &dyn Fn()| {
         sleep(SECOND).await;
         change();
@@ -152,11 +155,12 @@ async fn revoking_an_export_increases_the_index_of_a_blocking_query() {
 #[tokio::test(start_paused = true)]
 async fn a_reload_applies_to_a_waiting_query() {
     let (world, hub) = world();
-    let (shop, restrict) = (world.forwarder("shop-1"), async {
+    let shop = world.forwarder("shop-1");
+    let restrict = async {
         sleep(SECOND).await;
         world.topology("hub").restrict("shop-1");
         hub.register("secret", "n3");
-    });
+    };
     assert_eq!(tokio::join!(ask(&shop, "hub", "/v1/health/service/secret?index=3"), restrict).0.0, 403);
 }
 

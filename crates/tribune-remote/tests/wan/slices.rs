@@ -22,7 +22,8 @@ fn web() -> Topic {
 }
 
 fn world() -> (World, Arc<Shelf>, Forwarder) {
-    let (world, shelf) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let shelf = Arc::new(Shelf::default());
     let inner = Router::new().fallback(|| async { answer("") });
     world.put_server("dc2", "a", shelf.clone(), inner);
     // A gateway answers only datacenters it knows.
@@ -68,7 +69,8 @@ async fn a_slice_is_fetched_once_and_followed() {
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(instances(&peek(&slices).unwrap(), "web"), 2);
     tokio::time::sleep(secs(300)).await;
-    let (now, later) = (peek(&slices).unwrap(), peek(&slices).unwrap());
+    let now = peek(&slices).unwrap();
+    let later = peek(&slices).unwrap();
     assert!(Arc::ptr_eq(&now, &later), "what has not changed is the same");
 }
 
@@ -77,8 +79,10 @@ async fn callers_of_different_authority_never_share_a_slice() {
     let (_world, shelf, forwarder) = world();
     shelf.register("web", "n1");
     let catalog = forwarder.catalog_cache(CatalogCacheConfig::default()).catalog(dc("dc2"));
-    let (client, node) = (Authority::anonymous(), Authority::unrestricted());
-    let (topic, stale) = (web(), ReadConsistency::Stale);
+    let client = Authority::anonymous();
+    let node = Authority::unrestricted();
+    let topic = web();
+    let stale = ReadConsistency::Stale;
     let asked = futures::join!(catalog.read(&topic, stale, &client), catalog.read(&topic, stale, &client));
     assert!(Arc::ptr_eq(&asked.0.unwrap(), &asked.1.unwrap()));
     assert!(catalog.cached(&topic, &client).is_some() && catalog.cached(&topic, &node).is_none());
@@ -175,7 +179,8 @@ async fn agents_get_slices_of_other_datacenters_from_their_servers() {
         async move { rpc.answer_call(request.map(Full::new)).await }
     });
     let agent = tribune_core::NodeName::new("agent-1").unwrap();
-    let (roads, roster) = (world.roads("dc1"), world.roster("dc1-agents"));
+    let roads = world.roads("dc1");
+    let roster = world.roster("dc1-agents");
     let uplink = tribune_remote::Uplink::new(dc("dc1-agents"), agent, roads, roster, Default::default());
     assert_eq!(count(&uplink.catalog_cache()).await, Ok(1));
 }

@@ -167,7 +167,8 @@ async fn requests_travel_over_mutual_tls() {
     assert_eq!((status, body.as_str()), (500, UNREACHABLE));
 
     let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
-    let (web, authority) = (Topic::Service(FoldedName::new("web")), Authority::anonymous());
+    let web = Topic::Service(FoldedName::new("web"));
+    let authority = Authority::anonymous();
     let deadline = Instant::now() + PATIENCE;
     let state = loop {
         match slices.catalog(dc("dc2")).read(&web, ReadConsistency::Stale, &authority).await {

@@ -115,7 +115,8 @@ fn with_token(uri: &str, secret: &str) -> Request<Full<Bytes>> {
 
 #[tokio::test(start_paused = true)]
 async fn a_local_token_is_not_shown_elsewhere() {
-    let (world, home) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let home = Arc::new(Shelf::default());
     world.put_echo("dc2", "a", Duration::ZERO);
     put_reader(&home, 1, "global", &[], false);
     put_reader(&home, 2, "local", &[], true);
@@ -146,7 +147,8 @@ async fn a_local_token_is_not_shown_elsewhere() {
 
 #[tokio::test(start_paused = true)]
 async fn what_is_kept_for_a_token_ends_with_it() {
-    let (world, home) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let home = Arc::new(Shelf::default());
     // With an index, so that it is kept fresh.
     world.put("dc2", "a", |_| async {
         let mut response = answer("");
@@ -170,7 +172,9 @@ async fn what_is_kept_for_a_token_ends_with_it() {
 
 #[tokio::test(start_paused = true)]
 async fn each_read_of_the_cache_has_the_permissions_of_its_token() {
-    let (world, home, far) = (World::default(), Arc::new(Shelf::default()), Arc::new(Shelf::default()));
+    let world = World::default();
+    let home = Arc::new(Shelf::default());
+    let far = Arc::new(Shelf::default());
     world.put_echo("dc1", "home", Duration::ZERO);
     let inner = Router::new().fallback(|| async { answer("") });
     world.put_guarded_server(("dc2", "far"), far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
@@ -201,7 +205,9 @@ async fn each_read_of_the_cache_has_the_permissions_of_its_token() {
 
 #[tokio::test(start_paused = true)]
 async fn a_datacenter_that_is_not_admitted_gets_no_feed() {
-    let (world, home, far) = (World::default(), Arc::new(Shelf::default()), Arc::new(Shelf::default()));
+    let world = World::default();
+    let home = Arc::new(Shelf::default());
+    let far = Arc::new(Shelf::default());
     world.put_echo("dc1", "home", Duration::ZERO);
     world.put_guarded_server(("dc2", "far"), far.clone(), Router::new(), Arc::new(Guard("dc2", far.clone())));
     far.register("web", "f1");
@@ -214,7 +220,8 @@ async fn a_datacenter_that_is_not_admitted_gets_no_feed() {
 #[tokio::test(start_paused = true)]
 async fn a_restricted_datacenter_that_denies_its_feed_gets_no_token() {
     for is_restricted in [false, true] {
-        let (world, far) = (World::default(), Arc::new(Shelf::default()));
+        let world = World::default();
+        let far = Arc::new(Shelf::default());
         world.put_echo("dc1", "home", Duration::ZERO);
         world.put_guarded_server(("dc2", "far"), far.clone(), Router::new(), Arc::new(Guard("dc2", far.clone())));
         far.register("web", "f1");
@@ -222,7 +229,8 @@ async fn a_restricted_datacenter_that_denies_its_feed_gets_no_token() {
         if is_restricted {
             world.topology("dc1").restrict("dc2");
         }
-        let (running, caller) = (start_mirror(&world, &Arc::default()), Authority::Bearer(TokenSecret::new("global")));
+        let running = start_mirror(&world, &Arc::default());
+        let caller = Authority::Bearer(TokenSecret::new("global"));
         assert_eq!(running.count_as("dc2", "web", &caller).await, Ok((usize::from(!is_restricted), None)));
         assert_eq!(world.sent().iter().any(|sent| sent.headers.contains_key("x-consul-token")), !is_restricted);
     }
@@ -230,7 +238,8 @@ async fn a_restricted_datacenter_that_denies_its_feed_gets_no_token() {
 
 #[tokio::test(start_paused = true)]
 async fn a_datacenter_that_is_not_admitted_sees_no_token_as_target_or_as_relay() {
-    let (world, home) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let home = Arc::new(Shelf::default());
     world.put_echo("edge", "e", Duration::ZERO);
     world.put_echo("dc2", "a", Duration::ZERO);
     put_reader(&home, 1, "global", &[], false);
@@ -255,7 +264,9 @@ async fn a_datacenter_that_is_not_admitted_sees_no_token_as_target_or_as_relay()
 
 fn query(name: &str, token: &str) -> Command {
     let service = ServiceQuery { service: "web".into(), datacenters: vec!["dc2".into()], ..ServiceQuery::default() };
-    let (id, name, token) = (format!("id-{name}").into(), name.into(), token.into());
+    let id = format!("id-{name}").into();
+    let name = name.into();
+    let token = token.into();
     let query = PreparedQueryDefinition { id, name, token, service, ..PreparedQueryDefinition::default() };
     Command::PutQuery { query: Box::new(query), is_new: true }
 }
@@ -263,7 +274,9 @@ fn query(name: &str, token: &str) -> Command {
 /// An unknown instance count must not be treated as zero.
 #[tokio::test(start_paused = true)]
 async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
-    let (world, home, far) = (World::default(), Arc::new(Shelf::default()), Arc::new(Shelf::default()));
+    let world = World::default();
+    let home = Arc::new(Shelf::default());
+    let far = Arc::new(Shelf::default());
     world.put_echo("dc1", "home", Duration::ZERO);
     let inner = Router::new().fallback(|| async { answer("") });
     world.put_guarded_server(("dc2", "far"), far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
@@ -290,14 +303,16 @@ async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
 
 #[tokio::test(start_paused = true)]
 async fn who_waits_gets_nothing_when_the_token_has_ended_meanwhile() {
-    let (world, far) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let far = Arc::new(Shelf::default());
     let inner = Router::new().fallback(|| async { answer("") });
     world.put_guarded_server(("dc2", "far"), far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
     world.put_echo("dc1", "home", Duration::ZERO);
     far.register("web", "f1");
     put_reader(&far, 1, "ends", &[], false);
     let catalog = forwarder(&world, &Arc::default()).catalog_cache(Default::default()).catalog(dc("dc2"));
-    let (topic, caller) = (Topic::Service(FoldedName::new("web")), Authority::Bearer(TokenSecret::new("ends")));
+    let topic = Topic::Service(FoldedName::new("web"));
+    let caller = Authority::Bearer(TokenSecret::new("ends"));
     let seen = catalog.read(&topic, ReadConsistency::Default, &caller).await.unwrap();
     assert_eq!(seen.view(&caller).instances("web").count(), 1);
     let waiting = catalog.wait_for_change(&topic, seen.index_of(&topic), Duration::from_secs(20), &caller);
@@ -312,7 +327,8 @@ async fn who_waits_gets_nothing_when_the_token_has_ended_meanwhile() {
 
 #[tokio::test(start_paused = true)]
 async fn nodes_of_a_datacenter_get_no_secrets_here_or_through_here() {
-    let (world, home) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let home = Arc::new(Shelf::default());
     world.put_echo("dc2", "a", Duration::ZERO);
     let rpc =
         RpcService::new(Arc::new(Guard("dc1", home.clone())), dc("dc1"), home.clone(), Some(forwarder(&world, &home)));

@@ -22,7 +22,8 @@ fn agent() -> NodeName {
 
 /// Creates two dc1 servers that share one state and serve their RPC ports.
 fn world() -> (World, Arc<Shelf>, Uplink) {
-    let (world, shelf) = (World::default(), Arc::new(Shelf::default()));
+    let world = World::default();
+    let shelf = Arc::new(Shelf::default());
     for name in ["a", "b"] {
         let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc("dc1"), shelf.clone(), None);
         world.put("dc1", name, move |request: Request<Bytes>| {
@@ -80,10 +81,12 @@ async fn what_is_not_an_agents_to_say_is_not_understood_from_agents() {
     let propose = async |command: &Command| {
         let body = Full::new(Bytes::from(rmp_serde::to_vec_named(command).unwrap()));
         let answer = rpc.answer_call(Request::post("/rpc/propose").body(body).unwrap()).await;
-        let (status, body) = (answer.status().as_u16(), answer.into_body().collect().await.unwrap());
+        let status = answer.status().as_u16();
+        let body = answer.into_body().collect().await.unwrap();
         (status, String::from_utf8_lossy(&body.to_bytes()).into_owned())
     };
-    let (node, config) = (NodeName::new("n1").unwrap(), tribune_core::autopilot::Config::default());
+    let node = NodeName::new("n1").unwrap();
+    let config = tribune_core::autopilot::Config::default();
     let placed = NodeCoordinate { node: node.clone(), coordinate: Coordinate::unknown() };
     for command in [
         Command::Session(Box::new(SessionChange::KeepLeases { term: u64::MAX })),
@@ -112,7 +115,8 @@ async fn what_is_not_an_agents_to_say_is_not_understood_from_agents() {
 fn with_leaderless(leaderless: &'static [&'static str]) -> (World, Uplink) {
     let world = World::default();
     for name in ["a", "b"] {
-        let (shelf, is_leaderless) = (Arc::new(Shelf::default()), leaderless.contains(&name));
+        let shelf = Arc::new(Shelf::default());
+        let is_leaderless = leaderless.contains(&name);
         *shelf.refuses.lock().unwrap() = is_leaderless.then(no_leader);
         let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc("dc1"), shelf, None);
         world.put("dc1", name, move |request: Request<Bytes>| {
@@ -188,7 +192,8 @@ async fn the_own_part_of_the_catalog_is_read_and_waited_for() {
     let topic = Topic::Node(FoldedName::new("n1"));
     shelf.register("web", "n1");
     shelf.register("db", "n2");
-    let (catalog, authority) = (uplink.catalog(), Authority::unrestricted());
+    let catalog = uplink.catalog();
+    let authority = Authority::unrestricted();
     let state = catalog.read(&topic, ReadConsistency::Default, &authority).await.unwrap();
     let view = state.view(&authority);
     assert_eq!(view.node("n1").unwrap().instances().count(), 1);
@@ -213,7 +218,8 @@ async fn the_own_part_of_the_catalog_is_read_and_waited_for() {
 async fn who_waits_for_a_node_that_does_not_exist_asks_only_when_nodes_change() {
     let (world, shelf, uplink) = world();
     shelf.register("web", "n1");
-    let (topic, authority) = (Topic::Node(FoldedName::new("n2")), Authority::unrestricted());
+    let topic = Topic::Node(FoldedName::new("n2"));
+    let authority = Authority::unrestricted();
     let catalog = uplink.catalog();
     let waiting = catalog.wait_for_change(&topic, Index(0), Duration::from_secs(30), &authority);
     let changes = async {
@@ -335,7 +341,8 @@ async fn responses_from_a_servers_cache_of_other_datacenters_keep_their_marks() 
     });
     let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
     for query in ["cached&dc=dc2", "cached&dc=_all", "cached&sg=europe", "dc=_all", "cached&dc=dc2"] {
-        let (uri, before) = (format!("/v1/health/service/web?{query}"), world.sent().len());
+        let uri = format!("/v1/health/service/web?{query}");
+        let before = world.sent().len();
         let (status, headers, body) = read(uplink.answer(get(&uri)).await).await;
         assert_eq!((status, body), (200, uri));
         assert!(headers["age"] == "7200" && headers["x-tribune-unreachable"] == "dc2", "{headers:?}");

@@ -171,7 +171,8 @@ impl World {
         inner: Router,
         authorizer: Arc<dyn Authorizer>,
     ) {
-        let (roads, topology) = (self.roads(datacenter), self.topology(datacenter));
+        let roads = self.roads(datacenter);
+        let topology = self.topology(datacenter);
         let forwarder = Forwarder::new(dc(datacenter), desk.clone(), roads, topology, ForwardingConfig::default());
         let rpc = RpcService::new(authorizer, dc(datacenter), desk, Some(forwarder.clone()));
         let gateway = Gateway::router(dc(datacenter), inner, rpc, forwarder);
@@ -222,7 +223,8 @@ impl NodeTransport for Roads {
         let sent = Sent { to: place.name.clone(), uri: request.uri().to_string(), headers: request.headers().clone() };
         self.world.0.lock().unwrap().sent.push(sent);
         let _open = Open::new(&self.world);
-        let (role, datacenter) = (PeerRole::Server, dc(&self.from));
+        let role = PeerRole::Server;
+        let datacenter = dc(&self.from);
         request.extensions_mut().insert(PeerIdentity { role, datacenter, expires: UNIX_EPOCH });
         tokio::time::sleep(delay).await;
         let is_knock = request.uri().path() == "/rpc/knock";

@@ -105,7 +105,8 @@ impl<'a> TakeoverAttempt<'a> {
 
     /// Has all agents copy their registrations, without holding requests. Returns the reports and who sent none.
     pub(super) async fn survey(&self) -> Result<(AgentReports, Vec<String>), String> {
-        let (state, survey) = (self.confirmed_state().await?.takeover(), Some(rand::random()));
+        let state = self.confirmed_state().await?.takeover();
+        let survey = Some(rand::random());
         self.expect_reports();
         self.coordinator.survey.send_replace(survey);
         Ok(self.collect_reports(AgentInstruction { state, survey }, SURVEY_TIMEOUT).await)
@@ -123,7 +124,8 @@ impl<'a> TakeoverAttempt<'a> {
         let _ = timeout(limit, reports.wait_for(|reports| reports.values().all(|it| current(it).is_some())))
             .await
             .map(drop);
-        let (mut received, mut missing) = (AgentReports::new(), Vec::new());
+        let mut received = AgentReports::new();
+        let mut missing = Vec::new();
         for (node, report) in reports.borrow().iter() {
             match current(report) {
                 Some((_, report)) => drop(received.insert(node.clone(), report)),
@@ -144,7 +146,8 @@ impl<'a> TakeoverAttempt<'a> {
         F: Future<Output = Result<T, String>>,
     {
         self.begin_step("Holding requests");
-        let (state, begun) = (self.confirmed_state().await?.takeover().paused(), Instant::now());
+        let state = self.confirmed_state().await?.takeover().paused();
+        let begun = Instant::now();
         self.expect_reports();
         self.coordinator.commit(self.term, state).await?;
         let copying = async {

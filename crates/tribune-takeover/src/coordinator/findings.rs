@@ -112,12 +112,15 @@ pub(super) fn of_registrations(
 ) -> Vec<TakeoverFinding> {
     let reports: BTreeMap<_, _> =
         reports.iter().filter(|(_, it)| it.error.is_none()).map(|(node, it)| (FoldedName::new(node), it)).collect();
-    let (mut instances, mut checks) = (BTreeMap::new(), BTreeMap::new());
+    let mut instances = BTreeMap::new();
+    let mut checks = BTreeMap::new();
     for (node, report) in &reports {
         instances.extend(report.instances.iter().map(|(id, name, port)| ((node, id.folded()), (name, *port))));
         checks.extend(report.checks.iter().map(|(id, status)| ((node, id.folded()), *status)));
     }
-    let (mut lost, mut changed, mut node) = (Vec::new(), Vec::new(), None);
+    let mut lost = Vec::new();
+    let mut changed = Vec::new();
+    let mut node = None;
     for record in records {
         match (record, node) {
             (SnapshotRecord::Node(next), _) => {

@@ -76,7 +76,8 @@ impl TakeoverAttempt<'_> {
     /// Takes a snapshot, and notes what stands against importing it.
     async fn examine_consul(&self) -> Result<ConsulCopy, String> {
         self.begin_step("Reading a snapshot of Consul");
-        let (copy, config) = (self.copy_consul().await?, self.config);
+        let copy = self.copy_consul().await?;
+        let config = self.config;
         self.coordinator.update_job(|job| job.conversion = Some(copy.origin.report.clone()));
         self.note(findings::of_archive(&copy.origin, &(config.members)()));
         let archived = State::with_acl_of(&copy.records);
@@ -104,7 +105,8 @@ impl TakeoverAttempt<'_> {
         if others.extract_if(.., |name| name == config.datacenter.as_str()).count() == 0
             || copy.origin.datacenter != config.datacenter.as_str()
         {
-            let (theirs, own) = (&copy.origin.datacenter, &config.datacenter);
+            let theirs = &copy.origin.datacenter;
+            let own = &config.datacenter;
             self.note([finding(
                 Error,
                 format!("Consul's datacenter is {theirs:?}, but Tribune's is {:?}.", own.as_str()),
@@ -173,8 +175,9 @@ impl TakeoverAttempt<'_> {
             SnapshotRecord::Kv(entry) => Some((entry.value.key, entry.modified.0)),
             _ => None,
         });
-        let (in_consul, state, everything) =
-            (in_consul.collect::<BTreeMap<_, _>>(), self.config.replica.state(), Authority::unrestricted());
+        let in_consul = in_consul.collect::<BTreeMap<_, _>>();
+        let state = self.config.replica.state();
+        let everything = Authority::unrestricted();
         let written = in_consul.iter().filter(|(_, modified)| **modified > index).map(|(key, _)| key.to_string());
         let copied = state.view(&everything).keys_under("").filter(|entry| entry.created.0 <= index);
         let deleted =

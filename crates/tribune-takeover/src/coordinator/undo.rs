@@ -63,7 +63,9 @@ impl TakeoverAttempt<'_> {
 
     async fn restore_in_consul(&self, foreign: &Arc<ForeignRecords>) -> Result<RestoredCopy, String> {
         let state = self.confirmed_state().await?;
-        let (exported, datacenter, foreign) = (state.clone(), self.config.datacenter.clone(), foreign.clone());
+        let exported = state.clone();
+        let datacenter = self.config.datacenter.clone();
+        let foreign = foreign.clone();
         let export = move || export_archive(&exported, datacenter.as_str(), &foreign, SystemTime::now().into());
         let export = compute(move || export().map_err(|error| error.0)).await?;
         self.coordinator.update_job(|job| job.conversion = Some(export.report));

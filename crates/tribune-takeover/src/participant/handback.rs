@@ -80,7 +80,8 @@ impl TakeoverParticipant {
             in_consul.services.iter().map(|(it, token)| (it.id.folded(), (it, token))).collect();
         let registered = own.services().filter(|service| service.origin() == RegistrationOrigin::Api);
         let changed = registered.filter_map(|service| {
-            let (instance, token) = (service.as_registered(), self.config.host.secret_of(&service.sync_token()));
+            let instance = service.as_registered();
+            let token = self.config.host.secret_of(&service.sync_token());
             let is_same = |(old, old_token): &(&ServiceInstance, &_)| {
                 service_definition(old) == service_definition(&instance) && **old_token == token
             };
@@ -94,8 +95,8 @@ impl TakeoverParticipant {
         let known: BTreeMap<_, _> = in_consul.checks.iter().map(|(it, token)| (it.id.folded(), (it, token))).collect();
         let registered = own.checks().filter(|check| check.origin() == RegistrationOrigin::Api);
         let changed = registered.filter_map(|check| {
-            let (old, token) =
-                (known.get(&check.spec.id.folded()), self.config.host.secret_of(&own.check_token(check)));
+            let old = known.get(&check.spec.id.folded());
+            let token = self.config.host.secret_of(&own.check_token(check));
             if check.kind == CheckKind::Maintenance {
                 return old.is_none().then(|| AgentWrite::maintenance(&check.spec, true, token));
             }

@@ -160,7 +160,8 @@ pub(super) async fn save(visit: PageRequest, body: Bytes) -> Response {
 }
 
 async fn review(visit: &PageRequest, current: &ListedPolicy, policy: &ListedPolicy) -> Result<Markup, ApiFailure> {
-    let (path, body) = (object_path(visit, "policy").parameter("dry-run", ""), json!(policy));
+    let path = object_path(visit, "policy").parameter("dry-run", "");
+    let body = json!(policy);
     let changes: Vec<TokenRightsChange> = visit.api.send_json(Method::PUT, path.clone(), &body).await?;
     let checked = visit.api.put(path.parameter("strict", ""), body.to_string()).await;
     let warnings = checked.err().filter(|failure| failure.status == StatusCode::BAD_REQUEST);

@@ -97,7 +97,8 @@ pub(super) async fn save(visit: PageRequest, body: Bytes) -> Response {
     let done = async {
         let fields = visit.form_token.accept(&body)?;
         let current = load(&visit).await?;
-        let (name, description) = (field(&fields, "name"), description_field(&fields, &current.description));
+        let name = field(&fields, "name");
+        let description = description_field(&fields, &current.description);
         let role = ListedRole { name, description, grants: TokenGrants::from_form(&visit, &fields), ..current };
         let written = async {
             require_unchanged(&fields, &role.hash)?;

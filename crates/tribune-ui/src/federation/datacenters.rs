@@ -70,7 +70,8 @@ pub(crate) fn expiry(end: Timestamp, now: Timestamp) -> Markup {
 }
 
 fn line(visit: &PageRequest, datacenter: &DatacenterHealth<'_>) -> Markup {
-    let (link, details) = (datacenter.link, datacenter.link.details.as_ref());
+    let link = datacenter.link;
+    let details = datacenter.link.details.as_ref();
     html! {
         tr data-key={ "datacenter " (link.name) } {
             td.name {

@@ -28,7 +28,8 @@ const CENTER: MapPoint = MapPoint(50.0, 50.0);
 /// Renders the map. The first datacenter is the agent's own.
 pub(crate) fn render(visit: &PageRequest, datacenters: &[DatacenterHealth<'_>]) -> Markup {
     let links: Vec<_> = datacenters.iter().map(|it| it.link).collect();
-    let (points, is_detailed) = (place(&links), links.len() <= DETAILED_MAX);
+    let points = place(&links);
+    let is_detailed = links.len() <= DETAILED_MAX;
     let point_of = |name| links.iter().position(|link| link.name == name).map_or(CENTER, |at| points[at]);
     html! {
         div.map.large[!is_detailed].small[links.len() <= 3] {
@@ -91,7 +92,8 @@ fn edge(link: &DatacenterBody, from: MapPoint, to: MapPoint, is_labeled: bool) -
 /// Renders a datacenter, with its labels on the side that faces away from the center.
 fn marker(visit: &PageRequest, datacenter: &DatacenterHealth<'_>, point: MapPoint, is_detailed: bool) -> Markup {
     const LINE_HEIGHT: i32 = 15;
-    let (link, condition) = (datacenter.link, datacenter.condition());
+    let link = datacenter.link;
+    let condition = datacenter.condition();
     let class = condition.map_or("muted", |it| it.class());
     let mut notes =
         vec![(if condition.is_some_and(|it| it.is_failure()) { class } else { "muted" }, datacenter.summary())];
@@ -126,7 +128,8 @@ mod tests {
     use super::*;
 
     fn link(name: &str, state: &str, millis: f64) -> DatacenterBody {
-        let (name, state) = (name.to_owned(), state.to_owned());
+        let name = name.to_owned();
+        let state = state.to_owned();
         DatacenterBody { name, state, round_trip: Some(millis / 1000.0), ..DatacenterBody::default() }
     }
 

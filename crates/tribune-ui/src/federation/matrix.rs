@@ -53,7 +53,8 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
     let columns: Vec<_> =
         datacenters.iter().map(|health| MatrixColumn { health, is_current: health.is_current() }).collect();
     let all = rows(&columns);
-    let (wanted, status) = (visit.query.get("filter").unwrap_or_default().to_lowercase(), visit.query.get("status"));
+    let wanted = visit.query.get("filter").unwrap_or_default().to_lowercase();
+    let status = visit.query.get("status");
     let is_selected = |row: &&MatrixRow<'_>| {
         (status != Some("unhealthy") || row.condition().is_failure()) && row.name.to_lowercase().contains(&wanted)
     };
@@ -88,7 +89,8 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
 
 /// Joins the services of all datacenters by name, ignoring case, and sorts them by severity.
 fn rows<'a>(columns: &[MatrixColumn<'a>]) -> Vec<MatrixRow<'a>> {
-    let (mut rows, mut places) = (Vec::new(), HashMap::<String, usize>::new());
+    let mut rows = Vec::new();
+    let mut places = HashMap::<String, usize>::new();
     let mut folded = String::new();
     for (at, column) in columns.iter().enumerate() {
         for (name, counts) in column.health.services() {
@@ -164,7 +166,8 @@ fn table(visit: &PageRequest, columns: &[MatrixColumn<'_>], rows: &[&MatrixRow<'
 }
 
 fn column_heading(visit: &PageRequest, column: &MatrixColumn<'_>) -> Markup {
-    let (health, link) = (column.health, column.health.link);
+    let health = column.health;
+    let link = column.health.link;
     html! {
         th scope="col" {
             a href=(visit.link_in(&link.name, &["services"])) { (link.name) }

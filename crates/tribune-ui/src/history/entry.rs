@@ -178,7 +178,8 @@ impl ChangeEntry {
         if self.check_id == LIVENESS_CHECK {
             return html! { "Agent on " (subject) " " (liveness_words(&self.from, &self.to)) };
         }
-        let (to, cause) = (Condition::of_status(&self.to), FailureCause::of(&self.output));
+        let to = Condition::of_status(&self.to);
+        let cause = FailureCause::of(&self.output);
         html! {
             (subject) " "
             @if self.service.is_empty() && !self.to.is_empty() { (self.check_name) ": " }

@@ -29,7 +29,8 @@ pub(super) fn fold(changes: &[ChangeEntry]) -> Vec<HistoryLine<'_>> {
     let mut lines: Vec<(usize, HistoryLine<'_>)> = Vec::new();
     let mut open: HashMap<&str, OpenRollout<'_>> = HashMap::new();
     for (place, change) in changes.iter().enumerate().rev().filter(|(_, change)| !change.is_redundant()) {
-        let (is_step, instance) = (change.kind == "instance", (change.node.as_str(), change.service_id.as_str()));
+        let is_step = change.kind == "instance";
+        let instance = (change.node.as_str(), change.service_id.as_str());
         let continued = open.get(change.service.as_str()).filter(|rollout| {
             let pause =
                 lines[rollout.line].1.newest().time.zip(change.time).map(|(last, now)| now.duration_since(last));
@@ -74,7 +75,8 @@ impl HistoryLine<'_> {
     }
 
     pub(super) fn render(&self, visit: &PageRequest) -> Markup {
-        let (first, steps) = (self.0[0], self.0.iter().filter(|change| change.kind == "instance"));
+        let first = self.0[0];
+        let steps = self.0.iter().filter(|change| change.kind == "instance");
         let count = |what: &str| steps.clone().filter(|change| change.what == what).count();
         let counts =
             [("registered", count("added")), ("updated", count("changed")), ("deregistered", count("removed"))];

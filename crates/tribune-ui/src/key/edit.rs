@@ -67,7 +67,8 @@ pub(crate) async fn save(visit: PageRequest, body: Bytes) -> Response {
         let typed = || fields.get("value").unwrap_or_default().replace("\r\n", line_break).into_bytes();
         let value = fields.get("encoded").map_or_else(typed, |encoded| decode(Some(encoded)));
         if fields.has_flag("confirmed") {
-            let (index, flags) = (fields.get("index").unwrap_or("0"), fields.get("flags").unwrap_or("0"));
+            let index = fields.get("index").unwrap_or("0");
+            let flags = fields.get("flags").unwrap_or("0");
             let path = ApiTarget::new("/v1/kv").segment(name).parameter("cas", index).parameter("flags", flags);
             if visit.api.put(path, value.clone()).await?.trim_ascii() == b"true" {
                 return Ok(None);
@@ -86,7 +87,9 @@ pub(crate) async fn save(visit: PageRequest, body: Bytes) -> Response {
 }
 
 fn review(visit: &PageRequest, current: &KeyEntry, value: &[u8], has_moved: bool) -> Markup {
-    let (name, old, text) = (visit.name(), current.bytes(), String::from_utf8_lossy(value));
+    let name = visit.name();
+    let old = current.bytes();
+    let text = String::from_utf8_lossy(value);
     let target = visit.link_below("kv-save", name);
     let fields = html! {
         (visit.form_token.field())

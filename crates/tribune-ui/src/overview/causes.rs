@@ -54,7 +54,8 @@ impl Causes {
         let in_maintenance: HashSet<_> = planned.iter().map(|check| owner_of(check)).collect();
         let is_expected =
             |it: &CheckEntry| in_maintenance.contains(&owner_of(it)) || in_maintenance.contains(&(&it.node, ""));
-        let (mut own, mut nodes) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        let mut own = BTreeMap::<_, Vec<_>>::new();
+        let mut nodes = BTreeMap::new();
         for check in failing {
             if check.is_liveness() || check.service_id.is_empty() && !nodes.contains_key(&check.node) {
                 nodes.insert(&check.node, check);

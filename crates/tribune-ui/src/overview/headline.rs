@@ -81,7 +81,8 @@ fn failed_nodes(causes: &Causes) -> Option<Trouble> {
 }
 
 fn of_federation(visit: &PageRequest, overview: &OverviewData<'_>) -> Vec<Trouble> {
-    let (federation, mut troubles) = (&overview.signals.federation, Vec::new());
+    let federation = &overview.signals.federation;
+    let mut troubles = Vec::new();
     if !overview.signals.has_leader {
         troubles.push((Condition::Critical, html! { (visit.site.config.datacenter) " has no leader" }));
     }

@@ -65,7 +65,9 @@ async fn search_failover_group(visit: &PageRequest) -> Option<(String, Result<Ve
 
 /// Returns the `dig` and `curl` commands that look the service up at this agent.
 fn commands(visit: &PageRequest) -> (String, String) {
-    let (config, name, datacenter) = (&visit.site.config, visit.name(), &visit.api.datacenter);
+    let config = &visit.site.config;
+    let name = visit.name();
+    let datacenter = &visit.api.datacenter;
     let place = if visit.api.is_remote { format!("{datacenter}.") } else { String::new() };
     let host = visit.host().rsplit_once(':').map_or(visit.host(), |(host, _)| host).trim_matches(['[', ']']);
     let server = config.dns_port.map(|port| format!("{} -p {port} ", shell_word(&format!("@{host}"))));

@@ -56,7 +56,8 @@ impl<'a> OtherDatacenters<'a> {
 }
 
 fn line(visit: &PageRequest, datacenter: &DatacenterHealth<'_>, counts: Option<StatusCounts>) -> Markup {
-    let (link, counts) = (datacenter.link, counts.filter(|counts| counts.total() > 0));
+    let link = datacenter.link;
+    let counts = counts.filter(|counts| counts.total() > 0);
     let condition = counts.filter(|_| datacenter.is_current()).map(StatusCounts::condition);
     html! {
         tr data-key={ "datacenter " (link.name) } aria-current=[(link.name == visit.api.datacenter).then_some("true")] {

@@ -37,7 +37,8 @@ const IGNORES_ARGUMENTS: [&str; 9] =
 /// Parses the arguments after the binary name. The error describes the invalid flag.
 pub(super) fn read(tree: &Command, words: Vec<OsString>) -> Result<Invocation, String> {
     let mut words = words.into_iter().peekable();
-    let (mut command, mut path) = (tree, Vec::new());
+    let mut command = tree;
+    let mut path = Vec::new();
     let mut wants_help = false;
     while command.has_subcommands() {
         match words.next_if(|word| path.is_empty() || is_help(word) || !word.as_bytes().starts_with(b"-")) {

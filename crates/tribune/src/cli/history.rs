@@ -136,7 +136,9 @@ async fn read_past(
     selection: &HistorySelection,
     limit: usize,
 ) -> anyhow::Result<(Vec<PastChangeBody>, String)> {
-    let (mut past, mut cursor, mut before) = (Vec::new(), None, None);
+    let mut past = Vec::new();
+    let mut cursor = None;
+    let mut before = None;
     while past.len() < limit || cursor.is_none() {
         let wanted = PAGE.min(limit - past.len()).max(1);
         let question = scope.apply_to(selection.newest(wanted, before.as_deref()));

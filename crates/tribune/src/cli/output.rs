@@ -115,7 +115,9 @@ pub(super) fn printable(text: &str) -> String {
 /// Indents JSON text by four spaces per level, preserving values and field order.
 pub(super) fn indent_json(json: &str) -> String {
     let mut text = String::with_capacity(json.len() * 2);
-    let (mut depth, mut in_string, mut escaped) = (0_usize, false, false);
+    let mut depth = 0_usize;
+    let mut in_string = false;
+    let mut escaped = false;
     let mut letters = json.trim().chars().peekable();
     let line = |text: &mut String, depth: usize| {
         text.push('\n');

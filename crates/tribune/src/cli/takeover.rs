@@ -96,7 +96,9 @@ async fn start_job(client: &Client, action: TakeoverAction, force: bool) -> anyh
 
 /// Prints the steps of a job to standard error until it ends, or until it can no longer be read.
 async fn follow_job(client: &Client, mut job: TakeoverJob) -> TakeoverJob {
-    let (begun, mut last_read, mut printed) = (Instant::now(), Instant::now(), 0);
+    let begun = Instant::now();
+    let mut last_read = Instant::now();
+    let mut printed = 0;
     while !job.done {
         sleep(POLL_INTERVAL).await;
         match client.query(&takeover::job(&job.id)).await {

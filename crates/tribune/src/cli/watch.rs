@@ -69,7 +69,8 @@ struct SubjectArguments {
 
 pub(super) fn run(arguments: &WatchArguments) -> CommandResult {
     let subject = arguments.subject.to_subject()?;
-    let (question, mut format) = (subject.build_query()?, subject.output_format());
+    let question = subject.build_query()?;
+    let mut format = subject.output_format();
     let Some(handler) = ChildCommand::new(&arguments.child, arguments.shell) else {
         let answer = arguments.scope.query(QUERY_FAILED, question)?;
         return succeed_with(indent_json(&format.format_answer(answer.get())?));

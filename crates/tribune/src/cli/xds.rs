@@ -48,7 +48,8 @@ pub(super) struct XdsBootstrapArguments {
 pub(super) fn run(XdsCommand::Bootstrap(arguments): &XdsCommand) -> CommandResult {
     let address = arguments.xds_addr.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
     let (host, port) = address.context("-xds-addr must be HOST:PORT, such as 127.0.0.1:8504")?;
-    let (node, token) = (describe_node(arguments), read_token(arguments)?);
+    let node = describe_node(arguments);
+    let token = read_token(arguments)?;
     let ca_file = arguments.ca_file.as_ref().map(std::path::absolute).transpose()?.map(|path| json!(path));
     succeed_with(match arguments.envoy {
         true => format!("{:#}", envoy_bootstrap(host.trim_matches(['[', ']']), port, node, token, ca_file)),

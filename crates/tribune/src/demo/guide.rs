@@ -45,7 +45,8 @@ pub(super) fn web_address(plan: &DemoPlan) -> String {
 /// Renders commands for another terminal. `program` is the path of this binary.
 pub(super) fn commands(plan: &DemoPlan, program: &str) -> String {
     let (Some(here), Some(there)) = (plan.nodes.first(), plan.nodes.last()) else { return String::new() };
-    let (local, remote) = (dns_name(WEB, None), dns_name(BILLING, Some(there.datacenter)));
+    let local = dns_name(WEB, None);
+    let remote = dns_name(BILLING, Some(there.datacenter));
     let dc = format!("&dc={}", there.datacenter);
     let stale_max = STALE_MAX.as_secs();
     let http = here.http;

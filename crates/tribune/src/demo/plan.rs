@@ -91,8 +91,9 @@ impl DemoPlan {
         }
         let lan: Vec<_> = nodes.iter().map(|node| node.address).collect();
         let both: Vec<_> = nodes.iter().flat_map(|node| [node.address, node.wan_address]).collect();
-        let (server_port, serf_lan_port, serf_wan_port) =
-            (choose(8300, &lan)?, choose(8301, &lan)?, choose(8302, &both)?);
+        let server_port = choose(8300, &lan)?;
+        let serf_lan_port = choose(8301, &lan)?;
+        let serf_wan_port = choose(8302, &both)?;
         let mut plan = Self { nodes, server_port, serf_lan_port, serf_wan_port };
         plan.add_instances(&mut choose)?;
         Ok(plan)
@@ -187,7 +188,8 @@ pub(super) mod tests {
 
     #[test]
     fn demos_at_the_same_time_share_nothing() {
-        let (first, second) = (plan(3), DemoPlan::new(1, 3, |favourite, _| Ok(favourite)).unwrap());
+        let first = plan(3);
+        let second = DemoPlan::new(1, 3, |favourite, _| Ok(favourite)).unwrap();
         for (one, other) in first.nodes.iter().zip(&second.nodes) {
             assert!(one.address != other.address && one.wan_address != other.wan_address);
         }

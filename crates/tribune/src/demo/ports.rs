@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn no_two_demos_have_one_number() {
-        let (first, second) = (DemoClaim::take().unwrap(), DemoClaim::take().unwrap());
+        let first = DemoClaim::take().unwrap();
+        let second = DemoClaim::take().unwrap();
         assert_ne!(first.number, second.number);
     }
 

@@ -34,7 +34,8 @@ pub(super) async fn kill_quorum(demo: &mut RunningDemo) -> anyhow::Result<()> {
         demo.process(name)?.start()?;
     }
     demo.screen.heading(&format!("Restarted {}", format_list(&killed)));
-    let (name, expected) = (dns_name(WEB, None), offered_webs(demo));
+    let name = dns_name(WEB, None);
+    let expected = offered_webs(demo);
     let is_so =
         |_: &DemoPlan, view: &DemoView| view.leaders.contains_key(FIRST) && view.dns_ports(FIRST, &name) == expected;
     let waited = demo.wait_until(&format!("waiting for {FIRST} to recover"), STEP_TIMEOUT, is_so).await?;
@@ -50,7 +51,8 @@ pub(super) async fn kill_quorum(demo: &mut RunningDemo) -> anyhow::Result<()> {
 
 /// Waits until DNS returns only the instances on the surviving server.
 async fn wait_for_removal(demo: &mut RunningDemo, survivor: &PlannedNode) -> anyhow::Result<()> {
-    let (name, mut expected) = (dns_name(WEB, None), ports_on(demo, &survivor.name));
+    let name = dns_name(WEB, None);
+    let mut expected = ports_on(demo, &survivor.name);
     expected.retain(|port| running_webs(demo).contains(port));
     if expected.is_empty() {
         demo.screen.done("DNS", "no instance of web is reachable, so the last known ones stay", None);
@@ -64,7 +66,8 @@ async fn wait_for_removal(demo: &mut RunningDemo, survivor: &PlannedNode) -> any
 }
 
 async fn register_without_leader(demo: &mut RunningDemo, survivor: &PlannedNode) -> anyhow::Result<()> {
-    let (began, name) = (Instant::now(), dns_name(NEW_SERVICE, None));
+    let began = Instant::now();
+    let name = dns_name(NEW_SERVICE, None);
     let service = ServiceDefinition { name: NEW_SERVICE.to_owned(), port: NEW_PORT, ..Default::default() };
     survivor.client.register_service(&service).await?;
     let mut waited = None;

@@ -73,7 +73,8 @@ impl RunningDemo {
             process.start().with_context(|| format!("failed to start agent {}", node.name))?;
             processes.push(process);
         }
-        let (view, problems) = (DemoView::default(), Vec::new());
+        let view = DemoView::default();
+        let problems = Vec::new();
         Ok(Self {
             plan,
             screen,

@@ -116,7 +116,8 @@ pub(super) async fn run_script(demo: &mut RunningDemo) -> anyhow::Result<()> {
 async fn query_services(demo: &mut RunningDemo) {
     check_dns(demo, WEB, FIRST).await;
     let agent = demo.first_running_node().client.clone();
-    let (webs, billings) = (expected_count(demo, WEB, FIRST), expected_count(demo, BILLING, SECOND));
+    let webs = expected_count(demo, WEB, FIRST);
+    let billings = expected_count(demo, BILLING, SECOND);
     let answer = query_until_count(&agent, &healthy(WEB), webs).await;
     report_answer(demo, "HTTP", &format!("web in {FIRST}"), answer, webs);
     check_dns(demo, BILLING, SECOND).await;
@@ -205,7 +206,9 @@ pub(super) async fn toggle_instance(demo: &mut RunningDemo) -> anyhow::Result<()
     let mut changes = demo.first_running_node().client.watch(healthy(WEB));
     let before = next_count(&mut changes, None).await;
     let Some(web) = demo.instances.first_mut() else { return Ok(()) };
-    let (id, address, stops) = (web.id.clone(), web.address, web.is_running());
+    let id = web.id.clone();
+    let address = web.address;
+    let stops = web.is_running();
     let (verb, seen) = if stops {
         web.stop().await;
         ("stopped", "gone from")
@@ -230,7 +233,8 @@ pub(super) async fn toggle_instance(demo: &mut RunningDemo) -> anyhow::Result<()
 /// Stops all instances of web in the first datacenter, or restarts them if none runs, and waits until the same DNS name
 /// fails over to the second datacenter, or back.
 pub(super) async fn toggle_failover(demo: &mut RunningDemo) -> anyhow::Result<()> {
-    let (local, stops) = (demo.plan.service_ports(WEB, FIRST), !running_webs(demo).is_empty());
+    let local = demo.plan.service_ports(WEB, FIRST);
+    let stops = !running_webs(demo).is_empty();
     for web in demo.instances.iter_mut().filter(|instance| local.contains(&instance.address.port())) {
         if stops {
             web.stop().await;
@@ -240,7 +244,8 @@ pub(super) async fn toggle_failover(demo: &mut RunningDemo) -> anyhow::Result<()
     }
     let (verb, direction, target) = if stops { ("stopped", "over", SECOND) } else { ("started", "back", FIRST) };
     demo.screen.heading(&format!("All instances of web in {FIRST} {verb}"));
-    let (name, expected) = (dns_name(WEB, None), offered_webs(demo));
+    let name = dns_name(WEB, None);
+    let expected = offered_webs(demo);
     let is_so = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name) == expected;
     let waited = demo.wait_until(&format!("waiting for {name} to fail {direction}"), STEP_TIMEOUT, is_so).await?;
     let came = format!("{name} failed {direction} to {target} and {}", on_ports(&expected));
@@ -336,7 +341,8 @@ async fn heal_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
         demo.screen.waiting(&format!("waiting for {SECOND}"), began.elapsed());
         tokio::time::sleep(PAUSE).await;
     };
-    let (came, missing) = (format!("?dc={SECOND} responds again"), format!("?dc={SECOND} does not respond"));
+    let came = format!("?dc={SECOND} responds again");
+    let missing = format!("?dc={SECOND} does not respond");
     report_wait(demo, "HTTP", answered, &came, &missing);
     let what = "waiting for the datacenters to reconnect";
     let joined = demo.wait_until(what, STEP_TIMEOUT, |_, view| view.is_joined()).await?;
@@ -361,7 +367,8 @@ pub(super) async fn kill_leader(demo: &mut RunningDemo) -> anyhow::Result<()> {
         demo.screen.trouble(FIRST, "has no other server to take over");
     }
     demo.process(&killed)?.start()?;
-    let (name, expected) = (dns_name(WEB, None), offered_webs(demo));
+    let name = dns_name(WEB, None);
+    let expected = offered_webs(demo);
     let is_so = |plan: &DemoPlan, view: &DemoView| {
         let is_offered = view.dns_ports(FIRST, &name) == expected;
         describe_cluster(plan, view, FIRST).is_some() && view.informed.contains(&killed) && is_offered
@@ -396,7 +403,8 @@ pub(super) fn ports_on(demo: &RunningDemo, server: &str) -> Vec<u16> {
 /// Waits for a new leader while counting successful DNS lookups, then until the killed server is marked as failed.
 async fn wait_for_successor(demo: &mut RunningDemo, killed: &str) -> anyhow::Result<()> {
     let began = Instant::now();
-    let (looks, answers) = (Cell::new(0), Cell::new(0));
+    let looks = Cell::new(0);
+    let answers = Cell::new(0);
     let name = dns_name(WEB, None);
     let is_so = |_: &DemoPlan, view: &DemoView| {
         looks.set(looks.get() + 1);
@@ -406,7 +414,8 @@ async fn wait_for_successor(demo: &mut RunningDemo, killed: &str) -> anyhow::Res
     let waited = demo.wait_until(&format!("waiting for {FIRST} to elect a new leader"), STEP_TIMEOUT, is_so).await?;
     let leader = demo.view.leaders.get(FIRST).cloned().unwrap_or_default();
     report_wait(demo, FIRST, waited, &format!("{leader} is the new leader"), "no new leader");
-    let (looks, answers) = (looks.get(), answers.get());
+    let looks = looks.get();
+    let answers = answers.get();
     let text = format!("{name} resolved in {answers} of {looks} lookups during the election");
     demo.report_result(answers == looks, "DNS", &text, None);
     let lost: Vec<u16> = ports_on(demo, killed);

@@ -40,7 +40,8 @@ async fn wildcards_cover_both_ip_versions() {
         let more =
             format!("client_addr = {written:?} ports {{ {ports} }} serf_lan = \"0.0.0.0\" advertise_addr = \"::1\"");
         let daemon = start(folder.path(), &more).await.unwrap();
-        let (http, dns) = (daemon.http_addresses[0].port(), &daemon.dns_addresses);
+        let http = daemon.http_addresses[0].port();
+        let dns = &daemon.dns_addresses;
         for (ip, dns) in [(IpAddr::from(Ipv4Addr::LOCALHOST), dns[0]), (Ipv6Addr::LOCALHOST.into(), dns[dns.len() - 1])]
         {
             assert!(get((ip, http).into(), "/v1/agent/self").await.starts_with("HTTP/1.1 200"), "{written} at {ip}");

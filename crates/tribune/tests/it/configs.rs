@@ -50,7 +50,8 @@ fn two_datacenters_know_each_other() {
     assert_eq!((dc1.datacenter.as_str(), dc2.datacenter.as_str()), ("dc1", "dc2"));
     assert_eq!(client.datacenter, dc1.datacenter);
     for (here, there) in [(&dc1, &dc2), (&dc2, &dc1)] {
-        let (joined, told) = (&here.cluster.wan.retry_join, there.network.advertise_wan.to_string());
+        let joined = &here.cluster.wan.retry_join;
+        let told = there.network.advertise_wan.to_string();
         assert!(joined.contains(&told), "{told} is not among {joined:?}");
     }
     let key = |settings: &Settings| settings.cluster.gossip_key.clone();
@@ -67,7 +68,8 @@ fn certificates(folder: &Path, holder: CertificateHolder, datacenter: &str) -> S
         std::fs::write(&path, text).unwrap();
         path.display().to_string()
     };
-    let (ca, certificate) = (file("ca.pem", &ca.certificate), file("cert.pem", &pem.certificate));
+    let ca = file("ca.pem", &ca.certificate);
+    let certificate = file("cert.pem", &pem.certificate);
     let key = file("key.pem", &pem.key);
     format!("ca_file = {ca:?}\ncert_file = {certificate:?}\nkey_file = {key:?}")
 }

@@ -96,7 +96,8 @@ async fn limits_of_keys_change_by_a_reload() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_taken_is_named() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let daemon = start(folder.path(), "").await.unwrap();
     let error = start(folder.path(), "").await.err().unwrap().to_string();
     assert!(error.contains("another agent is running in it"), "{error}");
@@ -138,7 +139,8 @@ async fn start_pair(server: &str, agent: &str) -> (TempDir, Daemon, Daemon) {
         let datacenter = tribune_core::DatacenterName::new(datacenter).unwrap();
         ca::issue_certificate(&ca, &CertificateRequest::new(holder, datacenter, "consul")).unwrap()
     };
-    let (own, elsewhere) = (issue(CertificateHolder::Server, "dc1"), issue(CertificateHolder::Client, "dc2"));
+    let own = issue(CertificateHolder::Server, "dc1");
+    let elsewhere = issue(CertificateHolder::Client, "dc2");
     for (name, text) in [
         ("ca.pem", &ca.certificate),
         ("cert.pem", &own.certificate),
@@ -285,7 +287,8 @@ async fn a_unix_socket_serves_programs_of_this_host() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn addresses_without_a_port_are_joined_at_the_agents_own() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let first = start(folder.path(), "").await.unwrap();
     let port = json(first.http_addresses[0], "/v1/agent/self").await["Member"]["Port"].clone();
     let second = format!(
@@ -344,9 +347,11 @@ async fn requests_that_take_all_threads_bring_no_election_and_no_failed_member()
     tokio::time::timeout(FOUNDING_TIME, founded).await.unwrap();
     let before = term(&servers[0]).await;
 
-    let (blocked, freed) = (Arc::new(Barrier::new(REQUEST_THREADS + 1)), Arc::new(Barrier::new(REQUEST_THREADS + 1)));
+    let blocked = Arc::new(Barrier::new(REQUEST_THREADS + 1));
+    let freed = Arc::new(Barrier::new(REQUEST_THREADS + 1));
     for _ in 0..REQUEST_THREADS {
-        let (blocked, freed) = (blocked.clone(), freed.clone());
+        let blocked = blocked.clone();
+        let freed = freed.clone();
         requests.spawn(async move {
             blocked.wait();
             freed.wait();

@@ -77,7 +77,8 @@ async fn ask_address(connection: &DnsExchange<TokioRuntimeProvider>) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn encrypted_questions_get_the_same_answers() {
-    let (folder, data_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
     let folder = folder.path();
     make_certificates(folder);
     let file = |name: &str| folder.join(name);
@@ -90,7 +91,8 @@ async fn encrypted_questions_get_the_same_answers() {
         file("dc1-server-consul-0-key.pem"),
     );
     let daemon = start_from(vec![ConfigSource::Fragment(text(data_dir.path(), &more))]).await.unwrap();
-    let (over_tls, over_https) = (daemon.dns_tls_addresses[0], daemon.dns_https_addresses[0]);
+    let over_tls = daemon.dns_tls_addresses[0];
+    let over_https = daemon.dns_https_addresses[0];
 
     // The node is in the catalog as soon as there is a leader.
     let connection = connect_tls(over_tls, client_config(folder)).await.unwrap();

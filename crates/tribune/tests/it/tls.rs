@@ -72,7 +72,8 @@ fn a_ca_and_certificates_are_made_as_in_consul() {
     for key in ["consul-agent-ca-key.pem", "dc2-server-consul-0-key.pem"] {
         assert_eq!(folder.mode(key), 0o600, "{key}");
     }
-    let (dc1, dc2) = (DatacenterName::new("dc1").unwrap(), DatacenterName::new("dc2").unwrap());
+    let dc1 = DatacenterName::new("dc1").unwrap();
+    let dc2 = DatacenterName::new("dc2").unwrap();
     assert_eq!(folder.load("dc2-server-consul-0").identity(&dc2).unwrap().role, PeerRole::Server);
     assert_eq!(folder.load("dc1-client-consul-0").identity(&dc1).unwrap().role, PeerRole::Client);
     assert_eq!(folder.load("dc1-cli-consul-0").identity(&dc1), None);

@@ -44,7 +44,9 @@ fn watch(subject: &str, output: &Path) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_runs_at_the_start_and_at_each_change_and_a_reload_is_none() {
     let folder = tempfile::tempdir().unwrap();
-    let (config, out, more) = (folder.path().join("a.hcl"), folder.path().join("out"), folder.path().join("more"));
+    let config = folder.path().join("a.hcl");
+    let out = folder.path().join("out");
+    let more = folder.path().join("more");
     let first = text(&folder.path().join("data"), "") + "\n" + &watch("type = \"key\" key = \"a\"", &out);
     std::fs::write(&config, &first).unwrap();
     let daemon = start_from(vec![ConfigSource::Path(config.clone())]).await.unwrap();
@@ -138,7 +140,8 @@ async fn a_handler_is_trusted_whose_ca_the_configuration_names() {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_tribune"));
         assert!(command.args(line.split(' ')).current_dir(folder.path()).output().unwrap().status.success());
     }
-    let (certificate, key) = (at("dc1-server-consul-0.pem"), at("dc1-server-consul-0-key.pem"));
+    let certificate = at("dc1-server-consul-0.pem");
+    let key = at("dc1-server-consul-0-key.pem");
     let chain = CertificateDer::pem_file_iter(certificate).unwrap().map(Result::unwrap).collect();
     let tls = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();

@@ -52,7 +52,8 @@ fn remark(row: &AttackRow) -> Option<String> {
     match &row.outcome {
         Err(error) => Some(format!("not measured: {which}: {error:#}")),
         Ok(outcome) if outcome.undisturbed.failures() > 0 => {
-            let (failed, tries) = (outcome.undisturbed.failures(), outcome.undisturbed.tries());
+            let failed = outcome.undisturbed.failures();
+            let tries = outcome.undisturbed.tries();
             Some(format!("{which}: {failed} of {tries} requests already failed before the attack"))
         }
         Ok(_) => None,

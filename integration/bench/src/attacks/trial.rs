@@ -47,7 +47,8 @@ fn measure(attack: &'static Attack, cluster: &mut TestCluster, duration: Duratio
     let mut target = target(cluster, leader, duration);
     let undisturbed = LegitimateClient::new(&target, attack.availability).run_until(target.until)?;
     ensure!(cluster.wait_leader()? == leader, "leader changed before the attack");
-    let (pid, term) = (cluster.node(leader).pid(), term(cluster, leader));
+    let pid = cluster.node(leader).pid();
+    let term = term(cluster, leader);
     let resident = process::resident_bytes(pid)?;
     process::forget_peak(pid)?;
 

@@ -39,8 +39,10 @@ const LATENCY: Measure = Measure::lower("DNS SRV with 10 answers: p99 at fixed r
 
 pub(super) async fn round(server: &Server, instances: usize, options: &LoadOptions) -> Result<Readings> {
     let questions = Arc::new(questions(instances));
-    let (address, pid) = (server.dns(), server.pid());
-    let (duration, rate) = (options.duration, options.dns_rate);
+    let address = server.dns();
+    let pid = server.pid();
+    let duration = options.duration;
+    let rate = options.dns_rate;
     tokio::task::spawn_blocking(move || {
         let before = process::processor_time(pid)?;
         let fast = query_at_full_speed(address, &questions, duration)?;
@@ -77,7 +79,9 @@ pub(super) fn query_at_full_speed(
 
 fn run_query_sockets(address: SocketAddr, questions: &[Vec<u8>], duration: Duration, from: usize) -> Result<LoadStats> {
     let mut sockets = (0..SOCKETS / 2).map(|_| QuerySocket::open(address)).collect::<Result<Vec<_>>>()?;
-    let (mut stats, mut next, started) = (LoadStats::new(), from, Instant::now());
+    let mut stats = LoadStats::new();
+    let mut next = from;
+    let started = Instant::now();
     while started.elapsed() < duration {
         for socket in &mut sockets {
             while socket.open < WINDOW {
@@ -141,7 +145,8 @@ impl SendTimes {
     }
 
     fn receive(&self, socket: &UdpSocket) -> Result<LoadStats> {
-        let (mut stats, mut buffer) = (LoadStats::new(), [0; 4096]);
+        let mut stats = LoadStats::new();
+        let mut buffer = [0; 4096];
         while !self.ended.load(Ordering::Relaxed) {
             let Ok(length) = socket.recv(&mut buffer) else { continue };
             let now = self.started.elapsed();

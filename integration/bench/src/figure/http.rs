@@ -43,7 +43,8 @@ pub(super) async fn round(server: &Server, instances: usize, options: &LoadOptio
 }
 
 async fn rate_of_bare_hyper(server: &Server, instances: usize, options: &LoadOptions) -> Result<f64> {
-    let (requests, mut connection) = (requests(instances, ""), Connection::open(server.http()).await?);
+    let requests = requests(instances, "");
+    let mut connection = Connection::open(server.http()).await?;
     let mut answers = HashMap::new();
     for (path, request) in paths(instances).zip(&requests) {
         answers.insert(path, connection.record(request).await?);

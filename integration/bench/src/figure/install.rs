@@ -50,7 +50,8 @@ fn wipe_follower(cluster: &mut TestCluster) -> Result<usize> {
 
 /// Measures the time until the follower reaches the leader's current applied index. Returns once it is a voter again.
 async fn wait_until_filled(cluster: &mut TestCluster, leader: SocketAddr, follower: usize) -> Result<Duration> {
-    let (started, all) = (Instant::now(), applied(leader).await?);
+    let started = Instant::now();
+    let all = applied(leader).await?;
     // Requests fail while the follower is starting.
     while applied(cluster.http(follower)).await.unwrap_or_default() < all {
         if started.elapsed() > LIMIT {
@@ -64,7 +65,8 @@ async fn wait_until_filled(cluster: &mut TestCluster, leader: SocketAddr, follow
 }
 
 async fn registrations_per_second(leader: SocketAddr, duration: Duration) -> Result<f64> {
-    let (profile, salt) = (LoadProfile { clients: MANY, duration, rate: None }, salt()?);
+    let profile = LoadProfile { clients: MANY, duration, rate: None };
+    let salt = salt()?;
     run(leader, profile, move |client, turn| catalog(client, turn, salt)).await
 }
 

@@ -19,7 +19,8 @@ const PUT_MANY: Measure = Measure::higher("KV put, 64 clients", "puts/s");
 pub(super) async fn round(server: &Server, options: &LoadOptions) -> Result<Readings> {
     let mut readings = Readings::new();
     for (measure, clients) in [(PUT_ONE, 1), (PUT_MANY, MANY)] {
-        let (profile, salt) = (LoadProfile { clients, duration: options.duration, rate: None }, salt()?);
+        let profile = LoadProfile { clients, duration: options.duration, rate: None };
+        let salt = salt()?;
         readings.push((measure, run(server.http(), profile, move |client, turn| put(client, turn, salt)).await?));
     }
     Ok(readings)

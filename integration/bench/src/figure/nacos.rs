@@ -78,7 +78,8 @@ async fn measure_idle_clients(program: &Program) -> Result<Readings> {
     let last = format!("/v1/health/service/s{}", (CLIENTS - 1) / 10);
     let is_complete = |body: &[u8]| memchr::memmem::find_iter(body, b"\"nacos:").count() == 10;
     server.wait_until("the last instances", START_LIMIT, &last, |it| is_complete(&it.body)).await?;
-    let (index, cpu) = (statistic(&server, "raft", "last_log_index").await?, process::processor_time(server.pid())?);
+    let index = statistic(&server, "raft", "last_log_index").await?;
+    let cpu = process::processor_time(server.pid())?;
     tokio::time::sleep(IDLE_TIME).await;
     let cpu = process::processor_time(server.pid())? - cpu;
     let connections = statistic(&server, "nacos", "connections").await?;

@@ -45,7 +45,8 @@ pub(super) async fn round(server: &Server, options: &LoadOptions) -> Result<Read
     let disk = block_in_place(|| durable_appends_per_second(options.duration))?;
     let bare = block_in_place(BareHyper::appending)?;
     let hyper = register(bare.address, 1).await?;
-    let (one, many) = (register(server.http(), 1).await?, register(server.http(), MANY).await?);
+    let one = register(server.http(), 1).await?;
+    let many = register(server.http(), MANY).await?;
     let mut readings = vec![
         (CATALOG_ONE, one),
         (OF_DISK, 100.0 * one / disk),

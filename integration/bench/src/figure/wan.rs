@@ -87,7 +87,8 @@ impl Distance {
 
 /// Runs one round of all measures at this distance.
 pub(crate) async fn round(federation: &Federation, distance: Distance, options: &LoadOptions) -> Result<Readings> {
-    let (here, there) = (federation.dc(0).http(0), federation.dc(1).http(0));
+    let here = federation.dc(0).http(0);
+    let there = federation.dc(1).http(0);
     let measures = if distance == Distance::Near { NEAR } else { FAR };
     let rate = async |more: String| {
         let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
@@ -124,14 +125,16 @@ async fn dns_rate(federation: &Federation, options: &LoadOptions) -> Result<f64>
     let services = INSTANCES / INSTANCES_PER_SERVICE;
     let names = (0..services).map(|service| service_of(service * INSTANCES_PER_SERVICE));
     let questions: Arc<Vec<_>> = Arc::new(names.map(|name| dns::question(&name, Some(DATACENTER))).collect());
-    let (address, duration) = (federation.dc(0).node(0).dns(), options.duration);
+    let address = federation.dc(0).node(0).dns();
+    let duration = options.duration;
     tokio::task::spawn_blocking(move || Ok(dns::query_at_full_speed(address, &questions, duration)?.per_second()))
         .await?
 }
 
 /// Returns the median time from sending a change to `there` until a watcher at `here` receives it, in milliseconds.
 async fn change_to_watcher(here: SocketAddr, there: SocketAddr) -> Result<f64> {
-    let (mut watcher, mut writer) = (Connection::open(here).await?, Connection::open(there).await?);
+    let mut watcher = Connection::open(here).await?;
+    let mut writer = Connection::open(there).await?;
     let number = 9_200_000;
     let change = |port| request("PUT", "/v1/catalog/register", &registration("far", number, port));
     let salt = super::register::salt()? % 30_000;

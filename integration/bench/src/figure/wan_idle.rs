@@ -92,14 +92,18 @@ pub(crate) fn once(program: &Program, size: usize, arguments: &IdleArguments) ->
     }
     sleep(Duration::from_secs(arguments.settle_seconds));
 
-    let (bytes_before, cpu_before, started) = (meter.sent_bytes()?, cpu_ms(&federation)?, Instant::now());
+    let bytes_before = meter.sent_bytes()?;
+    let cpu_before = cpu_ms(&federation)?;
+    let started = Instant::now();
     let duration = Duration::from_secs(arguments.idle_seconds);
     if has_hub {
         readings.extend(watch_members([federation.dc(0), federation.dc(size - 1)], duration)?);
     } else {
         sleep(duration);
     }
-    let (bytes, cpu, connections) = (meter.sent_bytes()?, cpu_ms(&federation)?, meter.connections()?);
+    let bytes = meter.sent_bytes()?;
+    let cpu = cpu_ms(&federation)?;
+    let connections = meter.connections()?;
     let minutes = started.elapsed().as_secs_f64() / 60.0;
 
     let all = size * servers;
@@ -157,7 +161,9 @@ fn cpu_ms(federation: &Federation) -> Result<Vec<f64>> {
 
 /// Counts the changes in the member lists of the observers.
 fn watch_members(observers: [&TestCluster; 2], duration: Duration) -> Result<Readings> {
-    let (started, mut known, mut changes) = (Instant::now(), member_states(observers)?, 0);
+    let started = Instant::now();
+    let mut known = member_states(observers)?;
+    let mut changes = 0;
     while started.elapsed() < duration {
         sleep(MEMBERS_INTERVAL);
         let states = member_states(observers)?;

@@ -118,7 +118,8 @@ pub(super) async fn measure_group(server: &Server, watchers: usize) -> Result<(f
     change(&mut writer, "watched", WATCHED_FROM, 1025).await?;
     let acknowledged = Instant::now();
     let last = tokio::time::timeout(WAKE_LIMIT, async {
-        let (mut last, mut connections) = (acknowledged, Vec::new());
+        let mut last = acknowledged;
+        let mut connections = Vec::new();
         while let Some(awake) = watching.join_next().await {
             let (woken, connection) = awake??;
             last = last.max(woken);

@@ -64,7 +64,8 @@ impl<'a> FaultInjector<'a> {
         if self.disks.len() == SERVERS {
             kinds.push(Fault::FillDisk);
         }
-        let (mut random, mut left) = (rand::rng(), Vec::new());
+        let mut random = rand::rng();
+        let mut left = Vec::new();
         while self.started.elapsed() < length {
             // Each kind once before any comes again: a short run has room for few. Those after which a server starts
             // anew, from its snapshot, come first.

@@ -26,7 +26,8 @@ fn registrations_are_linearizable_while_servers_are_killed_stopped_and_cut_off()
 fn call(endpoint: &ChaosEndpoint, service: &str, version: u32) -> CallOutcome<CatalogCall> {
     let mut random = rand::rng();
     let instance = random.random_range(0..INSTANCES);
-    let (node, id) = (format!("chaos-node-{instance}"), format!("{service}-{instance}"));
+    let node = format!("chaos-node-{instance}");
+    let id = format!("{service}-{instance}");
     let (target, body, call) = match random.random_range(0..10) {
         0..4 => {
             let service = json!({"ID": id, "Service": service, "Port": 80, "Meta": {"version": version.to_string()}});

@@ -116,7 +116,8 @@ fn create_credentials(federation: &Federation) -> PathBuf {
 
 /// Returns the configuration of the guide with the real targets and shorter intervals.
 fn prometheus_configuration(federation: &Federation, https: u16) -> String {
-    let (primary, secondary) = (federation.dc(0), federation.dc(1));
+    let primary = federation.dc(0);
+    let secondary = federation.dc(1);
     let mut groups =
         [(primary, primary.servers()), (primary, primary.clients()), (secondary, secondary.servers())].into_iter();
     let adapt = |line: &str| match line.split_once("targets: ") {
@@ -185,7 +186,8 @@ struct Prometheus {
 
 impl Prometheus {
     fn start(program: &Path, directory: &Path, configuration: &str) -> Self {
-        let (file, log) = (directory.join("prometheus.yml"), directory.join("prometheus.log"));
+        let file = directory.join("prometheus.yml");
+        let log = directory.join("prometheus.log");
         fs::write(&file, configuration).unwrap();
         fs::write(directory.join("alerts.yml"), ALERTS).unwrap();
         let port = free_port().unwrap();

@@ -117,7 +117,8 @@ impl NacosApplication {
     #[track_caller]
     fn wait_for(&self, kind: &str, field: &str, expected: Value) {
         retry(|| {
-            let (seen, log) = (self.events(kind, field), fs::read_to_string(self.folder.path().join("log"))?);
+            let seen = self.events(kind, field);
+            let log = fs::read_to_string(self.folder.path().join("log"))?;
             let log_tail = &log[log.floor_char_boundary(log.len().saturating_sub(3000))..];
             let errors = self.events("error", "message");
             ensure!(
@@ -230,8 +231,8 @@ fn no_instance_is_missing_while_each_server_fails_and_restarts() {
 fn instances_outlast_their_agent_but_not_their_application() {
     let Some(mut site) = NacosSite::start() else { return };
     let mut applications = site.launch_peers(&ALL_CLIENTS, &[3]);
-    let (subscriber, all) =
-        (GrpcClient::connect(site.cluster().node(0), ""), Vec::from_iter(1..=ALL_CLIENTS.len() as u64));
+    let subscriber = GrpcClient::connect(site.cluster().node(0), "");
+    let all = Vec::from_iter(1..=ALL_CLIENTS.len() as u64);
     subscriber.subscribe(SERVICE);
     site.cluster().node(3).signal(Signal::SIGTERM).unwrap();
     site.cluster().node_mut(3).wait_end().unwrap();

@@ -49,7 +49,8 @@ struct Member {
 impl Member {
     fn start(python: &Path, configuration: &Path) -> Self {
         let log = configuration.with_extension("log");
-        let (python, configuration) = (python.display().to_string(), configuration.display().to_string());
+        let python = python.display().to_string();
+        let configuration = configuration.display().to_string();
         let patroni = [python.as_str(), "-m", "patroni", &configuration];
         let as_postgres = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"];
         let is_root = nix::unistd::geteuid().is_root();
@@ -88,8 +89,10 @@ fn postgresql() -> Option<PathBuf> {
 }
 
 fn configuration(name: &str, http: u16, token: &str, folder: &Path, binaries: &Path) -> String {
-    let (rest, port) = (free_port().unwrap(), free_port().unwrap());
-    let (folder, binaries) = (folder.display(), binaries.display());
+    let rest = free_port().unwrap();
+    let port = free_port().unwrap();
+    let folder = folder.display();
+    let binaries = binaries.display();
     format!(
         r#"scope: pg
 name: {name}

@@ -51,7 +51,8 @@ struct Prometheus {
 impl Prometheus {
     /// Starts it with one more line for its discovery.
     fn start(program: &Path, node: &TestNode, discovery: &str) -> Self {
-        let (folder, port) = (node.folder(), free_port().unwrap());
+        let folder = node.folder();
+        let port = free_port().unwrap();
         let configuration = folder.join("prometheus.yml");
         fs::write(&configuration, text(node.http().port(), discovery)).unwrap();
         let arguments = [

@@ -18,8 +18,10 @@ fn sessions(cluster: &TestCluster, agent: usize) -> Vec<Value> {
 #[test]
 fn a_lock_outlives_a_server_and_ends_with_its_agent() {
     let mut cluster = TestCluster::start(3, 1).unwrap();
-    let (agent, (leader, followers)) = (cluster.clients().start, cluster.roles().unwrap());
-    let (address, log) = (format!("-http-addr={}", cluster.http(agent)), cluster.node(agent).folder().join("lock.log"));
+    let agent = cluster.clients().start;
+    let (leader, followers) = cluster.roles().unwrap();
+    let address = format!("-http-addr={}", cluster.http(agent));
+    let log = cluster.node(agent).folder().join("lock.log");
     // The child ends at the latest when the agent's folder is removed.
     let marker = cluster.node(agent).folder().join("held");
     let script = format!("touch {0}; while [ -e {0} ]; do sleep 1; done", marker.display());

@@ -30,7 +30,8 @@ fn a_logout_in_a_secondary_datacenter_ends_a_global_token() {
     let members = vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)];
     let settings = FederationSettings { configuration: configuration(), ..FederationSettings::linked(members) };
     let federation = Federation::start_with(settings).unwrap();
-    let (primary, secondary) = (federation.dc(0).node(0), federation.dc(1).node(0));
+    let primary = federation.dc(0).node(0);
+    let secondary = federation.dc(1).node(0);
     let config = json!({"JWTValidationPubKeys": [KEY.replace(r"\n", "\n")], "BoundAudiences": ["tribune"]});
     let method = json!({"Name": "j", "Type": "jwt", "TokenLocality": "global", "Config": config});
     primary.put("/v1/acl/auth-method", &method).unwrap();

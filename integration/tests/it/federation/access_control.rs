@@ -52,7 +52,8 @@ fn access_control_of_the_primary_datacenter_counts_in_all() {
         return skip("Consul copies tokens only when it is set up for it");
     }
     let federation = federation();
-    let (primary, other) = (federation.dc(0), federation.dc(1));
+    let primary = federation.dc(0);
+    let other = federation.dc(1);
     for cluster in federation.dcs() {
         assert_eq!(ask(cluster, "PUT", "/v1/kv/a", MANAGEMENT, &json!("v")).status, 200);
     }

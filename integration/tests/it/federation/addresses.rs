@@ -32,7 +32,8 @@ fn get(from: &TestCluster, agent: usize, target: &str) -> Value {
 #[test]
 fn who_translates_gives_the_wan_addresses_of_other_datacenters_only() {
     let federation = federation();
-    let (here, there) = (federation.dc(0), federation.dc(1));
+    let here = federation.dc(0);
+    let there = federation.dc(1);
     // Agents add `wan_ipv4` with the plain address to every instance, which must not hide `wan`.
     let instance = json!({"Service": "remote", "Port": 80, "Address": "10.9.9.9",
                           "TaggedAddresses": {"wan": {"Address": "203.0.113.9", "Port": 8080},

@@ -29,7 +29,8 @@ fn an_expired_certificate_opens_nothing_and_the_next_one_heals() {
     show(&mut federation, &brief);
     let ways = [(0, 1), (1, 0)];
     for (here, there) in ways {
-        let (from, to) = (federation.dc(here), federation.dc(there));
+        let from = federation.dc(here);
+        let to = federation.dc(there);
         eventually("it is good yet", LIMIT, || Ok(answered(from, 0, to, ""))).unwrap();
     }
     eventually("both are cut off", LIMIT, || {

@@ -25,7 +25,8 @@ fn federation() -> Federation {
 
 /// Fills the cache of every agent in the first datacenter with the second's response.
 fn warm_caches(federation: &Federation) {
-    let (here, there) = (federation.dc(0), federation.dc(1));
+    let here = federation.dc(0);
+    let there = federation.dc(1);
     for agent in here.servers().chain(here.clients()) {
         let hit = || {
             let answer = query_whereabouts(here, agent, there, "&cached").0;
@@ -60,7 +61,8 @@ fn wait_link_history(federation: &Federation, expected: &[&str]) {
 /// Asserts that while the second datacenter is unreachable, plain requests fail in time, cached ones are served with
 /// their age, and the first datacenter is unaffected.
 fn assert_cut_off(federation: &Federation, how: &str) {
-    let (here, there) = (federation.dc(0), federation.dc(1));
+    let here = federation.dc(0);
+    let there = federation.dc(1);
     for agent in here.servers().chain(here.clients()) {
         assert_undisturbed(here);
         let limit = promised(REFUSAL_LIMIT);
@@ -109,7 +111,8 @@ fn a_bad_link_harms_nobody_and_is_used_again_when_it_heals() {
 #[test]
 fn lost_connections_are_opened_again() {
     let federation = federation();
-    let (here, there) = (federation.dc(0), federation.dc(1));
+    let here = federation.dc(0);
+    let there = federation.dc(1);
     for _ in 0..10 {
         federation.lose_connections().unwrap();
         for agent in here.servers().chain(here.clients()) {
@@ -123,7 +126,8 @@ fn lost_connections_are_opened_again() {
 fn a_slow_link_only_takes_its_time() {
     let federation = federation();
     federation.delay(Duration::from_millis(500)).unwrap();
-    let (here, there) = (federation.dc(0), federation.dc(1));
+    let here = federation.dc(0);
+    let there = federation.dc(1);
     for agent in here.servers().chain(here.clients()) {
         eventually("the other datacenter answers", promised(HEALED_LIMIT), || {
             let (answer, took) = query_whereabouts(here, agent, there, "");
@@ -148,7 +152,8 @@ fn a_dead_gateway_is_replaced_by_another() {
         // The mark lives on the first server, which stays.
         let victim = federation.dc(1).followers().unwrap().into_iter().find(|server| *server != 0).unwrap();
         federation.dc_mut(1).kill(victim).unwrap();
-        let (here, there) = (federation.dc(0), federation.dc(1));
+        let here = federation.dc(0);
+        let there = federation.dc(1);
         let answers: Vec<_> = (0..40).map(|round| query_whereabouts(here, round % 2, there, "")).collect();
         let is_bad = |answer: &Option<Response>| answer.as_ref().is_none_or(|answer| answer.status != 200);
         let failures = answers.iter().filter(|(answer, _)| is_bad(answer)).count();
@@ -179,7 +184,8 @@ fn a_dead_datacenter_harms_nobody_and_comes_back() {
     println!("killed: back after {:?}", wait_healed(&federation));
     wait_link_history(&federation, &["unreachable", "reachable"]);
     // Writes pass again too, and land where they belong.
-    let (here, there) = (federation.dc(0), federation.dc(1));
+    let here = federation.dc(0);
+    let there = federation.dc(1);
     here.send_until_ok(0, &Request::new("PUT", "/v1/kv/after?dc=dc2").body("back")).unwrap();
     assert_eq!(there.send_until_ok(0, &Request::new("GET", "/v1/kv/after?raw")).unwrap().text(), "back");
     eventually("its own datacenter says that it has no such key", LIMIT, || {

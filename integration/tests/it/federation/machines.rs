@@ -29,7 +29,8 @@ fn start(network: &Network) -> Federation {
 fn three_datacenters_live_through_cuts_one_way_links_and_loss() {
     let Some(network) = Network::create(3 * SERVERS) else { return };
     let federation = start(&network);
-    let (one, two) = (machines(0), machines(1));
+    let one = machines(0);
+    let two = machines(1);
 
     // Two datacenters lose each other; the third reaches both.
     network.part(&one, &two).unwrap();
@@ -52,7 +53,8 @@ fn three_datacenters_live_through_cuts_one_way_links_and_loss() {
     }
     for server in 0..SERVERS {
         assert_undisturbed(federation.dc(0));
-        let (from, to) = (federation.dc(0), federation.dc(1));
+        let from = federation.dc(0);
+        let to = federation.dc(1);
         eventually("answers come through all the loss", promised(LIMIT), || Ok(answered(from, server, to, "")))
             .unwrap();
     }
@@ -67,7 +69,8 @@ fn assert_third_is_reached(federation: &Federation) {
         let reached = || Ok(reaches(federation.dc(here), federation.dc(there)));
         eventually("a datacenter that is not cut off answers", promised(HEALED_LIMIT), reached).unwrap();
     }
-    let (from, to) = (federation.dc(0), federation.dc(1));
+    let from = federation.dc(0);
+    let to = federation.dc(1);
     if Program::under_test().is_consul() {
         // It may answer or not, but only from the right place.
         let _ = query_whereabouts(from, 0, to, "");

@@ -15,7 +15,8 @@ const USE_WEB: &str = r#"
 #[test]
 fn requests_need_the_permissions_of_their_v1_equivalents() {
     let federation = start_datacenters(vec![Member::new("dc1", 1, 1)]);
-    let (server, agent) = (federation.dc(0).node(0), federation.dc(0).node(1));
+    let server = federation.dc(0).node(0);
+    let agent = federation.dc(0).node(1);
     let token = server.token("web", &format!("{USE_WEB} {READ_NODES}")).unwrap();
     let without_nodes = server.token("no-nodes", USE_WEB).unwrap();
     let query = json!({"Name": "servers", "Service": {"Service": "consul"}}).to_string();
@@ -64,7 +65,8 @@ fn requests_need_the_permissions_of_their_v1_equivalents() {
 #[test]
 fn a_subscriber_gets_pushes_only_while_it_may_read() {
     let federation = start_datacenters(vec![Member::new("dc1", 1, 1)]);
-    let (server, agent) = (federation.dc(0).node(0), federation.dc(0).node(1));
+    let server = federation.dc(0).node(0);
+    let agent = federation.dc(0).node(1);
     let token = server.token("web", &format!("{USE_WEB} {READ_NODES}")).unwrap();
     let policy = server.json("/v1/acl/policy/name/web").unwrap()["ID"].as_str().unwrap().to_owned();
     let set_rules =

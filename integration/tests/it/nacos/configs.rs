@@ -14,9 +14,10 @@ const KEY: &str = "/v1/kv/nacos/public/DEFAULT_GROUP/app";
 #[test]
 fn a_configuration_is_a_key_whose_changes_are_pushed() {
     let federation = start_datacenters(vec![Member::new("dc1", 3, 1)]);
-    let (server, agent) = (federation.dc(0).node(0), federation.dc(0).node(3));
-    let (client, name) =
-        (GrpcClient::connect(agent, ""), json!({"tenant": "", "group": "DEFAULT_GROUP", "dataId": "app"}));
+    let server = federation.dc(0).node(0);
+    let agent = federation.dc(0).node(3);
+    let client = GrpcClient::connect(agent, "");
+    let name = json!({"tenant": "", "group": "DEFAULT_GROUP", "dataId": "app"});
     let with = |key: &str, value: &str| {
         let mut fields = name.clone();
         fields[key] = value.into();

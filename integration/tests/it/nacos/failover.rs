@@ -50,7 +50,8 @@ fn any_server_accepts_the_requests_for_an_instance_that_one_holds() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 3, 0)]);
     let cluster = federation.dc_mut(0);
     let (_, followers) = cluster.roles().unwrap();
-    let (first, second) = (followers[0], followers[1]);
+    let first = followers[0];
+    let second = followers[1];
     let instance = "ns/instance?serviceName=web&ip=10.0.0.9&port=80";
     assert_response(&send(cluster.node(first), "POST", instance, &[]), 200, "ok");
     cluster.servers().for_each(|server| beat(cluster.node(server), 80));
@@ -187,7 +188,8 @@ fn instances_that_do_not_return_are_removed_after_a_failure_or_restart() {
 #[ignore = "waits for timeouts; run by .ci/nacos"]
 fn a_long_pause_of_an_agent_does_not_expire_its_clients() {
     let federation = start_datacenters(vec![Member::new("dc1", 3, 1)]);
-    let (cluster, agent) = (federation.dc(0), federation.dc(0).node(3));
+    let cluster = federation.dc(0);
+    let agent = federation.dc(0).node(3);
     let application = GrpcClient::connect(agent, "");
     application.register("web", 1);
     beat(agent, 2);
@@ -206,8 +208,8 @@ fn instances_move_and_expire_without_a_quorum() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 3, 1)]);
     let cluster = federation.dc_mut(0);
     let (leader, followers) = cluster.roles().unwrap();
-    let (survivor, applications) =
-        (followers[0], [1, 2].map(|port| (GrpcClient::connect(cluster.node(leader), ""), port)));
+    let survivor = followers[0];
+    let applications = [1, 2].map(|port| (GrpcClient::connect(cluster.node(leader), ""), port));
     applications.iter().for_each(|(application, port)| application.register("web", *port));
     send(cluster.node(leader), "POST", "cs/configs?dataId=app&content=a", &[]);
     let subscribers = [survivor, 3].map(|node| subscribe(cluster.node(node), &[1, 2]));

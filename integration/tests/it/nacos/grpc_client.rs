@@ -31,7 +31,8 @@ impl GrpcClient {
 
     pub(super) fn connect_to(address: SocketAddr, token: &str) -> Result<Self> {
         let connection = RUNTIME.block_on(NacosConnection::open(address))?;
-        let (pushes, mut reader) = (Arc::default(), JoinSet::new());
+        let pushes = Arc::default();
+        let mut reader = JoinSet::new();
         reader.spawn_on(record(RUNTIME.block_on(connection.open_stream())?, Arc::clone(&pushes)), RUNTIME.handle());
         Ok(Self { connection, token: token.to_owned(), pushes, reader })
     }

@@ -16,7 +16,9 @@ const INSTANCE: &str = "ns/instance?serviceName=web&ip=10.0.0.9&port=80";
 #[test]
 fn instances_are_shared_with_dns_consul_clients_and_other_datacenters() {
     let federation = start_datacenters(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)]);
-    let (agent, server, remote) = (federation.dc(0).node(3), federation.dc(0).node(1), federation.dc(1).node(0));
+    let agent = federation.dc(0).node(3);
+    let server = federation.dc(0).node(1);
+    let remote = federation.dc(1).node(0);
     let subscriber = GrpcClient::connect(server, "");
     let fields = json!({"namespace": "dev", "groupName": "pay", "serviceName": "Web", "subscribe": true});
     subscriber.succeed("SubscribeServiceRequest", fields.clone());
@@ -68,8 +70,9 @@ fn instances_are_shared_with_dns_consul_clients_and_other_datacenters() {
 #[test]
 fn a_connection_has_one_instance_or_batch_per_service() {
     let node = start_node(json!({}));
-    let (old, new, subscriber) =
-        (GrpcClient::connect(&node, ""), GrpcClient::connect(&node, ""), GrpcClient::connect(&node, ""));
+    let old = GrpcClient::connect(&node, "");
+    let new = GrpcClient::connect(&node, "");
+    let subscriber = GrpcClient::connect(&node, "");
     subscriber.subscribe("web");
     old.register("web", 1);
     old.register("web", 2);
@@ -146,8 +149,10 @@ fn an_operator_can_disable_the_instance_of_a_connection() {
 
 #[test]
 fn a_persistent_instance_is_probed_and_survives_a_restart() {
-    let (mut node, backend) = (start_node(json!({})), Backend::start("web", Ipv4Addr::LOCALHOST).unwrap());
-    let (port, application) = (backend.address().port(), GrpcClient::connect(&node, ""));
+    let mut node = start_node(json!({}));
+    let backend = Backend::start("web", Ipv4Addr::LOCALHOST).unwrap();
+    let port = backend.address().port();
+    let application = GrpcClient::connect(&node, "");
     let instance = json!({"ip": "127.0.0.1", "port": port, "healthy": false, "ephemeral": false});
     application.succeed(
         "PersistentInstanceRequest",

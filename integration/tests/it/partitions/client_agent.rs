@@ -65,7 +65,8 @@ fn waits_leave_a_server_that_lost_its_leader() {
     let federation = start_secured(vec![first_datacenter(&network), remote], &json!({"raft_multiplier": 5}));
     let cluster = federation.dc(0);
     let (leader, followers) = cluster.roles().unwrap();
-    let (isolated, majority) = (followers[0], [leader, followers[1]]);
+    let isolated = followers[0];
+    let majority = [leader, followers[1]];
     register(cluster, leader, "old");
 
     // Every wait starts at the server that is about to be isolated, because no other one can be reached.

@@ -99,7 +99,9 @@ fn figure(what: &str, since: Instant, goal: &str) {
 /// Follows web until it has the instance [`LAST`]. Like some clients, it keeps the highest index that it has seen.
 fn watch(agent: SocketAddr) -> JoinHandle<Observations> {
     thread::spawn(move || {
-        let (mut seen, mut index, begun) = (Observations::new(), 0, Instant::now());
+        let mut seen = Observations::new();
+        let mut index = 0;
+        let begun = Instant::now();
         while !seen.last().is_some_and(|(_, ports)| ports.contains(&LAST)) {
             assert!(begun.elapsed() < 5 * LIMIT, "the watcher at {agent} missed a change: {seen:?}");
             let request = Request::new("GET", &format!("{WEB}&stale&index={index}&wait=2m"));
@@ -188,10 +190,12 @@ fn wait_for_handover(cluster: &TestCluster, watchers: Vec<JoinHandle<Observation
     read(WEB);
     let begun = Instant::now();
     eventually("the log has every change", LIMIT, || {
-        let (all, failing) = (read("/v1/health/service/web"), read("/v1/health/state/critical").text());
+        let all = read("/v1/health/service/web");
+        let failing = read("/v1/health/state/critical").text();
         assert_eq!(all.header(PROVISIONAL), None);
         assert!(!failing.contains("tribune-reachable"), "{failing}");
-        let (ports, has_own) = (ports_of(&all), !ports_of(&read("/v1/health/service/own")).is_empty());
+        let ports = ports_of(&all);
+        let has_own = !ports_of(&read("/v1/health/service/own")).is_empty();
         Ok(ports.contains(&NEW) && !ports.contains(&DEREGISTERED) && failing.contains("service:8004") && has_own)
     })
     .unwrap();
@@ -232,7 +236,9 @@ fn discovery_continues_with_two_of_three_servers_down() {
 #[test]
 fn discovery_continues_on_both_sides_of_a_partition() {
     let Some((federation, network)) = start() else { return };
-    let (cluster, side, majority) = (federation.dc(0), [ALONE, CLIENTS[0], CLIENTS[1]], [1, 2, CLIENTS[2]]);
+    let cluster = federation.dc(0);
+    let side = [ALONE, CLIENTS[0], CLIENTS[1]];
+    let majority = [1, 2, CLIENTS[2]];
     let watchers = side.map(|agent| watch(cluster.http(agent)));
     network.part(&side, &majority).unwrap();
     change_during_outage(cluster, &side);
@@ -264,7 +270,8 @@ fn discovery_continues_on_a_server_that_is_cut_off_from_the_other_servers() {
 #[test]
 fn indexes_rise_across_a_restart_during_the_outage() {
     let Some((mut federation, _network)) = start() else { return };
-    let (cluster, side) = (federation.dc_mut(0), [ALONE, CLIENTS[0], CLIENTS[1]]);
+    let cluster = federation.dc_mut(0);
+    let side = [ALONE, CLIENTS[0], CLIENTS[1]];
     let watchers = side.map(|agent| watch(cluster.http(agent)));
     OTHERS.iter().for_each(|server| cluster.kill(*server).unwrap());
     change_during_outage(cluster, &side);
@@ -281,7 +288,8 @@ fn discovery_continues_on_a_leader_and_a_follower_of_five_servers() {
         return;
     }
     let mut federation = start_secured(vec![Member::new("dc1", 5, 1)], &json!({"raft_multiplier": 5}));
-    let (cluster, client) = (federation.dc_mut(0), 5);
+    let cluster = federation.dc_mut(0);
+    let client = 5;
     register(cluster, client, "web", UNREACHABLE);
     let (leader, followers) = cluster.roles().unwrap();
     let side = [leader, followers[0], client];

@@ -103,7 +103,8 @@ fn a_certificate_alone_replicates_nothing_until_setup_admits_the_datacenter() {
     let mut federation = Federation::launch(settings(Member::new("edge", 1, 1))).unwrap();
     federation.dc_mut(0).wait_formed().unwrap();
     (0..2).for_each(|agent| federation.dc_mut(1).node_mut(agent).wait_ready().unwrap());
-    let (primary, edge) = (federation.dc(0), federation.dc(1));
+    let primary = federation.dc(0);
+    let edge = federation.dc(1);
     create_reader(primary);
     eventually("the primary has responded", LIMIT, || {
         let status = edge.get(1, "/v1/acl/replication")?;
@@ -135,7 +136,8 @@ fn a_secondary_stores_only_hashes_and_verifies_them_offline_and_after_a_promotio
     let mut settings = settings(Member::new("dc2", 1, 1));
     settings.configuration["acl"]["tokens"]["replication"] = json!(MANAGEMENT);
     let federation = Federation::start_with(settings).unwrap();
-    let (primary, secondary) = (federation.dc(0), federation.dc(1));
+    let primary = federation.dc(0);
+    let secondary = federation.dc(1);
     create_reader(primary);
     wait_for_token(secondary, READER, true);
     assert_eq!(stored_in(secondary, &[MANAGEMENT, READER]), [] as [PathBuf; 0]);
@@ -222,7 +224,8 @@ fn an_upgrade_erases_the_secrets_that_a_secondary_has_replicated() {
     assert_eq!(stored_in(federation.dc(1), &[MANAGEMENT, READER, &late]), [] as [PathBuf; 0]);
 
     restart(federation.dc_mut(0), 0, &json!({}));
-    let (primary, secondary) = (federation.dc(0), federation.dc(1));
+    let primary = federation.dc(0);
+    let secondary = federation.dc(1);
     tribune(primary, 0, &["acl", "datacenter", "withdraw", "dc2"]);
     wait_for_replication_error(secondary, "tribune acl datacenter admit dc2");
     wait_for_token(secondary, READER, true);

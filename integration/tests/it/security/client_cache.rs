@@ -40,7 +40,8 @@ fn warm_token(cluster: &TestCluster, policy: &str) -> String {
 #[test]
 fn a_rejected_token_gets_no_cached_response() {
     let mut cluster = start("extend-cache", "1h");
-    let (valid, deleted) = (warm_token(&cluster, "valid"), warm_token(&cluster, "deleted"));
+    let valid = warm_token(&cluster, "valid");
+    let deleted = warm_token(&cluster, "deleted");
     let own = Request::new("GET", "/v1/acl/token/self").header("X-Consul-Token", &deleted);
     let accessor = own.send(cluster.http(SERVER)).unwrap().json().unwrap()["AccessorID"].take();
     let path = format!("/v1/acl/token/{}", accessor.as_str().unwrap());

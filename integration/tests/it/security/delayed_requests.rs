@@ -114,7 +114,8 @@ fn a_lagging_follower_does_not_serve_a_deleted_token() {
     let settings = ClusterSettings { configuration: configuration(), ..ClusterSettings::default() };
     let cluster = TestCluster::start_with(settings).unwrap();
     let (leader, followers) = cluster.roles().unwrap();
-    let (leader, follower) = (cluster.node(leader), followers[0]);
+    let leader = cluster.node(leader);
+    let follower = followers[0];
     let (path, secret) = create_manager(leader, false);
     let read_self = Request::new("GET", "/v1/acl/token/self?stale").header("X-Consul-Token", &secret);
     eventually("the follower has the token", LIMIT, || Ok(read_self.send(cluster.http(follower))?.status == 200))

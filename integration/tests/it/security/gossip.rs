@@ -131,7 +131,8 @@ fn saved_keys(agent: &TestNode) -> Vec<String> {
 #[test]
 fn impostors_brought_by_a_joiner_displace_no_living_member() {
     let dc = GuardedDatacenter::start(3, 1);
-    let (agents, client) = (0..4, dc.cluster.clients().start);
+    let agents = 0..4;
+    let client = dc.cluster.clients().start;
     let view = || {
         let pairs = agents.clone().flat_map(|agent| agents.clone().map(move |member| (agent, member)));
         let members = pairs.map(|(agent, member)| listed(dc.cluster.node(agent), &dc.cluster.name(member)));
@@ -179,7 +180,9 @@ fn the_address_of_a_failed_or_departed_node_changes_only_with_its_token() {
     let name = dc.cluster.name(1);
     dc.cluster.node(1).put("/v1/agent/service/register", &json!({"Name": "web"})).unwrap();
     eventually("web is registered", LIMIT, || Ok(dc.catalog_node(&name)["Services"]["web"].is_object())).unwrap();
-    let (before, first, second) = (dc.catalog_node(&name), dc.impostor(1), dc.impostor(1));
+    let before = dc.catalog_node(&name);
+    let first = dc.impostor(1);
+    let second = dc.impostor(1);
 
     dc.cluster.kill(1).unwrap();
     first.join(dc.cluster.location(0));
@@ -213,7 +216,8 @@ fn the_address_of_a_failed_or_departed_node_changes_only_with_its_token() {
 #[test]
 fn an_agent_with_its_token_replaces_a_failed_one_with_another_id_and_address() {
     let mut dc = GuardedDatacenter::start(1, 1);
-    let (name, elsewhere) = (dc.cluster.name(1), Host::loopback());
+    let name = dc.cluster.name(1);
+    let elsewhere = Host::loopback();
     dc.cluster.kill(1).unwrap();
     std::fs::remove_dir_all(dc.cluster.node(1).data_dir()).unwrap();
     dc.cluster.move_to(1, elsewhere.clone()).unwrap();

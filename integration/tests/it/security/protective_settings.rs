@@ -130,7 +130,8 @@ fn allow_write_http_from_covers_every_write() {
 #[test]
 fn only_the_listed_cipher_suites_are_negotiated() {
     let Some(openssl) = Client::find("openssl") else { return };
-    let (authority, port) = (CertificateAuthority::create(&Program::under_test()).unwrap(), free_port().unwrap());
+    let authority = CertificateAuthority::create(&Program::under_test()).unwrap();
+    let port = free_port().unwrap();
     let mut configuration = authority.server("dc1").unwrap().configuration();
     configuration["verify_incoming"] = json!(false);
     configuration["ports"] = json!({"https": port});

@@ -42,12 +42,14 @@ struct CountingForwarder {
 
 impl CountingForwarder {
     fn serve(self, address: SocketAddr) {
-        let (socket, listener) = (Arc::new(UdpSocket::bind(address).unwrap()), TcpListener::bind(address).unwrap());
+        let socket = Arc::new(UdpSocket::bind(address).unwrap());
+        let listener = TcpListener::bind(address).unwrap();
         let forwarder = self.clone();
         spawn(move || {
             let mut buffer = [0; 512];
             while let Ok((length, client)) = socket.recv_from(&mut buffer) {
-                let (forwarder, socket) = (forwarder.clone(), socket.clone());
+                let forwarder = forwarder.clone();
+                let socket = socket.clone();
                 spawn(move || socket.send_to(&forwarder.forward(&buffer[..length], false)?, client).ok());
             }
         });
@@ -138,7 +140,8 @@ fn check_loop_ends(kind: ForwarderKind, edges: &[&[usize]]) {
         start_agent(*dns, &edges.iter().map(|to| addresses[*to]).collect::<Vec<_>>())
     };
     let _agents: Vec<_> = addresses.iter().zip(edges).map(start).collect();
-    let (laps, (activity, seen)) = (Arc::new(AtomicUsize::new(0)), channel());
+    let laps = Arc::new(AtomicUsize::new(0));
+    let (activity, seen) = channel();
     CountingForwarder { kind, target: addresses[0], laps: laps.clone(), activity }.serve(addresses[edges.len()]);
     for is_tcp in [false, true] {
         let answer = exchange(addresses[0], &question("loop.example."), is_tcp).unwrap();
@@ -172,13 +175,15 @@ fn a_loop_through_a_forwarder_that_changes_every_packet_ends() {
 
 #[test]
 fn clients_that_share_a_question_survive_a_lost_datagram() {
-    let (recursor, dns) = (UdpSocket::bind(free_address()).unwrap(), free_address());
+    let recursor = UdpSocket::bind(free_address()).unwrap();
+    let dns = free_address();
     recursor.set_read_timeout(Some(LIMIT)).unwrap();
     let mut agent = start_agent(dns, &[recursor.local_addr().unwrap()]);
     agent.configure(&json!({"dns_config": {"recursor_timeout": "4s"}})).unwrap();
     agent.put("/v1/agent/reload", &json!(null)).unwrap();
     let clients = ["shared.example.", "SHARED.example."].map(|name| {
-        let (socket, question) = (UdpSocket::bind("127.0.0.1:0").unwrap(), question(name).to_vec().unwrap());
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let question = question(name).to_vec().unwrap();
         socket.set_read_timeout(Some(LIMIT)).unwrap();
         socket.send_to(&question, dns).unwrap();
         (socket, question)

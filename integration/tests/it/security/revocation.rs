@@ -104,7 +104,8 @@ fn start_readers(federation: &mut Federation) -> Vec<Reader> {
 
 /// Waits until each reader sees the private data, or none does.
 fn expect(readers: &[&Reader], is_granted: bool, step: &str) {
-    let (begun, mut behind) = (Instant::now(), readers.to_vec());
+    let begun = Instant::now();
+    let mut behind = readers.to_vec();
     // A round takes a while itself, so a reader fails only in one that began after the limit.
     let rounds = eventually(step, LIMIT, || {
         let is_last = begun.elapsed() > FOLLOW_LIMIT;

@@ -73,7 +73,8 @@ fn users_reach_no_call_between_nodes() {
     for datacenter in federation.dcs() {
         datacenter.write("kept", "yes").unwrap();
     }
-    let (one, two) = (federation.dc(0), federation.dc(1));
+    let one = federation.dc(0);
+    let two = federation.dc(1);
     let ports = [one.http(0), one.http(1), two.http(0)];
     let all: Vec<_> = ports.iter().flat_map(|port| CALLS.iter().flat_map(|call| answered(*port, call))).collect();
     assert!(all.is_empty(), "{}", all.join("\n"));

@@ -22,7 +22,8 @@ fn write(node: &TestNode, key: impl Fn(usize) -> String + Sync, writes: usize, r
     let written = AtomicUsize::new(0);
     thread::scope(|scope| {
         for client in 0..CLIENTS {
-            let (written, key) = (&written, &key);
+            let written = &written;
+            let key = &key;
             scope.spawn(move || {
                 let mut refused = 0;
                 for number in 0..writes {

@@ -100,7 +100,8 @@ fn a_copied_cookie_does_not_work_from_another_address() {
 #[test]
 fn logging_out_ends_every_copy_and_requests_in_progress() {
     let Some(node) = start() else { return };
-    let (cookie, other) = (log_in(&node), log_in(&node));
+    let cookie = log_in(&node);
+    let other = log_in(&node);
     let body = format!("form_token={}&value=late&confirmed=1&index=0", form_token(&node, &cookie));
     let mut slow = TcpStream::connect(node.http()).unwrap();
     let headers = format!("Host: localhost\r\nConnection: close\r\nCookie: {cookie}\r\nContent-Length: {}", body.len());

@@ -222,7 +222,8 @@ impl Federation {
             .with_admission_writer(Arc::new(ReplicaAdmissionWriter(primary.replica.clone())));
         let gateway = Gateway::router(dc("dc1"), Router::new(), rpc, primary.forwarder.clone());
         *copy.link.gateway.lock() = Some(gateway);
-        let (token, stop) = (Arc::<Mutex<Option<TokenSecret>>>::default(), CancellationToken::new());
+        let token = Arc::<Mutex<Option<TokenSecret>>>::default();
+        let stop = CancellationToken::new();
         Self { primary, copy, status: SharedReplicationStatus::new(dc("dc1")), token, stop }
     }
 

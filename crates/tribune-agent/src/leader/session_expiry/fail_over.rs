@@ -59,8 +59,10 @@ struct SimulatedDatacenter {
 impl SimulatedDatacenter {
     async fn bootstrap() -> Self {
         seed_randomness(1);
-        let (fabric, stop) = (SimulatedNetwork::new(1), CancellationToken::new());
-        let (mut replicas, mut tasks) = (Vec::new(), Vec::new());
+        let fabric = SimulatedNetwork::new(1);
+        let stop = CancellationToken::new();
+        let mut replicas = Vec::new();
+        let mut tasks = Vec::new();
         for number in 0..3 {
             let transport = fabric.transport(&server_info(number).id);
             let storage = ReplicaStorage::Simulated(SimulatedDisk::new(number as u64));
@@ -91,7 +93,8 @@ impl SimulatedDatacenter {
     }
 
     async fn acquire(&self, session: &SessionId) -> bool {
-        let (key, mode) = (KvKey::new("leader").unwrap(), KvPutMode::Acquire(session.clone()));
+        let key = KvKey::new("leader").unwrap();
+        let mode = KvPutMode::Acquire(session.clone());
         let put = KvPut { key, value: Default::default(), flags: 0, mode };
         self.propose(Command::Kv(Box::new(KvChange::Put(put)))).await
     }
@@ -252,7 +255,8 @@ async fn a_primary_that_cannot_renew_has_stopped_before_the_next_one_starts() {
 async fn a_session_is_not_reported_as_expired_before_that_is_committed() {
     let datacenter = SimulatedDatacenter::bootstrap().await;
     datacenter.make_leader(0).await;
-    let (leader, id) = (&datacenter.replicas[0], datacenter.create_session(1, Some(TTL)).await);
+    let leader = &datacenter.replicas[0];
+    let id = datacenter.create_session(1, Some(TTL)).await;
     datacenter.renew_session(&id, RENEWAL_PAUSE).await;
     // No entry can be committed, while heartbeats are still acknowledged.
     let last_log = leader.cluster().last_log;

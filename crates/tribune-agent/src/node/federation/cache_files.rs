@@ -37,7 +37,8 @@ impl MirrorStore for CacheFiles {
     fn load(&self) -> Vec<(DatacenterName, Vec<u8>)> {
         let files = fs::read_dir(&self.folder)
             .inspect_err(|error| warn!(path = %self.folder.display(), %error, "failed to list the cache files"));
-        let (mut loaded, mut room) = (Vec::new(), self.bytes_max);
+        let mut loaded = Vec::new();
+        let mut room = self.bytes_max;
         for path in files.into_iter().flatten().flatten().map(|file| file.path()) {
             let name = path.file_stem().and_then(|stem| parse_datacenter(stem.to_str()?).ok());
             match (name, path.extension().and_then(|extension| extension.to_str())) {

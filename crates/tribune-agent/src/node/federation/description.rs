@@ -55,7 +55,8 @@ pub(super) type ServerObservations = BTreeMap<SmolStr, Option<WanServer>>;
 
 impl ServerDescriber {
     pub(super) fn new(context: &StartContext<'_>, links: Links, lan: GossipPool, replica: Replica) -> Self {
-        let (settings, advertised) = (context.settings, context.advertised);
+        let settings = context.settings;
+        let advertised = context.advertised;
         let own = WanServer {
             version: 0,
             status: WanServerStatus::Alive,
@@ -87,7 +88,8 @@ impl ServerDescriber {
 
     /// Updates this server's description from its LAN tags and the log.
     pub(super) fn describe_self(&self) {
-        let (members, state) = (self.lan.members(), self.replica.state());
+        let members = self.lan.members();
+        let state = self.replica.state();
         let mut own = self.own.lock();
         let member = members.iter().find(|member| member.id == self.id);
         let is_default = !self.has_configured_primary && state.federation().promotion().is_none();
@@ -138,8 +140,10 @@ impl ServerDescriber {
 
     /// Follows LAN gossip and the log, and announces each new version of this server. Never returns.
     pub(super) async fn run(&self) {
-        let (mut members, mut links) = (self.lan.changes(), self.links.changes());
-        let (mut seen, mut announced) = (ServerObservations::new(), None);
+        let mut members = self.lan.changes();
+        let mut links = self.links.changes();
+        let mut seen = ServerObservations::new();
+        let mut announced = None;
         loop {
             self.describe_self();
             let has_new_sibling = self.describe_siblings(&mut seen);
@@ -182,15 +186,19 @@ impl ServerDescriber {
     /// Records what has changed about the other servers. Returns whether one of them has come up.
     fn describe_siblings(&self, seen: &mut ServerObservations) -> bool {
         let Some(entry) = self.links.entry(&self.datacenter) else { return false };
-        let (members, cluster) = (self.lan.members(), self.replica.cluster());
-        let (mut current, mut changes) = (ServerObservations::new(), Vec::new());
+        let members = self.lan.members();
+        let cluster = self.replica.cluster();
+        let mut current = ServerObservations::new();
+        let mut changes = Vec::new();
         for member in members.iter().filter(|member| membership::is_server(member) && member.name != self.name) {
-            let (name, known) = (SmolStr::new(&member.name), entry.servers.get(member.name.as_str()));
+            let name = SmolStr::new(&member.name);
+            let known = entry.servers.get(member.name.as_str());
             // The leader adds a server to Raft only after it has presented its certificate.
             let is_trusted = known.is_some_and(|known| known.tags.get("id") == Some(&member.id))
                 || cluster.servers.iter().any(|it| it.server.id == member.id && it.server.name.as_str() == name);
             let Some(address) = membership::wan_address(member).filter(|_| is_trusted) else { continue };
-            let (observed, previous) = (observe_server(member, address), seen.get(&name).and_then(Option::as_ref));
+            let observed = observe_server(member, address);
+            let previous = seen.get(&name).and_then(Option::as_ref);
             changes.extend(revise_sibling(known, previous, &observed).map(|server| (name.clone(), server)));
             current.insert(name, Some(observed));
         }
@@ -301,7 +309,8 @@ mod tests {
 
     #[test]
     fn an_observation_survives_a_merge_with_the_previous_one() {
-        let (mut entry, name) = (DatacenterEntry::new(DatacenterName::new("dc1").unwrap()), SmolStr::new("one"));
+        let mut entry = DatacenterEntry::new(DatacenterName::new("dc1").unwrap());
+        let name = SmolStr::new("one");
         for (status, version) in [(Alive, 0), (Failed, 0), (Alive, 1), (Left, 1)] {
             let previous = entry.clone();
             record_observation(&mut entry, &name, server(status));

@@ -56,7 +56,8 @@ pub(crate) struct GossipBridge {
 
 impl GossipBridge {
     pub(super) fn new(config: Config, transport: WanGossipTransport) -> Self {
-        let (links, transport) = (transport.links.clone(), Arc::new(transport));
+        let links = transport.links.clone();
+        let transport = Arc::new(transport);
         Self {
             config,
             transport,
@@ -165,7 +166,8 @@ impl GossipBridge {
     }
 
     async fn follow_members(&self, pool: &GossipPool) {
-        let (mut members, mut links) = (pool.changes(), self.links.changes());
+        let mut members = pool.changes();
+        let mut links = self.links.changes();
         loop {
             self.import_members(pool);
             tokio::select! {
@@ -178,11 +180,13 @@ impl GossipBridge {
 
     /// Copies the older members of other datacenters into the directory. Local servers are known from LAN gossip.
     fn import_members(&self, pool: &GossipPool) {
-        let (members, mut imported) = (pool.members(), self.imported.lock());
+        let members = pool.members();
+        let mut imported = self.imported.lock();
         imported.retain(|name, _| members.iter().any(|member| member.name == *name));
         for member in members.iter().filter(|member| is_older(member) && member.datacenter != self.transport.own) {
             let Some(name) = member.name.strip_suffix(&format!(".{}", member.datacenter)) else { continue };
-            let (name, observed) = (SmolStr::new(name), observe_server(member, member.address));
+            let name = SmolStr::new(name);
+            let observed = observe_server(member, member.address);
             let entry = self.links.entry(&member.datacenter);
             let is_known = entry.is_some_and(|entry| entry.is_removed || entry.servers.contains_key(&name));
             if is_known && imported.get(&member.name) == Some(&observed) {
@@ -197,9 +201,11 @@ impl GossipBridge {
     /// Joins what the pool and the directory know only from each other. Returns once the pool is no longer needed.
     /// `saved` names the datacenters that were members before this server started.
     async fn join_until_idle(&self, pool: &GossipPool, saved: &BTreeSet<DatacenterName>) {
-        let (started, mut last_needed) = (Instant::now(), Instant::now());
+        let started = Instant::now();
+        let mut last_needed = Instant::now();
         while last_needed.elapsed() < IDLE_TIME {
-            let (older, members) = (self.older_addresses(), pool.members());
+            let older = self.older_addresses();
+            let members = pool.members();
             let is_unknown = |datacenter: &DatacenterName| self.links.entry(datacenter).is_none();
             let alive: Vec<_> = members.iter().filter(|member| member.status == MemberStatus::Alive).collect();
             // Datacenters that were upgraded at the same time have met only in gossip.

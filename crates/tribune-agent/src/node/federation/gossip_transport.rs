@@ -50,7 +50,8 @@ impl WanGossipTransport {
         bytes: Bytes,
         time: Duration,
     ) -> Result<Bytes, CallError> {
-        let (address, deadline) = (to.socket, Instant::now() + time);
+        let address = to.socket;
+        let deadline = Instant::now() + time;
         let Some(datacenter) = to.datacenter.clone().or_else(|| self.links.datacenter_at(address)) else {
             // The endpoint names the local datacenter only as a placeholder, so omit it from the error.
             let endpoint = NodeEndpoint { address, datacenter: self.own.clone() };

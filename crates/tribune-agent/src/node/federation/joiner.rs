@@ -91,8 +91,10 @@ impl WanJoiner {
     }
 
     async fn keep_joined(&mut self) -> Result<(), String> {
-        let (links, own) = (self.federation.links.clone(), self.federation.own_datacenter.clone());
-        let (mut changes, joining) = (links.changes(), self.joining.clone());
+        let links = self.federation.links.clone();
+        let own = self.federation.own_datacenter.clone();
+        let mut changes = links.changes();
+        let joining = self.joining.clone();
         // A datacenter joins under its cluster ID, which exists once it is bootstrapped.
         while links.entry(&own).is_none() {
             let _ = changes.changed().await;
@@ -103,7 +105,8 @@ impl WanJoiner {
                 return Err("failed to join any start_join address (WAN); use retry_join to keep trying".to_owned());
             }
         }
-        let (mut pause, mut attempts) = (PAUSE_MIN, 0);
+        let mut pause = PAUSE_MIN;
+        let mut attempts = 0;
         while !joining.retry_join.is_empty() {
             changes.mark_unchanged();
             if !self.has_work() {
@@ -138,7 +141,8 @@ impl WanJoiner {
 
     /// Resolves the names, and joins the addresses that do not belong to a reachable datacenter.
     async fn try_names(&mut self, names: &[String]) -> WanJoinRound {
-        let (mut round, port) = (WanJoinRound::default(), self.port);
+        let mut round = WanJoinRound::default();
+        let port = self.port;
         let lookups =
             stream::iter(names.to_vec()).map(|name| async move { (resolve_configured(&name, port).await, name) });
         let mut targets: BTreeMap<SocketAddr, Vec<String>> = BTreeMap::new();
@@ -154,9 +158,13 @@ impl WanJoiner {
                 }
             }
         }
-        let (known, others) = (std::mem::take(&mut self.datacenters), self.federation.reachability());
+        let known = std::mem::take(&mut self.datacenters);
+        let others = self.federation.reachability();
         let federation = self.federation.clone();
-        let (federation, own, known, others) = (&federation, &federation.own_datacenter, &known, &others);
+        let federation = &federation;
+        let own = &federation.own_datacenter;
+        let known = &known;
+        let others = &others;
         let joins = stream::iter(targets).map(|(address, names)| async move {
             let datacenter = federation.links.datacenter_at(address).or_else(|| known.get(&address).cloned());
             let result = match datacenter.filter(|it| it == own || others.get(it) == Some(&true)) {

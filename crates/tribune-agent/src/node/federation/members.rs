@@ -54,7 +54,8 @@ impl Federation {
     }
 
     fn members_of(&self, datacenter: &DatacenterStatus) -> Vec<GossipMember> {
-        let (entry, gossiped) = (&datacenter.entry, self.gossip.pool().map(|pool| pool.members()));
+        let entry = &datacenter.entry;
+        let gossiped = self.gossip.pool().map(|pool| pool.members());
         let has_failed_in_gossip = |name: &str| {
             gossiped.iter().flat_map(|it| it.iter()).any(|it| it.name == name && it.status == MemberStatus::Failed)
         };
@@ -113,7 +114,8 @@ impl Federation {
     pub(crate) fn link_statistics(&self) -> Vec<LinkStatistics> {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let statistics = |status: &DatacenterStatus| {
-            let (entry, members) = (&status.entry, self.members_of(status));
+            let entry = &status.entry;
+            let members = self.members_of(status);
             let ends = entry.current_servers().filter_map(|(_, it)| it.tags.get(CERTIFICATE_END_TAG)?.parse().ok());
             LinkStatistics {
                 datacenter: entry.name.clone(),
@@ -152,7 +154,8 @@ fn is_pruned(server: &WanServer) -> bool {
 
 /// Returns the status of a datacenter whose server `own_id` cannot federate.
 pub(crate) fn local_status(datacenter: DatacenterName, lan: &GossipPool, own_id: &str) -> FederationStatus {
-    let (mut entry, members) = (DatacenterEntry::new(datacenter), lan.members());
+    let mut entry = DatacenterEntry::new(datacenter);
+    let members = lan.members();
     for member in members.iter().filter(|member| membership::is_server(member)) {
         let address = membership::wan_address(member).unwrap_or(member.address);
         entry.servers.insert(SmolStr::new(&member.name), observe_server(member, address));

@@ -235,7 +235,8 @@ fn skip(number: i64, addresses: Vec<InterfaceAddress>) -> Result<Vec<InterfaceAd
 
 /// Substitutes the values, in order, for `%s`, `%d` and `%v`.
 fn print_formatted(form: &str, values: &[TemplateValue]) -> Result<String, String> {
-    let (mut text, mut values) = (String::new(), values.iter());
+    let mut text = String::new();
+    let mut values = values.iter();
     let mut parts = form.split('%');
     text.push_str(parts.next().unwrap_or_default());
     while let Some(part) = parts.next() {

@@ -32,7 +32,8 @@ impl HostAddresses {
 
 fn read_addresses() -> Vec<InterfaceAddress> {
     let Ok(all) = getifaddrs() else { return Vec::new() };
-    let (mut interfaces, mut addresses) = (Vec::new(), Vec::new());
+    let mut interfaces = Vec::new();
+    let mut addresses = Vec::new();
     for entry in all {
         // An address may have a label, such as `eth0:1`.
         let interface = entry.interface_name.split(':').next().unwrap_or_default().to_owned();

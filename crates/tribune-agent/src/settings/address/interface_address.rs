@@ -56,8 +56,10 @@ impl InterfaceAddress {
 
     /// Returns an attribute for `attr` and `join`. `name` is case-insensitive.
     pub(super) fn attribute(&self, name: &str) -> Result<String, String> {
-        let (net, ip) = (&self.network, self.ip());
-        let (is_ipv4, bits) = (ip.is_ipv4(), address_bits(ip));
+        let net = &self.network;
+        let ip = self.ip();
+        let is_ipv4 = ip.is_ipv4();
+        let bits = address_bits(ip);
         let has_ends = is_ipv4 && net.prefix_len() < 31;
         Ok(match name.to_ascii_lowercase().as_str() {
             "address" | "host" => ip.to_string(),

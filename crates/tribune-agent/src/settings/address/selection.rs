@@ -213,7 +213,8 @@ pub(super) fn unique(by: &str, mut addresses: Vec<InterfaceAddress>) -> Result<V
 
 /// Adds a number to an address, or to its network address while wrapping within the network, or masks it to a prefix.
 pub(super) fn calculate(what: &str, number: &str, address: &InterfaceAddress) -> Result<InterfaceAddress, String> {
-    let (bits, prefix) = (address_bits(address.ip()), address.network.prefix_len());
+    let bits = address_bits(address.ip());
+    let prefix = address.network.prefix_len();
     let host_mask = |prefix: u8| match address.network.max_prefix_len() - prefix {
         0 => 0,
         host_bits => u128::MAX >> (128 - host_bits),

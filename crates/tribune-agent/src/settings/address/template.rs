@@ -145,7 +145,8 @@ impl<'a> TemplateParser<'a> {
 
     fn parse_pipeline(&mut self, closing: &TemplateToken<'_>) -> Result<TemplatePipeline, String> {
         self.enter()?;
-        let (mut pipeline, mut command) = (TemplatePipeline::default(), Vec::new());
+        let mut pipeline = TemplatePipeline::default();
+        let mut command = Vec::new();
         loop {
             match self.next_token()? {
                 token if token == *closing => break,
@@ -280,7 +281,8 @@ fn parse_word(word: &str) -> TemplateOperand {
 
 /// Returns the string up to the closing quote, and the remaining input.
 fn read_quoted(text: &str) -> Option<(String, &str)> {
-    let (mut literal, mut letters) = (String::new(), text.char_indices());
+    let mut literal = String::new();
+    let mut letters = text.char_indices();
     while let Some((at, letter)) = letters.next() {
         match letter {
             '"' => return Some((literal, &text[at + 1..])),

@@ -39,7 +39,8 @@ fn read_token(fields: RecordFields<'_>) -> Result<AclToken, RecordError> {
     if secret.is_empty() {
         return Err(RecordError::rejected("it has no secret"));
     }
-    let (mut grants, roles): (_, Vec<_>) = (read_grants(fields)?, read_links(fields, "Roles")?);
+    let mut grants = read_grants(fields)?;
+    let roles: Vec<_> = read_links(fields, "Roles")?;
     // As in Consul, the legacy type counts only on a token without other grants.
     if fields.text("Type")? == "management" && grants.is_empty() && roles.is_empty() {
         grants.policies.push(GLOBAL_MANAGEMENT);
@@ -81,20 +82,23 @@ fn read_grants(fields: RecordFields<'_>) -> Result<Grants, RecordError> {
 }
 
 fn read_policy(fields: RecordFields<'_>) -> Result<AclPolicy, RecordError> {
-    let (id, name, description) =
-        (fields.parsed("ID", AclId::new)?, fields.string("Name")?, fields.string("Description")?);
+    let id = fields.parsed("ID", AclId::new)?;
+    let name = fields.string("Name")?;
+    let description = fields.string("Description")?;
     if let Some(builtin) = builtin_policies().into_iter().find(|builtin| builtin.id == id) {
         return Ok(AclPolicy { name, description, ..builtin });
     }
     if fields.number::<u64>("Syntax")? != 0 {
         return Err(RecordError::rejected("it uses the legacy rule syntax"));
     }
-    let (text, rules) = (fields.string("Rules")?, fields.parsed("Rules", parse_rules)?);
+    let text = fields.string("Rules")?;
+    let rules = fields.parsed("Rules", parse_rules)?;
     Ok(AclPolicy { id, name, description, text, rules, datacenters: fields.strings("Datacenters")? })
 }
 
 fn read_auth_method(fields: RecordFields<'_>) -> Result<AuthMethod, RecordError> {
-    let (kind, config): (SmolStr, _) = (fields.string("Type")?, fields.get("Config").to_json());
+    let kind: SmolStr = fields.string("Type")?;
+    let config = fields.get("Config").to_json();
     if !AuthMethodConfig::TYPES.contains(&kind.as_str()) {
         return Err(RecordError::Unsupported("Tribune has only the types jwt and kubernetes"));
     }

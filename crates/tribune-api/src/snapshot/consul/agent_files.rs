@@ -62,7 +62,8 @@ impl SavedCheck {
     /// Decodes a file. Returns `None` for a check from a configuration file, or one that has nothing to run.
     pub fn decode(file: &[u8]) -> Result<Option<Self>, String> {
         decode_file(file, |fields| {
-            let (check, token) = (catalog::read_check(fields.nested("Check")?)?, read_token(fields)?);
+            let check = catalog::read_check(fields.nested("Check")?)?;
+            let token = read_token(fields)?;
             if is_maintenance_check(check.id.as_str()) {
                 let request = MaintenanceRequest::new(check.service_id.as_ref(), true, &check.notes);
                 return Ok(Some(Self { spec: request.map_err(RecordError::rejected)?.spec, token }));

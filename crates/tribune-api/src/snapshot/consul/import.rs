@@ -248,7 +248,8 @@ impl ConsulImport {
 
     /// Removes the `consul` service, which Tribune's servers register themselves, and the nodes that had nothing else.
     fn remove_servers(&mut self) {
-        let (server, liveness) = (FoldedName::new(SERVER_INSTANCE), FoldedName::new(LIVENESS_CHECK));
+        let server = FoldedName::new(SERVER_INSTANCE);
+        let liveness = FoldedName::new(LIVENESS_CHECK);
         let with_sessions: BTreeSet<_> = self.sessions.values().map(|session| session.value.node.folded()).collect();
         let ConsulOrigin { report, agents, .. } = &mut self.origin;
         self.nodes.retain(|key, imported| {

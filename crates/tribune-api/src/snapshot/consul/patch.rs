@@ -56,7 +56,8 @@ impl ConsulPatch {
             return Err("ACLs, prepared queries or Autopilot settings have changed");
         }
         let everything = Authority::unrestricted();
-        let (old, new) = (old.view(&everything), new.view(&everything));
+        let old = old.view(&everything);
+        let new = new.view(&everything);
         if new.sessions().any(|session| old.session(&session.value.id).is_none()) {
             return Err("a session has been created");
         }
@@ -85,7 +86,8 @@ impl ConsulPatch {
             if before.is_some_and(|before| before.modified == stored.modified) {
                 continue;
             }
-            let (entry, before) = (&stored.value, before.map(|before| &before.value));
+            let entry = &stored.value;
+            let before = before.map(|before| &before.value);
             let holder = before.and_then(|before| before.session.as_ref());
             let is_released_with = |holder| {
                 old.session(holder).is_some_and(|session| session.value.behavior == SessionBehavior::Release)

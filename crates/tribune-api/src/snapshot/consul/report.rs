@@ -71,7 +71,8 @@ impl ConversionReport {
         let at = found.unwrap_or_else(|| {
             let at =
                 self.rows.partition_point(|row| (row.outcome, !row.reason.is_empty()) <= (outcome, !reason.is_empty()));
-            let (kind, reason) = (kind.to_owned(), reason.to_owned());
+            let kind = kind.to_owned();
+            let reason = reason.to_owned();
             self.rows.insert(at, ConversionRow { kind, outcome, count: 0, reason, examples: Vec::new() });
             at
         });

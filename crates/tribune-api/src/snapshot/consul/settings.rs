@@ -9,7 +9,9 @@ use super::RecordError;
 use super::value::{ConsulValue, RecordFields, record};
 
 pub(super) fn read_query(fields: RecordFields<'_>) -> Result<PreparedQueryDefinition, RecordError> {
-    let (template, service, dns) = (fields.nested("Template")?, fields.nested("Service")?, fields.nested("DNS")?);
+    let template = fields.nested("Template")?;
+    let service = fields.nested("Service")?;
+    let dns = fields.nested("DNS")?;
     if !service.text("Peer")?.is_empty() {
         return Err(RecordError::Unsupported("Tribune has no cluster peering"));
     }

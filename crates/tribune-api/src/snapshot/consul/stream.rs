@@ -24,7 +24,9 @@ pub(super) fn read_records(
     state: &mut dyn Read,
     visit: &mut dyn FnMut(ConsulRecord<'_>) -> Result<(), RecordError>,
 ) -> Result<(), ArchiveError> {
-    let (mut buffer, mut start, mut position) = (Vec::new(), 0, 0_usize);
+    let mut buffer = Vec::new();
+    let mut start = 0;
+    let mut position = 0_usize;
     loop {
         let failure = |why: &dyn std::fmt::Display| {
             invalid_archive(format!("invalid record at byte {position} of {STATE_FILE}: {why}"))

@@ -98,7 +98,8 @@ fn an_export_is_imported_as_the_same_state_and_keeps_what_only_consul_has() {
 
 #[test]
 fn keys_and_values_of_any_bytes_and_size_are_kept_or_rejected() {
-    let (all, large): (Vec<u8>, _) = ((0..=255).collect(), vec![7; 512 * 1024]);
+    let all: Vec<u8> = (0..=255).collect();
+    let large = vec![7; 512 * 1024];
     let key = |key: &[u8], value: &[u8]| {
         let bytes = |bytes: &[u8]| ConsulValue::Bytes(bytes.to_vec().into());
         (record_type::KEY, record! {"Key": bytes(key), "Value": bytes(value)})

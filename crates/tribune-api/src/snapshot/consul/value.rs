@@ -195,7 +195,8 @@ impl<'a> RecordFields<'a> {
         };
         let parts = rest.split_first_chunk().and_then(|(seconds, rest)| Some((*seconds, *rest.first_chunk()?)));
         let (seconds, nanos) = parts.ok_or_else(|| wrong_type(name, "a time"))?;
-        let (seconds, nanos) = (u64::from_be_bytes(seconds), u32::from_be_bytes(nanos));
+        let seconds = u64::from_be_bytes(seconds);
+        let nanos = u32::from_be_bytes(nanos);
         let millis = seconds.saturating_sub(UNIX_EPOCH_SECONDS).saturating_mul(1000);
         Ok(((seconds, nanos) != (0, 0)).then(|| Timestamp(millis.saturating_add(u64::from(nanos / 1_000_000)))))
     }
@@ -232,7 +233,8 @@ impl<'a> RecordFields<'a> {
 
     /// Pairs a converted record with its indexes.
     pub(super) fn versioned<T>(self, value: T) -> Result<Versioned<T>, RecordError> {
-        let (created, modified) = (Index(self.number("CreateIndex")?), Index(self.number("ModifyIndex")?));
+        let created = Index(self.number("CreateIndex")?);
+        let modified = Index(self.number("ModifyIndex")?);
         Ok(Versioned { value, created, modified })
     }
 
@@ -286,7 +288,8 @@ impl From<Duration> for ConsulValue<'_> {
 
 impl From<Timestamp> for ConsulValue<'_> {
     fn from(Timestamp(millis): Timestamp) -> Self {
-        let (seconds, nanos) = (millis / 1000 + UNIX_EPOCH_SECONDS, (millis % 1000) as u32 * 1_000_000);
+        let seconds = millis / 1000 + UNIX_EPOCH_SECONDS;
+        let nanos = (millis % 1000) as u32 * 1_000_000;
         // The version, and an offset that stands for UTC.
         Self::Bytes([&[1][..], &seconds.to_be_bytes(), &nanos.to_be_bytes(), &[0xff; 2]].concat().into())
     }

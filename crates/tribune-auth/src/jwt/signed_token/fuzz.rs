@@ -21,7 +21,8 @@ fn fuzz_jwt_forgery() {
 
 #[test]
 fn fuzz_jwt_content() {
-    let (pair, random) = (rcgen::KeyPair::generate().unwrap(), SystemRandom::new());
+    let pair = rcgen::KeyPair::generate().unwrap();
+    let random = SystemRandom::new();
     let keys = VerificationKey::parse_pem(&pair.public_key_pem());
     let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &pair.serialize_der(), &random).unwrap();
     let seeds = [r#"{"alg":"ES256","kid":"a","typ":"JWT"}.{"sub":"ann","aud":["a","b"],"exp":1800000000}"#];

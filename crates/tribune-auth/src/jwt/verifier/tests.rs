@@ -137,7 +137,9 @@ async fn what_nobody_has_signed_is_refused() {
     let signer = Signer::new("a", JwtAlgorithm::Es256);
     let (server, url) = KeyServer::start(None).await;
     server.publish("/keys", &json!({"keys": [signer.to_jwk(), {"kty": "oct", "k": "AA"}, 7]}));
-    let (verifier, source, claims) = (JwtVerifier::default(), key_set(&url), json!({"sub": "ann"}));
+    let verifier = JwtVerifier::default();
+    let source = key_set(&url);
+    let claims = json!({"sub": "ann"});
     let token = signer.sign(&claims);
     assert_eq!(verifier.verify(&token, &source, ALL).await, Ok(claims.clone()));
     assert_eq!(verifier.verify(&token, &source, &[JwtAlgorithm::Rs256]).await, Err(Error::UnknownSignature));
@@ -162,10 +164,14 @@ async fn keys_are_fetched_once_for_all_and_again_for_new_ones_but_not_at_will() 
     let [old, new, unknown] = ["old", "new", "unknown"].map(|id| Signer::new(id, JwtAlgorithm::Es384));
     let (server, url) = KeyServer::start(None).await;
     server.publish("/keys", &json!({"keys": [old.to_jwk()]}));
-    let (verifier, source, claims) = (Arc::new(JwtVerifier::default()), key_set(&url), json!({}));
+    let verifier = Arc::new(JwtVerifier::default());
+    let source = key_set(&url);
+    let claims = json!({});
     let mut logins = tokio::task::JoinSet::new();
     for _ in 0..20 {
-        let (verifier, source, token) = (Arc::clone(&verifier), source.clone(), old.sign(&claims));
+        let verifier = Arc::clone(&verifier);
+        let source = source.clone();
+        let token = old.sign(&claims);
         logins.spawn(async move { verifier.verify(&token, &source, ALL).await });
     }
     assert!(logins.join_all().await.iter().all(Result::is_ok));

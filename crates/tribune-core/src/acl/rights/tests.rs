@@ -59,7 +59,8 @@ fn a_tree_is_removed_only_by_whoever_may_write_all_of_it() {
 
 #[test]
 fn without_a_rule_the_default_decides_but_never_about_access_control() {
-    let (open, closed) = (Rights::new(DefaultPolicy::Allow, []), Rights::new(DefaultPolicy::Deny, []));
+    let open = Rights::new(DefaultPolicy::Allow, []);
+    let closed = Rights::new(DefaultPolicy::Deny, []);
     for resource in Resource::ALL {
         assert_eq!(open.allows(resource, "x", Access::Write), resource != Resource::Acl, "{resource}");
         assert!(!closed.allows(resource, "x", Access::Read), "{resource}");

@@ -75,7 +75,8 @@ impl AclTable {
         let old = self.policy(&policy.id);
         let rules: Vec<&Rule> = old.into_iter().flat_map(|old| &old.rules).chain(&policy.rules).collect();
         let mut after = self.clone();
-        let (created, modified) = (Index(0), Index(0));
+        let created = Index(0);
+        let modified = Index(0);
         after.insert_object(Versioned { value: AclObject::Policy(policy.clone()), created, modified });
         let tokens = self.objects().filter_map(|object| match &object.value {
             AclObject::Token(token) if token.expires.is_none_or(|expires| now < expires) => Some(token),
@@ -197,7 +198,8 @@ mod tests {
     #[test]
     fn a_decision_is_explained_by_its_rule_and_what_would_turn_it() {
         use AccessLevel::{Deny, Read, Write};
-        let (below, one) = (Rule::prefix(Resource::Key, "a/", Read), Rule::exact(Resource::Key, "a/x", Deny));
+        let below = Rule::prefix(Resource::Key, "a/", Read);
+        let one = Rule::exact(Resource::Key, "a/x", Deny);
         let acl = table(vec![below.clone(), one.clone()]);
         let add = |name: &str, level| RuleRemedy::Add(Rule::exact(Resource::Key, name, level));
         for (name, access, allowed, rule, remedy) in [
@@ -212,7 +214,8 @@ mod tests {
                 RuleRemedy::Replace(one.clone(), Rule::exact(Resource::Key, "a/x", Read)),
             ),
         ] {
-            let (scope, asked) = (scope(), Permission::new(Resource::Key, name, access));
+            let scope = scope();
+            let asked = Permission::new(Resource::Key, name, access);
             let explained = acl.explain(acl.token(&id(2)), &scope, &asked);
             assert_eq!((explained.is_allowed, explained.rule.as_ref()), (allowed, rule), "{asked}");
             assert_eq!((explained.sources.len(), explained.remedy), (usize::from(rule.is_some()), remedy), "{asked}");

@@ -48,7 +48,8 @@ impl AclTable {
     /// Returns the tokens that have not expired at `now` and have a policy with `acl = "write"`.
     pub fn management_tokens(&self, now: Timestamp) -> impl Iterator<Item = &Versioned<AclObject>> {
         let links = |grants: &Grants, ids: &BTreeSet<&AclId>| grants.policies.iter().any(|id| ids.contains(id));
-        let (mut policies, mut roles) = (BTreeSet::<&AclId>::new(), BTreeSet::<&AclId>::new());
+        let mut policies = BTreeSet::<&AclId>::new();
+        let mut roles = BTreeSet::<&AclId>::new();
         for id in self.names.values() {
             policies.extend(self.policy(id).filter(|policy| manages_acls(policy)).map(|policy| &policy.id));
         }

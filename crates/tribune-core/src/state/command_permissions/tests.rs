@@ -113,7 +113,8 @@ fn reserved_check_ids_need_the_node() {
     ] {
         writes(id, owner).iter().for_each(|command| check_command(rules, command, expected));
     }
-    let (mut state, mark) = (datacenter(), check("tribune-unreachable:x", Some("x")));
+    let mut state = datacenter();
+    let mark = check("tribune-unreachable:x", Some("x"));
     state.apply(Index(2), &register("n", None, vec![mark.clone()]));
     assert!(state.permit(&caller("service:db w"), &deregister("n", DeregistrationTarget::Check(mark.id))).is_err());
 }

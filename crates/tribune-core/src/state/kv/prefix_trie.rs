@@ -87,7 +87,8 @@ impl PrefixTrieNode {
     /// Puts a new node in place of this one, which becomes its child, so that a label ends at `at`.
     fn split_label(&mut self, at: usize) {
         let (head, tail) = self.label.split_at(at);
-        let (head, tail) = (Box::from(head), Box::from(tail));
+        let head = Box::from(head);
+        let tail = Box::from(tail);
         let lower = Self {
             label: tail,
             newest: self.newest,

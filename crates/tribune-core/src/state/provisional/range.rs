@@ -38,7 +38,8 @@ impl ProvisionalRange {
     /// Returns the next range above `used` for the server at `position` among `servers`, or `None` if no safe indexes
     /// remain. `random` separates servers that disagree on the membership and so may choose the same block.
     pub fn above(used: Index, position: usize, servers: usize, random: u64) -> Option<Self> {
-        let (position, servers) = (position as u64, servers.max(1) as u64);
+        let position = position as u64;
+        let servers = servers.max(1) as u64;
         let earliest = used.0.div_ceil(BLOCK) + 1;
         let block = earliest + (position % servers + servers - earliest % servers) % servers;
         let start = block.checked_mul(BLOCK).filter(|start| *start < INDEX_MAX - BLOCK)?;

@@ -41,7 +41,10 @@ impl FromStr for ProvisionalStatus {
     fn from_str(text: &str) -> Result<Self, InvalidProvisionalStatus> {
         let mut fields = text.split(':');
         let mut next = || fields.next().and_then(|field| field.parse::<u64>().ok()).ok_or(InvalidProvisionalStatus);
-        let (id, since, nodes, ceiling) = (next()?, next()?, next()?, Index(next()?));
+        let id = next()?;
+        let since = next()?;
+        let nodes = next()?;
+        let ceiling = Index(next()?);
         Ok(Self { id, since, differing_nodes: usize::try_from(nodes).unwrap_or(usize::MAX), ceiling })
     }
 }

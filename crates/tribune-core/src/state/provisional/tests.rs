@@ -74,7 +74,8 @@ fn only_changes_use_provisional_indexes() {
     assert_eq!((catalog.state().index(), catalog.state().provisional_ceiling()), (log.index(), None));
 
     catalog.apply(&register("c", "web", HealthStatus::Passing));
-    let (state, range) = (catalog.state(), range(&log));
+    let state = catalog.state();
+    let range = range(&log);
     assert_eq!((state.index_of(&service("web")), state.provisional_ceiling()), (range.first, Some(range.ceiling)));
     assert_eq!(state.index_of(&service("db")), log.index_of(&service("db")));
     let reached = [log.index().0, log.index().0 + 1, range.first.0 - 1, range.first.0, range.first.0 + 1];
@@ -163,7 +164,8 @@ fn a_restart_and_a_shift_raise_every_catalog_index() {
     commit(&mut log, &deregister("b", "db"));
     commit(&mut log, &deregister("c", "db"));
     log.acl.secrets_hashed = Index(2);
-    let (range, position) = (range(&log), log.index().0 + 1);
+    let range = range(&log);
+    let position = log.index().0 + 1;
     let [known, unknown] = ["a", "nobody"].map(|name| Topic::Node(FoldedName::new(name)));
     let lists = [Topic::Catalog, Topic::Nodes, Topic::Services, Topic::Checks];
     let topics: Vec<_> =

@@ -35,7 +35,8 @@ pub(crate) fn snapshot_and_rest(log: &[Command], cut: usize) -> Result<(), TestC
 
 /// The state can be reconstructed from the changes that commands report.
 pub(crate) fn followed_by_changes(log: &[Command]) -> Result<(), TestCaseError> {
-    let (mut state, mut follower) = (State::default(), Follower::default());
+    let mut state = State::default();
+    let mut follower = Follower::default();
     for (at, command) in log.iter().enumerate() {
         let effect = state.apply(Index(at as u64 + 1), command);
         effect.changes.iter().for_each(|change| follower.follow(change));
@@ -47,7 +48,9 @@ pub(crate) fn followed_by_changes(log: &[Command]) -> Result<(), TestCaseError> 
 
 /// A restored state can be reconstructed from its differences to the previous one.
 pub(crate) fn followed_through_restore(log: &[Command], other: &[Command]) -> Result<(), TestCaseError> {
-    let (mut state, mut restored, mut follower) = (State::default(), State::default(), Follower::default());
+    let mut state = State::default();
+    let mut restored = State::default();
+    let mut follower = Follower::default();
     commands(&mut state, 1, log);
     commands(&mut restored, 1, other);
     state.changes_since(&State::default()).iter().for_each(|change| follower.follow(change));

@@ -118,7 +118,8 @@ fn extended_error(response: &[u8]) -> Option<u8> {
 }
 
 fn instance(service: &str, address: &str) -> ServiceInstance {
-    let (id, name) = (InstanceId::new(format!("{service}-{address}")).unwrap(), ServiceName::new(service).unwrap());
+    let id = InstanceId::new(format!("{service}-{address}")).unwrap();
+    let name = ServiceName::new(service).unwrap();
     ServiceInstance { address: address.into(), port: 80, ..ServiceInstance::new(id, name) }
 }
 
@@ -253,7 +254,8 @@ async fn plain_names_fail_over_within_the_default_group() {
         server.script(Vec::new(), &["fra"]);
         server.check("web.service", SERVFAIL, &[], UNREACHABLE).await;
         server.check("consul.service", NXDOMAIN, &[], None).await;
-        let (kind, name) = (ConfigKind::SamenessGroup, FoldedName::new("europe"));
+        let kind = ConfigKind::SamenessGroup;
+        let name = FoldedName::new("europe");
         server.apply(&Command::Config(Box::new(ConfigChange::Delete { kind, name, expected: None })));
         server.check("web.service", 0, &["10.1.0.1"], None).await;
     }

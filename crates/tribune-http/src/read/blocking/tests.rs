@@ -183,10 +183,13 @@ async fn a_client_from_a_newer_server_is_told_when_this_one_has_caught_up() {
 
 /// Watches the service until its port is `last`, checking each response.
 async fn follow(dc: Arc<DatacenterContext>, last: u16) -> usize {
-    let (mut index, mut seen, mut wakes) = (0, String::new(), 0);
+    let mut index = 0;
+    let mut seen = String::new();
+    let mut wakes = 0;
     loop {
         let shown = ask(&dc, index, PATIENCE).await;
-        let (now, text) = (shown.answer.index.0, shown.text());
+        let now = shown.answer.index.0;
+        let text = shown.text();
         assert!(now > index, "an index stood still or fell: {index} → {now}");
         assert_ne!(text, seen, "woken without a change");
         let port: u16 = text.parse().unwrap();
@@ -227,7 +230,9 @@ async fn ten_thousand_watchers_cost_one_rendering() {
     let parked = Arc::new(AtomicUsize::new(0));
     let mut watchers = JoinSet::new();
     for _ in 0..WATCHERS {
-        let (dc, renderings, parked) = (Arc::clone(&dc), Arc::clone(&renderings), Arc::clone(&parked));
+        let dc = Arc::clone(&dc);
+        let renderings = Arc::clone(&renderings);
+        let parked = Arc::clone(&parked);
         watchers.spawn(async move {
             let read_options = read_options(index, PATIENCE);
             let state = dc.read_state(&read_options).await.unwrap();

@@ -61,7 +61,8 @@ impl LoginState {
     fn admit(&self, client: IpAddr) -> Result<LoginPermit<'_>, ApiError> {
         let client = client_network(client);
         let mut under_way = self.under_way.lock();
-        let (own, all) = (under_way.get(&client).copied().unwrap_or_default(), under_way.values().sum::<usize>());
+        let own = under_way.get(&client).copied().unwrap_or_default();
+        let all = under_way.values().sum::<usize>();
         if own >= CLIENT_LOGINS_MAX || all >= LOGINS_MAX {
             return Err(ApiError::new(429, "too many concurrent logins: try again"));
         }

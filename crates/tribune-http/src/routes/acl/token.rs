@@ -150,7 +150,8 @@ async fn respond_with_token(
     if read.read_state().await?.acl().token(&accessor).is_some_and(|token| !is_valid(token, now)) {
         query.add_parameter("expired", "");
     }
-    let (scope, down_policy) = (access_scope(&read.context), read.dc.config.acl_down_policy.clone());
+    let scope = access_scope(&read.context);
+    let down_policy = read.dc.config.acl_down_policy.clone();
     let node = read.dc.config.acl_resolved_by.clone();
     let secrets = ShownSecrets::for_caller(read, &mut query);
     let presented = read.context.authority.secret().filter(|_| call.is_none()).cloned();

@@ -58,7 +58,8 @@ impl<'a> CheckWithService<'a> {
 }
 
 async fn list_checks(context: Authorized<AgentContext>, query: Query) -> Result<JsonBody, Error> {
-    let (access, layout) = (context.registration_access(), query.layout);
+    let access = context.registration_access();
+    let layout = query.layout;
     respond_filtered(context.client.clone(), &query, move |filter| {
         let filter = CompiledFilter::new::<CheckJson<'_>>(filter)?;
         let mut shown: Vec<_> = access.checks().map(|check| CheckWithService::new(access.snapshot(), check)).collect();

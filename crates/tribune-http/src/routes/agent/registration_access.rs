@@ -154,7 +154,8 @@ mod tests {
         };
         let (agent, _running) = LocalAgent::start(config, Arc::new(replica), || 1, definitions).await.unwrap();
         let rights = Rights::new(DefaultPolicy::Deny, [&Rule::exact(Resource::Service, "web", AccessLevel::Write)]);
-        let (secret, rights) = (TokenSecret::new("s"), Arc::new(rights));
+        let secret = TokenSecret::new("s");
+        let rights = Arc::new(rights);
         let authority = Authority::Token(Arc::new(TokenAuthority::configured(secret, rights)));
         RegistrationAccess::new(authority, name, agent.snapshot())
     }

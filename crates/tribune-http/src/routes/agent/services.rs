@@ -31,7 +31,8 @@ pub(super) fn routes() -> Router<Guarded<AgentContext>> {
 }
 
 async fn list_services(context: Authorized<AgentContext>, query: Query) -> Result<JsonBody, Error> {
-    let (access, layout) = (context.registration_access(), query.layout);
+    let access = context.registration_access();
+    let layout = query.layout;
     respond_filtered(context.client.clone(), &query, move |filter| {
         let filter = CompiledFilter::new::<AgentServiceJson<'_>>(filter)?;
         let entries =

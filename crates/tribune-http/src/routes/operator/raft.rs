@@ -30,7 +30,8 @@ async fn get_configuration(
 }
 
 async fn remove_peer(context: Authorized<ServerContext>, query: Query, call: ForwardedCall) -> Result<(), Error> {
-    let (id, address) = (query.get_non_empty("id"), query.get_non_empty("address"));
+    let id = query.get_non_empty("id");
+    let address = query.get_non_empty("address");
     let (what, name) = match (id, address) {
         (Some(id), None) => ("id", id),
         (None, Some(address)) => ("address", address),

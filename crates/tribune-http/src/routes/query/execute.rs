@@ -59,7 +59,8 @@ impl QueryRendering {
     pub(super) fn render(&self, seed: u64, limit: usize) -> Result<Vec<u8>, ApiError> {
         let view = self.records.state.view(&self.records.authority);
         let instances = select_instances(view, &self.criteria, self.near.as_ref(), seed).into_iter().take(limit);
-        let (datacenter, addresses) = (self.records.datacenter.as_str(), self.addresses);
+        let datacenter = self.records.datacenter.as_str();
+        let addresses = self.addresses;
         json::list_to_vec(
             instances.map(|instance| HealthEntryJson { instance, datacenter, addresses }),
             Layout::Compact,
@@ -72,7 +73,8 @@ impl QueryRendering {
         read: &DatacenterRead,
         query: &PreparedQueryDefinition,
     ) -> Result<QueryExecuteResponse, Error> {
-        let (seed, limit) = (read.dc.jitter.next_random(), parse_limit(&read.query)?);
+        let seed = read.dc.jitter.next_random();
+        let limit = parse_limit(&read.query)?;
         let is_large = is_large(&self.records.state, &Topic::Service(FoldedName::new(&query.service.service)));
         let datacenter = self.records.datacenter.to_string();
         let render = move || to_raw_json(self.render(seed, limit)?);
@@ -100,7 +102,8 @@ pub(super) async fn execute_query(read: &DatacenterRead, call: ForwardedCall, na
     if is_unchanged && stays_local(read, &state, &query)? {
         drop(state);
         let until = Instant::now() + read.dc.jitter.add_to(read.options.wait);
-        let (topics, _waiting) = (query_topics(&query), read.dc.count_waiting());
+        let topics = query_topics(&query);
+        let _waiting = read.dc.count_waiting();
         // The query may run with a token of its own. A change of either token ends the wait.
         let watch = Box::pin(read.dc.watch(&topics, &read.options, &authority, seen, until));
         let (outcome, renewed) = reauthorize_after(&*read.dc.authorizer, &caller, watch).await?;

@@ -64,7 +64,8 @@ async fn fail_over(
     caller: Authority,
 ) -> Result<FederatedEvaluation<FailoverOutcome>, Error> {
     let query = find_query_for(&state, name, &read.query)?;
-    let (order, service) = (failover_order(read, &state, &query)?, FoldedName::new(&query.service.service));
+    let order = failover_order(read, &state, &query)?;
+    let service = FoldedName::new(&query.service.service);
     let authority = executing_authority(read, &query, &caller).await?;
     let mut topics = query_topics(&query);
     if read.query.get_non_empty("near").is_some() {

@@ -23,7 +23,8 @@ impl Balancer {
         let was_leaderless = |it: &NodeEndpoint| self.transport.health.lock().is_leaderless(it);
         let (leaderless, led): (Vec<_>, Vec<_>) = others.into_iter().partition(was_leaderless);
         // Each provisional catalog has its own indexes, whereas the servers with a leader share theirs.
-        let (leaderless, led) = (leaderless.into_iter(), led.into_iter().take(1));
+        let leaderless = leaderless.into_iter();
+        let led = led.into_iter().take(1);
         let order: Vec<NodeEndpoint> = match (has_no_leader_hint(&older), ProvisionalRange::is_provisional(index)) {
             (true, _) => led.chain(leaderless).collect(),
             (false, true) => leaderless.chain(led).collect(),

@@ -35,7 +35,8 @@ impl<'a> HedgedRead<'a> {
     }
 
     pub(super) async fn run(self) -> Result<Response<RemoteBody>, CallError> {
-        let (balancer, routed) = (self.balancer, self.routed);
+        let balancer = self.balancer;
+        let routed = self.routed;
         let contact_deadline = self.begun + routed.contact_timeout;
         let deadline = self.begun + routed.request.answer_timeout.max(routed.contact_timeout);
         let mut waiting = self.order.iter().take(ATTEMPTS_MAX).cloned();

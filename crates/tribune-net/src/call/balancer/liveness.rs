@@ -249,7 +249,8 @@ impl SilenceRule {
     }
 
     fn guard_body(&self, endpoint: &NodeEndpoint, frames: RemoteBody) -> RemoteBody {
-        let (rule, endpoint) = (self.clone(), endpoint.clone());
+        let rule = self.clone();
+        let endpoint = endpoint.clone();
         let silence = async move { rule.wait_until_silent(&endpoint, IDLE_CHECK_INTERVAL).await };
         SilenceGuardedBody { frames, silence: Box::pin(silence.fuse()) }.boxed_unsync()
     }

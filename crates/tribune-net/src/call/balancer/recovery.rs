@@ -35,7 +35,8 @@ impl Balancer {
     /// Returns the time since which all candidates have been failing, or `None` if all of them refuse connections. A
     /// silent node may be paused or behind a lossy link, whereas one that refuses connections is not running.
     pub fn silent_since(&self, candidates: &[DiscoveredEndpoint]) -> Option<Instant> {
-        let (health, now) = (self.transport.health.lock(), Instant::now());
+        let health = self.transport.health.lock();
+        let now = Instant::now();
         candidates.iter().filter_map(|candidate| health.silent_since(&candidate.endpoint, now)).max()
     }
 }

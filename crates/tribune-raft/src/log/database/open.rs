@@ -97,7 +97,9 @@ impl LogDatabase {
     }
 
     fn from_parts(database: Database, journal: Option<Journal>, files: Vec<GuardedFile>) -> Self {
-        let (database, journal, files) = (RwLock::new(database), Mutex::new(journal), Mutex::new(files));
+        let database = RwLock::new(database);
+        let journal = Mutex::new(journal);
+        let files = Mutex::new(files);
         Self { staged: Mutex::default(), database, journal, files, path: None }
     }
 }

@@ -51,7 +51,8 @@ impl LogDatabase {
         let mut write = database.begin_write()?;
         write.set_two_phase_commit(true);
         {
-            let (mut entries, mut marks) = (write.open_table(ENTRIES)?, write.open_table(MARKS)?);
+            let mut entries = write.open_table(ENTRIES)?;
+            let mut marks = write.open_table(MARKS)?;
             for row in read.open_table(ENTRIES)?.iter()? {
                 let (index, bytes) = row?;
                 entries.insert(index.value(), bytes.value())?;

@@ -34,7 +34,8 @@ pub(in crate::log) fn read_records(file: &[u8], generation: u64) -> JournalConte
         read_value::<LegacyGeneration>(file, at).filter(|(record, _)| record.filling == generation)?;
         read_value::<JournalRecord>(file, at)
     };
-    let (mut records, mut at) = (Vec::new(), SECTOR_BYTES);
+    let mut records = Vec::new();
+    let mut at = SECTOR_BYTES;
     while let Some((record, end)) = read_record(at) {
         records.push(record);
         at = end;

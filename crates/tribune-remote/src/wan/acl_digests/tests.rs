@@ -55,7 +55,9 @@ impl Datacenter {
     /// Fetches from `primary` repeatedly, at most `bytes_max` at a time. Returns the numbers of responses and changes.
     fn copy_from(&mut self, primary: &Self, bytes_max: usize) -> (usize, usize) {
         let known = AclDigests::new(self.0.acl());
-        let (mut first, mut answers, mut written) = (Some(0), 0, 0);
+        let mut first = Some(0);
+        let mut answers = 0;
+        let mut written = 0;
         while let Some(from) = first {
             let there = primary.0.acl();
             let (buckets, next) = AclDigests::new(there).differing_buckets(&known, from, there, bytes_max);

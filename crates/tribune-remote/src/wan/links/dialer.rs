@@ -112,7 +112,8 @@ impl Links {
     /// Maintains the link to a datacenter. `wake` requests a probe.
     pub(super) async fn maintain_link(self, datacenter: DatacenterName, wake: Arc<Notify>) {
         let keep_connected = async {
-            let (mut failures, mut has_moved) = (0, false);
+            let mut failures = 0;
+            let mut has_moved = false;
             loop {
                 let started = Instant::now();
                 let current = self.read_link(&datacenter, |link| link.endpoint().cloned());
@@ -206,7 +207,8 @@ impl Links {
         let preferred = endpoints.iter().position(|it| Some(it) == current.as_ref()).unwrap_or(spread);
         endpoints.rotate_left(preferred);
         let attempt = async |endpoint: NodeEndpoint| {
-            let (started, is_current) = (Instant::now(), Some(&endpoint) == current.as_ref());
+            let started = Instant::now();
+            let is_current = Some(&endpoint) == current.as_ref();
             let result = self.exchange(&*self.0.transports.requests, &endpoint, Duration::ZERO, !is_current).await;
             if result.is_ok() && is_current {
                 self.record_round_trip(datacenter, started.elapsed());
@@ -216,7 +218,8 @@ impl Links {
         let mut endpoints = endpoints.into_iter();
         let mut attempts: FuturesUnordered<_> = endpoints.next().into_iter().map(&attempt).collect();
         let hedge_delay = HEDGE_DELAY + 2 * self.round_trip(datacenter);
-        let (mut best, mut failure) = (None::<(NodeEndpoint, PeerQuality)>, LinkFailure::default());
+        let mut best = None::<(NodeEndpoint, PeerQuality)>;
+        let mut failure = LinkFailure::default();
         while !attempts.is_empty() {
             match timeout(hedge_delay, attempts.next()).await {
                 Ok(Some(Ok(found @ (_, PeerQuality::Current)))) => return Ok(found),
@@ -232,7 +235,8 @@ impl Links {
 
     /// Polls a server for changes until the link has to be probed.
     async fn poll(&self, endpoint: &NodeEndpoint, peer: PeerQuality) {
-        let (datacenter, transport) = (&endpoint.datacenter, &*self.0.transports.requests);
+        let datacenter = &endpoint.datacenter;
+        let transport = &*self.0.transports.requests;
         let jitter = FixedState::with_seed(self.0.config.seed).hash_one(datacenter) as f64 / u64::MAX as f64;
         loop {
             let heartbeat = self.heartbeat_interval().mul_f64(1.0 - HEARTBEAT_JITTER * jitter);
@@ -240,7 +244,8 @@ impl Links {
             if peer == PeerQuality::Older {
                 return sleep(wait).await;
             }
-            let (started, limit) = (Instant::now(), wait + HEARTBEAT_GRACE + self.round_trip(datacenter));
+            let started = Instant::now();
+            let limit = wait + HEARTBEAT_GRACE + self.round_trip(datacenter);
             let result = timeout(limit, self.exchange(transport, endpoint, wait, false)).await;
             if peer != PeerQuality::Current || !matches!(result, Ok(Ok(PeerQuality::Current))) {
                 return;

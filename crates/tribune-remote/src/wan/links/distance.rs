@@ -44,7 +44,8 @@ mod tests {
 
     #[test]
     fn only_a_large_and_lasting_change_moves_the_distance() {
-        let (mut distance, start) = (LinkDistance::default(), Instant::now());
+        let mut distance = LinkDistance::default();
+        let start = Instant::now();
         let mut record = |millis, seconds: std::ops::Range<u64>| {
             let at = |second| start + Duration::from_secs(second);
             let changes_distance = |second: &u64| {
@@ -64,7 +65,8 @@ mod tests {
 
     #[test]
     fn a_slow_first_measurement_is_forgotten_after_two_heartbeats() {
-        let (mut distance, start) = (LinkDistance::default(), Instant::now());
+        let mut distance = LinkDistance::default();
+        let start = Instant::now();
         for (minute, millis) in [900, 5, 5].into_iter().enumerate() {
             distance.record(Duration::from_millis(millis), start + CHANGE_TIME_MIN * minute as u32);
         }

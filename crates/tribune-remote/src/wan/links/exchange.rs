@@ -122,7 +122,8 @@ impl Links {
         update: &LinkUpdate,
         sent: Instant,
     ) -> Result<PeerQuality, LinkFailure> {
-        let (peer, now) = (&from.datacenter, Instant::now());
+        let peer = &from.datacenter;
+        let now = Instant::now();
         let entries = || update.entries.iter().filter(|entry| entry.is_within_limits());
         if let Some(own) = entries().find(|entry| entry.name == *peer) {
             let claimed = self.update(|table| table.directory.claim(own, now, SystemTime::now().into()));

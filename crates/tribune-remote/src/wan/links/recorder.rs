@@ -37,7 +37,8 @@ pub trait FederationLog: Send + Sync + 'static {
 impl Links {
     /// Merges the log into the directory whenever it changes, and reassesses the trust in peers when the ACLs do.
     pub(super) async fn follow_log(&self) {
-        let (catalog, authority) = (&self.0.catalog, &Authority::Unrestricted);
+        let catalog = &self.0.catalog;
+        let authority = &Authority::Unrestricted;
         loop {
             if let Some((federation, acl)) = self
                 .state()
@@ -88,7 +89,8 @@ impl Links {
     }
 
     fn next_change(&self) -> Option<FederationChange> {
-        let (state, own) = (self.state()?, &self.0.config.datacenter);
+        let state = self.state()?;
+        let own = &self.0.config.datacenter;
         let table = self.0.table.read();
         let is_federated = table.directory.entries_after(0).any(|entry| entry.name != *own);
         if is_federated && state.federation().identity(own).is_none() {

@@ -19,7 +19,8 @@ const BATCH_TIME: Duration = Duration::from_millis(100);
 
 impl Links {
     pub(super) async fn respond(&self, from: &DatacenterName, request: &[u8]) -> Result<Bytes, ForwardError> {
-        let (request, received): (LinkRequest, _) = (decode_message(request)?, Instant::now());
+        let request: LinkRequest = decode_message(request)?;
+        let received = Instant::now();
         if self.identity().is_none() {
             return Err(ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, no_state_error().reason()));
         }

@@ -372,7 +372,8 @@ mod tests {
         for (count, id_bytes, expected) in
             [(DATACENTERS_MAX + 1, 1, DATACENTERS_MAX), (1, NAME_BYTES_MAX, 1), (1, NAME_BYTES_MAX + 1, 0)]
         {
-            let (mut table, now) = (LinkTable::new(name("edge"), None), Instant::now());
+            let mut table = LinkTable::new(name("edge"), None);
+            let now = Instant::now();
             table.links.insert(name("hub"), DatacenterLink::new(now));
             let report = LinkReport { cluster: Some(ClusterId("x".repeat(id_bytes).into())), round_trip: None };
             let reports = (0..count).map(|number| (name(&format!("dc{number}")), Some(report.clone()))).collect();

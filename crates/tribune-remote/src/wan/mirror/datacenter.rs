@@ -241,7 +241,8 @@ impl DatacenterMirror {
         }
         let old = self.slices.remove(&topic);
         let last_use = was_requested.then_some(now).or(old.as_ref().and_then(|old| old.last_use));
-        let (is_followed, shared_at) = (content.is_some(), old.and_then(|old| old.shared_at));
+        let is_followed = content.is_some();
+        let shared_at = old.and_then(|old| old.shared_at);
         self.slices
             .insert(topic, CachedSlice { content, is_followed, is_base: true, outdated_at: None, last_use, shared_at });
         self.saved = None;
@@ -250,7 +251,8 @@ impl DatacenterMirror {
 
     /// Discards everything, because the source must be read with each caller's token.
     pub(super) fn switch_to_per_token(&mut self) {
-        let (signals, last_use) = (Arc::clone(&self.signals), self.last_use);
+        let signals = Arc::clone(&self.signals);
+        let last_use = self.last_use;
         *self = Self { is_per_token: true, signals, last_use, ..Self::new(self.confirmed_at) };
     }
 
@@ -262,7 +264,8 @@ impl DatacenterMirror {
 
     /// Forgets the slices that were not read within `retention`, except replicated ones that exist.
     pub(super) fn forget_unused(&mut self, replicates: bool, retention: Duration, now: Instant) {
-        let (before, services) = (self.slices.len(), &self.services);
+        let before = self.slices.len();
+        let services = &self.services;
         self.slices.retain(|topic, slice| {
             let exists = !matches!(topic, Topic::Service(name) if !services.contains_key(name));
             (replicates && exists) || slice.last_use.is_some_and(|last| now - last <= retention)
@@ -282,7 +285,8 @@ mod tests {
 
     #[test]
     fn a_cached_service_is_reported_once_per_interval_in_which_it_was_read() {
-        let (start, web) = (Instant::now(), FoldedName::new("web"));
+        let start = Instant::now();
+        let web = FoldedName::new("web");
         let mut mirror = DatacenterMirror::new(start);
         let last_use = Some(start + CONFIRM_AFTER);
         let slice = CachedSlice {

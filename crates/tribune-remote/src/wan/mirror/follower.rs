@@ -49,7 +49,8 @@ impl CatalogMirror {
         let mut may_block = false;
         loop {
             let Some((request, bases)) = self.next_request(&datacenter, may_block) else { return };
-            let (started, blocks) = (Instant::now(), request.wait_ms > 0);
+            let started = Instant::now();
+            let blocks = request.wait_ms > 0;
             let response = tokio::select! {
                 biased;
                 response = self.call_feed(&datacenter, &request) => response,
@@ -89,7 +90,8 @@ impl CatalogMirror {
         // The heartbeats of a relay say nothing about the datacenter behind it.
         let is_direct = topology.route(datacenter).is_ok_and(|route| route.is_direct);
         let wait = if is_direct { FEED_WAIT_MAX } else { topology.heartbeat_interval() };
-        let (acl_origin, replicates) = (self.acl_origin(), self.replicates(datacenter));
+        let acl_origin = self.acl_origin();
+        let replicates = self.replicates(datacenter);
         self.edit(datacenter, |mirror| {
             let wanted = if mirror.is_per_token { Vec::new() } else { mirror.wanted(replicates) };
             let blocks = may_block && wanted.is_empty() && mirror.asked_at.is_none();
@@ -111,7 +113,8 @@ impl CatalogMirror {
             // The call would be denied for lack of an ACL origin, and that would discard the cache.
             return Err(ForwardError::Unreachable);
         }
-        let (transport, nobody) = (self.0.forwarder.datacenter_transport(), Authority::Unrestricted);
+        let transport = self.0.forwarder.datacenter_transport();
+        let nobody = Authority::Unrestricted;
         Ok(rpc::call_server(&*transport, to, NodeCall::Feed, request, request.kind(), &nobody).await?.0)
     }
 
@@ -171,9 +174,10 @@ impl CatalogMirror {
         sent: Instant,
     ) -> NextCall {
         let answered_at = rpc::answered_at(sent, changes.held_ms);
-        let (slices, as_of) = (std::mem::take(&mut changes.slices), changes.cursor.index);
-        let (is_leaderless, summary_bytes_max) =
-            (changes.is_leaderless, self.0.config.bytes_max / SUMMARY_SHARE_DIVISOR);
+        let slices = std::mem::take(&mut changes.slices);
+        let as_of = changes.cursor.index;
+        let is_leaderless = changes.is_leaderless;
+        let summary_bytes_max = self.0.config.bytes_max / SUMMARY_SHARE_DIVISOR;
         let applied = self.edit(datacenter, |mirror| {
             let has_changed = mirror.apply_summaries(changes, answered_at);
             let indexed = |(topic, slice)| (mirror.index_of(&topic).unwrap_or_default(), topic, slice);

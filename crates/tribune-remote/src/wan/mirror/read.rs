@@ -111,7 +111,8 @@ impl CatalogMirror {
             let services = services.map(|it| (it.name().clone(), it.tags().cloned().collect())).collect();
             return Ok(RemoteServiceList { services, index: found.state.index_of(&Topic::Services), age: found.age });
         };
-        let (authority, mut list) = (self.authority_in(datacenter, hit.default_policy, caller)?, hit.value);
+        let authority = self.authority_in(datacenter, hit.default_policy, caller)?;
+        let mut list = hit.value;
         list.services.retain(|(name, _)| authority.may_read_service(name));
         Ok(RemoteServiceList { age: hit.age, ..list })
     }
@@ -129,7 +130,8 @@ impl CatalogMirror {
         datacenter: &DatacenterName,
         look_up: impl Fn() -> MirrorLookup<T>,
     ) -> Result<Option<MirrorHit<T>>, CallError> {
-        let (deadline, mut rounds) = (Instant::now() + FETCH_WAIT, 0);
+        let deadline = Instant::now() + FETCH_WAIT;
+        let mut rounds = 0;
         loop {
             let receiver = self.edit(datacenter, |mirror| mirror.signals.rounds.subscribe());
             let is_over = rounds >= ROUNDS_MAX || Instant::now() >= deadline;
@@ -210,7 +212,8 @@ impl CatalogMirror {
                 mirror.ask(now);
                 return MirrorLookup::Pending;
             };
-            let (age, default_policy) = (now - outdated_at.unwrap_or(mirror.confirmed_at), mirror.default_policy);
+            let age = now - outdated_at.unwrap_or(mirror.confirmed_at);
+            let default_policy = mirror.default_policy;
             let until = if age > CONFIRM_AFTER { mirror.ask(now) + CONFIRMATION_WAIT } else { now };
             if age <= CURRENT_MAX && !mirror.is_lost {
                 MirrorLookup::Found(MirrorHit { value, age: None, default_policy })
@@ -271,7 +274,8 @@ impl CatalogMirror {
             let is_over = |expires| Timestamp::from(SystemTime::now()) >= expires;
             matches!(authority, Authority::Token(it) if it.rights.default_policy() == default && !it.expires.is_some_and(is_over))
         };
-        let (acl_index, mut known) = (state.index_of(&Topic::Acl), self.0.authorities.lock());
+        let acl_index = state.index_of(&Topic::Acl);
+        let mut known = self.0.authorities.lock();
         if known.acl_index != acl_index || known.resolved.len() >= AUTHORITIES_MAX {
             *known = RemoteAuthorities { acl_index, resolved: HashMap::new() };
         }

@@ -39,7 +39,8 @@ impl CatalogMirror {
         service: &FoldedName,
         matches: RecordMatcher<'_>,
     ) -> Option<FederatedRecords> {
-        let (topic, mut records) = (Topic::Service(service.clone()), FederatedRecords::default());
+        let topic = Topic::Service(service.clone());
+        let mut records = FederatedRecords::default();
         for name in order {
             let result =
                 if *name == local.datacenter { Ok(local.clone()) } else { self.peek(name, &topic, &local.authority)? };
@@ -52,7 +53,8 @@ impl CatalogMirror {
 
     /// Returns the result of [`RemoteCatalogs::union`], unless that needs a remote call.
     pub(crate) fn peek_union(&self, local: &FoundRecords, service: &FoldedName) -> Option<FederatedRecords> {
-        let (topic, others) = (Topic::Service(service.clone()), self.nearest());
+        let topic = Topic::Service(service.clone());
+        let others = self.nearest();
         let results = others.iter().map(|name| self.peek(name, &topic, &local.authority)).collect::<Option<_>>()?;
         Some(unite(local, &others, results))
     }

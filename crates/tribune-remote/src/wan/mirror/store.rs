@@ -80,7 +80,8 @@ impl CatalogMirror {
     async fn save_older_than(&self, lag_max: Duration) {
         let Some(store) = self.0.config.store.clone().filter(|_| !self.0.config.max_stale.is_zero()) else { return };
         let mut stored = self.0.stored.lock().await;
-        let (mut current, mut changed) = (Vec::new(), Vec::new());
+        let mut current = Vec::new();
+        let mut changed = Vec::new();
         for (name, mirror) in self.0.datacenters.lock().iter_mut().filter(|(_, mirror)| mirror.cursor.is_some()) {
             current.push(name.clone());
             if mirror.saved.is_none_or(|saved| mirror.last_activity() - saved > lag_max) {
@@ -164,7 +165,8 @@ impl SavedMirror {
     fn restore(self) -> Option<DatacenterMirror> {
         // Without a clock that survives a reboot, only the downtime is missing from the ages. The minimum keeps a
         // slice that turns out to have changed from counting as current until it has been fetched again.
-        let (now, downtime) = (Instant::now(), self.saved_at.elapsed().unwrap_or_default().max(CURRENT_MAX));
+        let now = Instant::now();
+        let downtime = self.saved_at.elapsed().unwrap_or_default().max(CURRENT_MAX);
         let instant = |elapsed: Duration| now.checked_sub(elapsed.saturating_add(downtime));
         let mut mirror = DatacenterMirror::new(instant(self.confirmed)?);
         // Nothing is current until the source has responded.
@@ -178,7 +180,8 @@ impl SavedMirror {
                 Some(encoded) => Some(encoded.decode(&topic)?),
                 None => None,
             };
-            let (outdated_at, last_use) = (outdated.and_then(instant), last_use.and_then(instant));
+            let outdated_at = outdated.and_then(instant);
+            let last_use = last_use.and_then(instant);
             let slice = CachedSlice { content, is_followed: true, is_base, outdated_at, last_use, shared_at: None };
             mirror.slices.insert(topic, slice);
         }

@@ -95,7 +95,8 @@ impl PreparedQueryExecutor {
     ) -> Result<Option<EndpointSet>, AuthorizeError> {
         let until = Instant::now() + wait;
         loop {
-            let (generation, started) = (self.mirror().map(|mirror| (mirror, mirror.generation())), Instant::now());
+            let generation = self.mirror().map(|mirror| (mirror, mirror.generation()));
+            let started = Instant::now();
             let state = self.0.newest_state(&caller)?;
             caller = authorizer.renew(&caller).await?;
             let plan = self.0.plan_endpoints(&request.subject, &state, &caller);
@@ -120,7 +121,8 @@ impl PreparedQueryExecutor {
                     None => sleep(POLL_INTERVAL).await,
                 }
             };
-            let (catalog, consistency) = (&*self.0.catalog, ReadConsistency::Stale);
+            let catalog = &*self.0.catalog;
+            let consistency = ReadConsistency::Stale;
             let watch = Watch { catalog, authorizer, topics: &plan.topics, consistency };
             let any_change = async {
                 // The next round reports any error. A query whose token was deleted then finds nothing.
@@ -141,12 +143,14 @@ impl PreparedQueryExecutor {
         state: Arc<State>,
         is_first: bool,
     ) -> Result<EndpointSet, CallError> {
-        let (own, origin) = (&self.0.own, QueryOrigin::default());
+        let own = &self.0.own;
+        let origin = QueryOrigin::default();
         let read = async |datacenter: &DatacenterName| match datacenter == own {
             true => Ok(FoundRecords::new(own.clone(), state.clone(), plan.authority.clone())),
             false => self.fetch(datacenter, &plan.remote_subject, &origin, &plan.authority).await,
         };
-        let (mut parts, mut failure) = (Vec::new(), None);
+        let mut parts = Vec::new();
+        let mut failure = None;
         for result in join_all(plan.order.iter().map(read)).await {
             match result {
                 Ok(found) if found.age.zip(request.max_stale).is_none_or(|(age, max)| age <= max) => parts.push(found),

@@ -101,7 +101,8 @@ fn create(arguments: &BindingRuleCreateArguments) -> CommandResult {
     if method.is_empty() {
         bail!("Missing required '-method' flag");
     }
-    let (auth_method, bind_type) = (method.clone(), "service".to_owned());
+    let auth_method = method.clone();
+    let bind_type = "service".to_owned();
     let mut rule = BindingRuleEntry { auth_method, bind_type, ..BindingRuleEntry::default() };
     content.apply_to(&mut rule)?;
     object::create(scope, format, &rule)

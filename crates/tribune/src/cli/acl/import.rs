@@ -35,7 +35,8 @@ pub(super) fn run(arguments: &AclImportArguments) -> CommandResult {
     let secret = read_text("Error loading -from-token:", &arguments.from_token)?;
     let token = Some(SecretString::new(secret.trim()));
     let source = Config { addresses: vec![arguments.from.parse()?], token, ..own.clone() };
-    let (source, target) = (Client::new(source)?, Client::new(own)?);
+    let source = Client::new(source)?;
+    let target = Client::new(own)?;
     block_on(async {
         let theirs = AclObjects::read(&source).await.with_context(|| format!("Error reading {}", arguments.from))?;
         let ours = AclObjects::read(&target).await.context("Error reading the target's ACL objects")?;

@@ -84,7 +84,8 @@ fn create(arguments: &RoleCreateArguments) -> CommandResult {
              least once"
         );
     }
-    let (name, description) = (name.clone(), description.clone());
+    let name = name.clone();
+    let description = description.clone();
     let role = RoleEntry { name, description, grants: grants.resolve(scope)?, ..RoleEntry::default() };
     object::create(scope, format, &role)
 }

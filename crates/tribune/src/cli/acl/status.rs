@@ -84,7 +84,8 @@ fn next_steps(status: &RefusalsBody) -> String {
         );
     }
     if let Some(first) = with.first() {
-        let (id, name) = (&first.accessor_id, first.names.first().map_or("", String::as_str));
+        let id = &first.accessor_id;
+        let name = first.names.first().map_or("", String::as_str);
         steps.push(format!(
             "To see which rule a token lacks: tribune acl why -accessor={id} {}:{} {name}",
             first.resource, first.access

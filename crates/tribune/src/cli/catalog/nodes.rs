@@ -101,7 +101,8 @@ fn format_nodes(nodes: &[NodeBody], detailed: bool) -> String {
     };
     let rows = nodes.iter().map(|node| {
         let short = node.id.split('-').next().unwrap_or_default();
-        let (addresses, meta) = (format_pairs(&node.tagged_addresses), format_pairs(&node.meta));
+        let addresses = format_pairs(&node.tagged_addresses);
+        let meta = format_pairs(&node.meta);
         match detailed {
             true => row([&node.node, &node.id, &node.address, &node.datacenter, &addresses, &meta]),
             false => row([&node.node, short, &node.address, &node.datacenter]),

@@ -42,7 +42,8 @@ pub(super) fn run(arguments: &ConfigDeleteArguments) -> CommandResult {
         Some(document) => (document.kind()?, document.name()),
         None => (require_flag("kind", arguments.kind.as_deref())?, require_flag("name", arguments.name.as_deref())?),
     };
-    let (scope, failure) = (&arguments.scope, format!("Error deleting config entry {kind}/{name}"));
+    let scope = &arguments.scope;
+    let failure = format!("Error deleting config entry {kind}/{name}");
     let is_deleted = scope
         .connection
         .send(&failure, async |client| client.delete_config_entry(kind, name, cas, scope.datacenter()).await)?;

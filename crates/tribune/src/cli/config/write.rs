@@ -30,7 +30,8 @@ pub(super) fn run(arguments: &ConfigWriteArguments) -> CommandResult {
     let cas = expected_index(arguments.cas, arguments.modify_index.unwrap_or(0))?;
     let document = read_document(file)?;
     let entry = format!("{}/{}", document.kind()?, document.name());
-    let (scope, failure) = (&arguments.scope, format!("Error writing config entry {entry}"));
+    let scope = &arguments.scope;
+    let failure = format!("Error writing config entry {entry}");
     let is_written = scope
         .connection
         .send(&failure, async |client| client.put_config_entry(&document, cas, scope.datacenter()).await)?;

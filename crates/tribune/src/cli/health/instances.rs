@@ -63,7 +63,8 @@ pub(super) fn show(
 ) -> anyhow::Result<ServiceVerdict> {
     let failure = format!("Error listing the instances of {service}");
     let response = scope.query_response(&failure, health::service(service))?;
-    let (entries, unreachable) = (response.value, response.unreachable);
+    let entries = response.value;
+    let unreachable = response.unreachable;
     for name in &unreachable {
         eprintln!("Datacenter {name} is unreachable, so its instances are cached or missing. See tribune federation.");
     }

@@ -31,7 +31,8 @@ pub(super) fn show(format: &OutputFormat, scope: &ScopeArguments) -> anyhow::Res
     };
     note_missing_results("services", summaries.len(), response.is_filtered);
     let judge = |summary| JudgedService { summary, status: ServiceVerdict::of(summary).as_str() };
-    let (services, now) = (summaries.iter().map(judge).collect::<Vec<_>>(), Timestamp::now());
+    let services = summaries.iter().map(judge).collect::<Vec<_>>();
+    let now = Timestamp::now();
     format.print(&services, |services| format_table(&HEADINGS, services.iter().map(|service| cells(service, now))))?;
     Ok(worst)
 }

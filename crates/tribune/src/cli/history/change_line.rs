@@ -47,7 +47,8 @@ impl ChangePrinter {
     }
 
     fn render_change(&self, change: &PastChangeBody) -> String {
-        let (time, width) = (self.format_time(&change.time), self.subject_width);
+        let time = self.format_time(&change.time);
+        let width = self.subject_width;
         let mut text = format!("{time}  {:width$}  {}", subject(change), self.describe(change, self.has_colours));
         if let Some(author) = change.author.as_ref().map(describe_author).filter(|author| !author.is_empty()) {
             let padding = self.description_width.saturating_sub(self.describe(change, false).chars().count());
@@ -257,7 +258,8 @@ mod tests {
 
     #[test]
     fn maintenance_is_entered_and_left_once() {
-        let (critical, passing) = (Some("critical"), Some("passing"));
+        let critical = Some("critical");
+        let passing = Some("passing");
         let steps = [(None, critical), (critical, passing), (passing, None), (None, critical), (critical, None)];
         let changes = steps.map(|(from, to)| {
             let id = "_node_maintenance";

@@ -50,7 +50,8 @@ fn show_whole(sign: char, version: &Result<String, String>) -> Vec<String> {
 
 fn compare(old: &str, new: &str) -> Vec<String> {
     // Line endings are left out, so that appending a line does not also change the one before it.
-    let (old_lines, new_lines): (Vec<_>, Vec<_>) = (old.lines().collect(), new.lines().collect());
+    let old_lines: Vec<_> = old.lines().collect();
+    let new_lines: Vec<_> = new.lines().collect();
     if old != new && old_lines == new_lines {
         return vec!["  (only line endings changed)".to_owned()];
     }
@@ -72,7 +73,10 @@ mod tests {
     fn check(old: Option<&[u8]>, new: Option<&[u8]>, expected: &str) {
         let encode = |value: Option<&[u8]>| value.filter(|it| it.len() <= 100).map(|it| STANDARD.encode(it));
         let length = |value: Option<&[u8]>| value.map(|it| it.len() as u64);
-        let (previous, previous_bytes, value, value_bytes) = (encode(old), length(old), encode(new), length(new));
+        let previous = encode(old);
+        let previous_bytes = length(old);
+        let value = encode(new);
+        let value_bytes = length(new);
         let change = PastChangeBody { previous, previous_bytes, value, value_bytes, ..PastChangeBody::default() };
         assert_eq!(diff_lines(&change).join("|"), expected);
     }
@@ -84,7 +88,8 @@ mod tests {
         check(Some(b"a"), Some(b"a"), "");
         check(Some(b"a"), Some(b"a\nb"), "  a|+ b");
         check(Some(b"a"), Some(b"a\r\n"), "  (only line endings changed)");
-        let (old, new) = (b"a\n1\n2\n3\n4\n5\n6\n7\nb", b"1\n2\n3\n4\n5\n6\n7\nc");
+        let old = b"a\n1\n2\n3\n4\n5\n6\n7\nb";
+        let new = b"1\n2\n3\n4\n5\n6\n7\nc";
         check(Some(old), Some(new), "- a|  1|  2|  3|  …|  5|  6|  7|- b|+ c");
     }
 

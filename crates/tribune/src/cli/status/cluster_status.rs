@@ -283,7 +283,8 @@ async fn explain_failure(client: &Client, error: &Error) -> anyhow::Error {
 fn read_acl_copy(answer: AclReplicationBody) -> Option<AclCopy> {
     // The API represents "never" as the year 1.
     let time = |text: &str| text.parse().ok().filter(|at: &Timestamp| at.as_second() > 0);
-    let (confirmed, failed) = (time(&answer.last_success), time(&answer.last_error));
+    let confirmed = time(&answer.last_success);
+    let failed = time(&answer.last_error);
     let is_failing = failed > confirmed || (confirmed.is_none() && !answer.last_error_message.is_empty());
     answer.enabled.then(|| AclCopy {
         source: answer.source_datacenter,

@@ -95,7 +95,8 @@ fn provisional(server: &ServerStatus, now: Timestamp) -> Option<Problem> {
 }
 
 fn mass_failure(status: &ClusterStatus) -> Option<Problem> {
-    let (first, more) = (status.kept_nodes.first()?, and_more(status.kept_nodes.len()));
+    let first = status.kept_nodes.first()?;
+    let more = and_more(status.kept_nodes.len());
     let what = format!(
         "More than half of the members failed. The mass-failure guard keeps {first}{more} in DNS for services that have \
          no other instance."
@@ -154,7 +155,8 @@ fn federation(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
 }
 
 fn outdated_acl(copy: &AclCopy) -> Option<Problem> {
-    let (source, why) = (&copy.source, copy.error.as_ref()?);
+    let source = &copy.source;
+    let why = copy.error.as_ref()?;
     let next = format!(
         "Tokens deleted in {source} since then still work here. Also check {source}: tribune status -http-addr=ADDRESS"
     );

@@ -268,14 +268,19 @@ mod tests {
     }
 
     fn datacenter(name: &str, state: &str, servers_alive: usize, round_trip: Option<f64>) -> DatacenterBody {
-        let (name, state, since) = (name.into(), state.into(), at(300).to_string());
+        let name = name.into();
+        let state = state.into();
+        let since = at(300).to_string();
         let details = Some(DatacenterDetails { version: "0.1.0".into(), ..DatacenterDetails::default() });
         DatacenterBody { name, state, removed: false, since, servers: 3, servers_alive, round_trip, details }
     }
 
     fn check(node: &str, name: &str, service: &str, since: Option<i64>, output: &str) -> CriticalCheck {
         let check_id = if service.is_empty() { "serfHealth" } else { "c" }.to_owned();
-        let (node, name, service, cause) = (node.into(), name.into(), service.into(), output.into());
+        let node = node.into();
+        let name = name.into();
+        let service = service.into();
+        let cause = output.into();
         CriticalCheck { node, check_id, name, service, since: since.map(at), output: String::new(), cause }
     }
 
@@ -437,7 +442,8 @@ mod tests {
             status.servers[1] = ServerStatus { is_healthy: false, ..server("beta", role) };
             report(&status).replace("\n  ", " ")
         };
-        let (old, new) = (report_of("voter"), report_of("non-voter"));
+        let old = report_of("voter");
+        let new = report_of("non-voter");
         assert!(old.contains("is unhealthy. It has just failed or restarted."), "{old}");
         assert!(new.contains("is not healthy yet. A new server needs a few seconds."), "{new}");
     }
@@ -460,7 +466,8 @@ mod tests {
 
     #[test]
     fn maintenance_is_no_problem_and_comes_after_failures() {
-        let (node, reason) = ("n1".to_owned(), "new disk".to_owned());
+        let node = "n1".to_owned();
+        let reason = "new disk".to_owned();
         let maintenance = vec![MaintenanceStatus { node, service_id: String::new(), since: Some(at(60)), reason }];
         let table = "\n  In maintenance  Node  Since  Reason\n  (whole node)    n1    1 min  new disk\n";
         let planned = report(&ClusterStatus { maintenance: maintenance.clone(), ..well() });

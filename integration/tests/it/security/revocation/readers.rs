@@ -117,7 +117,8 @@ fn dns(address: SocketAddr, name: String) -> Reader {
 /// Behaves like the watch plans of Consul's client: ignores a response with the same index, and starts over after an
 /// error.
 fn blocking(address: SocketAddr, request: Request, cursor: Cursor, marker: &'static str) -> Reader {
-    let (name, sees) = (format!("blocking {}", request.target), Arc::new(Mutex::new(None)));
+    let name = format!("blocking {}", request.target);
+    let sees = Arc::new(Mutex::new(None));
     let shared = Arc::downgrade(&sees);
     let header = match cursor {
         Cursor::Parameter(header, _) => header,
@@ -163,7 +164,8 @@ fn stream(address: SocketAddr, target: &str) -> Arc<Mutex<String>> {
     let received = Arc::new(Mutex::new(String::new()));
     repeat(Arc::downgrade(&received), move |received| {
         let Ok(mut connection) = TcpStream::connect(address) else { return false };
-        let (_, mut part) = (connection.write_all(head.as_bytes()), [0; 4096]);
+        let _ = connection.write_all(head.as_bytes());
+        let mut part = [0; 4096];
         while let Ok(length @ 1..) = connection.read(&mut part) {
             received.lock().unwrap().push_str(&String::from_utf8_lossy(&part[..length]));
         }
@@ -182,7 +184,8 @@ fn is_open(received: &str) -> bool {
 fn history_stream(address: SocketAddr, datacenter: &str) -> Reader {
     static PROBES: AtomicU64 = AtomicU64::new(0);
     let received = stream(address, &format!("/v1/tribune/history?dc={datacenter}"));
-    let (name, target) = (format!("history stream of {datacenter}"), format!("/v1/txn?dc={datacenter}"));
+    let name = format!("history stream of {datacenter}");
+    let target = format!("/v1/txn?dc={datacenter}");
     let sees = move || {
         let is_open = || is_open(&received.lock().unwrap());
         if !is_open() {

@@ -26,7 +26,8 @@ pub(super) struct ImportPlan {
 impl ImportPlan {
     /// Compares the source with the target. The error lists the conflicts.
     pub(super) fn new(theirs: AclObjects, ours: &AclObjects) -> Result<Self, Vec<String>> {
-        let (mut plan, mut conflicts) = (Self::default(), Vec::new());
+        let mut plan = Self::default();
+        let mut conflicts = Vec::new();
         for policy in theirs.policies.into_iter().filter(|policy| !policy.id.starts_with(BUILTIN_PREFIX)) {
             let same_name = ours.policies.iter().find(|own| own.name.eq_ignore_ascii_case(&policy.name));
             match same_name {
@@ -64,7 +65,8 @@ impl ImportPlan {
             |own: &&TokenEntry| own.accessor_id.eq_ignore_ascii_case(accessor) || own.secret_id == token.secret_id;
         let own = ours.iter().find(is_same_token);
         if let Some(own) = own.filter(|_| accessor == ANONYMOUS_ID) {
-            let (mut grants, theirs) = (link_by_name(own.grants.clone()), link_by_name(token.grants));
+            let mut grants = link_by_name(own.grants.clone());
+            let theirs = link_by_name(token.grants);
             KeptGrants::ALL.add(&mut grants, theirs);
             if !is_same(&grants, &link_by_name(own.grants.clone())) {
                 self.anonymous = Some(TokenEntry { grants, ..own.clone() });

@@ -100,7 +100,8 @@ impl AgentAccess {
         let mut info = client.query(&agent::info()).await.map_err(reason)?.value;
         let services_without_token = info.stats.remove("without_token").unwrap_or_default();
         let keeps_tokens = info.debug_config.get("ACLEnableTokenPersistence") != Some(&Value::Bool(false));
-        let (node, datacenter) = (info.config.node_name.clone(), info.config.datacenter.clone());
+        let node = info.config.node_name.clone();
+        let datacenter = info.config.datacenter.clone();
         let dns = find_dns(&info, address);
         Ok(Self { node, datacenter, client, dns, keeps_tokens, services_without_token })
     }
@@ -172,7 +173,8 @@ mod tests {
             };
             assert_eq!(found, expected, "{http} {listeners:?}");
         };
-        let (remote, loopback) = ("http://10.0.0.1:8500", "udp://127.0.0.1:8600");
+        let remote = "http://10.0.0.1:8500";
+        let loopback = "udp://127.0.0.1:8600";
         check(remote, &[loopback], "unreachable");
         check(remote, &["udp://172.17.0.1:8600"], "unreachable");
         check(remote, &[loopback, "udp://10.0.0.1:8600"], "10.0.0.1:8600");

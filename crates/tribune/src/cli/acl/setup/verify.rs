@@ -163,7 +163,8 @@ mod tests {
         let missing = |refused: &[bool]| -> Vec<MissingAnswer> {
             refused.iter().map(|&is_refused| MissingAnswer { text: String::new(), is_refused }).collect()
         };
-        let (soon, late) = (Duration::from_secs(1), RETRY_TIME + Duration::from_secs(1));
+        let soon = Duration::from_secs(1);
+        let late = RETRY_TIME + Duration::from_secs(1);
         assert!(is_settled(&[], soon));
         assert!(!is_settled(&missing(&[true]), soon) && is_settled(&missing(&[true, true]), late));
         assert!(!is_settled(&missing(&[true, false]), late));

@@ -58,8 +58,10 @@ mod tests {
     use super::*;
 
     fn server(node: &str, leader: bool, last_index: Option<u64>) -> RaftServerBody {
-        let (id, address) = (format!("id-{node}"), "10.0.0.1:8300".to_owned());
-        let (node, protocol_version) = (node.to_owned(), "3".to_owned());
+        let id = format!("id-{node}");
+        let address = "10.0.0.1:8300".to_owned();
+        let node = node.to_owned();
+        let protocol_version = "3".to_owned();
         RaftServerBody { id, node, address, leader, protocol_version, voter: leader, last_index }
     }
 
