@@ -10,7 +10,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use tribune_discover::JoinSource;
+use tribune_auto_join::JoinSource;
 use tribune_gossip::{GossipPool, MemberStatus};
 
 use crate::host_port::resolve_host;

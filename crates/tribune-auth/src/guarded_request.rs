@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use reqwest::{Client, Method, RequestBuilder, StatusCode, Url, redirect};
 use rustls::ClientConfig;
-use tribune_trust::TrustedCertificates;
+use tribune_trust_store::TrustedCertificates;
 use x509_parser::pem::Pem;
 
 /// The IPv6 counterpart of 169.254.169.254, the cloud metadata service that gives machines their credentials.

@@ -6,7 +6,7 @@ use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ConfigBuilder, WantsVerifier};
-use tribune_trust::{AnyServerVerifier, P521_UNSUPPORTED, TrustedCertificates, uses_p521};
+use tribune_trust_store::{AnyServerVerifier, P521_UNSUPPORTED, TrustedCertificates, uses_p521};
 
 use crate::config::ClientTls;
 use crate::error::Error;

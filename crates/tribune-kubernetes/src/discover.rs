@@ -40,7 +40,7 @@ pub(crate) async fn run(arguments: &DiscoverArguments) -> anyhow::Result<()> {
     let field_selector = arguments.field_selector.clone();
     let pods = pods.list(&ListParams { label_selector, field_selector, ..ListParams::default() }).await;
     for pod in pods.map_err(|error| anyhow!("failed to list pods: {}", describe_error(&error)))? {
-        if let Some(address) = tribune_discover::pod_address(&serde_json::to_value(pod)?, arguments.host_network) {
+        if let Some(address) = tribune_auto_join::pod_address(&serde_json::to_value(pod)?, arguments.host_network) {
             println!("{address}");
         }
     }

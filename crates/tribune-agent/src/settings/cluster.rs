@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tribune_discover::JoinSource;
+use tribune_auto_join::JoinSource;
 use tribune_gossip::{EncryptionStage, Keyring};
 
 use super::address;

@@ -9,7 +9,7 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
-use tribune_trust::{ServerVerifier, TrustedCertificates};
+use tribune_trust_store::{ServerVerifier, TrustedCertificates};
 
 use super::tls::ProbeTls;
 

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tribune_core::CheckDefinition;
-use tribune_trust::AnyServerVerifier;
+use tribune_trust_store::AnyServerVerifier;
 
 use super::credentials::ProbeCredentials;
 

@@ -9,7 +9,7 @@ use rcgen::{
     KeyUsagePurpose, NameConstraints, PKCS_ECDSA_P256_SHA256, SanType,
 };
 use tribune_core::DatacenterName;
-use tribune_trust::{P521_UNSUPPORTED, uses_p521};
+use tribune_trust_store::{P521_UNSUPPORTED, uses_p521};
 use x509_parser::pem::parse_x509_pem;
 
 use crate::tls::identity;

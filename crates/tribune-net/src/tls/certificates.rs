@@ -19,7 +19,7 @@ use rustls::{RootCertStore, SupportedProtocolVersion};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 use tribune_core::DatacenterName;
-use tribune_trust::{P521_UNSUPPORTED, uses_p521};
+use tribune_trust_store::{P521_UNSUPPORTED, uses_p521};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 use x509_parser::x509::X509Version;

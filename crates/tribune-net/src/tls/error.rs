@@ -4,7 +4,7 @@ use std::io;
 
 use rustls::AlertDescription;
 use tribune_core::CallError;
-use tribune_trust::P521_UNSUPPORTED;
+use tribune_trust_store::P521_UNSUPPORTED;
 
 /// Prefix of errors in which the peer rejected this node's certificate.
 pub(crate) const REFUSED_BY_PEER: &str = "the peer rejected the connection";

@@ -14,7 +14,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tribune_core::DatacenterName;
-use tribune_trust::{CertificateUse, is_trusted_authority};
+use tribune_trust_store::{CertificateUse, is_trusted_authority};
 
 use crate::tls::certificates::{CertificateMaterial, TlsCredentials};
 use crate::tls::identity::{self, PeerIdentity, PeerRole};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use reqsign_core::crypto::CryptoProvider;
 use reqsign_core::{Context, Error, FileRead, HttpSend, OsEnv};
 use ring::{digest, hmac};
-use tribune_trust::TrustedCertificates;
+use tribune_trust_store::TrustedCertificates;
 
 /// Maximum size of a response, in bytes.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
