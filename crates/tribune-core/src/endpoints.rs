@@ -10,8 +10,8 @@ use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::access::{AuthorizeError, FoundRecords};
 use crate::acl::TokenSecret;
+use crate::catalog::{AuthorizeError, FoundRecords};
 use crate::dns::{DnsSubject, DomainName, RecordType, SubjectLocation, Zone, parse_subject};
 use crate::federation::SearchScope;
 use crate::ids::{DatacenterName, FoldedName};

@@ -65,16 +65,16 @@ pub mod dns;
 pub mod endpoints;
 pub mod locality;
 
-mod access;
+mod catalog;
 mod watch;
 
-pub use access::{
-    AuthorizeError, Authorizer, Catalog, ForeignCatalogs, FoundRecords, NoAccessControl, ReadConsistency, RemoteLookup,
-    SyncTarget,
-};
 pub use agent_command::{AgentCommand, AgentDeregistrationTarget};
 pub use authority::{AccessObserver, Authority, TokenAuthority, TokenSource};
 pub use call_error::CallError;
+pub use catalog::{
+    AuthorizeError, Authorizer, Catalog, ForeignCatalogs, FoundRecords, NoAccessControl, ReadConsistency, RemoteLookup,
+    SyncTarget,
+};
 pub use change::{
     CHANGE_VALUE_BYTES_MAX, Change, ChangeAuthor, ChangeKind, ChangedValue, KeyChange, RecordChange, SessionEnd,
 };

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use futures::future::{Either, select, select_all};
 
-use crate::access::{AuthorizeError, Authorizer, Catalog, ReadConsistency};
 use crate::acl::{Access, Resource};
 use crate::authority::Authority;
+use crate::catalog::{AuthorizeError, Authorizer, Catalog, ReadConsistency};
 use crate::ids::{FoldedName, Index};
 use crate::state::{State, Topic, View};
 

@@ -10,7 +10,7 @@ use super::record::{RecordData, ResponseCode};
 use super::subject::{SubjectLocation, parse_subject};
 use super::zone::Zone;
 use super::{DnsQuestion, draft_from_slice};
-use crate::access::FoundRecords;
+use crate::catalog::FoundRecords;
 use crate::federation::{FederatedRecords, SearchScope};
 
 /// The SRV priority of other datacenters' instances in an answer for all datacenters. Local instances have 1.

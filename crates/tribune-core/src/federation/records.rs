@@ -6,9 +6,9 @@ use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::access::FoundRecords;
 use crate::authority::Authority;
 use crate::call_error::CallError;
+use crate::catalog::FoundRecords;
 use crate::ids::{DatacenterName, FoldedName, Index, ServiceName};
 use crate::prepared_query::ServiceQuery;
 
