@@ -5,11 +5,15 @@ use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use smol_str::SmolStr;
 use tribune_core::{ReadConsistency, parse_bool};
 
 use crate::duration::GoDuration;
 use crate::error::ApiError;
+
+/// All characters but the unreserved ones of RFC 3986, section 2.3.
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Limits on the wait time of blocking queries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -232,21 +236,13 @@ impl fmt::Display for QueryParameters {
     }
 }
 
-/// Displays a string with all reserved URL characters percent-encoded.
+/// Displays a string percent-encoded, for use as a path segment or as the name or value of a parameter.
 #[derive(Debug, Clone, Copy)]
 pub struct PercentEncoded<'a>(pub &'a str);
 
 impl fmt::Display for PercentEncoded<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for byte in self.0.bytes() {
-            match byte {
-                b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => {
-                    write!(f, "{}", char::from(byte))?;
-                }
-                other => write!(f, "%{other:02X}")?,
-            }
-        }
-        Ok(())
+        utf8_percent_encode(self.0, RESERVED).try_for_each(|part| f.write_str(part))
     }
 }
 
@@ -275,14 +271,14 @@ fn split_meta(text: &str) -> (String, String) {
 
 /// Percent-decodes a path segment. `+` is literal in paths.
 pub fn decode_path_segment(segment: &str) -> Result<String, ApiError> {
-    percent_decode(segment, false).ok_or_else(|| {
+    percent_decode(segment).ok_or_else(|| {
         ApiError::bad_request(format!("Invalid URL path: invalid percent escape or UTF-8 in {segment:?}"))
     })
 }
 
 /// Returns a path as the router sees it. A path that cannot be decoded matches no route and is returned unchanged.
 pub fn routed_path(path: &str) -> Cow<'_, str> {
-    match path.contains('%').then(|| percent_decode(path, false)).flatten() {
+    match path.contains('%').then(|| percent_decode(path)).flatten() {
         Some(decoded) => Cow::Owned(decoded),
         None => Cow::Borrowed(path),
     }
@@ -292,27 +288,19 @@ fn decode_query_text(text: &str) -> Result<SmolStr, ApiError> {
     if !text.bytes().any(|byte| matches!(byte, b'%' | b'+')) {
         return Ok(text.into());
     }
-    percent_decode(text, true).map(SmolStr::from).ok_or_else(|| {
+    percent_decode(&text.replace('+', " ")).map(SmolStr::from).ok_or_else(|| {
         ApiError::bad_request(format!("Invalid query string: invalid percent escape or UTF-8 in {text:?}"))
     })
 }
 
-fn percent_decode(text: &str, plus_is_blank: bool) -> Option<String> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        out.push(match byte {
-            b'%' => {
-                let digit = |byte: u8| char::from(byte).to_digit(16);
-                let high = digit(bytes.next()?)?;
-                let low = digit(bytes.next()?)?;
-                u8::try_from(high * 16 + low).ok()?
-            }
-            b'+' if plus_is_blank => b' ',
-            other => other,
-        });
+/// Returns `None` for invalid UTF-8 and, as Go does, for a malformed escape, which `percent_decode_str` would keep.
+fn percent_decode(text: &str) -> Option<String> {
+    let starts_with_hex_pair = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !text.split('%').skip(1).all(starts_with_hex_pair) {
+        return None;
     }
-    String::from_utf8(out).ok()
+
+    percent_decode_str(text).decode_utf8().ok().map(Cow::into_owned)
 }
 
 #[cfg(test)]
@@ -325,6 +313,19 @@ mod tests {
         QueryParameters::parse(raw)
             .and_then(|query| query.read_options(WaitLimits::default()))
             .map_err(|error| error.message)
+    }
+
+    #[test]
+    fn percent_encoding_keeps_only_unreserved_characters() {
+        assert_eq!(PercentEncoded("aZ9-._~ /?&=+%#é").to_string(), "aZ9-._~%20%2F%3F%26%3D%2B%25%23%C3%A9");
+    }
+
+    #[test]
+    fn percent_decoding_rejects_malformed_escapes() {
+        assert_eq!(percent_decode("a+%2b%2541%C3%A9").as_deref(), Some("a++%41é"));
+        for malformed in ["%", "%4", "%%41", "%4%41", "%4g", "%é"] {
+            assert_eq!(percent_decode(malformed), None, "{malformed}");
+        }
     }
 
     #[test]

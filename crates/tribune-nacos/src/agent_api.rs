@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::USER_AGENT;
 use http::{Method, Request, Response, StatusCode};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout_at};
 use tribune_api::headers;
@@ -30,8 +29,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Maximum length of a token that is looked up.
 const TOKEN_BYTES_MAX: usize = 512;
-
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
 /// The sender of a request.
 #[derive(Debug, Clone)]
@@ -167,9 +164,4 @@ impl ApiResponse {
         serde_json::from_slice(self.0.body())
             .map_err(|error| Error::Failed(format!("failed to decode the response of the agent's API: {error}")))
     }
-}
-
-/// Escapes a path segment or a parameter.
-pub(crate) fn escape(text: &str) -> impl std::fmt::Display {
-    utf8_percent_encode(text, ESCAPED)
 }

@@ -4,10 +4,11 @@
 use http::Method;
 use md5::{Digest, Md5};
 use tribune_api::kv::KvPair;
+use tribune_api::query_parameters::PercentEncoded;
 use tribune_core::Authority;
 use tribune_core::acl::{Access, Resource, TokenSecret};
 
-use crate::agent_api::{AgentApi, ApiResponse, NacosCaller, escape};
+use crate::agent_api::{AgentApi, ApiResponse, NacosCaller};
 use crate::error::Error;
 use crate::names::ConfigName;
 use crate::watches::{FollowedSubject, WatchPosition};
@@ -74,7 +75,7 @@ impl ConfigName {
     }
 
     fn path(&self) -> String {
-        format!("/v1/kv/{}", self.key_parts().map(|part| escape(part).to_string()).join("/"))
+        format!("/v1/kv/{}", self.key_parts().map(|part| PercentEncoded(part).to_string()).join("/"))
     }
 }
 

@@ -6,10 +6,11 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use tribune_api::headers;
 use tribune_api::health::HealthEntry;
+use tribune_api::query_parameters::PercentEncoded;
 use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_core::{Authority, FoldedName};
 
-use crate::agent_api::{AgentApi, ApiResponse, escape};
+use crate::agent_api::{AgentApi, ApiResponse};
 use crate::error::Error;
 use crate::names::{ServiceGroup, ServiceSource};
 use crate::service_info::HostList;
@@ -73,7 +74,7 @@ impl FollowedSubject for ServiceSource {
 
 /// Returns the API path of a service's instances.
 pub(crate) fn health_path(service: &str) -> String {
-    format!("/v1/health/service/{}", escape(service))
+    format!("/v1/health/service/{}", PercentEncoded(service))
 }
 
 async fn request_instances(
@@ -91,9 +92,9 @@ async fn request_instances(
         }
         ServiceSource::Local(service) => format!("{}?stale{blocking}", health_path(service.as_str())),
         ServiceSource::Remote { service, datacenter } => {
-            format!("{}?dc={}&cached{blocking}", health_path(service.as_str()), escape(datacenter.as_str()))
+            format!("{}?dc={}&cached{blocking}", health_path(service.as_str()), PercentEncoded(datacenter.as_str()))
         }
-        ServiceSource::PreparedQuery(query) => format!("/v1/query/{}/execute?stale", escape(query.as_str())),
+        ServiceSource::PreparedQuery(query) => format!("/v1/query/{}/execute?stale", PercentEncoded(query.as_str())),
     };
     api.get_for_subscribers(&target, token).await
 }

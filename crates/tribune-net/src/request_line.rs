@@ -47,7 +47,7 @@ impl RequestLineEscaper {
             if is_request_line && read[at..end].iter().fold(false, |found, &byte| found | must_be_escaped(byte)) {
                 for position in (at..end).filter(|&position| must_be_escaped(read[position])) {
                     escaped.extend_from_slice(&read[copied..position]);
-                    escaped.extend_from_slice(format!("%{:02X}", read[position]).as_bytes());
+                    escaped.extend_from_slice(percent_encoding::percent_encode_byte(read[position]).as_bytes());
                     copied = position + 1;
                 }
             }

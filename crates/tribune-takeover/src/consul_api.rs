@@ -171,15 +171,6 @@ pub(crate) fn request_token(request: &Request) -> TokenSecret {
         .map_or(TokenSecret::ANONYMOUS, TokenSecret::new)
 }
 
-/// Escapes text for a path segment or a query parameter.
-pub(crate) fn escape(text: &str) -> String {
-    let escape_byte = |byte: u8| match byte.is_ascii_alphanumeric() || b"-_".contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    text.bytes().map(escape_byte).collect()
-}
-
 fn remove_connection_headers(headers: &mut HeaderMap) {
     for name in [CONNECTION, HOST, TE, TRANSFER_ENCODING, UPGRADE] {
         headers.remove(name);

@@ -12,13 +12,13 @@ use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 use moka::future::Cache;
 use tokio::time::timeout;
-use tribune_api::query_parameters::is_likely_blocking;
+use tribune_api::query_parameters::{PercentEncoded, is_likely_blocking};
 use tribune_api::snapshot::consul::{state_from_instances, state_from_node};
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, CallError, DatacenterName, ForeignCatalogs, FoundRecords, State, Topic};
 use tribune_net::collect_body;
 
-use crate::consul_api::{ConsulApi, ConsulFailure, escape, request_token, set_token};
+use crate::consul_api::{ConsulApi, ConsulFailure, request_token, set_token};
 use crate::gate::is_read;
 
 /// Limits on a request body, which is buffered so that another address can be tried. Snapshots are not forwarded.
@@ -132,7 +132,7 @@ impl ConsulDatacenters {
             _ => return Err("only services and nodes can be looked up".to_owned()),
         };
         metrics::counter!("tribune.takeover.forwarded").increment(1);
-        let target = format!("/v1/{path}/{}?stale&dc={datacenter}", escape(name.as_str()));
+        let target = format!("/v1/{path}/{}?stale&dc={datacenter}", PercentEncoded(name.as_str()));
         let response =
             self.agents_of(datacenter)?.try_each(true, LOOKUP_TIMEOUT, |agent| agent.get(&target, token)).await?;
         convert(response.body()).map(Arc::new)

@@ -12,10 +12,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::header::{AGE, USER_AGENT};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tribune_api::headers::{INDEX, TOKEN};
+use tribune_api::query_parameters::PercentEncoded;
 
 pub(crate) use self::patience::CURRENT_AGE_MAX;
 use self::patience::LateRequests;
@@ -28,8 +28,6 @@ pub(crate) const PROGRAM: HeaderValue = HeaderValue::from_static("tribune-ui");
 pub(crate) const FOLLOW_WAIT: &str = "50s";
 /// Pause after a blocking query has failed, so that a live page does not reload in a tight loop.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Characters that are percent-encoded in URLs.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 type AnswerRequest = dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync;
 
@@ -112,7 +110,7 @@ impl ApiTarget {
     /// Appends `name` as a path segment.
     pub(crate) fn segment(mut self, name: &str) -> Self {
         self.0.push('/');
-        self.0.push_str(&escape(name));
+        self.0.push_str(&PercentEncoded(name).to_string());
         self
     }
 
@@ -121,15 +119,10 @@ impl ApiTarget {
         self.0.push_str(name);
         if !value.is_empty() {
             self.0.push('=');
-            self.0.push_str(&escape(value));
+            self.0.push_str(&PercentEncoded(value).to_string());
         }
         self
     }
-}
-
-/// Percent-encodes `name` for use as a path segment or parameter value.
-pub(crate) fn escape(name: &str) -> String {
-    utf8_percent_encode(name, ESCAPED).to_string()
 }
 
 impl ApiSession {

@@ -7,8 +7,9 @@ use http::{HeaderValue, StatusCode};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tribune_api::query_parameters::PercentEncoded;
 
-use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT, escape};
+use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT};
 use crate::components::{Pages, cancel_button, copyable, counted, dialog, shell_word};
 use crate::key::{self, KeyEntry};
 use crate::layout::{Content, Tab};
@@ -165,7 +166,7 @@ async fn actions(visit: &PageRequest, prefix: &str, names: &[String]) -> Markup 
     };
     html! {
         @if may_write { (dialog("New key", "create", create)) (dialog("Import", "import", import)) }
-        a.button download href={ (visit.link(&["kv-export"])) "?prefix=" (escape(prefix)) } { "Export" }
+        a.button download href={ (visit.link(&["kv-export"])) "?prefix=" (PercentEncoded(prefix)) } { "Export" }
     }
 }
 

@@ -4,9 +4,10 @@ use std::collections::HashMap;
 
 use axum::response::Response;
 use maud::{Markup, html};
+use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::summary::NodeSummary;
 
-use crate::api::{ApiFailure, ApiSession, ApiTarget, FOLLOW_WAIT, escape};
+use crate::api::{ApiFailure, ApiSession, ApiTarget, FOLLOW_WAIT};
 use crate::components::{Condition, Pages, counted, filter_field, panel};
 use crate::health::{CheckEntry, FailingSince, cause_line, failing_checks};
 use crate::layout::{Content, Tab};
@@ -91,7 +92,7 @@ fn cells(visit: &PageRequest, nodes: &[NodeSummary]) -> Markup {
         div.padded.cells.dense[nodes.len() > NAMED_MAX] {
             @for node in nodes {
                 @let about = format!("{}, {}", node.node, node.status);
-                a.(condition_of(node).class()) href={ (base) "/" (escape(&node.node)) } title=(about) aria-label=(about) { (node.node) }
+                a.(condition_of(node).class()) href={ (base) "/" (PercentEncoded(&node.node)) } title=(about) aria-label=(about) { (node.node) }
             }
         }
     };

@@ -9,11 +9,12 @@ use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
 use tribune_api::federation::DatacenterBody;
+use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::summary::ServiceSummary;
 
 use self::causes::{Causes, UnhealthyNode};
 use crate::Site;
-use crate::api::{ApiFailure, escape};
+use crate::api::ApiFailure;
 use crate::components::{Condition, StatusCounts, counted, grouped, panel};
 use crate::federation::{self, DatacenterHealth, FederationState, datacenters, map};
 use crate::health::{cause_line, group_causes};
@@ -31,7 +32,7 @@ const POLLS_MAX: usize = 45;
 
 /// Redirects to the agent's own datacenter.
 pub(crate) async fn redirect_home(State(site): State<Arc<Site>>) -> Response {
-    see_other(&format!("{}{}", site.config.content_path, escape(&site.config.datacenter)))
+    see_other(&format!("{}{}", site.config.content_path, PercentEncoded(&site.config.datacenter)))
 }
 
 pub(crate) async fn show(visit: PageRequest) -> Response {

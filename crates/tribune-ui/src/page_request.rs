@@ -17,9 +17,10 @@ use jiff::Timestamp;
 use tribune_api::QueryParameters;
 use tribune_api::agent::{MemberBody, ProvisionalSummary};
 use tribune_api::federation::DatacenterBody;
+use tribune_api::query_parameters::PercentEncoded;
 
 use crate::Site;
-use crate::api::{ApiFailure, ApiSession, ApiTarget, escape};
+use crate::api::{ApiFailure, ApiSession, ApiTarget};
 use crate::federation::FederationState;
 use crate::layout::{self, Content, Surroundings};
 use crate::render_limit::ReaderAddress;
@@ -117,7 +118,11 @@ impl PageRequest {
 
     /// Returns the URL of the login page, which redirects back to this page.
     pub(crate) fn login_link(&self) -> String {
-        format!("{}login?from={}", self.site.config.content_path, escape(&self.link_elsewhere(&self.api.datacenter)))
+        format!(
+            "{}login?from={}",
+            self.site.config.content_path,
+            PercentEncoded(&self.link_elsewhere(&self.api.datacenter))
+        )
     }
 
     /// Returns the URL of this page in another datacenter, or that of its overview if the page has no counterpart.
@@ -132,10 +137,10 @@ impl PageRequest {
 
     /// Returns the URL of a page in the given datacenter.
     pub(crate) fn link_in(&self, datacenter: &str, names: &[&str]) -> String {
-        let mut link = format!("{}{}", self.site.config.content_path, escape(datacenter));
+        let mut link = format!("{}{}", self.site.config.content_path, PercentEncoded(datacenter));
         names.iter().for_each(|name| {
             link.push('/');
-            link.push_str(&escape(name));
+            link.push_str(&PercentEncoded(name).to_string());
         });
         link
     }
@@ -149,7 +154,7 @@ impl PageRequest {
     /// Like [`Self::link_below`], in the given datacenter.
     pub(crate) fn link_below_in(&self, datacenter: &str, section: &str, key: &str) -> String {
         let leads_elsewhere = key.split('/').any(|part| [".", ".."].contains(&part));
-        let escaped = escape(key);
+        let escaped = PercentEncoded(key).to_string();
         format!(
             "{}/{}",
             self.link_in(datacenter, &[section]),
@@ -225,7 +230,8 @@ impl PageRequest {
 /// Appends the parameters that have a value to a path.
 pub(crate) fn with_parameters(path: &str, pairs: &[(&str, &str)]) -> String {
     let pairs = pairs.iter().filter(|(_, value)| !value.is_empty());
-    let pairs: Vec<_> = pairs.map(|(key, value)| format!("{}={}", escape(key), escape(value))).collect();
+    let pairs: Vec<_> =
+        pairs.map(|(key, value)| format!("{}={}", PercentEncoded(key), PercentEncoded(value))).collect();
     format!("{path}{}{}", if pairs.is_empty() { "" } else { "?" }, pairs.join("&"))
 }
 

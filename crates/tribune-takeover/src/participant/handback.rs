@@ -7,6 +7,7 @@ use futures::{StreamExt as _, stream};
 use http::Method;
 use serde::Serialize;
 use serde_json::json;
+use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::snapshot::consul::{check_definition, service_definition};
 use tribune_core::acl::TokenSecret;
 use tribune_core::check::is_maintenance_check;
@@ -14,7 +15,6 @@ use tribune_core::{CheckKind, CheckSpec, ServiceInstance};
 use tribune_local::{AgentSnapshot, ImportedRegistrations, RegistrationOrigin};
 
 use super::TakeoverParticipant;
-use crate::consul_api::escape;
 
 /// Maximum number of concurrent requests to Consul's agent.
 const REQUESTS_MAX: usize = 16;
@@ -35,9 +35,9 @@ impl AgentWrite {
     }
 
     fn maintenance(spec: &CheckSpec, enable: bool, token: Option<TokenSecret>) -> Self {
-        let subject = spec.service_id.as_ref().map(|id| format!("service/maintenance/{}", escape(id.as_str())));
+        let subject = spec.service_id.as_ref().map(|id| format!("service/maintenance/{}", PercentEncoded(id.as_str())));
         let subject = subject.as_deref().unwrap_or("maintenance");
-        Self::new(&format!("{subject}?enable={enable}&reason={}", escape(&spec.notes)), token, &())
+        Self::new(&format!("{subject}?enable={enable}&reason={}", PercentEncoded(&spec.notes)), token, &())
     }
 }
 
@@ -114,7 +114,7 @@ impl TakeoverParticipant {
             let token = own.check_token(check);
             let body = json!({"Status": check.status.as_str(), "Output": &*check.output});
             AgentWrite::new(
-                &format!("check/update/{}", escape(check.spec.id.as_str())),
+                &format!("check/update/{}", PercentEncoded(check.spec.id.as_str())),
                 self.config.host.secret_of(&token),
                 &body,
             )
@@ -131,7 +131,7 @@ fn check_removals(own: &AgentSnapshot, in_consul: &ImportedRegistrations) -> Vec
     });
     let remove = |(spec, token): &(CheckSpec, Option<TokenSecret>)| match is_maintenance_check(spec.id.as_str()) {
         true => AgentWrite::maintenance(spec, false, token.clone()),
-        false => AgentWrite::new(&format!("check/deregister/{}", escape(spec.id.as_str())), token.clone(), &()),
+        false => AgentWrite::new(&format!("check/deregister/{}", PercentEncoded(spec.id.as_str())), token.clone(), &()),
     };
     gone.map(remove).collect()
 }
@@ -145,7 +145,7 @@ fn service_removals(own: &AgentSnapshot, in_consul: &ImportedRegistrations) -> V
     };
     let gone = in_consul.services.iter().filter(|(it, _)| is_gone(it.id.as_str()) && !goes_with_service(it));
     gone.map(|(it, token)| {
-        AgentWrite::new(&format!("service/deregister/{}", escape(it.id.as_str())), token.clone(), &())
+        AgentWrite::new(&format!("service/deregister/{}", PercentEncoded(it.id.as_str())), token.clone(), &())
     })
     .collect()
 }

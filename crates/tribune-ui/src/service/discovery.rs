@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use maud::{Markup, html};
 use serde::Deserialize;
+use tribune_api::query_parameters::PercentEncoded;
 
-use crate::api::{ApiFailure, ApiTarget, escape};
+use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Condition, copyable, counted, panel, shell_word};
 use crate::health::InstanceEntry;
 use crate::page_request::PageRequest;
@@ -72,8 +73,8 @@ fn commands(visit: &PageRequest) -> (String, String) {
     let host = visit.host().rsplit_once(':').map_or(visit.host(), |(host, _)| host).trim_matches(['[', ']']);
     let server = config.dns_port.map(|port| format!("{} -p {port} ", shell_word(&format!("@{host}"))));
     let question = shell_word(&format!("{name}.service.{place}{}", config.dns_domain));
-    let parameter = if visit.api.is_remote { format!("&dc={}", escape(datacenter)) } else { String::new() };
-    let address = format!("{}/v1/health/service/{}?passing{parameter}", visit.host(), escape(name));
+    let parameter = if visit.api.is_remote { format!("&dc={}", PercentEncoded(datacenter)) } else { String::new() };
+    let address = format!("{}/v1/health/service/{}?passing{parameter}", visit.host(), PercentEncoded(name));
     (format!("dig {}{question} SRV", server.unwrap_or_default()), format!("curl {}", shell_word(&address)))
 }
 

@@ -213,7 +213,7 @@ impl Prometheus {
 
     /// Returns whether the query has a sample that is a number.
     fn has_data(&self, query: &str) -> bool {
-        let encoded: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
+        let encoded: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
         let samples = self.get(&format!("/api/v1/query?query={encoded}"))["result"].take();
         samples.as_array().is_some_and(|samples| samples.iter().any(|sample| sample["value"][1] != "NaN"))
     }
