@@ -101,7 +101,7 @@ pub fn end_program(child: &mut Child) {
 fn beside_the_tests() -> Result<PathBuf> {
     let test = std::env::current_exe()?;
     let folder = test.parent().and_then(Path::parent).context("the tests are not running from a target directory")?;
-    let program = folder.join("tribune-under-test");
+    let program = folder.join("tribune");
     if !program.exists() {
         bail!("{} is missing: run the tests with cargo, which builds it", program.display());
     }

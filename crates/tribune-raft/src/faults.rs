@@ -1,6 +1,6 @@
 //! Fault injection, used to verify that the tests detect each fault. Disabled outside of tests.
 //!
-//! - The simulation (`tests/sim.rs`) detects `SyncLeftOut`, `AcknowledgedEarly`, `StaleServedAsDefault`,
+//! - The simulation (`tests/it/sim.rs`) detects `SyncLeftOut`, `AcknowledgedEarly`, `StaleServedAsDefault`,
 //!   `ReadBeforeApplied`, `ConfirmationLeftOut`, `AppliedOutOfOrder`, `SnapshotAheadOfItself`, `SnapshotUnannounced`,
 //!   `WriteDecidedByLease`, `VoteAfterRestart`, `RollbackAccepted`, `VoteWithoutLog` and `RefillNotVerified`.
 //! - One scenario each (`tests/it/faults.rs`) detects `VoteNotSaved`, `ResentBlindly`, `LeaseKeptInTransfer`,

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests may panic as tests do")]
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 mod acl_api;
@@ -15,6 +16,7 @@ mod chaos;
 mod children;
 mod clients;
 mod cluster;
+mod consul;
 mod container;
 mod crash;
 mod damage;
@@ -26,6 +28,7 @@ mod failover;
 mod federation;
 mod field_policies;
 mod flood;
+mod guides;
 mod history;
 mod leases;
 mod logins;
@@ -34,6 +37,7 @@ mod nacos;
 mod orchestration;
 mod outages;
 mod partitions;
+mod reference;
 mod rejoin;
 mod remote_commands;
 mod remote_operations;
@@ -43,6 +47,12 @@ mod security;
 mod service_clients;
 mod tidy;
 mod upgrade;
+mod wan_acceptance;
 
 /// How long a test waits for something that takes a second or two on an idle machine.
 const LIMIT: Duration = Duration::from_secs(60);
+
+/// Returns the root of the repository. These tests belong to the package in `crates/tribune`.
+fn repository() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
+}

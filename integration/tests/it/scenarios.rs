@@ -3,7 +3,6 @@
 //! With `TRIBUNE_TEST_PEER=consul` they run against Consul instead, and must pass there too, except for steps marked
 //! `tribune only`. `TRIBUNE_SCENARIO=part/of/path` selects a subset.
 
-use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -16,7 +15,7 @@ const AT_ONCE: usize = 4;
 /// The scenarios that `TRIBUNE_SCENARIO` selects.
 pub(crate) fn selected_scenarios() -> Vec<Scenario> {
     let part = std::env::var("TRIBUNE_SCENARIO").unwrap_or_default();
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
+    let folder = crate::repository().join("integration/scenarios");
     let mut scenarios = Scenario::all(&folder).unwrap();
     scenarios.retain(|scenario| scenario.path().to_string_lossy().contains(&part));
     assert!(!scenarios.is_empty(), "no scenario has {part:?} in its path");

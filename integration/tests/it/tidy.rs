@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 use tribune_integration::Scenario;
 
+use crate::repository;
+
 /// The workspace crates that each crate may depend on. Unlisted crates may depend on none.
 const EDGES: [(&str, &[&str]); 19] = [
     ("api", &["core"]),
@@ -157,7 +159,7 @@ fn a_type_has_its_name_to_itself() {
     let mut homes: BTreeMap<String, PathBuf> = BTreeMap::new();
     let is_product = |file: &PathBuf| {
         let folders = file.components().any(|part| part.as_os_str() == "src");
-        folders && file.starts_with(root().join("crates")) && !file.ends_with("tests.rs")
+        folders && file.starts_with(repository().join("crates")) && !file.ends_with("tests.rs")
     };
     for file in sources().into_iter().filter(is_product) {
         for name in types_in(&fs::read_to_string(&file).unwrap()) {
@@ -182,7 +184,7 @@ fn types_in(text: &str) -> impl Iterator<Item = String> {
 
 #[test]
 fn every_endpoint_has_scenarios_and_every_folder_an_endpoint() {
-    let folder = root().join("integration/scenarios");
+    let folder = repository().join("integration/scenarios");
     let folders: BTreeSet<_> =
         entries(&folder).iter().map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect();
     for endpoint in ENDPOINTS {
@@ -199,8 +201,8 @@ fn every_endpoint_has_scenarios_and_every_folder_an_endpoint() {
 
 #[test]
 fn the_map_names_every_crate() {
-    let map = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
-    for folder in entries(&root().join("crates")) {
+    let map = fs::read_to_string(repository().join("ARCHITECTURE.md")).unwrap();
+    for folder in entries(&repository().join("crates")) {
         let name = folder.file_name().unwrap().to_str().unwrap().to_owned();
         assert!(map.contains(&format!("`{name}`")), "ARCHITECTURE.md does not name {name}");
     }
@@ -208,11 +210,11 @@ fn the_map_names_every_crate() {
 
 #[test]
 fn the_map_names_files_that_are_there() {
-    let map = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
+    let map = fs::read_to_string(repository().join("ARCHITECTURE.md")).unwrap();
     let named: Vec<&str> = map.split('`').filter(|word| word.contains('/') && !word.contains(' ')).collect();
     let paths = named.iter().filter(|word| word.starts_with("tribune") || word.starts_with("integration"));
     let (there, missing): (Vec<&str>, Vec<&str>) =
-        paths.partition(|path| root().join("crates").join(path).exists() || root().join(path).exists());
+        paths.partition(|path| repository().join("crates").join(path).exists() || repository().join(path).exists());
     assert!(missing.is_empty(), "ARCHITECTURE.md names what is not there: {missing:?}");
     assert!(there.len() > 40, "only {} paths were found", there.len());
 }
@@ -227,18 +229,14 @@ fn the_threat_model_names_tests_that_exist() {
         };
         entries(folder).into_iter().map(read).collect()
     }
-    let sources = read_sources(&root().join("crates")) + &read_sources(&root().join("integration/tests"));
-    let text = fs::read_to_string(root().join("SECURITY.md")).unwrap();
+    let sources = read_sources(&repository().join("crates")) + &read_sources(&repository().join("integration/tests"));
+    let text = fs::read_to_string(repository().join("SECURITY.md")).unwrap();
     let model = text.split("\n## ").find(|section| section.starts_with("Threat model")).unwrap();
     let cells = model.lines().filter_map(|line| line.strip_suffix("` |")?.rsplit_once("| `"));
     let tests: Vec<&str> = cells.flat_map(|(_, cell)| cell.split("`, `")).collect();
     let missing: Vec<_> = tests.iter().filter(|test| !sources.contains(&format!("fn {test}()"))).collect();
     assert!(missing.is_empty(), "SECURITY.md names tests that do not exist: {missing:?}");
     assert!(tests.len() > 30, "only {} tests were found", tests.len());
-}
-
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
 fn entries(folder: &Path) -> Vec<PathBuf> {
@@ -248,7 +246,7 @@ fn entries(folder: &Path) -> Vec<PathBuf> {
 }
 
 fn manifests() -> Vec<PathBuf> {
-    entries(&root().join("crates")).into_iter().map(|folder| folder.join("Cargo.toml")).collect()
+    entries(&repository().join("crates")).into_iter().map(|folder| folder.join("Cargo.toml")).collect()
 }
 
 /// Our own crates under `[dependencies]`, without their prefix; tests may use more.
@@ -273,7 +271,7 @@ fn dependencies(manifest: &Path) -> Vec<String> {
 /// Every Rust file of the workspace.
 fn sources() -> Vec<PathBuf> {
     let mut found = Vec::new();
-    let mut folders: Vec<_> = ["crates", "integration", "examples"].map(|name| root().join(name)).into();
+    let mut folders: Vec<_> = ["crates", "integration", "examples"].map(|name| repository().join(name)).into();
     while let Some(folder) = folders.pop() {
         for path in entries(&folder) {
             if path.is_dir() && path.file_name().is_some_and(|name| name != "target") {

@@ -4,7 +4,6 @@
 //! A follower stays with its leader for `election_timeout_max` after the last contact, then waits a random time of at
 //! most the same length. The target is therefore twice that timeout, and each exception has a comment with its reason.
 //! `TRIBUNE_SIM_SEEDS` sets the number of seeds.
-#![allow(clippy::unwrap_used, reason = "a test that cannot be set up has failed")]
 
 use std::ops::Range;
 use std::thread;

@@ -1,7 +1,6 @@
-//! Replica integration tests, in one binary with a module per subject. The datacenter simulation is a separate binary.
+//! Replica integration tests, in one binary with a module per subject.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
-#[path = "../harness/mod.rs"]
 mod harness;
 
 mod cluster;
@@ -19,5 +18,6 @@ mod provisional;
 mod recovery;
 mod replica;
 mod revocation;
+mod sim;
 mod storage;
 mod waits;

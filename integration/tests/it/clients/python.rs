@@ -9,7 +9,7 @@ use tribune_integration::{Client, TestNode};
 fn a_python_client_reads_writes_and_locks_keys() {
     let Some(python) = python_with("consul", "py-consul") else { return };
     let node = TestNode::start().unwrap();
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/clients/python/kv.py");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../integration/tests/it/clients/python/kv.py");
     let port = node.http().port().to_string();
     let output = Command::new(python).args([script, &port]).output().unwrap();
     let said = String::from_utf8_lossy(&output.stdout);

@@ -1,6 +1,6 @@
 //! Tests with an archive of Consul 1.8.7, and with handwritten records.
 //!
-//! The archive holds the result of the requests in `integration/tests/consul/every_type.json` and a key that is not
+//! The archive holds the result of the requests in `integration/tests/it/consul/every_type.json` and a key that is not
 //! UTF-8. Its tokens and its CA were never used elsewhere.
 
 use serde_json::{Value, json};

@@ -1,0 +1,10 @@
+//! Property tests over random logs, keys, filters and DNS questions.
+
+mod replay;
+
+mod dns;
+mod filter;
+mod follower;
+mod kv;
+mod node;
+mod state;

@@ -1,0 +1,215 @@
+//! Tests that parking a connection during a long poll is invisible to clients.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use axum_core::body::Body;
+use futures::StreamExt;
+use http::header::DATE;
+use http::{Request, Response};
+use http_body_util::BodyExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tribune_net::{Acceptor, AcceptorLimits, LongPollPredicate, RequestBody};
+
+const HELD: &str = "GET /held?wait HTTP/1.1\r\n\r\n";
+const LAST: &str = "GET /last HTTP/1.1\r\nConnection: close\r\n\r\n";
+
+struct Server {
+    address: SocketAddr,
+    /// One sender per request to `/held`, which releases its response.
+    held: mpsc::UnboundedReceiver<oneshot::Sender<()>>,
+    stop: CancellationToken,
+    task: JoinSet<()>,
+}
+
+impl Server {
+    fn parking() -> Self {
+        Self::start(|query| query.starts_with("wait"), AcceptorLimits::new(""))
+    }
+
+    fn start(is_long_poll: LongPollPredicate, limits: AcceptorLimits) -> Self {
+        let socket = TcpSocket::new_v4().unwrap();
+        // So that the end of a long answer is still with the server when it reads the next request.
+        socket.set_send_buffer_size(4096).unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let limits = AcceptorLimits { stop_grace: Duration::from_secs(600), ..limits };
+        let acceptor = Acceptor::new(socket.listen(64).unwrap(), limits).with_long_polls(is_long_poll);
+        let address = acceptor.local_addr().unwrap();
+        let stop = CancellationToken::new();
+        let mut task = JoinSet::new();
+        let (holding, held) = mpsc::unbounded_channel();
+        let service = tower::service_fn(move |request| answer(request, holding.clone()));
+        task.spawn(acceptor.serve(service, stop.clone().cancelled_owned()));
+        Self { address, held, stop, task }
+    }
+
+    async fn send(&self, requests: &str) -> TcpStream {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_recv_buffer_size(4096).unwrap();
+        let mut stream = socket.connect(self.address).await.unwrap();
+        stream.write_all(requests.as_bytes()).await.unwrap();
+        stream
+    }
+
+    async fn next_held(&mut self) -> oneshot::Sender<()> {
+        in_time(self.held.recv()).await.unwrap()
+    }
+
+    /// Returns a connection whose long poll has completed.
+    async fn answered_watcher(&mut self, sent_behind: &str) -> TcpStream {
+        let mut stream = self.send(&[HELD, sent_behind].concat()).await;
+        drop(self.next_held().await);
+        read_echo(&mut stream).await;
+        stream
+    }
+}
+
+async fn answer(
+    request: Request<RequestBody>,
+    holding: mpsc::UnboundedSender<oneshot::Sender<()>>,
+) -> Result<Response<Body>, Infallible> {
+    let (head, body) = request.into_parts();
+    if head.uri.path() == "/held" {
+        let (release, released) = oneshot::channel();
+        holding.send(release).unwrap();
+        let _ = released.await;
+    }
+    let body = match head.uri.path() {
+        "/empty" => Body::empty(),
+        "/long" => "0123456789".repeat(6000).into(),
+        "/chunks" => Body::from_stream(futures::stream::iter(["one", "two", "three"]).then(async |chunk| {
+            tokio::task::yield_now().await;
+            Ok::<_, Infallible>(chunk)
+        })),
+        _ => format!("<{} {:?} {:?}>", head.uri, head.headers, body.collect().await.unwrap().to_bytes()).into(),
+    };
+    Ok(Response::builder().header(DATE, "today").body(body).unwrap())
+}
+
+async fn in_time<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(30), future).await.unwrap()
+}
+
+async fn read_echo(stream: &mut TcpStream) {
+    while in_time(stream.read_u8()).await.unwrap() != b'>' {}
+}
+
+async fn rest(mut stream: TcpStream) -> String {
+    let mut rest = String::new();
+    in_time(stream.read_to_string(&mut rest)).await.unwrap();
+    rest
+}
+
+#[tokio::test]
+async fn any_two_requests_are_answered_byte_for_byte_as_without_parking() {
+    const REQUESTS: [&str; 17] = [
+        "GET /a HTTP/1.1\r\n\r\n",
+        "GET /long HTTP/1.1\r\n\r\n",
+        "PUT /a HTTP/1.1\r\nContent-Length: 2\r\n\r\nab",
+        "GET /a?wait=\"1\" HTTP/1.1\r\nX: \u{e9}\r\nX: 2\r\n\r\n",
+        "GET http://host/a?wait HTTP/1.1\r\n\r\n",
+        "GET /long?wait HTTP/1.1\r\n\r\n",
+        "GET /empty?wait HTTP/1.1\r\n\r\n",
+        "GET /chunks?wait HTTP/1.1\r\n\r\n",
+        "GET /chunks?wait HTTP/1.0\r\nConnection: keep-alive\r\n\r\n",
+        "GET /a?wait HTTP/1.0\r\n\r\n",
+        "GET /a?wait HTTP/1.0\r\nConnection: keep-alive\r\n\r\n",
+        "GET /a?wait HTTP/1.1\r\nConnection: x\r\nConnection: y, Close\r\n\r\n",
+        "GET /a?wait HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n",
+        "GET /a?wait HTTP/1.1\r\nContent-Length: 2\r\n\r\nab",
+        "GET /a?wait HTTP/1.1\r\nExpect: 100-continue\r\n\r\n",
+        "HEAD /a?wait HTTP/1.1\r\n\r\n",
+        "no request\r\n\r\n",
+    ];
+    let parking = Server::parking();
+    let plain = Server::start(|_| false, AcceptorLimits::new(""));
+    for first in REQUESTS {
+        for second in REQUESTS {
+            let sent = [first, second, LAST].concat();
+            let (got, expected) = tokio::join!(rest(parking.send(&sent).await), rest(plain.send(&sent).await));
+            assert!(expected.starts_with("HTTP/1."), "{sent}");
+            assert!(got == expected, "{sent}\n{got:.500}\n{expected:.500}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_connection_is_parked_only_when_the_end_of_its_answer_is_sent() {
+    let server = Server::parking();
+    let mut stream = server.send("GET /chunks?wait HTTP/1.1\r\n\r\n").await;
+    let mut answer = Vec::new();
+    while !answer.ends_with(b"three\r\n0\r\n\r\n") {
+        answer.push(in_time(stream.read_u8()).await.unwrap());
+    }
+}
+
+#[tokio::test]
+async fn a_connection_is_parked_only_when_the_answer_before_is_sent() {
+    // Behind a body that nobody has read, the library takes the next request while it is still sending.
+    const UNREAD: &str = "PUT /long HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n0\r\n\r\n";
+    let server = Server::parking();
+    let answers = rest(server.send(&[UNREAD, "GET /a?wait HTTP/1.1\r\n\r\n", LAST].concat()).await).await;
+    assert_eq!(answers.matches("0123456789").count(), 6000);
+    assert!(answers.contains("</a?wait ") && answers.contains("</last "));
+}
+
+#[tokio::test]
+async fn the_next_request_may_begin_at_any_time() {
+    let mut server = Server::parking();
+    for at in 0..LAST.len() {
+        let with_it = &LAST[..at / 2];
+        let meanwhile = &LAST[at / 2..at];
+        let afterwards = &LAST[at..];
+        let mut stream = server.send(&[HELD, with_it].concat()).await;
+        let release = server.next_held().await;
+        stream.write_all(meanwhile.as_bytes()).await.unwrap();
+        rest(server.send(LAST).await).await;
+        drop(release);
+        read_echo(&mut stream).await;
+        stream.write_all(afterwards.as_bytes()).await.unwrap();
+        assert!(rest(stream).await.contains("</last "), "after {at}");
+    }
+}
+
+#[tokio::test]
+async fn the_request_of_a_client_that_goes_is_given_up() {
+    let mut server = Server::parking();
+    let stream = server.send(HELD).await;
+    let mut release = server.next_held().await;
+    drop(stream);
+    in_time(release.closed()).await;
+}
+
+#[tokio::test]
+async fn a_stop_closes_those_who_were_answered_and_answers_those_who_wait() {
+    let mut server = Server::parking();
+    let answered = server.answered_watcher("").await;
+    let with_stray_line = server.answered_watcher("\r\n").await;
+    let waiting = server.send(HELD).await;
+    let release = server.next_held().await;
+    server.stop.cancel();
+    assert_eq!(rest(answered).await, "");
+    assert_eq!(rest(with_stray_line).await, "");
+    drop(release);
+    let answer = rest(waiting).await;
+    assert!(answer.contains("Connection: close\r\n") && answer.contains("</held?wait "), "{answer}");
+    in_time(server.task.join_all()).await;
+}
+
+#[tokio::test]
+async fn only_who_has_been_answered_counts_as_idle() {
+    let header_timeout = Duration::from_secs(1);
+    let idle_timeout = Duration::from_secs(1);
+    let mut server =
+        Server::start(|_| true, AcceptorLimits { header_timeout, idle_timeout, ..AcceptorLimits::new("") });
+    let mut waiting = server.send(HELD).await;
+    let release = server.next_held().await;
+    assert_eq!(rest(server.answered_watcher("").await).await, "");
+    drop(release);
+    read_echo(&mut waiting).await;
+}

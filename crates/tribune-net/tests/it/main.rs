@@ -1,0 +1,21 @@
+//! Tests over real loopback sockets: listeners and their limits, authentication, faulty peers, and reverse tunnels.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod fake;
+mod lanes;
+mod node;
+mod pki;
+
+mod acceptor;
+mod cancellation;
+mod certificates;
+mod datacenter_rules;
+mod dialer;
+mod invalid_peers;
+mod long_poll;
+mod quiet_connections;
+mod reload;
+mod resource_exhaustion;
+mod reverse;
+mod wan_balancer;

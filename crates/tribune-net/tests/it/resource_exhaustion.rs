@@ -1,0 +1,226 @@
+//! Regression tests for one client starving others of the accept loop, connection slots or memory.
+
+use std::convert::Infallible;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use h2::client::SendRequest;
+use http::{Request, Response};
+use http_body_util::{BodyExt, Full};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use tribune_net::{Acceptor, AcceptorLimits, RequestBody};
+
+/// Timeout for expected events.
+const PATIENCE: Duration = Duration::from_secs(20);
+/// Size of a response to `/long`, which exceeds the buffers of two sockets.
+const LONG: usize = 16 << 20;
+const GREEDY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 1));
+const MODEST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 2));
+
+/// A server and the number of its long responses still in memory.
+struct Server {
+    address: SocketAddr,
+    long_answers: Arc<AtomicUsize>,
+    _task: JoinSet<()>,
+}
+
+/// A response that is counted while any chunk of it is held.
+struct LongAnswer(Vec<u8>, Arc<AtomicUsize>);
+
+impl AsRef<[u8]> for LongAnswer {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for LongAnswer {
+    fn drop(&mut self) {
+        self.1.fetch_sub(1, Relaxed);
+    }
+}
+
+async fn serve(change: impl FnOnce(&mut AcceptorLimits)) -> Server {
+    let mut limits = AcceptorLimits::new("too many");
+    change(&mut limits);
+    let acceptor = Acceptor::new(TcpListener::bind((GREEDY, 0)).await.unwrap(), limits);
+    let address = acceptor.local_addr().unwrap();
+    let long_answers = Arc::<AtomicUsize>::default();
+    let held = Arc::clone(&long_answers);
+    let service = tower::service_fn(move |request: Request<RequestBody>| {
+        let held = Arc::clone(&held);
+        async move {
+            let body = match request.uri().path() {
+                "/long" => {
+                    held.fetch_add(1, Relaxed);
+                    Bytes::from_owner(LongAnswer(vec![7; LONG], held))
+                }
+                "/wait" => std::future::pending().await,
+                "/read" => match request.into_body().collect().await {
+                    Ok(body) => Bytes::from(format!("read {}", body.to_bytes().len())),
+                    Err(error) => Bytes::from(error.to_string()),
+                },
+                _ => Bytes::from_static(b"hello"),
+            };
+            Ok::<_, Infallible>(Response::new(Full::new(body)))
+        }
+    });
+    let mut task = JoinSet::new();
+    task.spawn(acceptor.serve(service, std::future::pending()));
+    Server { address, long_answers, _task: task }
+}
+
+async fn connect(from: IpAddr, to: SocketAddr) -> TcpStream {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind((from, 0).into()).unwrap();
+    socket.connect(to).await.unwrap()
+}
+
+/// Sends one request on a new connection and returns the response.
+async fn ask(from: IpAddr, to: SocketAddr, request: &str) -> String {
+    let asking = async {
+        let mut stream = connect(from, to).await;
+        stream.write_all(format!("{request}Connection: close\r\n\r\n").as_bytes()).await.unwrap();
+        let mut answer = Vec::new();
+        stream.read_to_end(&mut answer).await.unwrap();
+        String::from_utf8(answer).unwrap()
+    };
+    timeout(PATIENCE, asking).await.expect("nobody answers")
+}
+
+async fn is_served(from: IpAddr, to: SocketAddr) {
+    let answer = ask(from, to, "GET / HTTP/1.1\r\nHost: x\r\n").await;
+    assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("hello"), "{answer}");
+}
+
+async fn eventually(what: &str, is_so: impl Fn() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !is_so() {
+        assert!(Instant::now() < deadline, "never: {what}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+async fn http2(from: IpAddr, to: SocketAddr, tasks: &mut JoinSet<()>) -> SendRequest<Bytes> {
+    let (asking, connection) = h2::client::handshake(connect(from, to).await).await.unwrap();
+    tasks.spawn(async { drop(connection.await) });
+    asking.ready().await.unwrap()
+}
+
+fn get(path: &str) -> Request<()> {
+    Request::get(format!("http://x{path}")).body(()).unwrap()
+}
+
+#[tokio::test]
+async fn silent_connections_beyond_a_share_hold_up_nobody() {
+    let server = serve(|limits| (limits.per_client_max, limits.loopback_limited) = (Some(1), true)).await;
+    let mut silent = Vec::new();
+    for _ in 0..400 {
+        silent.push(connect(GREEDY, server.address).await);
+    }
+    is_served(MODEST, server.address).await;
+    // It was not their patience that ended first: most were closed at once, without a word.
+    let closed = silent.iter().filter(|it| matches!(it.try_read(&mut [0; 512]), Ok(0))).count();
+    assert!(closed >= 300, "only {closed} of {} were closed", silent.len());
+}
+
+#[tokio::test]
+async fn idle_connections_leave_room_for_others_and_for_their_own_client() {
+    let server = serve(|limits| limits.connections_max = 40).await;
+    let mut idle = Vec::new();
+    for _ in 0..60 {
+        idle.push(connect(GREEDY, server.address).await);
+    }
+    is_served(MODEST, server.address).await;
+    is_served(GREEDY, server.address).await;
+    // Nor do those shut out others that wait for something.
+    for stream in &mut idle {
+        let _closed = stream.write_all(b"GET /wait HTTP/1.1\r\nHost: x\r\n\r\n").await;
+    }
+    let mut waiting = Vec::new();
+    for _ in 0..40 {
+        let mut stream = connect(GREEDY, server.address).await;
+        stream.write_all(b"GET /wait HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        waiting.push(stream);
+    }
+    is_served(MODEST, server.address).await;
+}
+
+#[tokio::test]
+async fn a_connection_has_so_many_requests_with_headers_so_long() {
+    let server = serve(|_| {}).await;
+    let mut tasks = JoinSet::new();
+    let mut asking = http2(GREEDY, server.address, &mut tasks).await;
+    let (answer, _) = asking.send_request(get("/"), true).unwrap();
+    assert_eq!(answer.await.unwrap().status(), 200);
+    assert_eq!(asking.current_max_send_streams(), 250);
+    let mut long = get("/wait");
+    long.headers_mut().insert("x-long", "a".repeat(20_000).parse().unwrap());
+    let (answer, _) = asking.ready().await.unwrap().send_request(long, true).unwrap();
+    assert_eq!(answer.await.unwrap().status(), 431);
+}
+
+#[tokio::test]
+async fn answers_that_nobody_reads_are_few_and_end() {
+    let server = serve(|limits| {
+        limits.memory_per_client_bytes_max = 4 * LONG;
+        limits.answer_stall_max = Duration::from_secs(1);
+    })
+    .await;
+    let mut tasks = JoinSet::new();
+    let mut asking = http2(GREEDY, server.address, &mut tasks).await;
+    let mut unread = Vec::new();
+    let mut refused = 0;
+    for _ in 0..50 {
+        let (answer, _) = asking.send_request(get("/long"), true).unwrap();
+        let answer = answer.await.unwrap();
+        match answer.status().as_u16() {
+            200 => unread.push(answer),
+            429 => refused += 1,
+            other => panic!("{other}"),
+        }
+        asking = asking.ready().await.unwrap();
+    }
+    assert!(refused > 0 && server.long_answers.load(Relaxed) <= 5, "{refused} of 50 were refused");
+    is_served(MODEST, server.address).await;
+    eventually("the memory is given back", || server.long_answers.load(Relaxed) == 0).await;
+    let (answer, _) = asking.send_request(get("/"), true).unwrap();
+    assert_eq!(answer.await.unwrap().status(), 200, "the connection goes on");
+    let mut body = unread.remove(0).into_body();
+    while let Some(Ok(data)) = body.data().await {
+        body.flow_control().release_capacity(data.len()).unwrap();
+    }
+    assert!(!body.is_end_stream(), "an answer that was given up must not look whole");
+}
+
+#[tokio::test]
+async fn an_answer_over_http1_that_nobody_reads_ends_its_connection() {
+    let server = serve(|limits| limits.answer_stall_max = Duration::from_millis(300)).await;
+    let mut stream = connect(GREEDY, server.address).await;
+    stream.write_all(b"GET /long HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+    stream.read_exact(&mut [0; 12]).await.unwrap();
+    eventually("the memory is given back", || server.long_answers.load(Relaxed) == 0).await;
+}
+
+#[tokio::test]
+async fn a_body_that_trickles_is_given_up() {
+    let server = serve(|limits| limits.upload_interval = Duration::from_millis(300)).await;
+    let request = "PUT /read HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n";
+    let (mut reading, mut writing) = connect(GREEDY, server.address).await.into_split();
+    writing.write_all(format!("{request}\r\n").as_bytes()).await.unwrap();
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move {
+        while writing.write_all(b"x").await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    });
+    let mut answer = [0; 1024];
+    let read = timeout(PATIENCE, reading.read(&mut answer)).await.unwrap().unwrap();
+    let answer = String::from_utf8_lossy(&answer[..read]).into_owned();
+    assert!(answer.contains("Request body arrives too slowly"), "{answer}");
+}

@@ -1,0 +1,143 @@
+//! The provisional catalog of each simulated server, and a watcher of the agents' service that outlives its restarts.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tribune_core::membership::{Liveness, Member, REACHABLE_PREFIX};
+use tribune_core::state::InstanceView;
+use tribune_core::{Authority, Catalog, CommonFeatureLevel, FeatureLevel, FoldedName, Index, State, Topic};
+use tribune_raft::{GossipView, RaftRole, Replica};
+
+use crate::sim::agents::{AGENTS, SERVICE, node_record};
+use crate::sim::oracle::Violation;
+use crate::sim::simulation::Simulation;
+
+/// Longer than a seed lasts, so that the timeout cannot mask a missed wakeup.
+const WAIT: Duration = Duration::from_secs(300);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const BLOCK: u64 = 1 << 32;
+
+/// The oracle for the results of stale discovery reads.
+#[derive(Debug, Default)]
+pub(crate) struct DiscoveryOracle {
+    /// The last index that the watcher of each server has received.
+    seen: BTreeMap<usize, Index>,
+    results: BTreeMap<Index, String>,
+    pub(crate) provisional_results: usize,
+}
+
+impl DiscoveryOracle {
+    /// Invariants: an index never decreases on a server, and means the same on all servers.
+    fn record(&mut self, server: usize, state: &State) -> Result<(), Violation> {
+        let index = state.index_of(&topic());
+        let before = self.seen.insert(server, index).unwrap_or_default();
+        if index < before {
+            return Err(format!("BROKEN: the discovery index fell from {before} to {index} on server {server}"));
+        }
+        let view = state.view(&Authority::Unrestricted);
+        let describe = |it: InstanceView<'_>| format!("{:?} {:?}", it.service, it.own_checks().collect::<Vec<_>>());
+        let result: String = view.instances(SERVICE).map(describe).collect();
+        self.provisional_results += usize::from(is_provisional(index));
+        match self.results.insert(index, result.clone()) {
+            Some(other) if other != result => Err(format!("BROKEN: index {index} means {other} and {result}")),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn topic() -> Topic {
+    Topic::Service(FoldedName::new(SERVICE))
+}
+
+/// Returns whether the log was shifted to this index.
+pub(crate) fn is_shift(index: Index) -> bool {
+    index.0 % BLOCK == BLOCK / 2
+}
+
+fn is_provisional(index: Index) -> bool {
+    index.0 >= BLOCK && index.0 % BLOCK < BLOCK / 2
+}
+
+/// Invariant: nothing provisional enters the log.
+fn check_log(log: &State) -> Result<(), Violation> {
+    let mut checks = log.view(&Authority::Unrestricted).checks().map(|it| it.check);
+    let has_provisional_check =
+        checks.any(|it| it.value.id.as_str().starts_with(REACHABLE_PREFIX) || is_provisional(it.modified));
+    match log.is_provisional() || is_provisional(log.index()) || has_provisional_check {
+        true => Err(format!("BROKEN: the log's state at {} has provisional data", log.index())),
+        false => Ok(()),
+    }
+}
+
+/// Maintains and watches the provisional catalogs of one server whenever it runs.
+pub(crate) async fn run_server(simulation: Rc<Simulation>, server: usize) {
+    let begun = Instant::now();
+    // While faults last, each server loses sight of another agent every two seconds.
+    let member = |agent: u32| {
+        let turn = begun.elapsed().as_secs() / 2 + server as u64;
+        let has_failed = !simulation.are_faults_over() && turn % u64::from(AGENTS + 1) == u64::from(agent);
+        let liveness = if has_failed { Liveness::Failed } else { Liveness::Alive };
+        Member { node: node_record(agent), liveness, server: None }
+    };
+    let gossip = || GossipView { members: (0..AGENTS).map(member).collect(), feature_level: FeatureLevel::CURRENT };
+    loop {
+        if let Some(replica) = simulation.server(server) {
+            let mut leadership = replica.watch_leadership();
+            let announce_features = async {
+                while let Some(role) = leadership.next_role().await {
+                    if let RaftRole::Leader { term } = role {
+                        let level = FeatureLevel::CURRENT;
+                        replica.set_common_features(term, CommonFeatureLevel { level, held_back_by: Vec::new() });
+                    }
+                }
+            };
+            tokio::select! {
+                () = announce_features => {}
+                () = replica.maintain_provisional(gossip) => {}
+                () = watch(&simulation, server, &replica) => {}
+            }
+            // After a power cut, a server replays its log only as far as it knows it to be committed.
+            simulation.discovery.borrow_mut().seen.retain(|on, seen| *on != server || is_provisional(*seen));
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn watch(simulation: &Simulation, server: usize, replica: &Replica) {
+    let catalog = replica.discovery();
+    let topic = topic();
+    let all = Authority::Unrestricted;
+    while catalog.cached(&topic, &all).is_none() {
+        // It has lost its disk, or was no voter.
+        simulation.discovery.borrow_mut().seen.remove(&server);
+        sleep(RETRY_PAUSE).await;
+    }
+    let mut state = catalog.state();
+    loop {
+        simulation.expect(simulation.discovery.borrow_mut().record(server, &state));
+        simulation.expect(check_log(&replica.state()));
+        let seen = state.index_of(&topic);
+        state = catalog.wait_for_change(&topic, seen, WAIT, &all).await.unwrap();
+        simulation.note(&format!("discovery is at {} on {server}", state.index_of(&topic)));
+        if state.index_of(&topic) == seen {
+            // A server that is stopping lets nobody wait.
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+/// Invariant: after the faults, every server returns to the log, and its watcher has the last change.
+pub(crate) async fn check_ended(simulation: &Simulation, servers: &[usize], deadline: Instant) {
+    for server in servers {
+        let replica = simulation.server(*server).unwrap();
+        let seen = || simulation.discovery.borrow().seen.get(server).copied();
+        while replica.provisional_status().is_some() || seen() != Some(replica.state().index_of(&topic())) {
+            let status = replica.provisional_status();
+            let seen = seen();
+            assert!(Instant::now() < deadline, "BROKEN: server {server} has {status:?}, and its watcher {seen:?}");
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+}

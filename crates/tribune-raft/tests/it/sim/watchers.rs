@@ -1,0 +1,145 @@
+//! Simulated blocking queries, one per topic on each server. The watched data only grows, so its size identifies each
+//! result.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tribune_core::{Authority, FoldedName, Index, State, Topic};
+use tribune_raft::Replica;
+
+use crate::sim::oracle::Violation;
+use crate::sim::simulation::Simulation;
+use crate::sim::{chain, provisional};
+
+/// Maximum wait of a watcher. Longer than a seed lasts, so that the timeout cannot mask a missed wakeup.
+const WAIT: Duration = Duration::from_secs(300);
+/// Longer than a server takes to stop.
+const STOPPING: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Interval between checks for missed wakeups. Waking takes no simulated time.
+const LOOK_PAUSE: Duration = Duration::from_millis(7);
+/// The service that the clients register.
+const SERVICE: &str = "web";
+
+/// The oracle for the watchers' observations.
+#[derive(Debug, Default)]
+pub(crate) struct WatcherOracle {
+    /// The last index of each since its server started.
+    seen: BTreeMap<(usize, Topic), Index>,
+    /// Results by index, which must be the same on all servers.
+    answers: BTreeMap<(Topic, Index), usize>,
+}
+
+impl WatcherOracle {
+    /// Invariant: an index never decreases on a server, and changes exactly when the result does or it is shifted.
+    fn record_answer(&mut self, server: usize, topic: &Topic, state: &State) -> Result<(), Violation> {
+        let index = state.index_of(topic);
+        let size = size(state, topic);
+        let before = self.seen.insert((server, topic.clone()), index).unwrap_or_default();
+        if index < before {
+            return Err(format!("BROKEN: {topic:?} fell from {before} to {index} on server {server}"));
+        }
+        self.answers.insert((topic.clone(), index), size);
+        let of_topic = |at: &Index| (topic.clone(), *at);
+        let older = self.answers.range(of_topic(&Index(0))..of_topic(&index)).next_back();
+        let newer = self.answers.range(of_topic(&Index(index.0 + 1))..=of_topic(&Index(u64::MAX))).next();
+        let follows = |old, new, at| old < new || (old == new && provisional::is_shift(at));
+        let is_another = older.is_none_or(|(_, older)| follows(*older, size, index))
+            && newer.is_none_or(|((_, at), newer)| follows(size, *newer, *at));
+        match is_another {
+            true => Ok(()),
+            false => Err(format!("BROKEN: the watcher of {topic:?} was given {size} for news at {index}")),
+        }
+    }
+}
+
+fn topics() -> [Topic; 2] {
+    [Topic::Service(FoldedName::new(SERVICE)), chain::topic()]
+}
+
+fn size(state: &State, topic: &Topic) -> usize {
+    match topic {
+        Topic::Service(_) => {
+            let authority = Authority::unrestricted();
+            state.view(&authority).service(SERVICE).map_or(0, |service| service.instance_count())
+        }
+        _ => chain::links(state).0.len(),
+    }
+}
+
+/// Waits on one server whenever it runs, for all topics.
+pub(crate) async fn watch(simulation: Rc<Simulation>, server: usize) {
+    loop {
+        let Some(replica) = simulation.server(server) else {
+            tokio::time::sleep(RETRY_PAUSE).await;
+            continue;
+        };
+        let mut leadership = replica.watch_leadership();
+        let ended = async { while leadership.next_role().await.is_some() {} };
+        let [one, other] = topics().map(|topic| follow(&simulation, server, &replica, topic));
+        tokio::select! {
+            () = ended => {}
+            () = one => {}
+            () = other => {}
+        }
+        simulation.watchers.borrow_mut().seen.retain(|(on, _), _| *on != server);
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Starts from the server's current state, even if it knows no leader yet.
+async fn follow(simulation: &Simulation, server: usize, replica: &Replica, topic: Topic) {
+    let mut state = replica.state();
+    loop {
+        simulation.expect(simulation.watchers.borrow_mut().record_answer(server, &topic, &state));
+        let seen = state.index_of(&topic);
+        let until = Instant::now() + WAIT;
+        state = replica.changed(&topic, seen, until).await;
+        let index = state.index_of(&topic);
+        simulation.note(&format!("{topic:?} is at {index} on {server}"));
+        // A server that is behind says so instead of letting its client wait.
+        if index <= seen && Instant::now() < until && state.index() >= seen {
+            // One that is stopping lets nobody wait: whoever follows it ends with it.
+            tokio::time::sleep(STOPPING).await;
+            simulation.expect(Err(format!("BROKEN: the watcher of {topic:?} on {server} was woken for nothing")));
+        }
+    }
+}
+
+/// Invariant: watchers are woken immediately. Checks all of them continuously.
+pub(crate) async fn check_wake_ups(simulation: Rc<Simulation>) {
+    let mut late = BTreeSet::new();
+    loop {
+        tokio::time::sleep(LOOK_PAUSE).await;
+        let seen = simulation.watchers.borrow().seen.clone();
+        let asleep = |server: usize, topic: &Topic, seen: Index| {
+            simulation.server(server).is_some_and(|replica| replica.state().index_of(topic) > seen)
+        };
+        let now = seen.into_iter().filter(|((server, topic), seen)| asleep(*server, topic, *seen)).collect();
+        if let Some(((server, topic), seen)) = late.intersection(&now).next() {
+            // One that is stopping lets nobody wait: whoever follows it ends with it.
+            tokio::time::sleep(STOPPING).await;
+            simulation.expect(Err(format!("BROKEN: the watcher of {topic:?} on {server} sleeps on at {seen}")));
+        }
+        late = now;
+    }
+}
+
+/// Invariant: a watcher on a participating server is notified of the last change.
+pub(crate) async fn check_told(simulation: &Simulation, servers: &[usize], deadline: Instant) {
+    for (server, topic) in servers.iter().flat_map(|server| topics().map(|topic| (*server, topic))) {
+        let newest = || simulation.server(server).unwrap().state().index_of(&topic);
+        let seen = || simulation.watchers.borrow().seen.get(&(server, topic.clone())).copied();
+        while seen() != Some(newest()) {
+            let seen = seen();
+            let newest = newest();
+            assert!(
+                Instant::now() < deadline,
+                "BROKEN: the watcher of {topic:?} on {server} has seen {seen:?}, not {newest}"
+            );
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}

@@ -1,0 +1,20 @@
+//! End-to-end forwarding tests over a fake transport with paused time.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod authorizer;
+mod cached;
+mod gateway;
+mod hold;
+mod leader_loss;
+mod mirror;
+mod prepared_queries;
+mod restriction;
+mod routing;
+mod sim;
+mod slices;
+mod sockets;
+mod tokens;
+mod topology;
+mod uplink;
+mod world;

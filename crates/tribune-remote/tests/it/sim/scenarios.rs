@@ -1,0 +1,330 @@
+//! Scripted runs: long partitions, rebuilt and duplicate datacenters, removal, slow links, and hub-and-spoke.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tribune_core::Timestamp;
+use tribune_core::federation::{FederationChange, LinkState};
+
+use crate::sim::chaos::{cut_all, isolate, mend_all};
+use crate::sim::client::{NO_PATH, UNREACHABLE};
+use crate::sim::gateway::Alive;
+use crate::sim::mirror_reader::{MirrorRead, MirrorReader};
+use crate::sim::world::{RECOVERY_MAX, World, simulate};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3600);
+/// The number of spokes around the hub, which is the first datacenter.
+const SPOKES: usize = 30;
+
+/// Runs a scenario. `TRIBUNE_SIM_SEED` selects another seed and prints the trace.
+pub(crate) fn check(build: impl FnOnce(&mut World), script: impl AsyncFnOnce(&Arc<World>)) {
+    let seed = crate::sim::number("TRIBUNE_SIM_SEED");
+    let outcome = simulate(seed.unwrap_or(1), seed.is_some(), build, script);
+    println!("{}", outcome.summary);
+    assert_eq!(outcome.broken, None);
+}
+
+/// Adds datacenters with these numbers of gateways.
+pub(crate) fn add_all(world: &mut World, gateways: &[u8]) {
+    for (name, gateways) in gateways.iter().enumerate() {
+        world.add(name, *gateways);
+    }
+}
+
+/// Adds a hub with three gateways, and spokes with one.
+pub(crate) fn add_star(world: &mut World, spokes: usize, sets_via: bool) {
+    let hub = world.add(0, 3)[0].site.name.clone();
+    for name in 1..=spokes {
+        world.add(name, 1)[0].via.extend(sets_via.then(|| hub.clone()));
+    }
+}
+
+fn admit(world: &World, at: usize, site: usize) {
+    // The period of an admission is measured by the real clock, which the simulation does not advance.
+    let until = Timestamp::from(std::time::SystemTime::now() + HOUR);
+    world.sites[at].record(FederationChange::Admit { datacenter: world.sites[site].name.clone(), until });
+}
+
+/// Returns whether all gateways of the clusters `at` report this state for the name of `site`.
+fn all_report(world: &World, at: &[usize], site: usize, state: &LinkState) -> bool {
+    world.gateways(at).iter().all(|gateway| gateway.states().get(&world.sites[site].name) == Some(state))
+}
+
+/// Checks that a datacenter is known but unreachable, and how the mirror answers for it.
+async fn expect_unreachable(world: &World, gateway: &Alive, target: usize, cached: MirrorRead) {
+    assert_eq!(world.ask(gateway, target).await, (500, UNREACHABLE.to_owned()));
+    assert_eq!(MirrorReader { world, gateway }.read(target).await, cached);
+}
+
+#[test]
+fn a_long_partition_with_restarts_forgets_no_datacenter() {
+    // A week takes minutes of real time.
+    let length = if crate::sim::number("TRIBUNE_SIM_SEEDS").is_some() { 7 * 24 * HOUR } else { HOUR };
+    let build = |world: &mut World| {
+        add_all(world, &[1, 1]);
+        (world.plans[0].max_stale, world.plans[1].max_stale) = (length / 4, 2 * length);
+    };
+    check(build, async |world| {
+        world.federate(&[0, 1]).await;
+        world.recover(&[0, 1]).await;
+        sleep(10 * SECOND).await;
+        isolate(world, 1);
+        for step in 1..=14 {
+            sleep(length / 14).await;
+            world.sites.iter().for_each(|site| site.change());
+            if let Some(site) = [(1, 0), (2, 1), (9, 1)].iter().find(|it| it.0 == step).map(|it| it.1) {
+                world.kill_site(site);
+                world.start_sites(&[site]);
+            }
+            let [hub, edge] = [0, 1].map(|site| world.gateways(&[site]).remove(0));
+            expect_unreachable(world, &edge, 0, MirrorRead::Marked).await;
+            expect_unreachable(world, &hub, 1, if step < 5 { MirrorRead::Marked } else { MirrorRead::Unavailable })
+                .await;
+        }
+        mend_all(world);
+        // The links recover without any request.
+        world.within(RECOVERY_MAX, "links", async || world.all_reach_all(&[0, 1])).await;
+        world.recover(&[0, 1]).await;
+    });
+}
+
+#[test]
+fn a_datacenter_that_restarts_during_a_partition_learns_what_it_missed() {
+    let build = |world: &mut World| add_all(world, &[2, 3, 1, 1]);
+    check(build, async |world| {
+        world.federate(&[0, 1, 2]).await;
+        isolate(world, 1);
+        world.start_sites(&[3]);
+        world.kill_site(1);
+        sleep(MINUTE).await;
+        world.sites[1].set_leaderless(true);
+        world.start_sites(&[1]);
+        for gateway in world.gateways(&[1]) {
+            expect_unreachable(world, &gateway, 2, MirrorRead::Unavailable).await;
+        }
+        sleep(5 * MINUTE).await;
+        mend_all(world);
+        world.within(RECOVERY_MAX, "links without a quorum", async || world.all_reach_all(&[0, 1, 2, 3])).await;
+        world.sites[1].set_leaderless(false);
+        world.recover(&[0, 1, 2, 3]).await;
+    });
+}
+
+#[test]
+fn a_rebuilt_datacenter_is_rejected_until_it_is_admitted() {
+    let build = |world: &mut World| {
+        add_all(world, &[2, 1, 1]);
+        let address = world.addresses(2)[0];
+        world.add(2, 1)[0].address = address;
+    };
+    check(build, async |world| {
+        world.federate(&[0, 1, 2]).await;
+        // The new cluster's indexes are lower than the cached ones.
+        (0..20).for_each(|_| world.sites[2].change());
+        world.recover(&[0, 1, 2]).await;
+        world.kill_site(2);
+        world.start_sites(&[3]);
+        for _ in 0..120 {
+            for gateway in &world.gateways(&[0, 1]) {
+                assert!(!world.is_answered(gateway, 2).await);
+                assert_ne!(MirrorReader { world, gateway }.read(2).await, MirrorRead::Unavailable);
+            }
+            sleep(SECOND / 2).await;
+        }
+        assert!(all_report(world, &[0, 1], 2, &LinkState::Rejected));
+        assert!(world.gateways(&[0, 1, 3]).iter().all(|gateway| gateway.links.status().conflicts.len() == 1));
+        admit(world, 1, 3);
+        world.within(RECOVERY_MAX, "admission", async || world.all_reach_all(&[0, 1, 3])).await;
+        sleep(2 * SECOND).await;
+        world.recover(&[0, 1, 3]).await;
+        assert!(world.gateways(&[0, 1, 3]).iter().all(|gateway| gateway.links.status().conflicts.is_empty()));
+    });
+}
+
+#[test]
+fn the_first_cluster_keeps_a_duplicate_name() {
+    let build = |world: &mut World| {
+        add_all(world, &[2, 1, 1]);
+        world.add(2, 2);
+    };
+    check(build, async |world| {
+        world.federate(&[0, 1, 2]).await;
+        world.start_sites(&[3]);
+        sleep(MINUTE).await;
+        world.recover(&[0, 1, 2]).await;
+        for gateway in world.gateways(&[0, 3]) {
+            let conflicts = gateway.links.status().conflicts;
+            let clusters: Vec<_> = conflicts.into_iter().map(|it| (it.owner, it.claimant)).collect();
+            assert_eq!(clusters, [(world.sites[2].cluster(), world.sites[3].cluster())]);
+        }
+        // The name is not free while its owner is down, even after a restart.
+        world.kill_site(2);
+        world.kill_site(0);
+        world.start_sites(&[0]);
+        sleep(2 * MINUTE).await;
+        assert!(!world.is_answered(&world.gateways(&[3])[0], 0).await);
+        expect_unreachable(world, &world.gateways(&[1])[0], 2, MirrorRead::Marked).await;
+        world.start_sites(&[2]);
+        world.recover(&[0, 1, 2]).await;
+        // An admission replaces the owner although it is running, and the old owner does not get the name back.
+        admit(world, 0, 3);
+        sleep(RECOVERY_MAX).await;
+        world.recover(&[0, 1, 3]).await;
+        assert!(!world.is_answered(&world.gateways(&[2])[0], 1).await);
+        assert!(all_report(world, &[2], 0, &LinkState::Rejected));
+    });
+}
+
+#[test]
+fn a_removed_datacenter_is_banned_until_it_is_admitted() {
+    let build = |world: &mut World| add_all(world, &[2, 1, 1, 1]);
+    check(build, async |world| {
+        world.federate(&[0, 1, 2, 3]).await;
+        world.recover(&[0, 1, 2, 3]).await;
+        // One datacenter misses the removal, and must not bring the removed one back.
+        isolate(world, 2);
+        world.sites[0].record(FederationChange::Remove(world.sites[3].name.clone()));
+        world.within(2 * SECOND, "removal", async || all_report(world, &[0, 1], 3, &LinkState::Rejected)).await;
+        sleep(MINUTE).await;
+        mend_all(world);
+        for restarted in [3, 0] {
+            sleep(MINUTE).await;
+            assert!(all_report(world, &[0, 1, 2], 3, &LinkState::Rejected));
+            for gateway in world.gateways(&[0, 1, 2]) {
+                assert!(world.ask(&gateway, 3).await.1.contains(NO_PATH));
+                assert!(!world.is_answered(&world.gateways(&[3])[0], gateway.site.number).await);
+            }
+            world.kill_site(restarted);
+            world.start_sites(&[restarted]);
+        }
+        admit(world, 1, 3);
+        world.within(RECOVERY_MAX, "admission", async || world.all_reach_all(&[0, 1, 2, 3])).await;
+        world.recover(&[0, 1, 2, 3]).await;
+    });
+}
+
+#[test]
+fn a_stall_or_a_longer_round_trip_fails_no_request() {
+    let build = |world: &mut World| add_all(world, &[1, 1, 2]);
+    check(build, async |world| {
+        world.federate(&[0, 1, 2]).await;
+        let request = async |gateway: &Alive, delay: u32| {
+            sleep(delay * SECOND / 4).await;
+            assert!(world.is_answered(gateway, 0).await, "request {delay}");
+            assert_ne!(MirrorReader { world, gateway }.read(0).await, MirrorRead::Unavailable, "read {delay}");
+            assert_eq!(gateway.states()[&world.sites[0].name], LinkState::Direct);
+        };
+        let faults = async {
+            for _ in 0..3 {
+                isolate(world, 0);
+                sleep(2 * SECOND).await;
+                mend_all(world);
+                sleep(4 * SECOND).await;
+            }
+            world.network.set_latency(Some(Duration::from_millis(300)));
+        };
+        let gateways = world.gateways(&[1, 2]);
+        let requests = gateways.iter().flat_map(|gateway| (0..160).map(|delay| request(gateway, delay)));
+        tokio::join!(faults, join_all(requests));
+    });
+}
+
+#[test]
+fn the_direct_link_and_the_relay_are_found_silent_together() {
+    let build = |world: &mut World| add_all(world, &[1, 1, 1]);
+    check(build, async |world| {
+        world.federate(&[0, 1, 2]).await;
+        world.recover(&[0, 1, 2]).await;
+        let gateway = &world.gateways(&[1])[0];
+        let name = &world.sites[0].name;
+        isolate(world, 0);
+        let isolated = Instant::now();
+        assert_eq!(world.ask(gateway, 0).await, (500, UNREACHABLE.to_owned()));
+        assert!(isolated.elapsed() < 5 * SECOND, "{:?}", isolated.elapsed());
+        sleep_until(isolated + 12 * SECOND).await;
+        let lost_for = gateway.links.lost_for(name).unwrap();
+        assert!((10 * SECOND..=12 * SECOND).contains(&lost_for), "{lost_for:?}");
+    });
+}
+
+#[test]
+fn a_response_that_a_partition_delayed_does_not_confirm_the_cache() {
+    let build = |world: &mut World| add_all(world, &[1, 1]);
+    check(build, async |world| {
+        world.federate(&[0, 1]).await;
+        world.recover(&[0, 1]).await;
+        let gateway = &world.gateways(&[1])[0];
+        let source = &world.sites[0];
+        sleep(MINUTE).await;
+        let age = || gateway.mirror.cache_age(&source.name).unwrap();
+        assert!(age() < 8 * SECOND, "heartbeats confirm an idle cache: {:?}", age());
+        world.within(MINUTE, "a heartbeat", async || age() < 2 * SECOND).await;
+        // The response with the first change arrives three seconds late, and the next call does not get through.
+        let sources = world.addresses(0);
+        let readers = world.addresses(1);
+        cut_all(world, &sources, &readers, true);
+        source.change();
+        sleep(SECOND / 10).await;
+        source.change();
+        sleep(3 * SECOND).await;
+        mend_all(world);
+        cut_all(world, &readers, &sources, true);
+        sleep(SECOND).await;
+        assert!(age() >= 4 * SECOND, "{:?}", age());
+    });
+}
+
+#[test]
+fn an_edge_that_calls_during_the_first_failed_probe_is_asked_for_a_tunnel() {
+    let build = |world: &mut World| add_all(world, &[1, 1]);
+    check(build, async |world| {
+        world.federate(&[0, 1]).await;
+        sleep(MINUTE).await;
+        world.network.close_inbound(world.addresses(1)[0]);
+        world.kill_site(1);
+        world.start_sites(&[1]);
+        let edge = &world.gateways(&[1])[0];
+        world.within(4 * SECOND, "tunnel", async || !edge.links.tunnel_targets().is_empty()).await;
+    });
+}
+
+#[test]
+fn spokes_with_via_are_stable() {
+    check_star(true);
+}
+
+#[test]
+fn spokes_without_via_are_stable() {
+    check_star(false);
+}
+
+fn check_star(sets_via: bool) {
+    let build = |world: &mut World| add_star(world, SPOKES, sets_via);
+    check(build, async |world| {
+        let all: Vec<usize> = (0..=SPOKES).collect();
+        let spokes: Vec<_> = (1..=SPOKES).flat_map(|spoke| world.addresses(spoke)).collect();
+        cut_all(world, &spokes, &spokes, false);
+        world.federate(&all).await;
+        let gateways = world.gateways(&all);
+        let begun = Instant::now();
+        let stay_stable = async |gateway: &Arc<Alive>| {
+            let mut changes = gateway.links.changes();
+            let states = gateway.states();
+            while changes.changed().await.is_ok() {
+                assert_eq!(gateway.states(), states, "{} after {:?}", gateway.site.label, begun.elapsed());
+            }
+        };
+        let _ = timeout(10 * MINUTE, join_all(gateways.iter().map(&stay_stable))).await;
+        assert!(all_report(world, &all[2..], 1, &LinkState::Relayed(world.sites[0].name.clone())));
+        world.recover(&[0, 1, SPOKES]).await;
+        // The hub's view of a spoke is authoritative.
+        world.kill_site(1);
+        world.within(5 * SECOND, "failure", async || all_report(world, &all[2..], 1, &LinkState::Unreachable)).await;
+        world.start_sites(&[1]);
+        world.within(5 * SECOND, "return", async || world.all_reach_all(&all)).await;
+    });
+}

@@ -1,0 +1,12 @@
+//! Migration from Consul, with real processes of both products. They are too slow for the gate, which runs only one;
+//! `.ci/consul` runs all.
+//!
+//! Times are printed but never asserted.
+
+mod archives;
+mod data_dir;
+mod datacenters;
+mod faults;
+mod lab;
+mod live;
+mod workload;

@@ -1,0 +1,135 @@
+//! Faults during a pause. Requests resume, no acknowledged write is lost, and all agents use the same registry.
+
+use std::io::Write as _;
+use std::net::{TcpListener, TcpStream};
+
+use serde_json::json;
+use tribune_integration::{TestCluster, eventually};
+
+use crate::consul::lab::{Api, LIMIT, ROOT, Site, route};
+use crate::consul::workload::Workload;
+
+/// Runs a takeover command, and calls `fault` during its pause. A request to join a peer that never responds keeps the
+/// client agent from confirming the pause until `fault` closes the peer's connection, or for two seconds.
+fn with_fault_in_pause(tribune: &TestCluster, command: &str, fault: impl FnOnce(TcpStream)) -> Result<String, String> {
+    let client = tribune.clients().start;
+    let peer = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut caller = TcpStream::connect(tribune.http(client)).unwrap();
+    let address = peer.local_addr().unwrap();
+    write!(caller, "PUT /v1/agent/join/{address}?token={ROOT} HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+    let (write, _) = peer.accept().unwrap();
+    drop(peer);
+    std::thread::scope(|scope| {
+        let run = scope.spawn(|| Api(tribune.http(client), ROOT).cli(&["takeover", command]));
+        eventually("all agents hold requests", LIMIT, || Ok((0..=client).all(|host| route(tribune, host).1))).unwrap();
+        fault(write);
+        run.join().unwrap()
+    })
+}
+
+/// Returns the server that has most recently logged that it leads.
+fn leader(tribune: &TestCluster) -> usize {
+    let leads = |server: &usize| {
+        let log = tribune.node(*server).log();
+        log.rfind("cluster leadership acquired") > log.rfind("this server is not the leader")
+    };
+    tribune.servers().find(leads).unwrap()
+}
+
+fn wait_until_all_use(tribune: &TestCluster, registry: &str) {
+    for host in 0..tribune.clients().end {
+        Api(tribune.http(host), "")
+            .wait_for("/v1/tribune/takeover", |it| *it == json!({"Registry": registry, "Paused": false}));
+    }
+}
+
+/// Repeats a command until it succeeds, which takes a moment after a fault.
+fn when_ready(root: Api, command: &str) {
+    eventually("the takeover succeeds", LIMIT, || Ok(root.cli(&["takeover", command]).is_ok())).unwrap();
+}
+
+#[test]
+#[ignore = "needs Consul; run .ci/consul"]
+fn the_registry_in_charge_stays_when_tribune_fails_in_the_pause() {
+    let site = Site::start(3);
+    let client = site.client();
+    let mut tribune = site.start_proxies(&json!({}));
+    let root = Api(tribune.http(client), ROOT);
+    let workload = Workload::prepare(tribune.http(client));
+    let failures = workload.run_during(tribune.http(client), tribune.node(client).dns(), || {
+        for (command, in_charge) in [("run", "Consul"), ("undo", "Tribune")] {
+            let still = format!("{in_charge} is still in charge");
+            let mut kept = None;
+            let text = with_fault_in_pause(&tribune, command, |write| kept = Some(write)).unwrap_err();
+            assert!(text.contains("a write had no response after 2 s") && text.contains(&still), "{text}");
+            drop(kept);
+
+            let killed = leader(&tribune);
+            let kill = |_write| tribune.node(killed).signal(nix::sys::signal::SIGKILL).unwrap();
+            assert!(with_fault_in_pause(&tribune, command, kill).unwrap_err().contains(&still));
+            workload.wait_for_progress();
+            tribune.kill(killed).unwrap();
+            tribune.restart(killed).unwrap();
+            wait_until_all_use(&tribune, in_charge);
+            when_ready(root, command);
+            workload.wait_for_progress();
+        }
+    });
+    assert_eq!(failures, [""; 0]);
+    wait_until_all_use(&tribune, "Consul");
+}
+
+#[test]
+#[ignore = "needs Consul; run .ci/consul"]
+fn consul_stays_when_an_agent_or_consul_does_not_respond() {
+    let site = Site::start(3);
+    let client = site.client();
+    let tribune = site.start_proxies(&json!({}));
+    let root = Api(tribune.http(client), ROOT);
+    let workload = Workload::prepare(tribune.http(client));
+    let failures = workload.run_during(tribune.http(client), tribune.node(client).dns(), || {
+        let stopped = (leader(&tribune) + 1) % 3;
+        tribune.pause(stopped).unwrap();
+        let text = root.cli(&["takeover", "run"]).unwrap_err();
+        assert!(text.contains(&tribune.name(stopped)) && text.contains("Consul is still in charge"), "{text}");
+        tribune.resume(stopped).unwrap();
+        when_ready(root, "check");
+
+        let bypass = |_write| drop(site.consul_api(0).put("/v1/session/create", &json!({})));
+        with_fault_in_pause(&tribune, "run", bypass).unwrap();
+        assert_eq!(root.get("/v1/session/list").as_array().unwrap().len(), 3, "a write before the snapshot is copied");
+        root.cli(&["takeover", "undo"]).unwrap();
+    });
+    assert_eq!(failures, [""; 0]);
+    // Without load, so that no write is still in flight when Consul stops.
+    let stop_consul = |_write| site.consul.servers().for_each(|server| site.consul.pause(server).unwrap());
+    let text = with_fault_in_pause(&tribune, "run", stop_consul).unwrap_err();
+    site.consul.servers().for_each(|server| site.consul.resume(server).unwrap());
+    assert!(text.contains("exceeded 10 s") && text.contains("Consul is still in charge"), "{text}");
+    wait_until_all_use(&tribune, "Consul");
+    // Requests may fail until Consul has recovered, but the counter and the lock must be intact.
+    workload.run_during(tribune.http(client), tribune.node(client).dns(), || {});
+}
+
+#[test]
+#[ignore = "needs Consul; run .ci/consul"]
+fn an_agent_that_cannot_learn_the_outcome_holds_requests_even_after_a_restart() {
+    let site = Site::start(3);
+    let client = site.client();
+    let mut tribune = site.start_proxies(&json!({}));
+    let root = Api(tribune.http(client), ROOT);
+    let lose_quorum = |_write| {
+        tribune.servers().for_each(|server| tribune.pause(server).unwrap());
+        assert_eq!(root.try_send("PUT", "/v1/kv/held", "").unwrap().status, 503);
+        tribune.node(client).signal(nix::sys::signal::SIGKILL).unwrap();
+    };
+    let text = with_fault_in_pause(&tribune, "run", lose_quorum).unwrap_err();
+    assert!(text.contains("the outcome is unknown"), "{text}");
+    tribune.kill(client).unwrap();
+    tribune.node_mut(client).relaunch().unwrap();
+    root.wait_for("/v1/tribune/takeover", |route| route["Paused"] == true);
+    assert_eq!(root.try_send("PUT", "/v1/kv/held", "").unwrap().status, 503);
+    tribune.servers().for_each(|server| tribune.resume(server).unwrap());
+    wait_until_all_use(&tribune, "Consul");
+    assert_eq!(root.try_send("GET", "/v1/kv/held", "").unwrap().status, 404);
+}

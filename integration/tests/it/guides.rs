@@ -1,0 +1,83 @@
+//! Runs the shell blocks of the guides in `docs/` on simulated hosts, in the order in which a reader follows them.
+//!
+//! [`page`] describes the comments that annotate the blocks, and `lab.sh` builds the hosts. The tests need root,
+//! overlayfs, and the Debian packages binutils, consul, curl, dns-root-data, dnsmasq, dnsutils, iproute2, jq,
+//! openssl, python3 and unbound.
+
+mod lab;
+mod page;
+
+use lab::Lab;
+
+const BINARY: &str = env!("CARGO_BIN_EXE_tribune");
+
+const DC1: &str = "admin=10.0.0.10 server1=10.0.1.11 server2=10.0.1.12 server3=10.0.1.13 web1=10.0.1.21";
+const DC2: &str = "server4=10.0.2.11 server5=10.0.2.12 server6=10.0.2.13";
+
+const README: &[&str] = &["../README.md"];
+const TUTORIAL: &[&str] = &["getting-started/tutorial.md"];
+const PRODUCTION: &[&str] = &[
+    "operations/deployment.md",
+    "operations/federation.md",
+    "operations/acls.md",
+    "operations/dns-forwarding.md",
+    "operations/tls.md",
+    "operations/backup.md",
+];
+const UPGRADE: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/upgrades.md"];
+const MIGRATION: &[&str] = &["consul/migration.md"];
+const OFFLINE_MIGRATION: &[&str] = &["consul/offline-migration.md"];
+
+/// Runs `pages` in order on new `hosts`, on which the binary `installed` is `/usr/bin/tribune`.
+fn follow(name: &str, hosts: &str, installed: &str, pages: &[&str]) {
+    let lab = Lab::start(name, hosts, installed);
+    for page in pages {
+        for step in page::read(page) {
+            lab.run(page, &step);
+        }
+    }
+}
+
+#[test]
+fn every_shell_block_is_run_or_says_why_not() {
+    for page in [README, TUTORIAL, PRODUCTION, UPGRADE, MIGRATION, OFFLINE_MIGRATION].concat() {
+        assert!(!page::read(page).is_empty(), "{page} has no steps");
+    }
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn the_tour_in_the_readme_works() {
+    follow("readme", "laptop=192.168.1.2", BINARY, README);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn the_tutorial_works_without_root() {
+    follow("tutorial", "laptop=192.168.1.2", BINARY, TUTORIAL);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn two_datacenters_are_deployed_secured_and_restored() {
+    follow("production", &format!("{DC1} {DC2}"), BINARY, PRODUCTION);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn two_datacenters_are_upgraded_one_agent_at_a_time() {
+    let older = std::env::var("TRIBUNE_TEST_OLDER").unwrap_or_else(|_| BINARY.to_owned());
+    follow("upgrade", &format!("{DC1} {DC2}"), &older, UPGRADE);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn a_consul_datacenter_is_migrated_and_rolled_back() {
+    follow("migration", DC1, BINARY, MIGRATION);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn a_consul_datacenter_is_migrated_with_downtime_and_rolled_back() {
+    follow("offline-migration", DC1, BINARY, OFFLINE_MIGRATION);
+}

@@ -1,0 +1,18 @@
+//! Acceptance tests for federation with real processes. They are too slow for the gate; `.ci/federation` runs them.
+//!
+//! Each test walks through related requirements in named steps. Times are printed next to their goals but never
+//! asserted, because the tests run with a debug build on a busy machine.
+
+mod acl;
+mod agent;
+mod cache;
+mod exports;
+mod failover;
+mod identity;
+mod lab;
+mod links;
+mod matrix;
+mod membership;
+mod responses;
+mod step;
+mod topology;

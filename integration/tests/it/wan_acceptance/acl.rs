@@ -1,0 +1,85 @@
+//! ACL data survives a primary that is lost, replaced or not configured.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tribune_integration::Member;
+
+use crate::wan_acceptance::agent::{READ_ALL, contains};
+use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
+use crate::wan_acceptance::step::{figure, hold, step, wait};
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_promoted_secondary_replaces_the_primary_everywhere() {
+    let mut lab = Lab::start([single("dc1"), Member::new("dc2", 3, 1), single("dc3")], &acls(Some("dc1")));
+    let [dc1, dc2, dc3] = lab.servers();
+    let agents = lab.agents(1);
+
+    // The delay lets a read overtake replication, unless the write waits for it.
+    step("add latency", || lab.delay(Duration::from_millis(80)));
+    for (round, agent) in agents.iter().cycle().take(10).enumerate() {
+        let policy = format!("policy-{round}");
+        let token = step("write through the secondary", || agent.create_token(&policy, READ_ALL));
+        step("the new token is valid at once", || agent.accepts(&token));
+        let created = json!({"Name": format!("{policy}-b"), "Rules": ""});
+        step("write a policy", || agent.ok("PUT", "/v1/acl/policy", &created));
+        step("it is found at once", || agent.get(&format!("/v1/acl/policy/name/{policy}-b")));
+    }
+    figure("ACL writes read back at once in a secondary", "10 of 10", "10 of 10");
+    step("remove the latency", || lab.delay(Duration::ZERO));
+
+    let kept = step("create a token", || dc1.create_token("kept", READ_ALL));
+    let revoked = step("create another", || dc1.create_token("revoked", READ_ALL));
+    wait("both are replicated", || dc2.accepts(&revoked).and_then(|()| dc3.accepts(&revoked)));
+    lab.kill(0);
+    step("promote dc2", || dc2.run("federation primary dc2"));
+    wait("dc3 follows", || dc3.shows("dc3", "Primary", "dc2"));
+    step("bootstrap is rejected", || dc2.fails("PUT", "/v1/acl/bootstrap", 403, ""));
+    wait("dc2 revokes a token", || dc2.ok("DELETE", &revoked.path, &Value::Null).map(drop));
+    wait("dc3 replicates from dc2", || dc3.rejects(&revoked));
+    let added = step("dc3 forwards writes to dc2", || dc3.create_token("added", READ_ALL));
+
+    lab.restart(0, &defaults());
+    wait("the former primary follows", || dc1.shows("dc1", "Primary", "dc2"));
+    wait("it drops the revoked token", || dc1.rejects(&revoked));
+    wait("it has the other tokens", || dc1.accepts(&added).and_then(|()| dc1.accepts(&kept)));
+    wait("it warns that its setting is overridden", || contains(&lab.dc(0).node(0).log(), &["primary_datacenter"]));
+
+    step("isolate dc3", || lab.isolate(2));
+    lab.restart(2, &defaults());
+    wait("the promotion is in its log", || dc3.shows("dc3", "Primary", "dc2").and_then(|()| dc3.accepts(&kept)));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn neither_a_first_join_nor_an_empty_primary_erases_tokens() {
+    let mut lab = Lab::launch([single("dc1"), single("dc2")], &acls(None));
+    let [dc1, dc2] = lab.servers();
+    for (number, agent) in [&dc1, &dc2].into_iter().enumerate() {
+        wait("status reports the missing setting", || agent.reports(&["primary_datacenter"]));
+        wait("so does the log", || contains(&lab.dc(number).node(0).log(), &["primary_datacenter"]));
+    }
+    let global = step("create a token in dc1", || dc1.create_token("global", READ_ALL));
+    let own = step("create a token in dc2", || dc2.create_token("own", READ_ALL));
+
+    for number in 0..2 {
+        lab.restart(number, &json!({"primary_datacenter": "dc1"}));
+    }
+    wait("dc2 asks for an admission", || dc2.reports(&["federation admit dc1"]));
+    hold("it keeps its own token until then", 5, || dc2.accepts(&own));
+    step("admit the primary", || dc2.run("federation admit dc1"));
+    wait("dc2 replicates", || dc2.accepts(&global));
+
+    // The admission above would let the new cluster take the name at once, which is the harder case for the replica.
+    step("rebuild the primary with an empty disk", || lab.dc_mut(0).rebuild());
+    hold("the replica stays in effect", 8, || dc2.accepts(&global));
+    step("admit the new cluster", || dc2.run("federation admit dc1"));
+    wait("it joins", || dc2.shows("dc1", "State", "direct"));
+    let fresh = step("create a token there", || dc1.create_token("fresh", READ_ALL));
+    wait("status explains both remedies", || dc2.reports(&["federation primary dc2", "-replace-acls"]));
+    hold("the replica accepts nothing from it", 8, || dc2.accepts(&global).and_then(|()| dc2.rejects(&fresh)));
+
+    step("replace the replica", || dc2.run("federation admit -replace-acls dc1"));
+    wait("dc2 replicates the new primary", || dc2.accepts(&fresh).and_then(|()| dc2.rejects(&global)));
+}

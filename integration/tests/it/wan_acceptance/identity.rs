@@ -1,0 +1,103 @@
+//! A datacenter name belongs to one cluster.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+use tribune_integration::{Member, Request};
+
+use crate::wan_acceptance::agent::{Agent, contains};
+use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
+use crate::wan_acceptance::step::{hold, step, wait};
+
+const WEB: &str = "/v1/health/service/web?dc=twin";
+
+/// Returns the cluster ID of a server of `twin`.
+fn own_id(agent: &Agent) -> Result<String> {
+    let row = agent.row("twin")?;
+    Ok(row["ClusterID"].as_str().filter(|id| !id.is_empty()).with_context(|| format!("no ID in {row}"))?.to_owned())
+}
+
+fn restore(agent: &Agent, snapshot: Vec<u8>) -> Result<()> {
+    let response = Request::new("PUT", "/v1/snapshot").body(snapshot).send(agent.http)?;
+    ensure!(response.status == 200, "{}", response.text());
+    Ok(())
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
+    let second = Member { label: "second".to_owned(), ..single("twin") }.joining(&[]);
+    let mut lab = Lab::launch([single("hub"), single("twin"), second], &defaults());
+    let [hub, owner, claimant] = lab.servers();
+    step("register in both", || owner.register("web", "10.1.0.1").and_then(|()| claimant.register("web", "10.2.0.1")));
+    wait("the first cluster joins", || hub.finds(WEB, &["10.1.0.1"]).map(drop));
+    let (owner_id, claimant_id) = step("read the IDs", || Ok((own_id(&owner)?, own_id(&claimant)?)));
+
+    let join = json!({"retry_join_wan": [lab.join_address(0)]});
+    lab.restart(2, &join);
+    let both = [owner_id.as_str(), claimant_id.as_str(), lab.join_address(1), lab.join_address(2)];
+    for (number, agent) in [(0, &hub), (2, &claimant)] {
+        wait("status shows both IDs and addresses", || agent.reports(&both));
+        wait("the log shows them", || contains(&lab.dc(number).node(0).log(), &both));
+    }
+    hold("only the owner serves the name", 5, || {
+        ensure!(claimant.reaches("hub").is_err(), "the hub serves the rejected cluster");
+        hub.finds(WEB, &["10.1.0.1"]).map(drop)
+    });
+    lab.kill(2);
+
+    let snapshot = step("save a snapshot", || owner.get("/v1/snapshot")).body;
+    step("rebuild the owner", || lab.dc_mut(1).rebuild());
+    let rebuilt_id = step("read its new ID", || own_id(&owner));
+    wait("the rebuilt cluster is rejected", || hub.reports(&[&owner_id, &rebuilt_id]));
+    hold("its empty catalog is never served", 3, || hub.fails("GET", WEB, 500, ""));
+    step("restore the snapshot", || restore(&owner, snapshot));
+    wait("it is accepted without an admission", || hub.finds(WEB, &["10.1.0.1"]).and_then(|_| owner.reaches("hub")));
+    step("it has its old identity", || owner.shows("twin", "ClusterID", &owner_id));
+
+    step("rebuild it again", || lab.dc_mut(1).rebuild());
+    let rebuilt_id = step("read its new ID", || own_id(&owner));
+    step("register another instance", || owner.register("web", "10.3.0.1"));
+    wait("status names the remedy", || hub.reports(&[&rebuilt_id, "tribune federation admit twin"]));
+    step("admit it", || hub.run("federation admit twin"));
+    wait("it serves the name", || hub.resolves("web.service.twin", &["10.3.0.1"]).and_then(|()| owner.reaches("hub")));
+    step("it owns the name", || hub.shows("twin", "ClusterID", &rebuilt_id));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn three_servers_rebuilt_with_their_node_ids_are_another_cluster() {
+    let mut lab = Lab::start([single("hub"), Member::new("twin", 3, 0)], &defaults());
+    let [hub, twin] = lab.servers();
+    let old_id = step("read the ID", || own_id(&twin));
+    for server in lab.dc(1).servers() {
+        let node = lab.dc_mut(1).node_mut(server);
+        step("pin the node ID", || {
+            let id = node.get("/v1/agent/self")?.json()?["Config"]["NodeID"].clone();
+            node.configure(&json!({"node_id": id}))
+        });
+    }
+    step("rebuild the datacenter", || lab.dc_mut(1).rebuild());
+    let new_id = step("read the new ID", || own_id(&twin));
+    assert_ne!(old_id, new_id);
+    wait("the hub rejects it", || hub.reports(&[&old_id, &new_id]));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_datacenter_is_renamed_through_its_snapshot() {
+    let mut lab = Lab::start([single("hub"), single("old"), Member::new("new", 3, 1)], &acls(Some("hub")));
+    let [hub, old, new] = lab.servers();
+    step("write data", || old.register("web", "10.1.0.1").and_then(|()| old.ok("PUT", "/v1/kv/a", &json!(1))));
+    let snapshot = step("save a snapshot", || old.get("/v1/snapshot")).body;
+    lab.kill(1);
+    step("restore it under the new name", || restore(&new, snapshot));
+    step("remove the old name", || hub.run("federation remove old"));
+    for agent in lab.agents(2).iter().chain([&hub]) {
+        wait("only the new name is listed", || agent.lists(&["hub", "new"]));
+        wait("it has the services", || agent.resolves("web.service.new", &["10.1.0.1"]));
+        wait("and the keys", || agent.get("/v1/kv/a?dc=new").map(drop));
+        wait("the old name is gone", || agent.denies_name("web.service.old"));
+    }
+    let token = step("create a token", || hub.create_token("late", ""));
+    wait("ACL replication continues", || new.accepts(&token));
+}

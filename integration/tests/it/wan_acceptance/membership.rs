@@ -1,0 +1,110 @@
+//! A datacenter is known until it leaves or an operator removes it.
+
+use anyhow::ensure;
+use serde_json::{Value, json};
+use tribune_integration::{LinkCondition, Member, long_election_timeout};
+
+use crate::wan_acceptance::agent::{Agent, NO_SERVER, UNREACHABLE, contains, has_header};
+use crate::wan_acceptance::lab::{Lab, defaults, single};
+use crate::wan_acceptance::step::{hold, step, timing, wait};
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn an_unreachable_datacenter_is_remembered_across_a_restart_and_a_long_partition() {
+    const ALL: &[&str] = &["dc3", "edge", "hub"];
+    let members = [Member::new("hub", 3, 0), Member::new("edge", 3, 1), single("dc3")];
+    let mut lab = Lab::start(members, &json!({"reconnect_timeout_wan": "5s"}));
+    let [hub, edge] = lab.servers();
+    let agents = lab.agents(1);
+    step("register a service", || hub.register("web", "10.1.0.1"));
+    step("create a query", || edge.create_query("web", &json!({"Datacenters": ["hub", "dc3"]})));
+    hold("all datacenters are listed", 3, || edge.lists(ALL));
+
+    step("isolate the edge", || lab.isolate(1));
+    hold("they stay listed beyond reconnect_timeout_wan", 20, || edge.lists(ALL).and_then(|()| hub.lists(ALL)));
+    step("heal", || lab.heal());
+    let took = wait("three servers rejoin", || agents.iter().try_for_each(|agent| agent.reaches("hub")));
+    timing("rejoin of three servers after a long partition", took, "35 s");
+
+    step("isolate the edge again", || lab.isolate(1));
+    lab.restart(1, &defaults());
+    step("the edge forms during the partition", || lab.dc_mut(1).wait_formed());
+    for agent in &agents {
+        step("the datacenters are listed after the restart", || agent.lists(ALL));
+        wait("a read fails as unreachable", || agent.fails("GET", "/v1/catalog/nodes?dc=hub", 500, NO_SERVER));
+        step("DNS returns SERVFAIL with error 22", || agent.cannot_resolve("web.service.hub"));
+        step("an unknown name has no path", || {
+            agent.fails("GET", "/v1/catalog/nodes?dc=x", 500, "No path to datacenter")
+        });
+        step("an unknown name is NXDOMAIN", || agent.denies_name("web.service.x"));
+        wait("an empty query result names the unreachable datacenters", || {
+            has_header(&agent.finds("/v1/query/web/execute", &[])?, UNREACHABLE, Some("hub,dc3"))
+        });
+    }
+    wait("the hub is unreachable", || edge.shows("hub", "State", "unreachable"));
+    wait("status reports the partition", || edge.reports(&["hub", "unreachable"]));
+    wait("two unreachable datacenters are one problem", || {
+        let status = edge.get("/v1/tribune/datacenters")?.json()?;
+        ensure!(status["Problems"].as_array().map(Vec::len) == Some(1), "{status}");
+        Ok(())
+    });
+
+    step("heal", || lab.heal());
+    let took = wait("DNS recovers", || agents.iter().try_for_each(|it| it.resolves("web.service.hub", &["10.1.0.1"])));
+    timing("rejoin after a restart during a partition", took, "35 s");
+    wait("all is well", || edge.run("status").map(drop));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_removed_datacenter_is_banned_and_one_that_left_is_not() {
+    const ALL: &[&str] = &["hub", "leaver", "shop", "witness"];
+    let mut lab =
+        Lab::start([single("hub"), single("witness"), single("shop"), Member::new("leaver", 3, 0)], &defaults());
+    let [hub, witness, shop] = lab.servers();
+    let both_list = |names: &[&str]| hub.lists(names).and_then(|()| witness.lists(names));
+
+    step("remove a live datacenter", || hub.run("federation remove shop"));
+    wait("it is removed everywhere", || both_list(&["hub", "leaver", "witness"]));
+    wait("its name is unknown", || witness.denies_name("consul.service.shop"));
+    wait("it learns that it is rejected", || shop.shows("hub", "State", "rejected"));
+    hold("it stays out", 5, || {
+        ensure!(shop.reaches("hub").is_err() && shop.reaches("witness").is_err(), "its requests are served");
+        both_list(&["hub", "leaver", "witness"])
+    });
+    step("admit it in another datacenter", || witness.run("federation admit shop"));
+    wait("it returns", || both_list(ALL).and_then(|()| shop.reaches("hub")).and_then(|()| witness.reaches("shop")));
+
+    let force_leave = "force-leave -wan shop-server-0.shop";
+    step("force-leave reports no effect on a live member", || contains(&hub.try_run(force_leave)?.1, &["no effect"]));
+    hold("the live member stays", 2, || both_list(ALL));
+    lab.kill(2);
+    wait("the dead datacenter is unreachable", || hub.shows("shop", "State", "unreachable"));
+    wait("force-leave removes it everywhere", || {
+        // The member is refused while another datacenter still believes that it is alive.
+        hub.try_run(force_leave)?;
+        both_list(&["hub", "leaver", "witness"])
+    });
+
+    for (server, agent) in lab.agents(3).iter().enumerate() {
+        step("a server leaves", || agent.ok("PUT", "/v1/agent/leave", &Value::Null));
+        step("it exits", || lab.dc_mut(3).node_mut(server).wait_end());
+    }
+    wait("a datacenter whose servers all left is removed", || both_list(&["hub", "witness"]));
+    for number in [2, 3] {
+        step("start a new cluster under the name", || lab.dc_mut(number).rebuild());
+    }
+    wait("both names are free without an admission", || both_list(ALL));
+    step("all reach each other", || lab.wait_joined());
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_first_join_at_a_follower_reaches_a_leader_that_nobody_calls() {
+    let lab = Lab::launch([Member::new("hub", 3, 0), single("edge").joining(&[])], &long_election_timeout());
+    let (leader, followers) = step("find the leader", || lab.dc(0).roles());
+    step("block calls to it", || lab.set_server(0, leader, LinkCondition::Refused));
+    let join = format!("join -wan {}", lab.join_address(1));
+    wait("a follower joins", || Agent::new(lab.dc(0), followers[0]).run(&join).map(drop));
+    wait("every server knows the edge", || lab.agents(0).iter().try_for_each(|it| it.lists(&["edge", "hub"])));
+}
