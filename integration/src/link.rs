@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_link_passes_and_counts() {
+    fn open_link_forwards_and_counts_traffic() {
         let (_backend, link, entry) = linked();
         assert_eq!(ask(entry, LIMIT).unwrap(), "behind");
         let traffic = link.traffic();
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn one_direction_alone_brings_no_answer() {
+    fn one_way_link_delivers_no_response() {
         let (_backend, link, entry) = linked();
         for condition in [LinkCondition::OnlyToTarget, LinkCondition::OnlyFromTarget] {
             link.set(condition).unwrap();
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_link_takes_its_time_both_ways() {
+    fn link_delay_applies_in_both_directions() {
         let (_backend, link, entry) = linked();
         link.delay(Duration::from_millis(60)).unwrap();
         let started = Instant::now();

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn two_networks_are_two() {
+    fn networks_have_distinct_addresses() {
         let (Some(one), Some(other)) = (Network::create(1), Network::create(1)) else { return };
         assert_ne!(one.hosts()[0].address, other.hosts()[0].address);
     }

@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_does_what_no_other_token_is_for() {
+    fn unset_tokens_fall_back_to_the_default_token() {
         let store = AgentTokenStore::open(tokens(&[(Agent, "a")]), None).unwrap();
         assert_eq!([Agent, Dns].map(|kind| in_use(&store, kind)), ["a", "anonymous"]);
         store.set(ForRequests, Some(TokenSecret::new("d"))).unwrap();
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_survives_a_restart_if_that_is_wanted() {
+    fn persisted_tokens_survive_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         let try_open = || AgentTokenStore::open(tokens(&[(ForRequests, "configured")]), Some(folder.path()));
         let open = || try_open().unwrap();
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reload_applies_what_was_changed_in_the_configuration() {
+    fn reload_applies_changed_tokens() {
         let store = AgentTokenStore::open(tokens(&[(ForRequests, "1"), (Dns, "1")]), None).unwrap();
         store.set(ForRequests, Some(TokenSecret::new("set"))).unwrap();
         store.set(Dns, Some(TokenSecret::new("set"))).unwrap();
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reload_tells_which_changes_have_no_effect_since_another_token_is_kept() {
+    fn reload_reports_changes_overridden_by_persisted_tokens() {
         let folder = tempfile::tempdir().unwrap();
         let configured = tokens(&[(ForRequests, "1"), (Agent, "1"), (Dns, "1")]);
         let overruled = |data_dir, new: &[(AgentTokenPurpose, &str)]| {
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_known_by_their_old_names_too() {
+    fn legacy_token_names_are_accepted() {
         for (name, kind) in [("default", ForRequests), ("acl_token", ForRequests), ("agent_master", AgentRecovery)] {
             assert_eq!(AgentTokenPurpose::parse(name), Some(kind));
         }

@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_word_binds_to_one_founder_at_a_time() {
+    async fn bootstrap_vote_is_granted_to_one_server_at_a_time() {
         let voter = BootstrapVoter::default();
         let begun = Instant::now();
         assert_eq!(voter.grant_vote("a", begun), BootstrapVote::Granted);

@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_are_refused_with_the_nearest_known_one() {
+    fn unknown_keys_are_rejected_with_a_suggestion() {
         refuse("\n datacentre = \"x\"", "-hcl:2:2: unknown key \"datacentre\"; did you mean \"datacenter\"?");
         refuse("ports { htpp = 1 }", "unknown key \"ports.htpp\"; did you mean \"http\"?");
         refuse("enable_truncate = true", "move it into its section: \"dns_config.enable_truncate\"");
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_values_are_refused_with_what_is_expected() {
+    fn invalid_values_are_rejected_with_the_expected_type() {
         refuse("server = \"yes\"", "server must be true or false, without quotes, not the string \"yes\"");
         refuse("ports { http = 70000 }", "ports.http must be an integer from -1 to 65535, not 70000");
         refuse("ports = 1", "ports must be a block { … }, not a number");
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn known_keys_without_effect_are_named_once() {
+    fn inert_keys_are_reported_once() {
         warn("enable_debug = true", "enable_debug is recognized but ignored by this version");
         warn("acl_token = \"x\"", "The 'acl_token' field is deprecated. Use the 'acl.tokens.default' field instead.");
         warn("recursor = \"8.8.8.8\"", "recursor is a legacy name; use recursors");
@@ -367,7 +367,7 @@ mod tests {
 
     /// A key that is read only sometimes would be unknown at other times.
     #[test]
-    fn the_same_keys_are_known_whatever_is_written() {
+    fn known_keys_are_independent_of_the_configuration() {
         let known = |text: &str, is_dev| {
             let mut config = ConfigSources { is_dev, ..fragments(&[text]) }.read();
             Settings::resolve(&mut config);
@@ -382,7 +382,7 @@ mod tests {
 
     /// Keys listed as ignored are never read, and legacy names map to keys that are.
     #[test]
-    fn a_key_is_known_for_one_reason() {
+    fn inert_keys_are_unique_and_renamed_keys_have_a_target() {
         let names: Vec<&str> = INERT_KEYS.iter().flat_map(|(_, _, names)| names.split(' ')).collect();
         assert_eq!(Config::new(Vec::new(), false).keys.len(), names.len(), "a key is listed twice");
         let mut config = ConfigSources::default().read();
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_says_what_it_is_for() {
+    fn key_descriptions_include_defaults() {
         let keys = Settings::describe_keys();
         let described = |name: &str| keys.iter().find(|[key, ..]| key == name).map(|[_, default, _]| default.as_str());
         assert_eq!(described("dns_config.recursor_timeout"), Some("2s"));

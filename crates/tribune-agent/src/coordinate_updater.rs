@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn two_nodes_come_to_know_how_far_they_are() {
+    async fn coordinates_converge_to_the_round_trip_time() {
         let replica = replica().await;
         for name in ["n1", "n2"] {
             register(&replica, name).await;

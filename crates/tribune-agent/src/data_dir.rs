@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_directory_is_for_this_user_only() {
+    fn new_data_dir_is_private() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("data");
         let _taken = DataDir::open(&path, &dc("dc1"), None, ID).unwrap();
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_in_it_are_closed_to_others_whoever_made_them() {
+    fn existing_subdirectories_are_made_private() {
         let folder = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap();
         let open = folder.path().join("open");
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn one_process_at_a_time() {
+    fn data_dir_lock_is_exclusive() {
         let folder = tempfile::tempdir().unwrap();
         let _first = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap();
         let error = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap_err();
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_ours_is_left_alone() {
+    fn foreign_or_damaged_data_dir_is_rejected_and_untouched() {
         let check = |name: &str, text: &str, expected: &str| {
             let folder = tempfile::tempdir().unwrap();
             let file = folder.path().join(name);
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn data_without_its_mark_is_kept_and_the_advice_brings_it_back() {
+    fn suggested_command_restores_a_lost_marker_file() {
         for damage in [None, Some("{\"form")] {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path().join("it's data");

@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn monitors_get_what_they_asked_for() {
+    fn monitors_receive_their_requested_level_and_format() {
         let log = LogHandle::silent(Level::ERROR);
         let mut all = log.monitor(Level::TRACE, LogFormat::Text).unwrap();
         let mut some = log.monitor(Level::WARN, LogFormat::Json).unwrap();
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_are_told_when_it_is_over() {
+    fn ending_monitors_disconnects_readers() {
         let log = LogHandle::silent(Level::INFO);
         let mut reader = log.monitor(Level::INFO, LogFormat::Text).unwrap();
         assert_eq!(reader.try_recv(), Err(mpsc::error::TryRecvError::Empty));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_are_bounded_and_leave_room_when_they_go() {
+    fn monitors_are_limited_and_free_their_slot_on_drop() {
         let log = LogHandle::silent(Level::INFO);
         let level = Level::INFO;
         let readers: Vec<_> = (0..MONITORS_MAX).map(|_| log.monitor(level, LogFormat::Text).unwrap()).collect();

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn dev_needs_nothing() {
+    fn dev_mode_has_working_defaults() {
         let (settings, warnings) = resolve("node_name = \"one\"", true).unwrap();
         assert_eq!(warnings, []);
         assert_eq!(settings.data_dir, None);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn the_web_interface_is_on_where_it_is_wanted() {
+    fn ui_settings_control_its_path_and_availability() {
         let path = |text: &str, is_dev| resolve(text, is_dev).unwrap().0.ui_path;
         let client = "data_dir = \"/x\" ";
         assert_eq!(path("", true).as_deref(), Some("/ui/"));
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_a_client_unless_it_is_told_to_serve() {
+    fn node_role_defaults_to_client() {
         let role = |text: &str| {
             resolve(&format!("data_dir = \"/x\" bind_addr = \"10.1.2.3\" {text}"), false).unwrap().0.cluster.role
         };
@@ -355,7 +355,7 @@ mod tests {
 
     /// Autoscaling groups should not wait for a host that is gone.
     #[test]
-    fn members_that_failed_may_be_forgotten_soon() {
+    fn short_reconnect_timeout_is_accepted_with_a_warning() {
         let (settings, warnings) = resolve("reconnect_timeout = \"15m\" retry_max = -1", true).unwrap();
         assert_eq!(settings.cluster.lan.reconnect_timeout, Duration::from_secs(900));
         assert_eq!(settings.cluster.lan.retry_max, None);
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_can_be_off_chosen_and_several() {
+    fn ports_can_be_disabled_automatic_or_on_several_addresses() {
         let (settings, _) =
             resolve("ports { http = \"auto\" dns = 0 serf_wan = 0 } client_addr = \"127.0.0.1 ::1\"", true).unwrap();
         assert_eq!(settings.network.http, ["127.0.0.1:0".parse().unwrap(), "[::1]:0".parse().unwrap()]);
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_are_told_can_be_reached_by_them() {
+    fn advertised_addresses_are_validated() {
         refuse("advertise_addr = \"::\"", "advertise_addr must be an address that other nodes can reach, not ::");
         refuse("advertise_addr_wan = \"0.0.0.0\"", "advertise_addr_wan must be an address that other nodes can reach");
         refuse("advertise_addr_ipv4 = \"fd00::5\"", "advertise_addr_ipv4 must be an IPv4 address, not fd00::5");
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_text_is_not_set() {
+    fn empty_string_counts_as_unset() {
         let given = "data_dir = \"/x\" bind_addr = \"10.1.2.3\"";
         let with = |more: &str| resolve(&format!("{given} {more}"), false);
         let (plain, _) = with("").unwrap();
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_go_where_their_keys_say() {
+    fn telemetry_keys_configure_sinks_and_filters() {
         let (settings, warnings) = resolve(
             "statsd_addr = \"old:1\" telemetry { statsite_address = \"\" dogstatsd_addr = \"dog\" dogstatsd_tags = [\"a:b\"] \
              prefix_filter = [\"x\", \"-consul.a\"] \"disable_compat_1.9\" = true }",
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn what_will_not_do_is_refused_with_key_and_place() {
+    fn invalid_settings_are_rejected_with_key_and_location() {
         refuse("\ndatacenter = \"d c\"", "-hcl:2:1: datacenter must consist of a-z, 0-9, _ and -, not \"d c\"");
         refuse("ports { http = 8600 }", "ports.dns must differ from ports.http");
         refuse("ports { nacos = 7500 }", "ports.nacos must differ from ports.http: both are 127.0.0.1:8500");
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_have_a_default_below_their_bound() {
+    fn default_query_time_is_bounded_by_the_maximum() {
         let waits = |text: &str| resolve(text, true).map(|(settings, _)| settings.api.waits);
         assert_eq!(waits("").unwrap(), WaitLimits::default());
         let minute = Duration::from_secs(60);
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn alerts_are_off_until_somebody_is_named() {
+    fn alerts_are_disabled_unless_configured() {
         let (settings, _) = resolve("", true).unwrap();
         assert_eq!(settings.alerts, AlertConfig::default());
         let text = "alerts { webhook = \"https://hooks.example/T0/secret\" log = true }";
@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn a_webhook_that_cannot_be_called_is_refused_without_being_shown() {
+    fn invalid_webhook_is_rejected_without_revealing_its_url() {
         for url in ["hooks.example/secret", "ftp://hooks.example/secret", "https:///secret", "https://a b/secret"] {
             let refused = resolve(&format!("alerts {{\n webhook = {url:?} }}"), true).unwrap_err().to_string();
             assert!(refused.contains("-hcl:2:2: alerts.webhook must be an https:// or http:// URL"), "{refused}");
@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_names_are_warned_about() {
+    fn unusual_names_cause_a_warning() {
         let (_, warnings) = resolve("node_name = \"a_b\"", true).unwrap();
         assert!(warnings[0].text.contains("will not be discoverable via DNS"));
         let risky = "node_name = \"a\" enable_script_checks = true client_addr = \"0.0.0.0\"";

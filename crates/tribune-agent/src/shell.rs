@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shell_gets_one_line() {
+    fn shell_arguments_are_joined_into_one_command() {
         let written = ["echo", "$X;", "ls"].map(str::to_owned);
         assert_eq!(words(&written, true)[1..], ["-c", "echo $X; ls"]);
         assert_eq!(words(&written, false), written);

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_that_users_write_is_read() {
+    fn all_supported_address_forms_are_parsed() {
         check("127.0.0.1:8500", "http://127.0.0.1:8500");
         check("agent.example:8500", "http://agent.example:8500");
         check("[::1]:8500", "http://[::1]:8500");
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_precedes_that_of_every_request() {
+    fn address_path_prefixes_every_request() {
         for (base, path) in [("http://h", "/v1/kv/a"), ("http://h/x", "/x/v1/kv/a"), ("http://h/x/", "/x/v1/kv/a")] {
             let url = crate::kv::get("a").request.to_url(&base.parse().unwrap()).unwrap();
             assert_eq!(url.path(), path);
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused_with_the_forms_that_work() {
+    fn invalid_address_error_lists_the_supported_forms() {
         for bad in ["", "unix://", "ftp://h:1", "http://h:99999", "http://h:1/v1", "http://u:p@h:1"] {
             let error = bad.parse::<AgentAddress>().unwrap_err().to_string();
             assert!(error.contains("use host:port"), "{bad:?}: {error}");

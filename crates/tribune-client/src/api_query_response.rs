@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_answer_from_the_cache_has_an_age() {
+    fn only_cached_responses_have_an_age() {
         let answer = |head: &HeaderMap| ApiQueryResponse::new((), head, ResponseSource::Agent);
         assert_eq!(answer(&HeaderMap::new()).cache_age, None);
         let age = (HeaderName::from_static(headers::AGE), HeaderValue::from_static("7"));
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incomplete_response_says_why() {
+    fn incomplete_response_includes_the_reason() {
         let pair = |(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value));
         let head = [(headers::UNREACHABLE, "dc2,dc3"), (headers::RESULTS_FILTERED, "true")].map(pair);
         let answer = ApiQueryResponse::new((), &HeaderMap::from_iter(head), ResponseSource::Agent);

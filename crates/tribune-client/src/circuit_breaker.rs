@@ -272,7 +272,7 @@ mod tests {
 
     /// All sequences of eight steps: every state is reached and every transition out of it is taken.
     #[test]
-    fn every_short_story_keeps_the_rules() {
+    fn all_short_step_sequences_preserve_the_invariants() {
         let mut phases = [0_u32; 3];
         for number in 0..STEPS.len().pow(8) {
             let mut model = BreakerModel::new();
@@ -288,7 +288,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn long_stories_keep_the_rules(steps in prop::collection::vec(0..STEPS.len(), 0..400)) {
+        fn long_step_sequences_preserve_the_invariants(steps in prop::collection::vec(0..STEPS.len(), 0..400)) {
             let mut model = BreakerModel::new();
             for step in steps {
                 model.apply_step(STEPS[step]);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn the_whole_way_round() {
+    fn breaker_opens_half_opens_and_closes() {
         let mut breaker = CircuitBreaker::new(BreakerThresholds::default());
         let mut now = Instant::now();
         for _ in 0..5 {
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_success_between_failures_keeps_it_closed() {
+    fn success_between_failures_keeps_the_breaker_closed() {
         let mut breaker = CircuitBreaker::new(BreakerThresholds::default());
         let now = Instant::now();
         for round in 0..50 {
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn an_abandoned_probe_makes_room_for_another() {
+    fn abandoned_probe_releases_its_permit() {
         let mut breaker =
             CircuitBreaker::new(BreakerThresholds { failures_max: 1, probes: 1, ..BreakerThresholds::default() });
         let mut now = Instant::now();

@@ -336,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_sorted_by_what_may_follow() {
+    fn error_responses_are_classified_for_retry() {
         let kind =
             |code, text: &str| match classify_error_response(StatusCode::from_u16(code).unwrap(), text.as_bytes()) {
                 AttemptError::Final(_) => "final",

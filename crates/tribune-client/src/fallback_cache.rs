@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_makes_room() {
+    fn oldest_entry_is_evicted() {
         let mut known = FallbackCache::new(2);
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_bounded_and_zero_remembers_nothing() {
+    fn cache_size_is_bounded_and_zero_disables_it() {
         let mut known = FallbackCache::new(10);
         let now = Instant::now();
         known.insert_response("huge".into(), &reply(CACHE_BYTES_MAX + 1), now);

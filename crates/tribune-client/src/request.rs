@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_parameters_arrive_whole() {
+    fn names_and_parameters_are_escaped() {
         let request = ApiRequest::get(&["health", "service", "a/b %2f?x"]).with_parameter("filter", "Node == \"a&b\"");
         assert_eq!(
             url(&request).unwrap(),
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_question_does_not_wait() {
+    fn query_with_index_zero_does_not_block() {
         let wait = Duration::from_secs(16);
         assert_eq!(ApiRequest::get(&["a"]).with_wait(0, wait).extra_timeout, Duration::ZERO);
         let later = ApiRequest::get(&["a"]).with_wait(7, wait);

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_their_limit() {
+    fn backoff_doubles_up_to_its_limit() {
         let policy =
             RetryPolicy { attempts_max: 9, delay_base: Duration::from_secs(1), delay_max: Duration::from_secs(10) };
         let longest: Vec<u64> = (1..=6).map(|attempt| policy.backoff_delay(attempt, 1.0).as_secs()).collect();
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_runs_dry_and_is_earned_back_by_successes() {
+    fn retry_budget_is_depleted_and_refilled_by_successes() {
         let mut budget = RetryBudget::default();
         let spent = (0..100).filter(|_| budget.try_withdraw()).count();
         assert_eq!(spent, RetryBudget::RETRIES_MAX as usize);

@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_index_that_goes_backwards_starts_over() {
+    fn decreasing_index_resets_the_watch() {
         let mut cursor = WatchCursor::default();
         assert!(cursor.advance_to(10, "a".into()));
         assert!(cursor.advance_to(12, "b".into()));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_makes_a_watch_spin() {
+    fn watch_pacing_prevents_busy_loops() {
         let policy = RetryPolicy::default();
         let mut pace = WatchPacing::First;
         let mut total = Duration::ZERO;

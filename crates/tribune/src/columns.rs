@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_as_wide_as_their_widest_cell_and_lines_end_clean() {
+    fn columns_fit_their_widest_cell_without_trailing_spaces() {
         let rows = [row(["Node", "Address", "Meta"]), row(["alpha", "10.0.0.1", ""]), row(["ä", "", "x=y"])];
         assert_eq!(align_columns(&rows), "Node   Address   Meta\nalpha  10.0.0.1\nä                x=y\n");
     }

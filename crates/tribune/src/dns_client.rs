@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn other_and_broken_answers_are_errors() {
+    fn mismatched_and_truncated_dns_responses_are_errors() {
         let whole = answered(ResponseCode::NoError, &[8081, 8082]);
         assert!(decode_answer(8, &whole).is_err());
         let question = Message::new(7, MessageType::Query, OpCode::Query).to_vec().unwrap();

@@ -198,7 +198,7 @@ mod tests {
     use super::has_plateau;
 
     #[test]
-    fn a_plateau_is_told_from_growth() {
+    fn plateau_is_distinguished_from_growth() {
         assert!(has_plateau(&[50.0, 80.0, 81.0, 80.0]));
         assert!(has_plateau(&[0.0, 0.0]));
         assert!(!has_plateau(&[55.0, 110.0, 170.0, 282.0]));

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_answers_count_as_slow() {
+    fn slow_responses_are_reflected_in_p99() {
         let mut stats = LoadStats::new();
         (0..10).for_each(|_| stats.count(Duration::from_millis(500), true));
         let mut total = LoadStats::new();

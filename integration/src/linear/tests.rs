@@ -221,7 +221,7 @@ proptest! {
 }
 
 #[test]
-fn forged_answers_are_often_found() {
+fn forged_results_are_often_detected() {
     // Guards the tests above: a checker that accepts everything would agree with itself on honest histories.
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut violated = [0; 3];
@@ -250,7 +250,7 @@ fn a_stale_read_is_found() {
 }
 
 #[test]
-fn concurrent_writes_may_be_seen_in_either_order_but_in_one() {
+fn concurrent_writes_must_be_seen_in_one_consistent_order() {
     let writes = [event(KvCall::Put(1), 0, 10), event(KvCall::Put(2), 0, 10)];
     let reads = |first, second| {
         let reads = [event(KvCall::Read(Some(first)), 11, 12), event(KvCall::Read(Some(second)), 13, 14)];
@@ -263,7 +263,7 @@ fn concurrent_writes_may_be_seen_in_either_order_but_in_one() {
 }
 
 #[test]
-fn an_unanswered_write_may_be_seen_later_or_never() {
+fn unacknowledged_write_may_be_seen_later_or_never() {
     let lost = Event { call: KvCall::Put(2), sent: 2, answered: None };
     let after =
         |read| check::<KvModel>(&[event(KvCall::Put(1), 0, 1), lost.clone(), event(KvCall::Read(Some(read)), 10, 11)]);
@@ -281,7 +281,7 @@ fn a_lost_update_is_found() {
 
 /// As when the disk of the leader is full for some seconds.
 #[test]
-fn a_history_with_many_unanswered_writes_in_a_row_is_judged() {
+fn history_with_many_unacknowledged_writes_is_decided() {
     let register = |version| CatalogCall::Register { instance: version % 3, version };
     let write = |number: u32| if number % 4 == 3 { CatalogCall::Deregister(number % 3) } else { register(number) };
     let after = |lists: &[&[u32]]| {
@@ -298,7 +298,7 @@ fn a_history_with_many_unanswered_writes_in_a_row_is_judged() {
 }
 
 #[test]
-fn long_histories_take_no_time() {
+fn long_histories_are_checked_quickly() {
     // Eight clients that overlap all the time, 4,000 calls on one key.
     let mut history = Vec::new();
     for number in 0..2000u64 {

@@ -87,7 +87,7 @@ DELETE policy/{ops}
 "#;
 
 #[test]
-fn objects_of_access_control_are_those_of_consul() {
+fn acl_api_matches_consul() {
     compare(REQUESTS, &[]);
 }
 

@@ -127,7 +127,7 @@ acl auth-method delete -name m
 "#;
 
 #[test]
-fn acl_commands_are_those_of_consul() {
+fn acl_commands_match_consul() {
     let peer = match Program::under_test() {
         Program::Consul(path) => path,
         _ => match Client::find("consul") {

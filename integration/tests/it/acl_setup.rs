@@ -17,7 +17,7 @@ use super::LIMIT;
 const ROOT: &str = "b1c5a6f0-0000-4000-8000-00000000000a";
 
 #[test]
-fn setup_gives_an_agent_what_it_needs_and_dns_answers() {
+fn setup_assigns_working_agent_and_dns_tokens() {
     let Some(node) = start_with_access_control(&json!({})) else { return };
     let dns = DnsProbe::new(node.dns());
     let is_known = |name| dns.query(name, RecordType::A).unwrap().metadata.response_code == ResponseCode::NoError;
@@ -56,7 +56,7 @@ fn import_keeps_every_secret_working() {
 }
 
 #[test]
-fn what_deny_keeps_out_is_told_and_not_waited_for() {
+fn denied_registrations_are_reported_without_blocking_setup() {
     let acl = json!({"enabled": true, "default_policy": "deny", "tokens": {"initial_management": ROOT}});
     let configuration = json!({"acl": acl, "service": {"name": "web", "port": 80}});
     let program = Program::Tribune;

@@ -81,7 +81,7 @@ impl Datacenter {
 }
 
 #[test]
-fn agents_keep_their_services_and_names_to_those_who_may_see_them() {
+fn agents_enforce_acls_on_services_and_dns() {
     let dc = Datacenter::start();
     let own = "node_prefix \"\" { policy = \"read\" } ";
     let web = dc.token("web", &format!("{own} service \"web\" {{ policy = \"write\" }}"));
@@ -120,7 +120,7 @@ fn agents_keep_their_services_and_names_to_those_who_may_see_them() {
 }
 
 #[test]
-fn an_agent_without_servers_still_knows_whom_it_serves() {
+fn agent_authorizes_cached_and_recovery_tokens_without_servers() {
     let mut dc = Datacenter::start();
     let server = dc.server;
     let client = dc.client;

@@ -3,7 +3,7 @@
 use tribune_integration::{Federation, Member, TestCluster, TestNode, TestedAgent};
 
 #[test]
-fn one_server_does_everything() {
+fn battery_passes_on_a_single_server() {
     let node = TestNode::start().unwrap();
     let tested = TestedAgent {
         name: "single".to_owned(),
@@ -18,7 +18,7 @@ fn one_server_does_everything() {
 }
 
 #[test]
-fn three_servers_do_everything_through_any_agent() {
+fn battery_passes_through_every_agent_of_a_cluster() {
     let cluster = TestCluster::start(3, 1).unwrap();
     let (leader, followers) = cluster.roles().unwrap();
     let client = cluster.clients().start;
@@ -33,7 +33,7 @@ fn three_servers_do_everything_through_any_agent() {
 }
 
 #[test]
-fn another_datacenter_does_everything_in_both_directions() {
+fn battery_passes_across_datacenters_in_both_directions() {
     let members = vec![Member::new("dc1", 3, 1), Member::new("dc2", 3, 1)];
     let federation = Federation::start(members).unwrap();
     let mut failures = Vec::new();

@@ -43,7 +43,7 @@ struct WatcherHistory {
 }
 
 #[test]
-fn ten_thousand_watchers_take_little_memory_miss_no_change_and_wake_for_none_that_is_not_theirs() {
+fn ten_thousand_watchers_use_little_memory_and_wake_only_for_their_changes() {
     let watchers = watchers_allowed();
     if watchers < WATCHERS {
         skip(&format!("only {watchers} of {WATCHERS} watchers: the limit of open files is low (ulimit -Hn)"));

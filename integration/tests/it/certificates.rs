@@ -51,7 +51,7 @@ fn request_with_curl(
 }
 
 #[test]
-fn only_the_right_certificates_are_let_in() {
+fn ports_accept_only_authorized_certificates() {
     use AccessResult::{Allowed, Forbidden, Refused};
 
     if Program::under_test().is_consul() {

@@ -60,7 +60,7 @@ fn is_gone(pid: u32) -> bool {
 }
 
 #[test]
-fn lock_and_watch_take_their_programs_with_them() {
+fn children_of_lock_and_watch_exit_with_their_parent() {
     if Program::under_test().is_consul() {
         return skip("its programs survive SIGKILL");
     }
@@ -104,7 +104,7 @@ fn a_lock_is_neither_suspended_nor_hung_up_under_nohup() {
 }
 
 #[test]
-fn an_agent_takes_its_checks_and_watch_handlers_with_it() {
+fn checks_and_watch_handlers_exit_with_the_agent() {
     if Program::under_test().is_consul() {
         return skip("its programs survive SIGKILL");
     }

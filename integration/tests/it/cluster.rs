@@ -43,7 +43,7 @@ fn three_servers_and_a_client_agent_are_one_datacenter() {
 }
 
 #[test]
-fn a_minority_refuses_writes_in_time_and_answers_stale_reads() {
+fn minority_rejects_writes_promptly_and_serves_stale_reads() {
     let mut cluster = TestCluster::start(3, 1).unwrap();
     cluster.write("before", "yes").unwrap();
     // What the last one has must be there before the others are gone.
@@ -86,7 +86,7 @@ fn a_minority_refuses_writes_in_time_and_answers_stale_reads() {
 }
 
 #[test]
-fn a_client_agent_answers_from_its_last_good_state_when_all_servers_are_gone() {
+fn client_agent_serves_cached_data_without_servers() {
     if Program::under_test().is_consul() {
         return skip("Consul's client agents have no answers without servers");
     }
@@ -127,7 +127,7 @@ fn a_client_agent_answers_from_its_last_good_state_when_all_servers_are_gone() {
 
 /// Regression: the reported status alternated between a healthy node and a missing one.
 #[test]
-fn an_alias_check_of_a_client_agent_tells_how_another_node_is() {
+fn alias_check_on_a_client_agent_tracks_another_node() {
     let cluster = TestCluster::start(1, 1).unwrap();
     let client = cluster.node(cluster.clients().start);
     let alias = json!({"ID": "alias", "Name": "alias", "AliasNode": cluster.name(0)});
@@ -228,7 +228,7 @@ fn agents_leave_and_come_back() {
 
 /// The leader stalls or dies when it receives the removal request, so the request must be resent to the next leader.
 #[test]
-fn a_server_that_leaves_during_an_election_takes_its_vote_with_it() {
+fn server_leaving_during_an_election_is_removed_from_the_voters() {
     if Program::under_test().is_consul() {
         return skip("Consul says it otherwise");
     }

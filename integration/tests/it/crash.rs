@@ -34,7 +34,7 @@ struct KnownVersions {
 type WriterVersions = [KnownVersions; INSTANCES];
 
 #[test]
-fn every_acknowledged_registration_survives_kill_9_and_none_is_half_there() {
+fn acknowledged_registrations_survive_sigkill_intact() {
     let rounds = std::env::var("TRIBUNE_CRASH_ROUNDS").map_or(ROUNDS, |rounds| rounds.parse().unwrap());
     let mut node = TestNode::start().unwrap();
     let mut versions_by_writer = vec![WriterVersions::default(); WRITERS];

@@ -129,7 +129,7 @@ fn command(host: &Host, folder: &Path) -> Result<Command> {
 }
 
 #[test]
-fn files_written_for_consul_make_two_datacenters() {
+fn consul_configuration_files_deploy_two_datacenters() {
     let Some(network) = Network::create(6) else { return };
     let authority = CertificateAuthority::create(&Program::under_test()).unwrap();
     let [first, other] = [0, 5].map(|number| network.hosts()[number].address.to_string());

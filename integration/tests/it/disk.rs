@@ -18,7 +18,7 @@ const ELECTIONS: usize = 6;
 const PADDING_BYTES: usize = 8000;
 
 #[test]
-fn a_full_disk_refuses_writes_with_a_reason_and_keeps_what_was_acknowledged() {
+fn full_disk_rejects_writes_and_keeps_acknowledged_data() {
     let Some(disk) = SmallDisk::mount() else { return };
     let settings = NodeSettings { data_dir: Some(disk.data_dir()), ..NodeSettings::default() };
     let mut node = TestNode::start_with(settings).unwrap();
@@ -33,12 +33,12 @@ fn a_full_disk_refuses_writes_with_a_reason_and_keeps_what_was_acknowledged() {
 }
 
 #[test]
-fn a_follower_with_a_full_disk_stops_nobody_and_names_its_reason() {
+fn full_follower_disk_is_reported_and_cluster_stays_available() {
     one_full_disk_stops_nobody(|cluster| cluster.followers().unwrap()[0]);
 }
 
 #[test]
-fn a_leader_with_a_full_disk_stops_nobody_and_names_its_reason() {
+fn full_leader_disk_is_reported_and_cluster_stays_available() {
     one_full_disk_stops_nobody(|cluster| cluster.wait_leader().unwrap());
 }
 
@@ -94,7 +94,7 @@ fn one_full_disk_stops_nobody(choose: impl FnOnce(&TestCluster) -> usize) {
 }
 
 #[test]
-fn a_log_that_cannot_grow_fails_writes_and_keeps_what_was_acknowledged() {
+fn log_that_cannot_grow_fails_writes_and_keeps_acknowledged_data() {
     // A shell sets the limit; the signal that would end the program at the limit is ignored by its children.
     let limit = format!("trap '' XFSZ; ulimit -f {}; exec \"$0\" \"$@\"", FILE_BLOCKS_MAX);
     let wrapper = vec!["sh".to_owned(), "-c".to_owned(), limit];

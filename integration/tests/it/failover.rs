@@ -116,7 +116,7 @@ impl Progress {
 }
 
 #[test]
-fn watchers_miss_no_change_and_see_no_index_fall_while_leaders_die() {
+fn watchers_see_every_change_with_monotonic_indexes_across_failovers() {
     let mut cluster = TestCluster::start(3, 1).unwrap();
     let seen = run_with_watchers(&mut cluster, |cluster, progress| {
         let mut version = 0;
@@ -144,7 +144,7 @@ fn watchers_miss_no_change_and_see_no_index_fall_while_leaders_die() {
 }
 
 #[test]
-fn watchers_follow_a_restore_and_the_death_of_the_leader_after_it() {
+fn watchers_follow_a_restore_and_a_subsequent_failover() {
     if Program::under_test().is_consul() {
         return skip("Consul's indexes fall back to those of the snapshot");
     }

@@ -151,7 +151,7 @@ fn two_datacenters_reach_each_other() {
 }
 
 #[test]
-fn a_storm_of_equal_questions_is_one_on_the_wire() {
+fn identical_remote_queries_are_coalesced() {
     let federation = Federation::start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)]).unwrap();
     let here = federation.dc(0);
     let there = federation.dc(1);
@@ -182,7 +182,7 @@ fn a_storm_of_equal_questions_is_one_on_the_wire() {
 }
 
 #[test]
-fn other_datacenters_answer_while_the_own_one_has_no_leader() {
+fn remote_queries_work_without_a_local_leader() {
     let mut federation = Federation::start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)]).unwrap();
     register_whereabouts(&federation);
     let left = federation.dc_mut(0).kill_all_but_one().unwrap();
@@ -195,7 +195,7 @@ fn other_datacenters_answer_while_the_own_one_has_no_leader() {
 }
 
 #[test]
-fn a_datacenter_that_can_only_dial_out_is_asked_over_its_own_connection() {
+fn dial_only_datacenter_is_queried_over_a_reverse_tunnel() {
     if Program::under_test().is_consul() {
         return skip("Consul needs every server to reach every other one");
     }

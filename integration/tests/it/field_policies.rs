@@ -88,7 +88,7 @@ acl = "read" operator = "write"
 "##;
 
 #[test]
-fn policies_in_the_field_are_enough_and_no_more() {
+fn real_world_policies_grant_exactly_the_intended_access() {
     let node = TestNode::start_with(NodeSettings::with_access_control()).unwrap();
     let mut wrong = String::new();
     for (number, policy) in POLICIES.trim().split("\n\n").enumerate() {

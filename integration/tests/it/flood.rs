@@ -43,7 +43,7 @@ fn slow_and_half_open_clients_do_not_hold_up_others() {
 }
 
 #[test]
-fn connections_beyond_the_limit_are_told_so() {
+fn connections_beyond_the_limit_get_an_error_response() {
     let configuration = json!({"limits": {"http_max_conns_per_client": ALLOWED}});
     let node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
     let mut flood: Vec<_> = (0..FLOOD).map(|_| opened(node.http(), b"")).collect();
@@ -58,7 +58,7 @@ fn connections_beyond_the_limit_are_told_so() {
 }
 
 #[test]
-fn malformed_datagrams_get_an_error_or_silence_and_harm_nobody() {
+fn malformed_datagrams_do_not_disrupt_dns() {
     let node = TestNode::start().unwrap();
     node.put("/v1/agent/service/register", &json!({"Name": "web", "Port": 80})).unwrap();
     let probe = DnsProbe::new(node.dns());

@@ -39,7 +39,7 @@ fn follow(name: &str, hosts: &str, installed: &str, pages: &[&str]) {
 }
 
 #[test]
-fn every_shell_block_is_run_or_says_why_not() {
+fn every_shell_block_is_run_or_has_a_skip_reason() {
     for page in [README, TUTORIAL, PRODUCTION, UPGRADE, MIGRATION, OFFLINE_MIGRATION].concat() {
         assert!(!page::read(page).is_empty(), "{page} has no steps");
     }

@@ -45,7 +45,7 @@ fn holder(cluster: &TestCluster, key: &str) -> Option<Option<String>> {
 }
 
 #[test]
-fn a_lock_lasts_over_leaders_as_long_as_it_is_renewed_and_ends_no_earlier_than_promised() {
+fn renewed_lock_survives_failovers_and_never_expires_early() {
     let mut configuration = long_election_timeout();
     configuration["session_ttl_min"] = json!("1s");
     let settings = ClusterSettings { configuration, ..ClusterSettings::default() };

@@ -70,6 +70,6 @@ GET tokens?authmethod=j
 "#;
 
 #[test]
-fn logins_are_those_of_consul() {
+fn logins_match_consul() {
     compare(REQUESTS, &[("key", KEY), ("proof", PROOF)]);
 }

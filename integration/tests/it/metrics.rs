@@ -81,7 +81,7 @@ struct ListedMetric {
 }
 
 #[test]
-fn metrics_have_the_names_that_dashboards_ask_for() {
+fn metric_names_match_consul_dashboards() {
     let program = Program::under_test();
     let configuration = json!({
         "telemetry": {"prometheus_retention_time": "10m", "disable_hostname": true},

@@ -83,7 +83,7 @@ fn write_meanwhile(cluster: &TestCluster, server: usize) -> String {
 }
 
 #[test]
-fn one_cut_link_among_three_stops_nobody_for_long() {
+fn three_servers_stay_available_with_one_link_cut() {
     let Some((cluster, network)) = start_with(3, long_election_timeout()) else { return };
     // Between the followers it changes nothing: the leader reaches both.
     let stayed = stays(&cluster, |leader, followers| {
@@ -105,7 +105,7 @@ fn one_cut_link_among_three_stops_nobody_for_long() {
 }
 
 #[test]
-fn five_in_a_chain_have_a_leader() {
+fn five_servers_in_a_chain_elect_a_leader() {
     let Some((cluster, network)) = start(5) else { return };
     for one in 0..5 {
         for other in one + 2..5 {
@@ -129,7 +129,7 @@ fn five_in_a_chain_have_a_leader() {
 }
 
 #[test]
-fn a_follower_that_was_away_disturbs_nobody_when_it_returns() {
+fn rejoining_follower_does_not_disrupt_the_leader() {
     let Some((cluster, network)) = start_with(3, long_election_timeout()) else { return };
     let stayed = stays(&cluster, |leader, followers| {
         let away = followers[0];
@@ -142,7 +142,7 @@ fn a_follower_that_was_away_disturbs_nobody_when_it_returns() {
 }
 
 #[test]
-fn a_leader_on_the_smaller_side_acknowledges_nothing_and_answers_nothing_old() {
+fn minority_leader_acknowledges_no_writes_and_serves_no_stale_data() {
     let Some((cluster, network)) = start(5) else { return };
     cluster.write("sides", "old").unwrap();
     cluster.servers().for_each(|server| wait_for(&cluster, server, "sides", "old"));
@@ -176,7 +176,7 @@ fn a_leader_on_the_smaller_side_acknowledges_nothing_and_answers_nothing_old() {
 }
 
 #[test]
-fn a_leader_that_is_not_heard_or_does_not_hear_is_replaced() {
+fn leader_behind_a_one_way_partition_is_replaced() {
     let Some((cluster, network)) = start(3) else { return };
     for deaf in [false, true] {
         let (leader, others) = cluster.roles().unwrap();
@@ -197,7 +197,7 @@ fn a_leader_that_is_not_heard_or_does_not_hear_is_replaced() {
 }
 
 #[test]
-fn writes_go_on_while_a_link_flaps() {
+fn writes_continue_while_a_link_flaps() {
     let Some((cluster, network)) = start(3) else { return };
     let (leader, followers) = cluster.roles().unwrap();
     for flap in 0..FLAPS {

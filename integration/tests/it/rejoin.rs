@@ -99,7 +99,7 @@ fn instances(probe: &DnsProbe, name: &str) -> Option<usize> {
 }
 
 #[test]
-fn a_whole_datacenter_comes_back_by_itself_and_with_other_addresses() {
+fn datacenter_recovers_from_a_full_restart_with_new_addresses() {
     let mut cluster = TestCluster::start(3, 1).unwrap();
     let client = cluster.clients().start;
     let all: Vec<_> = cluster.servers().chain(cluster.clients()).collect();
@@ -154,13 +154,13 @@ fn lan(cluster: &TestCluster, server: usize) -> String {
 
 /// As another server, with an id of its own, in the place of the old one.
 #[test]
-fn a_server_that_lost_its_data_comes_back_under_its_name() {
+fn wiped_server_rejoins_under_its_name() {
     comes_back_without_data(&vec![json!({}); 3]);
 }
 
 /// As the server whose votes and confirmations the others remember, which it is no more.
 #[test]
-fn a_server_that_lost_its_data_comes_back_with_the_id_of_its_configuration() {
+fn wiped_server_rejoins_with_its_configured_id() {
     let id = |number| json!({"node_id": format!("5b9a9c9e-0000-4000-8000-{number:012}")});
     comes_back_without_data(&[id(1), id(2), id(3)]);
 }
@@ -301,7 +301,7 @@ fn a_server_with_the_data_of_another_cluster_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn an_agent_that_returns_to_its_former_cluster_says_how_to_move_it() {
+fn agent_returning_to_its_former_cluster_logs_how_to_move_it() {
     if Program::under_test().is_consul() {
         return skip("Consul joins both");
     }
@@ -330,7 +330,7 @@ fn an_agent_that_returns_to_its_former_cluster_says_how_to_move_it() {
 }
 
 #[test]
-fn client_agents_go_on_with_a_server_that_was_recovered() {
+fn client_agents_follow_a_recovered_server() {
     if Program::under_test().is_consul() {
         return skip("Consul is recovered by a file");
     }

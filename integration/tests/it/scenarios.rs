@@ -23,7 +23,7 @@ pub(crate) fn selected_scenarios() -> Vec<Scenario> {
 }
 
 #[test]
-fn every_scenario_is_answered_as_written() {
+fn every_scenario_gets_the_expected_responses() {
     let program = Program::under_test();
     let scenarios = selected_scenarios();
     let next = AtomicUsize::new(0);

@@ -9,7 +9,7 @@ use tribune_integration::{DnsProbe, Request, TestCluster, eventually};
 use crate::LIMIT;
 
 #[test]
-fn every_server_tells_who_asks_for_a_service() {
+fn every_server_reports_the_clients_of_a_service() {
     let cluster = TestCluster::start(3, 1).unwrap();
     let agent = cluster.clients().start;
     let service = json!({"Name": "web", "Port": 80}).to_string();

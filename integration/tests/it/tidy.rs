@@ -112,7 +112,7 @@ const ENDPOINTS: [&str; 48] = [
 const SHARED: [&str; 3] = ["transport", "permissions", "dns"];
 
 #[test]
-fn crates_use_only_what_is_below_them() {
+fn crate_dependencies_follow_the_allowed_edges() {
     for manifest in manifests() {
         let name = manifest.parent().unwrap().file_name().unwrap().to_str().unwrap();
         let name = name.strip_prefix("tribune-").unwrap_or(name);
@@ -126,7 +126,7 @@ fn crates_use_only_what_is_below_them() {
 /// A handler that reads the state directly uses it to decide a write, which must not depend on the leader's lease.
 /// Reads get their state from `DatacenterRead`, at the requested consistency.
 #[test]
-fn no_handler_decides_on_a_lease() {
+fn handlers_do_not_decide_writes_on_the_leader_lease() {
     let handlers = sources().into_iter().filter(|file| file.to_string_lossy().contains("tribune-http/src"));
     for file in handlers {
         let text = fs::read_to_string(&file).unwrap();
@@ -135,7 +135,7 @@ fn no_handler_decides_on_a_lease() {
 }
 
 #[test]
-fn every_file_says_what_lives_there() {
+fn every_file_has_a_module_comment() {
     for file in sources() {
         let text = fs::read_to_string(&file).unwrap();
         assert!(text.starts_with("//! "), "{} does not open with `//!`", file.display());
@@ -143,7 +143,7 @@ fn every_file_says_what_lives_there() {
 }
 
 #[test]
-fn files_are_short_and_named() {
+fn files_are_short_and_descriptively_named() {
     for file in sources() {
         let text = fs::read_to_string(&file).unwrap();
         let lines = text.lines().take_while(|line| *line != "#[cfg(test)]").count();
@@ -155,7 +155,7 @@ fn files_are_short_and_named() {
 }
 
 #[test]
-fn a_type_has_its_name_to_itself() {
+fn type_names_are_unique() {
     let mut homes: BTreeMap<String, PathBuf> = BTreeMap::new();
     let is_product = |file: &PathBuf| {
         let folders = file.components().any(|part| part.as_os_str() == "src");
@@ -183,7 +183,7 @@ fn types_in(text: &str) -> impl Iterator<Item = String> {
 }
 
 #[test]
-fn every_endpoint_has_scenarios_and_every_folder_an_endpoint() {
+fn scenario_directories_match_the_endpoints() {
     let folder = repository().join("integration/scenarios");
     let folders: BTreeSet<_> =
         entries(&folder).iter().map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect();
@@ -200,7 +200,7 @@ fn every_endpoint_has_scenarios_and_every_folder_an_endpoint() {
 }
 
 #[test]
-fn the_map_names_every_crate() {
+fn architecture_lists_every_crate() {
     let map = fs::read_to_string(repository().join("ARCHITECTURE.md")).unwrap();
     for folder in entries(&repository().join("crates")) {
         let name = folder.file_name().unwrap().to_str().unwrap().to_owned();
@@ -209,7 +209,7 @@ fn the_map_names_every_crate() {
 }
 
 #[test]
-fn the_map_names_files_that_are_there() {
+fn paths_in_architecture_exist() {
     let map = fs::read_to_string(repository().join("ARCHITECTURE.md")).unwrap();
     let named: Vec<&str> = map.split('`').filter(|word| word.contains('/') && !word.contains(' ')).collect();
     let paths = named.iter().filter(|word| word.starts_with("tribune") || word.starts_with("integration"));

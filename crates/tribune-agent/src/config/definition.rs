@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn both_spellings_reach_the_api() {
+    fn definitions_accept_snake_case_and_camel_case() {
         check(
             "Name = \"web\" enable_tag_override = true enableTagOverride = false",
             json!({"name": "web", "enable_tag_override": false}),
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_fields_are_refused_with_the_nearest_one() {
+    fn unknown_fields_are_rejected_with_a_suggestion() {
         refuse("nmae = \"web\"", "x.hcl:1:1: unknown key \"nmae\"; did you mean \"name\"?");
         refuse("check { intervall = \"1s\" }", "did you mean \"interval\"?");
         refuse("check { script = \"x\" }", "use args");

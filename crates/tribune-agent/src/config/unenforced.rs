@@ -58,7 +58,7 @@ mod tests {
     use crate::settings::Settings;
 
     #[test]
-    fn a_protection_stops_the_start_only_when_it_is_on() {
+    fn unenforced_security_setting_prevents_startup_only_if_enabled() {
         let read = |text: String| {
             let files = vec![ConfigSource::Fragment(text)];
             Settings::read(&ConfigSources { files, is_dev: true, ..ConfigSources::default() }).map(drop)

@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_leader_makes_what_must_be_there_once() {
+    async fn leader_creates_builtin_acl_objects_once() {
         let secret = TokenSecret::new("first");
         let config = AclDutiesConfig { initial_management: Some(secret.clone()), ..primary() };
         let (replica, stop) = lead(config).await;
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_bearer_of_the_first_token_waits_until_it_is_made() {
+    async fn initial_management_token_request_waits_for_its_creation() {
         let replica = start_leader().await;
         let first = TokenSecret::new("first");
         let other = TokenSecret::new("other");
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn expired_tokens_are_removed_and_copies_left_to_the_primary() {
+    async fn expired_tokens_are_removed_unless_replicated() {
         let (replica, stop) = lead(primary()).await;
         let expiring = |last: char, is_local| {
             let accessor = AclId::new(&format!("6ba7b810-9dad-11d1-80b4-00c04fd430c{last}")).unwrap();

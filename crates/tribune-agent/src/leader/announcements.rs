@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_is_told_once_and_its_absence_after_a_while() {
+    fn election_is_announced_once_and_leader_loss_after_a_delay() {
         let begun = Instant::now();
         let mut news = LeaderChanges::new(begun);
         let mut observe = |second, leader: &str| {

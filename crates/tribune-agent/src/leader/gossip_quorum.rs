@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_goes_before_a_majority_was_seen_for_a_minute() {
+    fn node_removal_requires_a_minute_of_gossip_quorum() {
         let mut quorum = GossipQuorum::default();
         let start = Instant::now();
         let mut look = |members: &[&str], seconds: u64| {
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_voters_are_no_majority() {
+    fn failed_voters_do_not_count_toward_quorum() {
         let mut quorum = GossipQuorum::default();
         let start = Instant::now();
         let failed = Member { liveness: Liveness::Failed, ..member("b") };

@@ -112,7 +112,7 @@ async fn agent_stays(servers: u16) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_sees_no_other_voter_among_the_members_removes_nobody() {
+async fn isolated_leader_removes_no_nodes() {
     assert!(agent_stays(3).await);
     assert!(!agent_stays(1).await, "a server that is the only voter sees all of them");
 }

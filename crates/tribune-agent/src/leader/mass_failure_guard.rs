@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn it_engages_only_when_more_than_half_fail_at_once() {
+    fn guard_engages_only_when_more_than_half_fail_at_once() {
         let check = |timeout, alive, failed: &[u64], now, expected| {
             let state = state(&MassFailureGuard::new(timeout), alive, failed, &Suspicions::default(), now);
             assert_eq!(state, expected, "{alive} alive, {failed:?} at {now}");
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn it_waits_for_the_outcome_of_suspicions() {
+    fn guard_waits_for_the_outcome_of_suspicions() {
         let guard = MassFailureGuard::new(TIMEOUT);
         let suspecting = |count: usize| Suspicions { names: vec![String::new(); count], is_incomplete: false };
         assert_eq!(state(&guard, 5, &[1], &suspecting(2), 1), "off");
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn it_gives_the_last_members_time_to_return() {
+    fn guard_gives_the_last_members_time_to_return() {
         let guard = MassFailureGuard::new(TIMEOUT);
         let none = Suspicions::default();
         assert_eq!(state(&guard, 2, &[1, 2, 3], &none, 50), "engaged");

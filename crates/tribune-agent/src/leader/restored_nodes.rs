@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn restored_nodes_stay_until_their_agents_had_time_to_come() {
+    fn restored_nodes_are_kept_for_a_grace_period() {
         let state = restored_state(&["back", "gone", "quit"]);
         let mut nodes = RestoredNodes::new(Duration::from_secs(600));
         let before = [member("quit", Liveness::Left)];
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_comes_later_knows_how_long_ago_it_was() {
+    fn new_leader_counts_the_grace_period_from_the_restore() {
         let state = restored_state(&["gone"]);
         let mut nodes = RestoredNodes::new(Duration::from_secs(600));
         assert_eq!(removed(&mut nodes, &state, &[], 599), [""; 0]);

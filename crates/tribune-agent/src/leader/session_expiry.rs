@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_session_lives_while_it_is_renewed_and_ends_afterwards() {
+    async fn session_expires_once_renewals_stop() {
         let datacenter = TestDatacenter::start().await;
         let task = tokio::spawn(datacenter.sessions.clone().run(datacenter.stop.clone()));
         let id = datacenter.create(1, Some(TTL), Duration::ZERO).await;
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_lock_delay_passes() {
+    async fn lock_delay_expires() {
         let datacenter = TestDatacenter::start().await;
         let task = tokio::spawn(datacenter.sessions.clone().run(datacenter.stop.clone()));
         let delay = Duration::from_millis(300);
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn who_does_not_keep_the_leases_renews_nothing() {
+    async fn renewal_fails_without_running_session_timers() {
         let datacenter = TestDatacenter::start().await;
         let id = datacenter.create(1, Some(TTL), Duration::ZERO).await;
         assert!(datacenter.ask(&id).await.is_err());
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_renewal_waits_until_the_leader_keeps_the_leases() {
+    async fn renewal_waits_for_session_timers_to_start() {
         let datacenter = TestDatacenter::start().await;
         let id = datacenter.create(1, Some(TTL), Duration::ZERO).await;
         let sessions = datacenter.sessions.clone();

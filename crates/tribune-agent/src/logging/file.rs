@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_files_are_replaced_and_old_ones_removed() {
+    fn log_files_rotate_by_size_and_are_pruned() {
         let folder = tempfile::tempdir().unwrap();
         let rules = LogFileSettings {
             path: folder.path().join("agent.log"),
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn old_files_are_replaced_whatever_their_size() {
+    fn log_files_rotate_by_age() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("agent.log");
         let count = |duration| {
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_cannot_be_written_is_an_error() {
+    fn unwritable_log_directory_is_an_error() {
         let rules = LogFileSettings {
             path: "/proc/none/agent.log".into(),
             duration: Duration::from_secs(1),

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn facilities_are_known_by_name() {
+    fn facility_names_are_parsed() {
         assert_eq!("local0".parse(), Ok(SyslogFacility::default()));
         assert_eq!("DAEMON".parse(), Ok(SyslogFacility(3)));
         for wrong in ["", "LOCAL8"] {
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_socket_that_answers_is_used() {
+    fn first_reachable_syslog_socket_is_used() {
         let folder = tempfile::tempdir().unwrap();
         let missing = folder.path().join("a");
         let there = folder.path().join("b");

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_of_lines_is_cut_off_and_told_of() {
+    fn log_flood_is_throttled_and_counted() {
         static PLACE: DefaultCallsite = DefaultCallsite::new(&META);
         static META: tracing::Metadata<'static> = tracing::metadata! {
             name: "place", target: "test", level: tracing::Level::WARN, fields: &[],

@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_needs_a_rule_and_has_none_sees_nothing() {
+    fn token_without_read_access_is_detected() {
         let check = |default, rules: &[Rule], expected| {
             let secret = TokenSecret::ANONYMOUS;
             let rights = Arc::new(Rights::new(default, rules));

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_recovery_token_opens_this_agent_and_nothing_else() {
+    fn recovery_token_grants_access_only_to_this_agent() {
         let mut tokens = AgentTokenSet::default();
         tokens.set(AgentTokenPurpose::AgentRecovery, Some(TokenSecret::new("r")));
         let store = Arc::new(AgentTokenStore::open(tokens, None).unwrap());

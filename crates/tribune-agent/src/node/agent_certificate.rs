@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_is_answered_at_once_and_a_lasting_one_less_and_less_often() {
+    fn renewal_after_rejection_is_immediate_then_backs_off() {
         let mut kept = vec![Duration::ZERO];
         for _ in 0..8 {
             let last = kept[kept.len() - 1];
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn one_server_that_refuses_costs_no_connection_to_the_others() {
+    fn certificate_counts_as_rejected_only_if_all_servers_reject_it() {
         let [first, second] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         assert!(!refuse_all(&[first, second], |server| server == first));
         assert!(refuse_all(&[first, second], |_| true));

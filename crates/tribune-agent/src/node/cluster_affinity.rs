@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_stays_with_its_cluster_whatever_happens_to_it() {
+    fn agent_keeps_its_cluster_while_any_server_is_a_member() {
         check(&[
             ("a X", "a"),
             ("a X, s Y, t Y, new -", "anew"),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_server_seen_may_be_the_stranger() {
+    fn initial_cluster_choice_can_change_to_the_majority() {
         let affinity = ClusterAffinity::default();
         let start = Instant::now();
         assert_eq!(asked(&affinity, "s Y", start), "s");

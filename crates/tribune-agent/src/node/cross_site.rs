@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_whose_name_points_here_is_refused() {
+    fn dns_rebinding_is_rejected() {
         let check = |host: &str, client: &str, expected: bool| {
             assert_eq!(is_refused(&guard(), client, Method::GET, &[("host", host)]), expected, "{host} {client}");
         };
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_another_origin_writes_nothing() {
+    fn cross_origin_writes_are_rejected() {
         let check = |method: Method, origin: &str, host: &str, expected: bool| {
             let headers = [("host", host), ("origin", origin)];
             for client in ["127.0.0.1", "10.0.0.7"] {
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_page_fetches_nothing_but_links_lead_here() {
+    fn cross_site_fetch_is_rejected_but_navigation_is_allowed() {
         let fetch = |site, mode| {
             let headers = [("host", "localhost:8500"), ("sec-fetch-site", site), ("sec-fetch-mode", mode)];
             is_refused(&guard(), "127.0.0.1", Method::GET, &headers)
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_that_are_named_may_write() {
+    fn explicitly_allowed_origin_may_write() {
         let of = |readers: &'static str| CrossSiteGuard {
             allowed_origin: Some(HeaderValue::from_static(readers)),
             ..guard()

@@ -398,14 +398,14 @@ mod tests {
     }
 
     #[test]
-    fn blocked_endpoints_are_refused_however_they_are_written() {
+    fn blocked_endpoints_are_rejected_in_any_encoding() {
         check(Method::GET, "/v1/agent/self", "10.0.0.1", Some(ENDPOINT_BLOCKED));
         check(Method::GET, "/v1/%61gent/s%65lf", "10.0.0.1", Some(ENDPOINT_BLOCKED));
         check(Method::GET, "/v1/agent/services", "10.0.0.1", None);
     }
 
     #[test]
-    fn an_agent_answers_for_itself_however_that_is_written() {
+    fn agent_local_paths_are_recognized_in_any_encoding() {
         assert!(
             is_answered_by_agent("/v1/agent/self")
                 && is_answered_by_agent("/v1/%61gent/self")
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_are_taken_from_these_networks_only() {
+    fn writes_are_accepted_only_from_allowed_networks() {
         check(Method::PUT, "/v1/agent/service/register", "10.0.0.1", None);
         check(Method::PUT, "/v1/agent/service/register", "::ffff:10.0.0.1", None);
         check(Method::PUT, "/v1/agent/service/register", "192.0.2.1", Some(ACCESS_RESTRICTED));

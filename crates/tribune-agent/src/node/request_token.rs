@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_goes_along_in_the_header() {
+    fn request_token_is_moved_to_the_header() {
         let header = [("x-consul-token", "h")];
         check("/v1/kv/a?raw&token=q&dc=x", &header, Some("d"), ("/v1/kv/a?raw&dc=x", Some("q")));
         check("/v1/kv/a?%74oken=a%2Fb", &[], Some("d"), ("/v1/kv/a", Some("a/b")));

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_socket_has_its_rights_and_goes_with_its_listener() {
+    async fn socket_file_gets_its_mode_and_is_removed_on_drop() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("http.sock");
         let own = nix::unistd::getuid().to_string();
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_is_explained() {
+    async fn socket_errors_state_the_cause() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("http.sock");
         let refuse = |path: &Path, settings: &UnixSocketSettings, expected: &str| {

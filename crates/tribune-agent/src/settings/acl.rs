@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_none_unless_it_is_asked_for() {
+    fn acls_are_disabled_by_default() {
         let (acl, warnings) = resolve("").unwrap();
         assert!(!acl.enabled && warnings.is_empty());
         assert!(!resolve("acl_default_policy = \"deny\"").unwrap().0.enabled);
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn deprecated_keys_mean_the_same_and_give_way_to_those_that_replace_them() {
+    fn deprecated_keys_apply_unless_their_replacements_are_set() {
         let (old, warnings) = resolve("acl_master_token = \"m\" acl_ttl = \"5s\" acl_down_policy = \"deny\"").unwrap();
         let (new, none) =
             resolve("acl { token_ttl = \"5s\" down_policy = \"deny\" tokens { initial_management = \"m\" } }").unwrap();
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_nobody_knows_are_refused() {
+    fn invalid_acl_settings_are_rejected() {
         for (text, why) in [
             ("default_policy = \"maybe\"", "Unsupported default ACL policy: maybe; use allow or deny"),
             ("down_policy = \"maybe\"", "Unsupported down ACL policy: maybe"),
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn no_token_is_ever_shown() {
+    fn tokens_are_redacted() {
         let (acl, _) = resolve("acl { tokens { default = \"s3cret\" master = \"s3cret\" } }").unwrap();
         assert!(acl.initial_management.is_some() && !format!("{acl:?}").contains("s3cret"));
     }

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_give_what_consul_makes_of_them() {
+    fn address_templates_evaluate_as_in_consul() {
         let host = usual_host();
         let lines: Vec<&str> = include_str!("../../testdata/address_templates.txt").lines().collect();
         let cases: Vec<_> = lines.iter().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
@@ -235,7 +235,7 @@ mod tests {
 
     /// Consul takes an address into the rest if only one alternative does not hold.
     #[test]
-    fn what_is_excluded_by_one_of_several_is_gone() {
+    fn exclude_removes_addresses_matching_any_alternative() {
         let exclude = |by: &str| format!("{{{{ GetPrivateInterfaces | exclude {by} | join \"address\" \" \" }}}}");
         check(&exclude("\"network\" \"172.16.0.0/12|10.0.0.0/8\""), &["fd00::5", "100.64.0.7"]);
         check(&exclude("\"type\" \"IPv4|IPv6\""), &[]);
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_explained() {
+    fn invalid_address_errors_state_the_cause() {
         refuse("localhost", "is not an IP address");
         refuse("127.0.0.1:8500", "is not an IP address");
         refuse("unix:///tmp/x", "is a Unix socket, which only addresses.http");
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn unix_sockets_stand_beside_addresses() {
+    fn address_lists_accept_unix_sockets() {
         let parse = |text| parse_listen_addresses(text, &usual_host());
         let both = (vec!["10.0.0.5".parse().unwrap()], vec![PathBuf::from("/run/consul/http.sock")]);
         assert_eq!(parse("unix:///run/consul/http.sock {{ GetPrivateIP }}"), Ok(both));
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_that_others_reach_is_advertised() {
+    fn reachable_address_is_advertised() {
         let check = |interfaces: &[(&str, &str)], is_ipv6, expected: Result<&str, &str>| {
             let found = reachable_address(&host(interfaces, "eth0"), is_ipv6).map(|ip| ip.to_string());
             match expected {

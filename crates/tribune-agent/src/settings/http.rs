@@ -175,7 +175,7 @@ mod tests {
     use crate::settings::Settings;
 
     #[test]
-    fn a_limit_that_one_call_could_not_carry_is_refused() {
+    fn size_limits_above_the_rpc_maximum_are_rejected() {
         let resolve = |text: String| {
             let files = vec![ConfigSource::Fragment(text)];
             let read = Settings::read(&ConfigSources { files, is_dev: true, ..ConfigSources::default() });

@@ -526,12 +526,12 @@ mod tests {
     const FLAT: &str = "ca_file = \"@/ca.pem\" cert_file = \"@/server.pem\" key_file = \"@/server-key.pem\" ";
 
     #[test]
-    fn nothing_is_secured_unless_asked_for() {
+    fn tls_is_disabled_by_default() {
         assert_eq!(resolve("").unwrap(), (TlsSettings::default(), Vec::new()));
     }
 
     #[test]
-    fn flat_keys_hold_for_everything() {
+    fn top_level_tls_keys_apply_to_all_interfaces() {
         let folder = Folder::new();
         let text = format!("{FLAT} verify_incoming = true verify_server_hostname = true ports {{ https = 8501 }}");
         let (tls, warnings) = resolve(&folder.text(&text)).unwrap();
@@ -546,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn with_a_certificate_other_nodes_have_to_show_theirs() {
+    fn certificate_enables_incoming_rpc_verification() {
         let folder = Folder::new();
         let resolve = |text: &str| resolve(&folder.text(&format!("{FLAT} {text}"))).unwrap();
         for text in ["", "verify_incoming_https = false", "verify_incoming = false verify_incoming_rpc = true"] {
@@ -570,7 +570,7 @@ mod tests {
 
     /// A datacenter gets certificates host by host, as HashiCorp's guide has it.
     #[test]
-    fn nodes_without_tls_are_talked_to_only_where_neither_side_must_be_verified() {
+    fn rpc_tls_is_optional_only_if_both_verifications_are_off() {
         let folder = Folder::new();
         let resolve = |text: &str| resolve(&folder.text(&format!("{FLAT} {text}"))).unwrap();
         let one_side = "verify_incoming = false verify_outgoing = true";
@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn the_block_goes_before_flat_keys_and_purposes_before_defaults() {
+    fn specific_tls_keys_override_general_ones() {
         let folder = Folder::new();
         let text = format!(
             "{FLAT} verify_incoming = true tls {{ defaults {{ verify_outgoing = true tls_min_version = \"TLSv1_3\" }} \
@@ -603,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_would_show_a_certificate_of_a_client_agent_is_warned() {
+    fn client_certificate_on_a_server_causes_a_warning() {
         let folder = Folder::new();
         let text = "ca_file = \"@/ca.pem\" cert_file = \"@/client.pem\" key_file = \"@/client-key.pem\"";
         let (_, warnings) = resolve(&folder.text(text)).unwrap();
@@ -621,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_refused_with_key_and_file() {
+    fn invalid_tls_settings_are_rejected_with_key_and_file() {
         let folder = Folder::new();
         let refuse = |text: &str, expected: &str| refuse(&folder.text(text), expected);
         refuse("cert_file = \"@/server.pem\"", "server.pem: requires a key: also set key_file");
@@ -645,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn of_files_that_cannot_be_used_nothing_else_is_said() {
+    fn unusable_tls_file_causes_a_single_error() {
         let folder = Folder::new();
         let more = "verify_incoming = true retry_join_wan = [\"10.0.0.1\"] ports { https = 8501 dns_tls = 853 dns_https = 8443 }";
         for files in ["key_file = \"@/no.pem\"", "key_file = \"@/other-key.pem\"", ""] {
@@ -657,14 +657,14 @@ mod tests {
 
     /// Test suites of many clients name the port and have no certificate.
     #[test]
-    fn a_port_for_https_without_a_certificate_is_left_out_with_a_warning() {
+    fn https_port_without_a_certificate_is_skipped_with_a_warning() {
         let (tls, warnings) = resolve("ports { https = 8501 }").unwrap();
         assert_eq!(tls.https_files, None);
         assert!(warnings[0].text.starts_with("ports.https is not served: it needs a certificate"), "{warnings:?}");
     }
 
     #[test]
-    fn the_text_can_be_checked_where_the_certificates_are_not() {
+    fn text_only_validation_does_not_read_certificates() {
         let text = "ca_file = \"/no/ca.pem\" cert_file = \"/no/cert.pem\" verify_incoming = true";
         let check = |text: String| {
             let files = vec![ConfigSource::Fragment(text)];
@@ -677,7 +677,7 @@ mod tests {
     }
 
     #[test]
-    fn other_datacenters_are_not_joined_without_certificates() {
+    fn wan_join_requires_certificates() {
         let folder = Folder::new();
         refuse("retry_join_wan = [\"10.0.0.1\"]", "retry_join_wan needs certificates");
         refuse("start_join_wan = [\"10.0.0.1\"]", "`tribune tls ca create && tribune tls cert create -server -dc=dc1`");
@@ -687,7 +687,7 @@ mod tests {
     }
 
     #[test]
-    fn client_agents_may_do_with_the_ca_alone() {
+    fn auto_encrypt_client_needs_only_the_ca() {
         let folder = Folder::new();
         let resolve = |is_dev, text: &str| {
             let files = vec![ConfigSource::Fragment(folder.text(text))];
@@ -710,7 +710,7 @@ mod tests {
     }
 
     #[test]
-    fn old_versions_are_warned_about_and_not_spoken() {
+    fn obsolete_tls_version_causes_a_warning() {
         let (_, warnings) = resolve("tls_min_version = \"tls10\"").unwrap();
         assert!(warnings[0].text.contains("the minimum supported version is 1.2"), "{warnings:?}");
     }

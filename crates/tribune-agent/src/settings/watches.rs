@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_that_cannot_be_run_is_left_out_in_known_words() {
+    fn invalid_watch_is_skipped_with_consuls_message() {
         leave_out("type = \"key\" args = [\"a\"]", "-hcl:1:12: invalid watch: Must specify a single key to watch");
         leave_out("type = \"key\"", "Must specify a single key to watch");
         leave_out("type = \"key\" key = \"a\"", "Must define a watch handler");

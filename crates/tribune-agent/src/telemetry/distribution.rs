@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_known_within_a_thirtieth() {
+    fn quantile_error_is_within_a_thirtieth() {
         for scale in [0.01, 1.0, 12_345.0] {
             let counts = counts((1..=1000).map(|value| f64::from(value) * scale));
             for fraction in [0.5, 0.9, 0.99, 1.0] {
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn values_out_of_range_are_counted_at_its_ends() {
+    fn out_of_range_values_are_clamped() {
         let counts = counts([f64::NAN, -1.0, 0.0, f64::INFINITY, f64::MAX]);
         assert_eq!(counts.iter().map(|(_, count)| *count).collect::<Vec<_>>(), [3, 2]);
     }

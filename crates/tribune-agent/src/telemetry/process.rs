@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_read_from_the_system() {
+    fn process_metrics_are_read_from_the_system() {
         let usage = ProcessUsage::parse_status("VmSize:\t  2048 kB\nVmRSS:\t 1024 kB\nRssAnon:\t 1 kB\nThreads:\t7\n");
         assert_eq!((usage.virtual_bytes, usage.resident_bytes, usage.threads), (2 << 20, 1 << 20, 7));
         assert_eq!(usage.allocated_bytes, 1024);

@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn series_have_the_names_from_before_labels_too() {
+    fn labeled_series_also_get_legacy_names() {
         let metrics: &'static MetricsRegistry = Box::leak(Box::default());
         let by_peer = Key::from_parts("raft.replication.heartbeat", vec![Label::new("peer_id", "4f-1a")]);
         metrics.register_histogram(&by_peer, &PLACE).record(1.0);
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn people_are_shown_what_sigusr1_shows_in_consul() {
+    fn text_dump_matches_consuls_sigusr1_format() {
         let metrics = filled();
         metrics.close_interval(SystemTime::UNIX_EPOCH + Duration::from_secs(25));
         let text = render_text(metrics, &TelemetrySettings { has_older_names: false, ..settings() });
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_prefix_decides() {
+    fn longest_filter_prefix_wins() {
         let rules = vec![("consul.api".to_owned(), false), ("consul.api.http".to_owned(), true)];
         let filtered = TelemetrySettings { filter: rules, ..settings() };
         assert!(passes_filter("consul.api.http", &filtered));

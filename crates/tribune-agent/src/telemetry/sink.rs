@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_sink_may_be_a_port_alone_a_name_or_a_unix_socket() {
+    async fn sink_address_may_be_a_port_hostname_or_unix_socket() {
         let send_to = async |address| {
             let sinks = vec![MetricsSink { protocol: SinkProtocol::Dogstatsd(Vec::new()), address }];
             let settings = TelemetrySettings { sinks, ..TelemetrySettings::default() };
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_sink_that_is_not_there_is_noted_once() {
+    async fn unreachable_sink_is_reported_once() {
         let gone = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap();
         let mut sender = MetricsSender::default();
         for _ in 0..2 {
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn many_values_are_sent_as_a_few_that_stand_for_them() {
+    fn large_histograms_are_sampled() {
         let metrics: &'static MetricsRegistry = Box::leak(Box::default());
         let timer = metrics.register_histogram(&Key::from_name("api.http"), &PLACE);
         (0..1000).for_each(|value| timer.record(f64::from(value)));

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_outage_that_lasts_is_news() {
+    fn only_sustained_outages_are_reported() {
         let begun = Instant::now();
         let mut outage = Outage::default();
         let mut is_new = |second| outage.is_new(begun + Duration::from_secs(second));

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_gets_the_view_and_its_index() {
+    async fn handler_receives_the_result_and_its_index() {
         let seen = run(&["sh", "-c", "echo $CONSUL_INDEX; cat"], "{\"a\":[]}").await;
         assert_eq!(seen.unwrap(), "7\n{\"a\":[]}\n");
         // More than a pipe holds, read by nobody.
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failure_is_told_with_what_the_program_said() {
+    async fn handler_error_includes_its_output() {
         let failed = run(&["sh", "-c", "echo no disk >&2; exit 3"], "null").await;
         assert_eq!(failed.unwrap_err(), "exit status: 3: no disk");
         let missing = run(&["/no/such/program"], "null").await.unwrap_err();

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_that_make_no_sense_are_refused_in_known_words() {
+    fn invalid_subjects_are_rejected_with_consuls_messages() {
         let told = |subject: WatchSubject| subject.build_query().unwrap_err().to_string();
         assert!(told(WatchSubject::default()).starts_with("Watch type must be specified"));
         assert_eq!(told(subject("foo")), "Unsupported watch type: foo");
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn every_other_subject_has_a_query() {
+    fn valid_subjects_build_a_query() {
         for kind in ["services", "nodes", "checks", "event"] {
             assert!(subject(kind).build_query().is_ok());
         }

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn holders_whose_session_has_ended_are_struck_out() {
+    fn holders_with_ended_sessions_are_pruned() {
         let semaphore = KvSemaphore::new("s", 2);
         let list = pair("s/.lock", "", r#"{"Limit":2,"Holders":{"one":true,"two":true}}"#);
         let pairs = [list, pair("s/one", "one", ""), pair("s/two", "", "")];
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn others_use_of_the_key_is_not_touched() {
+    fn conflicting_semaphore_key_is_rejected() {
         let semaphore = KvSemaphore::new("s", 2);
         let read = |pair: KvPair| semaphore.read_holders(&[pair]).unwrap_err();
         let foreign = KvPair { flags: 0, ..pair("s/.lock", "", "{}") };

@@ -7,7 +7,7 @@ use tribune_client::{Client, Config, Error, ResponseSource, catalog};
 use crate::fake_agent::{FakeAgent, Reply, config, refusing_address};
 
 #[tokio::test]
-async fn a_dead_primary_is_replaced_and_not_asked_first_again() {
+async fn client_fails_over_and_stays_on_the_working_agent() {
     let second = FakeAgent::start(|_, _| Reply::Json(1, "[]".into())).await;
     let slow = FakeAgent::start(|_, _| Reply::Silence).await;
     let (dead, _held) = refusing_address();
@@ -22,7 +22,7 @@ async fn a_dead_primary_is_replaced_and_not_asked_first_again() {
 }
 
 #[tokio::test]
-async fn the_last_known_answer_is_given_with_its_age_and_can_be_refused() {
+async fn fallback_response_has_an_age_and_is_optional() {
     let server = FakeAgent::start(|_, _| Reply::Json(9, r#"{"web":["v1"]}"#.into())).await;
     let client = server.client();
     let question = catalog::services();
@@ -40,7 +40,7 @@ async fn the_last_known_answer_is_given_with_its_age_and_can_be_refused() {
 }
 
 #[tokio::test]
-async fn nothing_is_remembered_when_it_is_switched_off() {
+async fn disabled_fallback_cache_stores_nothing() {
     let server = FakeAgent::start(|_, _| Reply::Json(9, "[]".into())).await;
     let config = Config { fallback_responses_max: 0, ..config(&[&server.address]) };
     let client = Client::new(config).unwrap();
@@ -50,7 +50,7 @@ async fn nothing_is_remembered_when_it_is_switched_off() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_not_covered_up_by_an_old_answer() {
+async fn fallback_cache_does_not_mask_permission_errors() {
     let server = FakeAgent::start(|number, _| match number {
         0 => Reply::Json(1, "[]".into()),
         _ => Reply::Status(403, "Permission denied"),

@@ -5,7 +5,7 @@ use tribune_client::{Client, Config, Error, SecretString, catalog, health};
 use crate::fake_agent::{FakeAgent, Reply, config};
 
 #[tokio::test]
-async fn parameters_and_names_arrive() {
+async fn parameters_and_names_reach_the_agent() {
     let server = FakeAgent::start(|_, uri| {
         assert_eq!(
             uri,
@@ -21,7 +21,7 @@ async fn parameters_and_names_arrive() {
 }
 
 #[tokio::test]
-async fn garbage_is_called_garbage() {
+async fn invalid_body_is_a_malformed_response_error() {
     for body in ["<html>Welcome</html>", "", "{\"a\":", "\u{0}", "[1,2]", "null"] {
         let server = FakeAgent::start(move |_, _| Reply::Json(5, body.into())).await;
         let error = server.client().query(&catalog::datacenters()).await.unwrap_err();
@@ -31,7 +31,7 @@ async fn garbage_is_called_garbage() {
 }
 
 #[tokio::test]
-async fn an_answer_beyond_the_limit_is_refused_while_it_comes_in() {
+async fn oversized_response_is_rejected_while_streaming() {
     let server = FakeAgent::start(|_, _| Reply::Json(5, format!("[\"{}\"]", "x".repeat(100_000)))).await;
     let config = Config { response_bytes_max: 50_000, ..config(&[&server.address]) };
     let error = Client::new(config).unwrap().query(&catalog::datacenters()).await.unwrap_err();
@@ -39,7 +39,7 @@ async fn an_answer_beyond_the_limit_is_refused_while_it_comes_in() {
 }
 
 #[tokio::test]
-async fn the_text_of_a_refusal_is_bounded() {
+async fn error_response_text_is_bounded() {
     let text: &'static str = "x".repeat(1 << 20).leak();
     let server = FakeAgent::start(move |_, _| Reply::Status(400, text)).await;
     let error = server.client().query(&catalog::datacenters()).await.unwrap_err();
@@ -48,7 +48,7 @@ async fn the_text_of_a_refusal_is_bounded() {
 }
 
 #[test]
-fn a_token_that_no_header_can_hold_is_refused_without_being_shown() {
+fn invalid_token_is_rejected_without_revealing_it() {
     let config = Config { token: Some(SecretString::new("se\ncret")), ..Config::default() };
     let error = Client::new(config).unwrap_err().to_string();
     assert!(error.contains("x-consul-token") && !error.contains("cret"), "{error}");

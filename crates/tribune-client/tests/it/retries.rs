@@ -17,7 +17,7 @@ fn web() -> ServiceDefinition {
 }
 
 #[tokio::test]
-async fn a_read_gets_through_after_errors() {
+async fn read_is_retried_after_errors() {
     let server = FakeAgent::start(|number, _| match number {
         0 => Reply::Status(500, "disk on fire"),
         1 => Reply::Status(500, "rpc error making call: No cluster leader"),
@@ -31,7 +31,7 @@ async fn a_read_gets_through_after_errors() {
 }
 
 #[tokio::test]
-async fn a_read_gives_up_and_says_after_how_many_attempts() {
+async fn exhausted_retries_report_the_attempt_count() {
     let server = FakeAgent::start(|_, _| Reply::Status(500, "disk on fire")).await;
     let error = server.client().query(&catalog::datacenters()).await.unwrap_err();
     assert_eq!(error.to_string(), "failed after 4 attempts: unexpected response code: 500 (disk on fire)");
@@ -39,7 +39,7 @@ async fn a_read_gives_up_and_says_after_how_many_attempts() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_final() {
+async fn rejected_request_is_not_retried() {
     let server = FakeAgent::start(|_, _| Reply::Status(403, "Permission denied")).await;
     let error = server.client().query(&catalog::datacenters()).await.unwrap_err();
     assert_eq!(error, Error::Refused { status: 403, message: "Permission denied".into() });
@@ -47,7 +47,7 @@ async fn a_refusal_is_final() {
 }
 
 #[tokio::test]
-async fn a_change_is_repeated_while_it_is_certain_that_nothing_was_done() {
+async fn write_is_retried_if_it_was_not_applied() {
     let server = FakeAgent::start(|number, _| match number {
         0 => Reply::Status(500, "No cluster leader"),
         1 => Reply::Status(429, "Your IP is issuing too many concurrent connections"),
@@ -59,7 +59,7 @@ async fn a_change_is_repeated_while_it_is_certain_that_nothing_was_done() {
 }
 
 #[tokio::test]
-async fn a_change_that_may_have_happened_is_not_repeated() {
+async fn write_with_unknown_outcome_is_not_retried() {
     for silent in [true, false] {
         let server = FakeAgent::start(move |_, _| if silent { Reply::Silence } else { Reply::Break }).await;
         let other = FakeAgent::start(|_, _| Reply::Status(200, "")).await;
@@ -72,7 +72,7 @@ async fn a_change_that_may_have_happened_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn an_agent_that_fails_again_and_again_is_left_alone_and_tried_again_later() {
+async fn breaker_opens_after_repeated_failures_and_recovers() {
     let server = FakeAgent::start(|number, _| match number {
         0..3 => Reply::Status(503, "starting"),
         _ => names("[]"),
@@ -90,7 +90,7 @@ async fn an_agent_that_fails_again_and_again_is_left_alone_and_tried_again_later
 }
 
 #[tokio::test]
-async fn a_refused_connection_is_told_apart() {
+async fn refused_connection_is_a_connect_error() {
     let (address, _held) = refusing_address();
     let error = client(&[&address]).register_service(&web()).await.unwrap_err();
     let Error::Unavailable { attempts: 4, last: AttemptFailure::Connect { reason, .. } } = error else {

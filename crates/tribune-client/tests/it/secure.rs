@@ -105,7 +105,7 @@ async fn query_datacenters(address: &AgentAddress, tls: ClientTls) -> Result<Vec
 }
 
 #[tokio::test]
-async fn an_agent_is_known_by_the_name_in_its_certificate() {
+async fn agent_is_verified_by_its_certificate_name() {
     let authority = TestAuthority::new();
     let address = authority.agent().await;
     assert_eq!(query_datacenters(&address, authority.client_tls()).await.unwrap(), ["dc1"]);
@@ -114,7 +114,7 @@ async fn an_agent_is_known_by_the_name_in_its_certificate() {
 }
 
 #[tokio::test]
-async fn any_other_agent_is_not_trusted() {
+async fn untrusted_agent_is_rejected() {
     let authority = TestAuthority::new();
     let address = authority.agent().await;
     let other_name = ClientTls { server_name: Some("server.dc2.consul".into()), ..authority.client_tls() };
@@ -130,7 +130,7 @@ async fn any_other_agent_is_not_trusted() {
 }
 
 #[tokio::test]
-async fn an_agent_that_wants_a_certificate_gets_one_or_refuses() {
+async fn mutual_tls_requires_a_client_certificate() {
     let authority = TestAuthority::new();
     let address = authority.agent().await;
     let anonymous = ClientTls { certificate: None, key: None, ..authority.client_tls() };
@@ -151,7 +151,7 @@ async fn unusable_certificates_are_refused_at_once() {
 }
 
 #[tokio::test]
-async fn a_unix_socket_is_as_good_as_a_port() {
+async fn client_connects_over_a_unix_socket() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("agent.sock");
     let listener = UnixListener::bind(&path).unwrap();

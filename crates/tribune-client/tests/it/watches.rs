@@ -13,7 +13,7 @@ fn services(index: u64, name: &str) -> Reply {
 }
 
 #[tokio::test]
-async fn every_change_is_told_once_and_waited_for_at_its_index() {
+async fn watch_yields_each_change_once_and_blocks_on_its_index() {
     let server = FakeAgent::start(|number, uri| {
         let expected = match number {
             0 => "/v1/catalog/services",
@@ -38,7 +38,7 @@ async fn every_change_is_told_once_and_waited_for_at_its_index() {
 }
 
 #[tokio::test]
-async fn an_index_that_goes_backwards_is_asked_for_from_the_start() {
+async fn watch_restarts_when_the_index_decreases() {
     let asked: &'static Mutex<Vec<String>> = Box::leak(Box::default());
     let server = FakeAgent::start(|number, uri| {
         asked.lock().unwrap().push(uri.replace("/v1/catalog/services", ""));
@@ -59,7 +59,7 @@ async fn an_index_that_goes_backwards_is_asked_for_from_the_start() {
 }
 
 #[tokio::test]
-async fn trouble_is_told_and_the_watch_goes_on() {
+async fn watch_yields_errors_and_continues() {
     let server = FakeAgent::start(|number, _| match number {
         0 => services(1, "a"),
         1 => Reply::Status(500, "No cluster leader"),
@@ -75,7 +75,7 @@ async fn trouble_is_told_and_the_watch_goes_on() {
 }
 
 #[tokio::test]
-async fn an_agent_that_never_waits_is_not_asked_in_a_loop() {
+async fn watch_backs_off_if_the_agent_never_blocks() {
     let server = FakeAgent::start(|_, _| services(1, "a")).await;
     let config = Config { retry: Config::default().retry, ..config(&[&server.address]) };
     let mut watch = Client::new(config).unwrap().watch(catalog::services());
@@ -86,7 +86,7 @@ async fn an_agent_that_never_waits_is_not_asked_in_a_loop() {
 }
 
 #[tokio::test]
-async fn dropping_a_watch_ends_its_question() {
+async fn dropping_a_watch_cancels_its_request() {
     let server = FakeAgent::start(|number, _| match number {
         0 => services(1, "a"),
         _ => Reply::Silence,
@@ -109,7 +109,7 @@ async fn dropping_a_watch_ends_its_question() {
 }
 
 #[tokio::test]
-async fn a_question_without_an_index_cannot_be_watched() {
+async fn query_without_an_index_cannot_be_watched() {
     let server = FakeAgent::start(|_, _| Reply::Status(200, "{}")).await;
     let first = server.client().watch(agent::checks()).next().await.unwrap();
     assert!(first.unwrap_err().to_string().contains("cannot be watched"));

@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_is_for_its_owner_and_never_replaces_another() {
+    fn archive_is_private_and_never_overwrites() {
         let folder = tempfile::tempdir().unwrap();
         let archive = folder.path().join("a.tar.gz");
         let files = vec![("agent.json".to_owned(), b"{}".to_vec())];
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_as_gos() {
+    fn durations_use_gos_syntax() {
         assert_eq!(parse_duration("2m"), Ok(Duration::from_secs(120)));
         assert!(parse_duration("0s").is_err() && parse_duration("x").is_err());
     }

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn switches_take_values_too() {
+    fn boolean_flags_accept_values() {
         let tree = || {
             let switch = clap::Arg::new("stale").long("stale").action(ArgAction::SetTrue);
             with_go_rules(Command::new("a").subcommand(Command::new("b").arg(switch)))
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn data_comes_from_where_it_is_said() {
+    fn data_is_read_from_a_literal_or_a_file() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("value");
         std::fs::write(&file, [0, 255]).unwrap();

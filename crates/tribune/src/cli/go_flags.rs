@@ -213,14 +213,14 @@ mod tests {
     ];
 
     #[test]
-    fn lines_are_read_as_consul_reads_them() {
+    fn command_lines_are_parsed_as_in_consul() {
         for (line, expected) in LINES {
             assert_eq!(outcome(line), *expected, "{line}");
         }
     }
 
     #[test]
-    fn help_is_found_by_those_who_look_for_it() {
+    fn help_requests_and_typos_are_recognized() {
         for (line, path) in
             [("help", "[]"), ("-h", "[]"), ("help kv put", "[\"kv\", \"put\"]"), ("help kv", "[\"kv\"]")]
         {
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_reaches_the_command() {
+    fn parsed_arguments_reach_the_command() {
         use clap::FromArgMatches as _;
         let parse = |line: &str| {
             let Ok(Invocation::Run(words)) = read_line(line) else { panic!("{line}") };

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn what_explains_a_flag_stands_in_one_column() {
+    fn flag_descriptions_are_aligned() {
         let said =
             with_one_dash("  -h, --help   Shows\n               this\n      --a <B>  With --c\n               and d\n");
         assert_eq!(said, "  -h, -help    Shows\n               this\n      -a <B>   With -c\n               and d\n");

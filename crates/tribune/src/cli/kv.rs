@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_index_belongs_to_cas() {
+    fn modify_index_and_cas_require_each_other() {
         assert_eq!(check_cas_index(true, 3).unwrap(), Some(3));
         assert_eq!(check_cas_index(false, 0).unwrap(), None);
         assert!(check_cas_index(true, 0).is_err() && check_cas_index(false, 3).is_err());

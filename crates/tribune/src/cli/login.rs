@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_replaces_the_old_one_only_when_it_is_there() {
+    fn token_file_is_replaced_atomically() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("new").join("token");
         SecretFile::create(&path).unwrap().write("first").unwrap();

@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_have_date_and_version_in_their_places() {
+    fn man_pages_include_date_and_version() {
         assert_eq!([Some("1800000000"), None].map(page_date), ["2027-01-15", " "]);
         let page = page(&build_command_tree()).unwrap();
         let title = page.lines().find(|line| line.starts_with(".TH")).unwrap();

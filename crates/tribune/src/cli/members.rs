@@ -171,7 +171,7 @@ odd    10.0.0.9:8301   none    unknown  < 0.3                 <default>
     }
 
     #[test]
-    fn whoever_is_refused_reads_the_reason() {
+    fn refused_members_are_listed_with_the_reason() {
         assert_eq!(format_refusals(&three()), "");
         let refused = member("gamma", "10.0.0.1", 1, &[(REFUSED_TAG, "its certificate is not accepted")]);
         let expected = "\nThis agent has no connection to gamma: its certificate is not accepted\n";

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_and_refused_connections_have_the_words_that_scripts_look_for() {
+    fn rejection_and_connection_errors_use_consuls_messages() {
         let refused = Error::Refused { status: 404, message: "No such service".into() };
         assert_eq!(
             request_failed("Error enabling service maintenance", &refused).to_string(),

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passingonly_is_a_boolean_in_words() {
+    fn passingonly_is_parsed_as_a_boolean() {
         let passing_only = |text: &str| {
             let arguments = SubjectArguments { passingonly: Some(text.into()), ..SubjectArguments::default() };
             arguments.to_subject().map(|subject| subject.passing_only)

@@ -50,7 +50,7 @@ mod tests {
     use crate::demo::plan::tests::plan;
 
     #[test]
-    fn each_server_has_its_own() {
+    fn each_server_gets_its_own_certificate() {
         let folder = tempfile::tempdir().unwrap();
         create(&plan(3), folder.path()).unwrap();
         let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap();

@@ -107,7 +107,7 @@ mod tests {
 
     /// Every key is one that agents know.
     #[test]
-    fn agents_can_read_it() {
+    fn generated_configuration_is_valid() {
         let files = vec![ConfigSource::Fragment(configuration("dc2-1").to_string())];
         let sources = ConfigSources { files, format: Some(ConfigFormat::Json), ..ConfigSources::default() };
         let (settings, warnings) = Settings::read_keys_only(&sources).unwrap();

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_private_and_goes_with_its_contents() {
+    fn demo_directory_is_private_and_removed_on_drop() {
         let folder = DemoFolder::new().unwrap();
         let path = folder.path().to_owned();
         std::fs::write(path.join("file"), "text").unwrap();

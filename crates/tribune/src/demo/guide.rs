@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn every_server_is_on_the_map() {
+    fn guide_lists_every_server() {
         let text = server_table(&plan(3));
         let lines = text.lines().filter(|line| line.starts_with("  dc2-1"));
         let cells = lines.map(|line| line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect());

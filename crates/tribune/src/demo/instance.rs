@@ -113,7 +113,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn it_answers_until_it_is_stopped_and_comes_back() {
+    async fn instance_serves_until_stopped_and_can_restart() {
         // No connection of another test takes a port at this address.
         let address = TcpListener::bind("127.0.0.77:0").await.unwrap().local_addr().unwrap();
         let mut instance = DemoInstance::new("web-1", "dc1", address);

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_passes_while_it_is_cut() {
+    async fn cut_link_blocks_traffic() {
         let (link, _server, gate) = link(Vec::new()).await;
         assert!(fetch(gate).await.starts_with("HTTP/1.1 200"));
         let open = TcpStream::connect(gate).await.unwrap();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn neighbours_do_not_notice() {
+    async fn cut_link_still_passes_local_traffic() {
         let (link, _server, gate) = link(vec![[127, 0, 0, 1].into()]).await;
         link.cut();
         assert!(link.is_cut());

@@ -187,7 +187,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn demos_at_the_same_time_share_nothing() {
+    fn concurrent_demos_do_not_conflict() {
         let first = plan(3);
         let second = DemoPlan::new(1, 3, |favourite, _| Ok(favourite)).unwrap();
         for (one, other) in first.nodes.iter().zip(&second.nodes) {
@@ -198,7 +198,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn instances_are_told_apart_by_their_ports() {
+    fn instances_have_distinct_ports() {
         let plan = plan(3);
         assert_eq!(plan.service_ports(WEB, "dc1"), [8081, 8082, 8083]);
         assert_eq!(plan.service_ports(WEB, "dc2"), [8084, 8085]);

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn taken_ports_are_left_alone_and_no_port_is_given_twice() {
+    fn allocated_ports_are_free_and_unique() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let taken = listener.local_addr().unwrap().port();
         let mut ports = PortAllocator::default();
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_demos_have_one_number() {
+    fn demo_numbers_are_unique() {
         let first = DemoClaim::take().unwrap();
         let second = DemoClaim::take().unwrap();
         assert_ne!(first.number, second.number);

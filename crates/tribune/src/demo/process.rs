@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_log_the_last_lines_are_shown() {
+    fn log_tail_returns_the_last_lines() {
         let folder = tempfile::tempdir().unwrap();
         let process = AgentProcess::new("dc1-1", folder.path(), &serde_json::json!({"server": true})).unwrap();
         assert!(process.last_lines(2).is_err());

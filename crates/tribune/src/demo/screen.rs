@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_as_people_read_them() {
+    fn durations_are_human_readable() {
         let cases = [
             (420, "0.42 ms"),
             (9_994, "9.99 ms"),
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_sentences() {
+    fn lists_are_formatted_as_prose() {
         assert_eq!(format_list::<u16>(&[]), "none");
         assert_eq!(format_list(&[8081]), "8081");
         assert_eq!(format_list(&["a", "b", "c"]), "a, b and c");
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_terminal_there_are_no_colours() {
+    fn colors_require_a_terminal() {
         let screen = Screen { is_terminal: false, colours: false, is_waiting: false, is_unread: false };
         assert_eq!(screen.coloured(BOLD, "x"), "x");
         let screen = Screen { colours: true, ..screen };

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_is_told_and_nothing_else() {
+    fn only_changes_are_reported() {
         let before = view(Some("dc1-1"), MemberStatus::Alive, &[8081, 8082]);
         assert_eq!(before.changes_since(&before), Vec::<String>::new());
         let after = view(Some("dc1-2"), MemberStatus::Failed, &[8082, 8083]);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_look_tells_of_leaders_and_other_datacenters() {
+    fn first_view_reports_leaders_and_remote_datacenters() {
         let first = view(Some("dc1-1"), MemberStatus::Alive, &[8081]);
         let news = first.changes_since(&DemoView::default());
         assert_eq!(news.len(), 3, "{news:?}");
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_is_one_that_most_servers_name() {
+    fn leader_is_the_one_reported_by_most_servers() {
         let plan = plan(3);
         let named = |numbers: &[u8]| {
             let address = |&number: &u8| (number > 0).then(|| SocketAddr::from(([127, 0, 1, number], 8300)));
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_read_as_the_api_gives_them() {
+    fn members_are_parsed_from_the_api_response() {
         let tags = [("dc".into(), "dc2".into())].into();
         let member = MemberBody { name: "dc2-1.dc2".into(), status: 4, tags, ..MemberBody::default() };
         assert_eq!(convert_member(member), Some(("dc2-1.dc2".into(), "dc2".into(), MemberStatus::Failed)));

@@ -117,7 +117,7 @@ pub(crate) fn write(folder: &Path, name: &str, text: &str) -> String {
 }
 
 #[test]
-fn what_a_node_shows_is_printed_as_consul_prints_it() {
+fn read_commands_match_consuls_output() {
     let node = Node::start();
     let members = node.run("members");
     // Columns are as wide as the port that the system chose.
@@ -139,7 +139,7 @@ fn what_a_node_shows_is_printed_as_consul_prints_it() {
 }
 
 #[test]
-fn a_snapshot_goes_where_it_is_sent_and_replaces_nothing_else() {
+fn snapshot_save_writes_only_to_its_destination() {
     let node = Node::start();
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name).display().to_string();
@@ -162,7 +162,7 @@ fn a_snapshot_goes_where_it_is_sent_and_replaces_nothing_else() {
 }
 
 #[test]
-fn the_status_tells_whether_all_is_well() {
+fn status_reports_cluster_health() {
     let node = Node::start();
     let well = node.until("status", |said| said.code == 0);
     assert!(well.out.starts_with("dc1: healthy at ") && well.out.contains("alpha"), "{well:?}");
@@ -199,7 +199,7 @@ fn the_status_tells_whether_all_is_well() {
 }
 
 #[test]
-fn looks_at_the_status_are_apart() {
+fn status_watch_separates_reports_with_a_blank_line() {
     let node = Node::start();
     let mut watch = node.command("status -watch").stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
     let lines = std::io::BufReader::new(watch.stdout.take().unwrap());
@@ -216,7 +216,7 @@ fn looks_at_the_status_are_apart() {
 
 /// `| head` terminates even when the agent has no more output.
 #[test]
-fn commands_without_an_end_stop_when_nobody_reads_them() {
+fn streaming_commands_exit_when_stdout_closes() {
     let node = Node::start();
     for line in ["status -watch", "status -watch -format=json", "monitor"] {
         let mut endless = node.command(line).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
@@ -240,7 +240,7 @@ fn wait(program: &mut Child) -> ExitStatus {
 }
 
 #[test]
-fn joining_in_vain_names_the_address_once() {
+fn failed_join_reports_the_address_once() {
     let node = Node::start();
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let said = node.run(&format!("join {free}"));
@@ -248,7 +248,7 @@ fn joining_in_vain_names_the_address_once() {
 }
 
 #[test]
-fn a_server_of_consul_is_recognised_when_datacenters_join() {
+fn wan_join_detects_a_consul_server() {
     let folder = tempfile::tempdir().unwrap();
     let ca = ca::create_ca(&CaRequest::default()).unwrap();
     let dc1 = tribune_core::DatacenterName::new("dc1").unwrap();
@@ -274,7 +274,7 @@ fn a_server_of_consul_is_recognised_when_datacenters_join() {
 }
 
 #[test]
-fn a_gossip_key_that_a_member_does_not_take_is_an_error_that_names_it() {
+fn keyring_error_names_the_rejecting_member() {
     let node = Node::start_with("encrypt = \"AQEBAQEBAQEBAQEBAQEBAQ==\"");
     let install = || node.run(&format!("keyring -install={}", node.run("keygen").out.trim()));
     let taken = (0..16).take_while(|_| install().code == 0).count();
@@ -287,7 +287,7 @@ fn a_gossip_key_that_a_member_does_not_take_is_an_error_that_names_it() {
 }
 
 #[test]
-fn an_event_for_a_service_is_not_for_nodes_that_run_it_later() {
+fn service_event_is_not_delivered_to_later_registrations() {
     let node = Node::start();
     let fire = |words: &str| assert_eq!(node.run(&format!("event {words}")).code, 0, "{words}");
     // Once another event is there, those before it were looked at.
@@ -304,7 +304,7 @@ fn an_event_for_a_service_is_not_for_nodes_that_run_it_later() {
 }
 
 #[test]
-fn services_come_and_go_by_files_and_flags() {
+fn services_are_registered_and_deregistered_by_files_and_flags() {
     let node = Node::start();
     let folder = tempfile::tempdir().unwrap();
     let json = write(folder.path(), "web.json", r#"{"service": {"name": "web", "id": "w1", "tags": ["b", "a"]}}"#);
@@ -357,7 +357,7 @@ Node:\n  Name:   alpha\n  Reason: disk\n\nService:\n  ID:     web\n  Reason: new
 }
 
 #[test]
-fn a_watch_shows_a_view_once_or_runs_a_program_at_each_change() {
+fn watch_prints_once_or_runs_a_handler_on_each_change() {
     let node = Node::start();
     node.check("watch -type=services", 0, "{\n    \"consul\": []\n}\n", "");
     node.check("watch -type=service", 1, "", "Must specify a single service to watch");
@@ -391,7 +391,7 @@ fn a_watch_shows_a_view_once_or_runs_a_program_at_each_change() {
 }
 
 #[test]
-fn a_node_that_is_away_is_named() {
+fn leave_waits_for_shutdown_and_later_commands_fail() {
     let mut node = Node::start();
     let address = node.address.clone();
     node.check("monitor -log-level=foo", 1, "", "Error starting monitor: Unexpected response code: 400");
@@ -425,7 +425,7 @@ fn a_node_that_is_away_is_named() {
 }
 
 #[test]
-fn what_needs_no_node_works_without_one() {
+fn offline_commands_work_without_an_agent() {
     let run =
         |line: &str| Said::from(Command::new(env!("CARGO_BIN_EXE_tribune")).args(line.split(' ')).output().unwrap());
     let key = run("keygen");
@@ -454,7 +454,7 @@ fn what_needs_no_node_works_without_one() {
 }
 
 #[test]
-fn keys_are_written_shown_carried_over_and_removed() {
+fn kv_commands_put_get_export_import_and_delete() {
     let node = Node::start();
     let folder = tempfile::tempdir().unwrap();
     node.check("kv put app/a 1", 0, "Success! Data written to: app/a\n", "");
@@ -544,7 +544,7 @@ async fn destroy(address: &str, session: &str) {
 }
 
 #[test]
-fn empty_variables_and_flags_are_as_good_as_none() {
+fn empty_variables_and_flags_count_as_unset() {
     let node = Node::start();
     let mut command = node.command("catalog datacenters");
     for name in [
@@ -569,7 +569,7 @@ fn empty_variables_and_flags_are_as_good_as_none() {
 }
 
 #[test]
-fn what_cannot_be_called_that_way_has_an_exit_code() {
+fn usage_errors_have_specific_exit_codes() {
     let code = |words: &[&str]| {
         let said = Said::from(Command::new(env!("CARGO_BIN_EXE_tribune")).args(words).output().unwrap());
         assert!(!said.err.is_empty() && said.out.is_empty(), "{said:?}");

@@ -26,7 +26,7 @@ fn the_single_server_is_the_same_in_hcl_and_json() {
 }
 
 #[test]
-fn the_production_server_has_its_services_beside_it() {
+fn production_server_example_loads_with_its_services() {
     let settings = read(&["server.hcl", "services.hcl"]);
     assert_eq!(settings.network.http.len(), 2);
     assert_eq!(settings.definitions.services.len(), 2);
@@ -36,7 +36,7 @@ fn the_production_server_has_its_services_beside_it() {
 
 /// The files use the certificate paths of an installation, which the test replaces with its own.
 #[test]
-fn two_datacenters_know_each_other() {
+fn federation_examples_are_consistent() {
     let [dc1, client, dc2] = ["dc1-server", "dc1-client", "dc2-server"].map(|name| {
         let folder = tempfile::tempdir().unwrap();
         let holder = if name.ends_with("client") { CertificateHolder::Client } else { CertificateHolder::Server };
@@ -76,7 +76,7 @@ fn certificates(folder: &Path, holder: CertificateHolder, datacenter: &str) -> S
 
 /// A file that no test reads would rot.
 #[test]
-fn no_example_is_left_out() {
+fn every_example_configuration_is_tested() {
     let folder = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../configs"));
     let mut names: Vec<String> = std::fs::read_dir(folder)
         .unwrap()

@@ -66,7 +66,7 @@ fn validate(program: &str, folder: &Path, file: &str) -> (&'static str, String) 
 }
 
 #[test]
-fn each_is_accepted_or_refused_for_a_reason() {
+fn configurations_validate_as_the_table_specifies() {
     let folder = prepare_files();
     let mut wrong = Vec::new();
     for Verdict { file, tribune, why, .. } in read_verdicts() {
@@ -79,7 +79,7 @@ fn each_is_accepted_or_refused_for_a_reason() {
 }
 
 #[test]
-fn the_column_about_consul_is_true() {
+fn consul_validates_configurations_as_the_table_specifies() {
     let Ok(consul) = std::env::var("TRIBUNE_TEST_PEER") else { return };
     let folder = prepare_files();
     for Verdict { file, consul: expected, .. } in read_verdicts() {

@@ -78,7 +78,7 @@ async fn a_node_keeps_its_services_and_its_id() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn limits_of_keys_change_by_a_reload() {
+async fn reload_changes_kv_limits() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("one.hcl");
     let limit = |bytes: u32| text(folder.path(), &format!("limits {{ kv_max_value_size = {bytes} }}"));
@@ -95,7 +95,7 @@ async fn limits_of_keys_change_by_a_reload() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_taken_is_named() {
+async fn startup_error_names_the_data_dir_or_port_in_use() {
     let folder = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
     let daemon = start(folder.path(), "").await.unwrap();
@@ -171,7 +171,7 @@ async fn start_pair(server: &str, agent: &str) -> (TempDir, Daemon, Daemon) {
 
 /// The agent's certificate was issued by the server's old one, so the server no longer accepts it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dropped_ca_costs_agents_no_server() {
+async fn agents_stay_connected_after_the_ca_is_replaced() {
     let (folder, server, agent) =
         start_pair("verify_incoming = true auto_encrypt { allow_tls = true }", "auto_encrypt { tls = true }").await;
     register(&agent, &server, "before").await;
@@ -195,7 +195,7 @@ async fn a_dropped_ca_costs_agents_no_server() {
 const REFUSED_MAX: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn https_is_served_with_the_certificate_that_a_server_gave() {
+async fn https_uses_the_auto_encrypt_certificate() {
     let (_folder, server, agent) = start_pair(
         "verify_incoming = true auto_encrypt { allow_tls = true }",
         "auto_encrypt { tls = true } ports { https = \"auto\" }",
@@ -248,13 +248,13 @@ async fn recursors_may_be_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_give_certificates_to_client_agents() {
+async fn servers_issue_certificates_to_client_agents() {
     let server = "verify_incoming = true verify_server_hostname = true auto_encrypt { allow_tls = true }";
     agent_without_certificate(server, "verify_server_hostname = true auto_encrypt { tls = true }").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn client_agents_need_no_certificate_where_none_is_asked_for() {
+async fn client_agents_need_no_certificate_without_verify_incoming() {
     agent_without_certificate("verify_incoming = false", "verify_outgoing = true").await;
     // One for another datacenter does no harm either.
     let elsewhere = "cert_file = \"@/elsewhere.pem\" key_file = \"@/elsewhere-key.pem\"";
@@ -286,7 +286,7 @@ async fn a_unix_socket_serves_programs_of_this_host() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn addresses_without_a_port_are_joined_at_the_agents_own() {
+async fn join_addresses_default_to_the_agents_own_port() {
     let folder = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
     let first = start(folder.path(), "").await.unwrap();
@@ -320,7 +320,7 @@ const BLOCKED_FOR: Duration = Duration::from_secs(5);
 const FOUNDING_TIME: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn requests_that_take_all_threads_bring_no_election_and_no_failed_member() {
+async fn request_overload_causes_no_election_or_member_failure() {
     let requests = Builder::new_multi_thread().worker_threads(REQUEST_THREADS).enable_all().build().unwrap();
     let folders: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let mut servers = Vec::new();

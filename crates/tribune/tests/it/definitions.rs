@@ -32,7 +32,7 @@ const WRONG_SERVICES: &str = "service { name = \"far\" port = 70000 } service { 
                               check { name = \"orphan\" ttl = \"1h\" service_id = \"nowhere\" } watches { type = \"key\" }";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_definition_takes_nothing_else_along() {
+async fn invalid_definition_does_not_affect_valid_ones() {
     let folder = tempfile::tempdir().unwrap();
     let wrong = WRONG_CHECKS.iter().enumerate();
     let wrong: Vec<String> = wrong.map(|(at, (text, _))| text.replace('?', &format!("c{at}"))).collect();
@@ -65,7 +65,7 @@ async fn a_wrong_definition_takes_nothing_else_along() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mistake_that_a_reload_finds_ends_nothing_that_runs() {
+async fn reload_with_invalid_definitions_keeps_existing_registrations() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("a.hcl");
     let write = |services: &str| std::fs::write(&file, text(&folder.path().join("data"), services)).unwrap();

@@ -108,7 +108,7 @@ fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 }
 
 #[test]
-fn a_signal_ends_it_in_order() {
+fn sigterm_stops_the_demo_and_cleans_up() {
     let mut demo = Demo::start(&["-servers=1"]);
     demo.shows("dc2-1 is the leader");
     assert_eq!((demo.agents(), demo.files()), (2, 1));
@@ -119,7 +119,7 @@ fn a_signal_ends_it_in_order() {
 
 /// The whole tour: an instance, a failover, the link, the leader.
 #[test]
-fn the_script_sees_everything() {
+fn scripted_tour_completes() {
     let saw_everything = (0..TOURS).any(|_| {
         let mut demo = Demo::start(&["-script"]);
         let shown = demo.shows_all();
@@ -146,7 +146,7 @@ fn a_key_kills_the_quorum_and_discovery_continues() {
 
 /// The demo's files are left behind, but no agent keeps running.
 #[test]
-fn agents_do_not_outlive_it() {
+fn agents_do_not_outlive_the_demo() {
     let mut demo = Demo::start(&["-servers=1"]);
     demo.shows("dc2-1 is the leader");
     demo.signal(Signal::SIGKILL);

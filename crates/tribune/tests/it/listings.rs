@@ -78,7 +78,7 @@ fn acl_lists_have_one_row_per_object() {
 }
 
 #[test]
-fn acl_why_tells_denials_from_errors() {
+fn acl_why_distinguishes_denials_from_errors() {
     let node = start();
     let code = |words: &str| node.run(&format!("acl why {words}")).code;
     assert_eq!([code("key:write a"), code("-accessor=anonymous key:write a"), code("key")], [0, 2, 1]);

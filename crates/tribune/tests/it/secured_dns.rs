@@ -76,7 +76,7 @@ async fn ask_address(connection: &DnsExchange<TokioRuntimeProvider>) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn encrypted_questions_get_the_same_answers() {
+async fn encrypted_dns_returns_the_same_records() {
     let folder = tempfile::tempdir().unwrap();
     let data_dir = tempfile::tempdir().unwrap();
     let folder = folder.path();

@@ -80,7 +80,7 @@ fn a_ca_and_certificates_are_made_as_in_consul() {
 }
 
 #[test]
-fn a_ca_is_never_written_over() {
+fn existing_ca_is_never_overwritten() {
     let folder = Folder::new();
     folder.run("tls ca create");
     let before = fs::read(folder.0.path().join("consul-agent-ca-key.pem")).unwrap();
@@ -96,7 +96,7 @@ fn a_ca_is_never_written_over() {
 }
 
 #[test]
-fn what_makes_no_sense_is_explained() {
+fn invalid_tls_arguments_are_explained() {
     let folder = Folder::new();
     folder.refused("tls cert create -server", "create a CA here with `tribune tls ca create`");
     folder.run("tls ca create");

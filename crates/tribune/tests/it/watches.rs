@@ -42,7 +42,7 @@ fn watch(subject: &str, output: &Path) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_runs_at_the_start_and_at_each_change_and_a_reload_is_none() {
+async fn watch_runs_at_startup_and_on_changes_but_not_on_reload() {
     let folder = tempfile::tempdir().unwrap();
     let config = folder.path().join("a.hcl");
     let out = folder.path().join("out");
@@ -76,7 +76,7 @@ async fn a_watch_runs_at_the_start_and_at_each_change_and_a_reload_is_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everything_that_consul_watches_can_be_watched() {
+async fn all_consul_watch_types_are_supported() {
     let folder = tempfile::tempdir().unwrap();
     let subjects = [
         ("type = \"services\"", "{\"consul\":[],\"own\":[],\"web\":[\"a\"]}"),
@@ -133,7 +133,7 @@ async fn a_handler_can_be_called_by_http() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_handler_is_trusted_whose_ca_the_configuration_names() {
+async fn https_handler_is_verified_with_the_configured_ca() {
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name);
     for line in ["tls ca create", "tls cert create -server -additional-ipaddress=127.0.0.1"] {

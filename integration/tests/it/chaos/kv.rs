@@ -20,7 +20,7 @@ fn keys_are_linearizable_while_servers_are_killed_stopped_and_cut_off() {
 }
 
 #[test]
-fn stale_reads_passed_off_as_others_are_caught() {
+fn checker_detects_stale_reads() {
     let mut chaos = ChaosCluster::start();
     let caught = (0..RUNS).any(|_| {
         let found = chaos.check_with_reads::<KvModel, _>(STALE, client);

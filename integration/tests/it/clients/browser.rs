@@ -119,7 +119,7 @@ fn unnamed_elements(browser: &Browser) -> Vec<Value> {
 }
 
 #[test]
-fn a_page_follows_what_happens_and_keeps_what_was_opened() {
+fn page_updates_live_and_keeps_expanded_sections() {
     let node = start();
     let Some(browser) = Browser::start(node.folder()) else { return };
     let browser = browser.unwrap();
@@ -139,7 +139,7 @@ fn a_page_follows_what_happens_and_keeps_what_was_opened() {
 }
 
 #[test]
-fn everything_is_reached_by_keyboard() {
+fn ui_is_navigable_by_keyboard() {
     let node = start();
     let Some(browser) = Browser::start(node.folder()) else { return };
     let browser = browser.unwrap();

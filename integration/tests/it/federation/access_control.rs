@@ -47,7 +47,7 @@ fn secret(token: &Value) -> &str {
 }
 
 #[test]
-fn access_control_of_the_primary_datacenter_counts_in_all() {
+fn primary_acls_apply_in_all_datacenters() {
     if Program::under_test().is_consul() {
         return skip("Consul copies tokens only when it is set up for it");
     }
@@ -85,7 +85,7 @@ fn access_control_of_the_primary_datacenter_counts_in_all() {
 }
 
 #[test]
-fn without_the_primary_datacenter_known_tokens_go_on_working() {
+fn replicated_tokens_work_without_the_primary() {
     if Program::under_test().is_consul() {
         return skip("Consul copies tokens only when it is set up for it");
     }

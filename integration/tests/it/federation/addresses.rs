@@ -30,7 +30,7 @@ fn get(from: &TestCluster, agent: usize, target: &str) -> Value {
 }
 
 #[test]
-fn who_translates_gives_the_wan_addresses_of_other_datacenters_only() {
+fn wan_address_translation_applies_only_to_remote_datacenters() {
     let federation = federation();
     let here = federation.dc(0);
     let there = federation.dc(1);

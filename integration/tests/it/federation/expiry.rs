@@ -19,7 +19,7 @@ fn show(federation: &mut Federation, identity: &CertificateFiles) {
 }
 
 #[test]
-fn an_expired_certificate_opens_nothing_and_the_next_one_heals() {
+fn expired_certificate_is_rejected_until_replaced() {
     if Program::under_test().is_consul() {
         return skip("Consul's gossip between datacenters has no certificates");
     }

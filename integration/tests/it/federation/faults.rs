@@ -93,7 +93,7 @@ fn assert_cut_off(federation: &Federation, how: &str) {
 }
 
 #[test]
-fn a_bad_link_harms_nobody_and_is_used_again_when_it_heals() {
+fn link_failure_is_isolated_and_recovers() {
     let federation = federation();
     let all =
         [LinkCondition::Refused, LinkCondition::Silent, LinkCondition::OnlyToTarget, LinkCondition::OnlyFromTarget];
@@ -123,7 +123,7 @@ fn lost_connections_are_opened_again() {
 }
 
 #[test]
-fn a_slow_link_only_takes_its_time() {
+fn slow_link_only_adds_latency() {
     let federation = federation();
     federation.delay(Duration::from_millis(500)).unwrap();
     let here = federation.dc(0);
@@ -169,7 +169,7 @@ fn a_dead_gateway_is_replaced_by_another() {
 }
 
 #[test]
-fn a_dead_datacenter_harms_nobody_and_comes_back() {
+fn datacenter_failure_is_isolated_and_recovers() {
     let mut federation = federation();
     warm_caches(&federation);
     for agent in 0..2 {

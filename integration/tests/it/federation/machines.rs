@@ -26,7 +26,7 @@ fn start(network: &Network) -> Federation {
 }
 
 #[test]
-fn three_datacenters_live_through_cuts_one_way_links_and_loss() {
+fn three_datacenters_survive_partitions_one_way_links_and_packet_loss() {
     let Some(network) = Network::create(3 * SERVERS) else { return };
     let federation = start(&network);
     let one = machines(0);

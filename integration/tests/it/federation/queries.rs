@@ -50,7 +50,7 @@ fn wait_found(federation: &Federation, name: &str, datacenter: usize, limit: Dur
 }
 
 #[test]
-fn dns_finds_the_instances_of_a_query_in_the_next_datacenter_that_answers() {
+fn prepared_query_over_dns_fails_over_to_a_reachable_datacenter() {
     let members = vec![Member::new("dc1", 1, 1), Member::new("dc2", 1, 0), Member::new("dc3", 1, 0)];
     let mut federation = Federation::start(members).unwrap();
     register_whereabouts(&federation);

@@ -59,7 +59,7 @@ fn no_request_fails_while_all_packets_to_the_servers_are_lost() {
 }
 
 #[test]
-fn waits_leave_a_server_that_lost_its_leader() {
+fn blocking_queries_move_off_a_leaderless_server() {
     let Some(network) = Network::create(REMOTE + 1) else { return };
     let remote = Member { hosts: vec![network.hosts()[REMOTE].clone()], ..Member::new("dc2", 1, 0) };
     let federation = start_secured(vec![first_datacenter(&network), remote], &json!({"raft_multiplier": 5}));

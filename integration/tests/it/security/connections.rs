@@ -30,7 +30,7 @@ fn idle_connections_leave_room_for_others_and_the_log() {
 }
 
 #[test]
-fn refused_connections_are_told_of_in_few_lines() {
+fn refused_connection_logs_are_throttled() {
     let configuration = json!({"limits": {"http_max_conns_per_client": 10}});
     let node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
     let flood: Vec<_> = (0..500).map(|_| TcpStream::connect(node.http()).unwrap()).collect();
@@ -43,7 +43,7 @@ fn refused_connections_are_told_of_in_few_lines() {
 }
 
 #[test]
-fn a_restore_that_trickles_holds_up_no_other() {
+fn slow_restore_upload_does_not_block_another() {
     let node = TestNode::start().unwrap();
     let mut slow = TcpStream::connect(node.http()).unwrap();
     let head = "PUT /v1/snapshot HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100000\r\nExpect: 100-continue\r\n\r\n";

@@ -3,7 +3,7 @@
 use tribune_integration::{Program, Request, TestNode, skip};
 
 #[test]
-fn pages_neither_read_nor_write() {
+fn cross_site_pages_can_neither_read_nor_write() {
     if Program::under_test().is_consul() {
         return skip("it lets them");
     }

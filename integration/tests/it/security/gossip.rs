@@ -156,7 +156,7 @@ fn impostors_brought_by_a_joiner_displace_no_living_member() {
 }
 
 #[test]
-fn a_client_agent_that_hears_of_an_impostor_first_keeps_its_verified_server() {
+fn client_agent_keeps_its_verified_server_despite_an_earlier_impostor() {
     let mut dc = GuardedDatacenter::start(1, 1);
     let gossip_folder = dc.cluster.node(1).data_dir().join("serf");
     let impostor = dc.impostor(0);
@@ -264,7 +264,7 @@ fn a_server_without_a_certificate_neither_changes_nor_reads_the_keyring() {
 }
 
 #[test]
-fn rotated_keys_reach_an_agent_that_was_away_and_no_stranger() {
+fn rotated_keys_reach_a_returning_agent_but_no_outsider() {
     let mut dc = GuardedDatacenter::start(1, 2);
     dc.stop(2);
     eventually("the agent is gone", LIMIT, || Ok(dc.cluster.alive_members(0)?.len() == 2)).unwrap();

@@ -27,7 +27,7 @@ fn register(cluster: &TestCluster, node: &str, service: &str, tag: &str) {
 }
 
 #[test]
-fn a_prepared_query_returns_only_what_it_selects() {
+fn prepared_query_returns_only_selected_data() {
     let (cluster, server) = start();
     register(&cluster, "selected-node", "db", "public");
     register(&cluster, "filtered-node", "db", "internal-tag");

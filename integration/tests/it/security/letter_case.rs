@@ -9,7 +9,7 @@ fn send(node: &TestNode, token: &str, method: &str, target: &str, body: &Value) 
 }
 
 #[test]
-fn a_restricted_name_cannot_be_taken_in_other_letters() {
+fn restricted_name_cannot_be_registered_in_another_case() {
     let node = TestNode::start_with(NodeSettings::with_access_control()).unwrap();
     for level in ["deny", "read"] {
         let rules = ["service", "node", "query"]

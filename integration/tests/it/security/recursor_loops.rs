@@ -153,28 +153,28 @@ fn check_loop_ends(kind: ForwarderKind, edges: &[&[usize]]) {
 }
 
 #[test]
-fn a_ring_of_agents_ends() {
+fn recursor_ring_terminates() {
     check_loop_ends(ForwarderKind::Rewriting, &[&[1], &[2], &[3]]);
 }
 
 #[test]
-fn agents_that_all_list_each_other_end() {
+fn recursor_mesh_terminates() {
     check_loop_ends(ForwarderKind::Rewriting, &[&[3, 1, 2], &[3, 2], &[1, 3]]);
 }
 
 #[test]
-fn a_loop_through_a_forwarder_that_retries_ends() {
+fn loop_through_a_retrying_forwarder_terminates() {
     check_loop_ends(ForwarderKind::Retrying, &[&[1]]);
 }
 
 #[test]
-fn a_loop_through_a_forwarder_that_changes_every_packet_ends() {
+fn loop_through_a_rewriting_forwarder_terminates() {
     check_loop_ends(ForwarderKind::Varying(Duration::ZERO), &[&[1, 1]]);
     check_loop_ends(ForwarderKind::Varying(Duration::from_millis(20)), &[&[1]]);
 }
 
 #[test]
-fn clients_that_share_a_question_survive_a_lost_datagram() {
+fn coalesced_queries_survive_a_lost_datagram() {
     let recursor = UdpSocket::bind(free_address()).unwrap();
     let dns = free_address();
     recursor.set_read_timeout(Some(LIMIT)).unwrap();

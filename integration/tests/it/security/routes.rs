@@ -63,7 +63,7 @@ fn answered(to: SocketAddr, call: &str) -> Vec<String> {
 }
 
 #[test]
-fn users_reach_no_call_between_nodes() {
+fn internal_rpcs_are_unreachable_over_the_http_api() {
     if Program::under_test().is_consul() {
         return skip("its ports speak another protocol");
     }
@@ -116,7 +116,7 @@ fn clients_are_not_served_on_the_port_between_nodes() {
 }
 
 #[test]
-fn whoever_joins_open_gossip_becomes_no_server() {
+fn uncertified_gossip_member_does_not_become_a_server() {
     if Program::under_test().is_consul() {
         return skip("it trusts gossip");
     }

@@ -9,7 +9,7 @@ use crate::LIMIT;
 const PASSWORD: &str = "Kx7pQ";
 
 #[test]
-fn passwords_of_checks_stand_in_no_answer_and_no_log() {
+fn check_passwords_appear_in_no_response_or_log() {
     let configuration = json!({"log_level": "trace", "check_update_interval": "0s"});
     let node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
     let url = format!("http://u:{PASSWORD}@127.0.0.1:2/?token={PASSWORD}");

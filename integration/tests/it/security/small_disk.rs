@@ -52,7 +52,7 @@ fn start(disk: &SmallDisk) -> TestNode {
 }
 
 #[test]
-fn a_full_disk_refuses_before_the_reserve_is_gone_and_writes_go_on_when_there_is_room() {
+fn full_disk_keeps_its_reserve_and_writes_resume_after_space_is_freed() {
     let Some(disk) = SmallDisk::mount() else { return };
     let node = start(&disk);
     let written = write(&node, |number| format!("filler/{number}"), 1000, 10);
@@ -67,7 +67,7 @@ fn a_full_disk_refuses_before_the_reserve_is_gone_and_writes_go_on_when_there_is
 }
 
 #[test]
-fn one_key_written_again_and_again_does_not_fill_a_small_disk_for_good() {
+fn rewriting_one_key_does_not_permanently_fill_a_small_disk() {
     let Some(disk) = SmallDisk::mount() else { return };
     let node = start(&disk);
     // Ten times what the disk holds, but for what is refused in between.

@@ -166,7 +166,7 @@ fn is_rejected(agent: &Agent, datacenter: &str, words: &[&str]) -> Result<()> {
 
 #[test]
 #[ignore = "slow; run .ci/federation"]
-fn the_status_says_why_a_link_is_down() {
+fn status_reports_the_cause_of_a_link_failure() {
     let lonely = single("lonely").configured(&json!({"retry_join_wan": ["127.0.0.1:1"]}));
     let mut lab = Lab::launch([single("hub"), single("edge"), lonely], &defaults());
     let [hub, edge, lonely] = lab.servers();

@@ -100,7 +100,7 @@ fn a_removed_datacenter_is_banned_and_one_that_left_is_not() {
 
 #[test]
 #[ignore = "slow; run .ci/federation"]
-fn a_first_join_at_a_follower_reaches_a_leader_that_nobody_calls() {
+fn first_join_at_a_follower_reaches_a_leader_without_inbound_links() {
     let lab = Lab::launch([Member::new("hub", 3, 0), single("edge").joining(&[])], &long_election_timeout());
     let (leader, followers) = step("find the leader", || lab.dc(0).roles());
     step("block calls to it", || lab.set_server(0, leader, LinkCondition::Refused));

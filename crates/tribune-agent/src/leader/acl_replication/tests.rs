@@ -272,7 +272,7 @@ fn reads_keys() -> Vec<Rule> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_changes_in_the_primary_datacenter_counts_in_the_others_also_while_the_link_is_cut() {
+async fn replicated_acl_changes_apply_and_survive_a_partition() {
     let federation = Federation::start(FeatureLevel::CURRENT).await;
     federation.admit_by_name().await;
     let Federation { primary, copy, status, .. } = &federation;
@@ -306,7 +306,7 @@ async fn what_changes_in_the_primary_datacenter_counts_in_the_others_also_while_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replication_needs_a_token_that_may_read_acls_and_ends_with_it() {
+async fn replication_requires_a_valid_token_with_acl_read() {
     let federation = Federation::start(FeatureLevel::CURRENT).await;
     let Federation { primary, copy, token: shown, .. } = &federation;
     let may_read = policy(id(1), "acl-reader", vec![Rule::exact(Resource::Acl, "", AccessLevel::Read)]);

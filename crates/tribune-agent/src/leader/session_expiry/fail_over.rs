@@ -144,16 +144,15 @@ impl SimulatedDatacenter {
 
 /// A state in which the leases are claimed for the highest possible term, which no leader reaches.
 #[test]
-fn a_state_with_a_leader_that_never_was_heals() {
+fn invalid_lease_term_scenario_passes() {
     if std::env::var(FAULT).is_err() {
-        let (passed, text) =
-            run_scenario("sessions_end_in_a_state_with_a_leader_that_never_was", Some(Fault::TermNotChecked));
+        let (passed, text) = run_scenario("sessions_expire_despite_an_invalid_lease_term", Some(Fault::TermNotChecked));
         assert!(passed, "{text}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn sessions_end_in_a_state_with_a_leader_that_never_was() {
+async fn sessions_expire_despite_an_invalid_lease_term() {
     let Ok(name) = std::env::var(FAULT) else { return };
     Fault::from_name(&name).unwrap().plant();
     let datacenter = SimulatedDatacenter::bootstrap().await;
@@ -176,7 +175,7 @@ async fn sessions_end_in_a_state_with_a_leader_that_never_was() {
 
 /// The leases that a server kept when it led before are out of date: another leader has renewed sessions since.
 #[tokio::test(start_paused = true)]
-async fn scenario_of_a_leader_that_leads_again() {
+async fn sessions_survive_reelection_of_a_former_leader() {
     let Ok(name) = std::env::var(FAULT) else { return };
     if let Some(fault) = Fault::from_name(&name) {
         fault.plant();
@@ -195,7 +194,7 @@ async fn scenario_of_a_leader_that_leads_again() {
 /// All links are down for longer than a session lasts. When they return the leader resumes, unless another server
 /// starts an election first; the test then retries at a different point in the election cycle.
 #[tokio::test(start_paused = true)]
-async fn no_session_ends_because_no_majority_answered() {
+async fn sessions_survive_quorum_loss() {
     let datacenter = SimulatedDatacenter::bootstrap().await;
     datacenter.make_leader(0).await;
     let id = datacenter.create_session(1, Some(TTL)).await;

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_route_through_a_gateway_counts_first() {
+    fn default_route_with_a_gateway_is_preferred() {
         let head = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n";
         let local = "eth1 0000000A 00000000 0001 0 0 0 000000FF 0 0 0\n";
         let tunnel = "wg0 00000000 00000000 0001 0 0 0 00000000 0 0 0\n";

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_networks_are_written_as_such() {
+    fn special_networks_are_valid_cidr_prefixes() {
         let texts = NETWORKS_BY_RFC.iter().map(|(_, networks)| *networks).chain([NOT_FORWARDED]);
         for text in texts.flat_map(|networks| networks.split(' ')) {
             let network: IpNet = text.parse().unwrap();

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_clean_rules_end_well() {
+    fn lint_succeeds_only_for_valid_rules() {
         let folder = tempfile::tempdir().unwrap();
         let lint = |text: &str| {
             let file = folder.path().join("rules.hcl");

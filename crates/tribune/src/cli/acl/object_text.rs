@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_are_shown_alone_and_in_lists() {
+    fn objects_are_formatted_singly_and_in_lists() {
         let object = ObjectText::default().field("ID", 7).field("Name", "a").field_if_set("Type", None::<&str>);
         let object = object.meta_if(true, "AP8=", 1, 2).list("Roles", vec!["r".into()]).list("Policies", vec![]);
         let whole = "\
@@ -176,7 +176,7 @@ a:
     }
 
     #[test]
-    fn times_are_shown_as_go_shows_them() {
+    fn times_use_gos_format() {
         assert_eq!(format_time("2026-12-20T05:07:14.37Z"), "2026-12-20 05:07:14.37 +0000 UTC");
         assert_eq!(format_time("2026-12-20T05:07:14+01:30"), "2026-12-20 05:07:14 +0130 +0130");
         assert_eq!(format_time("soon"), "soon");

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn every_row_leads_to_a_command() {
+    fn denials_are_listed_with_next_steps() {
         let refusals = vec![
             refusal(ANONYMOUS_ID, ("node", "read"), &["", "n1"], true),
             refusal("5f6a4fa9-d1e2-4d1a-8f0a-ecdcbd94a800", ("key", "write"), &["a", "b", "c", "d"], true),
@@ -151,7 +151,7 @@ Next steps:
     }
 
     #[test]
-    fn an_empty_list_says_that_the_switch_may_be_flipped() {
+    fn status_without_denials_suggests_default_deny() {
         let expected = "\
 ACLs are enabled with default_policy = \"allow\".
 

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn templates_say_what_they_need() {
+    fn template_variables_are_read_from_the_schema() {
         let schema = r#"{"type":"object","properties":{"name":{"type":"string","description":"the service"}}}"#;
         assert_eq!(variables_of(schema), ["name: the service"]);
         assert!(variables_of("").is_empty());

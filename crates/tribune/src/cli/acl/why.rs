@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permissions_are_read_as_refusals_write_them() {
+    fn permissions_are_parsed_in_the_format_of_denials() {
         let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let asked = parse_question(&words("key:write app/x")).unwrap();
         assert_eq!((asked.resource.as_str(), asked.access.as_str(), asked.segment.as_str()), ("key", "write", "app/x"));
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn an_explanation_names_the_rule_where_it_comes_from_and_what_would_help() {
+    fn explanation_includes_the_rule_its_source_and_a_fix() {
         let link = |name: &str| Some(AclLink { name: name.into(), ..AclLink::default() });
         let source = AclRuleSource { role: link("dev"), policy: link("ops"), ..AclRuleSource::default() };
         let change = AclRuleChange { replace: Some("OLD".into()), add: "NEW".into() };

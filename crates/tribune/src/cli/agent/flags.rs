@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_flag_given_twice_the_last_counts() {
+    fn last_repeated_flag_wins() {
         let line = "agent --client 127.0.0.1 --http-port 1 --recursor 1.1.1.1 --client 0.0.0.0 --http-port 2 --recursor 9.9.9.9";
         let (settings, _) = Settings::read_keys_only(&sources(line)).unwrap();
         assert_eq!(settings.network.http, ["0.0.0.0:2".parse().unwrap()]);
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn files_and_folders_keep_their_order() {
+    fn files_and_directories_keep_their_order() {
         let named = sources("agent --config-dir d --hcl a=1 --config-file f --config-dir e").files;
         let paths: Vec<String> = named
             .iter()

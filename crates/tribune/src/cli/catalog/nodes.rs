@@ -142,7 +142,7 @@ alpha  3c5c7ab6  127.0.0.1  dc1
     }
 
     #[test]
-    fn details_show_everything() {
+    fn detailed_listing_has_all_columns() {
         let expected = "\
 Node   ID                                    Address    DC   TaggedAddresses                 Meta
 alpha  3c5c7ab6-ef61-cc52-3ae2-84dad5aa7f5e  127.0.0.1  dc1  lan=127.0.0.1, wan=127.0.0.1  \

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_stand_in_a_column_of_their_own() {
+    fn tags_have_their_own_column() {
         let services = || {
             TagsByService::from([
                 ("web".to_owned(), vec!["b".to_owned(), "a".to_owned()]),

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_shown_is_described() {
+    fn undisplayable_values_are_described() {
         check(Some(b"\xff"), Some(b"\0"), "- (1 bytes of binary data)|+ (1 bytes of binary data)");
         check(Some(&[b'x'; 200]), Some(b"a"), "- (200 bytes, too long for the history to keep)|+ a");
         check(None, Some(b"\x1b[2J\ra"), "+  [2J a");

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_exported_can_be_read_back() {
+    fn export_round_trips() {
         let pair = KvPair { key: "q/1".into(), value: b"<&>".to_vec(), flags: 7, ..KvPair::default() };
         let text = format_json(vec![pair]).unwrap();
         let expected = "[\n\t{\n\t\t\"key\": \"q/1\",\n\t\t\"flags\": 7,\n\t\t\"value\": \"PCY+\"\n\t}\n]\n";
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_api_shows_can_be_read_too() {
+    fn api_format_can_be_imported() {
         let text = r#"[{"LockIndex":0,"Key":"q","Flags":3,"Value":"eA=="},{"Key":"r","Value":null}]"#;
         let read: Vec<ExportedKey> = serde_json::from_str(text).unwrap();
         assert_eq!((read[0].key.as_str(), read[0].flags, read[0].value.as_str()), ("q", 3, "eA=="));

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_in_detail_is_a_block_of_columns() {
+    fn detailed_key_output_is_aligned() {
         let pair = KvPair {
             key: "a".into(),
             value: b"1".to_vec(),

@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_program_knows_that_the_lock_is_held() {
+    async fn child_gets_the_lock_held_variable() {
         let mut good = start(&["sh", "-c", "test $CONSUL_LOCK_HELD = true"]).unwrap();
         assert!(good.wait().await.unwrap().success());
         assert!(!start(&["false"]).unwrap().wait().await.unwrap().success());
@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_that_the_program_started_ends_with_it() {
+    async fn stopping_the_child_stops_its_descendants() {
         // What it started takes no notice of being asked, and the program itself ends at once.
         let folder = tempfile::tempdir().unwrap();
         let ready = folder.path().join("ready");

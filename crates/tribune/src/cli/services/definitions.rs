@@ -41,7 +41,7 @@ mod tests {
     }
 
     #[test]
-    fn services_are_found_in_every_form_that_is_written() {
+    fn services_are_parsed_in_every_supported_form() {
         check("a.json", r#"{"service": {"name": "web", "port": 80}}"#, &[("web", 80, 0)]);
         check("a.json", r#"{"node_name": "x", "services": [{"Name": "web"}]}"#, &[("web", 0, 0)]);
         let block = "service {\n  name = \"web\"\n  check {\n ttl = \"1s\"\n }\n  check {\n ttl = \"2s\"\n }\n}\n";

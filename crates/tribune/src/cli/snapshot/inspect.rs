@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn facts_come_first_and_then_what_there_is() {
+    fn inspection_prints_metadata_before_record_counts() {
         let meta = ArchiveMeta { size: 5113, ..ArchiveMeta::new(2, 18, 1_795_618_884_135, Vec::new()) };
         let kinds = [("Node".to_owned(), RecordKindSize { count: 2, bytes: 300 })].into();
         let expected = "\

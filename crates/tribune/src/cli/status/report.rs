@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_comes_first_with_what_to_do() {
+    fn problems_are_listed_first_with_advice() {
         let report = report(&at_three_in_the_morning());
         // The first line and the times of day depend on the time zone.
         let lines: Vec<&str> = report.lines().skip(1).collect();
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn when_all_is_well_nothing_is_marked() {
+    fn healthy_cluster_has_no_problem_markers() {
         let report = report(&well());
         assert!(report.starts_with("dc1: healthy at "), "{report}");
         assert!(!report.contains(MARK) && !report.contains("Critical"), "{report}");
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn how_old_a_copy_of_access_control_is_and_why() {
+    fn acl_replication_age_and_error_are_reported() {
         let copy = AclCopy { source: "dc2".into(), confirmed: Some(at(7)), error: None };
         let report_of = |copy| report(&ClusterStatus { acl_copy: Some(copy), ..well() });
         let healthy = report_of(copy.clone());
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn what_access_control_keeps_out_of_the_catalog_is_a_problem() {
+    fn registrations_blocked_by_acls_are_a_problem() {
         let reason = "Permission denied: anonymous token lacks permission 'service:write' on \"web\".";
         let blocked_by_acls = ["service web", "service x"].map(|it| (it.to_owned(), reason.to_owned())).into();
         let report = report(&ClusterStatus { blocked_by_acls, ..well() }).replace("\n  ", " ");
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_files_define_wrongly_is_a_problem() {
+    fn invalid_definitions_are_a_problem() {
         let left_out = ["a.hcl:3:1", "b.hcl:1:1"].map(|it| (it.to_owned(), "service \"web\": why".to_owned())).into();
         let report = report(&ClusterStatus { left_out, ..well() }).replace("\n  ", " ");
         assert!(report.starts_with("dc1: 1 problem"), "{report}");
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_server_is_said_to_be_new() {
+    fn only_a_new_server_is_reported_as_new() {
         let report_of = |role: &str| {
             let mut status = well();
             status.servers[1] = ServerStatus { is_healthy: false, ..server("beta", role) };
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_majority_and_an_old_certificate_are_told() {
+    fn quorum_loss_and_certificate_expiry_are_reported() {
         let mut status = at_three_in_the_morning();
         (status.has_leader, status.failure_tolerance) = (false, None);
         status.servers[0].certificate_ends = Some(at(-3 * 24 * 3600));
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_claimed_about_the_servers_of_a_remote_datacenter_without_a_leader() {
+    fn servers_of_a_leaderless_remote_datacenter_get_no_verdict() {
         let report = report(&ClusterStatus { is_remote: true, has_leader: false, servers: Vec::new(), ..well() });
         assert!(report.contains("against one of its agents") && !report.contains("Last contact"), "{report}");
     }

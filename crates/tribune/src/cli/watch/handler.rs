@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_program_gets_the_view_and_its_index() {
+    async fn handler_receives_the_result_and_its_index() {
         let directory = tempfile::tempdir().unwrap();
         let out = directory.path().join("out");
         let script = format!("(echo $CONSUL_INDEX; cat) > {}", out.display());
@@ -82,13 +82,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_that_reads_nothing_is_no_trouble() {
+    async fn handler_may_ignore_its_input() {
         let large = format!("\"{}\"", "x".repeat(1 << 20));
         assert!(handler(&["true"]).run(Index(1), &large, pending::<()>()).await.unwrap().is_continue());
     }
 
     #[tokio::test]
-    async fn a_bad_end_is_told() {
+    async fn handler_failure_is_reported() {
         let told = |words: &[&str]| {
             let handler = handler(words);
             async move { handler.run(Index(1), "null", pending::<()>()).await.unwrap_err().to_string() }
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn without_words_there_is_no_handler() {
+    fn empty_command_creates_no_handler() {
         assert!(ChildCommand::new(&[], true).is_none());
     }
 }

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_here_already_stays_and_the_rest_is_linked_by_name() {
+    fn import_keeps_existing_objects_and_links_by_name() {
         let here = AclObjects { policies: vec![policy("OPS", "a")], ..AclObjects::default() };
         let login = TokenEntry { auth_method: "m".into(), ..token("2", "s2", "ops") };
         let there = AclObjects {
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_says_something_else_is_in_the_way() {
+    fn import_rejects_conflicting_objects() {
         let here = || AclObjects {
             policies: vec![policy("ops", "other")],
             tokens: vec![token("1", "mine", "ops")],
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_anonymous_token_keeps_what_it_has() {
+    fn import_merges_anonymous_token_grants() {
         let here = AclObjects { tokens: vec![token(ANONYMOUS_ID, "anonymous", "dns")], ..AclObjects::default() };
         let there = AclObjects { tokens: vec![token(ANONYMOUS_ID, "anonymous", "web")], ..AclObjects::default() };
         let anonymous = ImportPlan::new(there, &here).unwrap().anonymous.unwrap();

@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_looked_for_at_the_port_of_the_first_agent() {
+    fn members_are_contacted_on_the_port_of_the_first_agent() {
         let member = MemberBody { addr: "10.0.0.2".into(), ..MemberBody::default() };
         let address = |own: &str| address_of(&member, &own.parse().unwrap()).map(|address| address.to_string());
         assert_eq!(address("https://localhost:8501").as_deref(), Some("https://10.0.0.2:8501"));

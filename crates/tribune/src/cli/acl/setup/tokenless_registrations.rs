@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn services_of_agents_and_what_others_have_written_are_named_once() {
+    fn tokenless_registrations_are_listed_once() {
         let refusal = |accessor: &str, resource: &str, access: &str, names: &[&str]| RefusalBody {
             accessor_id: accessor.to_owned(),
             resource: resource.to_owned(),

@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_refused_for_good_is_not_waited_for() {
+    fn verification_stops_early_if_all_lookups_are_denied() {
         let missing = |refused: &[bool]| -> Vec<MissingAnswer> {
             refused.iter().map(|&is_refused| MissingAnswer { text: String::new(), is_refused }).collect()
         };

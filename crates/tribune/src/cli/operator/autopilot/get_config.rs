@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_consuls() {
+    fn output_matches_consul() {
         let config = AutopilotConfiguration {
             cleanup_dead_servers: true,
             last_contact_threshold: "200ms".into(),

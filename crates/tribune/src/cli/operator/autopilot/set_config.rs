@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_given_changes() {
+    fn only_specified_flags_change_the_configuration() {
         let mut config = AutopilotConfiguration { max_trailing_logs: 250, min_quorum: 3, ..Default::default() };
         let changes = AutopilotChanges {
             cleanup_dead_servers: Some(true),

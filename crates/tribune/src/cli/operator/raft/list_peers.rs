@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_stand_in_columns() {
+    fn peers_are_listed_in_columns() {
         let servers = [server("alpha", true, Some(20)), server("b", false, Some(19)), server("c", false, Some(7))];
         let expected = "\
 Node   ID        Address        State     Voter  RaftProtocol
