@@ -45,6 +45,7 @@ mod rollout;
 mod scenarios;
 mod security;
 mod service_clients;
+mod slow_suites;
 mod tidy;
 mod upgrade;
 mod wan_acceptance;
