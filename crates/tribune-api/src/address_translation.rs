@@ -76,7 +76,7 @@ mod tests {
 
     /// The expected values were recorded from the reference Consul version.
     #[test]
-    fn nodes_are_shown_as_the_reference_does() {
+    fn node_address_translation_matches_consul() {
         for (tagged, shown) in [
             (&[("wan", "1.0.0.1")][..], "1.0.0.1"),
             (&[("wan_ipv6", "1::6"), ("wan", "1.0.0.1")], "1::6"),
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn instances_are_shown_as_the_reference_does() {
+    fn service_address_translation_matches_consul() {
         for (tagged, shown) in [
             (&[("wan", "2.0.0.1", 1)][..], ("2.0.0.1", 1)),
             (&[("wan_ipv6", "2::6", 6), ("wan", "2.0.0.1", 1)], ("2::6", 1)),

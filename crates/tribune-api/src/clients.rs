@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_that_asks_several_servers_is_one() {
+    fn clients_are_merged_across_servers() {
         let client = |address: &str, waiting, last: &str| ServiceClientBody {
             address: address.to_owned(),
             waiting,

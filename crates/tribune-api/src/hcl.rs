@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn hcl_of_both_versions_is_read() {
+    fn hcl1_and_hcl2_are_parsed() {
         check("a = 1\nb = \"x\" # c\nc = true // d", json!({"a": 1, "b": "x", "c": true}));
         check("ports { http = 1 dns = -1 }", json!({"ports": {"http": 1, "dns": -1}}));
         check("ports = { http = 1, dns = 2 }", json!({"ports": {"http": 1, "dns": 2}}));
@@ -403,20 +403,20 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_file_says_nothing() {
+    fn empty_file_parses_as_empty_object() {
         for text in ["", " \n", "\u{feff}"] {
             assert_eq!(parse(text, "x.json", ConfigFormat::Json).unwrap().to_json(), json!({}));
         }
     }
 
     #[test]
-    fn json_is_read_with_all_its_escapes() {
+    fn json_escapes_are_decoded() {
         let node = parse(r#"{"a": "\ud83d\ude00\/ ${x", "b": -1e3}"#, "x", ConfigFormat::Json).unwrap();
         assert_eq!(node.to_json(), json!({"a": "😀/ ${x", "b": -1000}));
     }
 
     #[test]
-    fn what_cannot_be_read_is_explained_with_its_place() {
+    fn syntax_errors_include_their_position() {
         refuse("a = 1\nb = web", ConfigFormat::Hcl, "x:2:5: web is not a value: strings must be quoted");
         refuse("a = -0x-8000000000000000", ConfigFormat::Hcl, "is not a number");
         refuse("a = 10s", ConfigFormat::Hcl, "x:1:5: 10s is not a number; durations");
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_however_deep_exhausts_the_stack() {
+    fn nesting_depth_is_limited() {
         refuse(&format!("a = {}", "[".repeat(100_000)), ConfigFormat::Hcl, "nested more than 64");
         refuse(&"a { ".repeat(100_000), ConfigFormat::Hcl, "nested more than 64");
         refuse(&format!("a {}", "\"x\" ".repeat(100_000)), ConfigFormat::Hcl, "nested more than 64");

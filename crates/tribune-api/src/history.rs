@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_show_what_applies_and_nothing_else() {
+    fn changes_omit_inapplicable_fields() {
         let check = Change::Check {
             node: NodeName::new("n1").unwrap(),
             check: CheckId::new("service:web-7").unwrap(),
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_are_read_or_refused_with_a_reason() {
+    fn history_parameters_are_validated() {
         let query = |raw: &str| QueryParameters::parse(raw).unwrap();
         let kinds = query("kind=check,key&kind=leader").parse_change_kinds().unwrap();
         assert_eq!(kinds, [ChangeKind::Check, ChangeKind::Key, ChangeKind::Leader]);

@@ -182,20 +182,20 @@ mod tests {
     }
 
     #[test]
-    fn strings_are_escaped_as_go_does() {
+    fn string_escaping_matches_go() {
         assert_eq!(compact("<a&b>"), r#""\u003ca\u0026b\u003e""#);
         assert_eq!(compact("\u{2028}€\u{2029}é"), "\"\\u2028€\\u2029é\"");
         assert_eq!(compact("\u{8}\u{c}\n\t\"\\\u{1}\u{7f}"), "\"\\u0008\\u000c\\n\\t\\\"\\\\\\u0001\u{7f}\"");
     }
 
     #[test]
-    fn numbers_are_as_short_as_gos() {
+    fn number_formatting_matches_go() {
         assert_eq!(compact(&[0.0, 1.0, 1.5, 0.00001, -2.25]), "[0,1,1.5,0.00001,-2.25]");
         assert_eq!(compact(&[1e-7, 1e21, 1.797e308, -1e20]), "[1e-7,1e+21,1.797e+308,-100000000000000000000]");
     }
 
     #[test]
-    fn pretty_is_four_blanks_and_a_line_feed() {
+    fn pretty_layout_uses_four_spaces_and_a_final_newline() {
         let text = list_to_vec([vec![1, 2], vec![]], Layout::Pretty).unwrap();
         assert_eq!(String::from_utf8(text).unwrap(), "[\n    [\n        1,\n        2\n    ],\n    []\n]\n");
         let text = object_to_vec([("a", 1)], Layout::Pretty).unwrap();

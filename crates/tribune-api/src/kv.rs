@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_look_as_consul_writes_them() {
+    fn entry_json_matches_consul() {
         assert_eq!(
             json(&entry(b"hello<", None)),
             r#"{"LockIndex":1,"Key":"a/\u003cb\u003e","Flags":7,"Value":"aGVsbG88","CreateIndex":3,"ModifyIndex":4}"#
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_cut_after_the_separator_and_told_once() {
+    fn key_names_are_truncated_at_the_separator_and_deduplicated() {
         let all = ["a", "a/", "a/b", "a/b/c", "a/b/d", "a/e", "ab/c"];
         let cut = |prefix: &'static str, separator: &'static str| -> Vec<&str> {
             let under = all.into_iter().filter(|name| name.starts_with(prefix));
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_itself_is_refused() {
+    fn conflicting_or_invalid_parameters_are_rejected() {
         let query = |raw| QueryParameters::parse(raw).unwrap();
         let refused = |raw| parse_put("k", &query(raw), b"").unwrap_err();
         assert_eq!(refused("release=a b&cas=1").message, "Conflicting flags: cas=1&release=a+b\n");

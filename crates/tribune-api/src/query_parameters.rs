@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_are_flags_by_presence() {
+    fn consistency_flags_ignore_their_values() {
         let mode = |raw| options(raw).unwrap().consistency;
         assert_eq!(mode(""), None);
         assert_eq!(mode("leader"), Some(ReadConsistency::Default));
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_and_conflicting_parameters_are_refused_in_consuls_words() {
+    fn invalid_parameters_return_consul_errors() {
         for (raw, message) in [
             ("index=x", "Invalid index"),
             ("index=-1", "Invalid index"),
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_duplicates_counts_and_tags_repeat() {
+    fn first_duplicate_parameter_wins_except_for_tags() {
         let query = QueryParameters::parse("dc=a&dc=b&tag=x&tag=&tag=y%20z+w&node-meta=k:v:w&node-meta=k").unwrap();
         let options = query.read_options(WaitLimits::default()).unwrap();
         assert_eq!(query.get_non_empty("dc"), Some("a"));
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn truth_values_have_gos_spellings() {
+    fn boolean_parsing_matches_go() {
         let passing = |raw: &str| QueryParameters::parse(raw).unwrap().parse_passing();
         assert_eq!(passing(""), Ok(false));
         assert_eq!(passing("passing"), Ok(true));
@@ -403,7 +403,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_query_panics(raw in ".*|([a-z%+=&0-9]{0,60})") {
+        fn query_parsing_never_panics(raw in ".*|([a-z%+=&0-9]{0,60})") {
             if let Ok(query) = QueryParameters::parse(&raw) {
                 let _ = query.read_options(WaitLimits::default());
             }

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_serves_only_what_it_holds() {
+    fn remote_cache_serves_only_supported_requests() {
         for (path, raw, expected) in [
             ("/v1/health/service/web", "cached&passing&filter=x&near=_agent", true),
             ("/v1/catalog/service/web", "cached&stale&node-meta=a:b", true),

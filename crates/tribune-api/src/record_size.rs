@@ -66,7 +66,7 @@ mod tests {
 
     /// Fields of every body, known or not, filled in every form that a field can take.
     #[test]
-    fn no_field_of_any_body_can_be_filled_without_end() {
+    fn record_size_limit_covers_every_field() {
         let long = "x".repeat(RECORD_BYTES_MAX);
         let many = serde_json::to_string(&vec!["tag"; 10_000]).unwrap();
         let pairs: serde_json::Map<_, _> = (0..10_000).map(|at| (at.to_string(), "x".into())).collect();
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn all_metadata_that_consul_takes_has_room() {
+    fn largest_consul_metadata_fits_the_limit() {
         let pair = |at: usize| (format!("{at:0>128}"), "x".repeat(512).into());
         let meta: serde_json::Map<_, _> = (0..64).map(pair).collect();
         let body = serde_json::json!({
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_one_body_are_measured_apart() {
+    fn size_limit_applies_per_record() {
         let notes = "x".repeat(120_000);
         let check = format!("{{\"Name\":\"c\",\"TTL\":\"9s\",\"Notes\":\"{notes}\"}}");
         let body = format!("{{\"Name\":\"web\",\"Checks\":[{check},{check}]}}");

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn lock_delays_come_in_three_spellings() {
+    fn lock_delay_accepts_three_formats() {
         for (given, nanos) in [
             (r#""5s""#, 5_000_000_000),
             ("20", 20_000_000_000),
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_body_asks_for_the_defaults() {
+    fn empty_body_uses_defaults() {
         let defaults = SessionCreateRequest {
             name: String::new(),
             node: String::new(),

@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_are_those_of_the_calendar() {
+    fn rfc3339_dates_round_trip() {
         for (millis, text) in [
             (0, "1970-01-01T00:00:00Z"),
             (951_782_400_000, "2000-02-29T00:00:00Z"),
@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_read_from_any_zone_to_the_millisecond() {
+    fn parsing_handles_offsets_and_milliseconds() {
         for (text, millis) in [
             ("2026-11-25T15:01:24.135790246Z", Some(1_795_618_884_135)),
             ("2026-11-25T17:01:24.1+02:00", Some(1_795_618_884_100)),

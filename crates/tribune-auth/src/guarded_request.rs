@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_lends_nobody_its_place_in_the_network() {
+    fn outbound_requests_are_restricted_by_address_and_scheme() {
         for (address, by_https, by_http) in [
             ("93.184.215.14", true, false),
             ("2606:2800::1", true, false),

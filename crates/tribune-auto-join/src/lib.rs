@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_join_strings_say_what_to_write_and_reveal_no_secret() {
+    fn invalid_join_strings_are_explained_without_secrets() {
         for (text, expected) in [
             ("provider=gce tag_value=SECRET", "exec=discover -q addrs provider=gce"),
             ("provider=aws tag_key=a", "tag_value is required"),

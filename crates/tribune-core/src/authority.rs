@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn callers_with_equal_rights_share_answers_here_and_nowhere_else() {
+    fn authorities_with_equal_rights_are_equal_only_locally() {
         assert_eq!(bearer("a", AccessLevel::Read), bearer("b", AccessLevel::Read));
         assert_ne!(bearer("a", AccessLevel::Read), bearer("a", AccessLevel::Write));
         assert_ne!(bearer("a", AccessLevel::Read).to_bearer(), bearer("b", AccessLevel::Read).to_bearer());
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_token_and_what_it_lacks_but_no_secret() {
+    fn denial_names_accessor_and_permission_but_not_secret() {
         let caller = bearer("s3cret", AccessLevel::Read);
         let refused = caller.require(Resource::Key, "a/1", Access::Read).unwrap_err().to_string();
         let accessor = "6ba7b810-9dad-11d1-80b4-00c04fd430c8";

@@ -361,7 +361,7 @@ mod tests {
     use crate::authority::TokenAuthority;
 
     #[test]
-    fn long_values_are_told_by_their_length() {
+    fn long_values_are_recorded_as_length_only() {
         let short = ChangedValue::from(&KvValue::from(vec![7; CHANGE_VALUE_BYTES_MAX]));
         assert!(short.value.is_some_and(|value| value.as_bytes().len() == CHANGE_VALUE_BYTES_MAX));
         let long = ChangedValue::from(&KvValue::from(vec![7; CHANGE_VALUE_BYTES_MAX + 1]));
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_may_not_see_a_record_is_not_told_what_became_of_it() {
+    fn change_visibility_requires_read_access_to_the_record() {
         let may_read = |rules: &[(Resource, &str)]| {
             let rules: Vec<Rule> =
                 rules.iter().map(|(resource, name)| Rule::exact(*resource, *name, AccessLevel::Read)).collect();

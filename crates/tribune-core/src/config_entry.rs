@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wildcard_stands_for_the_unlisted_datacenters_by_distance() {
+    fn wildcard_expands_to_unlisted_datacenters_by_distance() {
         let members = ["fra", "gone", "*", "home", "nyc"].map(SmolStr::new).to_vec();
         let group = SamenessGroup { includes_local: true, members, ..SamenessGroup::default() };
         let order = group.failover_order(&dc("home"), &["nyc", "lon", "fra", "ams"].map(dc));

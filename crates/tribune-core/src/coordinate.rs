@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_distance_is_points_heights_and_corrections() {
+    fn distance_includes_heights_and_adjustments() {
         let a = place(0.010, 0.001, 0.0);
         let b = place(-0.020, 0.002, 0.0);
         assert_eq!(a.distance_to(&b).as_micros(), 33_000);
@@ -275,7 +275,7 @@ mod tests {
 
     /// Nodes on a line, in two towns; each measures all others again and again.
     #[test]
-    fn places_come_to_explain_what_is_measured() {
+    fn coordinates_converge_to_measured_round_trips() {
         let true_place = [0.0, 0.001, 0.002, 0.050, 0.051];
         let round_trip =
             |a: usize, b: usize| Duration::from_secs_f64(f64::abs(true_place[a] - true_place[b]) + 0.000_5);
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_moves_nobody() {
+    fn invalid_samples_are_ignored() {
         let mut node = CoordinateEstimator::default();
         let broken = place(f64::NAN, 0.0, 0.0);
         assert_eq!(node.record_round_trip("p", &broken, Duration::from_millis(5), 1), Coordinate::unknown());

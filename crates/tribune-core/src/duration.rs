@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_go_reads() {
+    fn parsing_matches_go() {
         for (text, nanos) in [
             ("0", 0),
             ("5s", 5_000_000_000),
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_go_refuses_in_its_words() {
+    fn parse_errors_match_go() {
         for (text, message) in [
             ("", "time: invalid duration \"\""),
             ("3", "time: missing unit in duration \"3\""),
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_as_go_writes() {
+    fn formatting_matches_go() {
         for (nanos, text) in [
             (0, "0s"),
             (1, "1ns"),
@@ -233,12 +233,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_back(nanos: i64) {
+        fn durations_round_trip(nanos: i64) {
             prop_assert_eq!(GoDuration(nanos).to_string().parse(), Ok(GoDuration(nanos)));
         }
 
         #[test]
-        fn no_text_panics(text in "[-+.0-9nuµmsh x]{0,40}|.*") {
+        fn parsing_never_panics(text in "[-+.0-9nuµmsh x]{0,40}|.*") {
             let _ = text.parse::<GoDuration>();
         }
     }

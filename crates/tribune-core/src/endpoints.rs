@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_those_of_dns_with_or_without_the_domain() {
+    fn dns_names_are_parsed_with_or_without_the_domain() {
         let describe = |name| match EndpointSubject::parse(name, &zone()) {
             EndpointSubject::Service { criteria, port, scope } => {
                 format!("{} {:?} {port:?} {scope:?}", criteria.service, criteria.tags)

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_concerns_those_whom_its_patterns_match() {
+    fn event_filters_select_nodes() {
         let services = || [("web", vec!["v1", "blue"]), ("db", vec![])];
         let concerns = |event: &Event| event.is_for_node("node7", services());
         assert!(concerns(&event("", "", "")));
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn events_without_sense_are_refused() {
+    fn invalid_events_are_rejected() {
         assert_eq!(Event::default().validate(), Err(InvalidEvent::Nameless));
         assert_eq!(event("", "", "x").validate(), Err(InvalidEvent::TagWithoutService));
         let text = event("(", "", "").validate().unwrap_err().to_string();
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_ones_are_remembered_once() {
+    fn event_log_is_bounded_and_deduplicated() {
         let mut log = EventLog::default();
         for number in 0..EVENTS_MAX + 3 {
             let event = Event { id: number.to_string().into(), ..Event::default() };

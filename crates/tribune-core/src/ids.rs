@@ -184,7 +184,7 @@ mod tests {
 
     /// Tables are ordered by the one and searched by the other.
     #[test]
-    fn folded_names_have_the_order_of_their_texts() {
+    fn folded_names_sort_like_strings() {
         let stems = (0..=26).map(|length| &"abcdefghijklmnopqrstuvwxyz"[..length]);
         let texts: Vec<_> =
             stems.flat_map(|stem| ["", "\0", "az", "za", "ä"].map(|end| [stem, end].concat())).collect();
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn unusable_names_are_refused_with_a_reason() {
+    fn invalid_names_are_rejected() {
         assert_eq!(NodeName::new(""), Err(InvalidName::Empty));
         assert_eq!(NodeName::new("a\nb"), Err(InvalidName::ControlCharacter));
         assert_eq!(NodeName::new("x".repeat(513)), Err(InvalidName::TooLong(513)));

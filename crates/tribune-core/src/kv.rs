@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_kept_as_they_are() {
+    fn keys_are_not_normalized() {
         for text in ["a", "/", "a//b", " a ", "Ä/../x\n"] {
             assert_eq!(KvKey::new(text).unwrap().as_str(), text);
         }
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn values_travel_as_bytes() {
+    fn values_serialize_as_bytes() {
         let value = KvValue::from(&[0, 255, 7][..]);
         let bytes = rmp_serde::to_vec_named(&value).unwrap();
         assert_eq!(bytes, [0xc4, 3, 0, 255, 7]);

@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_ends_after_twice_its_time_to_live() {
+    fn session_expires_after_twice_its_ttl() {
         let datacenter = Datacenter::new(&[session(1, 10), session(2, 20), session(3, 0)]);
         let mut leases = LeaseTimers::default();
         leases.follow_state(&datacenter.0, SECOND * 100);
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_starts_the_time_anew_until_it_is_too_late() {
+    fn renewal_resets_the_ttl_unless_expired() {
         let mut datacenter = Datacenter::new(&[session(1, 10)]);
         let mut leases = LeaseTimers::default();
         leases.follow_state(&datacenter.0, Duration::ZERO);
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_gives_everybody_the_full_time() {
+    fn leader_change_resets_all_ttls() {
         let datacenter = Datacenter::new(&[session(1, 10)]);
         let mut old = LeaseTimers::default();
         let mut new = LeaseTimers::default();
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_gives_the_full_time_to_what_has_not_run_out() {
+    fn restart_resets_only_unexpired_ttls() {
         let datacenter = Datacenter::new(&[session(1, 10), session(2, 20)]);
         let mut leases = LeaseTimers::default();
         leases.follow_state(&datacenter.0, Duration::ZERO);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn many_that_run_out_together_are_ended_in_parts() {
+    fn expirations_are_batched() {
         let sessions: Vec<_> = (1..=5).map(|number| session(number, 10)).collect();
         let datacenter = Datacenter::new(&sessions);
         let mut leases = LeaseTimers::default();
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_and_answers_are_understood() {
+    fn renewal_messages_round_trip() {
         assert_eq!(SessionRenewal::decode_request(&SessionRenewal::encode_request(&id(7))), Some(id(7)));
         assert_eq!(SessionRenewal::decode_request(b"renew session x"), None);
         assert_eq!(SessionRenewal::decode_request(&[0xff]), None);

@@ -59,7 +59,7 @@ mod tests {
     const INTERVAL: Duration = Duration::from_secs(60);
 
     #[test]
-    fn a_flood_is_a_few_lines_per_interval() {
+    fn lines_are_limited_per_interval() {
         for lines in [1, 3] {
             let start = Duration::ZERO;
             let mut throttle = LogThrottle::per_minute(lines);
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn each_subject_is_told_of_once_per_interval() {
+    fn each_subject_is_logged_once_per_interval() {
         let mut throttle = LogThrottle::new(INTERVAL, 1, 32);
         let begun = Duration::ZERO;
         assert_eq!(throttle.admit(1, begun), Some(0));
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn however_many_subjects_come_there_are_few_lines() {
+    fn lines_are_limited_across_subjects() {
         let mut throttle = LogThrottle::new(INTERVAL, 1, 32);
         let begun = Duration::ZERO;
         let mut lines = |now| (0..10_000).filter_map(|it| throttle.admit(it, now)).collect::<Vec<_>>();

@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn living_members_are_registered_once() {
+    fn alive_members_are_registered_once() {
         let mut state = State::default();
         assert_eq!(settle(&mut state, &[member("a", Liveness::Alive)]), 1);
         assert_eq!(settle(&mut state, &[member("a", Liveness::Alive)]), 0);
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_takes_the_id_of_a_living_node() {
+    fn member_cannot_take_the_id_of_an_alive_node() {
         let mut state = State::default();
         settle(&mut state, &[member("a", Liveness::Alive)]);
         let thief = Member { node: Node { id: node("a").id, ..node("x") }, ..member("x", Liveness::Alive) };
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_says_of_itself_is_left_alone() {
+    fn self_registered_node_fields_are_preserved() {
         let mut state = State::default();
         settle(&mut state, &[member("a", Liveness::Alive)]);
         let mut own = node("a");
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_members_turn_critical_and_come_back() {
+    fn failed_members_become_critical_and_recover() {
         let mut state = State::default();
         assert_eq!(settle(&mut state, &[member("a", Liveness::Failed)]), 0);
         settle(&mut state, &[member("a", Liveness::Alive)]);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn gone_members_go_and_foreign_nodes_stay() {
+    fn departed_members_are_deregistered_and_external_nodes_kept() {
         let mut state = State::default();
         settle(&mut state, &[member("a", Liveness::Alive), member("b", Liveness::Alive), member("c", Liveness::Alive)]);
         state.apply(Index(9), &Command::from(Registration::new(node("external"))));
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_stay_while_the_list_of_members_may_be_incomplete() {
+    fn unknown_nodes_are_kept_while_the_member_list_is_incomplete() {
         let mut state = State::default();
         settle(&mut state, &[member("a", Liveness::Alive), member("b", Liveness::Alive)]);
         let all = Authority::unrestricted();
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_that_is_not_settled_changes_nothing() {
+    fn unconfirmed_failure_changes_nothing() {
         let mut state = State::default();
         settle(&mut state, &[member("a", Liveness::Alive)]);
         assert_eq!(settle(&mut state, &[member("a", Liveness::Unconfirmed)]), 0);
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_lost_its_data_gets_its_name_back() {
+    fn node_reclaims_its_name_after_data_loss() {
         let mut state = State::default();
         settle(&mut state, &[member("a", Liveness::Alive)]);
         let mut reborn = member("a", Liveness::Alive);
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_bye_concerns_the_node_that_said_it() {
+    fn leave_applies_only_to_the_matching_node_id() {
         let mut state = State::default();
         settle(&mut state, &[member("a", Liveness::Alive)]);
         let mut namesake = member("a", Liveness::Left);
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_node_is_marked_as_failed_whatever_becomes_of_its_replacement() {
+    fn replaced_node_is_marked_failed_regardless_of_its_replacement() {
         let mut state = State::default();
         let all = Authority::unrestricted();
         let replaced = member("a", Liveness::Alive);

@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expressions_are_small_and_so_are_names() {
+    fn pattern_and_name_sizes_are_limited() {
         assert!(NamePattern::new("^([a-z0-9-]{1,63})[.]([a-z0-9-]{1,63})[.]([a-z0-9-]{1,63})$").is_ok());
         let usual = NamePattern::new(r"(?i)^web-[0-9]+\.\w+$").unwrap();
         assert!(usual.is_match("WEB-7.x") && !usual.is_match("web-7.ä"));

@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_is_shown_without_its_secrets() {
+    fn url_secrets_are_redacted() {
         for (url, shown) in [
             ("http://u:PW@127.0.0.1:2/", "http://u:***@127.0.0.1:2/"),
             ("https://u:a@b:c@host?x=1", "https://u:***@host?x=1"),
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_shown_without_their_secrets() {
+    fn header_secrets_are_redacted() {
         let value = |text: &str| -> Box<[SmolStr]> { [text.into()].into() };
         let named = ["Authorization", "X-Consul-Token", "Cookie", "X-API-Key"].map(|name| (name, "PW"));
         let headers = named.into_iter().chain([("Accept", "text/html")]);

@@ -62,7 +62,7 @@ mod tests {
     use crate::{Command, CommandOutcome, Index, State};
 
     #[test]
-    fn a_pause_ends_in_only_one_way() {
+    fn pause_can_be_resolved_only_once() {
         let mut state = State::default();
         let paused = state.takeover().paused();
         let mut set = |next| state.apply(Index(1), &Command::SetTakeover(next)).outcome;

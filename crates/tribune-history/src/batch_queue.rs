@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_hands_over_never_waits_and_what_is_dropped_is_told() {
+    fn full_queue_drops_batches_and_reports_the_gap() {
         let queue = BatchQueue::default();
         (1..10).for_each(|index| queue.push(batch(index)));
         let taken = queue.take_all();

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cursors_are_read_as_they_are_written() {
+    fn cursors_round_trip() {
         let cursor = HistoryCursor { index: Index(1234), ordinal: 7 };
         assert_eq!(cursor.to_string().parse(), Ok(cursor));
         for text in ["", "1", ".", "1.", ".1", "-1.0", "+1.0", "1.0.0", "1.99999999999", "a.b"] {

@@ -13,7 +13,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_other_versions_stay_readable() {
+    fn hash_is_stable() {
         assert_eq!(stable_hash(b'n', "web-1"), stable_hash(b'n', "web-1"));
         assert_ne!(stable_hash(b'n', "web-1"), stable_hash(b's', "web-1"));
         assert_eq!(stable_hash(b'n', "a"), EXPECTED);

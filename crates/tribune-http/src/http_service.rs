@@ -303,13 +303,13 @@ mod tests {
 
     /// Each blocking query holds this for as long as it waits.
     #[test]
-    fn what_answers_a_request_is_small() {
+    fn request_future_is_small() {
         let mut request = Request::new(Body::empty());
         assert!(size_of_val(&service().answer(&mut request)) <= 1024);
     }
 
     #[tokio::test]
-    async fn the_longest_route_takes_the_request() {
+    async fn longest_matching_route_wins() {
         for (uri, answer) in [
             ("/v1/node", "node()"),
             ("/v1/kv/", "kv()"),
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unknown_paths_and_methods_are_told_so() {
+    async fn unknown_paths_and_methods_are_rejected() {
         for uri in ["/v1/none", "/v1/node/", "/v1/node/x"] {
             let (status, _, body) = ask("GET", uri).await;
             assert_eq!((status, body.as_str()), (404, "Invalid URL path: not a recognized HTTP API endpoint"));
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unclean_paths_move() {
+    async fn unclean_paths_are_redirected() {
         for (uri, location) in
             [("/v1//node?a=b", "/v1/node?a=b"), ("/v1/kv", "/v1/kv/"), ("/v1/kv/a%2f%2fb", "/v1/kv/a/b")]
         {

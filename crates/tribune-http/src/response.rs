@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gzip_is_asked_for_by_name() {
+    fn gzip_must_be_accepted_explicitly() {
         let takes = |value: &'static str| {
             takes_gzip(&HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static(value))]))
         };

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_what_was_asked_lately_and_fades() {
+    fn request_rate_decays() {
         let clients = ServiceClients::with_filter(|_| true);
         let web = FoldedName::new("web");
         let mut now = Timestamp(1_000_000);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_is_counted_until_the_answer_and_never_forgotten() {
+    fn waiting_client_is_counted_and_never_evicted() {
         let clients = ServiceClients::with_filter(|_| true);
         let web = FoldedName::new("web");
         let waiting = clients.record(&web, at(1), "app", 1, Timestamp(1)).unwrap().wait();
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn invented_names_take_no_memory() {
+    fn unknown_services_are_not_tracked() {
         let clients = ServiceClients::with_filter(|_| false);
         let invented = FoldedName::new("invented");
         assert!(clients.record(&invented, at(1), "app", 1, Timestamp(1)).is_none());

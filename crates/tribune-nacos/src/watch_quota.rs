@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_address_gets_half_of_what_is_free() {
+    fn each_address_gets_half_of_the_remaining_quota() {
         let quota = WatchQuota::new(64);
         let take_all =
             |last| std::iter::from_fn(|| quota.try_acquire([10, 0, 0, last].into(), 1).ok()).collect::<Vec<_>>();

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_may_show_the_certificate_that_is_trusted_itself() {
+    fn trusted_self_signed_certificate_is_accepted() {
         let own = self_signed(marked_params("web.test"));
         assert_eq!(verify(own.der(), own.der(), "web.test"), Ok(()));
         let refused = verify(own.der(), own.der(), "other.test").unwrap_err();
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_of_our_ca_may_be_marked_as_one_of_a_ca() {
+    fn issued_certificate_with_ca_flag_is_accepted() {
         let ca = self_signed(marked_params("ca.test"));
         let key = KeyPair::generate().unwrap();
         let issued = marked_params("web.test").signed_by(&key, &ca).unwrap();

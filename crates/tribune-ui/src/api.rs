@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_never_leave_their_place_in_a_path() {
+    fn path_segments_and_parameters_are_escaped() {
         let path = ApiTarget::new("/v1/kv").segment("a/../b?x=1&y #ü").parameter("dc", "a&b").parameter("raw", "");
         assert_eq!(path.0, "/v1/kv/a%2F..%2Fb%3Fx%3D1%26y%20%23%C3%BC?dc=a%26b&raw");
     }

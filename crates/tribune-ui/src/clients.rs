@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_as_exact_as_they_are_of_use() {
+    fn rate_precision_and_unit_depend_on_magnitude() {
         let told = [1234.4, 2.25, 0.5, 0.001].map(rate_text);
         assert_eq!(told, ["1234/s", "2.2/s", "30/min", ""]);
     }

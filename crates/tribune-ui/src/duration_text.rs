@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_units_are_enough() {
+    fn durations_show_at_most_two_units() {
         let check = |seconds, expected| assert_eq!(duration_text(Duration::from_secs(seconds)), expected);
         check(0, "0 s");
         check(192, "3 min 12 s");

@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_keeps_its_order() {
+    fn json_formatting_preserves_key_order() {
         assert_eq!(json_in_lines(r#"{"b":1,"a":[]}"#).as_deref(), Some("{\n  \"b\": 1,\n  \"a\": []\n}"));
         assert_eq!(json_in_lines("{} and more"), None);
         let deep = format!("{}{}{}", "[".repeat(120), vec!["1"; 20_000].join(","), "]".repeat(120));
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_part_of_a_name_is_what_people_call_it() {
+    fn last_part_returns_the_final_key_segment() {
         assert_eq!(["a/b", "a/b/", "a", "/"].map(last_part), ["b", "b", "a", ""]);
     }
 }

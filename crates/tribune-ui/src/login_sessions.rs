@@ -127,7 +127,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     #[test]
-    fn a_cookie_opens_only_unchanged_and_from_its_browser() {
+    fn cookie_is_rejected_if_modified_or_from_another_address() {
         let sessions = LoginSessions::default();
         let cookie = sessions.start("secret", "a", Some(BROWSER), HOUR).unwrap();
         assert_eq!(sessions.open(&cookie, BROWSER).unwrap().1, "secret");

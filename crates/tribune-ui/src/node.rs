@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_is_as_ill_as_its_node() {
+    fn instance_status_includes_node_checks() {
         let service = |id: &str| (id.to_owned(), ServiceEntry { id: id.to_owned(), ..ServiceEntry::default() });
         let conditions = |node_status: &str| {
             let checks =
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_that_stays_away_can_be_removed() {
+    fn node_with_a_live_agent_is_not_removable() {
         let removable = |id: &str, status: &str| Removable::of(&[check(id, "", status)]);
         assert_eq!(removable(LIVENESS_CHECK, "passing"), None);
         assert_eq!(removable(LIVENESS_CHECK, "critical"), Some(Removable::AgentIsGone));

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_asks_for_much_waits_alone() {
+    async fn render_limit_is_per_client() {
         let turns = ReaderTurns::default();
         let reader = |last| ReaderAddress(Ipv4Addr::new(10, 0, 0, last).into());
         let mut held = Vec::new();

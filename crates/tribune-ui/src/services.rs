@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn the_service_that_is_worst_off_comes_first() {
+    fn least_healthy_service_sorts_first() {
         let mut all = [
             service("a", 3, 0, 0),
             service("b", 1, 1, 0),

@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_form_of_one_reader_is_of_no_use_to_another() {
+    fn form_token_is_bound_to_its_user() {
         let secret = FormSecret::default();
         let sessions = crate::LoginSessions::default();
         let log_in = || {

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_zone_comes_first_and_each_weight_is_a_locality() {
+    fn local_zone_comes_first_and_each_weight_is_a_locality() {
         let set: &[&[_]] = &[&[(1, "a", 1), (2, "b", 1), (3, "b", 3), (4, "b", 3)], &[(5, "b", 1), (6, "", 1)]];
         let own = ["0 dc1/b weight 1 of 1", "0 dc1/b weight 6 of 2", "1 dc1/a weight 1 of 1"];
         let remote = ["2 dc2/ weight 1 of 1", "2 dc2/b weight 1 of 1"];

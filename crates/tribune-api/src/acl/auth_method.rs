@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn auth_method_round_trips() {
         let text = r#"{"MaxTokenTTL":"5m0s","Name":"j","Type":"jwt","DisplayName":"D","TokenLocality":"local","Config":CONFIG}"#;
         let method = method(text, None).unwrap();
         let stored = Versioned { value: AclObject::AuthMethod(method), created: Index(3), modified: Index(4) };
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_is_told_in_consuls_words() {
+    fn invalid_auth_methods_return_consul_errors() {
         for (body, expected) in [
             ("{}", "500 Invalid Auth Method: no Name is set"),
             ("null", "500 Invalid Auth Method: no Name is set"),

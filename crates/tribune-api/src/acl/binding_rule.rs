@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn binding_rule_round_trips() {
         let text = r#"{"ID":"95b51331-6921-2f0a-e553-43bb3d69f72d","Description":"","AuthMethod":"j","Selector":"value.user == a","BindType":"templated-policy","BindName":"builtin/service","BindVars":{"Name":"${value.user}"},"CreateIndex":3,"ModifyIndex":4}"#;
         let value = AclObject::BindingRule(rule(text).unwrap());
         let stored = Versioned { value, created: Index(3), modified: Index(4) };
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_is_told_in_consuls_words() {
+    fn invalid_binding_rules_return_consul_errors() {
         for (fields, expected) in [
             ("", "500 Invalid Binding Rule: no AuthMethod is set"),
             (r#""AuthMethod":"zz""#, "500 cannot find auth method with name \"zz\""),

@@ -65,7 +65,7 @@ mod tests {
     use crate::acl::parse_rules;
 
     #[test]
-    fn builtin_policies_are_about_everything() {
+    fn builtin_policies_cover_all_resources() {
         let [management, read_only] = builtin_policies();
         for (policy, may_write) in [(management, true), (read_only, false)] {
             assert_eq!(parse_rules(&policy.text).unwrap(), policy.rules);

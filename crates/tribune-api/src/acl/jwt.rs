@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn configurations_are_refused_in_consuls_words() {
+    fn invalid_configs_return_consul_errors() {
         for (fields, expected) in [
             (json!({"X": 1}), "error decoding config: '' has invalid keys: X"),
             (json!({"BoundAudiences": [1]}), "error decoding config: "),
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_count_from_their_beginning_to_their_end() {
+    fn token_validity_period_is_enforced() {
         let early = "token not valid yet (nbf)";
         let late = "token is expired (exp)";
         let future = "token issued in the future";
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_for_others_are_refused() {
+    fn wrong_issuer_or_audience_is_rejected() {
         let bound = json!({"BoundIssuer": "iss", "BoundAudiences": ["a", "b"]});
         for (config, claims, expected) in [
             (bound.clone(), json!({"iss": "iss", "aud": "a"}), ""),
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_get_the_names_of_the_configuration() {
+    fn claim_mappings_are_applied() {
         let mappings = json!({
             "ClaimMappings": {"name": "user", "/a/b": "flag", "n": "number", "none": "none"},
             "ListClaimMappings": {"groups": "groups", "name": "names"},

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_is_given_completely_or_not_at_all() {
+    fn partial_cluster_config_is_rejected() {
         assert!(store(&Value::Null, None).is_ok() && store(&json!({"Audiences": ["a"]}), None).is_ok());
         assert_eq!(store(&json!({"CACert": "c"}), None).unwrap_err(), "Invalid Auth Method: Config.Host is required");
         assert!(store(&json!({"Audience": "a"}), None).unwrap_err().contains("Audience"));

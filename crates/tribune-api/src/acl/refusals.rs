@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_several_servers_have_counted_is_one_row() {
+    fn refusals_from_several_servers_are_merged() {
         let row = |name: &str, count, last: &str, dry_run| RefusalBody {
             resource: "key".to_owned(),
             names: vec![name.to_owned()],

@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_read_from_both_forms() {
+    fn rules_are_parsed_from_hcl_and_json() {
         let web = &[r#"service "web" { policy = "write" }"#, r#"service "web" { intentions = "read" }"#];
         check(r#"service "web" { policy = "write" intentions = "read" }"#, web);
         check(r#"{"service":{"web":{"policy":"write","intentions":"read"}}}"#, web);
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_is_told_in_consuls_words() {
+    fn invalid_rules_return_consul_errors() {
         for text in [r#"key "a" {}"#, r#"key "a" { policy = "" }"#, r#"key "a" "b" { policy = "read" }"#] {
             refuse(text, "Invalid key policy: ");
         }
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_effect_is_warned_about() {
+    fn ineffective_rules_produce_warnings() {
         warn(
             r#"servcie "web" { policy = "read" }"#,
             &["x:1:1: unknown name \"servcie\" has no effect; did you mean \"service\""],

@@ -200,7 +200,7 @@ mod tests {
     use crate::acl::parse_rules;
 
     #[test]
-    fn every_template_is_written_as_the_rules_that_it_stands_for() {
+    fn template_text_parses_to_its_rules() {
         for template in PolicyTemplate::ALL {
             let policy = synthetic_policy(template, "web");
             assert_eq!(parse_rules(&policy.text).unwrap(), policy.rules, "{}", policy.text);

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_depends_on_what_was_asked_for() {
+    fn session_is_bound_to_the_requested_checks() {
         let bound = |body: &str| {
             let session = session(body).unwrap();
             session.checks().map(CheckId::as_str).collect::<Vec<_>>().join(" ")
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused_in_consuls_words() {
+    fn invalid_sessions_return_consul_errors() {
         for (body, message) in [
             (r#"{"TTL":"5s"}"#, "Invalid Session TTL '5000000000', must be between [10s=24h0m0s]"),
             (r#"{"TTL":"86401s"}"#, "Invalid Session TTL '86401000000000', must be between [10s=24h0m0s]"),

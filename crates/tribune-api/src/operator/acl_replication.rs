@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_that_never_were_are_written_as_consul_does() {
+    fn unset_times_render_as_go_zero_time() {
         let status = AclReplicationStatus {
             is_running: true,
             index: Index(7),

@@ -145,7 +145,7 @@ mod tests {
     use crate::prepared_query::PreparedQueryJson;
 
     #[test]
-    fn what_is_read_is_written_the_same() {
+    fn prepared_query_round_trips() {
         let body = br#"{"ID":"ABC","Name":"q","Session":"","Token":"t",
             "Template":{"Type":"name_prefix_match","Regexp":"^(.*)$","RemoveEmptyTags":true},
             "Service":{"Service":"web","Failover":{"NearestN":2,"Datacenters":["dc2"]},"OnlyPassing":true,
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_fails_over_in_one_way() {
+    fn failover_modes_are_mutually_exclusive() {
         let decode = |fields: &str| {
             decode_prepared_query(format!(r#"{{"Name":"q","Service":{{"Service":"w",{fields}}}}}"#).as_bytes())
         };
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_in_consuls_words() {
+    fn invalid_queries_return_consul_errors() {
         for (body, text) in [
             (r#"{}"#, "Invalid prepared query: Must be bound to a session"),
             (r#"{"Name":"q"}"#, "Invalid prepared query: Must provide a Service name to query"),

@@ -68,7 +68,7 @@ fn refused(archive: &[u8]) -> String {
 }
 
 #[test]
-fn what_is_written_can_be_read() {
+fn archive_round_trips() {
     let ArchiveContents { meta, records, .. } = read_archive(archive().as_slice()).unwrap();
     assert_eq!((meta.index, meta.term, meta.id.as_str()), (3, 4, "4-3-1795619892590"));
     let again = State::from_records(records).unwrap();
@@ -83,7 +83,7 @@ fn what_is_written_can_be_read() {
 }
 
 #[test]
-fn a_changed_archive_is_refused() {
+fn modified_archive_is_rejected() {
     let files = unpacked(&archive());
     let with = |change: &dyn Fn(&mut Files)| {
         let mut files = files.clone();
@@ -105,7 +105,7 @@ fn a_changed_archive_is_refused() {
 }
 
 #[test]
-fn a_cut_archive_is_refused_wherever_it_is_cut() {
+fn archive_truncated_at_any_offset_is_rejected() {
     let whole = archive();
     for length in 0..whole.len() {
         refused(&whole[..length]);
@@ -114,7 +114,7 @@ fn a_cut_archive_is_refused_wherever_it_is_cut() {
 }
 
 #[test]
-fn what_another_program_wrote_is_told_apart() {
+fn foreign_state_formats_are_detected() {
     let with_state = |bytes: &[u8]| {
         let mut files = unpacked(&archive());
         files[1].1 = bytes.to_vec();
@@ -132,7 +132,7 @@ fn what_another_program_wrote_is_told_apart() {
 }
 
 #[test]
-fn a_small_archive_cannot_unfold_without_end() {
+fn decompressed_size_is_limited() {
     // A state whose header announces more than is allowed, and two files of blanks without end.
     let mut header = tar::Header::new_gnu();
     header.set_path(STATE_FILE).unwrap();
@@ -153,7 +153,7 @@ fn a_small_archive_cannot_unfold_without_end() {
 }
 
 #[test]
-fn records_are_as_they_were() {
+fn records_round_trip() {
     let before: Vec<SnapshotRecord> = state().records().collect();
     assert_eq!(read_archive(archive().as_slice()).unwrap().records, before);
 }

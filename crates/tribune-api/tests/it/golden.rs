@@ -146,7 +146,7 @@ fn health_lists() {
 }
 
 #[test]
-fn passwords_are_shown_only_to_those_who_run_checks_of_nodes_without_an_agent() {
+fn check_secrets_are_visible_only_to_external_check_runners() {
     let mut state = State::default();
     for (index, node, meta) in [(1, "plain", "{}"), (2, "external", r#"{"external-node":"true"}"#)] {
         let definition =
@@ -207,7 +207,7 @@ fn agent_checks() {
 }
 
 #[test]
-fn status_answers() {
+fn status_responses() {
     let address: String = serde_json::from_str(&golden("status-leader.json")).expect("a string");
     assert_golden("status-leader.json", json::to_vec(&address, Layout::Pretty).expect("JSON"));
     assert_golden("status-peers.json", json::list_to_vec([&address], Layout::Pretty).expect("JSON"));
@@ -216,7 +216,7 @@ fn status_answers() {
 
 /// Decodes the same golden files with the client types.
 #[test]
-fn clients_read_what_servers_write() {
+fn client_types_decode_server_responses() {
     let entries: Vec<HealthEntry> = serde_json::from_str(&golden("health-service-web.json")).unwrap();
     assert_eq!(entries.len(), 2);
     assert_eq!(entries[0].service.weights, catalog::WeightsBody { passing: 10, warning: 2 });

@@ -39,7 +39,7 @@ fn assert_refused<T: std::fmt::Debug>(read: fn(&str) -> Result<T, ApiError>, cas
 }
 
 #[test]
-fn malformed_bodies_are_refused_in_gos_words() {
+fn malformed_bodies_return_go_errors() {
     let cases = [
         ("", "Request decode failed: EOF"),
         (" \n", "Request decode failed: EOF"),
@@ -87,7 +87,7 @@ fn malformed_bodies_are_refused_in_gos_words() {
 }
 
 #[test]
-fn services_are_refused_in_consuls_words() {
+fn invalid_services_return_consul_errors() {
     let long = format!(r#"{{"Name":"x","Meta":{{"a":"{}"}}}}"#, "v".repeat(513));
     let many = format!(
         r#"{{"Name":"x","Meta":{}}}"#,
@@ -125,7 +125,7 @@ fn services_are_refused_in_consuls_words() {
 }
 
 #[test]
-fn checks_and_proxies_that_make_no_sense_are_refused_in_clear_words() {
+fn invalid_checks_and_proxies_are_rejected() {
     let cases = [
         (r#"{"Name":"x","Check":{"Name":"a"}}"#, "Invalid check: TTL must be > 0 for TTL checks"),
         (r#"{"Name":"x","Check":{"TTL":"-5s"}}"#, "Invalid check: TTL must be > 0 for TTL checks"),
@@ -205,12 +205,12 @@ fn keys_match_in_any_case_and_in_both_spellings() {
 }
 
 #[test]
-fn a_key_given_twice_counts_in_its_last_form() {
+fn last_duplicate_key_wins() {
     assert_eq!(service(r#"{"Name":"a","Name":"b"}"#).unwrap().instance.name.as_str(), "b");
 }
 
 #[test]
-fn durations_are_texts_or_nanoseconds() {
+fn durations_accept_strings_or_nanoseconds() {
     let ttl = |text: &str| check(&format!(r#"{{"Name":"c","TTL":{text}}}"#)).map(|check| check.definition.ttl);
     assert_eq!(ttl("\"1h30m\"").unwrap(), Some(Duration::from_secs(5400)));
     assert_eq!(ttl("15000000000").unwrap(), Some(Duration::from_secs(15)));
@@ -219,7 +219,7 @@ fn durations_are_texts_or_nanoseconds() {
 }
 
 #[test]
-fn checks_of_a_service_are_numbered_with_the_lone_one_first() {
+fn check_field_is_numbered_before_checks_list() {
     let read =
         service(r#"{"Name":"w","ID":"w1","Checks":[{"TTL":"1s"},{"CheckID":"own","TTL":"2s"}],"Check":{"TTL":"3s"}}"#);
     let checks = read.unwrap().checks;
@@ -230,7 +230,7 @@ fn checks_of_a_service_are_numbered_with_the_lone_one_first() {
 }
 
 #[test]
-fn checks_alone_are_refused_in_consuls_words() {
+fn invalid_standalone_checks_return_consul_errors() {
     let cases = [
         ("{}", "Missing check name"),
         (r#"{"ID":"c","TTL":"10s"}"#, "Missing check name"),
@@ -251,7 +251,7 @@ fn checks_alone_are_refused_in_consuls_words() {
 }
 
 #[test]
-fn catalog_registrations_are_refused_in_consuls_words() {
+fn invalid_catalog_registrations_return_consul_errors() {
     let node = |rest: &str| format!(r#"{{"Node":"n","Address":"1.1.1.1",{rest}}}"#);
     let cases = [
         ("".to_owned(), "Request decode failed: EOF"),
@@ -282,7 +282,7 @@ fn catalog_registrations_are_refused_in_consuls_words() {
 }
 
 #[test]
-fn catalog_registrations_take_what_answers_show() {
+fn catalog_registration_accepts_response_fields() {
     let command = register(
         r#"{"Datacenter":"dc1","ID":"AAAAAAAA-0000-4000-8000-00000000000F","Node":"n","Address":"h","SkipNodeUpdate":true,
             "TaggedAddresses":null,"NodeMeta":{"a b":"c"},
@@ -302,7 +302,7 @@ fn catalog_registrations_take_what_answers_show() {
 }
 
 #[test]
-fn deregistrations_name_one_thing() {
+fn deregistration_selects_one_target() {
     let target = |body: &str| match deregister(body) {
         Ok(Command::Deregister(found)) => found.target,
         other => panic!("{other:?}"),
@@ -314,14 +314,14 @@ fn deregistrations_name_one_thing() {
 }
 
 #[test]
-fn updates_carry_a_status() {
+fn check_update_status_is_validated() {
     let update = CheckUpdate::from_body(br#"{"status":"warning","Output":"x"}"#).unwrap();
     assert_eq!(parse_check_status(&update.status), Ok(HealthStatus::Warning));
     assert_eq!(parse_check_status("foo").unwrap_err().message, "Invalid check status: 'foo'");
 }
 
 #[test]
-fn files_repeat_blocks_and_hold_tokens() {
+fn definition_files_accept_repeated_blocks_and_tokens() {
     let value = json!({
         "name": "web", "token": "t", "enableTagOverride": true,
         "check": [{"tcp": "h:1", "interval": "1s"}, {"ttl": "1s", "id": "b"}],
@@ -339,7 +339,7 @@ fn files_repeat_blocks_and_hold_tokens() {
 
 /// In both Consul differs between files and requests.
 #[test]
-fn files_number_the_lone_check_last_and_need_only_one_weight() {
+fn definition_files_number_check_field_last_and_default_weights() {
     let read =
         |value| ServiceSpec::try_from(ServiceDefinition::decode(value, DefinitionOrigin::File).unwrap()).unwrap();
     let checks = read(json!({"name": "w", "check": {"ttl": "3s"}, "checks": [{"ttl": "1s"}, {"ttl": "2s"}]})).checks;
@@ -352,7 +352,7 @@ fn files_number_the_lone_check_last_and_need_only_one_weight() {
 }
 
 #[test]
-fn what_clients_write_is_read_back() {
+fn request_bodies_round_trip() {
     let probe = tribune_core::CheckDefinition {
         http: "http://u:pw@h".into(),
         header: [("Authorization".into(), ["b".into()].into())].into_iter().collect(),
@@ -396,13 +396,13 @@ fn what_clients_write_is_read_back() {
 
 proptest! {
     #[test]
-    fn no_body_panics(body in proptest::collection::vec(any::<u8>(), 0..60)) {
+    fn arbitrary_bodies_never_panic(body in proptest::collection::vec(any::<u8>(), 0..60)) {
         let _ = ServiceDefinition::from_body(&body);
         let _ = RegistrationBody::from_body(&body);
     }
 
     #[test]
-    fn no_value_panics(text in r#"\{("(Name|Port|Check|Meta|Tags|Weights|TTL|Checks)":([0-9e.-]{1,6}|"[a-z0-9]{0,3}"|\[\]|\{\}|null),?){0,4}\}"#) {
+    fn arbitrary_field_values_never_panic(text in r#"\{("(Name|Port|Check|Meta|Tags|Weights|TTL|Checks)":([0-9e.-]{1,6}|"[a-z0-9]{0,3}"|\[\]|\{\}|null),?){0,4}\}"#) {
         let _ = service(&text);
         let _ = check(&text);
         let _ = register(&text);

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn nothing_but_http_is_asked() {
+    async fn only_http_urls_are_fetched() {
         for (url, expected) in [
             ("file:///etc/passwd", "unsupported protocol scheme \"file\""),
             ("/etc/passwd", "is not a valid URL"),

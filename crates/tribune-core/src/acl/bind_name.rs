@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_are_refused_whose_names_can_never_be_any() {
+    fn invalid_bind_name_templates_are_rejected() {
         use BindType::{Node, Policy, Role, Service, TemplatedPolicy};
         for (kind, text, expected) in [
             (Service, "x-${ value.user }", Ok(())),
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_proof_says_is_a_name_or_nothing() {
+    fn interpolated_claims_must_form_a_valid_name() {
         let name = |value: &'static str| {
             let bound = BindName { kind: BindType::Node, text: "n-${value.user}" };
             bound.compute(|name| (name == "value.user").then_some(value)).map_err(|error| error.to_string())

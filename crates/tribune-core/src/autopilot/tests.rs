@@ -109,7 +109,7 @@ fn removed(id: &str, why: RemovalReason) -> Option<AutopilotStep> {
 }
 
 #[test]
-fn a_new_server_learns_first_and_votes_when_it_has_been_stable() {
+fn new_server_is_promoted_after_stabilization() {
     let mut dc = Dc::of(3);
     dc.join("s4");
     assert_eq!(dc.after(2), Some(AutopilotStep::AddLearner("s4".into())));
@@ -120,7 +120,7 @@ fn a_new_server_learns_first_and_votes_when_it_has_been_stable() {
 }
 
 #[test]
-fn a_server_that_came_back_without_its_log_is_taken_in_anew() {
+fn server_with_lost_log_is_removed_and_added_again() {
     let mut dc = Dc::of(3);
     dc.config.cleanup_dead_servers = false;
     dc.after(2);
@@ -131,7 +131,7 @@ fn a_server_that_came_back_without_its_log_is_taken_in_anew() {
 }
 
 #[test]
-fn a_server_without_its_log_stays_while_the_others_are_too_few() {
+fn server_with_lost_log_is_kept_without_quorum() {
     let mut dc = Dc::of(2);
     dc.after(2);
     dc.peer("s2").lost_log = true;
@@ -139,7 +139,7 @@ fn a_server_without_its_log_stays_while_the_others_are_too_few() {
 }
 
 #[test]
-fn a_learner_that_lags_or_is_silent_begins_to_wait_anew() {
+fn lag_or_lost_contact_restarts_stabilization() {
     let mut dc = Dc::of(3);
     dc.join("s4");
     dc.after(2);
@@ -156,7 +156,7 @@ fn a_learner_that_lags_or_is_silent_begins_to_wait_anew() {
 }
 
 #[test]
-fn servers_that_speak_seldom_are_healthy_between_two_signs_of_life() {
+fn contact_threshold_scales_with_heartbeat_interval() {
     let mut dc = Dc::of(3);
     let healthy = |dc: &mut Dc, interval, contact| {
         dc.cluster.heartbeat_interval = Duration::from_millis(interval);
@@ -169,7 +169,7 @@ fn servers_that_speak_seldom_are_healthy_between_two_signs_of_life() {
 }
 
 #[test]
-fn while_voters_are_wanted_nobody_waits() {
+fn stabilization_is_skipped_while_voters_are_missing() {
     let mut dc = Dc::of(1);
     dc.expected = 3;
     dc.join("s2");
@@ -202,7 +202,7 @@ fn a_read_replica_never_votes() {
 }
 
 #[test]
-fn who_says_good_bye_goes_at_once() {
+fn left_server_is_removed_once_unreachable() {
     let mut dc = Dc::of(3);
     dc.config.cleanup_dead_servers = false;
     dc.live("s3", Liveness::Left);
@@ -218,7 +218,7 @@ fn who_says_good_bye_goes_at_once() {
 }
 
 #[test]
-fn of_three_the_failed_one_keeps_its_vote_until_a_fourth_has_come() {
+fn failed_voter_of_three_is_kept_until_replaced() {
     let mut dc = Dc::of(3);
     dc.live("s3", Liveness::Failed);
     assert_eq!(dc.after(1), None);
@@ -232,7 +232,7 @@ fn of_three_the_failed_one_keeps_its_vote_until_a_fourth_has_come() {
 }
 
 #[test]
-fn of_five_a_failed_one_goes_after_a_while_and_two_never() {
+fn one_failed_voter_of_five_is_removed_but_not_two() {
     let mut dc = Dc::of(5);
     dc.live("s5", Liveness::Failed);
     assert_eq!(dc.after(1), None);
@@ -258,7 +258,7 @@ fn two_of_five_are_removed_if_only_three_are_expected() {
 }
 
 #[test]
-fn a_server_that_comes_back_in_time_is_not_put_out() {
+fn recovery_resets_the_removal_delay() {
     let mut dc = Dc::of(5);
     dc.live("s5", Liveness::Failed);
     dc.after(1);
@@ -272,7 +272,7 @@ fn a_server_that_comes_back_in_time_is_not_put_out() {
 }
 
 #[test]
-fn operators_may_forbid_it_or_ask_for_a_least_number() {
+fn removal_respects_cleanup_dead_servers_and_min_quorum() {
     let mut dc = Dc::of(5);
     dc.config.cleanup_dead_servers = false;
     dc.live("s5", Liveness::Failed);
@@ -286,7 +286,7 @@ fn operators_may_forbid_it_or_ask_for_a_least_number() {
 }
 
 #[test]
-fn without_a_majority_nothing_is_done() {
+fn no_step_is_taken_without_quorum() {
     let mut dc = Dc::of(5);
     for id in ["s3", "s4", "s5"] {
         dc.live(id, Liveness::Failed);
@@ -297,7 +297,7 @@ fn without_a_majority_nothing_is_done() {
 }
 
 #[test]
-fn a_disk_that_was_lost_leaves_its_old_id_behind() {
+fn old_server_id_is_removed_after_disk_loss() {
     let mut dc = Dc::of(3);
     dc.forget("s3");
     dc.join("s3b");
@@ -308,7 +308,7 @@ fn a_disk_that_was_lost_leaves_its_old_id_behind() {
 }
 
 #[test]
-fn a_disk_that_is_lost_again_at_any_moment_of_its_replacement_costs_no_quorum() {
+fn repeated_disk_loss_during_replacement_keeps_quorum() {
     for seconds in 0..30 {
         let mut dc = Dc::of(3);
         for (lost, new, seconds) in [("s3", "s3b", seconds), ("s3b", "s3c", 30)] {
@@ -322,7 +322,7 @@ fn a_disk_that_is_lost_again_at_any_moment_of_its_replacement_costs_no_quorum() 
 }
 
 #[test]
-fn a_replacement_that_came_before_the_failure_was_known_waits_for_the_removal() {
+fn early_replacement_is_promoted_after_the_removal() {
     let mut dc = Dc::of(3);
     dc.join("s4");
     (0..5).for_each(|_| drop(dc.after(1)));
@@ -332,7 +332,7 @@ fn a_replacement_that_came_before_the_failure_was_known_waits_for_the_removal() 
 }
 
 #[test]
-fn where_three_voters_are_the_least_the_new_one_votes_before_the_failed_one_goes() {
+fn min_quorum_promotes_replacement_before_the_removal() {
     let mut dc = Dc::of(3);
     dc.config.min_quorum = 3;
     dc.live("s3", Liveness::Failed);
@@ -342,7 +342,7 @@ fn where_three_voters_are_the_least_the_new_one_votes_before_the_failed_one_goes
 }
 
 #[test]
-fn a_leader_whose_own_members_are_not_there_yet_puts_nobody_out() {
+fn incomplete_member_list_removes_no_server() {
     let mut dc = Dc::of(3);
     dc.members.truncate(1);
     dc.after(1);
@@ -350,7 +350,7 @@ fn a_leader_whose_own_members_are_not_there_yet_puts_nobody_out() {
 }
 
 #[test]
-fn dead_learners_go_too() {
+fn failed_learner_is_removed() {
     let mut dc = Dc::of(3);
     dc.join("s4");
     dc.after(1);
@@ -360,7 +360,7 @@ fn dead_learners_go_too() {
 }
 
 #[test]
-fn the_report_says_how_many_may_fail() {
+fn report_includes_failure_tolerance() {
     let mut dc = Dc::of(5);
     let report = dc.look().report;
     assert_eq!((report.healthy, report.failure_tolerance), (true, 2));
@@ -380,7 +380,7 @@ fn the_report_says_how_many_may_fail() {
 }
 
 #[test]
-fn the_dead_never_take_the_majority_with_them() {
+fn every_step_keeps_a_healthy_majority() {
     // Every mixture of lives among five voters, left alone for ten minutes.
     for pattern in 0..3_usize.pow(4) {
         let mut dc = Dc::of(5);

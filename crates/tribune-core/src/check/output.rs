@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_output_is_cut_between_characters_and_says_so() {
+    fn long_output_is_truncated_at_a_char_boundary() {
         assert_eq!(truncate_output("all is well", 11), "all is well");
         assert_eq!(truncate_output("ääää", 3), "ä ... (captured 2 of 8 bytes)");
     }

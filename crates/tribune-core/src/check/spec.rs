@@ -311,7 +311,7 @@ mod tests {
     const SECOND: Option<Duration> = Some(Duration::from_secs(1));
 
     #[test]
-    fn each_kind_is_told_from_what_it_probes() {
+    fn check_kind_is_inferred_from_the_definition() {
         let http = spec(|spec| {
             spec.definition.http = "http://localhost".into();
             spec.definition.tcp = "localhost:1".into();
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_checks_are_refused_with_the_reason() {
+    fn invalid_checks_are_rejected() {
         assert_eq!(spec(|_| {}).kind(), Err(InvalidCheck::MissingTtl));
         assert_eq!(spec(|spec| spec.definition.tcp = "a:1".into()).kind(), Err(InvalidCheck::MissingInterval));
         let both = spec(|spec| {
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_shown_as_people_write_them() {
+    fn intervals_are_formatted_as_go_durations() {
         let texts = [250, 1_000, 10_000, 90_000, 3_600_000, 1_500].map(|ms| {
             let check = spec(|spec| spec.definition.interval = Some(Duration::from_millis(ms)));
             check.to_check(CheckKind::Http, HealthStatus::Passing, "".into()).interval

@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_and_printed() {
+    fn names_round_trip() {
         let name = DomainName::parse("Web.service.consul").unwrap();
         assert_eq!(name.to_string(), "Web.service.consul.");
         assert_eq!(DomainName::from_wire(name.as_wire()), Some(name.clone()));
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_names_are_none() {
+    fn malformed_names_are_rejected() {
         assert_eq!(DomainName::parse("a..b"), None);
         assert_eq!(DomainName::parse(&"x".repeat(64)), None);
         assert_eq!(DomainName::parse(&vec!["x".repeat(60); 5].join(".")), None);

@@ -542,7 +542,7 @@ mod tests {
     use crate::state::State;
 
     #[test]
-    fn a_query_with_a_token_of_its_own_does_not_find_what_its_caller_may_see() {
+    fn query_with_stored_token_does_not_use_the_callers_rights() {
         let mut state = State::default();
         let query = |name: &str, token: &str| {
             let query =

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metadata_is_quoted_as_rfc_1464_says() {
+    fn metadata_is_quoted_per_rfc_1464() {
         for (key, value, text) in [
             ("k", "v", "k=v"),
             ("a=b", "c=d", "a`=b=c=d"),

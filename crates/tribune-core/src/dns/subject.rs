@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_of_a_name() {
+    fn all_name_forms_are_parsed() {
         let here = |text: &str, subject: DnsSubject| {
             let expected = LocatedSubject { subject, location: SubjectLocation::Default };
             assert_eq!(read_text(text, RecordType::A), Some(expected), "{text}");
@@ -298,14 +298,14 @@ mod tests {
     }
 
     #[test]
-    fn srv_questions_may_leave_the_keyword_out() {
+    fn srv_questions_may_omit_the_keyword() {
         assert_eq!(read_text("_web._tcp", RecordType::SRV).unwrap().subject, service("web", None));
         assert_eq!(read_text("_web._tcp.dc2", RecordType::SRV).unwrap().location, dc2());
         assert_eq!(read_text("_web._tcp", RecordType::A), None);
     }
 
     #[test]
-    fn what_fits_no_form_is_none() {
+    fn unrecognized_names_are_rejected() {
         for text in [
             "service",
             "node",

@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn classes_are_counted() {
+    fn complexity_counts_character_classes() {
         assert_eq!(regex_complexity(r"^web-[0-9]+\.\w+\[\\d$"), 3);
         // Three seconds of work in a request of 15 kB.
         assert_eq!(regex_complexity(&format!("(?i){}", r"\pL".repeat(5000))), 5001);

@@ -171,12 +171,12 @@ mod tests {
     }
 
     #[test]
-    fn a_suspected_node_is_no_survivor() {
+    fn suspected_node_does_not_count_as_survivor() {
         check(&mut datacenter(), ["b d", "b d", "c"], "db@b db@c web@a");
     }
 
     #[test]
-    fn a_node_that_returns_loses_the_marks_of_the_guard() {
+    fn recovery_clears_the_guard_marks() {
         let mut state = datacenter();
         let all = Authority::unrestricted();
         check(&mut state, ["b c d", "b c d", ""], "db@b db@c web@a");

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_are_asked_first_and_then_the_named() {
+    fn failover_tries_nearest_then_named_datacenters() {
         assert_eq!(order(0, &[]), "");
         assert_eq!(order(1, &[]), "near");
         assert_eq!(order(9, &[]), "near far unmeasured");
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shuffle_gives_every_order() {
+    fn shuffle_produces_every_permutation() {
         let orders: BTreeSet<Vec<u8>> = (0..200)
             .map(|seed| {
                 let mut things = vec![1, 2, 3];

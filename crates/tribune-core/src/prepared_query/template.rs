@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_filled_in_from_the_name() {
+    fn variables_are_interpolated_from_the_name() {
         let name = "geo-db-customer-primary";
         for (text, expected) in [
             ("${name.full}", name),
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn every_text_of_the_question_is_filled_in() {
+    fn all_query_fields_are_interpolated() {
         let service = ServiceQuery {
             service: "${match(1)}".into(),
             datacenters: vec!["dc-${match(2)}".into()],
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_that_repeats_a_name_comes_to_no_more_than_the_limit() {
+    fn rendered_template_size_is_limited() {
         let service = |times: usize| ServiceQuery {
             service: "${match(1)}".repeat(times),
             tags: vec!["${match(1)}".to_owned(); times],
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_filled_in_is_refused_in_known_words() {
+    fn invalid_templates_return_consul_errors() {
         let refused = |text: &str| {
             let service = ServiceQuery { tags: vec![text.into()], ..ServiceQuery::default() };
             template("", "", service).unwrap_err()

@@ -38,7 +38,7 @@ mod tests {
     use crate::command::{Command, CommandOutcome};
 
     #[test]
-    fn settings_change_when_they_are_where_they_were_read() {
+    fn autopilot_config_supports_compare_and_set() {
         let mut state = State::default();
         let mut put = |at: u64, trailing: u64, expected: Option<u64>| {
             let config = Config { max_trailing_logs: trailing, ..Config::default() };

@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn places_come_and_go_with_their_nodes() {
+    fn coordinates_exist_only_for_registered_nodes() {
         let mut state = State::default();
         let node = Node::new(name("A"), "10.0.0.1");
         state.apply(Index(1), &Command::from(Registration::new(node)));

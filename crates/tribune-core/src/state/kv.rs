@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn beyond_the_limit_the_older_half_folds_and_no_index_falls() {
+    fn tombstone_compaction_never_lowers_an_index() {
         let mut keys = KvTable::default();
         let count = TOMBSTONES_MAX as u64 + 1;
         let key = |at: u64| KvKey::new(format!("k/{at}")).unwrap();

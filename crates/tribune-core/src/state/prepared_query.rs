@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_unique_and_found_in_any_letter_case() {
+    fn query_names_are_unique_and_case_insensitive() {
         let mut log = Log(State::default());
         assert_eq!(log.put(query("1", "Web", "web", false), true), Ok(CommandOutcome::Applied));
         assert_eq!(log.put(query("1", "Web", "web", false), false), Ok(CommandOutcome::Unchanged));
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_ends_with_its_session() {
+    fn query_is_deleted_with_its_session() {
         let node = Node::new(NodeName::new("n").unwrap(), "10.0.0.1");
         let session = Session::new(SessionId::new("00000000-0000-0000-0000-00000000000a").unwrap(), node.name.clone());
         let mut log = Log(State::default());
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_template_answers_for_a_name() {
+    fn longest_template_prefix_wins() {
         let mut log = Log(State::default());
         for (id, name, service) in
             [("1", "", "all-${name.full}"), ("2", "geo-", "geo-${name.suffix}"), ("3", "Geo-db-", "db-${name.suffix}")]

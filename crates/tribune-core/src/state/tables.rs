@@ -184,7 +184,7 @@ mod tests {
 
     /// There are millions of these rows, and the allocator rounds sizes up to multiples of 32 bytes.
     #[test]
-    fn a_check_and_an_instance_take_no_more_than_a_step_of_the_allocator() {
+    fn check_and_instance_rows_fit_their_allocator_size_class() {
         let shared_bytes = |row: usize| row + 2 * size_of::<usize>();
         assert!(shared_bytes(size_of::<Versioned<Check>>()) <= 224);
         assert!(shared_bytes(size_of::<InstanceRow>()) <= 224);

@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_names_fold_earlier() {
+    fn long_names_trigger_tombstone_compaction_earlier() {
         let mut tombstones = Tombstones::default();
         let name = |at: u64| FoldedName::new(&format!("{at:04096}"));
         let count = TOMBSTONE_BYTES_MAX as u64 / 4096 + 1;
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_limit_the_oldest_fold_into_a_floor_that_never_lowers_an_index() {
+    fn tombstone_compaction_never_lowers_an_index() {
         let mut tombstones = Tombstones::default();
         let count = TOMBSTONES_MAX as u64 + 1;
         (1..=count).for_each(|at| drop(tombstones.add(FoldedName::new(&at.to_string()), Index(at))));

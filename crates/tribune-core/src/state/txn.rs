@@ -311,7 +311,7 @@ mod tests {
     use crate::model::Node;
 
     #[test]
-    fn a_node_goes_whose_name_is_too_long_without_its_capitals() {
+    fn node_with_overlong_folded_name_can_be_deleted() {
         let name = NodeName::new("İ".repeat(NAME_BYTES_MAX / 2)).unwrap();
         assert!(name.folded().as_str().len() > NAME_BYTES_MAX);
         let named = NodeReference { name: name.as_str().into(), id: "".into() };
@@ -327,7 +327,7 @@ mod tests {
 
     /// 128 times everything: a request of 5 kB that would come to gigabytes.
     #[test]
-    fn results_are_bounded_and_what_is_in_the_log_is_done_all_the_same() {
+    fn result_limit_does_not_abort_committed_transactions() {
         let mut state = State::default();
         let put = |key: String, value: KvValue| {
             let key = KvKey::new(key).unwrap();

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refused_body_is_read_to_its_end() {
+    async fn oversized_body_is_drained() {
         let (taken, taking) = std::sync::mpsc::channel();
         let chunks = stream::iter(1..=5).inspect(move |turn| taken.send(*turn).unwrap());
         let refused = read_body(body(chunks.map(|_| "ab")), LIMIT).await;
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_that_does_not_come_is_given_up() {
+    async fn stalled_body_times_out() {
         let limit = BodyLimit { timeout: Duration::from_millis(20), ..LIMIT };
         assert_eq!(read_body(body(stream::pending()), limit).await.unwrap_err().status, 408);
     }

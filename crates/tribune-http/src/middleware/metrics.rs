@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn every_route_with_a_rest_is_known() {
+    fn every_wildcard_route_has_a_metric_prefix() {
         let files = [
             "catalog.rs",
             "coordinate.rs",

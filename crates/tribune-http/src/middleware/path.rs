@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_cleaned_like_gos() {
+    fn path_cleaning_matches_go() {
         for path in ["/", "/v1/kv/a", "/v1/kv/", "/v1/kv/a..b/.c"] {
             assert_eq!(normalize_path(path), Ok(NormalizedPath::Clean(Cow::Borrowed(path))));
         }
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_refused() {
+    fn malformed_paths_are_rejected() {
         for raw in ["/v1/kv/%01", "/a%0a", "/a%7f", "/%e2%80%a8"] {
             let error = normalize_path(raw).unwrap_err();
             assert_eq!((error.status, error.message.as_str()), (400, ""), "{raw}");

@@ -263,14 +263,14 @@ mod tests {
     }
 
     #[test]
-    fn every_route_says_what_it_needs() {
+    fn every_route_declares_its_permission() {
         let listed: BTreeSet<String> = ROUTES.iter().map(|(_, route, _)| (*route).to_owned()).collect();
         let missing: Vec<_> = routes_in_sources().difference(&listed).cloned().collect();
         assert!(missing.is_empty(), "not in the table of route_access.rs: {missing:?}");
     }
 
     #[test]
-    fn what_is_not_listed_is_closed() {
+    fn unlisted_routes_require_acl_write() {
         assert_eq!(RouteAccess::of(&Method::GET, "/v1/new"), Needs(Acl, Write));
         assert_eq!(RouteAccess::of(&Method::PUT, "/v1/operator/autopilot/configuration"), OPERATOR_WRITE);
         assert_eq!(RouteAccess::of(&Method::DELETE, "/v1/operator/keyring"), Needs(Keyring, Write));

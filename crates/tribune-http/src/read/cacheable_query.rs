@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_lists_of_parameters_make_one_key() {
+    fn distinct_parameters_produce_distinct_keys() {
         let key = |parts: &[(&str, &str)]| {
             let mut question = CacheableQuery::new("/v1/x", "web", Topic::Nodes);
             for (name, value) in parts {

@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn new_content_gets_a_greater_index_whatever_the_clocks_say() {
+    fn new_content_raises_the_index_despite_clock_skew() {
         let known = next_content_index(Index(0), 100, HASH_MASK);
         for tick in [1, 100, 101, 5000] {
             assert!(next_content_index(known, tick, 0) > known, "{tick}");

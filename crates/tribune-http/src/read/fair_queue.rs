@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_take_turns_and_a_newcomer_is_next() {
+    fn clients_are_served_round_robin_with_new_clients_first() {
         let mut queue = Queue::new();
         for work in ["a1", "a2", "a3", "b1", "b2"] {
             queue.push(work).unwrap();
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn asking_again_at_once_does_not_get_ahead() {
+    fn immediate_resubmission_gains_no_priority() {
         let mut queue = Queue::new();
         queue.push("b1").unwrap();
         for work in ["a1", "a2", "a3"] {
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn many_who_ask_one_thing_at_a_time_do_not_keep_others_waiting() {
+    fn sequential_clients_do_not_starve_others() {
         let mut queue = Queue::new();
         ["a1", "a2", "a3", "b", "c", "d", "e"].into_iter().for_each(|work| queue.push(work).unwrap());
         let mut served = 0;
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_bounded_for_its_client_alone() {
+    fn queue_limit_is_per_client() {
         let mut queue = Queue::new();
         for work in ["a1", "a2", "a3"] {
             queue.push(work).unwrap();
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_waits_for_is_passed_over() {
+    fn abandoned_work_is_skipped() {
         let mut queue = Queue::new();
         for work in ["a1-", "a2-", "a3-", "a4", "b1-"] {
             queue.push(work).unwrap();

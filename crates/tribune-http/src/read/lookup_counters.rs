@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ever_new_names_share_one_label() {
+    fn names_beyond_the_limit_share_one_label() {
         let labels = LookupLabels::default();
         let label_of = |number: usize| labels.label_of(&FoldedName::new(&format!("web-{number}")));
         assert_eq!((0..2 * NAMES_MAX).map(label_of).collect::<BTreeSet<_>>().len(), NAMES_MAX + 1);

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_are_stretched_by_up_to_a_sixteenth() {
+    fn wait_jitter_is_at_most_one_sixteenth() {
         let wait = Duration::from_secs(160);
         let draw = |seed| {
             let jitter = WaitJitter::new(seed);

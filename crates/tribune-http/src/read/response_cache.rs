@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_text_that_is_the_same_is_known_to_be() {
+    async fn identical_body_is_shared_across_indexes() {
         let answers = ResponseCache::new(1 << 20);
         let (first, _) = show(&answers, 5, "a").await.unwrap();
         let (second, _) = show(&answers, 6, "a").await.unwrap();
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_text_that_comes_late_is_known_to_be_the_same() {
+    async fn identical_body_is_detected_when_rendered_late() {
         let answers = Arc::new(ResponseCache::new(1 << 20));
         show(&answers, 4, "a").await.unwrap();
         let (tell, told) = std::sync::mpsc::channel();
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn of_many_who_come_at_once_one_renders() {
+    async fn concurrent_requests_render_once() {
         let answers = Arc::new(ResponseCache::new(1 << 20));
         let renderings = Arc::new(AtomicUsize::new(0));
         let tasks = (0..200).map(|_| {
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_text_is_compressed_once_and_counted() {
+    async fn body_is_compressed_once_and_counted() {
         let answers = ResponseCache::new(1 << 20);
         let client = RenderingClient::any();
         for length in [GZIP_BYTES_MIN - 1, GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX + 1] {

@@ -115,7 +115,7 @@ mod tests {
 
     /// Each client that waits for a change holds one of these.
     #[test]
-    fn what_answers_a_blocking_query_is_small() {
+    fn blocking_query_future_is_small() {
         let bytes = future_bytes(list_service_health);
         assert!(bytes <= 1024, "{bytes}");
     }

@@ -467,7 +467,7 @@ fn route_of<'a>(routes: &BTreeSet<&'a str>, path: &str) -> Option<&'a str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_route_gives_each_caller_what_they_may_have() {
+async fn every_route_enforces_its_permissions() {
     let mut matrix = Matrix::start().await;
     matrix.restore_subjects().await;
     let rows: Vec<Row> = [AGENT, CATALOG, KEYS, OPERATORS, ACCESS].concat();

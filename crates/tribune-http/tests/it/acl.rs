@@ -90,7 +90,7 @@ pub(crate) fn shape(answer: &Answer) -> String {
 }
 
 #[tokio::test]
-async fn without_access_control_there_is_nothing() {
+async fn acl_endpoints_return_401_when_disabled() {
     let node = TestNode::start().await;
     for (method, path) in [
         ("PUT", "acl/bootstrap"),
@@ -107,7 +107,7 @@ async fn without_access_control_there_is_nothing() {
 }
 
 #[tokio::test]
-async fn the_first_token_is_made_once_unless_the_disk_says_so() {
+async fn bootstrap_succeeds_once_unless_reset() {
     let node = start().await;
     let early = Caller { node: &node, token: UNKNOWN.to_owned() };
     let early = early.get("kv/a").await;
@@ -177,7 +177,7 @@ async fn policies_are_written_read_and_removed() {
 }
 
 #[tokio::test]
-async fn policies_that_cannot_be_are_refused_in_consuls_words() {
+async fn invalid_policies_return_consul_errors() {
     let node = start().await;
     let root = bootstrap(&node).await;
     root.put("acl/policy", json!({"Name": "ops"})).await.json();
@@ -284,7 +284,7 @@ async fn lists_of_tokens_are_filtered_and_hide_secrets() {
 }
 
 #[tokio::test]
-async fn tokens_that_cannot_be_are_refused_in_consuls_words() {
+async fn invalid_tokens_return_consul_errors() {
     let node = start().await;
     let root = bootstrap(&node).await;
     let made = root.put("acl/token", json!({"ExpirationTTL": "2h"})).await.json();
@@ -344,7 +344,7 @@ async fn tokens_that_cannot_be_are_refused_in_consuls_words() {
 }
 
 #[tokio::test]
-async fn tokens_keep_what_cannot_be_changed() {
+async fn immutable_token_fields_cannot_be_updated() {
     let node = start().await;
     let root = bootstrap(&node).await;
     let made = root.put("acl/token", json!({"ExpirationTTL": "2h"})).await.json();
@@ -411,7 +411,7 @@ async fn roles_are_written_read_and_removed() {
 }
 
 #[tokio::test]
-async fn templates_stand_for_policies() {
+async fn templated_policies_are_listed_and_previewed() {
     let node = start().await;
     let root = bootstrap(&node).await;
     let templates = root.get("acl/templated-policies").await.json();
@@ -433,7 +433,7 @@ async fn templates_stand_for_policies() {
 }
 
 #[tokio::test]
-async fn callers_may_ask_what_they_may_do() {
+async fn authorize_reports_the_callers_permissions() {
     let node = start().await;
     let root = bootstrap(&node).await;
     let caller = root
@@ -467,7 +467,7 @@ async fn callers_may_ask_what_they_may_do() {
 }
 
 #[tokio::test]
-async fn a_decision_is_explained_to_whom_it_concerns() {
+async fn explaining_another_token_requires_acl_access() {
     let node = start().await;
     let root = bootstrap(&node).await;
     let caller = root.with_rules("keys", "key_prefix \"a/\" { policy = \"read\" }").await;
@@ -488,7 +488,7 @@ async fn a_decision_is_explained_to_whom_it_concerns() {
 }
 
 #[tokio::test]
-async fn what_deny_would_refuse_is_counted_by_token_before_anybody_sets_it() {
+async fn would_be_denials_are_counted_under_default_allow() {
     let node = start_with(DefaultPolicy::Allow).await;
     let root = bootstrap(&node).await;
     let reader = root.with_rules("reader", "key \"b\" { policy = \"read\" }").await;
@@ -527,7 +527,7 @@ async fn what_deny_would_refuse_is_counted_by_token_before_anybody_sets_it() {
 }
 
 #[tokio::test]
-async fn what_is_refused_is_counted_too() {
+async fn denials_are_counted() {
     let node = start().await;
     let root = bootstrap(&node).await;
     for _ in 0..2 {
@@ -540,7 +540,7 @@ async fn what_is_refused_is_counted_too() {
 }
 
 #[tokio::test]
-async fn a_parked_read_depends_on_its_own_token_and_not_on_that_of_an_equal() {
+async fn blocking_query_is_reauthorized_with_its_own_token() {
     let node = start().await;
     let root = bootstrap(&node).await;
     let rules = "node_prefix \"\" { policy = \"read\" }";
@@ -559,7 +559,7 @@ async fn a_parked_read_depends_on_its_own_token_and_not_on_that_of_an_equal() {
 }
 
 #[tokio::test]
-async fn whoever_loses_their_token_no_longer_follows_the_log() {
+async fn token_deletion_ends_the_log_stream() {
     let node = start().await;
     let root = bootstrap(&node).await;
     let caller = root.with_rules("log", "agent \"n1\" { policy = \"read\" }").await;
@@ -572,7 +572,7 @@ async fn whoever_loses_their_token_no_longer_follows_the_log() {
 }
 
 #[tokio::test]
-async fn a_dry_run_changes_nothing_and_tells_what_would_change() {
+async fn dry_run_reports_changes_without_applying_them() {
     let node = start().await;
     let root = bootstrap(&node).await;
     let caller = root.with_rules("keys", "key_prefix \"a/\" { policy = \"read\" }").await;
@@ -588,7 +588,7 @@ async fn a_dry_run_changes_nothing_and_tells_what_would_change() {
 }
 
 #[tokio::test]
-async fn clients_can_wait_for_a_policy() {
+async fn policy_read_supports_blocking() {
     let node = start().await;
     let root = bootstrap(&node).await;
     let index = root.get("acl/policy/name/ops").await.index();

@@ -78,7 +78,7 @@ async fn assert_alike(caller: &Caller<'_>, method: &str, [path, body]: [&str; 2]
 
 /// CVE-2019-8336: the placeholder for a redacted secret never works as a secret.
 #[tokio::test]
-async fn a_redacted_secret_opens_nothing() {
+async fn redacted_secret_does_not_authenticate() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     let made = manager.put("acl/token", json!({"SecretID": "<hidden>"})).await;
@@ -92,7 +92,7 @@ async fn a_redacted_secret_opens_nothing() {
 
 /// CVE-2019-12291: write access under `a/` does not allow deleting the prefix `a` or the whole store.
 #[tokio::test]
-async fn a_tree_is_removed_by_who_may_write_all_of_it() {
+async fn recursive_delete_requires_write_on_the_whole_subtree() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     let writer =
@@ -112,7 +112,7 @@ async fn a_tree_is_removed_by_who_may_write_all_of_it() {
 
 /// CVE-2020-28053: the configuration of an authority holds its private key.
 #[tokio::test]
-async fn operators_who_only_read_see_no_private_key() {
+async fn ca_configuration_requires_operator_write() {
     let node = start().await;
     let reader = bootstrap(&node).await;
     let reader = reader.with_rules("o", r#"operator = "read""#).await;
@@ -124,7 +124,7 @@ async fn operators_who_only_read_see_no_private_key() {
 
 /// CVE-2021-38698 and ID reuse: write access to `web` never allows changing `db` by naming its ID.
 #[tokio::test]
-async fn nobody_takes_the_place_of_a_service_they_may_not_write() {
+async fn id_reuse_cannot_overwrite_another_service() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     let db = json!({"Node": "far", "Address": "10.0.0.8", "Service": {"ID": "x", "Service": "db"},
@@ -166,7 +166,7 @@ async fn nobody_takes_the_place_of_a_service_they_may_not_write() {
 
 /// CVE-2021-41803: names that would mean something else in a selector, a URL or a certificate are no names.
 #[tokio::test]
-async fn names_are_names() {
+async fn names_with_metacharacters_are_rejected() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     for name in ["", "a\nb", "a\u{0}b"] {
@@ -185,7 +185,7 @@ async fn names_are_names() {
 
 /// CVE-2022-3920: nothing of the catalog comes by way of the web interface.
 #[tokio::test]
-async fn the_web_interface_shows_no_more_than_the_catalog() {
+async fn ui_endpoints_do_not_leak_hidden_services() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     put_hidden_service(&manager).await;
@@ -199,7 +199,7 @@ async fn the_web_interface_shows_no_more_than_the_catalog() {
 
 /// CVE-2025-11374 and 11375: an oversized body is rejected, with or without a token, and is not buffered.
 #[tokio::test]
-async fn bodies_are_bounded_for_everybody() {
+async fn body_limit_applies_to_all_callers() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     let long = "x".repeat(3 << 20);
@@ -214,7 +214,7 @@ async fn bodies_are_bounded_for_everybody() {
 /// A client that is uploading reads no response until it has finished, so bodies of requests that reach no handler are
 /// drained too.
 #[tokio::test]
-async fn an_answer_comes_after_the_whole_body() {
+async fn body_is_drained_before_an_error_response() {
     let node = start().await;
     for path in ["/v1/none", "/none", "/v1//kv/a", "/v1/kv", "/v1/status/leader", "/v1/kv/a"] {
         let taken = Arc::new(Mutex::new(0));
@@ -232,7 +232,7 @@ async fn an_answer_comes_after_the_whole_body() {
 
 /// CVE-2025-11392: rights are those for the key that is read or written in the end, however its path is written.
 #[tokio::test]
-async fn a_key_is_judged_by_the_name_it_is_stored_under() {
+async fn key_is_authorized_after_path_normalization() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     let writer = manager.with_rules("a", r#"key_prefix "a/" { policy = "write" }"#).await;
@@ -280,7 +280,7 @@ async fn an_auth_method_reads_no_local_file() {
 
 /// Filters, sorting and their errors operate only on data that the caller may read.
 #[tokio::test]
-async fn a_filter_tells_nothing_of_what_is_hidden() {
+async fn filters_do_not_leak_hidden_objects() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     put_hidden_service(&manager).await;
@@ -322,7 +322,7 @@ async fn an_instance_is_hidden_by_its_name_not_its_id() {
 
 /// A blocking query is authorized with the caller's permissions at the end of the wait, not at its start.
 #[tokio::test]
-async fn a_token_that_ends_while_it_waits_is_told_nothing() {
+async fn token_deleted_during_blocking_query_is_denied() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     assert_eq!(manager.ask("PUT", "kv/a", "1").await.status, 200);
@@ -344,7 +344,7 @@ async fn a_token_that_ends_while_it_waits_is_told_nothing() {
 
 /// Also when nothing came in all that time.
 #[tokio::test]
-async fn a_wait_without_news_ends_with_the_token() {
+async fn deleted_token_is_denied_when_the_wait_times_out() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     assert_eq!(manager.ask("PUT", "event/fire/deploy", "one").await.status, 200);
@@ -360,7 +360,7 @@ async fn a_wait_without_news_ends_with_the_token() {
 /// Callers with equal permissions share responses and indexes, including a caller whose permissions become equal during
 /// the wait.
 #[tokio::test(flavor = "multi_thread")]
-async fn rights_that_change_while_somebody_waits_change_what_they_wait_for() {
+async fn blocking_query_follows_permission_changes() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     put_hidden_service(&manager).await;
@@ -383,7 +383,7 @@ async fn rights_that_change_while_somebody_waits_change_what_they_wait_for() {
 
 /// Hidden objects are indistinguishable from absent ones in responses, errors, headers and indexes.
 #[tokio::test]
-async fn what_is_hidden_looks_absent() {
+async fn hidden_objects_are_indistinguishable_from_absent_ones() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     put_hidden_service(&manager).await;
@@ -443,7 +443,7 @@ async fn what_is_hidden_looks_absent() {
 
 /// A session may depend on checks that its owner may read, and on node liveness without further permissions.
 #[tokio::test]
-async fn sessions_depend_on_what_their_owner_may_see() {
+async fn session_checks_require_read_access() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     let checks = json!({"Node": "far", "Address": "10.0.0.8", "Service": {"ID": "w", "Service": "web"}, "Checks": [
@@ -459,7 +459,7 @@ async fn sessions_depend_on_what_their_owner_may_see() {
 
 /// A token of one datacenter does not see the secrets that open all of them.
 #[tokio::test]
-async fn a_local_manager_sees_no_shared_secret() {
+async fn local_management_token_cannot_read_global_secrets() {
     let node = TestNode::with_default_policy("dc2", DefaultPolicy::Deny).await;
     let manager = put_manager(&node, false).await;
     let local = put_manager(&node, true).await;
@@ -482,7 +482,7 @@ async fn a_local_manager_sees_no_shared_secret() {
 
 /// An alias exposes the status and output of its target, so it follows only targets that its owner may read.
 #[tokio::test]
-async fn nobody_follows_a_service_they_may_not_see() {
+async fn alias_check_requires_read_access_to_its_target() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     let hidden = json!({"Name": "topsecret", "ID": "here", "Check": {"CheckID": "here-check", "TTL": "1h"}});
@@ -499,7 +499,7 @@ async fn nobody_follows_a_service_they_may_not_see() {
 
 /// The header reports filtering only to callers with a token, regardless of whether an unreadable name exists.
 #[tokio::test]
-async fn filtered_lists_say_so_to_those_with_a_token() {
+async fn filtered_header_is_sent_only_to_authenticated_callers() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     put_hidden_service(&manager).await;
@@ -521,7 +521,7 @@ async fn filtered_lists_say_so_to_those_with_a_token() {
 
 /// Rules apply to names as stored, regardless of their case in the request.
 #[tokio::test]
-async fn other_letters_open_nothing() {
+async fn name_case_does_not_bypass_acl() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     put_hidden_service(&manager).await;
@@ -566,7 +566,7 @@ impl Write for Log {
 /// After every route is called with full and with no permissions, no secret appears in the log or in any response that
 /// is not about the token.
 #[tokio::test]
-async fn secrets_leave_no_trace() {
+async fn secrets_never_appear_in_logs_or_responses() {
     let log = Log::default();
     let writer = log.clone();
     let subscriber =

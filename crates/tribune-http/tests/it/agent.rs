@@ -8,7 +8,7 @@ use tribune_api::query_parameters::WaitLimits;
 use crate::node::{PATIENCE, TestNode};
 
 #[tokio::test]
-async fn what_is_registered_is_found() {
+async fn registered_services_and_checks_are_listed() {
     let node = TestNode::start().await;
     node.done("/v1/agent/service/register", r#"{"Name":"web","Port":80,"Check":{"TTL":"10m"}}"#).await;
     assert_eq!(node.get("/v1/agent/services").await.json()["web"]["Port"], 80);
@@ -29,7 +29,7 @@ async fn what_is_registered_is_found() {
 }
 
 #[tokio::test]
-async fn refusals_have_consuls_words() {
+async fn invalid_agent_requests_return_consul_errors() {
     let node = TestNode::start().await;
     node.done("/v1/agent/check/register", r#"{"Name":"port","TCP":"127.0.0.1:9","Interval":"1h"}"#).await;
     for (uri, body, status, text) in [
@@ -69,7 +69,7 @@ async fn refusals_have_consuls_words() {
 }
 
 #[tokio::test]
-async fn health_is_a_status_code() {
+async fn service_health_maps_to_status_code() {
     let node = TestNode::start().await;
     let missing = node.get("/v1/agent/health/service/id/web").await;
     assert_eq!(missing.said(), (404, r#"{"AggregatedStatus":"critical","Service":null,"Checks":null}"#));
@@ -108,7 +108,7 @@ async fn health_is_a_status_code() {
 }
 
 #[tokio::test]
-async fn a_service_can_be_waited_for_by_its_hash() {
+async fn service_read_blocks_on_content_hash() {
     let node = TestNode::start().await;
     node.done("/v1/agent/service/register", r#"{"Name":"web","Port":80}"#).await;
     let first = node.get("/v1/agent/service/web").await;
@@ -125,7 +125,7 @@ async fn a_service_can_be_waited_for_by_its_hash() {
 
 /// Without the bound the wait would outlast the test's patience.
 #[tokio::test]
-async fn a_wait_by_hash_has_the_bounds_of_the_configuration() {
+async fn hash_blocking_respects_configured_wait_limits() {
     let moment = Duration::from_millis(10);
     let waits = WaitLimits { default: moment, max: moment };
     let node = TestNode::with(Default::default(), |config| config.waits = waits).await;
@@ -139,7 +139,7 @@ async fn a_wait_by_hash_has_the_bounds_of_the_configuration() {
 }
 
 #[tokio::test]
-async fn the_process_speaks_for_itself() {
+async fn agent_endpoints_describe_the_local_process() {
     let node = TestNode::start().await;
     assert_eq!(node.get("/v1/agent/self").await.json()["Config"]["NodeName"], "n1");
     assert_eq!(node.get("/v1/agent/members").await.json()[0]["Name"], "n1");
@@ -154,7 +154,7 @@ async fn the_process_speaks_for_itself() {
 }
 
 #[tokio::test]
-async fn a_check_runs_at_once_when_somebody_asks() {
+async fn check_runs_on_demand() {
     let node = TestNode::start().await;
     node.done("/v1/agent/check/register", r#"{"Name":"port","TCP":"127.0.0.1:9","Interval":"24h"}"#).await;
     node.done("/v1/agent/check/register", r#"{"Name":"own","TTL":"1h"}"#).await;

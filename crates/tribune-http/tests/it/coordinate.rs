@@ -35,7 +35,7 @@ async fn names(node: &TestNode, uri: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn places_are_put_and_listed() {
+async fn coordinates_are_updated_and_listed() {
     let node = TestNode::start().await;
     let empty = node.get("/v1/coordinate/nodes").await;
     assert_eq!((empty.index(), empty.json()), (1, json!([])));
@@ -61,7 +61,7 @@ async fn places_are_put_and_listed() {
 }
 
 #[tokio::test]
-async fn a_place_is_put_in_the_datacenter_that_it_names() {
+async fn coordinate_update_is_forwarded_to_its_datacenter() {
     let node = TestNode::start().await;
     *node.others.datacenters.lock().unwrap() = vec![("dc2".to_owned(), Duration::ZERO, "")];
     let in_datacenter = |name: &str| {
@@ -92,7 +92,7 @@ async fn datacenters_are_listed_with_their_servers() {
 }
 
 #[tokio::test]
-async fn the_nearest_come_first() {
+async fn near_sorts_by_distance() {
     let node = TestNode::start().await;
     let nodes = [("a", Some(30.0)), ("b", None), ("c", Some(1.0)), ("d", Some(10.0)), ("e", Some(0.0))];
     place(&node, &nodes).await;
@@ -112,7 +112,7 @@ async fn the_nearest_come_first() {
 }
 
 #[tokio::test]
-async fn who_waits_for_the_nearest_learns_of_moves() {
+async fn blocking_near_query_sees_coordinate_changes() {
     let node = TestNode::start().await;
     place(&node, &[("a", Some(1.0)), ("b", Some(5.0)), ("e", Some(0.0))]).await;
     let before = node.get("/v1/health/service/web?near=e").await;

@@ -24,7 +24,7 @@ async fn populated() -> TestNode {
 }
 
 #[tokio::test]
-async fn lists_can_be_narrowed() {
+async fn lists_can_be_filtered() {
     let node = populated().await;
     for (question, ports) in [
         ("", vec![80, 81, 82]),
@@ -76,7 +76,7 @@ async fn nodes_are_found_by_name_and_by_id() {
 }
 
 #[tokio::test]
-async fn reads_say_how_they_were_made() {
+async fn reads_return_consistency_headers() {
     let node = populated().await;
     for (question, mode) in [
         ("", "leader"),
@@ -107,7 +107,7 @@ async fn reads_say_how_they_were_made() {
 }
 
 #[tokio::test]
-async fn indexes_outlive_what_they_spoke_of() {
+async fn index_does_not_fall_after_deregistration() {
     let node = populated().await;
     let before = node.get("/v1/health/service/web").await.index();
     for name in ["a", "b"] {
@@ -124,7 +124,7 @@ async fn indexes_outlive_what_they_spoke_of() {
 }
 
 #[tokio::test]
-async fn refusals_have_consuls_words() {
+async fn invalid_catalog_requests_return_consul_errors() {
     let node = populated().await;
     for (uri, body, status, text) in [
         ("register", r#"{"Node":"x","Address":"1","Datacenter":"dc9"}"#, 500, "No path to datacenter"),

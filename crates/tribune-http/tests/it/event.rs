@@ -55,7 +55,7 @@ async fn events_are_sent_and_listed() {
 }
 
 #[tokio::test]
-async fn the_next_event_can_be_waited_for() {
+async fn event_list_supports_blocking() {
     let node = TestNode::start().await;
     let first = node.get("/v1/event/list?name=a").await.index();
     let waiting = async { node.get(&format!("/v1/event/list?name=a&index={first}&wait=60s")).await };
@@ -73,7 +73,7 @@ async fn the_next_event_can_be_waited_for() {
 }
 
 #[tokio::test]
-async fn events_that_cannot_be_sent_say_why() {
+async fn invalid_events_are_rejected() {
     let node = TestNode::start().await;
     assert_eq!(node.put("/v1/event/fire/", "").await.said(), (400, "Missing name"));
     assert_eq!(

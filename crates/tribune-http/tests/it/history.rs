@@ -33,7 +33,7 @@ fn told(answer: &Value) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn everything_that_happened_is_told_in_its_order() {
+async fn changes_are_listed_in_order() {
     let node = TestNode::start().await;
     set_check(&node, "passing").await;
     set_check(&node, "critical").await;
@@ -70,7 +70,7 @@ async fn everything_that_happened_is_told_in_its_order() {
 }
 
 #[tokio::test]
-async fn whoever_waits_is_answered_by_what_concerns_them() {
+async fn blocking_history_query_wakes_only_on_matching_changes() {
     let node = TestNode::start().await;
     set_check(&node, "passing").await;
     let seen = node.get("/v1/tribune/history").await.json();
@@ -88,7 +88,7 @@ async fn whoever_waits_is_answered_by_what_concerns_them() {
 }
 
 #[tokio::test]
-async fn wrong_questions_and_what_is_gone_are_told_so() {
+async fn invalid_parameters_and_expired_cursors_are_rejected() {
     let node = TestNode::start().await;
     for (query, message) in [
         ("after=x", "Invalid cursor"),
@@ -121,7 +121,7 @@ async fn next_event(body: &mut Body) -> String {
 }
 
 #[tokio::test]
-async fn a_stream_tells_what_happens_from_now_on_and_goes_on_where_it_broke_off() {
+async fn stream_sends_new_changes_and_resumes_from_a_cursor() {
     let node = TestNode::start().await;
     set_check(&node, "passing").await;
     let open = async |last: &str| {
@@ -144,7 +144,7 @@ async fn a_stream_tells_what_happens_from_now_on_and_goes_on_where_it_broke_off(
 }
 
 #[tokio::test]
-async fn since_when_a_check_has_its_status_is_known() {
+async fn since_reports_the_last_status_change() {
     let node = TestNode::start().await;
     set_check(&node, "passing").await;
     assert_eq!(node.get("/v1/tribune/since").await.json(), json!([]));
@@ -158,7 +158,7 @@ async fn since_when_a_check_has_its_status_is_known() {
 }
 
 #[tokio::test]
-async fn whoever_may_not_list_keys_cannot_list_what_became_of_them() {
+async fn key_history_requires_list_access() {
     let node = TestNode::with_rules("dc1", DefaultPolicy::Deny, |config| config.requires_key_list = true).await;
     let node = prepare(node).await;
     let root = bootstrap(&node).await;
@@ -172,7 +172,7 @@ async fn whoever_may_not_list_keys_cannot_list_what_became_of_them() {
 }
 
 #[tokio::test]
-async fn a_stream_ends_with_its_token_however_far_it_is_behind() {
+async fn lagging_stream_ends_when_its_token_is_deleted() {
     let node = start().await;
     let root = bootstrap(&node).await;
     for number in 0..250 {
@@ -193,7 +193,7 @@ async fn a_stream_ends_with_its_token_however_far_it_is_behind() {
 }
 
 #[tokio::test]
-async fn services_in_one_line_each_follow_every_change() {
+async fn service_summaries_follow_changes() {
     let node = TestNode::start().await;
     node.done("/v1/catalog/register", r#"{"Node":"a","Address":"10.0.0.9","Service":{"Service":"db","Tags":["v1"]}}"#)
         .await;

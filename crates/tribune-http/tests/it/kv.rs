@@ -33,7 +33,7 @@ async fn values_are_written_and_read() {
 }
 
 #[tokio::test]
-async fn what_is_not_there_is_404_with_an_index() {
+async fn missing_key_returns_404_with_an_index() {
     let node = TestNode::start().await;
     for question in ["none", "none?raw", "none?recurse", "none?keys", "?recurse"] {
         let answer = node.get(&format!("/v1/kv/{question}")).await;
@@ -45,7 +45,7 @@ async fn what_is_not_there_is_404_with_an_index() {
 }
 
 #[tokio::test]
-async fn raw_values_are_bytes_under_safe_headers() {
+async fn raw_values_are_served_with_safe_headers() {
     let node = TestNode::start().await;
     node.done("/v1/kv/script", "<script>").await;
     node.done("/v1/kv/empty", "").await;
@@ -77,7 +77,7 @@ async fn prefixes_list_entries_and_names() {
 }
 
 #[tokio::test]
-async fn conditions_are_answered_with_false() {
+async fn failed_compare_and_set_returns_false() {
     let node = TestNode::start().await;
     assert_eq!(node.put("/v1/kv/k?cas=0", "1").await.text(), "true");
     assert_eq!(node.put("/v1/kv/k?cas=0", "2").await.text(), "false");
@@ -91,7 +91,7 @@ async fn conditions_are_answered_with_false() {
 }
 
 #[tokio::test]
-async fn requests_that_make_no_sense_are_refused() {
+async fn invalid_requests_are_rejected() {
     let node = TestNode::with(EntrySettings { value_bytes_max: 8, ..EntrySettings::default() }, |_| {}).await;
     for (answer, said) in [
         (node.get("/v1/kv/").await, (400, "Missing key name")),
@@ -115,7 +115,7 @@ async fn requests_that_make_no_sense_are_refused() {
 }
 
 #[tokio::test]
-async fn who_waits_is_woken_by_its_own_key_or_prefix_alone() {
+async fn blocking_query_wakes_only_for_its_key_or_prefix() {
     let node = TestNode::start().await;
     node.done("/v1/kv/a/1", "x").await;
     let tree = node.get("/v1/kv/a/?recurse").await.index();

@@ -59,7 +59,7 @@ async fn log_in(node: &TestNode, method: &str, proof: &str) -> Answer {
 }
 
 #[tokio::test]
-async fn a_proof_becomes_a_token_with_what_the_rules_say_until_its_bearer_logs_out() {
+async fn login_applies_binding_rules_and_logout_deletes_the_token() {
     let node = start().await;
     let issuer = Issuer::new();
     let root = bootstrap(&node).await;
@@ -91,7 +91,7 @@ async fn a_proof_becomes_a_token_with_what_the_rules_say_until_its_bearer_logs_o
 }
 
 #[tokio::test]
-async fn what_is_no_proof_gives_no_token() {
+async fn invalid_login_creates_no_token() {
     let node = start().await;
     let issuer = Issuer::new();
     let root = bootstrap(&node).await;
@@ -117,7 +117,7 @@ async fn what_is_no_proof_gives_no_token() {
 }
 
 #[tokio::test]
-async fn auth_methods_are_written_read_and_removed_with_all_that_hangs_on_them() {
+async fn auth_methods_are_written_read_and_removed_with_their_dependents() {
     let node = start().await;
     let issuer = Issuer::new();
     let root = bootstrap(&node).await;
@@ -153,7 +153,7 @@ async fn auth_methods_are_written_read_and_removed_with_all_that_hangs_on_them()
 }
 
 #[tokio::test]
-async fn only_who_may_write_access_control_sets_up_logins() {
+async fn login_configuration_requires_acl_write() {
     let node = start().await;
     let issuer = Issuer::new();
     let root = bootstrap(&node).await;

@@ -215,7 +215,7 @@ async fn start() -> (TestNode, Arc<Others>) {
 }
 
 #[tokio::test]
-async fn the_agreement_is_listed_and_changed() {
+async fn raft_configuration_is_listed_and_changed() {
     let (node, others) = start().await;
     let answer = node.get("/v1/operator/raft/configuration").await;
     assert_eq!(
@@ -248,7 +248,7 @@ async fn the_agreement_is_listed_and_changed() {
 }
 
 #[tokio::test]
-async fn a_follower_asks_the_leader_once() {
+async fn follower_forwards_to_the_leader_once() {
     let (node, others) = start().await;
     others.follows.store(true, Ordering::Relaxed);
     let request = Request::get("/v1/operator/autopilot/health?pretty&dc=dc%201").header("x-consul-token", "t");
@@ -264,7 +264,7 @@ async fn a_follower_asks_the_leader_once() {
 }
 
 #[tokio::test]
-async fn the_health_of_servers_is_shown() {
+async fn autopilot_health_lists_servers() {
     let (node, others) = start().await;
     let answer = node.get("/v1/operator/autopilot/health").await;
     let health = answer.json();
@@ -288,7 +288,7 @@ async fn the_health_of_servers_is_shown() {
 }
 
 #[tokio::test]
-async fn the_settings_of_the_autopilot_are_part_of_the_log() {
+async fn autopilot_configuration_is_stored_in_the_log() {
     let (node, _) = start().await;
     let path = "/v1/operator/autopilot/configuration";
     assert_eq!(node.get(path).await.said(), (500, "autopilot config not initialized yet"));
@@ -313,7 +313,7 @@ async fn the_settings_of_the_autopilot_are_part_of_the_log() {
 }
 
 #[tokio::test]
-async fn keys_are_listed_and_changed() {
+async fn keyring_is_listed_and_changed() {
     let (node, others) = start().await;
     let path = "/v1/operator/keyring";
     assert_eq!(
@@ -340,7 +340,7 @@ async fn keys_are_listed_and_changed() {
 }
 
 #[tokio::test]
-async fn what_fails_is_listed_with_the_time_it_turned() {
+async fn failing_checks_are_listed_with_their_transition_time() {
     let (node, _) = start().await;
     for (name, tag, status) in [("a", "x", "passing"), ("b", "y", "critical"), ("c", "x", "warning")] {
         let body = json!({"Node": name, "Address": "10.0.0.1", "Service": {"Service": "web", "Tags": [tag]},

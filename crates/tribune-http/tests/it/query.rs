@@ -26,7 +26,7 @@ async fn nodes(node: &TestNode, uri: &str) -> String {
 }
 
 #[tokio::test]
-async fn queries_are_kept_changed_and_forgotten() {
+async fn queries_are_created_updated_and_deleted() {
     let node = TestNode::start().await;
     let empty = node.get("/v1/query").await;
     assert_eq!((empty.index(), empty.json()), (1, json!([])));
@@ -59,7 +59,7 @@ async fn queries_are_kept_changed_and_forgotten() {
 }
 
 #[tokio::test]
-async fn queries_that_cannot_be_kept_say_why() {
+async fn invalid_queries_are_rejected() {
     let node = TestNode::start().await;
     create(&node, json!({"Name": "q1", "Service": {"Service": "web"}})).await;
     create(&node, json!({"Name": "", "Template": {"Type": "name_prefix_match"}, "Service": {"Service": "x"}})).await;
@@ -95,7 +95,7 @@ async fn queries_that_cannot_be_kept_say_why() {
 }
 
 #[tokio::test]
-async fn executing_gives_the_instances_that_are_wanted() {
+async fn execute_returns_matching_instances() {
     let node = TestNode::start().await;
     register(&node, "a", "web", "passing", &["v1"]).await;
     register(&node, "b", "web", "warning", &["v2", "Blue"]).await;
@@ -129,7 +129,7 @@ async fn executing_gives_the_instances_that_are_wanted() {
 }
 
 #[tokio::test]
-async fn the_nearest_are_given_first() {
+async fn execute_sorts_by_distance() {
     let node = TestNode::start().await;
     for (name, distance) in [("a", 0.03), ("b", 0.001), ("c", 0.01)] {
         register(&node, name, "web", "passing", &[]).await;
@@ -149,7 +149,7 @@ async fn the_nearest_are_given_first() {
 }
 
 #[tokio::test]
-async fn templates_are_filled_in() {
+async fn templates_are_interpolated() {
     let node = TestNode::start().await;
     register(&node, "a", "web", "passing", &["blue"]).await;
     let template = json!({"Name": "geo-", "Template": {"Type": "name_prefix_match", "Regexp": "^geo-(.*)-(.*)$"},
@@ -165,7 +165,7 @@ async fn templates_are_filled_in() {
 }
 
 #[tokio::test]
-async fn an_execution_can_be_waited_for() {
+async fn execute_supports_blocking() {
     let node = TestNode::start().await;
     create(&node, json!({"Name": "q", "Service": {"Service": "web"}})).await;
     let before = node.get("/v1/query/q/execute").await;
@@ -190,7 +190,7 @@ async fn a_query_of_an_older_datacenter_is_executed() {
 }
 
 #[tokio::test]
-async fn answers_for_readers_elsewhere_give_their_addresses() {
+async fn addresses_are_translated_for_remote_clients() {
     let node = TestNode::start().await;
     let body = json!({"Node": "far", "Address": "10.0.0.1", "TaggedAddresses": {"wan": "198.51.100.1"},
                       "Service": {"Service": "web", "Port": 80, "Address": "10.9.9.9",

@@ -49,7 +49,7 @@ async fn each_client_is_counted_also_for_a_url_that_is_older_than_its_service() 
 }
 
 #[tokio::test]
-async fn what_a_header_says_counts_each_time() {
+async fn headers_are_evaluated_on_every_request() {
     let node = TestNode::start().await;
     for _ in 0..2 {
         assert_eq!(node.get(URL).await.status, 200);
@@ -61,7 +61,7 @@ async fn what_a_header_says_counts_each_time() {
 }
 
 #[tokio::test]
-async fn everybody_gets_what_they_may_see_now() {
+async fn repeated_requests_use_current_permissions() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     manager.put("catalog/register", registration("web", 80)).await;

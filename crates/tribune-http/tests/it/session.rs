@@ -26,7 +26,7 @@ async fn create(node: &TestNode, body: &str) -> String {
 }
 
 #[tokio::test]
-async fn sessions_are_created_shown_and_ended() {
+async fn sessions_are_created_read_and_destroyed() {
     let node = alive().await;
     assert_eq!(node.get("/v1/session/list").await.said(), (200, "[]"));
     let id = create(&node, r#"{"Name":"n","TTL":"90s","LockDelay":20,"Behavior":"delete"}"#).await;
@@ -54,7 +54,7 @@ async fn sessions_are_created_shown_and_ended() {
 }
 
 #[tokio::test]
-async fn sessions_that_cannot_be_are_refused_in_consuls_words() {
+async fn invalid_sessions_return_consul_errors() {
     let node = alive().await;
     for (body, status, text) in [
         (r#"{"Node":"zz"}"#, 500, "Missing node registration"),
@@ -84,7 +84,7 @@ async fn sessions_that_cannot_be_are_refused_in_consuls_words() {
 }
 
 #[tokio::test]
-async fn a_key_has_one_holder() {
+async fn lock_has_one_holder() {
     let node = alive().await;
     let one = create(&node, r#"{"LockDelay":"0s"}"#).await;
     let two = create(&node, "").await;

@@ -15,7 +15,7 @@ const NODE: &str = r#"{"Node":"web1","Address":"10.0.0.1","Service":{"Service":"
 const OTHER: &str = r#"{"Node":"web2","Address":"10.0.0.2","Service":{"Service":"web","Port":80}}"#;
 
 #[tokio::test]
-async fn a_state_is_saved_and_comes_back() {
+async fn snapshot_is_saved_and_restored() {
     let node = TestNode::start().await;
     node.done("/v1/catalog/register", NODE).await;
     let saved = node.ask(Request::get("/v1/snapshot").header("accept-encoding", "gzip"), "").await;
@@ -47,7 +47,7 @@ async fn a_state_is_saved_and_comes_back() {
 }
 
 #[tokio::test]
-async fn what_is_no_snapshot_changes_nothing() {
+async fn invalid_snapshot_changes_nothing() {
     let node = TestNode::start().await;
     node.done("/v1/catalog/register", NODE).await;
     let before = node.get("/v1/catalog/service/web").await.index();
@@ -67,7 +67,7 @@ async fn what_is_no_snapshot_changes_nothing() {
 }
 
 #[tokio::test]
-async fn whoever_sends_a_large_body_slowly_holds_up_nobody() {
+async fn slow_upload_does_not_block_other_restores() {
     let node = TestNode::start().await;
     let silence = Body::from_stream(stream::pending::<Result<Bytes, Infallible>>());
     let mut request = Request::put("/v1/snapshot").body(silence).unwrap();

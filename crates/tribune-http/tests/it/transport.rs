@@ -11,7 +11,7 @@ use tribune_http::REQUEST_BYTES_MAX;
 use crate::node::TestNode;
 
 #[tokio::test]
-async fn methods_paths_and_bodies_have_rules() {
+async fn methods_paths_and_bodies_are_validated() {
     let node = TestNode::start().await;
     let deep = format!("{{\"Name\":{}1{}}}", "[".repeat(100_000), "]".repeat(100_000));
     let large = " ".repeat(REQUEST_BYTES_MAX + 1);
@@ -51,7 +51,7 @@ async fn methods_paths_and_bodies_have_rules() {
 }
 
 #[tokio::test]
-async fn long_answers_are_compressed_for_those_who_ask() {
+async fn large_responses_are_compressed_if_accepted() {
     let node = TestNode::start().await;
     for n in 0..20 {
         let body = format!("{{\"Name\":\"web\",\"ID\":\"web{n}\",\"Port\":{n}}}");
@@ -72,7 +72,7 @@ async fn long_answers_are_compressed_for_those_who_ask() {
 }
 
 #[tokio::test]
-async fn presentation_is_the_same_everywhere() {
+async fn response_settings_apply_to_all_routes() {
     let node = TestNode::with(EntrySettings { is_pretty: true, ..EntrySettings::default() }, |_| {}).await;
     assert_eq!(node.get("/v1/catalog/datacenters").await.text(), "[\n    \"dc1\"\n]\n");
     for uri in ["/v1/catalog/nodes", "/v1/catalog/nodes?index=x", "/v1//x", "/nothing", "/v1/agent/self"] {

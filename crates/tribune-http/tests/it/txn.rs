@@ -39,7 +39,7 @@ async fn all_operations_are_done_in_order() {
 }
 
 #[tokio::test]
-async fn one_refusal_undoes_everything() {
+async fn failed_operation_rolls_back_the_transaction() {
     let node = TestNode::start().await;
     node.done("/v1/kv/k", "x").await;
     let answer = transact(
@@ -70,7 +70,7 @@ async fn one_refusal_undoes_everything() {
 }
 
 #[tokio::test]
-async fn what_only_reads_says_how_it_was_read() {
+async fn read_only_transaction_returns_query_metadata() {
     let node = TestNode::start().await;
     node.done("/v1/kv/k", "x").await;
     let answer = transact(&node, json!([{"KV": {"Verb": "get-tree", "Key": ""}}])).await;

@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn instances_from_elsewhere_are_left_alone() {
+    fn foreign_instances_are_not_modified() {
         let mut synced = desired(&[], &[true]).instances.unwrap().remove(0).record;
         let manual = NodeService { id: "manual".to_owned(), ..NodeService::default() };
         synced.id = "left-by-consul".to_owned();

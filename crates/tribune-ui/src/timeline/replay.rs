@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_past_follows_from_the_changes_and_the_present() {
+    fn past_states_are_reconstructed_from_changes() {
         let check =
             |current, steps, expected| assert_eq!(describe(&replay(current, steps).clipped(at(0), at(0))), expected);
         check(Some("critical"), &[], "0 critical");
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_history_does_not_say_is_unknown() {
+    fn periods_without_history_are_unknown() {
         let again = ["3 instance removed", "5 instance added", "5 check added http >passing"];
         let row = replay(Some("passing"), &again).clipped(at(0), at(0));
         assert_eq!(describe(&row), "0 not recorded, 3 not registered, 5 passing");

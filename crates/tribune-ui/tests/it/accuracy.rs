@@ -150,7 +150,7 @@ async fn a_replica_is_never_the_base_of_an_edit() {
 }
 
 #[tokio::test]
-async fn what_is_unknown_is_neither_healthy_nor_hides_what_is_known() {
+async fn unknown_state_is_not_healthy_and_does_not_hide_known_state() {
     let site = Site::over(&[("/v1/tribune/services", || json!([{"Name": "db", "Critical": 1}, {"Name": "hidden"}]))]);
     let page = site.get("/ui/dc1/federation").await;
     let text = read_text(&page);

@@ -72,7 +72,7 @@ fn every_record_of_consul_is_imported_or_reported() {
 }
 
 #[test]
-fn an_export_is_imported_as_the_same_state_and_keeps_what_only_consul_has() {
+fn export_round_trips_and_keeps_consul_only_records() {
     let (state, report) = import(ARCHIVE).unwrap();
     let foreign = ForeignRecords::read(ARCHIVE, &state).unwrap();
     let export = export_archive(&state, "dc1", &foreign, Timestamp(0)).unwrap();

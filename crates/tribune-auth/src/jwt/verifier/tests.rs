@@ -116,7 +116,7 @@ fn key_set(url: &str) -> JwtKeySource {
 }
 
 #[tokio::test]
-async fn rsa_tokens_are_verified_in_each_way_that_is_allowed() {
+async fn rsa_tokens_verify_with_each_allowed_algorithm() {
     let key = include_str!("../../../testdata/rsa_public_key.pem").to_owned();
     let source = JwtKeySource::Given(vec![key]);
     let verifier = JwtVerifier::default();
@@ -133,7 +133,7 @@ async fn rsa_tokens_are_verified_in_each_way_that_is_allowed() {
 }
 
 #[tokio::test]
-async fn what_nobody_has_signed_is_refused() {
+async fn tokens_without_a_valid_signature_are_rejected() {
     let signer = Signer::new("a", JwtAlgorithm::Es256);
     let (server, url) = KeyServer::start(None).await;
     server.publish("/keys", &json!({"keys": [signer.to_jwk(), {"kty": "oct", "k": "AA"}, 7]}));
@@ -160,7 +160,7 @@ async fn what_nobody_has_signed_is_refused() {
 }
 
 #[tokio::test]
-async fn keys_are_fetched_once_for_all_and_again_for_new_ones_but_not_at_will() {
+async fn key_fetches_are_single_flight_and_rate_limited() {
     let [old, new, unknown] = ["old", "new", "unknown"].map(|id| Signer::new(id, JwtAlgorithm::Es384));
     let (server, url) = KeyServer::start(None).await;
     server.publish("/keys", &json!({"keys": [old.to_jwk()]}));
@@ -189,7 +189,7 @@ async fn keys_are_fetched_once_for_all_and_again_for_new_ones_but_not_at_will() 
 }
 
 #[tokio::test]
-async fn a_provider_is_believed_about_itself_only() {
+async fn discovery_document_must_match_its_provider() {
     let signer = Signer::new("a", JwtAlgorithm::Es256);
     let (server, url) = KeyServer::start(None).await;
     let discovery = "/.well-known/openid-configuration";
@@ -211,7 +211,7 @@ async fn a_provider_is_believed_about_itself_only() {
 }
 
 #[tokio::test]
-async fn documents_are_short_and_come_from_whom_they_should() {
+async fn fetches_enforce_size_limit_and_server_certificate() {
     let signer = Signer::new("a", JwtAlgorithm::Es256);
     let certified = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))

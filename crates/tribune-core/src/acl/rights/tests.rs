@@ -27,7 +27,7 @@ fn check(rules: &[(&str, AccessLevel)], expected: &str) {
 }
 
 #[test]
-fn one_rule_decides_for_a_name() {
+fn most_specific_rule_wins() {
     check(&[("a/b", Write)], "--w-");
     check(&[("a/b", Read), ("a/*", Write)], "-wrw");
     check(&[("*", Write), ("a/*", Deny), ("a/b/*", Read)], "w--r");
@@ -38,7 +38,7 @@ fn one_rule_decides_for_a_name() {
 }
 
 #[test]
-fn a_tree_is_removed_only_by_whoever_may_write_all_of_it() {
+fn tree_delete_requires_write_on_the_whole_subtree() {
     let check = |default, rules: &[_], prefix, expected| {
         assert_eq!(keys(default, rules).allows_write_below(prefix), expected, "{rules:?} {prefix:?}");
     };
@@ -58,7 +58,7 @@ fn a_tree_is_removed_only_by_whoever_may_write_all_of_it() {
 }
 
 #[test]
-fn without_a_rule_the_default_decides_but_never_about_access_control() {
+fn default_policy_applies_to_all_resources_except_acl() {
     let open = Rights::new(DefaultPolicy::Allow, []);
     let closed = Rights::new(DefaultPolicy::Deny, []);
     for resource in Resource::ALL {
@@ -72,7 +72,7 @@ fn without_a_rule_the_default_decides_but_never_about_access_control() {
 }
 
 #[test]
-fn intentions_follow_the_service_unless_they_are_named() {
+fn intention_access_defaults_from_the_service_rule() {
     let rules = [
         Rule::exact(Resource::Service, "a", Write),
         Rule::exact(Resource::Service, "b", Write),
@@ -85,7 +85,7 @@ fn intentions_follow_the_service_unless_they_are_named() {
 }
 
 #[test]
-fn a_rule_restricts_every_spelling_and_grants_only_its_own() {
+fn rules_restrict_in_any_case_and_grant_in_exact_case() {
     let check = |resource, rules: &[Rule], name: &str, expected: &str| {
         let rights = Rights::new(DefaultPolicy::Deny, rules);
         let allows = |access| rights.allows(resource, name, access);

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_decision_is_explained_by_its_rule_and_what_would_turn_it() {
+    fn explanation_includes_deciding_rule_and_remedy() {
         use AccessLevel::{Deny, Read, Write};
         let below = Rule::prefix(Resource::Key, "a/", Read);
         let one = Rule::exact(Resource::Key, "a/x", Deny);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_policy_takes_and_gives() {
+    fn policy_update_revokes_and_grants_access() {
         use AccessLevel::{Read, Write};
         let acl = table(vec![Rule::prefix(Resource::Key, "a/", Write), Rule::exact(Resource::Acl, "", Read)]);
         let new = policy(vec![Rule::prefix(Resource::Key, "a/", Read), Rule::exact(Resource::Acl, "", Write)]);

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn selectors_decide_whom_a_rule_is_about() {
+    fn selectors_determine_which_binding_rules_apply() {
         for (selector, expected) in [
             ("", true),
             (r#"value.user == "Ann""#, true),
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn all_rules_that_hold_are_added_up() {
+    fn matching_binding_rules_are_combined() {
         let rules = [
             ("", BindType::Service, "web-${value.user}"),
             ("", BindType::Service, "web-ann"),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_none_refuses_the_whole_login() {
+    fn invalid_bind_name_fails_the_login() {
         let refused = login(&[("", BindType::Service, "web"), ("", BindType::Node, "n-${value.user}")], "al ice");
         let name = "n-al ice".to_owned();
         assert_eq!(refused, Err(InvalidBindName::Computed { kind: BindType::Node, name }));

@@ -64,7 +64,7 @@ impl Log {
 }
 
 #[test]
-fn the_rights_index_follows_only_what_a_token_is_linked_to() {
+fn rights_index_tracks_only_linked_objects() {
     let scope = AccessScope { datacenter: DatacenterName::new("dc1").unwrap(), default: DefaultPolicy::Deny };
     let caller = |log: &Log| {
         Authority::Token(Arc::new(log.0.authorize(&TokenSecret::new("s"), &scope, Timestamp(1000)).unwrap()))
@@ -83,7 +83,7 @@ fn the_rights_index_follows_only_what_a_token_is_linked_to() {
 }
 
 #[test]
-fn a_token_may_do_what_its_links_say_as_long_as_they_are_there() {
+fn token_rights_follow_linked_policies_and_roles() {
     let mut log = Log::default();
     log.put(AclObject::Policy(policy(1, "a", keys("a/", AccessLevel::Write)))).unwrap();
     log.put(AclObject::Policy(policy(2, "b", keys("b/", AccessLevel::Write)))).unwrap();
@@ -102,7 +102,7 @@ fn a_token_may_do_what_its_links_say_as_long_as_they_are_there() {
 }
 
 #[test]
-fn policies_and_identities_count_only_where_they_say() {
+fn policies_and_identities_are_scoped_to_their_datacenters() {
     let mut log = Log::default();
     let elsewhere = AclPolicy { datacenters: vec!["dc2".into()], ..policy(1, "a", keys("", AccessLevel::Write)) };
     log.put(AclObject::Policy(elsewhere)).unwrap();
@@ -119,7 +119,7 @@ fn policies_and_identities_count_only_where_they_say() {
 }
 
 #[test]
-fn names_ids_and_secrets_are_taken_once() {
+fn names_ids_and_secrets_are_unique() {
     let mut log = Log::default();
     log.put(AclObject::Policy(policy(1, "Ops", Vec::new()))).unwrap();
     let taken = log.put(AclObject::Policy(policy(2, "ops", Vec::new())));
@@ -148,7 +148,7 @@ fn only_one_bootstrap_wins_until_it_is_reset() {
 }
 
 #[test]
-fn an_expired_token_is_unknown_at_once_and_found_for_removal() {
+fn expired_token_is_rejected_and_listed_for_removal() {
     let mut log = Log::default();
     for (number, secret, expires) in [(1, "early", 1000), (2, "late", 1001)] {
         log.put(AclObject::Token(AclToken { expires: Some(Timestamp(expires)), ..token(number, secret, &[]) }))
@@ -161,7 +161,7 @@ fn an_expired_token_is_unknown_at_once_and_found_for_removal() {
 }
 
 #[test]
-fn an_auth_method_goes_with_its_rules_and_tokens() {
+fn auth_method_delete_cascades_to_rules_and_tokens() {
     let mut log = Log::default();
     let method = AuthMethod {
         name: "m".into(),
@@ -200,7 +200,7 @@ fn an_auth_method_goes_with_its_rules_and_tokens() {
 }
 
 #[test]
-fn a_copy_of_the_primary_replaces_what_is_in_its_way() {
+fn replication_replaces_conflicting_objects() {
     let mut log = Log::default();
     log.put(AclObject::Policy(policy(1, "ops", Vec::new()))).unwrap();
     log.put(AclObject::Policy(policy(2, "gone", Vec::new()))).unwrap();

@@ -69,7 +69,7 @@ fn check_command(rules: &str, command: &Command, expected: &str) {
 const WEB: &str = "service:web w";
 
 #[test]
-fn an_instance_is_replaced_only_by_who_may_write_both_services() {
+fn replacing_an_instance_requires_write_on_both_services() {
     let replaces = register("n", Some(service("x", "web")), Vec::new());
     check_command(WEB, &replaces, "'node:write' on \"n\"");
     check_command("service:web w, service:db r", &replaces, "'service:write' on \"db\"");
@@ -84,7 +84,7 @@ fn an_instance_is_replaced_only_by_who_may_write_both_services() {
 }
 
 #[test]
-fn a_check_belongs_to_its_service_before_and_after() {
+fn check_update_requires_write_on_old_and_new_service() {
     let on_new = vec![check("db-check", Some("y"))];
     check_command(WEB, &register("n", Some(service("y", "web")), on_new), "'node:write' on \"n\"");
     check_command(WEB, &register("n", None, vec![check("c", Some("x"))]), "'node:write' on \"n\"");
@@ -94,7 +94,7 @@ fn a_check_belongs_to_its_service_before_and_after() {
 }
 
 #[test]
-fn reserved_check_ids_need_the_node() {
+fn reserved_check_ids_require_node_write() {
     const DENIED: &str = "'node:write' on \"n\"";
     let both = "service:db w, node:n w";
     let writes = |id: &str, owner: Option<&str>| {
@@ -120,7 +120,7 @@ fn reserved_check_ids_need_the_node() {
 }
 
 #[test]
-fn a_node_is_changed_by_who_may_write_it_and_repeated_by_everybody() {
+fn node_write_is_required_only_if_the_node_changes() {
     let moved: Command = Registration::new(Node { address: "10.0.0.2".into(), ..node("n") }).into();
     check_command(WEB, &moved, "'node:write' on \"n\"");
     check_command("", &register("n", None, Vec::new()), "allowed");
@@ -133,7 +133,7 @@ fn a_node_is_changed_by_who_may_write_it_and_repeated_by_everybody() {
 }
 
 #[test]
-fn things_are_removed_by_their_owner_or_that_of_the_node() {
+fn deregistration_requires_service_or_node_write() {
     let instance = |id: &str| deregister("n", DeregistrationTarget::Instance(InstanceId::new(id).unwrap()));
     let check = |id: &str| deregister("n", DeregistrationTarget::Check(CheckId::new(id).unwrap()));
     check_command(WEB, &instance("x"), "'node:write' on \"n\"");
@@ -147,7 +147,7 @@ fn things_are_removed_by_their_owner_or_that_of_the_node() {
 }
 
 #[test]
-fn every_refused_operation_of_a_transaction_is_told() {
+fn all_denied_transaction_operations_are_reported() {
     let on = NodeName::new("n").unwrap();
     let key = |key: &str| KvKey::new(key).unwrap();
     let put = |at: &str| {
@@ -175,7 +175,7 @@ fn every_refused_operation_of_a_transaction_is_told() {
 }
 
 #[test]
-fn a_slice_holds_only_what_the_caller_may_see() {
+fn slices_are_filtered_by_acl() {
     let mut state = datacenter();
     state.apply(Index(2), &register("n", Some(service("y", "web")), vec![check("web-check", Some("y"))]));
     let shown = |rules: &str| {
@@ -192,7 +192,7 @@ fn a_slice_holds_only_what_the_caller_may_see() {
 }
 
 #[test]
-fn nobody_sees_an_instance_by_writing_its_service_in_other_letters() {
+fn service_name_case_does_not_bypass_acl() {
     let mut state = datacenter();
     state.apply(Index(2), &register("a", Some(service("evil", "DB")), Vec::new()));
     let seen = |rules: &str| {

@@ -164,7 +164,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_prefix_is_as_new_as_a_walk_finds(
+        fn prefix_index_matches_a_linear_scan(
             steps in proptest::collection::vec(("[abé]{0,5}", any::<bool>()), 1..60),
             prefix in "[abé]{0,4}",
         ) {
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_chain_there_can_be_fits_on_a_small_stack() {
+    fn deepest_trie_fits_on_a_small_stack() {
         let work = || {
             let longest = "a".repeat(crate::kv::KV_KEY_BYTES_MAX);
             let mut trie = PrefixTrie::default();

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_get_disjoint_ranges_far_above_whatever_index_each_has() {
+    fn server_ranges_are_disjoint_and_above_the_log_index() {
         let indexes = [1, 7, BLOCK - 1, BLOCK, BLOCK + 1, 5 * BLOCK / 2, 7 * BLOCK / 2 + 9].map(Index);
         let range = |used, position| ProvisionalRange::above(used, position, 3, u64::MAX).unwrap();
         for (used, position) in indexes.into_iter().flat_map(|used| (0..3).map(move |position| (used, position))) {
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn no_range_leaves_the_integers_of_javascript() {
+    fn ranges_fit_in_javascript_safe_integers() {
         for used in [INDEX_MAX - BLOCK, INDEX_MAX, u64::MAX] {
             assert_eq!(ProvisionalRange::above(Index(used), 0, 3, 0), None);
         }

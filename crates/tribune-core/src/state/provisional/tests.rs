@@ -182,7 +182,7 @@ fn a_restart_and_a_shift_raise_every_catalog_index() {
 }
 
 #[test]
-fn a_status_survives_its_text_form() {
+fn status_round_trips_through_text() {
     let status = ProvisionalStatus { id: u64::MAX, since: 1_800_000_000, differing_nodes: 3, ceiling: Index(5 << 31) };
     assert_eq!(format!("{status}:later").parse(), Ok(status));
     assert!(["", "1:2:3", "1:2:3:x", "-1:2:3:4"].iter().all(|text| text.parse::<ProvisionalStatus>().is_err()));

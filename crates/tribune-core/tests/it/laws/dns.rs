@@ -75,7 +75,7 @@ fn register(state: &mut State, node: Node, service: ServiceInstance) {
 
 /// Each instance is at a name that stands for all others: without a bound this takes hours.
 #[test]
-fn aliases_that_lead_to_one_another_are_not_followed_everywhere() {
+fn cyclic_alias_resolution_is_bounded() {
     const INSTANCES: usize = 100;
     let mut state = State::default();
     for number in 0..INSTANCES {
@@ -136,7 +136,7 @@ proptest! {
 
     /// An answer fits the client's size limit, its counts are correct, and it never denies records that exist.
     #[test]
-    fn every_answer_fits_its_client(state in states(), question in questions(), zone in zones(), client in clients()) {
+    fn answers_fit_the_clients_size_limit(state in states(), question in questions(), zone in zones(), client in clients()) {
         let authority = Authority::unrestricted();
         let DnsResolution::Answer(draft) = resolve_question(&question, state.view(&authority), &zone) else { return Ok(()) };
         let prepared = EncodedDraft::from(&draft);
@@ -177,7 +177,7 @@ proptest! {
 
     /// The slice requested for a question is enough to answer it, unless an alias leads elsewhere.
     #[test]
-    fn what_is_needed_is_enough(state in states(), question in questions(), zone in zones()) {
+    fn required_topics_suffice_to_resolve_a_question(state in states(), question in questions(), zone in zones()) {
         let authority = Authority::unrestricted();
         let DnsResolution::Answer(whole) = resolve_question(&question, state.view(&authority), &zone) else { return Ok(()) };
         let needed = needed_topic(&question, &zone);

@@ -38,7 +38,7 @@ fn expression() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn what_is_printed_is_read_back(text in expression()) {
+    fn expressions_round_trip(text in expression()) {
         if let Ok(read) = FilterExpression::parse(&text) {
             let printed = FilterText(&read).to_string();
             prop_assert_eq!(FilterExpression::parse(&printed), Ok(read), "{} printed {}", text, printed);
@@ -46,7 +46,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_panics(text in ".*|[a-z.()\"`\\\\\\[\\]=! 0-9-]{0,60}") {
+    fn parsing_never_panics(text in ".*|[a-z.()\"`\\\\\\[\\]=! 0-9-]{0,60}") {
         let _ = FilterExpression::parse(&text);
     }
 }

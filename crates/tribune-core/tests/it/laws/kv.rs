@@ -234,7 +234,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn replicas_that_apply_one_log_are_equal_and_sound(log in log()) {
+    fn apply_is_deterministic_and_keeps_invariants(log in log()) {
         let (mut one, mut other) = (State::default(), State::default());
         for (at, command) in log.iter().enumerate() {
             let bytes = rmp_serde::to_vec_named(command).unwrap();
@@ -248,22 +248,22 @@ proptest! {
     }
 
     #[test]
-    fn a_snapshot_and_the_rest_equal_the_whole_log(log in log(), cut in 0..60usize) {
+    fn snapshot_plus_log_tail_equals_full_replay(log in log(), cut in 0..60usize) {
         replay::snapshot_and_rest(&log, cut)?;
     }
 
     #[test]
-    fn who_follows_the_changes_knows_the_state(log in log()) {
+    fn changes_reconstruct_the_state(log in log()) {
         replay::followed_by_changes(&log)?;
     }
 
     #[test]
-    fn who_follows_the_changes_knows_a_state_that_was_restored(log in log(), other in log()) {
+    fn changes_reconstruct_a_restored_state(log in log(), other in log()) {
         replay::followed_through_restore(&log, &other)?;
     }
 
     #[test]
-    fn the_index_of_a_topic_rises_exactly_when_its_answer_changes(log in log()) {
+    fn topic_index_rises_exactly_when_its_content_changes(log in log()) {
         let mut state = State::default();
         let mut before = answers(&state);
         for (at, command) in log.iter().enumerate() {
@@ -286,7 +286,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_foreseen_is_what_happens(log in log()) {
+    fn preview_matches_apply(log in log()) {
         let mut state = State::default();
         for (at, command) in log.iter().enumerate() {
             let foreseen = state.preview(command);
@@ -301,7 +301,7 @@ proptest! {
     }
 
     #[test]
-    fn whoever_follows_state_by_state_measures_what_is_there(log in log()) {
+    fn lease_timers_track_the_state(log in log()) {
         let mut state = State::default();
         let mut leases = LeaseTimers::default();
         let ending = |leases: &LeaseTimers| {

@@ -24,7 +24,7 @@ fn spec(definition: CheckDefinition) -> CheckSpec {
 proptest! {
     /// A check turns critical only by so many failures in a row, and better only by so many good results.
     #[test]
-    fn no_transition_without_enough_results_in_a_row(
+    fn transitions_require_consecutive_results(
         results in vec(status(), 1..60), start in status(), good in 0..4_u32, warning in 0..4_u32, critical in 0..4_u32,
     ) {
         let definition = CheckDefinition {
@@ -54,7 +54,7 @@ proptest! {
 
     /// Whatever the renewals, a TTL check runs out exactly when none came for one TTL.
     #[test]
-    fn a_ttl_runs_out_exactly_in_time(gaps in vec(1..20_000_u64, 1..40)) {
+    fn ttl_expires_exactly_at_its_deadline(gaps in vec(1..20_000_u64, 1..40)) {
         const TTL: u64 = 10_000;
         let definition = CheckDefinition { ttl: Some(Duration::from_millis(TTL)), ..CheckDefinition::default() };
         let spec = spec(definition);
@@ -76,7 +76,7 @@ proptest! {
 
     /// Reconciliation is idempotent and never touches records that the leader owns.
     #[test]
-    fn reconciling_twice_does_nothing(mine in list(), remote in list(), held in any::<bool>()) {
+    fn reconciliation_is_idempotent(mine in list(), remote in list(), held in any::<bool>()) {
         let mut state = State::default();
         let mut next = 0;
         let mut apply = |state: &mut State, command: &Command| {

@@ -118,7 +118,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn replicas_that_apply_one_log_are_equal(log in log()) {
+    fn apply_is_deterministic(log in log()) {
         let (mut one, mut other) = (State::default(), State::default());
         replay::commands(&mut one, 1, &log);
         for (at, command) in log.iter().enumerate() {
@@ -129,7 +129,7 @@ proptest! {
     }
 
     #[test]
-    fn an_instance_with_its_checks_is_the_instance_and_then_its_checks(
+    fn combined_registration_equals_instance_then_checks(
         log in log(), name in name(), service in service(), checks in vec(check(), 0..4),
     ) {
         let mut at_once = State::default();
@@ -148,13 +148,13 @@ proptest! {
     }
 
     #[test]
-    fn a_snapshot_and_the_rest_equal_the_whole_log(log in log(), cut in 0..60usize) {
+    fn snapshot_plus_log_tail_equals_full_replay(log in log(), cut in 0..60usize) {
         replay::snapshot_and_rest(&log, cut)?;
     }
 
     /// After a serialization round trip, a slice gives the same result for its topic as the whole state.
     #[test]
-    fn a_slice_answers_its_topic_as_the_whole_does(log in log()) {
+    fn slice_matches_the_full_state_for_its_topic(log in log()) {
         let mut whole = State::default();
         replay::commands(&mut whole, 1, &log);
         for (topic, answer) in answers(&whole) {
@@ -173,7 +173,7 @@ proptest! {
 
     /// The summaries that follow from the changes equal those of the whole state.
     #[test]
-    fn summary_changes_add_up(log in log(), cut in 0..60u64) {
+    fn incremental_summaries_match_full_summaries(log in log(), cut in 0..60u64) {
         let mut state = State::default();
         let mut followed = BTreeMap::new();
         let mut seen = Index(0);
@@ -199,17 +199,17 @@ proptest! {
     }
 
     #[test]
-    fn who_follows_the_changes_knows_the_state(log in log()) {
+    fn changes_reconstruct_the_state(log in log()) {
         replay::followed_by_changes(&log)?;
     }
 
     #[test]
-    fn who_follows_the_changes_knows_a_state_that_was_restored(log in log(), other in log()) {
+    fn changes_reconstruct_a_restored_state(log in log(), other in log()) {
         replay::followed_through_restore(&log, &other)?;
     }
 
     #[test]
-    fn the_index_of_a_topic_rises_exactly_when_its_answer_changes(log in log()) {
+    fn topic_index_rises_exactly_when_its_content_changes(log in log()) {
         let mut state = State::default();
         let mut before = answers(&state);
         for (at, command) in log.iter().enumerate() {
@@ -228,7 +228,7 @@ proptest! {
     }
 
     #[test]
-    fn what_was_applied_is_unchanged_when_asked_again(log in log()) {
+    fn applied_commands_are_idempotent(log in log()) {
         let mut state = State::default();
         for (at, command) in log.iter().enumerate() {
             let (foreseen, is_certain) = (state.preview(command), state.is_certain_change(command));
@@ -246,7 +246,7 @@ proptest! {
     }
 
     #[test]
-    fn who_is_at_an_address_is_who_a_walk_through_the_catalog_finds(log in log()) {
+    fn address_index_matches_a_catalog_scan(log in log()) {
         let mut state = State::default();
         for (at, command) in log.iter().enumerate() {
             state.apply(Index(at as u64 + 1), command);

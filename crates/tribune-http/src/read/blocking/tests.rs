@@ -88,7 +88,7 @@ async fn ask(dc: &DatacenterContext, index: u64, wait: Duration) -> CachedAnswer
 }
 
 #[tokio::test]
-async fn a_question_about_nothing_waits_for_something() {
+async fn query_for_missing_service_blocks_until_registration() {
     let dc = datacenter().await;
     let nothing = ask(&dc, 0, PATIENCE).await;
     assert_eq!((nothing.text().as_str(), nothing.answer.index), ("", Index(1)));
@@ -98,7 +98,7 @@ async fn a_question_about_nothing_waits_for_something() {
 }
 
 #[tokio::test]
-async fn callers_of_different_authority_never_share_an_answer() {
+async fn different_authorities_never_share_a_response() {
     let dc = datacenter().await;
     put(&dc, SERVICE, 80, "").await;
     let ask = async |authority: Authority, index| {
@@ -117,7 +117,7 @@ async fn callers_of_different_authority_never_share_an_answer() {
 }
 
 #[tokio::test]
-async fn a_server_without_data_does_not_say_that_there_is_nothing() {
+async fn server_without_data_reports_no_leader() {
     let blank = datacenter_of(|config| Config { rpc_hold_timeout: Duration::from_millis(50), ..config }).await;
     for (consistency, cached) in [(ReadConsistency::Stale, false), (ReadConsistency::Default, true)] {
         let read_options = EffectiveReadOptions { consistency, cached, ..read_options(0, PATIENCE) };
@@ -130,7 +130,7 @@ async fn a_server_without_data_does_not_say_that_there_is_nothing() {
 }
 
 #[tokio::test]
-async fn a_wait_ends_with_what_there_is() {
+async fn timeout_returns_the_current_response() {
     let dc = datacenter().await;
     put(&dc, SERVICE, 80, "").await;
     let first = ask(&dc, 0, PATIENCE).await;
@@ -144,7 +144,7 @@ async fn a_wait_ends_with_what_there_is() {
 }
 
 #[tokio::test]
-async fn nobody_is_woken_when_the_topic_moves_but_the_answer_does_not() {
+async fn unchanged_response_does_not_wake_watchers() {
     let dc = datacenter().await;
     put(&dc, SERVICE, 80, "").await;
     let index = ask(&dc, 0, PATIENCE).await.answer.index.0;
@@ -164,7 +164,7 @@ async fn nobody_is_woken_when_the_topic_moves_but_the_answer_does_not() {
 }
 
 #[tokio::test]
-async fn a_client_from_a_newer_server_is_told_when_this_one_has_caught_up() {
+async fn future_index_blocks_until_the_server_catches_up() {
     let dc = datacenter().await;
     put(&dc, SERVICE, 80, "").await;
     // It has seen an answer that this server does not know yet; the next change may bring the same text.
@@ -202,7 +202,7 @@ async fn follow(dc: Arc<DatacenterContext>, last: u16) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn followers_miss_nothing_and_see_each_answer_once() {
+async fn watchers_reach_the_last_change_without_duplicates() {
     const CHANGES: u16 = 300;
     let dc = datacenter().await;
     put(&dc, SERVICE, 1, "").await;

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_takes_the_place_of_what_they_may_not_write() {
+    async fn replacing_a_registration_requires_write_access_to_it() {
         let access = access().await;
         assert!(access.put_service(&service("new", "web"), &[check("new", None)]).is_ok());
         for (taken, checks) in [(service("X", "web"), vec![]), (service("new", "web"), vec![check("alive", None)])] {

@@ -106,7 +106,7 @@ fn namespaces_and_the_sync_annotation_select_services() {
 }
 
 #[test]
-fn a_small_service_cannot_become_large_instances() {
+fn generated_instance_size_is_limited() {
     let tags = "a,".repeat(4_000);
     assert!(desired(&[("tags", &tags)], &[true]).instances.is_ok());
     assert!(desired(&[("tags", &tags)], &[true; 200]).instances.is_err_and(|why| why.contains("in total")));
