@@ -10,7 +10,6 @@ mod certificate_issuer;
 mod client_agent;
 mod cluster_affinity;
 mod connection_limits;
-mod cross_site;
 mod debug_config;
 mod disk_usage;
 mod encrypted_dns;
@@ -30,7 +29,6 @@ mod provisional;
 mod raft_transport;
 mod recursors;
 mod reload;
-mod request_token;
 mod reverse_tunnels;
 mod role;
 mod rpc_server;
@@ -102,7 +100,6 @@ pub(crate) use unix_socket::UnixSocketFile;
 pub(crate) use xds::serve_xds;
 
 use agent_authorizer::AgentAuthorizer;
-use cross_site::CrossSiteGuard;
 use http_frontend::{Backend, HttpAccessRules};
 use operator::host_error;
 use web_ui::WebInterface;
@@ -287,11 +284,7 @@ impl RunningNode {
                 Backend::Client(uplink.clone(), http_service(router), ForwardedRequestMetrics::default())
             }
         };
-        let rules = HttpAccessRules {
-            blocked_prefixes: settings.http.block_endpoints.clone(),
-            write_networks: settings.http.allow_write_from.clone(),
-            cross_site_guard: CrossSiteGuard::new(&settings),
-        };
+        let rules = HttpAccessRules::new(&settings);
         let api = self.parts.frontend.clone().into_page_api();
         let sessions = self.ui_sessions.clone();
         let ui = settings.ui_path.clone().map(|path| WebInterface::new(api, sessions, &settings, path));

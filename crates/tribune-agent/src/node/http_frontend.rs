@@ -25,17 +25,19 @@ use tribune_api::query_parameters::routed_path;
 use tribune_client::InProcessAgent;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{DatacenterName, ForeignCatalogs as _};
-use tribune_http::{BehindResponse, ForwardedRequestMetrics, HttpService, LeaderlessResponse};
+use tribune_http::{
+    BehindResponse, CrossSiteGuard, ForwardedRequestMetrics, HttpService, LeaderlessResponse, move_token_to_header,
+    restore_in_redirect,
+};
 use tribune_net::{ClientAddress, RequestBody, mark_behind, mark_leaderless};
 use tribune_remote::{DcLayer, Uplink, accept_origin, is_api_path, remote_datacenter};
 use tribune_takeover::{ConsulDatacenters, TakeoverParticipant};
 use tribune_ui::ReaderAddress;
 
-use super::cross_site::CrossSiteGuard;
 use super::probes::NodeReadiness;
-use super::request_token::{move_token_to_header, restore_in_redirect};
 use super::web_ui::WebInterface;
 use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::settings::Settings;
 
 /// Endpoints of the agent itself.
 const AGENT_PREFIX: &str = "/v1/agent/";
@@ -57,12 +59,12 @@ const AGENT_STARTING: &str = "the agent is starting; try again";
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HttpAccessRules {
     /// Blocked path prefixes (`http_config.block_endpoints`).
-    pub(crate) blocked_prefixes: Vec<String>,
+    blocked_prefixes: Vec<String>,
     /// Networks from which writes are accepted; empty means all
     /// (`http_config.allow_write_http_from`).
-    pub(crate) write_networks: Vec<IpNet>,
+    write_networks: Vec<IpNet>,
     /// Rejects cross-site requests from browsers.
-    pub(crate) cross_site_guard: CrossSiteGuard,
+    cross_site_guard: CrossSiteGuard,
 }
 
 /// The front end of one listener. Clones share rules and backend.
@@ -365,6 +367,20 @@ fn is_answered_by_agent(path: &str) -> bool {
 }
 
 impl HttpAccessRules {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        let http = &settings.http;
+        let zone = &settings.dns.zone;
+        let own_names = [settings.identity.name.as_str(), settings.identity.host_name.as_str()];
+        let domains = [Some(&zone.domain), zone.alt_domain.as_ref()];
+        let domains: Vec<String> = domains.into_iter().flatten().map(ToString::to_string).collect();
+
+        Self {
+            blocked_prefixes: http.block_endpoints.clone(),
+            write_networks: http.allow_write_from.clone(),
+            cross_site_guard: CrossSiteGuard::new(&own_names, &domains, &http.allowed_hosts, &http.response_headers),
+        }
+    }
+
     fn refusal_reason(&self, method: &Method, path: &str, client: Option<IpAddr>) -> Option<&'static str> {
         if self.blocked_prefixes.is_empty() && self.write_networks.is_empty() {
             return None;

@@ -41,6 +41,7 @@ use tower::ServiceExt;
 use tribune_core::DatacenterName;
 use tribune_core::check::PROBE_HEADER;
 use tribune_gossip::GossipPool;
+use tribune_http::is_addressed_by_ip;
 use tribune_nacos::{FORWARDED_BYTES_MAX, ForwardOutcome, ForwardedChange, NacosServer};
 use tribune_net::{ClearText, PeerIdentity, PeerRole, collect_body};
 use tribune_raft::{BODY_BYTES_MAX, RaftMethod, Replica};
@@ -49,7 +50,6 @@ use tribune_takeover::{TAKEOVER_PATH, TAKEOVER_REQUEST_BYTES_MAX, TakeoverCoordi
 
 use super::agent_ca_store::AGENT_CA_PATH;
 use super::certificate_issuer::{CertificateIssuer, ISSUER_PATHS};
-use super::cross_site::is_addressed_by_ip;
 use super::keyring_servers::KEYRING_PATH;
 use super::nacos::NACOS_PATH;
 use crate::bootstrap::{BOOTSTRAP_VOTE_PATH, BootstrapVoteRequest, BootstrapVoter};

@@ -9,16 +9,14 @@ use std::net::{IpAddr, SocketAddrV4};
 
 use http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, HOST, ORIGIN};
 use http::uri::{Authority, Scheme};
-use http::{HeaderMap, HeaderValue, Method, Request, Uri};
-
-use crate::settings::Settings;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
 
 /// The domain reserved for loopback (RFC 6761).
 const LOCALHOST: &str = "localhost";
 
 /// The names of this agent, and the origins whose pages may use it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct CrossSiteGuard {
+pub struct CrossSiteGuard {
     /// Host names in lower case.
     names: Vec<String>,
     /// The subset of names whose pages may write, on any port (`http_config.allowed_hosts`).
@@ -30,27 +28,26 @@ pub(crate) struct CrossSiteGuard {
 }
 
 impl CrossSiteGuard {
-    pub(crate) fn new(settings: &Settings) -> Self {
-        let http = &settings.http;
-        let zone = &settings.dns.zone;
-        let plain = |name: &str| name.trim_matches('.').to_ascii_lowercase();
-        let own = [settings.identity.name.as_str(), settings.identity.host_name.as_str()];
-        let writers: Vec<String> = http.allowed_hosts.iter().map(|name| plain(name)).collect();
-        let names = writers.iter().cloned().chain(own.map(plain)).collect();
-        let domains = [Some(&zone.domain), zone.alt_domain.as_ref()].into_iter().flatten();
-        let domains = domains.map(ToString::to_string).chain([LOCALHOST.to_owned()]);
-        let reader = http.response_headers.iter().find(|(name, _)| *name == ACCESS_CONTROL_ALLOW_ORIGIN);
-        Self {
-            names,
-            writers,
-            domains: domains.map(|domain| plain(&domain)).collect(),
-            allowed_origin: reader.map(|(_, value)| value.clone()),
-        }
+    /// Creates the guard of an agent with the host names `own_names` and the DNS domains `domains`. The other arguments
+    /// are the settings of the same name in `http_config`.
+    pub fn new(
+        own_names: &[&str],
+        domains: &[String],
+        allowed_hosts: &[String],
+        response_headers: &[(HeaderName, HeaderValue)],
+    ) -> Self {
+        let normalize = |name: &str| name.trim_matches('.').to_ascii_lowercase();
+        let writers: Vec<String> = allowed_hosts.iter().map(String::as_str).map(normalize).collect();
+        let names = writers.iter().cloned().chain(own_names.iter().copied().map(normalize)).collect();
+        let domains = domains.iter().map(String::as_str).chain([LOCALHOST]).map(normalize).collect();
+        let origin_header = response_headers.iter().find(|(name, _)| *name == ACCESS_CONTROL_ALLOW_ORIGIN);
+
+        Self { names, writers, domains, allowed_origin: origin_header.map(|(_, value)| value.clone()) }
     }
 
     /// Returns the reason to reject a request, if any. `client` is the peer address of a plaintext connection. Over TLS
     /// it is `None`, because the certificate that the browser verified already proves the name.
-    pub(crate) fn refusal_reason<B>(&self, request: &Request<B>, client: Option<IpAddr>) -> Option<String> {
+    pub fn refusal_reason<B>(&self, request: &Request<B>, client: Option<IpAddr>) -> Option<String> {
         let asked = || requested_authority(request.uri(), request.headers());
         let is_local = client.is_some_and(|client| client.to_canonical().is_loopback());
         if is_local
@@ -121,7 +118,7 @@ fn names_ipv4_address<B>(request: &Request<B>) -> bool {
 }
 
 /// Whether a request is addressed to an IP address rather than to a name.
-pub(crate) fn is_addressed_by_ip(uri: &Uri, headers: &HeaderMap) -> bool {
+pub fn is_addressed_by_ip(uri: &Uri, headers: &HeaderMap) -> bool {
     requested_authority(uri, headers).is_some_and(|asked| is_ip_address(asked.host()))
 }
 

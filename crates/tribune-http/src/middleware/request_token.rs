@@ -19,7 +19,7 @@ const PARAMETER: &str = "token";
 
 /// Moves a request's token from the query string to the header, using `default` if there is none. Returns the original
 /// query parameter.
-pub(super) fn move_token_to_header(request: &mut Request, default: Option<&TokenSecret>) -> Option<String> {
+pub fn move_token_to_header(request: &mut Request, default: Option<&TokenSecret>) -> Option<String> {
     let moved = take_parameter(request.uri_mut());
     let text = |name: &HeaderName| request.headers().get(name).map(|value| value.to_str().unwrap_or(NO_TOKEN));
     let none = QueryParameters::default();
@@ -38,7 +38,7 @@ pub(super) fn move_token_to_header(request: &mut Request, default: Option<&Token
 }
 
 /// Adds the removed parameter back to a redirect's location, because the client follows it without the header.
-pub(super) fn restore_in_redirect(response: &mut axum::response::Response, parameter: Option<String>) {
+pub fn restore_in_redirect(response: &mut axum::response::Response, parameter: Option<String>) {
     let Some(parameter) = parameter.filter(|_| response.status() == StatusCode::MOVED_PERMANENTLY) else { return };
     let Some(location) = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()) else { return };
     let mark = if location.contains('?') { '&' } else { '?' };
