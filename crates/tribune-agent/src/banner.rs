@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 
 use tribune_nacos::GRPC_PORT_OFFSET;
 
-use crate::Daemon;
-use crate::settings::Settings;
-use crate::version;
+use crate::config::settings::Settings;
+use crate::{Daemon, version};
 
 /// Returns the text printed to standard output after `==> Starting …`.
 pub fn startup_banner(settings: &Settings, daemon: &Daemon) -> String {

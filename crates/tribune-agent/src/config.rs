@@ -1,6 +1,6 @@
 //! Raw configuration from files and flags: Consul's keys, in HCL or JSON.
 //!
-//! Each key is declared once, where it is interpreted ([`crate::settings`]). That call reads the key over its default
+//! Each key is declared once, where it is interpreted ([`crate::config::settings`]). That call reads the key over its default
 //! and gives its user-facing description:
 //!
 //! ```text
@@ -14,6 +14,7 @@ mod definition;
 mod environment;
 mod ignored_keys;
 mod port;
+pub mod settings;
 mod sources;
 mod unenforced;
 mod value;
@@ -245,7 +246,7 @@ mod tests {
     use tribune_api::hcl::SourceLocation;
 
     use super::*;
-    use crate::settings::Settings;
+    use crate::config::settings::Settings;
 
     fn fragments(texts: &[&str]) -> ConfigSources {
         let files = texts.iter().map(|text| ConfigSource::Fragment((*text).to_owned())).collect();

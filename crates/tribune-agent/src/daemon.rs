@@ -29,19 +29,24 @@ use tribune_http::UserEvents as _;
 use tribune_net::{Acceptor, ConnectionLimiter, Listener};
 use tribune_remote::RpcService;
 
-use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
-use crate::config;
+use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::acl::token_authority::TokenAuthorities;
+use crate::config::settings::Settings;
 use crate::data_dir::DataDir;
+use crate::gossip::start_lan_pool;
 use crate::leader::{AclDuties, AclDutiesConfig, ReplicaAdmissionWriter};
+use crate::listeners::connection_limits::{CLIENT_SIXTEENTHS, share_open_files};
+use crate::listeners::encrypted_dns::{serve_dns_over_https, serve_dns_over_tls};
+use crate::listeners::http_frontend::HttpFrontend;
+use crate::listeners::listener_context::NodeListenerContext;
+use crate::listeners::sockets::{BoundSockets, bind_all};
+use crate::listeners::unix_socket::UnixSocketFile;
 use crate::logging::LogHandle;
-use crate::membership;
-use crate::node::{
-    BoundSockets, CLIENT_SIXTEENTHS, HttpFrontend, NacosFrontend, NodeListenerContext, NodeSecurity, RunningNode,
-    RunningParts, RunningRole, StartContext, TakeoverParts, TokenAuthorities, UnixSocketFile, bind_all,
-    serve_dns_over_https, serve_dns_over_tls, serve_xds, share_open_files, start_lan_pool,
-};
-use crate::settings::Settings;
+use crate::node::{NacosFrontend, RunningNode, RunningParts, RunningRole, TakeoverParts, serve_xds};
+use crate::start_context::StartContext;
+use crate::tls::security::NodeSecurity;
 use crate::watch::ConfiguredWatches;
+use crate::{config, membership};
 
 /// How long shutdown waits before logging that it is waiting.
 const SILENT_WAIT: Duration = Duration::from_secs(1);
@@ -342,7 +347,7 @@ impl Daemon {
             takeover: self.node.parts.takeover.coordinator.clone(),
         };
         if let Some(listener) = rpc {
-            let issuer = crate::node::CertificateIssuer::of(&self.node);
+            let issuer = crate::tls::certificate_issuer::CertificateIssuer::of(&self.node);
             server.serve_rpc(listener, security, context.clone(), issuer, &mut self.tasks, stop.clone())?;
         }
         if let (Some(listener), Some(federation), Some(tls)) = (wan, federation, security.wan_tls()) {

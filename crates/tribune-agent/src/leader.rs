@@ -38,8 +38,8 @@ use tribune_gossip::{GossipMember, GossipPool};
 use tribune_net::NodeClient;
 use tribune_raft::{RaftRole, Replica};
 
+use crate::config::settings::Settings;
 use crate::membership;
-use crate::settings::Settings;
 
 pub(crate) use acl::{AclDuties, AclDutiesConfig, read_bootstrap_reset, remove_bootstrap_reset};
 pub(crate) use acl_replication::{

@@ -8,7 +8,6 @@
 //! The command line is in the `tribune` crate. No library crate below this one binds a socket or reads configuration.
 
 pub mod config;
-pub mod settings;
 
 mod banner;
 mod daemon;
@@ -16,14 +15,18 @@ pub mod data_dir;
 pub mod node;
 pub mod runtimes;
 
-mod agent_tokens;
-mod bootstrap;
-mod coordinate_updater;
+mod acl;
+mod client;
+mod federation;
+mod gossip;
 mod host_port;
 mod leader;
+mod listeners;
 pub mod membership;
-mod retry_join;
+mod server;
 pub mod shell;
+mod start_context;
+mod tls;
 pub mod watch;
 
 pub mod logging;

@@ -14,8 +14,8 @@ use tribune_gossip::{CLUSTER_TAG, GossipMember as Gossiped, GossipPool, MemberSt
 use tribune_net::PeerRole;
 use tribune_raft::ServerInfo;
 
-use crate::coordinate_updater::PeerRoundTrip;
-use crate::settings::{BootstrapMode, NodeRole, Settings};
+use crate::config::settings::{BootstrapMode, NodeRole, Settings};
+use crate::gossip::coordinate_updater::PeerRoundTrip;
 use crate::version;
 
 /// The value of the tag `role` for servers and client agents.

@@ -2,48 +2,20 @@
 
 mod access_control;
 mod agent_authorizer;
-mod agent_ca_store;
-mod agent_certificate;
 mod agent_self;
 mod auto_reload;
-mod certificate_issuer;
-mod client_agent;
-mod cluster_affinity;
-mod connection_limits;
 mod debug_config;
-mod disk_usage;
-mod encrypted_dns;
 mod events;
-mod federation;
-mod gossip_pools;
 mod host_info;
-mod http_frontend;
-mod keyring_servers;
-mod listener_context;
 mod login;
-mod lookup_reports;
-mod nacos;
+pub(crate) mod nacos;
 mod operator;
-mod probes;
 mod provisional;
-mod raft_transport;
 mod recursors;
 mod reload;
-mod reverse_tunnels;
-mod role;
-mod rpc_server;
-mod security;
-mod server_addresses;
-mod server_agent;
-mod sockets;
-mod start;
+pub(crate) mod role;
 mod sync_requests;
 mod takeover;
-mod token_authority;
-mod unix_socket;
-mod verified_servers;
-mod wan_service;
-mod web_ui;
 mod xds;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,37 +44,29 @@ use tribune_http::{
 use tribune_local::LocalAgent;
 use tribune_remote::{DcLayer, PreparedQueryExecutor};
 
-use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::acl::token_authority::TokenAuthorities;
 use crate::config::ConfigSources;
+use crate::config::settings::Settings;
+use crate::federation::Federation;
+use crate::gossip::retry_join;
 use crate::leader::record_replication_gauges;
+use crate::listeners::http_frontend::{Backend, HttpAccessRules, HttpFrontend};
+use crate::listeners::sockets::ServedAddresses;
+use crate::listeners::web_ui::WebInterface;
 use crate::logging::{LogFormat, LogHandle};
-use crate::membership::AdvertisedAddresses;
-use crate::retry_join;
-use crate::settings::Settings;
+use crate::membership::{self, AdvertisedAddresses};
+use crate::tls::security::NodeSecurity;
 use crate::watch::ConfiguredWatches;
-use crate::{membership, telemetry, version};
+use crate::{telemetry, version};
 
-pub(crate) use certificate_issuer::CertificateIssuer;
-pub(crate) use connection_limits::{CLIENT_SIXTEENTHS, share_open_files};
-pub(crate) use encrypted_dns::{serve_dns_over_https, serve_dns_over_tls};
-pub(crate) use federation::{Federation, WanJoiner};
-pub(crate) use gossip_pools::start_lan_pool;
-pub(crate) use http_frontend::HttpFrontend;
-pub(crate) use listener_context::NodeListenerContext;
 pub(crate) use nacos::NacosFrontend;
 pub(crate) use role::RunningRole;
-pub(crate) use security::NodeSecurity;
-pub(crate) use sockets::{BoundSockets, ServedAddresses, bind_all};
-pub(crate) use start::StartContext;
 pub(crate) use takeover::{TAKEOVER_FILE, TakeoverParts};
-pub(crate) use token_authority::TokenAuthorities;
-pub(crate) use unix_socket::UnixSocketFile;
 pub(crate) use xds::serve_xds;
 
 use agent_authorizer::AgentAuthorizer;
-use http_frontend::{Backend, HttpAccessRules};
 use operator::host_error;
-use web_ui::WebInterface;
 
 /// The running parts of a node that its API and its tasks use.
 pub(crate) struct RunningParts {

@@ -54,8 +54,8 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
+    use crate::config::settings::Settings;
     use crate::config::{ConfigSource, ConfigSources};
-    use crate::settings::Settings;
 
     #[test]
     fn unenforced_security_setting_prevents_startup_only_if_enabled() {

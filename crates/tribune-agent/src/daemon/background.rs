@@ -8,10 +8,11 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::Daemon;
-use crate::coordinate_updater::CoordinateUpdater;
+use crate::federation::{Federation, WanJoiner};
+use crate::gossip::coordinate_updater::CoordinateUpdater;
+use crate::gossip::retry_join::PoolJoiner;
 use crate::membership;
-use crate::node::{Federation, RunningRole, WanJoiner};
-use crate::retry_join::PoolJoiner;
+use crate::node::RunningRole;
 use crate::telemetry::{self, MetricsSender};
 
 impl Daemon {

@@ -8,7 +8,7 @@ use tracing::{info, warn};
 use tribune_local::LocalAgent;
 
 use super::{MARKER_FILE, NODE_ID_FILE, OPEN_MODE, TRIBUNE_FILES, create_directory, io_error, write_atomically};
-use crate::settings::{ConsulAgentSettings, Settings};
+use crate::config::settings::{ConsulAgentSettings, Settings};
 
 /// Paths that exist in a Consul data directory.
 const CONSUL_FILES: [&str; 5] = ["raft/raft.db", "serf", "checkpoint-signature", "services", "checks"];

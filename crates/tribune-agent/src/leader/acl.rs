@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use super::acl_primary::run_for_each_primary;
 use super::{current_timestamp, kubernetes_access};
-use crate::settings::KubernetesAclSettings;
+use crate::config::settings::KubernetesAclSettings;
 
 /// Maximum number of expired tokens deleted per log entry, so that one entry does not delay the others.
 const EXPIRED_TOKENS_MAX: usize = 256;

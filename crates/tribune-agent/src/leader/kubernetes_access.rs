@@ -14,7 +14,7 @@ use tribune_core::acl::{
 use tribune_core::state::AclTable;
 use uuid::Uuid;
 
-use crate::settings::KubernetesAclSettings;
+use crate::config::settings::KubernetesAclSettings;
 
 /// Lifetime of the tokens of logins. Without one, every pod that ever ran would leave a token behind.
 const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);

@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use tribune_core::acl::{AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
 use tribune_core::{Authority, AuthorizeError, Authorizer, NodeName, TokenAuthority};
 
-use super::agent_certificate::CertificateRenewal;
-use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::tls::agent_certificate::CertificateRenewal;
 
 pub(crate) struct AgentAuthorizer {
     datacenter: Arc<dyn Authorizer>,
@@ -93,7 +93,7 @@ mod tests {
     use tribune_core::acl::Access;
 
     use super::*;
-    use crate::agent_tokens::AgentTokenSet;
+    use crate::acl::agent_tokens::AgentTokenSet;
 
     /// Servers that recognize no token.
     struct Strangers;

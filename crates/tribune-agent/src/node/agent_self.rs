@@ -14,9 +14,10 @@ use tribune_local::SyncToken;
 use tribune_raft::ClusterView;
 
 use super::debug_config::{debug_config, first_port, go_duration};
-use super::{Federation, RunningNode, RunningRole};
-use crate::agent_tokens::AgentTokenPurpose;
-use crate::settings::Settings;
+use super::{RunningNode, RunningRole};
+use crate::acl::agent_tokens::AgentTokenPurpose;
+use crate::config::settings::Settings;
+use crate::federation::Federation;
 use crate::telemetry::ProcessUsage;
 use crate::{membership, version};
 

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep};
 use tracing::{error, info};
 
 use super::RunningNode;
+use crate::config::settings::TlsSettings;
 use crate::config::{ConfigSources, list_folder};
-use crate::settings::TlsSettings;
 
 /// Interval between checks. Files must be unchanged for this long, so that a certificate and its key load together.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

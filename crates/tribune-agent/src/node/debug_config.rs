@@ -12,8 +12,8 @@ use tribune_gossip::EncryptionStage;
 use tribune_local::ScriptPolicy;
 
 use super::RunningNode;
+use crate::config::settings::{NodeRole, Settings};
 use crate::logging::LogFormat;
-use crate::settings::{NodeRole, Settings};
 use crate::telemetry::{SinkProtocol, TelemetrySettings};
 use crate::version;
 

@@ -8,7 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use nix::sys::statvfs::statvfs;
 use serde_json::{Value, json};
 
-use crate::settings::Settings;
+use crate::config::settings::Settings;
 
 pub(super) fn describe_machine(settings: &Settings) -> BTreeMap<String, Value> {
     let nanos = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();

@@ -14,7 +14,7 @@ use tribune_core::acl::TokenSecret;
 
 use super::RunningNode;
 use crate::config::list_folder;
-use crate::settings::{LoginSettings, Settings};
+use crate::config::settings::{LoginSettings, Settings};
 
 /// Interval between checks whether the CA certificates for `acl.login.address` have changed.
 const CA_CHECK_INTERVAL: Duration = Duration::from_secs(10);

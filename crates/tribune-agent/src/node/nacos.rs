@@ -21,12 +21,12 @@ use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosHost, NacosServer};
 use tribune_net::{Acceptor, NodeClient, RequestBody};
 
 use super::RunningParts;
-use super::http_frontend::HttpFrontend;
 use super::role::RunningRole;
-use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::listeners::http_frontend::HttpFrontend;
 
 /// The RPC path on which servers forward changes of Nacos instances.
-pub(super) const NACOS_PATH: &str = "/rpc/nacos";
+pub(crate) const NACOS_PATH: &str = "/rpc/nacos";
 
 /// How long a server has to respond to a forwarded change. Clients time out after three seconds.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -24,12 +24,12 @@ use tribune_http::{ForwardedCall, KeyringCommand, OperationError, ServerOperatio
 use tribune_net::{NodeTransport as _, RemoteBody, collect_body};
 use tribune_remote::write_origin;
 
-use super::disk_usage::measure_disk_usage;
-use super::federation::local_status;
-use super::server_agent::ServerAgent;
-use super::{Federation, NO_FEDERATION, RunningNode, RunningRole};
+use super::{NO_FEDERATION, RunningNode, RunningRole};
+use crate::federation::{Federation, local_status};
 use crate::leader::{read_bootstrap_reset, remove_bootstrap_reset};
 use crate::membership;
+use crate::server::ServerAgent;
+use crate::server::disk_usage::measure_disk_usage;
 
 /// Timeout for a call forwarded to the leader or another datacenter.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);

@@ -17,8 +17,8 @@ use tribune_remote::RemoteProvisionalCatalog;
 
 use super::RunningNode;
 use super::role::RunningRole;
-use super::server_agent::ServerAgent;
 use crate::membership;
+use crate::server::ServerAgent;
 
 /// Interval between checks of this server's own catalog, and minimum interval between scans of the members.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

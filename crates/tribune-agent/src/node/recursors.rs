@@ -8,8 +8,8 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::RunningNode;
-use crate::retry_join;
-use crate::settings::Settings;
+use crate::config::settings::Settings;
+use crate::gossip::retry_join;
 
 const DNS_PORT: u16 = 53;
 

@@ -6,8 +6,8 @@ use anyhow::{Context as _, anyhow};
 use tracing::{info, warn};
 
 use super::RunningNode;
+use crate::config::settings::Settings;
 use crate::membership;
-use crate::settings::Settings;
 
 const STOPPING: &str = "the agent is stopping";
 

@@ -7,11 +7,11 @@ use tribune_dns::ServiceQueryObserver;
 use tribune_gossip::GossipPool;
 use tribune_remote::Uplink;
 
-use super::client_agent;
-use super::federation::Federation;
-use super::security::NodeSecurity;
-use super::server_agent::ServerAgent;
-use super::start::StartContext;
+use crate::client;
+use crate::federation::Federation;
+use crate::server::ServerAgent;
+use crate::start_context::StartContext;
+use crate::tls::security::NodeSecurity;
 
 /// The running components of a node's role.
 #[derive(Clone)]
@@ -30,7 +30,7 @@ impl RunningRole {
         security: &NodeSecurity,
     ) -> anyhow::Result<Self> {
         if !context.settings.cluster.is_server() {
-            return Ok(Self::Client(client_agent::create_uplink(context.settings, lan, security)));
+            return Ok(Self::Client(client::create_uplink(context.settings, lan, security)));
         }
         let server = ServerAgent::start(context, lan, security).await?;
         let Some(tls) = security.wan_tls().filter(|_| context.advertised.wan.is_some()) else {

@@ -23,10 +23,10 @@ use tribune_takeover::{
 };
 
 use super::{RunningParts, RunningRole};
-use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::config::settings::{ConsulAgentSettings, ConsulApiSettings, Settings};
 use crate::data_dir::write_atomically;
 use crate::membership::TAKEOVER_TAG;
-use crate::settings::{ConsulAgentSettings, ConsulApiSettings, Settings};
 
 /// The file in the data directory with the route that the agent last followed.
 pub(crate) const TAKEOVER_FILE: &str = "takeover.json";

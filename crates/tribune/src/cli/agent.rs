@@ -13,10 +13,10 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 use tracing::{error, info, warn};
 use tribune_agent::config::ConfigSources;
+use tribune_agent::config::settings::Settings;
 use tribune_agent::data_dir::{RejectedDataDir, create_directory};
 use tribune_agent::logging::{LogHandle, LoggingThread};
 use tribune_agent::runtimes::Runtimes;
-use tribune_agent::settings::Settings;
 use tribune_agent::telemetry;
 use tribune_agent::{Daemon, DaemonExit};
 

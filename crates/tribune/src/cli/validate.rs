@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use serde_json::json;
+use tribune_agent::config::settings::Settings;
 use tribune_agent::config::{ConfigEnvironment, ConfigSource, ConfigSources};
-use tribune_agent::settings::Settings;
 use tribune_api::hcl::ConfigFormat;
 
 use super::flag::config_format_parser;

@@ -78,8 +78,8 @@ fn service_definition(instance: &PlannedInstance) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use tribune_agent::config::settings::Settings;
     use tribune_agent::config::{ConfigSource, ConfigSources};
-    use tribune_agent::settings::Settings;
     use tribune_api::hcl::ConfigFormat;
 
     use super::*;

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::Runtime;
 use tribune_agent::Daemon;
+use tribune_agent::config::settings::Settings;
 use tribune_agent::config::{ConfigSource, ConfigSources};
 use tribune_agent::logging::LogHandle;
-use tribune_agent::settings::Settings;
 use tribune_net::ca::{self, CaRequest, CertificateHolder, CertificateRequest};
 
 /// Timeout for fast operations on a busy machine.

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use tribune_agent::config::settings::Settings;
 use tribune_agent::config::{ConfigSource, ConfigSources};
-use tribune_agent::settings::Settings;
 use tribune_core::DatacenterName;
 use tribune_net::ca::{self, CaRequest, CertificateHolder, CertificateRequest};
 

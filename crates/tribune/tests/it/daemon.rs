@@ -10,9 +10,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::runtime::{Builder, Handle};
 use tribune_agent::Daemon;
+use tribune_agent::config::settings::Settings;
 use tribune_agent::config::{ConfigSource, ConfigSources};
 use tribune_agent::logging::LogHandle;
-use tribune_agent::settings::Settings;
 use tribune_net::ca::{self, CaRequest, CertificateHolder, CertificateRequest};
 
 pub(crate) async fn start(data_dir: &Path, more: &str) -> anyhow::Result<Daemon> {

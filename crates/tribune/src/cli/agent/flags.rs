@@ -229,7 +229,7 @@ impl ConfigFlag {
 #[cfg(test)]
 mod tests {
     use clap::{Args as _, FromArgMatches as _};
-    use tribune_agent::settings::Settings;
+    use tribune_agent::config::settings::Settings;
 
     use super::*;
     use crate::cli::flag::with_go_rules;

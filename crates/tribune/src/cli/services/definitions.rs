@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, anyhow};
+use tribune_agent::config::settings;
 use tribune_agent::config::{ConfigSource, ConfigSources};
-use tribune_agent::settings;
 use tribune_api::agent::{DefinitionOrigin, ServiceDefinition};
 
 /// Returns the services defined in `files`, ignoring all other configuration.

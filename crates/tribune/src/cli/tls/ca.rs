@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{anyhow, bail};
-use tribune_agent::settings::naming;
+use tribune_agent::config::settings::naming;
 use tribune_net::ca::{self, CaRequest};
 
 use super::files::KeyPairFiles;

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use anyhow::{anyhow, bail};
-use tribune_agent::settings::naming;
+use tribune_agent::config::settings::naming;
 use tribune_net::ca::{self, CertificateHolder, CertificateRequest};
 
 use super::files::KeyPairFiles;

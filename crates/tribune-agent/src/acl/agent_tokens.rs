@@ -1,0 +1,391 @@
+//! The agent's own ACL tokens. Tokens set through the API override configured ones and, with
+//! `acl.enable_token_persistence`, are persisted in the data directory.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use arc_swap::{ArcSwap, Guard};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tracing::{info, warn};
+use tribune_core::acl::TokenSecret;
+
+use crate::config::settings::Settings;
+use crate::data_dir::write_atomically;
+
+/// The persisted token file. It has Consul's name and format: a map from token names to secrets.
+const FILE_NAME: &str = "acl-tokens.json";
+
+/// The key in that file that holds the checksum of the others. Older versions ignore it.
+const CHECKSUM_KEY: &str = "checksum";
+
+/// Accessible only to the agent's user.
+const FILE_MODE: u32 = 0o600;
+
+/// The purpose of an agent token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AgentTokenPurpose {
+    /// Requests and registrations without a token.
+    Default,
+    /// Internal operations, such as updating the agent's catalog node and coordinate.
+    Agent,
+    /// Access to this agent only. Works without a server.
+    AgentRecovery,
+    /// ACL replication from the primary datacenter.
+    Replication,
+    /// DNS queries.
+    Dns,
+    /// Services and checks that the configuration defines.
+    ConfigFileServiceRegistration,
+}
+
+impl AgentTokenPurpose {
+    /// All purposes.
+    pub const ALL: [Self; 6] = [
+        Self::Default,
+        Self::Agent,
+        Self::AgentRecovery,
+        Self::Replication,
+        Self::Dns,
+        Self::ConfigFileServiceRegistration,
+    ];
+
+    /// Parses a token name from the API, including legacy names.
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        let old = match name {
+            "acl_token" => Some(Self::Default),
+            "acl_agent_token" => Some(Self::Agent),
+            "agent_master" | "acl_agent_master_token" => Some(Self::AgentRecovery),
+            "acl_replication_token" => Some(Self::Replication),
+            _ => None,
+        };
+        old.or_else(|| Self::ALL.into_iter().find(|kind| kind.name() == name))
+    }
+
+    /// Returns the name used in the API and in the token file.
+    pub(crate) fn name(self) -> &'static str {
+        self.key().trim_start_matches("acl.tokens.")
+    }
+
+    /// Returns the configuration key.
+    pub(crate) fn key(self) -> &'static str {
+        match self {
+            Self::Default => "acl.tokens.default",
+            Self::Agent => "acl.tokens.agent",
+            Self::AgentRecovery => "acl.tokens.agent_recovery",
+            Self::Replication => "acl.tokens.replication",
+            Self::Dns => "acl.tokens.dns",
+            Self::ConfigFileServiceRegistration => "acl.tokens.config_file_service_registration",
+        }
+    }
+
+    /// Returns the description of the configuration key.
+    pub(crate) fn about(self) -> &'static str {
+        match self {
+            Self::Default => "token for requests and registrations that carry none",
+            Self::Agent => "token for the agent's internal operations; falls back to `default`",
+            Self::AgentRecovery => "token valid on this agent only; works without a server",
+            Self::Replication => "token for ACL replication from the primary datacenter",
+            Self::Dns => "token for DNS queries; falls back to `default`",
+            Self::ConfigFileServiceRegistration => {
+                "token for services and checks in the configuration; falls back to `default`"
+            }
+        }
+    }
+}
+
+/// An agent's tokens, keyed by purpose.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AgentTokenSet(BTreeMap<AgentTokenPurpose, TokenSecret>);
+
+impl AgentTokenSet {
+    /// Returns the token set for `kind`, without fallback.
+    pub fn get(&self, kind: AgentTokenPurpose) -> Option<&TokenSecret> {
+        self.0.get(&kind)
+    }
+
+    /// Returns the token to use for `kind`, falling back to `default` and then to the anonymous token.
+    pub(crate) fn for_use(&self, kind: AgentTokenPurpose) -> TokenSecret {
+        self.get(kind).or_else(|| self.get(AgentTokenPurpose::Default)).cloned().unwrap_or(TokenSecret::ANONYMOUS)
+    }
+
+    pub(crate) fn set(&mut self, kind: AgentTokenPurpose, secret: Option<TokenSecret>) {
+        match secret {
+            Some(secret) => drop(self.0.insert(kind, secret)),
+            None => drop(self.0.remove(&kind)),
+        }
+    }
+}
+
+/// The effective tokens, which can change at runtime.
+pub(crate) struct AgentTokenStore {
+    in_force: ArcSwap<AgentTokenSet>,
+    sources: Mutex<TokenSources>,
+    /// File that persists tokens set through the API. `None` if persistence is disabled.
+    file: Option<PathBuf>,
+    changed: watch::Sender<()>,
+}
+
+struct TokenSources {
+    configured: AgentTokenSet,
+    /// Set through the API; `None` for one that was removed.
+    set: BTreeMap<AgentTokenPurpose, Option<TokenSecret>>,
+    /// The token from `acl.login`, and whether there will be one.
+    login: Option<TokenSecret>,
+    logs_in: bool,
+}
+
+impl TokenSources {
+    fn merge(&self) -> AgentTokenSet {
+        let mut merged = self.configured.clone();
+        for (kind, secret) in &self.set {
+            merged.set(*kind, secret.clone());
+        }
+        // Never the default token, which would give the agent's permissions to every caller without a token.
+        for kind in [AgentTokenPurpose::Agent, AgentTokenPurpose::Dns] {
+            merged.set(kind, merged.get(kind).or(self.login.as_ref()).cloned());
+        }
+        merged
+    }
+
+    /// Serializes the contents of the token file.
+    fn to_json(&self) -> anyhow::Result<String> {
+        let set = self.set.iter().filter_map(|(kind, secret)| Some((kind.name(), secret.as_ref()?.expose_secret())));
+        let mut written: BTreeMap<_, _> = set.map(|(name, secret)| (name.to_owned(), secret.to_owned())).collect();
+        written.insert(CHECKSUM_KEY.to_owned(), checksum(&written));
+        Ok(serde_json::to_string(&written)?)
+    }
+}
+
+impl AgentTokenStore {
+    /// Loads the configured tokens and, if `data_dir` is given, the persisted ones. Fails if the file is unreadable:
+    /// without those tokens, the servers would deny the agent, and the agent would serve callers that should be denied.
+    pub(crate) fn open(configured: AgentTokenSet, data_dir: Option<&Path>) -> anyhow::Result<Self> {
+        let file = data_dir.map(|folder| folder.join(FILE_NAME));
+        let set =
+            file.as_deref().map(read_file).transpose().context(
+                "failed to load the tokens set through the API (remove the file, restart, and set them again)",
+            )?;
+        let set = set.unwrap_or_default();
+        for kind in set.keys().filter(|kind| configured.get(**kind).is_some()) {
+            warn!(
+                token = kind.name(),
+                "token present in both the configuration and persisted token store, using the persisted token"
+            );
+        }
+        let sources = TokenSources { configured, set, login: None, logs_in: false };
+        Ok(Self {
+            in_force: ArcSwap::from_pointee(sources.merge()),
+            sources: Mutex::new(sources),
+            file,
+            changed: watch::Sender::new(()),
+        })
+    }
+
+    /// Opens the store according to the node's settings.
+    pub(crate) fn with_settings(settings: &Settings) -> anyhow::Result<Self> {
+        let data_dir = settings.data_dir.as_deref().filter(|_| settings.acl.persists_tokens);
+        let mut store = Self::open(settings.acl.tokens.clone(), data_dir)?;
+        store.sources.get_mut().logs_in = settings.acl.login.is_some();
+        Ok(store)
+    }
+
+    /// Returns whether the token for DNS and xDS is still to come from the first login. A lookup without it would
+    /// wrongly find nothing.
+    pub(crate) fn awaits_login(&self) -> bool {
+        self.load().get(AgentTokenPurpose::Dns).is_none() && self.sources.lock().logs_in
+    }
+
+    /// Uses the token of a login as the agent and DNS token, unless those are set.
+    pub(crate) fn set_login_token(&self, secret: TokenSecret) {
+        let mut sources = self.sources.lock();
+        sources.login = Some(secret);
+        self.apply(&sources);
+    }
+
+    /// Returns the effective tokens.
+    pub(crate) fn load(&self) -> Guard<Arc<AgentTokenSet>> {
+        self.in_force.load()
+    }
+
+    /// Returns a receiver that is notified whenever a token changes.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Sets or removes a token, persisting it first if persistence is enabled. Blocks on disk I/O.
+    pub(crate) fn set(&self, kind: AgentTokenPurpose, secret: Option<TokenSecret>) -> anyhow::Result<()> {
+        let mut sources = self.sources.lock();
+        let before = sources.set.insert(kind, secret);
+        if let Some(file) = &self.file
+            && let Err(error) = sources.to_json().and_then(|text| write_atomically(file, &text, FILE_MODE))
+        {
+            match before {
+                Some(before) => sources.set.insert(kind, before),
+                None => sources.set.remove(&kind),
+            };
+            return Err(error);
+        }
+        self.apply(&sources);
+        info!(token = kind.name(), "Updated agent's ACL token");
+        Ok(())
+    }
+
+    /// Sets the tokens that a Consul agent has persisted in `data_dir`. Blocks on disk I/O.
+    pub(crate) fn adopt(&self, data_dir: &Path) -> anyhow::Result<()> {
+        let mut changed = read_file(&data_dir.join(FILE_NAME))?;
+        changed.retain(|kind, secret| self.file.is_some() && self.load().get(*kind) != secret.as_ref());
+        changed.into_iter().try_for_each(|(kind, secret)| self.set(kind, secret))
+    }
+
+    /// Applies the tokens of a reloaded configuration. A changed token overrides one set through the API, unless
+    /// persistence is enabled.
+    pub(crate) fn reconfigure(&self, configured: AgentTokenSet) {
+        let mut sources = self.sources.lock();
+        for kind in self.overruled(&sources, &configured) {
+            warn!(
+                token = kind.name(),
+                "the configured token changed, but the persisted token set through the API takes precedence; also \
+                 set the new one with tribune acl set-agent-token"
+            );
+        }
+        if self.file.is_none() {
+            let old = std::mem::take(&mut sources.configured);
+            sources.set.retain(|kind, _| old.get(*kind) == configured.get(*kind));
+        }
+        sources.configured = configured;
+        self.apply(&sources);
+    }
+
+    /// Returns the tokens whose configuration change has no effect because a persisted token overrides it.
+    fn overruled(&self, sources: &TokenSources, configured: &AgentTokenSet) -> Vec<AgentTokenPurpose> {
+        let is_overruled = |kind: &AgentTokenPurpose| {
+            let old = sources.configured.get(*kind);
+            let new = configured.get(*kind);
+            old != new && sources.set.get(kind).is_some_and(|kept| kept.as_ref() != new)
+        };
+        let kept = sources.set.keys().filter(|_| self.file.is_some());
+        kept.copied().filter(is_overruled).collect()
+    }
+
+    fn apply(&self, sources: &TokenSources) {
+        let merged = sources.merge();
+        if **self.in_force.load() != merged {
+            self.in_force.store(Arc::new(merged));
+            self.changed.send_replace(());
+        }
+    }
+}
+
+fn checksum(tokens: &BTreeMap<String, String>) -> String {
+    let text: String = tokens.iter().map(|(name, secret)| format!("{name}={secret}\n")).collect();
+    format!("{:08x}", crc32fast::hash(text.as_bytes()))
+}
+
+fn read_file(file: &Path) -> anyhow::Result<BTreeMap<AgentTokenPurpose, Option<TokenSecret>>> {
+    let text = match std::fs::read_to_string(file) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
+        read => read.with_context(|| format!("failed to read {}", file.display()))?,
+    };
+    // Omit the parse error, which may quote a secret.
+    let mut written: BTreeMap<String, String> =
+        serde_json::from_str(&text).map_err(|_| anyhow::anyhow!("{} is not a JSON map of strings", file.display()))?;
+    // Files of older versions have no checksum.
+    if written.remove(CHECKSUM_KEY).is_some_and(|stored| stored != checksum(&written)) {
+        anyhow::bail!("{} is damaged: its checksum does not match", file.display());
+    }
+    let known = written.into_iter().filter(|(_, secret)| !secret.is_empty());
+    Ok(known
+        .filter_map(|(name, secret)| Some((AgentTokenPurpose::parse(&name)?, Some(TokenSecret::new(secret)))))
+        .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::AgentTokenPurpose::{Agent, AgentRecovery, Default as ForRequests, Dns};
+    use super::*;
+
+    fn tokens(written: &[(AgentTokenPurpose, &str)]) -> AgentTokenSet {
+        AgentTokenSet(written.iter().map(|(kind, secret)| (*kind, TokenSecret::new(*secret))).collect())
+    }
+
+    fn in_use(store: &AgentTokenStore, kind: AgentTokenPurpose) -> String {
+        store.load().for_use(kind).expose_secret().to_owned()
+    }
+
+    #[test]
+    fn unset_tokens_fall_back_to_the_default_token() {
+        let store = AgentTokenStore::open(tokens(&[(Agent, "a")]), None).unwrap();
+        assert_eq!([Agent, Dns].map(|kind| in_use(&store, kind)), ["a", "anonymous"]);
+        store.set(ForRequests, Some(TokenSecret::new("d"))).unwrap();
+        assert_eq!([Agent, Dns].map(|kind| in_use(&store, kind)), ["a", "d"]);
+        store.set(Agent, None).unwrap();
+        assert_eq!(in_use(&store, Agent), "d");
+    }
+
+    #[test]
+    fn persisted_tokens_survive_a_restart() {
+        let folder = tempfile::tempdir().unwrap();
+        let try_open = || AgentTokenStore::open(tokens(&[(ForRequests, "configured")]), Some(folder.path()));
+        let open = || try_open().unwrap();
+        open().set(ForRequests, Some(TokenSecret::new("set"))).unwrap();
+        assert_eq!(in_use(&open(), ForRequests), "set");
+        let file = folder.path().join(FILE_NAME);
+        assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+        let written = std::fs::read_to_string(&file).unwrap();
+        assert!(written.contains(r#""default":"set""#), "{written}");
+        std::fs::write(&file, written.replace("set", "sat")).unwrap();
+        assert!(format!("{:#}", try_open().err().unwrap()).contains("checksum"));
+        std::fs::write(&file, r#"{"agent_master":"of an older version"}"#).unwrap();
+        assert_eq!(in_use(&open(), AgentRecovery), "of an older version");
+        std::fs::write(&file, "{\"default\":\"s3cret").unwrap();
+        let error = format!("{:#}", try_open().err().unwrap());
+        assert!(error.contains(FILE_NAME) && error.contains("remove the file") && !error.contains("s3cret"), "{error}");
+        std::fs::remove_file(&file).unwrap();
+        open().set(ForRequests, None).unwrap();
+        assert_eq!(in_use(&open(), ForRequests), "configured");
+    }
+
+    #[test]
+    fn reload_applies_changed_tokens() {
+        let store = AgentTokenStore::open(tokens(&[(ForRequests, "1"), (Dns, "1")]), None).unwrap();
+        store.set(ForRequests, Some(TokenSecret::new("set"))).unwrap();
+        store.set(Dns, Some(TokenSecret::new("set"))).unwrap();
+        let mut changes = store.subscribe();
+        store.reconfigure(tokens(&[(ForRequests, "2"), (Dns, "1")]));
+        assert_eq!([ForRequests, Dns].map(|kind| in_use(&store, kind)), ["2", "set"]);
+        assert!(changes.has_changed().unwrap());
+        changes.mark_unchanged();
+        store.reconfigure(tokens(&[(ForRequests, "2"), (Dns, "1")]));
+        assert!(!changes.has_changed().unwrap());
+    }
+
+    #[test]
+    fn reload_reports_changes_overridden_by_persisted_tokens() {
+        let folder = tempfile::tempdir().unwrap();
+        let configured = tokens(&[(ForRequests, "1"), (Agent, "1"), (Dns, "1")]);
+        let overruled = |data_dir, new: &[(AgentTokenPurpose, &str)]| {
+            let store = AgentTokenStore::open(configured.clone(), data_dir).unwrap();
+            store.set(ForRequests, Some(TokenSecret::new("kept"))).unwrap();
+            store.set(Dns, Some(TokenSecret::new("kept"))).unwrap();
+            let sources = store.sources.lock();
+            store.overruled(&sources, &tokens(new))
+        };
+        let changed = [(ForRequests, "2"), (Agent, "2"), (Dns, "1")];
+        assert_eq!(overruled(Some(folder.path()), &changed), [ForRequests]);
+        assert_eq!(overruled(Some(folder.path()), &[(ForRequests, "kept"), (Dns, "1")]), []);
+        assert_eq!(overruled(None, &changed), []);
+    }
+
+    #[test]
+    fn legacy_token_names_are_accepted() {
+        for (name, kind) in [("default", ForRequests), ("acl_token", ForRequests), ("agent_master", AgentRecovery)] {
+            assert_eq!(AgentTokenPurpose::parse(name), Some(kind));
+        }
+        assert_eq!(AgentTokenPurpose::parse("initial_management"), None);
+    }
+}

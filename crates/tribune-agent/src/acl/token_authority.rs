@@ -1,0 +1,65 @@
+//! Resolves the agent's own tokens. A server resolves them locally, and a client agent sends them to its servers.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use tribune_core::acl::TokenSecret;
+use tribune_core::{Authority, AuthorizeError, Authorizer};
+use tribune_local::{SyncAuthorizer, SyncToken};
+
+use super::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::config::settings::Settings;
+use crate::node::role::RunningRole;
+
+/// The authority of this agent's own tokens.
+pub(crate) struct TokenAuthorities {
+    tokens: Arc<AgentTokenStore>,
+    pub(crate) authorizer: Arc<dyn Authorizer>,
+    /// Whether this node has the catalog.
+    is_server: bool,
+}
+
+impl TokenAuthorities {
+    /// Creates the resolver for `tokens` on a node with the given role.
+    pub(crate) fn new(tokens: Arc<AgentTokenStore>, role: &RunningRole, settings: &Settings) -> Self {
+        Self { tokens, authorizer: role.authorizer(), is_server: settings.cluster.is_server() }
+    }
+
+    /// Returns the authority of the agent's token for `kind`.
+    pub(crate) async fn of(&self, kind: AgentTokenPurpose) -> Result<Authority, AuthorizeError> {
+        let secret = self.tokens.load().for_use(kind);
+        self.of_secret(secret).await
+    }
+
+    async fn of_secret(&self, secret: TokenSecret) -> Result<Authority, AuthorizeError> {
+        if self.is_server { self.authorizer.authorize(&secret).await } else { Ok(Authority::Bearer(secret)) }
+    }
+}
+
+#[async_trait]
+impl SyncAuthorizer for TokenAuthorities {
+    /// Reads on a server are unrestricted, because it holds the whole catalog anyway.
+    fn reader(&self) -> Authority {
+        if self.is_server {
+            return Authority::Unrestricted;
+        }
+        Authority::Bearer(self.tokens.load().for_use(AgentTokenPurpose::Agent))
+    }
+
+    async fn writer(&self, token: &SyncToken) -> Result<Authority, AuthorizeError> {
+        match token {
+            SyncToken::Client(Some(secret)) => self.of_secret(secret.clone()).await,
+            SyncToken::Client(None) => self.of(AgentTokenPurpose::Default).await,
+            SyncToken::File => self.of(AgentTokenPurpose::ConfigFileServiceRegistration).await,
+            SyncToken::Agent => self.of(AgentTokenPurpose::Agent).await,
+        }
+    }
+
+    /// A server needs no token for its node, which the leader registers without one too.
+    async fn node_writer(&self) -> Result<Authority, AuthorizeError> {
+        if self.is_server && self.tokens.load().get(AgentTokenPurpose::Agent).is_none() {
+            return Ok(Authority::Unrestricted);
+        }
+        self.of(AgentTokenPurpose::Agent).await
+    }
+}

@@ -1,0 +1,75 @@
+//! The part specific to a client agent: its uplink to the servers of its datacenter.
+
+mod cluster_affinity;
+mod lookup_reports;
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use tribune_core::DatacenterName;
+use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
+use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
+use tribune_remote::{ForwardingConfig, Uplink, UplinkAuthorizerConfig};
+
+use crate::config::settings::Settings;
+use crate::membership;
+use crate::tls::security::NodeSecurity;
+use crate::tls::verified_servers::VerifiedServers;
+
+use cluster_affinity::ClusterAffinity;
+
+/// Creates a client agent's uplink to the servers discovered through `pool`.
+pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &NodeSecurity) -> Uplink {
+    let client = Arc::new(security.lan_client());
+    let own_datacenter = settings.datacenter.clone();
+    let discovery = Arc::new(LanDiscovery {
+        pool: pool.clone(),
+        verified_servers: security.verified_servers.clone(),
+        own_datacenter: own_datacenter.clone(),
+        cluster_affinity: ClusterAffinity::default(),
+    });
+    let config = ForwardingConfig { hold_timeout: settings.raft.rpc_hold_timeout, ..ForwardingConfig::default() };
+    let node = settings.identity.name.clone();
+    let acl = &settings.acl;
+    if !acl.enabled {
+        return Uplink::new(own_datacenter, node, client, discovery, config);
+    }
+    let acl = UplinkAuthorizerConfig {
+        default_policy: acl.default_policy,
+        down_policy: acl.down_policy,
+        token_ttl: acl.token_ttl,
+    };
+    Uplink::with_access_control(own_datacenter, node, client, discovery, config, acl)
+}
+
+/// Finds the servers of this datacenter among those it has verified and the members of its pool.
+struct LanDiscovery {
+    pool: GossipPool,
+    verified_servers: Arc<VerifiedServers>,
+    own_datacenter: DatacenterName,
+    cluster_affinity: ClusterAffinity,
+}
+
+impl EndpointDiscovery for LanDiscovery {
+    fn gateways(&self, datacenter: &DatacenterName) -> Vec<DiscoveredEndpoint> {
+        if *datacenter != self.own_datacenter {
+            return Vec::new();
+        }
+        let servers = self.verified_servers.select(&self.pool.members());
+        let to_gateway = |member: &GossipMember| {
+            let endpoint =
+                NodeEndpoint { address: membership::rpc_address(member)?, datacenter: self.own_datacenter.clone() };
+            Some(DiscoveredEndpoint { name: member.name.clone(), endpoint, round_trip: member.round_trip })
+        };
+        let servers = self.cluster_affinity.own_servers(servers.iter().collect(), Instant::now());
+        servers.into_iter().filter_map(to_gateway).collect()
+    }
+
+    fn has_live_gateway(&self, _: &DatacenterName) -> bool {
+        self.verified_servers.select(&self.pool.members()).iter().any(|server| server.status == MemberStatus::Alive)
+    }
+
+    fn datacenters(&self) -> Vec<DatacenterName> {
+        vec![self.own_datacenter.clone()]
+    }
+}

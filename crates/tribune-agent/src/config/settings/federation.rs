@@ -1,0 +1,113 @@
+//! The `federation` block: which datacenters a server links with, caches, and restricts.
+
+use std::time::Duration;
+
+use tribune_core::DatacenterName;
+
+use super::naming;
+use crate::config::Config;
+
+/// Long enough for an outage that lasts overnight.
+const MAX_STALE: Duration = Duration::from_secs(24 * 3600);
+
+const VIA: &str = "federation.via";
+const REPLICATE_FROM: &str = "federation.replicate_from";
+const MAX_STALE_KEY: &str = "federation.max_stale";
+const RESTRICTED: &str = "federation.restricted";
+
+/// A server's relations with other datacenters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WanSettings {
+    /// The only datacenters to connect to. Empty means all.
+    pub via: Vec<DatacenterName>,
+    /// The datacenters whose services are cached whether they are queried or not.
+    pub replicate_from: Vec<DatacenterName>,
+    /// Maximum age of cached services. Zero disables the cache.
+    pub max_stale: Duration,
+    /// Name patterns of the datacenters that may read only exported services.
+    pub restricted: Vec<String>,
+    /// Whether `primary_datacenter` is set.
+    pub has_configured_primary: bool,
+}
+
+impl WanSettings {
+    /// Returns whether `other` differs in a key that a reload does not apply.
+    pub(super) fn needs_restart_for(&self, other: &Self) -> bool {
+        (&self.via, &self.replicate_from, self.max_stale) != (&other.via, &other.replicate_from, other.max_stale)
+    }
+}
+
+pub(super) fn resolve_federation(config: &mut Config, own: &DatacenterName, is_server: bool) -> WanSettings {
+    let about = "the only datacenters that this server connects to; they relay to the others. Empty means all";
+    let via = read_datacenters(config, VIA, own, about);
+    let about = "datacenters whose services are all cached, whether they are queried or not";
+    let replicate_from = read_datacenters(config, REPLICATE_FROM, own, about);
+    let about = "maximum age of the cached services of an unreachable datacenter; 0s disables the cache";
+    let max_stale = config.get(MAX_STALE_KEY, MAX_STALE, about);
+    if max_stale.is_zero() && !replicate_from.is_empty() {
+        config.warn(REPLICATE_FROM, "has no effect, because federation.max_stale = \"0s\" disables the cache");
+    }
+    let restricted = read_patterns(config);
+    for key in [VIA, REPLICATE_FROM, MAX_STALE_KEY, RESTRICTED] {
+        if !is_server && config.is_written(key) {
+            config.warn(key, "has no effect on a client agent: set it on the servers");
+        }
+    }
+    let has_configured_primary = config.peek::<String>("primary_datacenter").is_some();
+    WanSettings { via, replicate_from, max_stale, restricted, has_configured_primary }
+}
+
+/// Ignores the local datacenter, so that all datacenters can share one file.
+fn read_datacenters(config: &mut Config, key: &str, own: &DatacenterName, about: &'static str) -> Vec<DatacenterName> {
+    let mut names = Vec::new();
+    for text in config.get(key, Vec::<String>::new(), about) {
+        match naming::parse_datacenter(&text) {
+            Ok(name) if name == *own || names.contains(&name) => {}
+            Ok(name) => names.push(name),
+            Err(why) => config.refuse(key, &why),
+        }
+    }
+    names
+}
+
+fn read_patterns(config: &mut Config) -> Vec<String> {
+    let about = "datacenters that may read only the exported services; `*` stands for any text";
+    let patterns = config.get(RESTRICTED, Vec::<String>::new(), about);
+    for pattern in &patterns {
+        if naming::parse_datacenter(&pattern.replace('*', "x")).is_err() {
+            config.refuse(RESTRICTED, &format!("must consist of a-z, 0-9, _, - and *, not {pattern:?}"));
+        }
+    }
+    patterns
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::settings::Settings;
+    use crate::config::{ConfigError, ConfigSource, ConfigSources};
+
+    fn read(text: &str) -> Result<Settings, ConfigError> {
+        let files = vec![ConfigSource::Fragment(text.to_owned())];
+        Settings::read(&ConfigSources { files, is_dev: true, ..ConfigSources::default() }).map(|read| read.0)
+    }
+
+    #[test]
+    fn names_are_normalized_and_checked() {
+        let settings = read(r#"federation { via = ["Hub", "hub", "dc1"] restricted = ["shop-*"] }"#).unwrap();
+        assert_eq!(settings.federation.via, [tribune_core::DatacenterName::new("hub").unwrap()]);
+        assert!(!settings.federation.has_configured_primary);
+        assert!(read(r#"acl_datacenter = "dc1""#).unwrap().federation.has_configured_primary);
+        for text in [r#"federation { via = ["a*"] }"#, r#"federation { restricted = [""] }"#, r#"datacenter = "_all""#]
+        {
+            assert!(read(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_reload_applies_only_the_restrictions() {
+        let mut settings = read("").unwrap();
+        assert!(settings.apply_reloadable(read(r#"federation { restricted = ["a"] }"#).unwrap()).is_empty());
+        assert_eq!(settings.federation.restricted, ["a"]);
+        assert_eq!(settings.apply_reloadable(read(r#"federation { max_stale = "1h" }"#).unwrap()).len(), 1);
+    }
+}

@@ -1,0 +1,717 @@
+//! TLS settings: the certificates that this node presents, and the peers that must present one.
+//!
+//! The legacy top-level keys apply to all interfaces. The `tls` block sets the same options per interface and takes
+//! precedence, with `tls.internal_rpc` and `tls.https` overriding `tls.defaults`.
+//!
+//! With a CA and a certificate, other nodes must present a certificate unless `verify_incoming` is off. HTTPS clients
+//! must present one only if it is on. Client agents can obtain certificates from the servers (`auto_encrypt`).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use tribune_core::DatacenterName;
+use tribune_net::{ClientAuth, PeerRole, TlsCredentials, TlsFiles, TlsVersion};
+
+use crate::config::{Config, ConfigType};
+
+/// Startup logs a warning if a certificate expires within this time.
+const EXPIRY_NEAR: Duration = Duration::from_secs(30 * 24 * 3600);
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+/// Maximum combined number of entries in `auto_encrypt.dns_san` and `auto_encrypt.ip_san`.
+pub(crate) const CERTIFICATE_NAMES_MAX: usize = 64;
+
+/// The TLS settings of a node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TlsSettings {
+    /// Certificates for traffic between nodes. `None` if no CA is configured, in which case that traffic is plaintext.
+    pub files: Option<TlsFiles>,
+    /// Certificates for HTTPS. `None` if there is no certificate to present.
+    pub https_files: Option<TlsFiles>,
+    /// Whether HTTPS uses a certificate that the servers issue to this client agent.
+    pub https_awaits_certificate: bool,
+    /// Whether other nodes must present a certificate.
+    pub verify_incoming_rpc: bool,
+    /// Whether plaintext is allowed with nodes that lack TLS, for a rolling migration of a datacenter to TLS.
+    pub is_optional_for_rpc: bool,
+    /// Whether HTTPS clients must present a certificate.
+    pub verify_incoming_https: bool,
+    /// Whether a certificate with hostnames but no role is accepted, within the datacenter, for the member that it
+    /// names.
+    pub accepts_host_names: bool,
+    /// Whether this server issues certificates to client agents that have none.
+    pub issues_certificates: bool,
+    /// Whether this client agent obtains its certificate from the servers.
+    pub awaits_certificate: bool,
+    /// Additional DNS names and addresses for the HTTPS certificate that servers issue.
+    pub requested_names: Vec<String>,
+    /// Whether health checks present this node's certificate to services that request one.
+    pub shows_certificate_to_checks: bool,
+    /// The name accepted in those services' certificates. `None` means this node's name.
+    pub server_name: Option<String>,
+}
+
+impl TlsSettings {
+    /// Returns whether `other` differs only in its file paths.
+    pub fn changes_files_only(&self, other: &Self) -> bool {
+        let kind = |tls: &Self| {
+            let purposes = [&tls.files, &tls.https_files];
+            let shape = |files: &TlsFiles| (files.cert_file.is_some(), files.min_version, files.cipher_suites.clone());
+            let shapes = purposes.map(|files| files.as_ref().map(shape));
+            let awaits = (tls.awaits_certificate, tls.https_awaits_certificate, tls.requested_names.clone());
+            let inside = (tls.accepts_host_names, tls.issues_certificates, tls.is_optional_for_rpc, awaits);
+            (shapes, tls.verify_incoming_rpc, tls.verify_incoming_https, inside)
+        };
+        kind(self) == kind(other)
+    }
+
+    /// Returns the client authentication policy of the RPC port.
+    pub fn rpc_auth(&self, datacenter: &DatacenterName) -> ClientAuth {
+        match self.verify_incoming_rpc {
+            true => ClientAuth::Node(Some(datacenter.clone())),
+            false => ClientAuth::Optional,
+        }
+    }
+
+    /// Returns the client authentication policy of the HTTPS port.
+    pub fn https_auth(&self) -> ClientAuth {
+        match self.verify_incoming_https {
+            true => ClientAuth::Required,
+            false => ClientAuth::None,
+        }
+    }
+}
+
+/// The TLS files configured for one interface.
+struct ConfiguredTlsFiles {
+    files: TlsFiles,
+    /// The full path of the key that set each file, such as `tls.https.ca_file`.
+    key_paths: BTreeMap<&'static str, String>,
+}
+
+impl ConfiguredTlsFiles {
+    fn has_authority(&self) -> bool {
+        self.files.ca_file.is_some() || self.files.ca_path.is_some()
+    }
+
+    /// Returns whether either half of a key pair is set. An incomplete pair has its own error and needs no further
+    /// ones.
+    fn has_certificate(&self) -> bool {
+        self.files.cert_file.is_some() || self.files.key_file.is_some()
+    }
+}
+
+/// Resolves the TLS settings. `domain` and `datacenter` are those expected in certificate names.
+pub(super) struct TlsResolver<'a> {
+    pub(super) config: &'a mut Config,
+    pub(super) datacenter: &'a DatacenterName,
+    pub(super) domain: &'a str,
+    pub(super) is_server: bool,
+}
+
+impl TlsResolver<'_> {
+    pub(super) fn resolve(&mut self, serves_https: bool) -> TlsSettings {
+        let rpc_files = self.read_files("internal_rpc");
+        let https_files = self.read_files("https");
+        let [verify_outgoing, verify_names] = self.read_verify_outgoing(&rpc_files);
+        let accepts_host_names = !matches!(verify_names, Some((_, true))) && rpc_files.has_authority();
+        let files = self.load_files(&rpc_files, accepts_host_names);
+        let is_same = rpc_files.files == https_files.files;
+        let for_https = if is_same { files.clone() } else { self.load_files(&https_files, false) };
+
+        let of_rpc = self.read_verify_incoming("internal_rpc", "verify_incoming_rpc");
+        let of_https = self.read_verify_incoming("https", "verify_incoming_https");
+        let is_optional_for_rpc = self.is_optional(of_rpc.as_ref(), verify_outgoing, &rpc_files);
+        let (issues_certificates, awaits_certificate) = self.resolve_auto_encrypt(&rpc_files);
+        let verify_incoming_rpc = match awaits_certificate {
+            // A client agent accepts no RPCs, and it will be issued a certificate.
+            true => false,
+            false if is_optional_for_rpc => false,
+            false => self.verifies_nodes(of_rpc, &rpc_files),
+        };
+        self.refuse_plain_federation(&rpc_files);
+        let (shows_certificate_to_checks, server_name) = self.resolve_checks(&rpc_files);
+        let verify_incoming_https = of_https.as_ref().is_some_and(|(_, is_wanted)| *is_wanted);
+        let https_awaits_certificate = awaits_certificate && !https_files.has_certificate();
+        let is_verified = https_awaits_certificate || verify_incoming_rpc && is_same;
+        if let (Some((key, true)), true) = (&of_https, serves_https && !is_verified) {
+            self.require_certificates(key, &https_files);
+        }
+        if serves_https && !https_awaits_certificate && !https_files.has_certificate() {
+            let why = "is not served: it needs a certificate; set cert_file and key_file (`tribune tls cert create` \
+                 generates them)";
+            self.config.warn("ports.https", why);
+        }
+        let for_https = match https_awaits_certificate {
+            true if https_files.has_authority() => Some(https_files.files),
+            true => {
+                let TlsFiles { ca_file, ca_path, .. } = rpc_files.files.clone();
+                Some(TlsFiles { ca_file, ca_path, ..https_files.files })
+            }
+            false => for_https.filter(|_| https_files.has_certificate()),
+        };
+        TlsSettings {
+            files: files.filter(|_| rpc_files.has_authority()),
+            https_files: for_https,
+            https_awaits_certificate,
+            verify_incoming_rpc,
+            is_optional_for_rpc,
+            verify_incoming_https,
+            accepts_host_names,
+            issues_certificates,
+            awaits_certificate,
+            requested_names: self.read_requested_names(),
+            shows_certificate_to_checks,
+            server_name,
+        }
+    }
+
+    /// Returns the values set for `key` with their paths, in order of precedence: the block for `purpose`,
+    /// `tls.defaults`, and the top level.
+    fn read<T: ConfigType>(
+        &mut self,
+        purpose: &str,
+        key: &str,
+        about: &'static str,
+    ) -> impl Iterator<Item = (String, T)> + use<T> {
+        let paths = [format!("tls.{purpose}.{key}"), format!("tls.defaults.{key}"), key.to_owned()];
+        let written = paths.map(|path| self.config.get(&path, None::<T>, about).map(|value| (path, value)));
+        written.into_iter().flatten()
+    }
+
+    fn read_files(&mut self, purpose: &str) -> ConfiguredTlsFiles {
+        let mut key_paths = BTreeMap::new();
+        let [ca_file, ca_path, cert_file, key_file] = [
+            ("ca_file", "CA certificates for verifying peers"),
+            ("ca_path", "directory of CA certificates for verifying peers"),
+            ("cert_file", "certificate of this node"),
+            ("key_file", "private key for `cert_file`"),
+        ]
+        .map(|(key, about)| {
+            let (path, file) = self.read::<String>(purpose, key, about).find(|(_, file)| !file.is_empty())?;
+            key_paths.insert(key, path);
+            Some(PathBuf::from(file))
+        });
+        let about = "minimum TLS version: `TLSv1_2` (default) or `TLSv1_3`";
+        let version = self.read::<String>(purpose, "tls_min_version", about).next();
+        let min_version = version.map_or(TlsVersion::default(), |(path, text)| self.parse_version(&path, &text));
+        let about = "comma-separated cipher suites for TLS 1.2; defaults to all supported ones (AEAD with ECDHE)";
+        let (path, suites) = self.read::<String>(purpose, "tls_cipher_suites", about).next().unwrap_or_default();
+        let cipher_suites =
+            suites.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect();
+        let files = TlsFiles { ca_file, ca_path, cert_file, key_file, min_version, cipher_suites };
+        if !files.allows_tls12() {
+            self.config.warn(&path, "lists no supported cipher suite, so only TLS 1.3 is enabled");
+        }
+        ConfiguredTlsFiles { files, key_paths }
+    }
+
+    fn read_requested_names(&mut self) -> Vec<String> {
+        let about = "additional names or addresses in the HTTPS certificate that servers issue to this client agent";
+        let [mut names, mut addresses] =
+            ["auto_encrypt.dns_san", "auto_encrypt.ip_san"].map(|key| self.config.get(key, Vec::new(), about));
+        addresses.retain(|address| !address.is_empty());
+        if let Some(address) = addresses.iter().find(|address| address.parse::<IpAddr>().is_err()) {
+            // Consul accepts the configuration as well.
+            self.config.warn("auto_encrypt.ip_san", &format!("must contain IP addresses; {address:?} is ignored"));
+        }
+        names.retain(|name| !name.is_empty());
+        names.extend(addresses.into_iter().filter(|address| address.parse::<IpAddr>().is_ok()));
+        if names.len() > CERTIFICATE_NAMES_MAX {
+            self.config.refuse(
+                "auto_encrypt.dns_san",
+                &format!("and ip_san may have {CERTIFICATE_NAMES_MAX} entries at most"),
+            );
+        }
+        names
+    }
+
+    /// Returns whether callers must present a certificate, and the path of the deciding key. At the top level, either
+    /// the general key or `own_key` is enough to require one.
+    fn read_verify_incoming(&mut self, purpose: &str, own_key: &str) -> Option<(String, bool)> {
+        let about = "require incoming connections to present a certificate signed by a configured CA; by default off \
+                     for HTTPS clients, and on for other nodes if this node has a CA and a certificate";
+        let general = self.read::<bool>(purpose, "verify_incoming", about).next();
+        let own = self.config.get(own_key, None::<bool>, "like `verify_incoming`, for one kind of port");
+        if general.as_ref().is_some_and(|(path, _)| path.starts_with("tls.")) {
+            return general;
+        }
+        let own = own.map(|is_wanted| (own_key.to_owned(), is_wanted));
+        general.into_iter().chain(own).max_by_key(|(_, is_wanted)| *is_wanted)
+    }
+
+    /// Returns whether plaintext is allowed with nodes that lack TLS, which requires both verify keys to be explicitly
+    /// false.
+    fn is_optional(
+        &mut self,
+        verify_incoming: Option<&(String, bool)>,
+        verify_outgoing: Option<(String, bool)>,
+        named: &ConfiguredTlsFiles,
+    ) -> bool {
+        let (Some((_, false)), Some((key, false)), true) = (verify_incoming, verify_outgoing, named.has_authority())
+        else {
+            return false;
+        };
+        let why = "is false, and so is verify_incoming: traffic with nodes that lack certificates is unencrypted, \
+                   and any host that can reach a server's RPC port (ports.server) is trusted as a server; remove \
+                   both keys as soon as all nodes have certificates";
+        self.config.warn(&key, why);
+        true
+    }
+
+    /// Reads `verify_outgoing` and `verify_server_hostname`. With a CA, calls to other nodes use TLS and are verified.
+    /// Without one, enabling either key is an error.
+    fn read_verify_outgoing(&mut self, named: &ConfiguredTlsFiles) -> [Option<(String, bool)>; 2] {
+        let keys = [
+            (
+                "verify_outgoing",
+                "require a CA; with a CA, calls to other nodes always use verified TLS, unless both this and \
+                 `verify_incoming` are false, which also allows nodes without TLS",
+            ),
+            (
+                "verify_server_hostname",
+                "accept only certificates named `server.<dc>.<domain>` or `client.<dc>.<domain>`; otherwise, within \
+                 the datacenter, a certificate without a role is also accepted for the member whose name or address \
+                 it contains",
+            ),
+        ];
+        keys.map(|(key, about)| {
+            // The key is also accepted for HTTPS, which makes no outgoing calls.
+            drop(self.read::<bool>("https", key, about));
+            let written = self.read::<bool>("internal_rpc", key, about).next();
+            if let (Some((path, true)), false) = (&written, named.has_authority()) {
+                let why = "needs a CA to verify servers: set ca_file (`tribune tls ca create` generates one)";
+                self.config.refuse(path, why);
+            }
+            written
+        })
+    }
+
+    /// Returns whether this server issues certificates, and whether this client agent obtains one from the servers.
+    fn resolve_auto_encrypt(&mut self, named: &ConfiguredTlsFiles) -> (bool, bool) {
+        let about = "issue certificates to client agents that have none; they need the gossip key and, with ACLs, \
+                     node:write";
+        let issues = self.config.get("auto_encrypt.allow_tls", false, about) && self.is_server;
+        let about = "obtain and renew this client agent's certificate from the servers; only `ca_file` is needed";
+        let awaits = self.config.get("auto_encrypt.tls", false, about) && !self.is_server && !named.has_certificate();
+        if awaits && !named.has_authority() {
+            let why = "needs the servers' CA to verify them: set ca_file";
+            self.config.refuse("auto_encrypt.tls", why);
+        }
+        let can_issue = named.has_authority() && named.has_certificate();
+        if issues && !can_issue {
+            let why = "has no effect without a server certificate: set ca_file, cert_file and key_file (`tribune tls \
+                       cert create -server` generates them)";
+            self.config.warn("auto_encrypt.allow_tls", why);
+        } else if issues && !self.config.is_written("encrypt") {
+            let why = "issues a certificate to any host that can reach the RPC port (ports.server), which can then \
+                       read and write all data; set encrypt (`tribune keygen`) to limit this to agents with the \
+                       gossip key";
+            self.config.warn("auto_encrypt.allow_tls", why);
+        }
+        (issues && can_issue, awaits)
+    }
+
+    /// Returns whether health checks present this node's certificate, and the name expected of services that share it.
+    fn resolve_checks(&mut self, named: &ConfiguredTlsFiles) -> (bool, Option<String>) {
+        let about = "present `cert_file` in health checks to services that request a client certificate";
+        let shows = self.config.get("enable_agent_tls_for_checks", false, about);
+        let about = "name accepted in a service's certificate besides its host, with `enable_agent_tls_for_checks`; \
+             defaults to the node name";
+        let server_name = self.config.get("server_name", String::new(), about);
+        if shows && !named.has_certificate() {
+            let why = "needs a certificate: set cert_file and key_file";
+            self.config.warn("enable_agent_tls_for_checks", why);
+        }
+        (shows, Some(server_name).filter(|name| !name.is_empty()))
+    }
+
+    /// Rejects WAN join addresses without certificates, because traffic between datacenters requires mTLS.
+    fn refuse_plain_federation(&mut self, named: &ConfiguredTlsFiles) {
+        if !self.is_server || named.has_authority() && named.has_certificate() {
+            return;
+        }
+        for key in ["start_join_wan", "retry_join_wan"] {
+            let addresses = self.config.peek::<Vec<String>>(key).unwrap_or_default();
+            if addresses.iter().any(|address| !address.is_empty()) {
+                let why = format!(
+                    "needs certificates, because traffic between datacenters requires mutual TLS: run `tribune tls \
+                     ca create && tribune tls cert create -server -dc={}`, set ca_file, cert_file and key_file to \
+                     the generated files, and use the same CA in all datacenters",
+                    self.datacenter
+                );
+                self.config.refuse(key, &why);
+            }
+        }
+    }
+
+    /// Whether other nodes must present a certificate.
+    fn verifies_nodes(&mut self, written: Option<(String, bool)>, named: &ConfiguredTlsFiles) -> bool {
+        let can_ask = named.has_authority() && named.has_certificate();
+        match written {
+            Some((key, true)) => {
+                self.require_certificates(&key, named);
+                true
+            }
+            Some((key, false)) => {
+                if can_ask && self.is_server {
+                    let why = "is false: any host that can reach the RPC port (ports.server) is trusted as a client \
+                               agent without a certificate, and can read and write all data regardless of \
+                               http_config; remove the key to require certificates";
+                    self.config.warn(&key, why);
+                }
+                false
+            }
+            None => can_ask,
+        }
+    }
+
+    /// Rejects a key that requires client certificates if this node has no CA or no certificate.
+    fn require_certificates(&mut self, key: &str, named: &ConfiguredTlsFiles) {
+        if !named.has_authority() {
+            let why = "needs a CA to verify certificates: set ca_file (`tribune tls ca create` generates one)";
+            self.config.refuse(key, why);
+        } else if !named.has_certificate() {
+            let why = "needs a certificate for this node: set cert_file and key_file (`tribune tls cert create` \
+                       generates them)";
+            self.config.refuse(key, why);
+        }
+    }
+
+    fn parse_version(&mut self, path: &str, text: &str) -> TlsVersion {
+        match text.to_lowercase().replace('_', ".").as_str() {
+            "tls12" | "tlsv1.2" | "tls.auto" | "" => TlsVersion::V1_2,
+            "tls13" | "tlsv1.3" => TlsVersion::V1_3,
+            "tls10" | "tls11" | "tlsv1.0" | "tlsv1.1" => {
+                let why = "specifies an insecure TLS version; the minimum supported version is 1.2";
+                self.config.warn(path, why);
+                TlsVersion::V1_2
+            }
+            _ => {
+                self.config.refuse(path, &format!("must be \"TLSv1_2\" or \"TLSv1_3\", not {text:?}"));
+                TlsVersion::V1_2
+            }
+        }
+    }
+
+    /// Validates and returns the files, if any. Unusable files are reported but still returned, to avoid follow-on
+    /// errors.
+    fn load_files(&mut self, named: &ConfiguredTlsFiles, accepts_host_names: bool) -> Option<TlsFiles> {
+        if named.key_paths.is_empty() {
+            return None;
+        }
+        let loaded = match self.config.text_only {
+            true => named.files.check_pair().map(|()| None),
+            false => TlsCredentials::load(&named.files, self.domain).map(Some),
+        };
+        match loaded {
+            Ok(None) => {}
+            Ok(Some(tls)) => {
+                self.warn_of_clock(named, &tls);
+                self.warn_of_certificate(named, &tls, accepts_host_names);
+            }
+            Err(error) => {
+                let why = format!("{}: {}", error.path.display(), error.why);
+                self.config.refuse(named.key_paths.get(error.key).map_or(error.key, String::as_str), &why);
+            }
+        }
+        Some(named.files.clone())
+    }
+
+    /// Warns about certificates that are not valid yet, which almost always means that this host's clock is behind.
+    fn warn_of_clock(&mut self, named: &ConfiguredTlsFiles, tls: &TlsCredentials) {
+        let now = SystemTime::now();
+        let Some((key, from)) = tls.valid_from(now) else { return };
+        let time = |time: SystemTime| {
+            let time = jiff::Timestamp::try_from(time).unwrap_or_default();
+            time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
+        };
+        let why = format!(
+            "contains a certificate that is not valid yet: it is valid from {}, and this host's clock reads {}; \
+             correct the clock, or this node cannot connect to any other",
+            time(from),
+            time(now)
+        );
+        let path = named.key_paths.get(key).or_else(|| named.key_paths.get("ca_path"));
+        self.config.warn(path.map_or(key, String::as_str), &why);
+    }
+
+    /// Warns about certificates that other nodes will reject.
+    fn warn_of_certificate(&mut self, named: &ConfiguredTlsFiles, tls: &TlsCredentials, accepts_host_names: bool) {
+        let (Some(path), Some(file)) = (named.key_paths.get("cert_file"), &named.files.cert_file) else { return };
+        let file = file.display();
+        let left = tls.expiry().map(|expiry| expiry.duration_since(SystemTime::now()));
+        match left {
+            Some(Err(_)) => {
+                self.config.warn(path, &format!("{file}: the certificate has expired; other nodes will reject it"));
+            }
+            Some(Ok(left)) if left < EXPIRY_NEAR => {
+                let days = left.as_secs() / DAY.as_secs();
+                self.config.warn(path, &format!("{file}: expires in {days} days; renew it and reload"));
+            }
+            _ => {}
+        }
+        let identity = tls.identity(self.datacenter);
+        let fits = identity.is_some_and(|identity| !self.is_server || identity.role == PeerRole::Server);
+        if named.has_authority() && !fits {
+            let dc = self.datacenter.as_str();
+            let domain = tls.domain();
+            let role = if self.is_server { "server" } else { "client" };
+            let consequence = match accepts_host_names && !tls.names_role() {
+                _ if tls.stands_for_all_nodes(self.datacenter) => "it is valid only within this datacenter",
+                true => "it is valid only within this datacenter, for the member whose name or address it contains",
+                false => "other nodes may reject it",
+            };
+            let why = format!(
+                "{file}: the certificate does not contain the name {role}.{dc}.{domain}, so {consequence}; `tribune \
+                 tls cert create -{role} -dc {dc}` generates one that does"
+            );
+            self.config.warn(path, &why);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use tribune_net::ca::{self, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
+
+    use super::*;
+    use crate::config::settings::Settings;
+    use crate::config::{ConfigError, ConfigSource, ConfigSources, Diagnostic};
+
+    fn resolve(text: &str) -> Result<(TlsSettings, Vec<Diagnostic>), ConfigError> {
+        let files = vec![ConfigSource::Fragment(text.to_owned())];
+        let read = Settings::read(&ConfigSources { files, is_dev: true, ..ConfigSources::default() });
+        read.map(|(settings, warnings)| (settings.tls, warnings))
+    }
+
+    fn refuse(text: &str, expected: &str) {
+        let refused = resolve(text).unwrap_err().to_string();
+        assert!(refused.contains(expected), "{text}: {refused}");
+    }
+
+    struct Folder(tempfile::TempDir);
+
+    impl Folder {
+        fn new() -> Self {
+            let folder = Self(tempfile::tempdir().unwrap());
+            let ca = ca::create_ca(&CaRequest::default()).unwrap();
+            folder.put("ca", &ca);
+            let of = |holder, dc: &str| {
+                let dc = DatacenterName::new(dc).unwrap();
+                ca::issue_certificate(&ca, &CertificateRequest::new(holder, dc, "consul")).unwrap()
+            };
+            folder.put("server", &of(CertificateHolder::Server, "dc1"));
+            folder.put("client", &of(CertificateHolder::Client, "dc1"));
+            folder.put("other", &of(CertificateHolder::Server, "dc2"));
+            folder
+        }
+
+        fn put(&self, name: &str, pem: &CertificateAndKey) {
+            fs::write(self.0.path().join(format!("{name}.pem")), &pem.certificate).unwrap();
+            fs::write(self.0.path().join(format!("{name}-key.pem")), &pem.key).unwrap();
+        }
+
+        /// Returns the text with `@` standing for the directory.
+        fn text(&self, text: &str) -> String {
+            text.replace('@', self.0.path().to_str().unwrap())
+        }
+    }
+
+    const FLAT: &str = "ca_file = \"@/ca.pem\" cert_file = \"@/server.pem\" key_file = \"@/server-key.pem\" ";
+
+    #[test]
+    fn tls_is_disabled_by_default() {
+        assert_eq!(resolve("").unwrap(), (TlsSettings::default(), Vec::new()));
+    }
+
+    #[test]
+    fn top_level_tls_keys_apply_to_all_interfaces() {
+        let folder = Folder::new();
+        let text = format!("{FLAT} verify_incoming = true verify_server_hostname = true ports {{ https = 8501 }}");
+        let (tls, warnings) = resolve(&folder.text(&text)).unwrap();
+        assert_eq!(warnings, []);
+        assert!(tls.verify_incoming_rpc && tls.verify_incoming_https);
+        assert!(tls.files.is_some() && tls.files == tls.https_files);
+        let dc1 = DatacenterName::new("dc1").unwrap();
+        assert_eq!(tls.rpc_auth(&dc1), ClientAuth::Node(Some(dc1.clone())));
+        assert_eq!(tls.https_auth(), ClientAuth::Required);
+        let (tls, _) = resolve(&folder.text(&format!("{FLAT} verify_incoming_rpc = true"))).unwrap();
+        assert_eq!((tls.verify_incoming_rpc, tls.verify_incoming_https), (true, false));
+    }
+
+    #[test]
+    fn certificate_enables_incoming_rpc_verification() {
+        let folder = Folder::new();
+        let resolve = |text: &str| resolve(&folder.text(&format!("{FLAT} {text}"))).unwrap();
+        for text in ["", "verify_incoming_https = false", "verify_incoming = false verify_incoming_rpc = true"] {
+            let (tls, warnings) = resolve(text);
+            let dc1 = DatacenterName::new("dc1").unwrap();
+            assert_eq!(tls.rpc_auth(&dc1), ClientAuth::Node(Some(dc1.clone())), "{text}");
+            assert_eq!((tls.https_auth(), warnings), (ClientAuth::None, Vec::new()), "{text}");
+        }
+        for (text, key) in [
+            ("verify_incoming = false", "verify_incoming"),
+            ("verify_incoming_rpc = false", "verify_incoming_rpc"),
+            ("verify_incoming = false verify_incoming_rpc = false", "verify_incoming_rpc"),
+            ("tls { defaults { verify_incoming = false } }", "tls.defaults.verify_incoming"),
+        ] {
+            let (tls, warnings) = resolve(text);
+            assert!(!tls.verify_incoming_rpc, "{text}");
+            let [warning] = &warnings[..] else { panic!("{warnings:?}") };
+            assert!(warning.text.starts_with(&format!("{key} is false: any host")), "{warning}");
+        }
+    }
+
+    /// A datacenter gets certificates host by host, as HashiCorp's guide has it.
+    #[test]
+    fn rpc_tls_is_optional_only_if_both_verifications_are_off() {
+        let folder = Folder::new();
+        let resolve = |text: &str| resolve(&folder.text(&format!("{FLAT} {text}"))).unwrap();
+        let one_side = "verify_incoming = false verify_outgoing = true";
+        for text in ["", "verify_incoming = false", "verify_outgoing = false", one_side] {
+            assert!(!resolve(text).0.is_optional_for_rpc, "{text}");
+        }
+        let (tls, warnings) = resolve("verify_incoming = false verify_outgoing = false");
+        assert!(tls.is_optional_for_rpc && !tls.verify_incoming_rpc);
+        let [warning] = &warnings[..] else { panic!("{warnings:?}") };
+        assert!(warning.text.contains("traffic with nodes that lack certificates is unencrypted"), "{warning}");
+    }
+
+    #[test]
+    fn specific_tls_keys_override_general_ones() {
+        let folder = Folder::new();
+        let text = format!(
+            "{FLAT} verify_incoming = true tls {{ defaults {{ verify_outgoing = true tls_min_version = \"TLSv1_3\" }} \
+             https {{ verify_incoming = false cert_file = \"@/other.pem\" key_file = \"@/other-key.pem\" \
+             tls_min_version = \"tls12\" }} }}"
+        );
+        let (tls, warnings) = resolve(&folder.text(&text)).unwrap();
+        assert!(tls.verify_incoming_rpc && !tls.verify_incoming_https);
+        let files = tls.files.unwrap();
+        let https = tls.https_files.unwrap();
+        assert!(files.cert_file.unwrap().ends_with("server.pem") && https.cert_file.unwrap().ends_with("other.pem"));
+        assert_eq!((files.min_version, https.min_version), (TlsVersion::V1_3, TlsVersion::V1_2));
+        let [warning] = &warnings[..] else { panic!("{warnings:?}") };
+        assert!(warning.text.contains("does not contain the name server.dc1.consul"), "{warning}");
+        assert!(warning.place.to_string().starts_with("-hcl:1:"), "{warning}");
+    }
+
+    #[test]
+    fn client_certificate_on_a_server_causes_a_warning() {
+        let folder = Folder::new();
+        let text = "ca_file = \"@/ca.pem\" cert_file = \"@/client.pem\" key_file = \"@/client-key.pem\"";
+        let (_, warnings) = resolve(&folder.text(text)).unwrap();
+        let [warning] = &warnings[..] else { panic!("{warnings:?}") };
+        assert!(warning.text.contains("`tribune tls cert create -server -dc dc1`"), "{warning}");
+    }
+
+    #[test]
+    fn a_certificate_alone_serves_https_only() {
+        let folder = Folder::new();
+        let alone = "ports { https = 8501 } cert_file = \"@/server.pem\" key_file = \"@/server-key.pem\"";
+        let (tls, _) = resolve(&folder.text(alone)).unwrap();
+        assert_eq!((tls.files.is_some(), tls.https_files.is_some()), (false, true));
+        assert_eq!(tls.https_auth(), ClientAuth::None);
+    }
+
+    #[test]
+    fn invalid_tls_settings_are_rejected_with_key_and_file() {
+        let folder = Folder::new();
+        let refuse = |text: &str, expected: &str| refuse(&folder.text(text), expected);
+        refuse("cert_file = \"@/server.pem\"", "server.pem: requires a key: also set key_file");
+        refuse("key_file = \"@/server-key.pem\"", "server-key.pem: requires a certificate: also set cert_file");
+        refuse("\n ca_file = \"@/no.pem\"", "-hcl:2:2: ca_file ");
+        refuse("ca_file = \"@/no.pem\"", "no.pem: cannot be read");
+        refuse("tls { defaults { ca_file = \"@/no.pem\" } }", "tls.defaults.ca_file ");
+        refuse("ca_file = \"@/ca-key.pem\"", "contains no certificate");
+        refuse("ca_file = \"@/server.pem\"", "contains no CA certificate");
+        refuse("ca_path = \"@/ca.pem\"", "ca_path ");
+        let strangers = "cert_file = \"@/server.pem\" key_file = \"@/other-key.pem\"";
+        refuse(strangers, "does not match the key in key_file");
+        refuse("cert_file = \"@/server.pem\" key_file = \"@/other.pem\"", "contains no private key");
+        refuse("verify_incoming = true", "verify_incoming needs a CA to verify certificates");
+        refuse("verify_incoming = true ca_file = \"@/ca.pem\"", "verify_incoming needs a certificate for this node");
+        refuse("verify_incoming_rpc = true", "verify_incoming_rpc needs a CA");
+        refuse("tls { internal_rpc { verify_incoming = true } }", "tls.internal_rpc.verify_incoming needs a CA");
+        refuse("verify_outgoing = true", "verify_outgoing needs a CA to verify servers");
+        refuse("verify_server_hostname = true", "verify_server_hostname needs a CA");
+        refuse("tls_min_version = \"ssl3\"", "tls_min_version must be \"TLSv1_2\" or \"TLSv1_3\", not \"ssl3\"");
+    }
+
+    #[test]
+    fn unusable_tls_file_causes_a_single_error() {
+        let folder = Folder::new();
+        let more = "verify_incoming = true retry_join_wan = [\"10.0.0.1\"] ports { https = 8501 dns_tls = 853 dns_https = 8443 }";
+        for files in ["key_file = \"@/no.pem\"", "key_file = \"@/other-key.pem\"", ""] {
+            let text = format!("ca_file = \"@/ca.pem\" cert_file = \"@/server.pem\" {files} {more}");
+            let refused = resolve(&folder.text(&text)).unwrap_err().to_string();
+            assert_eq!(refused.lines().count(), 1, "{refused}");
+        }
+    }
+
+    /// Test suites of many clients name the port and have no certificate.
+    #[test]
+    fn https_port_without_a_certificate_is_skipped_with_a_warning() {
+        let (tls, warnings) = resolve("ports { https = 8501 }").unwrap();
+        assert_eq!(tls.https_files, None);
+        assert!(warnings[0].text.starts_with("ports.https is not served: it needs a certificate"), "{warnings:?}");
+    }
+
+    #[test]
+    fn text_only_validation_does_not_read_certificates() {
+        let text = "ca_file = \"/no/ca.pem\" cert_file = \"/no/cert.pem\" verify_incoming = true";
+        let check = |text: String| {
+            let files = vec![ConfigSource::Fragment(text)];
+            Settings::read(&ConfigSources { files, is_dev: true, text_only: true, ..ConfigSources::default() })
+        };
+        let (settings, warnings) = check(format!("{text} key_file = \"/no/key.pem\"")).unwrap();
+        assert_eq!((settings.tls.verify_incoming_rpc, warnings), (true, Vec::new()));
+        let refused = check(text.to_owned()).unwrap_err().to_string();
+        assert!(refused.contains("requires a key: also set key_file"), "{refused}");
+    }
+
+    #[test]
+    fn wan_join_requires_certificates() {
+        let folder = Folder::new();
+        refuse("retry_join_wan = [\"10.0.0.1\"]", "retry_join_wan needs certificates");
+        refuse("start_join_wan = [\"10.0.0.1\"]", "`tribune tls ca create && tribune tls cert create -server -dc=dc1`");
+        refuse(&folder.text("retry_join_wan = [\"10.0.0.1\"] ca_file = \"@/ca.pem\""), "retry_join_wan needs");
+        resolve(&folder.text(&format!("{FLAT} retry_join_wan = [\"10.0.0.1\"]"))).unwrap();
+        resolve("retry_join_wan = []").unwrap();
+    }
+
+    #[test]
+    fn auto_encrypt_client_needs_only_the_ca() {
+        let folder = Folder::new();
+        let resolve = |is_dev, text: &str| {
+            let files = vec![ConfigSource::Fragment(folder.text(text))];
+            let read = Settings::read(&ConfigSources { files, is_dev, ..ConfigSources::default() });
+            read.map(|(settings, warnings)| (settings.tls, warnings)).map_err(|refused| refused.to_string())
+        };
+        let agent = "data_dir = \"@\" bind_addr = \"127.0.0.1\" auto_encrypt { tls = true } verify_incoming = true ";
+        let (tls, warnings) = resolve(false, &format!("{agent} ca_file = \"@/ca.pem\"")).unwrap();
+        assert_eq!((tls.awaits_certificate, tls.issues_certificates, warnings), (true, false, Vec::new()));
+        assert!(resolve(false, agent).unwrap_err().contains("auto_encrypt.tls needs the servers' CA"));
+
+        let server = format!("{FLAT} auto_encrypt {{ allow_tls = true }}");
+        let (tls, warnings) = resolve(true, &server).unwrap();
+        assert!(tls.issues_certificates && !tls.awaits_certificate);
+        assert!(warnings[0].text.contains("limit this to agents with the gossip key"), "{warnings:?}");
+        let (_, warnings) = resolve(true, &format!("{server} encrypt = \"cg8StVXbQJ0gPvMd9o7yrg==\"")).unwrap();
+        assert_eq!(warnings, []);
+        let (tls, warnings) = resolve(true, "auto_encrypt { allow_tls = true }").unwrap();
+        assert!(!tls.issues_certificates && warnings[0].text.contains("has no effect without"), "{warnings:?}");
+    }
+
+    #[test]
+    fn obsolete_tls_version_causes_a_warning() {
+        let (_, warnings) = resolve("tls_min_version = \"tls10\"").unwrap();
+        assert!(warnings[0].text.contains("the minimum supported version is 1.2"), "{warnings:?}");
+    }
+}

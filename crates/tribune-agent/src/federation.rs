@@ -1,0 +1,267 @@
+//! A server's role as a gateway of its datacenter: the links to other datacenters, the cache of their services, and the
+//! port for their calls. All traffic uses mTLS.
+
+mod cache_files;
+mod description;
+mod gossip_bridge;
+mod gossip_transport;
+mod joiner;
+mod members;
+mod replica_log;
+mod reverse_tunnels;
+mod wan_service;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use arc_swap::ArcSwapOption;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+use tribune_core::{Catalog, DatacenterName};
+use tribune_gossip::{AllowedNetworks, GossipPool};
+use tribune_net::{Acceptor, ClientAuth, NodeClient, TlsCredentials, TwoWayTransport};
+use tribune_raft::Replica;
+use tribune_remote::{
+    CatalogMirror, Forwarder, ForwardingConfig, LinkTransports, Links, LinksConfig, MirrorConfig, MirrorStore,
+    PreparedQueryExecutor, WanAddressFilter,
+};
+
+use crate::gossip;
+use crate::leader::{AclReplicator, ReplicationToken, SharedReplicationStatus, watch_datacenter_links};
+use crate::listeners::connection_limits::{WAN_SIXTEENTHS, share_open_files};
+use crate::listeners::listener_context::NodeListenerContext;
+use crate::server::ServerAgent;
+use crate::start_context::StartContext;
+use crate::tls::security::NodeSecurity;
+
+use cache_files::CacheFiles;
+use description::ServerDescriber;
+use gossip_transport::WanGossipTransport;
+use replica_log::ReplicaFederationLog;
+use reverse_tunnels::ReverseTunnels;
+
+pub(crate) use gossip_bridge::GossipBridge;
+pub(crate) use gossip_transport::{GOSSIP_EXCHANGE_PATH, GOSSIP_PACKET_PATH};
+pub(crate) use joiner::WanJoiner;
+pub(crate) use members::local_status;
+
+/// The data directory's subdirectory for the cached services of other datacenters.
+const CACHE_FOLDER: &str = "federation";
+/// Maximum time for which shutdown waits for the cache to be written.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// This server as a member of the federation of datacenters.
+#[derive(Clone)]
+pub(crate) struct Federation {
+    pub(crate) own_datacenter: DatacenterName,
+    pub(crate) links: Links,
+    pub(crate) forwarder: Forwarder,
+    /// The cached services of other datacenters.
+    pub(crate) mirror: CatalogMirror,
+    /// Executes prepared queries, and looks up other datacenters for DNS.
+    pub(crate) query_executor: PreparedQueryExecutor,
+    /// Status of ACL replication from the primary datacenter.
+    pub(crate) acl_replication: SharedReplicationStatus,
+    /// The runtime that serves requests from clients and other datacenters.
+    pub(crate) request_runtime: Handle,
+    pub(crate) gossip: Arc<GossipBridge>,
+    describer: Arc<ServerDescriber>,
+    /// The last error of `retry_join_wan`.
+    join_failure: Arc<ArcSwapOption<String>>,
+    /// Also uses the reverse tunnels that servers of other datacenters opened.
+    transport: TwoWayTransport,
+    client: NodeClient,
+}
+
+impl Federation {
+    /// Assembles the components and loads the cache. Nothing connects until [`Federation::spawn_tasks`].
+    pub(crate) async fn new(
+        context: &StartContext<'_>,
+        lan: &GossipPool,
+        server: &ServerAgent,
+        security: &NodeSecurity,
+        tls: TlsCredentials,
+    ) -> anyhow::Result<Self> {
+        let settings = context.settings;
+        let replica = &server.replica;
+        let own = settings.datacenter.clone();
+        let catalog: Arc<dyn Catalog> = Arc::new(replica.clone());
+        let client = security.wan_client(tls.clone(), true);
+        let unverified = security.wan_client(tls, false);
+        let transport = TwoWayTransport::new(client.clone());
+        let transports = LinkTransports {
+            requests: Arc::new(transport.clone()),
+            direct: Arc::new(client.clone()),
+            unverified: Arc::new(unverified.clone()),
+            tunnels: Arc::new(transport.clone()),
+        };
+        let config = LinksConfig {
+            datacenter: own.clone(),
+            primary: settings.primary_datacenter.clone(),
+            via: settings.federation.via.clone(),
+            seed: rand::random(),
+            address_filter: Some(Arc::new(WanNetworks(settings.network.wan_networks.clone()))),
+        };
+        let log = Arc::new(ReplicaFederationLog { replica: replica.clone(), lan: lan.clone() });
+        let links = Links::new(config, catalog.clone(), log, transports);
+        links.set_restricted(settings.federation.restricted.clone());
+        let describer = Arc::new(ServerDescriber::new(context, links.clone(), lan.clone(), replica.clone()));
+        describer.resolve_hostname().await;
+        describer.describe_self();
+        let gossip_transport =
+            WanGossipTransport { transport: transport.clone(), unverified, links: links.clone(), own: own.clone() };
+        let gossip = Arc::new(GossipBridge::new(gossip::wan_pool_config(context, lan)?, gossip_transport));
+        let token_ttl = settings.acl.enabled.then_some(settings.acl.token_ttl);
+        let config = ForwardingConfig { token_ttl, ..ForwardingConfig::default() };
+        let requests = Arc::new(transport.clone());
+        let topology = Arc::new(links.clone());
+        let forwarder = Forwarder::new(own.clone(), catalog, requests, topology, config);
+        let discovery = Arc::new(replica.discovery());
+        let mirror = load_mirror(context, server, forwarder.clone()).await?;
+        Ok(Self {
+            query_executor: PreparedQueryExecutor::with_failover(own.clone(), discovery, mirror.clone()),
+            own_datacenter: own,
+            links,
+            forwarder,
+            mirror,
+            acl_replication: SharedReplicationStatus::new(settings.primary_datacenter.clone()),
+            request_runtime: context.request_runtime.clone(),
+            gossip,
+            describer,
+            join_failure: Arc::default(),
+            transport,
+            client,
+        })
+    }
+
+    /// Starts the links, the cache and the tasks that follow them, until `stop`.
+    pub(crate) fn spawn_tasks(&self, replica: Replica, tasks: &mut JoinSet<&'static str>, stop: &CancellationToken) {
+        let links = self.links.clone();
+        let describer = self.describer.clone();
+        let stopped = stop.clone();
+        tasks.spawn(async move {
+            let linking = async {
+                tokio::join!(
+                    links.run(),
+                    describer.run(),
+                    describer.follow_hostname(),
+                    watch_datacenter_links(&replica, &links)
+                )
+            };
+            stopped.run_until_cancelled(linking).await;
+            "the datacenter link task"
+        });
+        let gossip = self.gossip.clone();
+        let stopped = stop.clone();
+        tasks.spawn(async move {
+            gossip.run(stopped).await;
+            "the WAN gossip task"
+        });
+        let mirror = self.mirror.clone();
+        let stopped = stop.clone();
+        let mirroring = async move {
+            stopped.run_until_cancelled(mirror.run()).await;
+            if timeout(SAVE_TIMEOUT, mirror.save()).await.is_err() {
+                warn!("timed out saving the cached services of other datacenters");
+            }
+            "the remote service cache"
+        };
+        tasks.spawn_on(mirroring, &self.request_runtime);
+    }
+
+    /// Starts ACL replication, which runs on the leader whenever another datacenter is the primary, until `stop`.
+    /// Requests to the primary carry `token`, if set.
+    pub(crate) fn replicate_acl(
+        &self,
+        replica: Replica,
+        configured_primary: DatacenterName,
+        token: ReplicationToken,
+        tasks: &mut JoinSet<&'static str>,
+        stop: CancellationToken,
+    ) {
+        let status = self.acl_replication.clone();
+        let forwarder = self.forwarder.clone();
+        let own = self.own_datacenter.clone();
+        let topology = Arc::new(self.links.clone());
+        let replicator = AclReplicator { replica, forwarder, topology, own, configured_primary, token, status };
+        tasks.spawn(async move {
+            replicator.run(stop).await;
+            "the ACL replication task"
+        });
+    }
+
+    /// Tells the federation that this server leaves. Takes a few seconds at most.
+    pub(crate) async fn leave(&self) {
+        tokio::join!(self.describer.leave(), self.gossip.leave());
+    }
+
+    /// Serves calls from other datacenters until `stop`.
+    pub(crate) fn serve_datacenters(
+        &self,
+        listener: TcpListener,
+        tls: TlsCredentials,
+        context: NodeListenerContext<'_>,
+        tasks: &mut JoinSet<&'static str>,
+        stop: CancellationToken,
+    ) -> anyhow::Result<()> {
+        let NodeListenerContext { settings, frontend, rpc_service, .. } = context;
+        let limits = share_open_files(&settings.node_limits, WAN_SIXTEENTHS).for_datacenters();
+        let networks = settings.network.wan_networks.clone();
+        let acceptor = Acceptor::new(listener, limits).with_client_filter(move |client| networks.admits(client));
+        // Peers must present a server certificate of their datacenter.
+        let acceptor = acceptor.with_reverse(self.transport.clone()).with_tls(tls, ClientAuth::Server(None))?;
+        let wan_service = wan_service::wan_router(frontend, rpc_service, self);
+        let links = self.links.clone();
+        let client = self.client.clone();
+        let tunnels = ReverseTunnels { links, client, wan_service: wan_service.clone() };
+        let stopped = stop.clone();
+        tasks.spawn(async move {
+            stopped.run_until_cancelled(tunnels.run()).await;
+            "the reverse tunnel task"
+        });
+        tasks.spawn(async move {
+            acceptor.serve(wan_service, stop.cancelled_owned()).await;
+            "the WAN listener"
+        });
+        Ok(())
+    }
+}
+
+/// The networks of `serf_wan_allowed_cidrs`.
+#[derive(Debug)]
+struct WanNetworks(AllowedNetworks);
+
+impl WanAddressFilter for WanNetworks {
+    fn rejection(&self, address: IpAddr) -> Option<String> {
+        self.0.refusal(address)
+    }
+}
+
+/// Creates the cache of remote services from its files, so that it can respond before there is a leader or a link.
+async fn load_mirror(
+    context: &StartContext<'_>,
+    server: &ServerAgent,
+    forwarder: Forwarder,
+) -> anyhow::Result<CatalogMirror> {
+    let settings = context.settings;
+    let defaults = MirrorConfig::new(settings.datacenter.clone());
+    let folder = context.data_dir.map(|data_dir| data_dir.create_folder(CACHE_FOLDER)).transpose()?;
+    // The limit applies to an estimate of the size in memory, so leave room for the encoding.
+    let bytes_max = (defaults.bytes_max as u64).saturating_mul(2);
+    let config = MirrorConfig {
+        default_policy: server.authorizer.default_policy(),
+        replicate_from: settings.federation.replicate_from.clone(),
+        max_stale: settings.federation.max_stale,
+        store: folder.map(|folder| Arc::new(CacheFiles { folder, bytes_max }) as Arc<dyn MirrorStore>),
+        ..defaults
+    };
+    let catalog = Arc::new(server.replica.clone());
+    let loading = tokio::task::spawn_blocking(move || CatalogMirror::new(config, catalog, forwarder));
+    loading.await.context("failed to load the cached services of other datacenters")
+}

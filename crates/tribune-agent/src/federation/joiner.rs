@@ -1,0 +1,209 @@
+//! Joins other datacenters through the configured addresses, and again whenever one is unreachable, because the names
+//! may resolve differently by then. A healthy federation causes neither lookups nor traffic.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+use tribune_core::DatacenterName;
+use tribune_core::federation::LinkState;
+use tribune_gossip::{ConsulAgentFound, is_consul_agent};
+use tribune_remote::WanJoinError;
+
+use super::Federation;
+use crate::config::settings::JoinSettings;
+use crate::gossip::retry_join::resolve_configured;
+
+/// Initial backoff after an attempt.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// Maximum backoff. With the time for an attempt, a datacenter rejoins within 35 s.
+const PAUSE_MAX: Duration = Duration::from_secs(25);
+/// Maximum backoff before the first join. The other side does not know this datacenter yet, so it cannot call.
+const FIRST_JOIN_PAUSE_MAX: Duration = Duration::from_secs(3);
+/// Minimum time between warnings about the same failures.
+const WARNING_INTERVAL: Duration = Duration::from_secs(300);
+/// Maximum number of concurrent lookups or joins.
+const CALLS_MAX: usize = 16;
+
+impl Federation {
+    /// Joins through the server at `address`. Returns its datacenter, unless it is an older server behind NAT.
+    pub(crate) async fn join(&self, address: SocketAddr) -> Result<Option<DatacenterName>, String> {
+        // Nothing may be sent there, not even to find out whether it is a Consul agent.
+        if let Some(reason) = self.links.address_rejection(address) {
+            return Err(reason);
+        }
+        match self.links.join(address).await {
+            Ok(datacenter) => Ok(Some(datacenter)),
+            Err(WanJoinError::NeedsGossip) => {
+                self.gossip.join(address).await.map(|()| self.links.datacenter_at(address))
+            }
+            Err(WanJoinError::Failed(why)) => {
+                let is_consul = self.links.datacenter_at(address).is_none() && is_consul_agent(address).await;
+                Err(if is_consul { ConsulAgentFound.to_string() } else { why })
+            }
+        }
+    }
+
+    /// Returns whether each other member of the federation is reachable.
+    pub(super) fn reachability(&self) -> BTreeMap<DatacenterName, bool> {
+        let all = self.links.status().datacenters.into_iter();
+        let others = all.filter(|status| status.state != LinkState::Local && status.entry.is_member());
+        others.map(|status| (status.entry.name, status.state.is_reachable())).collect()
+    }
+}
+
+/// Applies `start_join_wan` and `retry_join_wan`.
+pub(crate) struct WanJoiner {
+    federation: Federation,
+    joining: JoinSettings,
+    /// Default port for addresses without one.
+    port: u16,
+    /// The names that have led to a server.
+    answered: BTreeSet<String>,
+    /// The datacenters behind the current addresses. The directory lacks the addresses of proxies.
+    datacenters: BTreeMap<SocketAddr, DatacenterName>,
+    /// The failures that were last logged, and when.
+    warned: Option<(Vec<String>, Instant)>,
+}
+
+/// The result of trying a list of names.
+#[derive(Default)]
+struct WanJoinRound {
+    has_joined_other: bool,
+    has_found_own: bool,
+    /// The reason for each name or address that failed.
+    failures: BTreeMap<String, String>,
+}
+
+impl WanJoiner {
+    pub(crate) fn new(federation: Federation, joining: JoinSettings, port: u16) -> Self {
+        Self { federation, joining, port, answered: BTreeSet::new(), datacenters: BTreeMap::new(), warned: None }
+    }
+
+    /// Keeps this datacenter joined until `stop`. Returns the reason when it gives up.
+    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), String> {
+        stop.run_until_cancelled(self.keep_joined()).await.unwrap_or(Ok(()))
+    }
+
+    async fn keep_joined(&mut self) -> Result<(), String> {
+        let links = self.federation.links.clone();
+        let own = self.federation.own_datacenter.clone();
+        let mut changes = links.changes();
+        let joining = self.joining.clone();
+        // A datacenter joins under its cluster ID, which exists once it is bootstrapped.
+        while links.entry(&own).is_none() {
+            let _ = changes.changed().await;
+        }
+        if !joining.start_join.is_empty() {
+            let round = self.try_names(&joining.start_join).await;
+            if !round.has_joined_other && !round.has_found_own && self.federation.reachability().is_empty() {
+                return Err("failed to join any start_join address (WAN); use retry_join to keep trying".to_owned());
+            }
+        }
+        let mut pause = PAUSE_MIN;
+        let mut attempts = 0;
+        while !joining.retry_join.is_empty() {
+            changes.mark_unchanged();
+            if !self.has_work() {
+                (pause, attempts) = (PAUSE_MIN, 0);
+                self.federation.join_failure.store(None);
+                let _ = changes.changed().await;
+                sleep(PAUSE_MIN).await;
+                continue;
+            }
+            let round = self.try_names(&joining.retry_join).await;
+            let is_alone = !round.has_joined_other && self.federation.reachability().is_empty();
+            let failure = round.failures.iter().next().filter(|_| is_alone);
+            self.federation.join_failure.store(failure.map(|(target, why)| Arc::new(format!("{target}: {why}"))));
+            attempts = if failure.is_some() { attempts + 1 } else { 0 };
+            if joining.retry_max.is_some_and(|max| attempts >= max) {
+                return Err(format!("failed to join the WAN pool after {attempts} attempts (retry_max)"));
+            }
+            let is_urgent = failure.is_some() && joining.retry_max.is_none();
+            pause = pause.min(joining.retry_interval).min(if is_urgent { FIRST_JOIN_PAUSE_MAX } else { PAUSE_MAX });
+            sleep(pause).await;
+            pause *= 2;
+        }
+        Ok(())
+    }
+
+    fn has_work(&self) -> bool {
+        let others = self.federation.reachability();
+        others.is_empty()
+            || others.values().any(|is_reachable| !is_reachable)
+            || self.joining.retry_join.iter().any(|name| !self.answered.contains(name))
+    }
+
+    /// Resolves the names, and joins the addresses that do not belong to a reachable datacenter.
+    async fn try_names(&mut self, names: &[String]) -> WanJoinRound {
+        let mut round = WanJoinRound::default();
+        let port = self.port;
+        let lookups =
+            stream::iter(names.to_vec()).map(|name| async move { (resolve_configured(&name, port).await, name) });
+        let mut targets: BTreeMap<SocketAddr, Vec<String>> = BTreeMap::new();
+        for (found, name) in lookups.buffer_unordered(CALLS_MAX).collect::<Vec<_>>().await {
+            match found {
+                Ok(found) => found.into_iter().for_each(|it| targets.entry(it).or_default().push(name.clone())),
+                // The name may contain secrets of cloud auto-join. The error quotes what is safe.
+                Err(error) => {
+                    let reasons = round.failures.entry("lookup".to_owned());
+                    reasons
+                        .and_modify(|reasons| *reasons += &format!("; {error}"))
+                        .or_insert_with(|| error.to_string());
+                }
+            }
+        }
+        let known = std::mem::take(&mut self.datacenters);
+        let others = self.federation.reachability();
+        let federation = self.federation.clone();
+        let federation = &federation;
+        let own = &federation.own_datacenter;
+        let known = &known;
+        let others = &others;
+        let joins = stream::iter(targets).map(|(address, names)| async move {
+            let datacenter = federation.links.datacenter_at(address).or_else(|| known.get(&address).cloned());
+            let result = match datacenter.filter(|it| it == own || others.get(it) == Some(&true)) {
+                Some(reachable) => Ok(Some(reachable)),
+                None => federation.join(address).await,
+            };
+            (address, names, result)
+        });
+        for (address, names, result) in joins.buffer_unordered(CALLS_MAX).collect::<Vec<_>>().await {
+            match result {
+                Ok(datacenter) => {
+                    let is_own = datacenter.as_ref() == Some(own);
+                    if !is_own && names.iter().any(|name| !self.answered.contains(name)) {
+                        info!(pool = "WAN", %address, "Join completed");
+                    }
+                    round.has_found_own |= is_own;
+                    round.has_joined_other |= !is_own;
+                    self.answered.extend(names);
+                    self.datacenters.extend(datacenter.map(|datacenter| (address, datacenter)));
+                }
+                Err(why) => drop(round.failures.insert(address.to_string(), why)),
+            }
+        }
+        self.warn_of(&round.failures);
+        round
+    }
+
+    /// Logs failures when they differ from the last ones, and otherwise only rarely.
+    fn warn_of(&mut self, failures: &BTreeMap<String, String>) {
+        let lines: Vec<String> = failures.iter().map(|(target, why)| format!("{target}: {why}")).collect();
+        let is_repeated = |(last, at): &(Vec<String>, Instant)| {
+            at.elapsed() < if *last == lines { WARNING_INTERVAL } else { PAUSE_MAX }
+        };
+        if lines.is_empty() || self.warned.as_ref().is_some_and(is_repeated) {
+            return;
+        }
+        for (address, why) in failures {
+            warn!(pool = "WAN", %address, %why, "failed to join");
+        }
+        self.warned = Some((lines, Instant::now()));
+    }
+}

@@ -1,0 +1,90 @@
+//! Starts the gossip pools of a node from its settings.
+
+pub(crate) mod coordinate_updater;
+pub(crate) mod keyring_servers;
+pub(crate) mod retry_join;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use tribune_gossip::{CLUSTER_TAG, Config, GossipPool, GossipTasks, GossipTiming};
+
+use crate::listeners::sockets::GossipSockets;
+use crate::start_context::StartContext;
+use crate::tls::security::NodeSecurity;
+
+use keyring_servers::TlsKeyringServers;
+
+use crate::config::settings::JoinSettings;
+use crate::data_dir::{self, DataDir};
+use crate::membership;
+
+/// The gossip subdirectory of the data directory.
+pub(crate) const GOSSIP_FOLDER: &str = "serf";
+
+pub(crate) async fn start_lan_pool(
+    context: &StartContext<'_>,
+    security: &NodeSecurity,
+    (udp, tcp): GossipSockets,
+) -> anyhow::Result<(GossipPool, GossipTasks)> {
+    let StartContext { settings, id, advertised, data_dir, .. } = *context;
+    let name = settings.identity.name.as_str();
+    let mut config = Config::new(name, id, settings.datacenter.clone(), advertised.lan);
+    config.tags = membership::gossip_tags(settings, id, advertised, security.uses_tls());
+    config.tags.extend(security.certificate_end_tag());
+    // Advertise the ID from the first message on, so that no node of another cluster joins while the log is being read.
+    config.tags.extend(stored_cluster_id(context)?.map(|cluster| (CLUSTER_TAG.to_owned(), cluster)));
+    config.allowed_networks = settings.network.lan_networks.clone();
+    config.sweeps = settings.cluster.is_server();
+    config.confirms_departures = settings.cluster.is_server();
+    config.role_tags = membership::ROLE_TAGS;
+    if security.uses_tls() {
+        let servers = TlsKeyringServers { datacenter: settings.datacenter.clone(), client: security.lan_client() };
+        config.keyring_servers = Some(Arc::new(servers));
+    }
+    config.keyring = settings.cluster.gossip_key.clone();
+    config.encryption_stage = settings.cluster.encryption_stage;
+    if settings.cluster.persists_keyring {
+        config.keyring_file = state_file_path(data_dir, "local.keyring")?;
+    }
+    apply_join_settings(&mut config, &settings.cluster.lan, state_file_path(data_dir, "local.snapshot")?);
+    if settings.is_dev {
+        config.timing = GossipTiming::local();
+    }
+    Ok(tribune_gossip::start_lan_pool(config, udp, tcp).await?)
+}
+
+/// Returns the configuration of the WAN pool, through which servers of older versions federate.
+pub(crate) fn wan_pool_config(context: &StartContext<'_>, lan_pool: &GossipPool) -> anyhow::Result<Config> {
+    let StartContext { settings, id, advertised, data_dir, .. } = *context;
+    let name = format!("{}.{}", settings.identity.name, settings.datacenter);
+    let address = advertised.wan.unwrap_or(advertised.lan);
+    let mut config = Config::new(name, id, settings.datacenter.clone(), address);
+    config.tags = membership::gossip_tags(settings, id, advertised, true);
+    config.allowed_networks = settings.network.wan_networks.clone();
+    config.confirms_departures = true;
+    config.role_tags = membership::ROLE_TAGS;
+    config.lan_pool = Some(lan_pool.clone());
+    config.timing = if settings.is_dev { GossipTiming::local() } else { GossipTiming::wan() };
+    apply_join_settings(&mut config, &settings.cluster.wan, state_file_path(data_dir, "remote.snapshot")?);
+    Ok(config)
+}
+
+/// Returns the cluster ID stored in a server's data directory.
+fn stored_cluster_id(context: &StartContext<'_>) -> anyhow::Result<Option<String>> {
+    let Some(data_dir) = context.data_dir.filter(|_| context.settings.cluster.is_server()) else {
+        return Ok(None);
+    };
+    Ok(tribune_raft::read_cluster_id(&data_dir.create_folder(data_dir::RAFT_FOLDER)?))
+}
+
+fn apply_join_settings(config: &mut Config, joining: &JoinSettings, state_file: Option<PathBuf>) {
+    config.state_file = state_file;
+    config.rejoin_after_leave = joining.rejoin_after_leave;
+    config.reconnect_timeout = joining.reconnect_timeout;
+}
+
+fn state_file_path(data_dir: Option<&DataDir>, name: &str) -> anyhow::Result<Option<PathBuf>> {
+    let folder = data_dir.map(|data_dir| data_dir.create_folder(GOSSIP_FOLDER)).transpose()?;
+    Ok(folder.map(|folder| folder.join(name)))
+}

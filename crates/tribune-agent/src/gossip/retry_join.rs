@@ -1,0 +1,205 @@
+//! Joins the LAN pool by resolving and trying the configured addresses until one responds. Joins again whenever this
+//! node is alone or has no leader, because the names may resolve differently by then.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{anyhow, bail};
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+use tribune_auto_join::JoinSource;
+use tribune_gossip::{GossipPool, MemberStatus};
+
+use crate::config::settings::JoinSettings;
+use crate::host_port::resolve_host;
+
+/// Initial backoff after a failed join. Doubles up to the configured interval.
+const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Interval between checks that the pool still has other members.
+const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum interval between attempts while there are other members but no leader.
+const LEADERLESS_INTERVAL: Duration = Duration::from_secs(10);
+/// Time given to the members known before a restart to respond, if `retry_join` names none of them.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) struct PoolJoiner {
+    pub(crate) pool: GossipPool,
+    pub(crate) joining: JoinSettings,
+    /// This node's gossip address. Its port is the default for addresses without one.
+    pub(crate) own_address: SocketAddr,
+    pub(crate) has_leader: Arc<dyn Fn() -> bool + Send + Sync>,
+}
+
+impl PoolJoiner {
+    /// Joins, and joins again whenever this node is alone, until `stop`. Returns the reason when it gives up.
+    pub(crate) async fn run(self, stop: CancellationToken) -> Result<(), String> {
+        stop.run_until_cancelled(self.keep_joined()).await.map_or(Ok(()), Err)
+    }
+
+    /// Returns only when it gives up, with the reason.
+    async fn keep_joined(&self) -> String {
+        if !self.joining.start_join.is_empty() && !self.try_addresses(&self.joining.start_join).await {
+            return "failed to join any start_join address (LAN); use retry_join to keep trying".to_owned();
+        }
+        self.warn_of_former_cluster().await;
+        let mut searched = Instant::now();
+        loop {
+            let has_names = !self.joining.retry_join.is_empty();
+            if has_names
+                && self.is_alone()
+                && let Err(gave_up) = self.retry_join().await
+            {
+                return gave_up;
+            }
+            sleep(MEMBER_CHECK_INTERVAL).await;
+            if (self.has_leader)() || self.is_alone() {
+                searched = Instant::now();
+            } else if searched.elapsed() >= self.joining.retry_interval.min(LEADERLESS_INTERVAL) {
+                self.join_unknown_addresses().await;
+                searched = Instant::now();
+            }
+        }
+    }
+
+    /// Joins the addresses at which no member is alive. Servers that started together may have found each other only in
+    /// groups that are too small to elect a leader.
+    async fn join_unknown_addresses(&self) {
+        let mut addresses = self.resolve_names(&self.joining.retry_join).await;
+        let members = self.pool.members();
+        addresses
+            .retain(|address| !members.iter().any(|it| it.address == *address && it.status == MemberStatus::Alive));
+        if !addresses.is_empty() {
+            self.join_addresses(&addresses).await;
+        }
+    }
+
+    /// Warns if this node returns to its former members although `retry_join` points elsewhere. It waits for them
+    /// first, because joining both at once could connect two clusters.
+    async fn warn_of_former_cluster(&self) {
+        let former = self.pool.former_members();
+        if former.is_empty() {
+            return;
+        }
+        let lookups = self.joining.retry_join.iter().map(|name| resolve_configured(name, self.own_address.port()));
+        let mut configured: Vec<_> = join_all(lookups).await.into_iter().flatten().flatten().collect();
+        configured.retain(|address| *address != self.own_address);
+        if configured.is_empty() || configured.iter().any(|address| former.contains(address)) {
+            return;
+        }
+        let mut changes = self.pool.changes();
+        let _elapsed =
+            timeout(REJOIN_TIMEOUT, async { while self.is_alone() && changes.changed().await.is_ok() {} }).await;
+        if !self.is_alone() && !self.pool.members().iter().any(|member| configured.contains(&member.address)) {
+            warn!(
+                retry_join = ?configured,
+                "rejoined the former cluster, which has no member at a retry_join address; to move this agent to \
+                 another cluster, run `tribune leave` and start it again without rejoin_after_leave, a server with an \
+                 empty data_dir"
+            );
+        }
+    }
+
+    async fn retry_join(&self) -> Result<(), String> {
+        let mut pause = FIRST_RETRY_PAUSE.min(self.joining.retry_interval);
+        let mut attempts = 0;
+        while self.is_alone() {
+            if self.try_addresses(&self.joining.retry_join).await {
+                return Ok(());
+            }
+            attempts += 1;
+            if self.joining.retry_max.is_some_and(|max| attempts >= max) {
+                return Err(format!("failed to join the LAN pool after {attempts} attempts (retry_max)"));
+            }
+            warn!(pool = "LAN", again_in = ?pause, "Join failed, will retry");
+            sleep(pause).await;
+            pause = (pause * 2).min(self.joining.retry_interval);
+        }
+        Ok(())
+    }
+
+    /// Returns whether this node sees no other live member.
+    fn is_alone(&self) -> bool {
+        self.pool.members().iter().filter(|member| member.status == MemberStatus::Alive).count() <= 1
+    }
+
+    /// Tries all addresses. Returns `false` if none responded, unless they all belong to this node.
+    async fn try_addresses(&self, names: &[String]) -> bool {
+        self.join_addresses(&self.resolve_names(names).await).await
+    }
+
+    async fn resolve_names(&self, names: &[String]) -> Vec<SocketAddr> {
+        let lookups = join_all(names.iter().map(|name| resolve_configured(name, self.own_address.port()))).await;
+        let log = |error: &_| warn!(pool = "LAN", %error, "failed to resolve join address");
+        lookups.into_iter().filter_map(|found| found.inspect_err(log).ok()).flatten().collect()
+    }
+
+    async fn join_addresses(&self, addresses: &[SocketAddr]) -> bool {
+        let outcome = self.pool.join(addresses).await;
+        for (address, why) in &outcome.failures {
+            warn!(pool = "LAN", %address, %why, "failed to join");
+        }
+        if outcome.joined > 0 {
+            info!(pool = "LAN", count = outcome.joined, "Join completed");
+        }
+        outcome.joined > 0 || (outcome.own > 0 && outcome.failures.is_empty())
+    }
+}
+
+/// Resolves an entry of the configuration, which may also be a join string that calls a provider or runs a program.
+pub(crate) async fn resolve_configured(entry: &str, default_port: u16) -> anyhow::Result<Vec<SocketAddr>> {
+    let Some(source) = JoinSource::parse(entry).map_err(|why| anyhow!(why))? else {
+        return resolve_address(entry, default_port).await;
+    };
+    let names = source.discover().await.map_err(|why| {
+        metrics::counter!("tribune.join.discovery_failures").increment(1);
+        anyhow!(why)
+    })?;
+    let lookups = join_all(names.iter().map(|name| resolve_address(name, default_port))).await;
+    let (found, failed): (Vec<_>, Vec<_>) = lookups.into_iter().partition(Result::is_ok);
+    match failed.into_iter().next() {
+        Some(failure) if found.is_empty() => failure,
+        _ => Ok(found.into_iter().flatten().flatten().collect()),
+    }
+}
+
+/// Resolves a join address. As in Consul, it may be preceded by a node name and a slash.
+pub(crate) async fn resolve_address(name: &str, default_port: u16) -> anyhow::Result<Vec<SocketAddr>> {
+    let name = name.trim();
+    if name.contains('=') {
+        // The string is not shown, because it may contain secrets.
+        bail!("provider= and exec= are allowed only in the configuration; use host:port or a DNS name");
+    }
+    resolve_host(name.split_once('/').map_or(name, |(_, address)| address), default_port).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn addresses_are_read_with_and_without_a_port() {
+        for (text, expected) in [
+            ("127.0.0.1", "127.0.0.1:8301"),
+            ("127.0.0.1:9", "127.0.0.1:9"),
+            ("::1", "[::1]:8301"),
+            ("[::1]", "[::1]:8301"),
+            ("[::1]:9", "[::1]:9"),
+            (":9", "127.0.0.1:9"),
+            ("[::ffff:10.0.0.1]:9", "10.0.0.1:9"),
+            ("server1/10.0.0.1:9", "10.0.0.1:9"),
+            ("server1/[::1]", "[::1]:8301"),
+            ("[fe80::1%lo]:9", "[fe80::1%1]:9"),
+            ("fe80::1%1", "[fe80::1%1]:8301"),
+        ] {
+            assert_eq!(resolve_address(text, 8301).await.unwrap(), [expected.parse().unwrap()], "{text}");
+        }
+        assert!(!resolve_address("localhost:7", 8301).await.unwrap().is_empty());
+        let error = resolve_address("localhost:x", 8301).await.unwrap_err().to_string();
+        assert!(error.contains("\"x\" is not a port"), "{error}");
+        let error = resolve_address("provider=aws secret_access_key=a", 8301).await.unwrap_err().to_string();
+        assert!(error.contains("only in the configuration") && !error.contains("secret"), "{error}");
+    }
+}

@@ -1,0 +1,10 @@
+//! A node's sockets, their connection limits, and the front ends that receive client requests.
+
+pub(crate) mod connection_limits;
+pub(crate) mod encrypted_dns;
+pub(crate) mod http_frontend;
+pub(crate) mod listener_context;
+mod probes;
+pub(crate) mod sockets;
+pub(crate) mod unix_socket;
+pub(crate) mod web_ui;

@@ -1,0 +1,445 @@
+//! The front end of the HTTP API, which applies the configured access rules and passes requests to the backend. Rules
+//! and backend are swapped atomically on reload.
+
+use std::borrow::Cow;
+use std::convert::Infallible;
+use std::mem::take;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use arc_swap::ArcSwapOption;
+use axum::Router;
+use axum::body::{Body, HttpBody};
+use axum::extract::Request;
+use axum::response::{IntoResponse, Redirect, Response};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::header::USER_AGENT;
+use http::{HeaderValue, Method, StatusCode};
+use ipnet::IpNet;
+use tower::Service;
+use tracing::debug;
+use tribune_api::headers;
+use tribune_api::query_parameters::routed_path;
+use tribune_client::InProcessAgent;
+use tribune_core::takeover::ActiveRegistry;
+use tribune_core::{DatacenterName, ForeignCatalogs as _};
+use tribune_http::{
+    BehindResponse, CrossSiteGuard, ForwardedRequestMetrics, HttpService, LeaderlessResponse, move_token_to_header,
+    restore_in_redirect,
+};
+use tribune_net::{ClientAddress, RequestBody, mark_behind, mark_leaderless};
+use tribune_remote::{DcLayer, Uplink, accept_origin, is_api_path, remote_datacenter};
+use tribune_takeover::{ConsulDatacenters, TakeoverParticipant};
+use tribune_ui::ReaderAddress;
+
+use super::probes::NodeReadiness;
+use super::web_ui::WebInterface;
+use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::config::settings::Settings;
+
+/// Endpoints of the agent itself.
+const AGENT_PREFIX: &str = "/v1/agent/";
+
+/// User events, which every agent sends and receives by itself in its own datacenter.
+const EVENT_PREFIX: &str = "/v1/event/";
+
+/// Only servers know the CA roots, so a client agent forwards the first path to the second.
+const CA_ROOTS_PATHS: [&str; 2] = ["/v1/agent/connect/ca/roots", "/v1/connect/ca/roots"];
+
+const ENDPOINT_BLOCKED: &str = "Endpoint is blocked by agent configuration";
+const ACCESS_RESTRICTED: &str = "Access is restricted";
+const NOT_FOR_NODES: &str = "agent endpoints are not served to other nodes: use the agent's HTTP port";
+const UI_DISABLED: &str = "The web UI is disabled on this agent. To enable it, add `ui_config { enabled = true }` to its configuration and \
+     restart it.\n";
+const AGENT_STARTING: &str = "the agent is starting; try again";
+
+/// Rules for rejecting requests.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct HttpAccessRules {
+    /// Blocked path prefixes (`http_config.block_endpoints`).
+    blocked_prefixes: Vec<String>,
+    /// Networks from which writes are accepted; empty means all
+    /// (`http_config.allow_write_http_from`).
+    write_networks: Vec<IpNet>,
+    /// Rejects cross-site requests from browsers.
+    cross_site_guard: CrossSiteGuard,
+}
+
+/// The front end of one listener. Clones share rules and backend.
+#[derive(Clone)]
+pub(crate) struct HttpFrontend {
+    active: Arc<ArcSwapOption<ActiveBackend>>,
+    /// Provides the default token for requests without one.
+    tokens: Arc<AgentTokenStore>,
+    pub(crate) readiness: NodeReadiness,
+    listener: ListenerKind,
+}
+
+/// The kind of listener that received a request.
+#[derive(Debug, Clone, Copy)]
+enum ListenerKind {
+    /// Plaintext clients, to which all rules apply.
+    Http,
+    /// TLS clients, where DNS rebinding is not possible.
+    Https,
+    /// Local processes with access to the socket file. Web pages cannot connect.
+    UnixSocket,
+    /// Other nodes, which may not use the agent endpoints.
+    Nodes,
+    /// The servers of other datacenters, which are treated like nodes.
+    Datacenters,
+}
+
+/// The access rules and the handlers for requests that pass them.
+struct ActiveBackend {
+    rules: HttpAccessRules,
+    backend: Backend,
+    ui: Option<WebInterface>,
+    /// Routes requests during a migration from Consul.
+    takeover: Option<Arc<TakeoverParticipant>>,
+}
+
+/// The handler for a node's requests.
+pub(crate) enum Backend {
+    /// A server handles its own datacenter and forwards requests for others.
+    /// The last field is its own datacenter with those that still run Consul.
+    Server(DcLayer, Arc<HttpService>, Option<(DatacenterName, Arc<ConsulDatacenters>)>),
+    /// A client agent handles its own endpoints and forwards everything else to the servers.
+    Client(Uplink, Arc<HttpService>, ForwardedRequestMetrics),
+}
+
+impl HttpFrontend {
+    /// Creates a front end that rejects every request until [`HttpFrontend::set_backend`] is called.
+    pub(crate) fn new(tokens: Arc<AgentTokenStore>) -> Self {
+        Self {
+            active: Arc::new(ArcSwapOption::empty()),
+            tokens,
+            readiness: NodeReadiness::default(),
+            listener: ListenerKind::Http,
+        }
+    }
+
+    /// Adapts the front end for a TLS listener.
+    pub(crate) fn over_tls(self) -> Self {
+        Self { listener: ListenerKind::Https, ..self }
+    }
+
+    /// Adapts the front end for a Unix socket listener.
+    pub(crate) fn over_unix_socket(self) -> Self {
+        Self { listener: ListenerKind::UnixSocket, ..self }
+    }
+
+    /// Adapts the front end for requests from other nodes.
+    pub(crate) fn for_nodes(self) -> Self {
+        Self { listener: ListenerKind::Nodes, ..self }
+    }
+
+    /// Adapts the front end for requests from other datacenters.
+    pub(crate) fn for_datacenters(self) -> Self {
+        Self { listener: ListenerKind::Datacenters, ..self }
+    }
+
+    fn is_for_nodes(&self) -> bool {
+        matches!(self.listener, ListenerKind::Nodes | ListenerKind::Datacenters)
+    }
+
+    /// Converts the front end into a tower service for a listener.
+    pub(crate) fn into_service(
+        self,
+    ) -> impl Service<Request<RequestBody>, Response = Response, Error = Infallible, Future: Send> + Clone + Send {
+        let frontend = Arc::new(self);
+        tower::service_fn(move |request: Request<RequestBody>| {
+            let frontend = Arc::clone(&frontend);
+            // Avoid allocating for an empty body.
+            let mut request = request.map(|body| if body.is_end_stream() { Body::empty() } else { Body::new(body) });
+            async move { Ok(frontend.answer(&mut request).await) }
+        })
+    }
+
+    /// Converts the front end into an agent for the configured watches, which count as clients of their services.
+    pub(crate) fn into_agent(self) -> InProcessAgent {
+        InProcessAgent::new(move |mut request| {
+            request.headers_mut().insert(USER_AGENT, HeaderValue::from_static("tribune-watch"));
+            Box::pin(self.clone().answer_in_process(request))
+        })
+    }
+
+    /// Converts the front end into the API for the web UI, which makes requests on behalf of its users.
+    pub(crate) fn into_page_api(self) -> tribune_ui::Api {
+        tribune_ui::Api::new(move |mut request| {
+            if let Some(ReaderAddress(address)) = request.extensions().get().copied() {
+                request.extensions_mut().insert(ClientAddress(address));
+            }
+            Box::pin(self.clone().answer_in_process(request))
+        })
+    }
+
+    /// Handles an in-process request and buffers the whole response body.
+    pub(crate) async fn answer_in_process(self, request: http::Request<Bytes>) -> http::Response<Bytes> {
+        let (head, body) = self.answer(&mut request.map(Body::from)).await.into_parts();
+        match axum::body::to_bytes(body, tribune_client::Config::RESPONSE_BYTES_MAX).await {
+            Ok(body) => Response::from_parts(head, body),
+            Err(error) => {
+                let mut response = Response::new(Bytes::from(error.to_string()));
+                *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+                response
+            }
+        }
+    }
+
+    /// Converts the front end into a router, for use as the fallback of other routes.
+    pub(crate) fn into_router(self) -> Router {
+        Router::new().fallback(async move |mut request| self.answer(&mut request).await)
+    }
+
+    fn refusal_reason(&self, rules: &HttpAccessRules, request: &Request) -> Option<Cow<'static, str>> {
+        let path = request.uri().path();
+        if self.is_for_nodes() {
+            return routed_path(path).starts_with(AGENT_PREFIX).then_some(NOT_FOR_NODES.into());
+        }
+        let client = request.extensions().get::<ClientAddress>().map(|client| client.0);
+        let unproven = client.filter(|_| matches!(self.listener, ListenerKind::Http));
+        let foreign = rules.cross_site_guard.refusal_reason(request, unproven).map(Cow::Owned);
+        foreign.or_else(|| rules.refusal_reason(request.method(), path, client).map(Cow::Borrowed))
+    }
+
+    /// Returns why a browser's request to another plaintext port of this agent must be rejected, if it must.
+    pub(crate) fn cross_site_refusal<B>(&self, request: &http::Request<B>) -> Option<String> {
+        let Some(active) = &*self.active.load() else { return Some(AGENT_STARTING.to_owned()) };
+        let client = request.extensions().get::<ClientAddress>().map(|client| client.0);
+        active.rules.cross_site_guard.refusal_reason(request, client)
+    }
+
+    /// Returns why a `PUT` of `path` from `client` would be rejected, if it would.
+    pub(crate) fn write_refusal(&self, path: &str, client: IpAddr) -> Option<&'static str> {
+        let Some(active) = &*self.active.load() else { return Some(AGENT_STARTING) };
+        active.rules.refusal_reason(&Method::PUT, path, Some(client))
+    }
+
+    /// Replaces the rules, the backend and the web UI.
+    pub(crate) fn set_backend(
+        &self,
+        rules: HttpAccessRules,
+        backend: Backend,
+        ui: Option<WebInterface>,
+        takeover: Option<Arc<TakeoverParticipant>>,
+    ) {
+        self.active.store(Some(Arc::new(ActiveBackend { rules, backend, ui, takeover })));
+    }
+
+    /// The request is passed down by reference. Each future that owned it would reserve space for it twice, for the
+    /// whole duration of a blocking query.
+    async fn answer(&self, request: &mut Request) -> Response {
+        let Some(active) = self.active.load_full() else {
+            return refusal_response(StatusCode::SERVICE_UNAVAILABLE, AGENT_STARTING.into());
+        };
+        if let Some(text) = self.refusal_reason(&active.rules, request) {
+            debug!(method = %request.method(), path = request.uri().path(), %text, "rejected HTTP request");
+            return refusal_response(StatusCode::FORBIDDEN, text);
+        }
+        if let Some(response) = self.readiness.answer_probe(request) {
+            return response;
+        }
+        record_client_address(request);
+        if let Some(takeover) = &active.takeover {
+            // A node has passed its own gate.
+            if !matches!(self.listener, ListenerKind::Nodes) {
+                return self.answer_in_takeover(takeover, &active, take(request)).await;
+            }
+            if let Some(refusal) = takeover.refusal_for_node(request.uri().path()) {
+                return refusal;
+            }
+        }
+        self.serve(&active, request).await
+    }
+
+    /// Boxed to keep the future of all other requests small.
+    fn answer_in_takeover<'a>(
+        &'a self,
+        takeover: &'a TakeoverParticipant,
+        active: &'a ActiveBackend,
+        request: Request,
+    ) -> BoxFuture<'a, Response> {
+        let serve = move |mut request| async move { self.serve(active, &mut request).await };
+        let is_page = active.ui.as_ref().is_some_and(|ui| request.uri().path().starts_with(&ui.path));
+        match self.listener {
+            ListenerKind::Datacenters => Box::pin(takeover.answer_datacenter(request, serve)),
+            // The web UI's own requests pass the gate, and would wait for a pause that waits for the page.
+            _ if is_page && takeover.route().registry == ActiveRegistry::Tribune => Box::pin(serve(request)),
+            _ => Box::pin(takeover.answer_client(request, serve)),
+        }
+    }
+
+    async fn serve(&self, active: &ActiveBackend, request: &mut Request) -> Response {
+        if self.is_for_nodes() {
+            // Nodes forward their clients' tokens.
+            accept_origin(request);
+            let mut response = active.backend.answer(request).await;
+            if let Some(BehindResponse(index)) = response.extensions().get().copied() {
+                mark_behind(&mut response, index);
+            }
+            let is_leaderless = response.extensions().get::<LeaderlessResponse>().is_some();
+            return if is_leaderless { mark_leaderless(response) } else { response };
+        }
+        if let Some(ui) = &active.ui {
+            let path = request.uri().path();
+            if ["/", ui.path.trim_end_matches('/')].contains(&path) {
+                return Redirect::temporary(&ui.path).into_response();
+            }
+            if path.starts_with(&ui.path) {
+                // Boxed to keep the future of all other requests small.
+                return Box::pin(ui.answer(take(request))).await;
+            }
+        } else if request.uri().path() == "/ui" || request.uri().path().starts_with("/ui/") {
+            return refusal_response(StatusCode::NOT_FOUND, UI_DISABLED.into());
+        }
+        let parameter = move_token_to_header(request, self.tokens.load().get(AgentTokenPurpose::Default));
+        let mut response = active.backend.answer(request).await;
+        restore_in_redirect(&mut response, parameter);
+        response
+    }
+}
+
+impl Backend {
+    async fn answer(&self, request: &mut Request) -> Response {
+        if matches!(self, Self::Client(..)) && request.uri().path() == CA_ROOTS_PATHS[0] {
+            let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
+            if let Ok(uri) = format!("{}{query}", CA_ROOTS_PATHS[1]).parse() {
+                *request.uri_mut() = uri;
+            }
+        }
+        // Forwarding is boxed to keep the future of a local request small.
+        if let Self::Server(_, service, Some((own, on_consul))) = self
+            && let Some(name) = remote_datacenter(own, request.uri())
+            && let Some(name) = DatacenterName::new(name.to_lowercase()).ok().filter(|name| on_consul.contains(name))
+        {
+            let forward = async |request| on_consul.forward(&name, request).await;
+            return Box::pin(service.answer_by_forwarding(take(request), forward)).await;
+        }
+        match self {
+            Self::Server(datacenters, service, _) if datacenters.is_remote(request) => {
+                let forward = async |request| datacenters.answer(request).await;
+                Box::pin(service.answer_by_forwarding(take(request), forward)).await
+            }
+            Self::Client(uplink, service, metrics)
+                if !is_answered_by_agent(request.uri().path()) || uplink.is_for_remote(request.uri()) =>
+            {
+                let method = request.method().clone();
+                let uri = request.uri().clone();
+                let begun = Instant::now();
+                let forward = async |request| uplink.answer(request).await.into_response();
+                let response = Box::pin(service.answer_by_forwarding(take(request), forward)).await;
+                metrics.record_response(&method, uri.path(), response.status(), begun.elapsed());
+                response
+            }
+            Self::Server(_, service, _) | Self::Client(_, service, _) => service.answer(request).await,
+        }
+    }
+}
+
+/// Puts the address of the connection into `X-Forwarded-For` where the response may depend on it, unless a proxy has
+/// named the client.
+fn record_client_address(request: &mut Request) {
+    if !headers::depends_on_client_address(request.uri().path()) {
+        return;
+    }
+    let named = request.headers().get(headers::FORWARDED_FOR);
+    if named.and_then(|value| headers::parse_forwarded_for(value.as_bytes())).is_none()
+        && let Some(ClientAddress(address)) = request.extensions().get()
+        && let Ok(value) = HeaderValue::from_str(&address.to_canonical().to_string())
+    {
+        request.headers_mut().insert(headers::FORWARDED_FOR, value);
+    }
+}
+
+fn refusal_response(status: StatusCode, text: Cow<'static, str>) -> Response {
+    let mut response = Response::new(Body::from(text));
+    *response.status_mut() = status;
+    response
+}
+
+/// Returns whether every agent serves this path itself: agent endpoints, events, and all paths outside the API.
+fn is_answered_by_agent(path: &str) -> bool {
+    let routed = routed_path(path);
+    !is_api_path(path) || routed.starts_with(AGENT_PREFIX) || routed.starts_with(EVENT_PREFIX)
+}
+
+impl HttpAccessRules {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        let http = &settings.http;
+        let zone = &settings.dns.zone;
+        let own_names = [settings.identity.name.as_str(), settings.identity.host_name.as_str()];
+        let domains = [Some(&zone.domain), zone.alt_domain.as_ref()];
+        let domains: Vec<String> = domains.into_iter().flatten().map(ToString::to_string).collect();
+
+        Self {
+            blocked_prefixes: http.block_endpoints.clone(),
+            write_networks: http.allow_write_from.clone(),
+            cross_site_guard: CrossSiteGuard::new(&own_names, &domains, &http.allowed_hosts, &http.response_headers),
+        }
+    }
+
+    fn refusal_reason(&self, method: &Method, path: &str, client: Option<IpAddr>) -> Option<&'static str> {
+        if self.blocked_prefixes.is_empty() && self.write_networks.is_empty() {
+            return None;
+        }
+        // The router reads `%61` as `a` too, so it must not bypass the rules.
+        let path = routed_path(path);
+        if self.blocked_prefixes.iter().any(|prefix| path.starts_with(prefix.as_str())) {
+            return Some(ENDPOINT_BLOCKED);
+        }
+        let only_reads = [Method::GET, Method::HEAD, Method::OPTIONS].contains(method);
+        if self.write_networks.is_empty() || only_reads {
+            return None;
+        }
+        let client = client.map(|client| client.to_canonical());
+        let is_allowed = client.is_some_and(|client| self.write_networks.iter().any(|net| net.contains(&client)));
+        (!is_allowed).then_some(ACCESS_RESTRICTED)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(method: Method, path: &str, client: &str, expected: Option<&str>) {
+        let rules = HttpAccessRules {
+            blocked_prefixes: vec!["/v1/agent/self".to_owned()],
+            write_networks: vec!["10.0.0.0/8".parse().unwrap()],
+            ..HttpAccessRules::default()
+        };
+        assert_eq!(rules.refusal_reason(&method, path, Some(client.parse().unwrap())), expected, "{method} {path}");
+    }
+
+    #[test]
+    fn blocked_endpoints_are_rejected_in_any_encoding() {
+        check(Method::GET, "/v1/agent/self", "10.0.0.1", Some(ENDPOINT_BLOCKED));
+        check(Method::GET, "/v1/%61gent/s%65lf", "10.0.0.1", Some(ENDPOINT_BLOCKED));
+        check(Method::GET, "/v1/agent/services", "10.0.0.1", None);
+    }
+
+    #[test]
+    fn agent_local_paths_are_recognized_in_any_encoding() {
+        assert!(
+            is_answered_by_agent("/v1/agent/self")
+                && is_answered_by_agent("/v1/%61gent/self")
+                && is_answered_by_agent("/v1/even%74/list")
+        );
+        assert!(!is_answered_by_agent("/v1/kv/v1/agent/") && !is_answered_by_agent("/v1/%zzgent/self"));
+        assert!(
+            is_answered_by_agent("/rpc/propose") && is_answered_by_agent("/") && !is_answered_by_agent("/%761/kv/a")
+        );
+    }
+
+    #[test]
+    fn writes_are_accepted_only_from_allowed_networks() {
+        check(Method::PUT, "/v1/agent/service/register", "10.0.0.1", None);
+        check(Method::PUT, "/v1/agent/service/register", "::ffff:10.0.0.1", None);
+        check(Method::PUT, "/v1/agent/service/register", "192.0.2.1", Some(ACCESS_RESTRICTED));
+        check(Method::PUT, "/v1/%61gent/service/register", "192.0.2.1", Some(ACCESS_RESTRICTED));
+        check(Method::GET, "/v1/agent/services", "192.0.2.1", None);
+        check(Method::PUT, "/v1/catalog/register", "192.0.2.1", Some(ACCESS_RESTRICTED));
+    }
+}

@@ -1,0 +1,348 @@
+//! The parts specific to a server: its Raft replica, its leader tasks, and the RPC port for the datacenter's other
+//! nodes.
+
+mod bootstrap;
+pub(crate) mod disk_usage;
+mod raft_transport;
+pub(crate) mod rpc_server;
+mod server_addresses;
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+use tribune_auth::CatalogAuthorizer;
+use tribune_core::state::AccessScope;
+use tribune_core::{Authorizer, DatacenterName, NoAccessControl};
+use tribune_gossip::{CLUSTER_TAG, GossipPool};
+use tribune_http::ServiceClients;
+use tribune_net::{Acceptor, NodeClient, NodeEndpoint};
+use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage, ServerInfo};
+use tribune_remote::ServiceClientObserver;
+
+use crate::config::settings::{BootstrapMode, NodeRole, Settings};
+use crate::data_dir::RAFT_FOLDER;
+use crate::leader::session_expiry::SessionLeases;
+use crate::leader::{LeaderLoop, SharedHealthReport, announce_leaders, share_registered_addresses};
+use crate::listeners::connection_limits::{NODE_SIXTEENTHS, share_open_files};
+use crate::listeners::listener_context::NodeListenerContext;
+use crate::membership;
+use crate::start_context::StartContext;
+use crate::tls::agent_ca_store::AgentCaStore;
+use crate::tls::certificate_issuer::CertificateIssuer;
+use crate::tls::security::NodeSecurity;
+
+use bootstrap::{BootstrapVoter, Bootstrapper};
+use raft_transport::HttpRaftTransport;
+use rpc_server::RpcServer;
+use server_addresses::ServerAddresses;
+
+/// How long a server that leaves waits to be removed from the Raft configuration.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Timeout for one removal attempt, so that an unresponsive leader does not use up the whole leave timeout.
+const LEAVE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Delay between removal attempts.
+const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// The parts that only a server runs.
+#[derive(Clone)]
+pub(crate) struct ServerAgent {
+    pub(crate) replica: Replica,
+    /// Authorizes requests from the replica's state.
+    pub(crate) authorizer: Arc<dyn Authorizer>,
+    /// The latest health report of the autopilot, while this server leads.
+    pub(crate) health_report: SharedHealthReport,
+    /// The clients that request each service, over HTTP or DNS.
+    pub(crate) service_clients: Arc<ServiceClients>,
+    pub(crate) rpc_client: NodeClient,
+    /// The CA for the HTTPS certificates of client agents, with `auto_encrypt.allow_tls`.
+    pub(crate) agent_ca: Option<Arc<AgentCaStore>>,
+    datacenter: DatacenterName,
+    own_info: ServerInfo,
+    addresses: Arc<ServerAddresses>,
+    bootstrap_voter: Arc<BootstrapVoter>,
+    pool: GossipPool,
+    /// The runtime that serves client requests.
+    request_runtime: Handle,
+}
+
+impl ServerAgent {
+    /// Opens the log and joins the consensus.
+    pub(crate) async fn start(
+        context: &StartContext<'_>,
+        pool: &GossipPool,
+        security: &NodeSecurity,
+    ) -> anyhow::Result<Self> {
+        let StartContext { settings, id, advertised, data_dir, request_runtime, .. } = *context;
+        let new_client = |runtime: &Handle| security.lan_client().with_runtime(runtime.clone());
+        let consensus = Handle::current();
+        let addresses = Arc::new(ServerAddresses::new(pool.clone()));
+        let transport = HttpRaftTransport {
+            datacenter: settings.datacenter.clone(),
+            server_addresses: addresses.clone(),
+            log_client: new_client(&consensus),
+            heartbeat_client: new_client(&consensus),
+            snapshot_client: new_client(&consensus),
+            request_client: new_client(request_runtime),
+        };
+        let storage = match data_dir {
+            Some(data_dir) => ReplicaStorage::Directory(data_dir.create_folder(RAFT_FOLDER)?),
+            None => ReplicaStorage::Memory,
+        };
+        let own_info = ServerInfo {
+            id: id.to_owned(),
+            name: settings.identity.name.clone(),
+            address: advertised.rpc.unwrap_or(settings.network.rpc),
+        };
+        let config = tribune_raft::Config {
+            datacenter: settings.datacenter.clone(),
+            bootstrap: settings.cluster.bootstraps_alone(),
+            transport: Arc::new(transport),
+            provisional_catalog: settings.provisional_catalog,
+            ..tribune_raft::Config::with_settings(storage, own_info.clone(), settings.raft)
+        };
+        let agent_ca = settings.tls.issues_certificates.then(|| AgentCaStore::open(settings.data_dir.as_ref()));
+        let agent_ca = agent_ca.transpose()?.map(Arc::new);
+        let replica = Replica::start(config).await?;
+        let server = Self {
+            authorizer: create_authorizer(settings, &replica),
+            service_clients: Arc::new(ServiceClients::new(replica.clone(), advertised.lan.ip())),
+            replica,
+            health_report: SharedHealthReport::default(),
+            rpc_client: new_client(&consensus),
+            agent_ca,
+            datacenter: settings.datacenter.clone(),
+            own_info,
+            addresses,
+            bootstrap_voter: Arc::default(),
+            pool: pool.clone(),
+            request_runtime: request_runtime.clone(),
+        };
+        if server.replica.cluster_id().is_some() {
+            // A server that has just bootstrapped its cluster advertises the ID before joining other nodes.
+            server.announce_cluster_id().await;
+        }
+        Ok(server)
+    }
+
+    /// Puts the id of this server's cluster into its tags, as soon as it belongs to one.
+    async fn announce_cluster_id(&self) {
+        let cluster = self.replica.wait_joined().await.to_owned();
+        self.announce_tag(CLUSTER_TAG, Some(cluster)).await;
+    }
+
+    /// Maintains the tag that shows whether this server is recovering its log, for `tribune status`.
+    async fn announce_log_recovery(&self) {
+        let mut stages = self.replica.watch_log_recovery();
+        loop {
+            let stage = *stages.borrow_and_update();
+            let awaited = match stage {
+                LogRecoveryStage::Complete => None,
+                LogRecoveryStage::AwaitingLog => Some(membership::AWAITS_LOG.to_owned()),
+                LogRecoveryStage::AwaitingVoters => Some(membership::AWAITS_VOTERS.to_owned()),
+            };
+            self.announce_tag(membership::RECOVERY_TAG, awaited).await;
+            if stages.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Sets or removes one of this server's gossip tags.
+    pub(crate) async fn announce_tag(&self, name: &str, value: Option<String>) {
+        if let Err(error) = self.pool.set_tag(name, value).await {
+            warn!(%error, tag = name, "failed to update a gossip tag");
+        }
+    }
+
+    /// Serves RPCs from other nodes until `stop`.
+    pub(crate) fn serve_rpc(
+        &self,
+        listener: TcpListener,
+        security: &NodeSecurity,
+        context: NodeListenerContext<'_>,
+        issuer: Option<CertificateIssuer>,
+        tasks: &mut JoinSet<&'static str>,
+        stop: CancellationToken,
+    ) -> anyhow::Result<()> {
+        let NodeListenerContext { settings, frontend, rpc_service, nacos, takeover } = context;
+        let limits = share_open_files(&settings.node_limits, NODE_SIXTEENTHS);
+        let acceptor = Acceptor::new(listener, limits).with_counter(metrics::counter!("rpc.accept_conn"));
+        let acceptor = security.rpc_acceptor(acceptor)?;
+        let service = RpcServer {
+            datacenter: settings.datacenter.clone(),
+            id: self.own_info.id.clone(),
+            replica: self.replica.clone(),
+            bootstrap_voter: self.bootstrap_voter.clone(),
+            api: frontend.for_nodes().into_router(),
+            rpc_service,
+            uses_tls: security.uses_tls(),
+            requires_certificate: settings.tls.verify_incoming_rpc,
+            issuer,
+            nacos,
+            takeover,
+            pool: self.pool.clone(),
+            request_runtime: self.request_runtime.clone(),
+            requests: metrics::counter!("rpc.request"),
+        };
+        if let Some(store) = self.agent_ca.clone() {
+            let server = self.clone();
+            let stop = stop.clone();
+            tasks.spawn(async move {
+                stop.run_until_cancelled(store.run(&server, &server.own_info.id)).await;
+                "the auto_encrypt CA sync task"
+            });
+        }
+        tasks.spawn(async move {
+            acceptor.serve(service.into_router(), stop.cancelled_owned()).await;
+            "the RPC listener"
+        });
+        Ok(())
+    }
+
+    /// Starts the bootstrap task, if the datacenter does not exist yet, and the leader tasks.
+    pub(crate) fn spawn_tasks(
+        &self,
+        settings: &Settings,
+        record: tribune_core::Node,
+        tasks: &mut JoinSet<&'static str>,
+        stop: CancellationToken,
+    ) {
+        if let NodeRole::Server { bootstrap: BootstrapMode::Expect(expected), .. } = settings.cluster.role {
+            let bootstrapper = Bootstrapper {
+                own_info: self.own_info.clone(),
+                bootstrap_expect: expected,
+                replica: self.replica.clone(),
+                pool: self.pool.clone(),
+                voter: self.bootstrap_voter.clone(),
+                rpc_client: self.rpc_client.clone(),
+                datacenter: self.datacenter.clone(),
+            };
+            let stop = stop.clone();
+            tasks.spawn(async move {
+                stop.run_until_cancelled(bootstrapper.wait_for_datacenter()).await;
+                stop.cancelled().await;
+                "the bootstrap task"
+            });
+        }
+        let server = self.clone();
+        let stopped = stop.clone();
+        tasks.spawn(async move {
+            let announce = async {
+                server.announce_cluster_id().await;
+                server.announce_log_recovery().await;
+            };
+            stopped.run_until_cancelled(announce).await;
+            stopped.cancelled().await;
+            "the gossip tag task"
+        });
+        let server = self.clone();
+        let stopped = stop.clone();
+        tasks.spawn(async move {
+            stopped.run_until_cancelled(server.addresses.update_membership(&server.replica, &server.own_info)).await;
+            "the server address task"
+        });
+        if settings.acl.enabled {
+            let server = self.clone();
+            let stopped = stop.clone();
+            tasks.spawn(async move {
+                stopped.run_until_cancelled(share_registered_addresses(&server.replica, &server.pool)).await;
+                "the registered address task"
+            });
+        }
+        let replica = self.replica.clone();
+        let stopped = stop.clone();
+        tasks.spawn(async move {
+            announce_leaders(replica, stopped).await;
+            "the leader announcement task"
+        });
+        let session_leases = SessionLeases::new(self.replica.clone());
+        let stopped = stop.clone();
+        let measuring = async move {
+            session_leases.run(stopped).await;
+            "the session lease task"
+        };
+        // Run on the runtime that receives renewals, so that sessions do not expire while it is too busy to serve them.
+        tasks.spawn_on(measuring, &self.request_runtime);
+        let leader_loop = LeaderLoop::new(
+            self.replica.clone(),
+            self.pool.clone(),
+            self.rpc_client.clone(),
+            self.health_report.clone(),
+            record,
+            settings,
+        );
+        tasks.spawn(async move {
+            leader_loop.run(stop).await;
+            "the leader loop"
+        });
+    }
+
+    /// Returns the callback that counts the lookups that other nodes report.
+    pub(crate) fn client_observer(&self) -> ServiceClientObserver {
+        let clients = Arc::clone(&self.service_clients);
+        Arc::new(move |service, address, program, count| {
+            clients.record_lookups(service, address, program, count, SystemTime::now().into());
+        })
+    }
+
+    /// Returns the current endpoint of another server.
+    pub(crate) fn current_endpoint(&self, server: &ServerInfo) -> NodeEndpoint {
+        NodeEndpoint { address: self.addresses.next_address(server), datacenter: self.datacenter.clone() }
+    }
+
+    /// Removes this server from the Raft configuration, unless it is the only server.
+    pub(crate) async fn leave_consensus(&self) {
+        let others = self.replica.cluster().servers.iter().any(|it| it.server.id != self.own_info.id);
+        if !others {
+            return info!("this is the only server of its datacenter; keeping its Raft membership and data");
+        }
+        match tokio::time::timeout(LEAVE_TIMEOUT, Box::pin(self.remove_own_vote())).await {
+            Ok(Ok(())) => info!("removed this server from the Raft configuration"),
+            Ok(Err(error)) => {
+                warn!(%error, "failed to remove this server from the Raft configuration; it keeps its vote")
+            }
+            Err(_) => {
+                warn!("timed out removing this server from the Raft configuration; it keeps its vote")
+            }
+        }
+    }
+
+    /// Requests removal until it succeeds or is rejected, because an election aborts a removal in progress.
+    async fn remove_own_vote(&self) -> Result<(), ClusterAdminError> {
+        let admin = self.replica.admin();
+        let begun = Instant::now();
+        loop {
+            match tokio::time::timeout(LEAVE_ATTEMPT_TIMEOUT, admin.remove_server(&self.own_info.id)).await {
+                // A new leader may not have heard from all the others yet.
+                Ok(Err(ClusterAdminError::BreaksQuorum(_))) if begun.elapsed() < LEAVE_ATTEMPT_TIMEOUT => {}
+                Err(_)
+                | Ok(Err(
+                    ClusterAdminError::Unknown(_) | ClusterAdminError::InProgress | ClusterAdminError::NoLeader(_),
+                )) => {}
+                // An earlier attempt succeeded, but its response was lost.
+                Ok(Err(ClusterAdminError::NoSuchServer(_))) => return Ok(()),
+                Ok(done) => return done,
+            }
+            tokio::time::sleep(LEAVE_RETRY_PAUSE).await;
+        }
+    }
+}
+
+/// Creates the authorizer that uses this server's state.
+fn create_authorizer(settings: &Settings, replica: &Replica) -> Arc<dyn Authorizer> {
+    if !settings.acl.enabled {
+        return Arc::new(NoAccessControl);
+    }
+    let scope = AccessScope { datacenter: settings.datacenter.clone(), default: settings.acl.default_policy };
+    let makes_first_token = settings.primary_datacenter == settings.datacenter;
+    let first_token = settings.acl.initial_management.clone().filter(|_| makes_first_token);
+    Arc::new(CatalogAuthorizer::new(Arc::new(replica.clone()), scope).expect_first_token(first_token))
+}

@@ -1,0 +1,136 @@
+//! Keeps the CA for the HTTPS certificates of client agents (`auto_encrypt`) the same on all servers.
+//!
+//! The key is not in the Raft log or in snapshots. Each server stores it in a file and copies it from the other servers
+//! over mutual TLS. A server uses a CA only when a majority of the voters has it, and the leader generates one only
+//! when a majority has none, so a CA that is in use survives leader changes. If a leader fails before its new CA was
+//! copied, its successor generates another, and the newer one wins.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+use tribune_net::{AgentCa, NodeTransport as _};
+use tribune_raft::ServerInfo;
+
+use crate::data_dir::write_atomically;
+use crate::server::ServerAgent;
+
+/// RPC path for fetching another server's CA.
+pub(crate) const AGENT_CA_PATH: &str = "/rpc/agent-ca";
+
+const FILE_NAME: &str = "auto-encrypt-ca.json";
+
+/// Accessible only to the agent's user.
+const FILE_MODE: u32 = 0o600;
+
+/// How often servers are compared until a majority has the same CA, and from then on.
+const UNSETTLED_INTERVAL: Duration = Duration::from_millis(500);
+const SETTLED_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long another server may take to respond.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One server's copy of the CA.
+pub(crate) struct AgentCaStore {
+    /// `None` keeps the CA in memory.
+    file: Option<PathBuf>,
+    stored: Mutex<Option<AgentCa>>,
+    active: watch::Sender<Option<AgentCa>>,
+}
+
+impl AgentCaStore {
+    /// Reads the CA from a data directory. Fails if the file is damaged.
+    pub(crate) fn open(data_dir: Option<&PathBuf>) -> anyhow::Result<Self> {
+        let file = data_dir.map(|data_dir| data_dir.join(FILE_NAME));
+        let read = |file: &PathBuf| {
+            let parse = || {
+                let ca: AgentCa = serde_json::from_slice(&std::fs::read(file)?)?;
+                ca.validity()?;
+                anyhow::Ok(ca)
+            };
+            parse().with_context(|| {
+                format!("{} cannot be read; remove it, and the CA is copied from another server", file.display())
+            })
+        };
+        let stored = file.as_ref().filter(|file| file.exists()).map(read).transpose()?;
+        Ok(Self { file, stored: Mutex::new(stored), active: watch::Sender::new(None) })
+    }
+
+    /// The CA that this server has on disk, for other servers.
+    pub(crate) fn stored(&self) -> Option<AgentCa> {
+        self.stored.lock().clone().filter(AgentCa::is_usable)
+    }
+
+    /// The CA to issue and publish, once a majority of the voters is known to have it.
+    pub(crate) fn active(&self) -> watch::Receiver<Option<AgentCa>> {
+        self.active.subscribe()
+    }
+
+    /// Compares the CA with that of the other servers for as long as this server runs.
+    pub(crate) async fn run(&self, server: &ServerAgent, own_id: &str) {
+        loop {
+            let pause = match self.synchronize(server, own_id).await {
+                Ok(true) => SETTLED_INTERVAL,
+                Ok(false) => UNSETTLED_INTERVAL,
+                Err(error) => {
+                    warn!(error = format!("{error:#}"), "failed to store the auto_encrypt CA");
+                    SETTLED_INTERVAL
+                }
+            };
+            sleep(pause).await;
+        }
+    }
+
+    /// Returns whether a majority of the voters has the CA of this server.
+    async fn synchronize(&self, server: &ServerAgent, own_id: &str) -> anyhow::Result<bool> {
+        let cluster = server.replica.cluster();
+        let voters: Vec<&ServerInfo> = cluster.servers.iter().filter(|it| it.voter).map(|it| &it.server).collect();
+        let others = voters.iter().filter(|voter| voter.id != own_id).map(|voter| fetch_ca(server, voter));
+        let mut responses: Vec<Option<AgentCa>> = join_all(others).await.into_iter().flatten().collect();
+        let own_votes = usize::from(voters.iter().any(|voter| voter.id == own_id));
+        let is_majority = |other_votes: usize| other_votes + own_votes > voters.len() / 2;
+
+        let stored = self.stored();
+        let known = responses.iter().flatten().chain(&stored);
+        let newest = match known.max_by_key(|ca| (ca.validity().ok(), &ca.id)) {
+            Some(newest) => newest.clone(),
+            None if cluster.is_leader && is_majority(responses.len()) => {
+                AgentCa::generate(uuid::Uuid::new_v4().to_string())?
+            }
+            None => return Ok(false),
+        };
+        if stored.as_ref() != Some(&newest) {
+            self.store(newest.clone()).await?;
+        }
+        responses.retain(|ca| ca.as_ref() == Some(&newest));
+        let is_settled = is_majority(responses.len());
+        if is_settled && self.active.borrow().as_ref() != Some(&newest) {
+            self.active.send_replace(Some(newest));
+        }
+        Ok(is_settled)
+    }
+
+    async fn store(&self, ca: AgentCa) -> anyhow::Result<()> {
+        if let Some(file) = self.file.clone() {
+            let text = serde_json::to_string(&ca)?;
+            tokio::task::spawn_blocking(move || write_atomically(&file, &text, FILE_MODE)).await??;
+        }
+        info!(id = ca.id, "stored the auto_encrypt CA");
+        *self.stored.lock() = Some(ca);
+        Ok(())
+    }
+}
+
+/// Returns the CA of another server, `Some(None)` if it has none, and `None` if that is unknown.
+async fn fetch_ca(server: &ServerAgent, other: &ServerInfo) -> Option<Option<AgentCa>> {
+    let to = server.current_endpoint(other);
+    let deadline = Instant::now() + FETCH_TIMEOUT;
+    let response = server.rpc_client.post(&to, AGENT_CA_PATH, Bytes::new(), deadline).await.ok()?;
+    rmp_serde::from_slice::<Option<AgentCa>>(&response).ok().map(|ca| ca.filter(AgentCa::is_usable))
+}

@@ -1,0 +1,278 @@
+//! The client side of `auto_encrypt`: requests and renews the agent's RPC certificate and its HTTPS certificate.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, anyhow};
+use http::{HeaderValue, Request};
+use serde::de::DeserializeOwned;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+use tribune_api::headers::TOKEN;
+use tribune_core::acl::TokenSecret;
+use tribune_core::{DatacenterName, NodeName};
+use tribune_gossip::{GossipPool, MemberStatus};
+use tribune_net::{AgentKey, ISSUED_DAYS, NodeClient, NodeEndpoint, NodeTransport as _, PeerRefusals, TlsCredentials};
+
+use super::certificate_issuer::{
+    AGENT_ACCESS_PATH, CERTIFICATE_PATH, HTTPS_CERTIFICATE_PATH, HttpsCertificateRequest, HttpsCertificateResponse,
+    NODE_HEADER,
+};
+use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::membership;
+
+/// Certificates are renewed halfway through their lifetime.
+const RENEW_AFTER: Duration = Duration::from_secs(ISSUED_DAYS as u64 * 24 * 3600 / 2);
+
+/// Initial backoff after a failure. Doubles up to [`RETRY_PAUSE_MAX`].
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
+
+/// Failures are logged once the backoff reaches this value, because a newly started agent knows no server yet.
+const REPORTED_FROM: Duration = Duration::from_secs(2);
+
+/// Interval between checks for whether a certificate must be renewed.
+const DUE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Certificates are backdated by this much. If the clock is set back further, they are not valid yet.
+const CLOCK_STEP_TOLERATED: Duration = Duration::from_secs(60);
+
+/// After a server's certificate is replaced, the agents spread their requests over this time per member, up to
+/// [`KEPT_MAX`].
+const SPREAD_PER_MEMBER: Duration = Duration::from_millis(10);
+
+/// Minimum time to keep a certificate that replaces a rejected one. Doubles up to [`KEPT_MAX`], so that a persistent
+/// rejection does not cause a flood of requests.
+const KEPT_MIN: Duration = Duration::from_secs(1);
+const KEPT_MAX: Duration = Duration::from_secs(20);
+
+/// Timeout for a request to one server.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the HTTPS port waits for its own certificate before it uses the one for servers. Older servers issue no
+/// other.
+const HTTPS_FALLBACK_AFTER: Duration = Duration::from_secs(5);
+
+/// Obtains and renews the certificates in this agent's credentials.
+pub(crate) struct CertificateRenewal {
+    pub(crate) datacenter: DatacenterName,
+    pub(crate) node: NodeName,
+    pub(crate) tokens: Arc<AgentTokenStore>,
+    pub(crate) pool: GossipPool,
+    pub(crate) credentials: TlsCredentials,
+    /// The credentials of the HTTPS port, if it needs an issued certificate.
+    pub(crate) https: Option<TlsCredentials>,
+    pub(crate) requested_names: Vec<String>,
+    /// A client that presents no certificate.
+    pub(crate) client: NodeClient,
+    pub(crate) refusals: PeerRefusals,
+}
+
+impl CertificateRenewal {
+    pub(crate) async fn run(self) {
+        tokio::join!(self.keep_rpc_certificate(), self.keep_https_certificate());
+    }
+
+    /// Whether this agent has no certificate yet, and a server confirms that a token has `agent:write` on it.
+    pub(crate) async fn confirms_agent_write(&self, secret: &TokenSecret) -> bool {
+        !self.credentials.has_certificate() && self.request(AGENT_ACCESS_PATH, secret, &[]).await.unwrap_or(false)
+    }
+
+    async fn keep_rpc_certificate(&self) {
+        let mut kept_min = Duration::ZERO;
+        loop {
+            self.retry_until_issued("servers", || self.renew()).await;
+            self.refusals.forget_refused_certificate();
+            let since = Instant::now();
+            self.wait_until_due(kept_min).await;
+            kept_min = next_kept_min(kept_min, since.elapsed());
+        }
+    }
+
+    async fn keep_https_certificate(&self) {
+        let Some(https) = &self.https else { return };
+        let fall_back = async {
+            loop {
+                sleep(HTTPS_FALLBACK_AFTER).await;
+                https.copy_newer_certificate(&self.credentials);
+            }
+        };
+        tokio::select! {
+            () = self.retry_until_issued("HTTPS", || self.renew_https(https)) => {}
+            () = fall_back => {}
+        }
+        loop {
+            let schedule = RenewalSchedule::new(https.expiry(), SystemTime::now());
+            while !schedule.is_due(SystemTime::now()) {
+                sleep(DUE_CHECK_INTERVAL).await;
+            }
+            self.retry_until_issued("HTTPS", || self.renew_https(https)).await;
+        }
+    }
+
+    /// Retries a certificate request with exponential backoff, or immediately after a token change.
+    async fn retry_until_issued<F: Future<Output = anyhow::Result<()>>>(&self, purpose: &str, renew: impl Fn() -> F) {
+        let mut pause = RETRY_PAUSE;
+        let mut reported = String::new();
+        let mut token_changes = self.tokens.subscribe();
+        while let Err(error) = renew().await {
+            // Log each distinct error only once in a row.
+            let why = format!("{error:#}");
+            if why != reported && pause >= REPORTED_FROM {
+                warn!(purpose, %why, "failed to obtain an auto_encrypt certificate; retrying");
+                reported = why;
+            }
+            let _elapsed = timeout(pause, token_changes.changed()).await;
+            pause = (pause * 2).min(RETRY_PAUSE_MAX);
+        }
+        info!(purpose, days = ISSUED_DAYS, "obtained an auto_encrypt certificate");
+    }
+
+    async fn renew(&self) -> anyhow::Result<()> {
+        let key = AgentKey::generate()?;
+        let chain = self.request(CERTIFICATE_PATH, &self.agent_token(), &key.public_key()).await?;
+        Ok(self.credentials.install_certificate(&key, chain)?)
+    }
+
+    async fn renew_https(&self, https: &TlsCredentials) -> anyhow::Result<()> {
+        let key = AgentKey::generate()?;
+        let request = HttpsCertificateRequest { public_key: key.public_key(), names: self.requested_names.clone() };
+        let HttpsCertificateResponse { certificate, omitted } =
+            self.request(HTTPS_CERTIFICATE_PATH, &self.agent_token(), &rmp_serde::to_vec_named(&request)?).await?;
+        if !omitted.is_empty() {
+            warn!(
+                ?omitted,
+                "the HTTPS certificate omits wildcards and names that may belong to servers, services or other nodes: \
+                 remove them from auto_encrypt.dns_san and ip_san, or set tls.https.cert_file"
+            );
+        }
+        Ok(https.install_certificate(&key, vec![certificate])?)
+    }
+
+    fn agent_token(&self) -> TokenSecret {
+        self.tokens.load().for_use(AgentTokenPurpose::Agent)
+    }
+
+    /// Sends a request to each server in turn until one succeeds.
+    async fn request<T: DeserializeOwned>(&self, path: &str, secret: &TokenSecret, body: &[u8]) -> anyhow::Result<T> {
+        let mut token = HeaderValue::from_bytes(secret.expose_secret().as_bytes()).context("acl.tokens.agent")?;
+        token.set_sensitive(true);
+        let mut last_error = anyhow!("no server is known: retry_join must name one");
+        for address in self.servers() {
+            let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
+            let request = Request::post(path).header(TOKEN, &token).header(NODE_HEADER, self.node.as_str().as_bytes());
+            let deadline = tokio::time::Instant::now() + ANSWER_TIMEOUT;
+            match self.client.fetch(&to, request.body(self.pool.seal_proof(body))?, deadline).await {
+                Ok(response) => return rmp_serde::from_slice(&response).with_context(|| to.to_string()),
+                Err(error) => last_error = anyhow!(error).context("request to a server failed"),
+            }
+        }
+        Err(last_error)
+    }
+
+    fn servers(&self) -> Vec<SocketAddr> {
+        let members = self.pool.members();
+        let servers = members.iter().filter(|it| membership::is_server(it) && it.status == MemberStatus::Alive);
+        servers.filter_map(membership::rpc_address).collect()
+    }
+
+    /// Waits until half of the certificate's lifetime has passed, all servers reject it, or the server certificate that
+    /// issued it has been replaced. The last precedes the removal of an old CA, so that no request fails afterward.
+    async fn wait_until_due(&self, kept_min: Duration) {
+        let schedule = RenewalSchedule::new(self.credentials.expiry(), SystemTime::now());
+        let issuer_end = self.credentials.issuer_expiry().and_then(|end| end.duration_since(UNIX_EPOCH).ok());
+        let issuer_end = issuer_end.map(|end| end.as_secs().to_string());
+        let mut replaced_due = None;
+        while !schedule.is_due(SystemTime::now()) {
+            if replaced_due.is_none() && issuer_end.as_ref().is_some_and(|end| self.is_issuer_replaced(end)) {
+                let spread = SPREAD_PER_MEMBER.mul_f64(self.pool.members().len() as f64).min(KEPT_MAX);
+                replaced_due = Some(Instant::now() + spread.mul_f64(rand::random()));
+            }
+            let is_outdated = replaced_due.is_some_and(|due| Instant::now() >= due)
+                || refuse_all(&self.servers(), |server| self.refusals.is_refused_by(server));
+            if is_outdated && schedule.since.elapsed() >= kept_min {
+                return;
+            }
+            sleep(DUE_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether every server advertises a certificate with another expiry than `issuer_end`. Failed servers
+    /// count, so that a failure does not make agents reconnect to the others.
+    fn is_issuer_replaced(&self, issuer_end: &str) -> bool {
+        let members = self.pool.members();
+        let servers = members.iter().filter(|it| membership::is_server(it) && it.status != MemberStatus::Left);
+        let mut ends = servers.map(|server| server.tags.get(membership::CERTIFICATE_END_TAG)).peekable();
+        ends.peek().is_some() && ends.all(|end| end.is_some_and(|end| end != issuer_end))
+    }
+}
+
+/// The time to renew a certificate. Validity is judged by the wall clock, which can be stepped and which, unlike the
+/// monotonic clock, advances while the host is suspended, so both are consulted.
+struct RenewalSchedule {
+    since: Instant,
+    obtained: SystemTime,
+    renew_after: Duration,
+}
+
+impl RenewalSchedule {
+    fn new(expiry: Option<SystemTime>, now: SystemTime) -> Self {
+        // A certificate expires no later than that of the issuing server.
+        let left = expiry.and_then(|expiry| expiry.duration_since(now).ok()).unwrap_or_default();
+        Self { since: Instant::now(), obtained: now, renew_after: RENEW_AFTER.min(left / 2).max(KEPT_MAX) }
+    }
+
+    fn is_due(&self, now: SystemTime) -> bool {
+        self.since.elapsed() >= self.renew_after
+            || match now.duration_since(self.obtained) {
+                Ok(age) => age >= self.renew_after,
+                Err(stepped_back) => stepped_back.duration() > CLOCK_STEP_TOLERATED,
+            }
+    }
+}
+
+/// Returns the minimum time to keep the next certificate, given the previous minimum and how long that one was in use.
+fn next_kept_min(kept_min: Duration, lasted: Duration) -> Duration {
+    if lasted > 2 * KEPT_MAX { Duration::ZERO } else { (kept_min * 2).clamp(KEPT_MIN, KEPT_MAX) }
+}
+
+/// Returns whether there is at least one server and all of them reject the certificate. A single server that rejects
+/// it, for example because it lacks `allow_tls`, would reject the next one too, and renewing would needlessly reconnect
+/// to the others.
+fn refuse_all(servers: &[SocketAddr], refuses: impl Fn(SocketAddr) -> bool) -> bool {
+    !servers.is_empty() && servers.iter().all(|server| refuses(*server))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renewal_after_rejection_is_immediate_then_backs_off() {
+        let mut kept = vec![Duration::ZERO];
+        for _ in 0..8 {
+            let last = kept[kept.len() - 1];
+            kept.push(next_kept_min(last, last));
+        }
+        assert_eq!(kept.iter().map(Duration::as_secs).collect::<Vec<_>>(), [0, 1, 2, 4, 8, 16, 20, 20, 20]);
+        assert_eq!(next_kept_min(KEPT_MAX, Duration::from_secs(3600)), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_step_of_the_clock_makes_the_renewal_due() {
+        let now = SystemTime::now();
+        let day = Duration::from_secs(24 * 3600);
+        let schedule = RenewalSchedule::new(Some(now + 3 * day), now);
+        let clocks = [now, now + day, now - Duration::from_secs(5), now + 2 * day, now + 5 * day, now - day];
+        assert_eq!(clocks.map(|clock| schedule.is_due(clock)), [false, false, false, true, true, true]);
+    }
+
+    #[test]
+    fn certificate_counts_as_rejected_only_if_all_servers_reject_it() {
+        let [first, second] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        assert!(!refuse_all(&[first, second], |server| server == first));
+        assert!(refuse_all(&[first, second], |_| true));
+        assert!(!refuse_all(&[], |_| true));
+    }
+}

@@ -1,0 +1,197 @@
+//! The server's side of `auto_encrypt`: authorizes requests for certificates and issues them.
+//!
+//! A request needs a gossip key, with which its body is sealed, and with ACLs a token that has `node:write` on the node
+//! that it names. A certificate that the agent already has is not considered, so renewal has the same requirements.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::Request;
+use http::StatusCode;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use tracing::warn;
+use tribune_api::headers::TOKEN;
+use tribune_core::acl::{Access, Resource, TokenSecret};
+use tribune_core::{Authority, AuthorizeError, Authorizer, LogThrottle};
+use tribune_gossip::{GossipPool, MemberStatus};
+use tribune_net::{CertificateNamePolicy, ClientAddress, TlsCredentials};
+
+use super::agent_ca_store::AgentCaStore;
+use crate::config::settings::{CERTIFICATE_NAMES_MAX, Settings};
+use crate::federation::Federation;
+use crate::membership;
+use crate::node::RunningNode;
+use crate::node::role::RunningRole;
+use crate::server::rpc_server::{RpcRefusal, encode_message, read_body};
+
+/// Requests the certificate that an agent presents to servers. The body is a public key; the response is a certificate
+/// chain.
+pub(crate) const CERTIFICATE_PATH: &str = "/rpc/certificate";
+
+/// Requests the certificate for an agent's HTTPS port, with an [`HttpsCertificateRequest`].
+pub(crate) const HTTPS_CERTIFICATE_PATH: &str = "/rpc/https-certificate";
+
+/// Checks whether a token has `agent:write` on a node, so that an agent without a certificate can be given its token.
+pub(crate) const AGENT_ACCESS_PATH: &str = "/rpc/agent-access";
+
+/// The calls that need no certificate.
+pub(crate) const ISSUER_PATHS: [&str; 3] = [CERTIFICATE_PATH, HTTPS_CERTIFICATE_PATH, AGENT_ACCESS_PATH];
+
+/// The node that a certificate is requested for. It is a header, like the token, because older servers ignore those.
+pub(crate) const NODE_HEADER: &str = "x-tribune-certificate-node";
+
+/// Has room for a public key and [`CERTIFICATE_NAMES_MAX`] names.
+const REQUEST_BYTES_MAX: usize = 32 * 1024;
+
+/// Timeout for receiving a request body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct HttpsCertificateRequest {
+    pub(crate) public_key: Vec<u8>,
+    /// `auto_encrypt.dns_san` and `auto_encrypt.ip_san`.
+    pub(crate) names: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct HttpsCertificateResponse {
+    /// In DER.
+    pub(crate) certificate: Vec<u8>,
+    /// Requested names that the certificate does not contain.
+    pub(crate) omitted: Vec<String>,
+}
+
+/// Issues certificates to client agents.
+pub(crate) struct CertificateIssuer {
+    pub(crate) ca_store: Arc<AgentCaStore>,
+    credentials: TlsCredentials,
+    authorizer: Arc<dyn Authorizer>,
+    lan_pool: GossipPool,
+    federation: Option<Box<Federation>>,
+    settings: Arc<Settings>,
+    refusal_throttle: Mutex<LogThrottle<Instant>>,
+}
+
+/// A request from the holder of a gossip key.
+struct IssuerRequest {
+    authority: Authority,
+    node: String,
+    source: Option<IpAddr>,
+    body: Vec<u8>,
+}
+
+impl CertificateIssuer {
+    /// Returns the issuer of a server that has `auto_encrypt.allow_tls`.
+    pub(crate) fn of(node: &RunningNode) -> Option<Self> {
+        let RunningRole::Server(server, federation) = &node.parts.role else { return None };
+        let settings = node.settings.load_full();
+        Some(Self {
+            ca_store: server.agent_ca.clone()?,
+            credentials: node.parts.security.issuer(&settings)?,
+            authorizer: server.authorizer.clone(),
+            lan_pool: node.parts.lan_pool.clone(),
+            federation: federation.clone(),
+            settings,
+            refusal_throttle: Mutex::new(LogThrottle::per_minute(1)),
+        })
+    }
+
+    /// Responds to a request at one of the [`ISSUER_PATHS`].
+    pub(crate) async fn respond(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+        let path = request.uri().path().to_owned();
+        let request = self.resolve_request(request).await?;
+        if path == AGENT_ACCESS_PATH {
+            return encode_message(&request.authority.allows(Resource::Agent, &request.node, Access::Write));
+        }
+        if !request.authority.allows(Resource::Node, &request.node, Access::Write) {
+            let advice = match request.node.as_str() {
+                "" => "this version of the agent sends no token, upgrade it".to_owned(),
+                node => format!("set acl.tokens.agent to a token with node:write on {node:?}"),
+            };
+            return Err(self.deny(request.source, format!("Permission denied: {advice}")));
+        }
+        let response = if path == HTTPS_CERTIFICATE_PATH {
+            encode_message(&self.issue_for_https(request)?)
+        } else {
+            let chain = self.credentials.issue_certificate(&self.settings.datacenter, &request.body);
+            encode_message(&chain.map_err(forbidden)?)
+        };
+        metrics::counter!("tribune.auto_encrypt.issued").increment(1);
+        response
+    }
+
+    /// Opens the body, and only then resolves the token.
+    async fn resolve_request(&self, request: Request) -> Result<IssuerRequest, RpcRefusal> {
+        // Older agents send neither, which passes only if the anonymous token may write nodes by default.
+        let node = header_text(&request, NODE_HEADER).unwrap_or_default();
+        let secret = header_text(&request, TOKEN)
+            .filter(|secret| !secret.is_empty())
+            .map_or(TokenSecret::ANONYMOUS, TokenSecret::new);
+        let source = request.extensions().get::<ClientAddress>().map(|client| client.0);
+        let sealed = read_body(request, REQUEST_BYTES_MAX, BODY_TIMEOUT).await?;
+        let body = self.lan_pool.open_proof(&sealed).map_err(forbidden)?;
+        match self.authorizer.authorize(&secret).await {
+            Ok(authority) => Ok(IssuerRequest { authority, node, source, body }),
+            Err(error @ AuthorizeError::UnknownToken) => {
+                Err(self.deny(source, format!("{error}: set acl.tokens.agent to a token that exists")))
+            }
+            Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
+        }
+    }
+
+    fn deny(&self, source: Option<IpAddr>, reason: String) -> RpcRefusal {
+        metrics::counter!("tribune.auto_encrypt.denied").increment(1);
+        let admitted = self.refusal_throttle.lock().admit((), Instant::now());
+        if let Some(more) = admitted {
+            warn!(?source, %reason, more, "denied a certificate request (auto_encrypt)");
+        }
+        forbidden(reason)
+    }
+
+    fn issue_for_https(&self, request: IssuerRequest) -> Result<HttpsCertificateResponse, RpcRefusal> {
+        let HttpsCertificateRequest { public_key, names } = rmp_serde::from_slice(&request.body).map_err(forbidden)?;
+        if names.len() > CERTIFICATE_NAMES_MAX {
+            return Err(forbidden(format!("a certificate can have at most {CERTIFICATE_NAMES_MAX} names")));
+        }
+        let Some(ca) = self.ca_store.active().borrow().clone() else {
+            return Err((StatusCode::SERVICE_UNAVAILABLE, tribune_http::AGENT_CA_PENDING.to_owned()));
+        };
+        let policy = CertificateNamePolicy {
+            datacenter: self.settings.datacenter.clone(),
+            domain: self.credentials.domain().to_owned(),
+            alt_domain: self.settings.dns.zone.alt_domain.as_ref().map(ToString::to_string),
+            reserved: self.reserved_names(&request.node),
+            node: request.node,
+            source: request.source,
+        };
+        let (certificate, omitted) = ca.issue(&public_key, &names, &policy).map_err(forbidden)?;
+        Ok(HttpsCertificateResponse { certificate, omitted })
+    }
+
+    /// The names and addresses of all servers of the federation and of the client agents other than `node`.
+    fn reserved_names(&self, node: &str) -> Vec<String> {
+        let mut names = self.credentials.own_host_names();
+        for member in self.lan_pool.members().iter() {
+            let is_other = !member.name.eq_ignore_ascii_case(node) && member.status != MemberStatus::Left;
+            if is_other || membership::is_server(member) {
+                names.extend([member.name.clone(), member.address.ip().to_string()]);
+            }
+        }
+        for member in self.federation.iter().flat_map(|federation| federation.members()) {
+            let name = member.name.rsplit_once('.').map_or(member.name.as_str(), |(node, _datacenter)| node);
+            names.extend([name.to_owned(), member.address.ip().to_string()]);
+        }
+        names
+    }
+}
+
+fn header_text(request: &Request, name: &str) -> Option<String> {
+    Some(String::from_utf8_lossy(request.headers().get(name)?.as_bytes()).into_owned())
+}
+
+fn forbidden(reason: impl ToString) -> RpcRefusal {
+    (StatusCode::FORBIDDEN, reason.to_string())
+}

@@ -1,0 +1,258 @@
+//! A node's certificates, and the TLS setup of its clients and listeners.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use tokio::runtime::Handle;
+use tracing::warn;
+use tribune_core::acl::DefaultPolicy;
+use tribune_gossip::GossipPool;
+use tribune_local::{ProbeCertificate, ProbeCredentials, TrustedAuthorities};
+use tribune_net::{
+    Acceptor, ClientAuth, DatacenterRules, HostRole, NodeClient, NodeClientConfig, PeerRefusals, TlsCredentials,
+    TlsError, TlsFiles,
+};
+
+use super::agent_certificate::CertificateRenewal;
+use super::verified_servers::VerifiedServers;
+use crate::acl::agent_tokens::AgentTokenStore;
+use crate::config::settings::{self, Settings};
+use crate::membership::{self, CERTIFICATE_END_TAG};
+
+/// A node's TLS credentials, shared between clones.
+#[derive(Clone)]
+pub(crate) struct NodeSecurity {
+    /// Credentials for traffic between nodes. `None` means plaintext.
+    rpc: Option<TlsCredentials>,
+    https: Option<TlsCredentials>,
+    /// The certificates that connecting nodes must present.
+    rpc_client_auth: ClientAuth,
+    /// Whether to fall back to plaintext for nodes without TLS.
+    is_rpc_tls_optional: bool,
+    https_client_auth: ClientAuth,
+    /// Other nodes with which this one has no connection, and why.
+    pub(crate) refusals: PeerRefusals,
+    /// The servers whose certificate this node has verified, if it is a client agent.
+    pub(crate) verified_servers: Arc<VerifiedServers>,
+    /// The trusted CAs and the client certificate for health checks.
+    pub(crate) probe_credentials: ProbeCredentials,
+    /// This node's name, which may appear in the certificate of a service that reuses the agent's.
+    node_name: String,
+    /// Source addresses for outgoing calls, if the node binds to a specific address.
+    lan_source: Option<IpAddr>,
+    wan_source: Option<IpAddr>,
+}
+
+impl NodeSecurity {
+    /// Loads all certificate and key files.
+    pub(crate) fn load(settings: &Settings) -> Result<Self, TlsError> {
+        let domain = settings.dns.zone.domain.to_string();
+        let load =
+            |files: &Option<TlsFiles>| files.as_ref().map(|files| TlsCredentials::load(files, &domain)).transpose();
+        let rpc = load(&settings.tls.files)?;
+        let security = Self {
+            https: load(&settings.tls.https_files)?,
+            rpc_client_auth: settings.tls.rpc_auth(&settings.datacenter),
+            https_client_auth: settings.tls.https_auth(),
+            is_rpc_tls_optional: settings.tls.is_optional_for_rpc,
+            lan_source: specific_address(settings.network.rpc.ip()),
+            wan_source: settings.network.wan.and_then(|wan| specific_address(wan.ip())),
+            refusals: PeerRefusals::default(),
+            verified_servers: Arc::new(VerifiedServers::new(settings.data_dir.as_deref())),
+            probe_credentials: ProbeCredentials::default(),
+            node_name: settings.identity.name.to_string(),
+            rpc,
+        };
+        security.update_probe_credentials(&settings.tls);
+        Ok(security)
+    }
+
+    /// Makes health checks trust the system CAs and the configured ones.
+    fn update_probe_credentials(&self, settings: &settings::TlsSettings) {
+        let of_host = rustls_native_certs::load_native_certs();
+        for error in of_host.errors {
+            warn!(%error, "failed to load some system CA certificates; health checks will not trust them");
+        }
+        let credentials = [&self.rpc, &self.https];
+        let configured = credentials.into_iter().flatten().flat_map(TlsCredentials::authorities).collect();
+        let shown = credentials.into_iter().flatten().find_map(TlsCredentials::own_certificate);
+        let certificate = settings.shows_certificate_to_checks.then(|| ProbeCertificate {
+            certificate: shown,
+            agent_name: settings.server_name.clone().unwrap_or_else(|| self.node_name.clone()),
+        });
+        self.probe_credentials.replace(TrustedAuthorities { of_host: of_host.certs, configured }, certificate);
+    }
+
+    /// Sets which certificates this datacenter accepts besides those that name a role. Host names are looked up in
+    /// `pool`.
+    pub(crate) fn set_datacenter_rules(&self, settings: &Settings, pool: &GossipPool) {
+        if let Some(https) = self.https.as_ref().filter(|_| settings.tls.https_awaits_certificate) {
+            let datacenter = settings.datacenter.clone();
+            https.set_rules(DatacenterRules {
+                datacenter,
+                issues_certificates: false,
+                awaits_certificate: true,
+                host_role: None,
+            });
+        }
+        let Some(tls) = &self.rpc else { return };
+        let pool = pool.clone();
+        let host_role: HostRole = Arc::new(move |names: &[String]| membership::role_of_host(&pool.members(), names));
+        tls.set_rules(DatacenterRules {
+            datacenter: settings.datacenter.clone(),
+            issues_certificates: settings.tls.issues_certificates,
+            awaits_certificate: settings.tls.awaits_certificate,
+            host_role: settings.tls.accepts_host_names.then_some(host_role),
+        });
+    }
+
+    /// Returns the credentials for issuing certificates to client agents, if this server does so.
+    pub(crate) fn issuer(&self, settings: &Settings) -> Option<TlsCredentials> {
+        self.rpc.clone().filter(|_| settings.tls.issues_certificates)
+    }
+
+    /// Returns the task that obtains this client agent's certificate from the servers, if so configured.
+    pub(crate) fn certificate_renewal(
+        &self,
+        settings: &Settings,
+        pool: &GossipPool,
+        tokens: Arc<AgentTokenStore>,
+    ) -> Option<CertificateRenewal> {
+        let credentials = self.rpc.clone().filter(|_| settings.tls.awaits_certificate)?;
+        let network = &settings.network;
+        let is_served = [&network.https, &network.dns_tls, &network.dns_https].iter().any(|it| !it.is_empty())
+            || !network.https_sockets.is_empty();
+        Some(CertificateRenewal {
+            node: settings.identity.name.clone(),
+            tokens,
+            https: self.https.clone().filter(|_| is_served && settings.tls.https_awaits_certificate),
+            requested_names: settings.tls.requested_names.clone(),
+            datacenter: settings.datacenter.clone(),
+            pool: pool.clone(),
+            credentials,
+            client: self.lan_client().without_certificate(),
+            refusals: self.refusals.clone(),
+        })
+    }
+
+    /// Returns whether connections to other nodes use TLS.
+    pub(crate) fn uses_tls(&self) -> bool {
+        self.rpc.is_some()
+    }
+
+    /// Logs one warning for each unauthenticated port, with instructions for securing it.
+    pub(crate) fn warn_of_open_ports(&self, settings: &Settings, gossip_is_encrypted: bool) {
+        let network = &settings.network;
+        let is_open = |address: SocketAddr| !settings.is_dev && !address.ip().is_loopback();
+        if self.rpc.is_none() && settings.cluster.is_server() && is_open(network.rpc) {
+            warn!(
+                address = %network.rpc,
+                "any host that can reach this address is trusted as a server and can read and write all data; to \
+                 secure it, run `tribune tls ca create && tribune tls cert create -server` and set ca_file, \
+                 cert_file and key_file"
+            );
+        }
+        if self.rpc.is_none() && settings.cluster.is_server() && settings.acl.enabled && !settings.is_dev {
+            warn!(
+                "ACLs do not protect the RPC port: without certificates, any host that can reach it is trusted as a \
+                 server and has access to all tokens; set ca_file, cert_file and key_file"
+            );
+        }
+        if !gossip_is_encrypted && is_open(network.lan) {
+            warn!(
+                address = %network.lan,
+                "any host that can reach this address can join the pool, mark nodes as failed and send user events; \
+                 to secure it, run `tribune keygen` and set encrypt to the key on all nodes"
+            );
+        }
+        let denies = settings.acl.enabled && settings.acl.default_policy == DefaultPolicy::Deny;
+        if let Some(address) = network.http.iter().find(|address| !denies && is_open(**address)) {
+            warn!(
+                %address,
+                "any host that can reach this address can read and write all services and keys; to secure it, set \
+                 client_addr to a loopback address, use a firewall, or require tokens (acl)"
+            );
+        }
+    }
+
+    /// Returns a client for calls to servers of this datacenter.
+    pub(crate) fn lan_client(&self) -> NodeClient {
+        let client = match &self.rpc {
+            Some(tls) if self.is_rpc_tls_optional => NodeClient::tls(tls.clone(), true).with_optional_tls(),
+            Some(tls) => NodeClient::tls(tls.clone(), true),
+            None => NodeClient::plain(),
+        };
+        let config = NodeClientConfig { source_address: self.lan_source, ..Default::default() };
+        client.with_config(config).with_refusals(self.refusals.clone())
+    }
+
+    /// Returns the credentials for mTLS with other datacenters, or `None` without certificates.
+    pub(crate) fn wan_tls(&self) -> Option<TlsCredentials> {
+        self.rpc.clone().filter(|tls| tls.has_certificate() && tls.has_authority())
+    }
+
+    /// Returns a client for calls to servers of other datacenters. If `is_known`, the peer's certificate must match the
+    /// target datacenter; otherwise any is accepted. Links share the connections with requests, so they are pinned to
+    /// the calling runtime.
+    pub(crate) fn wan_client(&self, tls: TlsCredentials, is_known: bool) -> NodeClient {
+        let mut config = NodeClientConfig { source_address: self.wan_source, ..NodeClientConfig::for_wan() };
+        if !is_known {
+            // These connections serve only to join.
+            config.idle_timeout = std::time::Duration::from_secs(5);
+        }
+        let client = NodeClient::tls(tls, is_known).with_refusals(self.refusals.clone());
+        client.with_config(config).with_runtime(Handle::current())
+    }
+
+    /// Adds TLS to the RPC port.
+    pub(crate) fn rpc_acceptor(&self, acceptor: Acceptor) -> Result<Acceptor, TlsError> {
+        let acceptor = if self.is_rpc_tls_optional { acceptor.with_optional_tls() } else { acceptor };
+        match &self.rpc {
+            Some(tls) if tls.has_certificate() => acceptor.with_tls(tls.clone(), self.rpc_client_auth.clone()),
+            _ => Ok(acceptor),
+        }
+    }
+
+    /// Adds TLS to a port for HTTPS.
+    pub(crate) fn https_acceptor(&self, acceptor: Acceptor) -> Result<Acceptor, TlsError> {
+        match &self.https {
+            Some(tls) => acceptor.with_tls(tls.clone(), self.https_client_auth.clone()),
+            None => Ok(acceptor),
+        }
+    }
+
+    /// Adds TLS to a DNS port, using the HTTPS certificate. No client certificate is required, as for DNS over UDP.
+    pub(crate) fn dns_acceptor(&self, acceptor: Acceptor) -> Result<Acceptor, TlsError> {
+        match &self.https {
+            Some(tls) => acceptor.with_tls(tls.clone(), ClientAuth::None),
+            None => Ok(acceptor),
+        }
+    }
+
+    /// Reloads the certificate files, whose paths may have changed. New connections use the new contents.
+    pub(crate) fn reload(&self, settings: &settings::TlsSettings) -> Result<(), TlsError> {
+        for (tls, files) in [(&self.rpc, &settings.files), (&self.https, &settings.https_files)] {
+            if let (Some(tls), Some(files)) = (tls, files) {
+                tls.reload(files)?;
+            }
+        }
+        self.update_probe_credentials(settings);
+        Ok(())
+    }
+
+    /// Returns the expiry of the certificate presented to other nodes.
+    pub(crate) fn certificate_expiry(&self) -> Option<SystemTime> {
+        self.rpc.as_ref().and_then(TlsCredentials::expiry)
+    }
+
+    /// Returns the certificate's expiry as a gossip tag.
+    pub(crate) fn certificate_end_tag(&self) -> Option<(String, String)> {
+        let ends = self.certificate_expiry()?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+        Some((CERTIFICATE_END_TAG.to_owned(), ends.as_secs().to_string()))
+    }
+}
+
+fn specific_address(ip: IpAddr) -> Option<IpAddr> {
+    (!ip.is_unspecified()).then_some(ip)
+}
