@@ -16,7 +16,6 @@ mod watches;
 
 mod cluster_identity;
 mod leader_contact;
-mod lost_logs;
 mod quorum_check;
 mod read_index_batcher;
 mod restore;
@@ -24,7 +23,7 @@ mod state_hashes;
 mod visible_index;
 mod wire;
 
-mod quorum_recovery;
+mod recovery;
 
 mod blocking_pool;
 mod codec;
@@ -52,7 +51,7 @@ pub use config::{Config, RaftSettings, ReplicaStorage, ServerInfo};
 pub use data_directory::read_cluster_id;
 pub use error::{Error, ReplicaStartError};
 pub use leadership::LeadershipWatch;
-pub use quorum_recovery::{RecoveryReport, recover_membership};
+pub use recovery::quorum_recovery::{RecoveryReport, recover_membership};
 pub use replica::{DiscoveryCatalog, GossipView, LeaderService, Replica, ServeError};
 pub use thread_priority::lower_thread_priority;
 pub use transport::{BODY_BYTES_MAX, RaftMethod, RaftTransport};

@@ -6,11 +6,9 @@ mod discovery;
 mod features;
 mod leader_confirmation;
 mod leader_rpc;
-mod log_recovery;
 mod propose;
 mod provisional;
 mod read;
-mod refill;
 mod secret_erasure;
 mod serve;
 mod start;
@@ -45,6 +43,7 @@ use crate::leadership::LeadershipWatch;
 use crate::log::LogStore;
 use crate::network::{NetworkClientFactory, RaftClient};
 use crate::read_index_batcher::ReadIndexBatcher;
+use crate::recovery::log_recovery::LogRecovery;
 use crate::snapshot::SnapshotStore;
 use crate::snapshot::incoming::IncomingSnapshot;
 use crate::state_hashes::StateHashes;
@@ -55,11 +54,11 @@ use crate::watches::TopicWatches;
 
 use background_tasks::RaftBackgroundTasks;
 use features::CommonFeatures;
-use log_recovery::LogRecovery;
 use provisional::ProvisionalSlot;
 use read::ReadIndexOutcome;
 
 pub(crate) use propose::unknown_outcome_reason;
+pub(crate) use start::{ENTRIES_PER_PAYLOAD, SNAPSHOT_TRANSFER_TIMEOUT};
 
 pub use discovery::DiscoveryCatalog;
 pub use leader_rpc::LeaderService;
@@ -79,8 +78,8 @@ pub(crate) struct ReplicaInner {
     pub(crate) client: RaftClient,
     pub(crate) offload: BlockingPool,
     /// openraft's metrics.
-    metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
-    log: LogStore,
+    pub(crate) metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
+    pub(crate) log: LogStore,
     published: Arc<ArcSwap<State>>,
     provisional: ProvisionalSlot,
     watches: Arc<TopicWatches>,
@@ -96,10 +95,10 @@ pub(crate) struct ReplicaInner {
     quorum_reads_for_others: ReadIndexBatcher<ReadIndexOutcome>,
     leader_contact: LeaderContact,
     pub(crate) network: NetworkClientFactory,
-    recovery: LogRecovery,
+    pub(crate) recovery: LogRecovery,
     incoming: IncomingSnapshot,
     hashes: Arc<StateHashes>,
-    snapshots: Arc<SnapshotStore>,
+    pub(crate) snapshots: Arc<SnapshotStore>,
     history: HistoryFeed,
     /// The servers whose state differed in this leader's last comparison.
     diverged: ArcSwap<Vec<ServerInfo>>,
@@ -120,7 +119,7 @@ pub(crate) struct ReplicaInner {
     has_recovered: AtomicBool,
     /// Whether this server has a state to serve reads from: one recovered from disk, or one that has caught up with a
     /// leader.
-    is_readable: AtomicBool,
+    pub(crate) is_readable: AtomicBool,
 }
 
 impl std::fmt::Debug for ReplicaInner {
@@ -326,7 +325,7 @@ impl Replica {
     }
 
     /// Returns whether Raft has stopped on this server.
-    fn has_stopped(&self) -> bool {
+    pub(crate) fn has_stopped(&self) -> bool {
         self.0.metrics.borrow_watched().running_state.is_err()
     }
 
@@ -337,7 +336,7 @@ impl Replica {
 
     /// Reads openraft's current state. Unlike `Raft::with_raft_state`, it logs no error when the caller is cancelled,
     /// which happens whenever a request times out.
-    async fn read_raft_state<T: Send + 'static>(
+    pub(crate) async fn read_raft_state<T: Send + 'static>(
         &self,
         read: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,
     ) -> Result<T, Fatal<TypeConfig>> {
@@ -353,7 +352,7 @@ impl Replica {
         !configurations.is_empty() && configurations.iter().all(|voters| voters.iter().eq([&self.0.id]))
     }
 
-    fn is_leader_now(&self) -> bool {
+    pub(crate) fn is_leader_now(&self) -> bool {
         self.0.metrics.borrow_watched().state == ServerState::Leader
     }
 

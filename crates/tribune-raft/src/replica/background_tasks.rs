@@ -14,14 +14,14 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 use tribune_core::ReadConsistency;
 
-use super::log_recovery::run_log_recovery;
-use super::refill::serve_refill_requests;
 use super::secret_erasure::run_secret_erasure;
 use super::wait::fail_waits_without_leader;
 use super::{Replica, ReplicaInner};
 use crate::cluster::ClusterServer;
 use crate::config::ServerInfo;
 use crate::log::{EntrySizes, LogGrowth};
+use crate::recovery::log_recovery::run_log_recovery;
+use crate::recovery::refill::serve_refill_requests;
 use crate::state_hashes::{self, HASH_FORMAT};
 use crate::telemetry::elections::count_elections;
 use crate::transport::RaftMethod;

@@ -20,7 +20,6 @@ use tribune_history::HistoryConfig;
 
 use super::background_tasks::RaftBackgroundTasks;
 use super::features::CommonFeatures;
-use super::log_recovery::LogRecovery;
 use super::propose::PROPOSALS_MAX;
 use super::provisional::ProvisionalSlot;
 use super::{Replica, ReplicaInner};
@@ -36,6 +35,7 @@ use crate::leader_contact::LeaderContact;
 use crate::log::{LogDatabase, LogOptions, LogStore, tail};
 use crate::network::{NetworkClientFactory, RaftClient};
 use crate::read_index_batcher::ReadIndexBatcher;
+use crate::recovery::log_recovery::LogRecovery;
 use crate::runtime::random_number;
 use crate::snapshot::incoming::IncomingSnapshot;
 use crate::snapshot::{SnapshotLocation, SnapshotStore};
@@ -47,13 +47,13 @@ use crate::types::{LogId, Raft, ServerNode, consensus_id};
 
 /// Maximum number of entries per append. A server that is catching up pays a round trip and an fsync for each batch. It
 /// applies one batch while the next arrives, and both fit in its log tail.
-pub(super) const ENTRIES_PER_PAYLOAD: u64 = tail::ENTRIES_MAX as u64 / 2;
+pub(crate) const ENTRIES_PER_PAYLOAD: u64 = tail::ENTRIES_MAX as u64 / 2;
 /// Number of entries purged per batch, capped at the number of trailing logs.
 const PURGE_BATCH: u64 = 4096;
 /// Multiple of the trailing logs retained for a lagging server. Beyond that, the server receives a snapshot.
 const TRAILING_LOGS_FACTOR: u64 = 4;
 /// Timeout for sending a whole snapshot to another server.
-pub(super) const SNAPSHOT_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const SNAPSHOT_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Replica {
     /// Opens the replica, or creates one if there is no data. A sole voter is the leader and has applied all

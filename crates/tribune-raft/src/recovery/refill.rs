@@ -12,11 +12,10 @@ use openraft::LogIdOptionExt as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::storage::RaftLogReader as _;
 
-use super::start::{ENTRIES_PER_PAYLOAD, SNAPSHOT_TRANSFER_TIMEOUT};
-use super::{Replica, ReplicaInner};
+use super::lost_logs::LostLogs;
 use crate::codec::EntryRecord;
-use crate::lost_logs::LostLogs;
 use crate::network::NetworkClient;
+use crate::replica::{ENTRIES_PER_PAYLOAD, Replica, ReplicaInner, SNAPSHOT_TRANSFER_TIMEOUT};
 use crate::transport::RaftMethod;
 use crate::types::{Entry, LogId, Vote};
 use crate::wire::{AppendEntriesCall, AppendEntriesReply, RefillMark};
@@ -42,7 +41,7 @@ fn failed(error: impl ToString) -> RefillError {
 }
 
 /// Serves refill requests until the replica is dropped.
-pub(super) async fn serve_refill_requests(inner: Weak<ReplicaInner>, lost_logs: Arc<LostLogs>) {
+pub(crate) async fn serve_refill_requests(inner: Weak<ReplicaInner>, lost_logs: Arc<LostLogs>) {
     loop {
         let servers = lost_logs.take_refill_requests().await;
         let Some(replica) = inner.upgrade().map(Replica) else { return };

@@ -31,12 +31,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{Replica, ReplicaInner};
 use crate::cluster::LogRecoveryStage;
 use crate::codec::{LogIdRecord, VoteRecord};
 use crate::config::{Config, ServerInfo};
 use crate::faults::Fault;
 use crate::log::{LogStatus, LogStore};
+use crate::replica::{Replica, ReplicaInner};
 use crate::runtime::random_number;
 use crate::transport::RaftMethod;
 use crate::wire::{AppendEntriesReply, CurrentVoteCall, CurrentVoteReply, RefillMark};
@@ -46,7 +46,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The recovery state of this server.
 #[derive(Debug)]
-pub(super) struct LogRecovery {
+pub(crate) struct LogRecovery {
     state: Mutex<RecoveryState>,
     stage: watch::Sender<LogRecoveryStage>,
     /// One lease period after the start. Until then, a leader may still rely on a promise that this server made before
@@ -68,7 +68,7 @@ struct RecoveryState {
 }
 
 impl LogRecovery {
-    pub(super) fn new(config: &Config, log: &LogStore) -> Self {
+    pub(crate) fn new(config: &Config, log: &LogStore) -> Self {
         let status = log.initial_status().unwrap_or_default();
         Self {
             state: Mutex::new(RecoveryState {
@@ -83,23 +83,23 @@ impl LogRecovery {
         }
     }
 
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.state.lock().status == LogStatus::Complete
     }
 
     /// Records that this server is about to vote in the bootstrap election, so it has nothing to recover.
-    pub(super) fn mark_founder(&self) {
+    pub(crate) fn mark_founder(&self) {
         self.state.lock().is_founder = true;
     }
 
     /// Returns whether this server may still be bound by a leader's lease from before its restart.
-    pub(super) fn is_within_old_lease(&self) -> bool {
+    pub(crate) fn is_within_old_lease(&self) -> bool {
         self.has_restarted && Instant::now() < self.old_lease_end && !Fault::VoteAfterRestart.is_planted()
     }
 }
 
 /// Enables elections as soon as the server may vote, and recovers its log whenever it is lost.
-pub(super) async fn run_log_recovery(inner: Weak<ReplicaInner>, mut stage: watch::Receiver<LogRecoveryStage>) {
+pub(crate) async fn run_log_recovery(inner: Weak<ReplicaInner>, mut stage: watch::Receiver<LogRecoveryStage>) {
     let elections = async {
         let Some(old_lease_end) = inner.upgrade().map(|inner| Replica(inner).update_elections()) else { return };
         sleep_until(old_lease_end).await;
@@ -133,14 +133,14 @@ impl Replica {
 
     /// Marks the log as lost if it has never held anything. Must be called before a request of an established cluster
     /// is processed.
-    pub(super) async fn mark_blank_log_lost(&self) -> Result<(), io::Error> {
+    pub(crate) async fn mark_blank_log_lost(&self) -> Result<(), io::Error> {
         let is_blank =
             |state: &RecoveryState| state.status == LogStatus::Complete && !state.is_founder && self.0.log.is_blank();
         self.change_log_status(LogStatus::Lost, is_blank).await.map(drop)
     }
 
     /// Marks the log as lost because it lacks an entry that this server has acknowledged.
-    pub(super) async fn mark_reverted_log_lost(&self) -> Result<(), io::Error> {
+    pub(crate) async fn mark_reverted_log_lost(&self) -> Result<(), io::Error> {
         if self.change_log_status(LogStatus::Lost, |state| state.status == LogStatus::Complete).await? {
             tracing::error!("the Raft log lacks acknowledged entries; was the data directory restored from a copy?");
         }
@@ -148,7 +148,7 @@ impl Replica {
     }
 
     /// Returns the response to an ordinary append if this server must not acknowledge it.
-    pub(super) fn request_refill(&self, is_voter: bool) -> Option<AppendEntriesReply> {
+    pub(crate) fn request_refill(&self, is_voter: bool) -> Option<AppendEntriesReply> {
         let mut state = self.0.recovery.state.lock();
         state.is_learner = !is_voter;
         (is_voter && state.status != LogStatus::Complete).then(|| {
@@ -161,7 +161,7 @@ impl Replica {
     }
 
     /// Records that the log matches that of `leader` up to `last`, which may end the refill.
-    pub(super) async fn advance_refill(
+    pub(crate) async fn advance_refill(
         &self,
         leader: VoteRecord,
         refill: RefillMark,
@@ -179,7 +179,7 @@ impl Replica {
     }
 
     /// Stores the current status, which distinguishes the log from a new file.
-    pub(super) async fn save_log_status(&self) -> Result<(), io::Error> {
+    pub(crate) async fn save_log_status(&self) -> Result<(), io::Error> {
         let saved = {
             let state = self.0.recovery.state.lock();
             self.0.log.save_status(state.status)
