@@ -144,7 +144,7 @@ fn segment_files(directory: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn servers_that_apply_one_log_in_other_batches_give_the_same_cursors() {
+fn cursors_are_independent_of_batching() {
     let directory = tempfile::tempdir().unwrap();
     let commands = turning(400);
     let mut one = Server::in_directory(directory.path());
@@ -163,7 +163,7 @@ fn servers_that_apply_one_log_in_other_batches_give_the_same_cursors() {
 }
 
 #[test]
-fn what_is_applied_again_after_a_restart_is_not_told_again() {
+fn replay_after_restart_records_no_duplicates() {
     let directory = tempfile::tempdir().unwrap();
     let commands = turning(300);
     let mut server = Server::in_directory(directory.path());
@@ -180,7 +180,7 @@ fn what_is_applied_again_after_a_restart_is_not_told_again() {
 }
 
 #[test]
-fn no_amount_of_what_is_applied_again_makes_a_gap() {
+fn large_replay_creates_no_gap() {
     let directory = tempfile::tempdir().unwrap();
     let mut server = Server::in_directory(directory.path());
     server.apply(1, &turning(100), 10);
@@ -200,7 +200,7 @@ fn no_amount_of_what_is_applied_again_makes_a_gap() {
 }
 
 #[test]
-fn a_torn_file_is_good_up_to_the_tear_and_completed_from_the_log() {
+fn torn_segment_is_recovered_and_completed_from_the_log() {
     let commands = turning(100);
     let mut whole = Server::start(HistoryConfig::default());
     whole.apply(1, &commands, 1);
@@ -220,7 +220,7 @@ fn a_torn_file_is_good_up_to_the_tear_and_completed_from_the_log() {
 }
 
 #[test]
-fn a_state_from_elsewhere_is_a_gap_and_its_own_snapshot_is_none() {
+fn only_a_foreign_snapshot_creates_a_gap() {
     let directory = tempfile::tempdir().unwrap();
     let commands = turning(60);
     let mut server = Server::in_directory(directory.path());
@@ -252,7 +252,7 @@ fn a_state_from_elsewhere_is_a_gap_and_its_own_snapshot_is_none() {
 }
 
 #[test]
-fn the_oldest_goes_when_there_is_too_much_or_when_it_is_too_old() {
+fn retention_enforces_size_and_age_limits() {
     let directory = tempfile::tempdir().unwrap();
     let config = HistoryConfig {
         directory: Some(directory.path().to_owned()),
@@ -283,7 +283,7 @@ fn the_oldest_goes_when_there_is_too_much_or_when_it_is_too_old() {
 }
 
 #[test]
-fn questions_find_what_they_ask_for_in_old_files_too() {
+fn filters_match_across_segments() {
     let directory = tempfile::tempdir().unwrap();
     let config =
         HistoryConfig { directory: Some(directory.path().to_owned()), bytes_max: 4 << 20, ..HistoryConfig::default() };
@@ -315,7 +315,7 @@ fn questions_find_what_they_ask_for_in_old_files_too() {
 }
 
 #[test]
-fn since_when_a_check_is_critical_is_known_when_the_change_is_long_gone() {
+fn status_time_outlives_history_retention() {
     let directory = tempfile::tempdir().unwrap();
     let config =
         HistoryConfig { directory: Some(directory.path().to_owned()), bytes_max: 32 << 10, ..HistoryConfig::default() };
@@ -348,7 +348,7 @@ fn since_when_a_check_is_critical_is_known_when_the_change_is_long_gone() {
 }
 
 #[test]
-fn the_times_of_checks_are_not_written_with_every_segment_and_outlive_a_crash() {
+fn status_times_are_checkpointed_lazily_and_survive_a_crash() {
     let directory = tempfile::tempdir().unwrap();
     let config =
         HistoryConfig { directory: Some(directory.path().to_owned()), bytes_max: 32 << 10, ..HistoryConfig::default() };
@@ -383,7 +383,7 @@ fn the_times_of_checks_are_not_written_with_every_segment_and_outlive_a_crash() 
 
 /// Changes from the state machine are recorded promptly and never block it.
 #[test]
-fn sixty_thousand_changes_a_second_pass_through() {
+fn sixty_thousand_changes_per_second_are_recorded() {
     let directory = tempfile::tempdir().unwrap();
     let mut server = Server::in_directory(directory.path());
     let commands = turning(30_000);

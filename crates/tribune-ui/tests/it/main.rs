@@ -159,7 +159,7 @@ const HOSTILE_AGENT: Answers = &[
 ];
 
 #[tokio::test]
-async fn what_strangers_write_stays_text() {
+async fn untrusted_text_is_escaped() {
     let site = Site::over(HOSTILE_AGENT);
     let name = "%22%27%3E%3Cscript%3E";
     for path in [
@@ -203,7 +203,7 @@ async fn what_strangers_write_stays_text() {
 }
 
 #[tokio::test]
-async fn browsers_are_told_to_trust_nothing_else() {
+async fn pages_set_a_strict_content_security_policy() {
     let site = Site::over(HOSTILE_AGENT);
     for path in ["/ui/dc1", "/ui/login", "/ui/none/of/these/is/a/page"] {
         let page = site.get(path).await;
@@ -228,7 +228,7 @@ async fn form_token(site: &Site) -> String {
 }
 
 #[tokio::test]
-async fn forms_of_other_sites_change_nothing() {
+async fn cross_site_forms_are_rejected() {
     let site = Site::over(&[("/v1/kv/", || json!(true)), ("/v1/catalog/deregister", || json!(true))]);
     for path in ["kv-save/a", "kv-delete/a", "kv-copy/a", "kv-import", "nodes/n/remove", "maintenance?node=n"]
         .map(str::to_owned)
@@ -252,7 +252,7 @@ async fn forms_of_other_sites_change_nothing() {
 }
 
 #[tokio::test]
-async fn readers_are_who_their_token_says() {
+async fn login_cookie_authenticates_api_requests() {
     let site =
         Site::over(&[("/v1/acl/token/self", || json!({"Description": "me"})), ("/v1/tribune/services", || json!([]))]);
     let body = format!("form_token={}&token=a-secret", form_token(&site).await);
@@ -285,7 +285,7 @@ const WEB: Answers = &[
 ];
 
 #[tokio::test]
-async fn an_address_finds_what_listens_there() {
+async fn search_finds_instances_by_address() {
     let site = Site::over(WEB);
     for typed in ["10.0.3.7:8000", "web-7"] {
         let page = site.get(&format!("/ui/dc1/search?q={typed}")).await;
@@ -299,13 +299,13 @@ async fn an_address_finds_what_listens_there() {
 }
 
 #[tokio::test]
-async fn a_node_says_what_is_wrong_with_it() {
+async fn node_list_shows_failing_checks() {
     let text = read_text(&Site::over(WEB).get("/ui/dc1/nodes").await);
     assert!(text.contains("critical Disk, and 1 more full"), "{text}");
 }
 
 #[tokio::test]
-async fn tokens_say_where_their_rights_come_from() {
+async fn token_list_shows_roles_and_identities() {
     let site = Site::over(&[
         ("/v1/acl/tokens", || {
             json!([{"AccessorID": "a", "Roles": [{"Name": "shop"}], "NodeIdentities": [{"NodeName": "n1", "Datacenter": "dc1"}],
@@ -320,20 +320,20 @@ async fn tokens_say_where_their_rights_come_from() {
 
 /// As they are shown, they can be pasted into a terminal.
 #[tokio::test]
-async fn commands_name_the_agent_that_was_asked() {
+async fn example_commands_use_the_requested_host() {
     let page = Site::over(&[("/v1/health/service/", instance)]).get("/ui/dc1/services/web").await;
     assert!(page.text.contains("dig @localhost -p 8600 web.service.consul SRV"), "{}", page.text);
     assert!(page.text.contains("curl 'localhost:8500/v1/health/service/web?passing'"), "{}", page.text);
 }
 
 #[tokio::test]
-async fn filters_lead_to_the_same_page() {
+async fn filter_links_stay_on_the_current_list() {
     let page = Site::over(HOSTILE_AGENT).get("/ui/dc1/services?filter=a&page=2").await;
     assert!(page.text.contains("href=\"/ui/dc1/services?filter=a&amp;status=unhealthy\""), "{}", page.text);
 }
 
 #[tokio::test]
-async fn a_page_that_the_browser_has_is_not_sent_again() {
+async fn unchanged_page_is_not_sent_again() {
     let site = Site::over(HOSTILE_AGENT);
     let first = site.get("/ui/dc1/services").await;
     assert_eq!(first.headers["x-tribune-version"], "7");
@@ -350,7 +350,7 @@ fn read_text(page: &Page) -> String {
 }
 
 #[tokio::test]
-async fn an_unhealthy_node_is_one_trouble_whatever_runs_there() {
+async fn unhealthy_node_is_reported_as_one_problem() {
     const ANSWERS: Answers = &[
         ("/v1/status/leader", || json!("10.0.0.1:8300")),
         ("/v1/tribune/services", || {
@@ -375,7 +375,7 @@ async fn an_unhealthy_node_is_one_trouble_whatever_runs_there() {
 }
 
 #[tokio::test]
-async fn a_dead_server_is_named_with_what_it_means() {
+async fn dead_server_is_reported_with_failure_tolerance() {
     const ANSWERS: Answers = &[
         ("/v1/status/leader", || json!("10.0.0.1:8300")),
         ("/v1/tribune/services", || json!([{"Name": "consul", "Passing": 2, "Critical": 1}])),
@@ -389,7 +389,7 @@ async fn a_dead_server_is_named_with_what_it_means() {
 }
 
 #[tokio::test]
-async fn a_datacenter_that_is_cut_off_is_in_the_headline() {
+async fn unreachable_datacenter_appears_in_the_headline() {
     const ANSWERS: Answers = &[
         ("/v1/tribune/services", || json!([{"Name": "web", "Passing": 1}])),
         ("/v1/catalog/datacenters", || json!(["dc1", "dc2"])),
@@ -409,7 +409,7 @@ async fn a_datacenter_that_is_cut_off_is_in_the_headline() {
 }
 
 #[tokio::test]
-async fn who_may_see_nothing_is_not_told_that_all_is_well() {
+async fn user_without_access_is_not_shown_a_healthy_status() {
     const ANONYMOUS: Answers = &[
         ("/v1/tribune/services", || json!([])),
         ("/v1/acl/token/self", || json!({"AccessorID": "00000000-0000-0000-0000-000000000002"})),
@@ -451,7 +451,7 @@ async fn a_service_without_instances_still_has_its_history() {
 }
 
 #[tokio::test]
-async fn maintenance_is_no_failure_in_the_history() {
+async fn history_distinguishes_maintenance_from_failure() {
     const ANSWERS: Answers = &[("/v1/tribune/history", || {
         let change = |what, id, to| {
             json!({"Kind": "check", "What": what, "Node": "n1", "Service": "web", "ServiceID": "web-1", "CheckID": id,
@@ -466,7 +466,7 @@ async fn maintenance_is_no_failure_in_the_history() {
 }
 
 #[tokio::test]
-async fn a_filtered_list_says_how_many_are_left() {
+async fn filtered_list_shows_match_count() {
     const ANSWERS: Answers = &[("/v1/tribune/services", || json!([{"Name": "web"}, {"Name": "db"}, {"Name": "web2"}]))];
     let text = read_text(&Site::over(ANSWERS).get("/ui/dc1/services?filter=web").await);
     assert!(text.contains("2 of 3 services"), "{text}");
@@ -474,7 +474,7 @@ async fn a_filtered_list_says_how_many_are_left() {
 
 /// Each user may render only a few pages at a time, but a page that is waiting for a change does not count.
 #[tokio::test]
-async fn open_pages_keep_nobody_from_opening_another() {
+async fn blocked_pages_do_not_exhaust_the_render_limit() {
     const OPEN_PAGES: usize = 8;
     const ANSWERS: Answers = &[
         ("/v1/tribune/services", || json!([{"Name": "web"}])),
@@ -496,7 +496,7 @@ async fn open_pages_keep_nobody_from_opening_another() {
 }
 
 #[tokio::test]
-async fn the_checks_of_an_own_instance_run_when_somebody_asks() {
+async fn local_instance_checks_run_on_demand() {
     const ANSWERS: Answers = &[
         ("/v1/agent/checks", || json!({"a": {"CheckID": "a", "ServiceID": "web-1"}, "b": {"CheckID": "b"}})),
         ("/v1/agent/check/run/", || json!(null)),
