@@ -228,7 +228,7 @@ mod tests {
 
     /// A backend behind a link.
     fn linked() -> (Backend, Link, SocketAddr) {
-        // The system chose the port for the backend; at the link's address somebody else may have it.
+        // The system chose the port for the backend, so it may be in use at the link's address.
         for _ in 0..16 {
             let backend = Backend::start("behind", Host::loopback().address).unwrap();
             let SocketAddr::V4(target) = backend.address() else { panic!("not an address of version 4") };

@@ -100,7 +100,7 @@ mod tests {
         let whole = answered(ResponseCode::NoError, &[8081, 8082]);
         assert!(decode_answer(8, &whole).is_err());
         let question = Message::new(7, MessageType::Query, OpCode::Query).to_vec().unwrap();
-        assert!(decode_answer(7, &question).is_err(), "a question is no answer");
+        assert!(decode_answer(7, &question).is_err(), "a query is not a valid response");
         for length in 0..whole.len() {
             assert!(decode_answer(7, &whole[..length]).is_err(), "{length}");
         }

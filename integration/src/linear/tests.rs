@@ -86,7 +86,7 @@ fn simulate<M: Model>(
         let now = 100 + 10 * number as u64;
         let call = make(number, seed, &state);
         if fate != CallFate::Undone {
-            state = M::apply(&state, &call).expect("a true answer fits");
+            state = M::apply(&state, &call).expect("a correct result is accepted");
         }
         let event = |call, answered| Event { call, sent: now - before, answered };
         match fate {
@@ -104,7 +104,7 @@ fn index(number: usize) -> u64 {
 }
 
 fn kv_history(seeds: &[CallSeed]) -> Vec<Event<KvCall>> {
-    // What the key really is: value, and the index of the call that wrote it.
+    // The actual state of the key: its value, and the index of the call that wrote it.
     let mut truth: Option<(u32, u64)> = None;
     let make = |number: usize, (kind, pick, .., fate): &CallSeed, _: &KeyState| {
         let value = number as u32;
@@ -150,7 +150,7 @@ fn lock_history(seeds: &[CallSeed]) -> Vec<Event<LockCall>> {
             5..9 => answers.map(|done| LockCall::Release { session, done }).find(possible),
             _ => [None, Some(0), Some(1), Some(2)].into_iter().find_map(read),
         }
-        .expect("some answer is true")
+        .expect("some result is correct")
     };
     let forge = |call| match call {
         LockCall::Acquire { session, done } => LockCall::Acquire { session, done: done.map(|done| !done) },

@@ -115,7 +115,7 @@ pub(crate) fn compare(requests: &str, names: &[(&str, &str)]) {
             differences.push(format!("{line}\n--- consul\n{expected:?}\n--- tribune\n{found:?}"));
         }
     }
-    assert!(differences.is_empty(), "{} answers differ:\n\n{}", differences.len(), differences.join("\n\n"));
+    assert!(differences.is_empty(), "{} responses differ:\n\n{}", differences.len(), differences.join("\n\n"));
 }
 
 /// An agent with ACLs, and the values observed from it.

@@ -30,7 +30,7 @@ fn setup_assigns_working_agent_and_dns_tokens() {
     let root = said.lines().find_map(|line| line.strip_prefix("SecretID:")).unwrap().trim();
     let tokens = run(&node, root, &["acl", "token", "list"]);
     run(&node, root, &["acl", "setup"]);
-    assert_eq!(run(&node, root, &["acl", "token", "list"]), tokens, "what is there is used again");
+    assert_eq!(run(&node, root, &["acl", "token", "list"]), tokens, "existing objects are reused");
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn denied_registrations_are_reported_without_blocking_setup() {
     // Long lines are broken.
     let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
     assert_eq!(status.status.code(), Some(2), "{text}");
-    // The node is among what is refused until the leader has registered it; each has a command that helps.
+    // Node writes are denied too until the leader has registered the node. Each denial suggests a command.
     assert!(words.contains("cannot be registered") && words.contains("tribune acl set"), "{text}");
 
     let began = Instant::now();
@@ -84,7 +84,7 @@ fn denied_registrations_are_reported_without_blocking_setup() {
     let told = run(&node, ROOT, &["acl", "status"]);
     assert!(told.contains("(none)") && told.contains("service:write"), "{told}");
 
-    // Whoever follows the log does not hold up the stop.
+    // An open log monitor does not delay shutdown.
     let monitor = ["monitor", "-log-level=trace"];
     let mut reader = command(&node, ROOT, &monitor).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = reader.stdout.take().unwrap();
@@ -109,7 +109,7 @@ fn denied_registrations_are_reported_without_blocking_setup() {
     reading.join().unwrap().unwrap();
 }
 
-/// A Consul that denies everything to those without a token; `None` if there is no such program here.
+/// Starts Consul with a default-deny policy, or returns `None` if it is not installed.
 fn start_with_access_control(tokens: &Value) -> Option<TestNode> {
     let program = match Program::under_test() {
         Program::Tribune | Program::Build(_) => Program::Consul(Client::find("consul")?),
@@ -119,7 +119,7 @@ fn start_with_access_control(tokens: &Value) -> Option<TestNode> {
     let settings = NodeSettings { program, configuration, ready: Ready::Answers, ..NodeSettings::default() };
     let node = TestNode::start_with(settings).unwrap();
     eventually("access control is ready", LIMIT, || {
-        // Until then it says that there is no leader, or that access control is as it was before Consul 1.4.
+        // Until then, Consul reports that it has no leader or that ACLs are in legacy mode.
         let answer = node.get("/v1/acl/token/self")?;
         Ok(answer.status == 403 && node.log().contains("Created ACL anonymous token"))
     })

@@ -88,7 +88,7 @@ fn agents_enforce_acls_on_services_and_dns() {
     let db = dc.token("db", &format!("{own} service \"db\" {{ policy = \"write\" }}"));
     let reader = dc.token("dns", &format!("{own} service_prefix \"\" {{ policy = \"read\" }}"));
     for node in [dc.server, dc.client] {
-        // Without a default token whoever shows none may do nothing.
+        // Without a default token, anonymous requests are denied.
         dc.set_agent_token(node, "agent", MANAGEMENT);
         dc.set_agent_token(node, "default", "");
         let nobody = Request::new("GET", "/v1/agent/self").send(dc.cluster.http(node)).unwrap();
@@ -97,7 +97,7 @@ fn agents_enforce_acls_on_services_and_dns() {
         assert_eq!(dc.get(node, "/v1/agent/self", UNKNOWN).text(), "ACL not found");
         let id = format!("x{node}");
         dc.put(node, "/v1/agent/service/register", &web, &json!({"ID": id, "Name": "web", "Port": 80}));
-        // Whoever may write one service cannot take the place of another, nor learns its name.
+        // A token for one service can neither replace another service nor learn its name.
         let taken = json!({"ID": id, "Name": "db"});
         let refused = dc.ask(node, "PUT", "/v1/agent/service/register", &db, &taken);
         assert_eq!(refused.status, 403, "{}", refused.text());
@@ -105,7 +105,7 @@ fn agents_enforce_acls_on_services_and_dns() {
         assert_eq!(dc.get(node, "/v1/agent/services", &db).text(), "{}");
         assert_eq!(dc.get(node, "/v1/agent/services", &web).json().unwrap()[&id]["Service"], "web");
     }
-    eventually("both are in the catalog, written with the token that they came with", LIMIT, || {
+    eventually("both services are synced with their registration tokens", LIMIT, || {
         let found = dc.get(dc.server, "/v1/catalog/service/web", &web).json()?;
         Ok(found.as_array().is_some_and(|found| found.len() == 2))
     })
@@ -136,7 +136,7 @@ fn agent_authorizes_cached_and_recovery_tokens_without_servers() {
     for secret in [MANAGEMENT, RECOVERY, web.as_str()] {
         assert!(!own.text().contains(secret) && !dc.cluster.node(client).log().contains(secret));
     }
-    // The last answer of the servers about a token is older than `token_ttl` by now, and goes on counting.
+    // The cached token is older than `token_ttl` by now, and still applies.
     std::thread::sleep(Duration::from_secs(1));
     for (token, target, status) in [
         (web.as_str(), "/v1/agent/service/web", 200),

@@ -25,7 +25,7 @@ fn battery_passes_through_every_agent_of_a_cluster() {
     let tested_agents = [("leader", leader), ("follower", followers[0]), ("client", client)];
     let failures: Vec<_> = tested_agents
         .into_iter()
-        // Services live where the application asks: on the same agent.
+        // Services are registered on the agent that the application queries.
         .filter_map(|(name, asked)| inside(name, &cluster, asked).battery().err())
         .map(|error| format!("{error:#}"))
         .collect();

@@ -146,7 +146,7 @@ async fn query_once(stream: &mut TcpStream, service: usize, after: Option<u64>) 
     let request = format!("GET /v1/health/service/watched-{service}{blocking} HTTP/1.1\r\nHost: localhost\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut received = Vec::new();
-    // The answer is short and comes with its length, so it is whole as soon as it can be read as JSON.
+    // The response is short and not chunked, so it is complete as soon as it parses as JSON.
     loop {
         assert_ne!(stream.read_buf(&mut received).await.unwrap(), 0, "the server closed a watcher's connection");
         if let Ok(answer) = Response::parse(&received)

@@ -90,7 +90,7 @@ fn ports_accept_only_authorized_certificates() {
     let remote_forged = other.server("dc2").unwrap();
     let read = ("GET", "/v1/status/leader");
     let vote = ("POST", "/raft/vote");
-    // Whoever may ask for what is registered may not command the agent, however that is written.
+    // A caller that may read the catalog cannot reach agent endpoints, however the path is encoded.
     let stop = ("PUT", "/v1/agent/leave");
     let stop_escaped = ("PUT", "/v1/%61gent/leave");
     let gossip = ("POST", "/gossip/packet");

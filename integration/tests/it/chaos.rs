@@ -92,7 +92,7 @@ impl ChaosCluster {
             servers: SERVERS,
             hosts,
             data_dirs: disks.iter().map(SmallDisk::data_dir).collect(),
-            // So that servers come back from snapshots, and get those of others.
+            // Make servers restart from snapshots and install those of their peers.
             configuration: json!({
                 "raft_snapshot_threshold": 50, "raft_trailing_logs": 20, "raft_snapshot_interval": "1s",
             }),
@@ -148,7 +148,7 @@ impl ChaosCluster {
             faults.inject_for(Duration::from_secs(seconds));
         });
         let events = faults.events().to_owned();
-        assert!(self.has_snapshots(), "a server has no snapshot: the run says nothing of how they restart");
+        assert!(self.has_snapshots(), "a server has no snapshot, so restarting from one was not tested");
         let histories = histories.into_inner().unwrap();
         check_histories::<M>(&histories, &events)
     }

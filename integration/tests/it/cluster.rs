@@ -31,7 +31,7 @@ fn three_servers_and_a_client_agent_are_one_datacenter() {
     let mut servers: Vec<_> = cluster.servers().map(|server| cluster.peer_address(server)).collect();
     servers.sort();
     assert_eq!(cluster.voters().unwrap(), servers);
-    // What is written anywhere is read everywhere.
+    // A write through any agent is visible through every agent.
     for agent in cluster.servers().chain(cluster.clients()) {
         let key = format!("/v1/kv/written-at-{agent}");
         cluster.send_until_ok(agent, &Request::new("PUT", &key).body(agent.to_string())).unwrap();
@@ -46,7 +46,7 @@ fn three_servers_and_a_client_agent_are_one_datacenter() {
 fn minority_rejects_writes_promptly_and_serves_stale_reads() {
     let mut cluster = TestCluster::start(3, 1).unwrap();
     cluster.write("before", "yes").unwrap();
-    // What the last one has must be there before the others are gone.
+    // The write must reach the surviving server before the others are stopped.
     eventually("the write is everywhere", LIMIT, || {
         let mut looks = cluster.servers().map(|server| cluster.get(server, "/v1/kv/before?stale&raw"));
         Ok(looks.all(|look| look.is_ok_and(|answer| answer.text() == "yes")))
@@ -88,7 +88,7 @@ fn minority_rejects_writes_promptly_and_serves_stale_reads() {
 #[test]
 fn client_agent_serves_cached_data_without_servers() {
     if Program::under_test().is_consul() {
-        return skip("Consul's client agents have no answers without servers");
+        return skip("Consul's client agents cannot respond without servers");
     }
     let mut cluster = TestCluster::start(3, 1).unwrap();
     let client = cluster.clients().start;
@@ -96,7 +96,7 @@ fn client_agent_serves_cached_data_without_servers() {
     cluster.node(client).put("/v1/agent/service/register", &service).unwrap();
     let probe = DnsProbe::new(cluster.node(client).dns());
     let known = || Ok(!probe.query("kept.service.consul.", RecordType::SRV)?.answers.is_empty());
-    eventually("DNS knows the service", LIMIT, known).unwrap();
+    eventually("the service resolves in DNS", LIMIT, known).unwrap();
     let cached = "/v1/health/service/kept?cached";
     let before = cluster.send_until_ok(client, &Request::new("GET", cached)).unwrap().json().unwrap();
     for server in cluster.servers() {
@@ -111,7 +111,7 @@ fn client_agent_serves_cached_data_without_servers() {
     // The record of its node may have been renewed meanwhile.
     assert_eq!(answer.json().unwrap()[0]["Service"], before[0]["Service"]);
     assert_eq!(answer.header("x-cache"), Some("HIT"));
-    answer.header("age").expect("a cached answer tells its age").parse::<u64>().unwrap();
+    answer.header("age").expect("a cached response has an age").parse::<u64>().unwrap();
     // The agent's own list takes changes, and they reach the catalog when there is one again.
     let late = json!({"Name": "late", "Port": 1});
     cluster.node(client).put("/v1/agent/service/register", &late).unwrap();
@@ -133,7 +133,7 @@ fn alias_check_on_a_client_agent_tracks_another_node() {
     let alias = json!({"ID": "alias", "Name": "alias", "AliasNode": cluster.name(0)});
     client.put("/v1/agent/check/register", &alias).unwrap();
     let passes = || Ok(client.get("/v1/agent/checks")?.json()?["alias"]["Status"] == "passing");
-    eventually("the other node is well", LIMIT, passes).unwrap();
+    eventually("the aliased node is healthy", LIMIT, passes).unwrap();
     for _ in 0..20 {
         thread::sleep(Duration::from_millis(100));
         assert!(passes().unwrap());
@@ -177,15 +177,15 @@ fn a_server_returns_with_another_address() {
     cluster.move_to(mover, Host::loopback()).unwrap();
     cluster.restart(mover).unwrap();
     cluster.wait_formed().unwrap();
-    // Consul looks again only once a minute.
+    // Consul rechecks only once a minute.
     eventually("the voters have the new address", LIMIT * 2, || {
         Ok(cluster.voters().is_ok_and(|voters| voters.contains(&cluster.peer_address(mover))))
     })
     .unwrap();
     assert_eq!(cluster.voters().unwrap().len(), 3);
     let caught_up = || Ok(cluster.get(mover, "/v1/kv/meanwhile?stale&raw")?.text() == "yes");
-    eventually("it has what was written meanwhile", LIMIT, caught_up).unwrap();
-    // It counts: without it there is no majority.
+    eventually("the server has caught up", LIMIT, caught_up).unwrap();
+    // The server is a voter again: the quorum depends on it.
     let other = cluster.followers().unwrap().into_iter().find(|server| *server != mover).unwrap();
     cluster.kill(other).unwrap();
     cluster.write("after", "yes").unwrap();
@@ -200,7 +200,7 @@ fn agents_leave_and_come_back() {
     cluster.node(client).put("/v1/agent/service/register", &service).unwrap();
     for (agent, count) in [(client, 3), (follower, 2)] {
         cluster.node(agent).put("/v1/agent/leave", &json!(null)).unwrap();
-        assert_eq!(cluster.voters().unwrap().len(), count, "it was told to have left before it had");
+        assert_eq!(cluster.voters().unwrap().len(), count, "the leave was reported before it had completed");
         assert!(cluster.node_mut(agent).wait_end().unwrap().success(), "it left with an error");
         let name = cluster.name(agent);
         eventually(&format!("{name} is gone from the catalog and the voters"), LIMIT, || {
@@ -230,7 +230,7 @@ fn agents_leave_and_come_back() {
 #[test]
 fn server_leaving_during_an_election_is_removed_from_the_voters() {
     if Program::under_test().is_consul() {
-        return skip("Consul says it otherwise");
+        return skip("Consul reports this differently");
     }
     leaves_without(|cluster, leader| cluster.pause(leader), |cluster, leader| cluster.resume(leader));
     leaves_without(TestCluster::kill, TestCluster::restart);
@@ -242,7 +242,7 @@ fn leaves_without(lose: ClusterAction, regain: ClusterAction) {
     // The usual election timeout: a server that leaves does not wait long.
     let settings = ClusterSettings { servers: 5, ..ClusterSettings::default() };
     let mut cluster = TestCluster::start_with(settings).unwrap();
-    // A machine that stands still may use up the time that a server has to leave.
+    // A stalled machine may exhaust the server's leave timeout.
     let left = (0..ATTEMPTS).any(|_| {
         let (leader, followers) = cluster.roles().unwrap();
         let leaving = followers[0];
@@ -315,14 +315,14 @@ pub(crate) fn restart_one_by_one(cluster: &mut TestCluster, order: &[usize], bet
             cluster.node_mut(server).relaunch().unwrap();
             cluster.wait_formed().unwrap();
             cluster.wait_voting(server, LIMIT * 2).unwrap();
-            // The next one may go when this one has what was written, as an operator would wait.
+            // Like an operator, wait for this server to catch up before stopping the next.
             let last = written.load(Ordering::Acquire);
             eventually("the server has caught up", LIMIT, || {
                 Ok(cluster.get(server, &format!("/v1/kv/rolling/{last}?stale"))?.status == 200)
             })
             .unwrap();
             turns[server].fetch_add(1, Ordering::AcqRel);
-            eventually("writes go on", LIMIT, || Ok(written.load(Ordering::Acquire) > before + 5)).unwrap();
+            eventually("writes continue", LIMIT, || Ok(written.load(Ordering::Acquire) > before + 5)).unwrap();
         }
     });
     let last = written.into_inner();
@@ -351,6 +351,6 @@ fn read(server: usize, address: SocketAddr, turn: &AtomicU64) {
     let answer = Request::new("GET", "/v1/kv/rolling/0?stale&raw").send_within(address, LIMIT);
     let given = answer.as_ref().is_ok_and(|answer| answer.status == 200 && answer.text() == "0");
     let excused = before % 2 == 1 || turn.load(Ordering::Acquire) != before;
-    // Consul's leader forgets that it may answer stale reads when it loses its followers.
+    // Consul's leader stops serving stale reads when it loses its followers.
     assert!(given || excused || Program::under_test().is_consul(), "server {server} fails a stale read: {answer:?}");
 }

@@ -15,7 +15,7 @@ use crate::LIMIT;
 
 /// Writers at once, each with a service of its own.
 const WRITERS: usize = 64;
-/// Instances that each writer goes round; each time round they get a higher version.
+/// Number of instances that each writer cycles through, raising their version in each cycle.
 const INSTANCES: usize = 8;
 const ROUNDS: usize = 30;
 /// The longest a server may work before it is killed; the shortest is nothing.
@@ -24,9 +24,9 @@ const LIFE_MS_MAX: u64 = 400;
 /// One writer's knowledge of each of its instances.
 #[derive(Debug, Default, Clone, Copy)]
 struct KnownVersions {
-    /// The newest version that was acknowledged: at least this must be there.
+    /// The newest acknowledged version, a lower bound for the stored one.
     acknowledged: u64,
-    /// The newest version that was sent: nothing newer can be there.
+    /// The newest version sent, an upper bound for the stored one.
     attempted: u64,
 }
 
@@ -96,9 +96,9 @@ fn verify(node: &TestNode, writer: usize, versions: &mut WriterVersions) -> usiz
         let there = found.iter().find(|entry| entry["Service"]["ID"] == id.as_str());
         let version = there.map_or(0, whole_version);
         let KnownVersions { acknowledged, attempted } = *known;
-        assert!(version >= acknowledged, "{id}: version {acknowledged} was acknowledged, {version} is there");
+        assert!(version >= acknowledged, "{id}: version {acknowledged} was acknowledged, but {version} is stored");
         assert!(version <= attempted, "{id}: version {version} was never sent, only up to {attempted}");
-        // An unanswered write that is there now is as good as acknowledged: it must not vanish again.
+        // An unacknowledged write that has become visible must not disappear again.
         known.acknowledged = version;
     }
     found.len()

@@ -104,13 +104,13 @@ impl Machine {
             Ok(lines.filter(|line| line.split_whitespace().any(|it| it == word)).count() == count)
         });
         let log = fs::read_to_string(log_of(self.folder.path())).unwrap_or_default();
-        waited.with_context(|| format!("the last answer was {last:?}; the agent's log:\n{log}")).unwrap();
+        waited.with_context(|| format!("the last response was {last:?}; the agent's log:\n{log}")).unwrap();
     }
 }
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        // Both fail only when the process is gone already, which is what is wanted.
+        // Both calls fail only if the process has already exited.
         let _ = self.agent.kill();
         let _ = self.agent.wait();
     }
@@ -150,7 +150,7 @@ fn consul_configuration_files_deploy_two_datacenters() {
     }
     server.wait_lines(4, "alive", &["members", "-wan"]);
 
-    // What one host registers is found from the other hosts and from the other datacenter.
+    // A service registered on one host is visible from the other hosts and from the other datacenter.
     clients[0].wait_lines(1, "service:", &["services", "register", "-name=web", "-port=80"]);
     clients[1].wait_lines(1, "web", &["catalog", "services"]);
     remote.wait_lines(1, "web", &["catalog", "services", "-datacenter=dc1"]);

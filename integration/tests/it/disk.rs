@@ -24,9 +24,9 @@ fn full_disk_rejects_writes_and_keeps_acknowledged_data() {
     let mut node = TestNode::start_with(settings).unwrap();
     let (acknowledged, status, text) = register_until_refused(&node);
     assert_eq!(status, 500, "{text}");
-    assert!(text.contains("free") && text.contains("disk"), "the error must say what to do: {text}");
+    assert!(text.contains("free") && text.contains("disk"), "the error must suggest a fix: {text}");
     let reads = node.get("/v1/catalog/service/filler?stale").unwrap();
-    assert_eq!(reads.json().unwrap().as_array().unwrap().len(), acknowledged, "reads go on");
+    assert_eq!(reads.json().unwrap().as_array().unwrap().len(), acknowledged, "reads continue");
     node.kill().unwrap();
     node.restart().unwrap();
     assert_all_there(&node, acknowledged);
@@ -52,23 +52,23 @@ fn one_full_disk_stops_nobody(choose: impl FnOnce(&TestCluster) -> usize) {
     let mut cluster = TestCluster::start_with(settings).unwrap();
     let full = choose(&cluster);
     disks[full].fill().unwrap();
-    // What a full disk says: the words in which the system and the program speak of it.
+    // The messages with which the system and the agent report a full disk.
     let says = |log: &str| {
         let log = log.to_lowercase();
         log.contains("no space left") || (log.contains("free") && log.contains("disk"))
     };
     let write = |key: &str, value: &str| {
         let took = cluster.write(key, value).unwrap();
-        assert!(took < LIMIT, "nobody took a write for {took:?}");
+        assert!(took < LIMIT, "no server accepted a write for {took:?}");
     };
     let mut written = 0;
-    eventually("the full server says why it cannot go on", LIMIT, || {
+    eventually("the server reports its full disk", LIMIT, || {
         write(&format!("filler/{written}"), &"x".repeat(PADDING_BYTES));
         written += 1;
         Ok(says(&cluster.node(full).log()))
     })
     .unwrap();
-    // The others go on, whoever leads now.
+    // The other servers stay available, whichever is the leader now.
     for number in 0..20 {
         write(&format!("after/{number}"), "fine");
     }
@@ -87,7 +87,7 @@ fn one_full_disk_stops_nobody(choose: impl FnOnce(&TestCluster) -> usize) {
     // With space again it catches up without a restart.
     disks[full].clear().unwrap();
     cluster.wait_formed().unwrap();
-    eventually("it has what was written meanwhile", LIMIT, || {
+    eventually("the server has caught up", LIMIT, || {
         Ok(cluster.get(full, "/v1/kv/after/19?stale&raw")?.text() == "fine")
     })
     .unwrap();

@@ -22,7 +22,7 @@ const WATCH_LIMIT: Duration = LIMIT.saturating_mul(2);
 const WRITE_LIMIT: Duration = Duration::from_secs(15);
 /// Half of them watch the service, half the key.
 const WATCHERS: usize = 8;
-/// The question about one service.
+/// The query for one service.
 const SERVICE: &str = "/v1/health/service/watched?passing";
 /// Changes between two kills.
 const CHANGES: u64 = 20;
@@ -62,7 +62,7 @@ fn a_paused_leader_is_replaced_and_follows_when_it_comes_back() {
         Ok(others.iter().any(|server| write.acknowledged(cluster.http(*server), WRITE_LIMIT)))
     })
     .unwrap();
-    // Questions wait in its socket and are answered by a leader that has slept.
+    // Requests queue in the paused leader's socket and are handled when it resumes.
     thread::scope(|scope| {
         let asked: Vec<_> = (0..8)
             .map(|_| {
@@ -76,7 +76,7 @@ fn a_paused_leader_is_replaced_and_follows_when_it_comes_back() {
             assert!(answer.status != 200 || answer.text() == "new", "a consistent read was stale");
         }
     });
-    // The one that slept may be elected anew when it has caught up, but it does not go on as if nothing had happened.
+    // The paused server may be reelected once it has caught up, but must not continue its old term.
     let leader = cluster.wait_leader().unwrap();
     assert!(cluster.term(leader).unwrap() > before, "the one that slept leads on");
     eventually("it has the new value", LIMIT, || Ok(cluster.get(old, "/v1/kv/paused?stale&raw")?.text() == "new"))
@@ -107,7 +107,7 @@ impl Progress {
     }
 
     fn wait_seen(&self, version: u64) {
-        // Nothing but this change itself tells of it, and no wait ends so soon.
+        // Only this change can wake the watchers, because no query times out this soon.
         eventually("every watcher has the newest version", WAIT / 2, || {
             Ok(self.seen.iter().all(|seen| seen.load(Ordering::Acquire) == version))
         })
@@ -153,7 +153,7 @@ fn watchers_follow_a_restore_and_a_subsequent_failover() {
         progress.reach(cluster, 1);
         let saved = cluster.send_until_ok(0, &Request::new("GET", "/v1/snapshot")).unwrap();
         progress.reach(cluster, 2);
-        // What was saved is the newest again from here on.
+        // From here on, the restored version is the newest.
         progress.acknowledged.store(1, Ordering::Release);
         cluster.send_until_ok(1, &Request::new("PUT", "/v1/snapshot").body(saved.body)).unwrap();
         progress.wait_seen(1);
@@ -191,7 +191,7 @@ fn run_with_watchers(
             .collect();
         let last = action(cluster, &progress);
         progress.last.store(last, Ordering::Release);
-        // Those who have seen the last one already are waiting for another.
+        // Watchers that have already seen the last version are blocked until the next change.
         change(cluster, last + 1);
         watchers.into_iter().map(|watcher| watcher.join().unwrap()).collect()
     });
@@ -224,7 +224,7 @@ fn change(cluster: &TestCluster, version: u64) {
     }
 }
 
-/// Follows a question to the last version, at another agent whenever one fails.
+/// Watches a query up to the last version, switching to another agent whenever one fails.
 fn watch(question: &str, agents: &[SocketAddr], number: usize, progress: &Progress) -> WatcherHistory {
     let mut seen = WatcherHistory::new();
     let mut agent = number / 2;
@@ -241,19 +241,19 @@ fn watch(question: &str, agents: &[SocketAddr], number: usize, progress: &Progre
             agent += 1;
             thread::sleep(Duration::from_millis(20));
             let since = *failing.get_or_insert_with(Instant::now);
-            assert!(since.elapsed() < LIMIT, "{question}: no agent answers");
+            assert!(since.elapsed() < LIMIT, "{question}: no agent responds");
             continue;
         };
         failing = None;
         let waited = asked.elapsed() >= WAIT;
         let changed = before.is_none_or(|(_, before)| version != before);
-        assert!(!changed || !waited, "{question}: nobody was woken for version {version}");
+        assert!(!changed || !waited, "{question}: no watcher was woken for version {version}");
         // A key may be written twice with one value, when the first acknowledgement was lost.
         let woken_for_nothing = question == SERVICE && before == Some((new, version)) && !waited;
         assert!(!woken_for_nothing, "{question}: woken after {:?} at index {new}", asked.elapsed());
         progress.seen[number].store(version, Ordering::Release);
-        // A default read comes from the leader and has all that was acknowledged before it was asked, unless a
-        // leader that has just been replaced does not know so yet; then the next answer has it.
+        // A default read reflects every write acknowledged before it was sent, unless it is served by a leader that has
+        // just been deposed. In that case the next response does.
         if version >= asked_at {
             unseen_since = Instant::now();
         }

@@ -22,7 +22,7 @@ use crate::LIMIT;
 const REFUSAL_LIMIT: Duration = Duration::from_secs(3);
 /// A healed link is used again within five seconds; the rest is for a busy machine.
 const HEALED_LIMIT: Duration = Duration::from_secs(25);
-/// A local question takes milliseconds; one that waits for another datacenter would take longer than this.
+/// A local query takes milliseconds; one that waits for another datacenter would take longer than this.
 const LOCAL_LIMIT: Duration = Duration::from_secs(1);
 /// Number of attempts for each local request.
 const ATTEMPTS: usize = 3;
@@ -122,7 +122,7 @@ fn assert_events_go_there(from: &TestCluster, agent: usize, to: &TestCluster) {
         Ok(list.text().contains(&name))
     };
     eventually("the event arrives", LIMIT, || has_it(to, 0, "")).unwrap();
-    // Every agent lists what it has received itself, whatever datacenter is named.
+    // Every agent lists the events that it has received, regardless of the requested datacenter.
     assert!(!has_it(from, agent, &format!("&dc={there}")).unwrap(), "it was sent locally as well");
 }
 
@@ -135,14 +135,14 @@ fn two_datacenters_reach_each_other() {
         for agent in from.servers().chain(from.clients()) {
             let to = federation.dc(there);
             let nearest_first = json!([from.datacenter(), to.datacenter()]);
-            eventually("it knows both datacenters, its own first", LIMIT, || {
+            eventually("both datacenters are listed, the local one first", LIMIT, || {
                 Ok(from.get(agent, "/v1/catalog/datacenters")?.json()? == nearest_first)
             })
             .unwrap();
-            eventually("the other one answers", LIMIT, || Ok(answered(from, agent, to, ""))).unwrap();
+            eventually("the remote datacenter responds", LIMIT, || Ok(answered(from, agent, to, ""))).unwrap();
             assert_events_go_there(from, agent, to);
         }
-        eventually("it knows all four servers", LIMIT, || {
+        eventually("all four servers are listed", LIMIT, || {
             let members = from.get(0, "/v1/agent/members?wan=1")?.json()?;
             Ok(members.as_array().is_some_and(|members| members.len() == 4))
         })
@@ -177,8 +177,8 @@ fn identical_remote_queries_are_coalesced() {
         }
     });
     let total = federation.traffic(1).from_target - before;
-    println!("one question: {one} bytes over the link, {EQUAL_REQUESTS} cached ones: {total} bytes");
-    assert!(total < one * 3, "{EQUAL_REQUESTS} equal questions took {total} bytes, one takes {one}");
+    println!("one query: {one} bytes over the link, {EQUAL_REQUESTS} cached ones: {total} bytes");
+    assert!(total < one * 3, "{EQUAL_REQUESTS} identical queries took {total} bytes, one takes {one}");
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn remote_queries_work_without_a_local_leader() {
     let there = federation.dc(1);
     for agent in [left, here.clients().start] {
         let reached = || Ok(answered(here, agent, there, ""));
-        eventually("the other datacenter answers", promised(LIMIT), reached).unwrap();
+        eventually("the remote datacenter responds", promised(LIMIT), reached).unwrap();
     }
 }
 

@@ -48,7 +48,7 @@ fn connections_beyond_the_limit_get_an_error_response() {
     let node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
     let mut flood: Vec<_> = (0..FLOOD).map(|_| opened(node.http(), b"")).collect();
     let told = flood.iter_mut().filter_map(read_refusal).count();
-    assert!(told > 0, "none of {FLOOD} connections was told that {ALLOWED} are allowed");
+    assert!(told > 0, "none of {FLOOD} connections was rejected at the limit of {ALLOWED}");
     assert!(told <= FLOOD - ALLOWED + 2, "{told} of {FLOOD} were refused, {ALLOWED} are allowed");
     drop(flood);
     eventually("the flood is forgotten", LIMIT, || {
@@ -64,7 +64,7 @@ fn malformed_datagrams_do_not_disrupt_dns() {
     let probe = DnsProbe::new(node.dns());
     let good = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x03web\x07service\x06consul\x00\x00\x21\x00\x01";
     let mut bad: Vec<Vec<u8>> = (0..good.len()).map(|length| good[..length].to_vec()).collect();
-    // A label that points at itself, one that is too long, a count that lies, another opcode, an answer.
+    // A self-referencing label, an oversized label, a wrong count, another opcode, and a response.
     bad.push(b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\xc0\x0c\x00\x01\x00\x01".to_vec());
     bad.push(b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x7fweb\x00\x00\x01\x00\x01".to_vec());
     bad.push(b"\x12\x34\x01\x00\xff\xff\xff\xff\xff\xff\xff\xff\x03web\x00\x00\x01\x00\x01".to_vec());
@@ -74,7 +74,7 @@ fn malformed_datagrams_do_not_disrupt_dns() {
     for bytes in &bad {
         let answer = probe.datagram(bytes, Duration::from_millis(20)).unwrap();
         if let Some(answer) = answer {
-            assert!(answer.len() <= 512.max(bytes.len()), "{} bytes answer {}", answer.len(), bytes.len());
+            assert!(answer.len() <= 512.max(bytes.len()), "{} bytes in response to {}", answer.len(), bytes.len());
         }
     }
     let answer = probe.query("web.service.consul", RecordType::SRV).unwrap();
@@ -95,7 +95,7 @@ fn read_refusal(stream: &mut TcpStream) -> Option<Response> {
     match stream.read_to_end(&mut received) {
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock) => None,
         _ => {
-            let answer = Response::parse(&received).expect("a refused connection is told why");
+            let answer = Response::parse(&received).expect("a rejected connection receives the reason");
             assert_eq!(answer.status, 429);
             assert!(answer.text().contains("Your IP is issuing too many concurrent connections"), "{}", answer.text());
             Some(answer)

@@ -48,7 +48,7 @@ fn write_keys(cluster: &TestCluster, written: &mut usize) {
 fn all_changes(cluster: &TestCluster, server: usize) -> Value {
     let answer = cluster.get(server, "/v1/tribune/history?prefix=history/&limit=1000").unwrap().json().unwrap();
     let mut changes = answer["Changes"].clone();
-    // Each server tells when it has applied it itself.
+    // Each server records the time at which it applied the change.
     changes.as_array_mut().unwrap().iter_mut().for_each(|change| drop(change.as_object_mut().unwrap().remove("Time")));
     changes
 }
@@ -86,6 +86,6 @@ fn history_returns_each_change_once_across_servers() {
     let told = all_changes(&cluster, 0);
     assert_eq!(told.as_array().unwrap().len(), written);
     for server in [1, 2] {
-        assert_eq!(all_changes(&cluster, server), told, "server {server} tells it otherwise");
+        assert_eq!(all_changes(&cluster, server), told, "server {server} has a different history");
     }
 }

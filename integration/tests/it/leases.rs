@@ -71,7 +71,7 @@ fn renewed_lock_survives_failovers_and_never_expires_early() {
     })
     .unwrap();
     let since = since;
-    // When it was last asked for and held. It is freed later.
+    // The time of the last request that found the lock held. It is released after that.
     let mut held = since;
     let mut is_free = false;
     let mut killed = false;
@@ -99,7 +99,7 @@ fn renewed_lock_survives_failovers_and_never_expires_early() {
         }
     }
     assert!(killed, "it ended before the leader did");
-    // For the delay nobody gets it, later somebody does.
+    // The lock can be acquired only after the lock delay.
     eventually("the lock can be had after its delay", LIMIT, || {
         ask(&cluster, "PUT", &format!("/v1/session/renew/{renewed}"), &json!(null));
         Ok(acquire(&cluster, "left", &next) == Some(true))
@@ -108,7 +108,7 @@ fn renewed_lock_survives_failovers_and_never_expires_early() {
     println!("the lock was had {:?} after it was last seen held", held.elapsed());
     assert!(held.elapsed() >= DELAY, "the lock delay was not kept");
     let mut last = None;
-    eventually("the holder of the other lock is told", LIMIT, || {
+    eventually("the holder of the other lock is notified", LIMIT, || {
         last = holder(&cluster, "renewed");
         Ok(last.is_some())
     })

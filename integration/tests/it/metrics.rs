@@ -91,7 +91,7 @@ fn metric_names_match_consul_dashboards() {
     });
     let settings = ClusterSettings { servers: 3, clients: 1, configuration, ..ClusterSettings::default() };
     let mut cluster = TestCluster::start_with(settings).unwrap();
-    // The first leader may have been alone when it was elected; the second has asked for votes.
+    // The first leader may have been elected as the only voter; the second has requested votes.
     let first = cluster.wait_leader().unwrap();
     cluster.kill(first).unwrap();
     cluster.wait_leader().unwrap();
@@ -109,7 +109,7 @@ fn metric_names_match_consul_dashboards() {
     let clients = cluster.clients();
     // A client agent counts failed calls once there was one.
     let after_failure = listed.extract_if(.., |listed| listed.name == "consul_client_rpc_failed").collect::<Vec<_>>();
-    let all_there = eventually("all metrics are there", LIMIT, || {
+    let all_there = eventually("all metrics are exported", LIMIT, || {
         missing = missing_metrics(&listed, &offered(&cluster, servers.clone()), &offered(&cluster, clients.clone()));
         Ok(missing.is_empty())
     });
@@ -138,7 +138,7 @@ fn tokens_keys_lookups_and_a_lost_leader_are_measured() {
     let client = cluster.clients().start;
     let wait_for = |node: &TestNode, lines: &[&str]| {
         let mut text = String::new();
-        let found = eventually("the metrics are there", LIMIT, || {
+        let found = eventually("the metrics are exported", LIMIT, || {
             text = node.get("/v1/agent/metrics?format=prometheus")?.text();
             Ok(lines.iter().all(|line| text.contains(&format!("\n{line}"))))
         });

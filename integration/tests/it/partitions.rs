@@ -116,7 +116,7 @@ fn five_servers_in_a_chain_elect_a_leader() {
         write_at(&cluster, 2, &format!("chain-{number}"));
     }
     let mut leader = None;
-    eventually("the one in the middle knows a leader", LIMIT, || {
+    eventually("the middle server has a leader", LIMIT, || {
         leader = named(&cluster, 2);
         Ok(leader.is_some())
     })

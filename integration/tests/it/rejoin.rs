@@ -17,7 +17,7 @@ use tribune_integration::{
 
 use crate::LIMIT;
 
-/// A server that is away for longer may rightly be given up: gossip takes about four seconds for that.
+/// A server that is down for longer may be declared failed, which takes gossip about four seconds.
 const ABSENCE_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of restarts until one is fast enough.
 const RESTARTS: usize = 20;
@@ -71,7 +71,7 @@ fn restart_watched(cluster: &mut TestCluster, signal: Signal, probes: &[DnsProbe
     for (asked, gone) in seen {
         assert!(
             asked > 0 && (gone.is_empty() || absence >= ABSENCE_MAX),
-            "{absence:?} away, and of {asked} answers these had no instance: {gone:?}"
+            "down for {absence:?}, and of {asked} answers these had no instance: {gone:?}"
         );
     }
     absence
@@ -106,8 +106,8 @@ fn datacenter_recovers_from_a_full_restart_with_new_addresses() {
     cluster.write("kept", "yes").unwrap();
     cluster.node(client).put("/v1/agent/service/register", &json!({"Name": "kept", "Port": 1})).unwrap();
     eventually("the service is in the catalog", LIMIT, || Ok(has_service(&cluster))).unwrap();
-    // First nobody is named: they find each other by what they remember. Then all addresses change, and the
-    // configuration names the new ones, as an operator would.
+    // First the servers rejoin through their saved peers, without join addresses. Then all addresses change, and the
+    // configuration lists the new ones.
     for moved in [false, true] {
         all.iter().try_for_each(|agent| cluster.kill(*agent)).unwrap();
         if moved {
@@ -121,7 +121,7 @@ fn datacenter_recovers_from_a_full_restart_with_new_addresses() {
         cluster.wait_formed().unwrap();
         let kept = cluster.send_until_ok(client, &Request::new("GET", "/v1/kv/kept?consistent&raw")).unwrap();
         assert_eq!(kept.text(), "yes", "moved: {moved}");
-        eventually("the service is there", LIMIT, || Ok(has_service(&cluster))).unwrap();
+        eventually("the service is registered", LIMIT, || Ok(has_service(&cluster))).unwrap();
         cluster.write(&format!("after-{moved}"), "yes").unwrap();
     }
     let mut addresses: Vec<_> = cluster.servers().map(|server| cluster.peer_address(server)).collect();
@@ -130,7 +130,7 @@ fn datacenter_recovers_from_a_full_restart_with_new_addresses() {
         Ok(cluster.voters().is_ok_and(|voters| voters == addresses))
     })
     .unwrap();
-    // Followers answer these from the Raft membership.
+    // Followers serve these from the Raft membership.
     eventually("every server reports the new addresses", LIMIT, || {
         Ok(cluster.servers().all(|server| {
             let text = |target| cluster.get(server, target).map(|response| response.text()).unwrap_or_default();
@@ -158,7 +158,7 @@ fn wiped_server_rejoins_under_its_name() {
     comes_back_without_data(&vec![json!({}); 3]);
 }
 
-/// As the server whose votes and confirmations the others remember, which it is no more.
+/// The server reuses its ID, but has lost the votes and acknowledgments that its peers remember.
 #[test]
 fn wiped_server_rejoins_with_its_configured_id() {
     let id = |number| json!({"node_id": format!("5b9a9c9e-0000-4000-8000-{number:012}")});
@@ -182,14 +182,13 @@ fn comes_back_without_data(extra: &[Value]) {
     let denials = thread::scope(|scope| {
         let until = SetOnDrop(&over);
         let watcher = scope.spawn(|| ask_for_servers(&probe, &over, &refusals));
-        // The others give it their data only when it was asked without.
+        // The peers send their data only after the empty server has been queried.
         others.iter().for_each(|other| cluster.pause(*other).unwrap());
         cluster.node_mut(lost).relaunch().unwrap();
-        eventually("it refuses an answer that it does not know", LIMIT, || Ok(refusals.load(Ordering::Relaxed) > 0))
-            .unwrap();
+        eventually("the empty server fails the query", LIMIT, || Ok(refusals.load(Ordering::Relaxed) > 0)).unwrap();
         others.iter().for_each(|other| cluster.resume(*other).unwrap());
         cluster.wait_formed().unwrap();
-        eventually("it has what was written", LIMIT, || {
+        eventually("the server has caught up", LIMIT, || {
             // Without data it may keep a request longer than a status request waits.
             Ok(cluster.get(lost, "/v1/kv/kept?stale&raw").is_ok_and(|answer| answer.text() == "yes"))
         })
@@ -197,7 +196,7 @@ fn comes_back_without_data(extra: &[Value]) {
         drop(until);
         watcher.join().unwrap()
     });
-    assert_eq!(denials, 0, "without data it said that the servers' own service does not exist");
+    assert_eq!(denials, 0, "the empty server reported that the servers' own service does not exist");
     cluster.wait_voting(lost, LIMIT * 2).unwrap();
     eventually("the catalog has it", LIMIT, || {
         let own = cluster.get(lost, "/v1/agent/self")?.json()?["Config"]["NodeID"].clone();
@@ -206,7 +205,7 @@ fn comes_back_without_data(extra: &[Value]) {
     })
     .map_err(|error| error.context(cluster.log_tails()))
     .unwrap();
-    // It counts: without it there is no majority.
+    // The server is a voter again: the quorum depends on it.
     let other = cluster.followers().unwrap().into_iter().find(|server| *server != lost).unwrap();
     cluster.kill(other).unwrap();
     cluster.write("after", "yes").unwrap();
@@ -283,7 +282,7 @@ fn a_server_with_the_data_of_another_cluster_is_refused_and_changes_nothing() {
     former.node_mut(0).configure(&json!({"retry_join": join})).unwrap();
     former.restart(0).unwrap();
     for cluster in [&production, &former] {
-        eventually("it says why they do not join", LIMIT, || {
+        eventually("the reason for the failed join is logged", LIMIT, || {
             Ok(cluster.node(0).log().contains("servers of different clusters cannot join"))
         })
         .map_err(|error| error.context(cluster.log_tails()))
@@ -340,7 +339,7 @@ fn client_agents_follow_a_recovered_server() {
     for server in cluster.servers() {
         cluster.kill(server).unwrap();
     }
-    // It remembers them, so that it turns to nobody else by mistake.
+    // The agent remembers its servers, so that it does not join another cluster by mistake.
     eventually("the agent has given up all servers", LIMIT, || {
         Ok(cluster.alive_members(client).is_ok_and(|alive| alive.len() == 1))
     })

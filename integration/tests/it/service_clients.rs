@@ -44,7 +44,7 @@ fn every_server_reports_the_clients_of_a_service() {
         Ok(cluster.get(server, "/v1/tribune/clients?service=web")?.json()?["Services"][0]["Clients"].clone())
     };
     for server in cluster.servers() {
-        eventually("all who ask are told of", LIMIT, || {
+        eventually("all clients are reported", LIMIT, || {
             let clients = told(server)?;
             let has = |program: &str, waiting: u32| {
                 clients.as_array().is_some_and(|all| {
@@ -58,7 +58,7 @@ fn every_server_reports_the_clients_of_a_service() {
     let maintenance = "/v1/agent/service/maintenance/web?enable=true";
     cluster.send_until_ok(agent, &Request::new("PUT", maintenance)).unwrap();
     watching.join().unwrap().unwrap();
-    eventually("nobody waits any more", LIMIT, || {
+    eventually("no blocking query remains", LIMIT, || {
         Ok(told(2)?.as_array().unwrap().iter().all(|client| client["Waiting"] == 0))
     })
     .unwrap();

@@ -52,7 +52,7 @@ const EDGES: [(&str, &[&str]); 19] = [
 ];
 /// Module names that do not describe their contents.
 const NAMELESS: [&str; 9] = ["mod", "common", "util", "utils", "helper", "helpers", "manager", "misc", "prelude"];
-/// Longer files hold a second noun; tests at the end of a file do not count.
+/// A longer file should be split. Tests at the end of a file do not count.
 const LINES_MAX: usize = 600;
 /// Names that several types may have, because they are always written with their module.
 const SHARED_TYPE_NAMES: [&str; 2] = ["Config", "Error"];
@@ -147,10 +147,10 @@ fn files_are_short_and_descriptively_named() {
     for file in sources() {
         let text = fs::read_to_string(&file).unwrap();
         let lines = text.lines().take_while(|line| *line != "#[cfg(test)]").count();
-        assert!(lines <= LINES_MAX, "{} has {lines} lines: look for the second noun", file.display());
+        assert!(lines <= LINES_MAX, "{} has {lines} lines: split it", file.display());
         let name = file.file_stem().unwrap().to_str().unwrap();
         let in_source = file.components().any(|part| part.as_os_str() == "src");
-        assert!(!(in_source && NAMELESS.contains(&name)), "{} has a name that says nothing", file.display());
+        assert!(!(in_source && NAMELESS.contains(&name)), "{} needs a descriptive name", file.display());
     }
 }
 
@@ -195,7 +195,7 @@ fn scenario_directories_match_the_endpoints() {
         let asked = scenario
             .targets()
             .any(|target| target.strip_prefix("/v1/").is_some_and(|path| path.replace('/', "-").starts_with(name)));
-        assert!(asked || SHARED.contains(&name), "{} never asks its endpoint", scenario.path().display());
+        assert!(asked || SHARED.contains(&name), "{} never calls its endpoint", scenario.path().display());
     }
 }
 
@@ -215,7 +215,7 @@ fn paths_in_architecture_exist() {
     let paths = named.iter().filter(|word| word.starts_with("tribune") || word.starts_with("integration"));
     let (there, missing): (Vec<&str>, Vec<&str>) =
         paths.partition(|path| repository().join("crates").join(path).exists() || repository().join(path).exists());
-    assert!(missing.is_empty(), "ARCHITECTURE.md names what is not there: {missing:?}");
+    assert!(missing.is_empty(), "ARCHITECTURE.md names paths that do not exist: {missing:?}");
     assert!(there.len() > 40, "only {} paths were found", there.len());
 }
 

@@ -29,13 +29,13 @@ fn an_upgrade_in_any_order_and_the_way_back_lose_no_write_and_fail_no_stale_read
     };
     let mut cluster = TestCluster::start_with(settings).unwrap();
     let turns = Cell::new(0);
-    // The last of the ways is back, so one more goes forward.
+    // The last pass was a downgrade, so upgrade once more.
     let order = [ORDERS.as_flattened(), &ORDERS[0]].concat();
     restart_one_by_one(&mut cluster, &order, |server| {
         let is_upgrade = (turns.replace(turns.get() + 1) / ORDERS[0].len()).is_multiple_of(2);
         server.change_program(if is_upgrade { Program::Tribune } else { older.clone() });
     });
-    eventually("all servers say which release they are", LIMIT, || {
+    eventually("all servers report their release", LIMIT, || {
         let state = cluster.send_until_ok(0, &Request::new("GET", "/v1/operator/autopilot/state"))?;
         let servers = state.json()?["Servers"].as_object().map(|servers| servers.values().cloned().collect());
         let servers: Vec<Value> = servers.unwrap_or_default();

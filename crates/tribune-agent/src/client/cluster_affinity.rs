@@ -150,7 +150,7 @@ mod tests {
             ("a X, s Y, t Y, new -", "anew"),
             ("a! X, s Y, t Y", "a"),
             ("a X, b X, s Y", "ab"),
-            // Nobody is left of it: they left, or were forced to.
+            // All servers of the cluster have left or were force-left.
             ("s Y", "s"),
             ("", ""),
         ]);
@@ -163,7 +163,7 @@ mod tests {
             ("a! X, b! X, c! X, s Y", "abc"),
             ("a W, b! X, c! X, s Y", "a"),
             ("a W, b W, c! X, s Y", "ab"),
-            // One that was given up comes back.
+            // A server that was dropped rejoins.
             ("a W, b W, c X", "ab"),
         ]);
     }

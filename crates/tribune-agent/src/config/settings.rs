@@ -472,7 +472,7 @@ mod tests {
         let minute = Duration::from_secs(60);
         let both = waits("default_query_time = \"30s\" max_query_time = \"1m\"").unwrap();
         assert_eq!(both, WaitLimits { default: minute / 2, max: minute });
-        // A bound below the usual default lowers that too: nobody has asked for more.
+        // A maximum below the built-in default also lowers the default.
         assert_eq!(waits("max_query_time = \"1m\"").unwrap(), WaitLimits { default: minute, max: minute });
         refuse("default_query_time = \"2m\" max_query_time = \"1m\"", "default_query_time must not be longer");
         refuse("max_query_time = \"0s\"", "max_query_time must be greater than zero");

@@ -160,7 +160,7 @@ mod tests {
         let state = replica.state();
         let distance = state.coordinate("n1").unwrap().distance_to(state.coordinate("n2").unwrap());
         assert!((30..50).contains(&distance.as_millis()), "{distance:?}");
-        // What does not move is not written again.
+        // An unchanged coordinate is not written again.
         let index = state.index();
         let place = *state.coordinate("n1").unwrap();
         let mut again = updater("n1");

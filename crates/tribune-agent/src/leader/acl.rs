@@ -376,7 +376,7 @@ mod tests {
         assert!(matches!(too_early, Err(AuthorizeError::Call(_))), "{too_early:?}");
         let mut asked = std::pin::pin!(authorizer.authorize(&first));
         let at_once = tokio::time::timeout(Duration::from_millis(100), &mut asked).await;
-        assert!(at_once.is_err(), "answered before there is a token");
+        assert!(at_once.is_err(), "authorized before the token exists");
         let config = AclDutiesConfig { initial_management: Some(first.clone()), ..primary() };
         let stop = CancellationToken::new();
         tokio::spawn(AclDuties::new(replica.clone(), config).run(stop.clone()));

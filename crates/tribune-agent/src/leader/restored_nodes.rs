@@ -115,11 +115,11 @@ mod tests {
         let state = restored_state(&["back", "gone", "quit"]);
         let mut nodes = RestoredNodes::new(Duration::from_secs(600));
         let before = [member("quit", Liveness::Left)];
-        assert_eq!(removed(&mut nodes, &state, &before, 1), [""; 0], "also who left before the restore");
+        assert_eq!(removed(&mut nodes, &state, &before, 1), [""; 0], "including a node that left before the restore");
         let all = [member("back", Liveness::Alive), member("quit", Liveness::Alive)];
         assert_eq!(removed(&mut nodes, &state, &all, 2), [""; 0]);
         let left = [member("back", Liveness::Alive), member("quit", Liveness::Left)];
-        assert_eq!(removed(&mut nodes, &state, &left, 3), ["quit"], "it came and left since");
+        assert_eq!(removed(&mut nodes, &state, &left, 3), ["quit"], "the node joined and left after the restore");
         assert_eq!(removed(&mut nodes, &state, &left[..1], 599), ["quit"]);
         assert_eq!(removed(&mut nodes, &state, &left[..1], 600), ["gone", "quit"]);
     }

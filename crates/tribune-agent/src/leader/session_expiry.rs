@@ -279,7 +279,7 @@ mod tests {
     }
 
     impl TestDatacenter {
-        /// A server that leads, keeps the leases and knows one node.
+        /// A single leader with session timers and one registered node.
         async fn start() -> Self {
             let name = NodeName::new("n").unwrap();
             let server = ServerInfo { id: "s".into(), name: name.clone(), address: ([127, 0, 0, 1], 1).into() };
@@ -388,7 +388,7 @@ mod tests {
         let sessions = datacenter.sessions.clone();
         let stop = datacenter.stop.clone();
         let task = tokio::spawn(async move {
-            // The question is there first, or the test says less.
+            // Let the renewal arrive first, which is the case under test.
             sleep(Duration::from_millis(100)).await;
             sessions.run(stop).await;
         });

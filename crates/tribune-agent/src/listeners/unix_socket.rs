@@ -104,7 +104,7 @@ mod tests {
         let settings = UnixSocketSettings { mode: Some(0o660), user: Some(own), group: None };
         let (_left, file) = listen(&path, &settings).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o660);
-        // As after a crash: the file is there, and nobody listens.
+        // Simulate a crash, which leaves a stale socket file.
         let (_listener, again) = listen(&path, &UnixSocketSettings::default()).unwrap();
         drop(file);
         assert!(path.exists(), "the file of a later process stays");

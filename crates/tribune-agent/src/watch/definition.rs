@@ -113,7 +113,7 @@ mod tests {
     async fn handler_receives_the_result_and_its_index() {
         let seen = run(&["sh", "-c", "echo $CONSUL_INDEX; cat"], "{\"a\":[]}").await;
         assert_eq!(seen.unwrap(), "7\n{\"a\":[]}\n");
-        // More than a pipe holds, read by nobody.
+        // The input exceeds the pipe buffer, and the handler never reads it.
         assert_eq!(run(&["true"], &"x".repeat(1 << 20)).await.unwrap(), "");
     }
 

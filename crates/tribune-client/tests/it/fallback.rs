@@ -36,7 +36,7 @@ async fn fallback_response_has_an_age_and_is_optional() {
     assert!(matches!(old.require_fresh(), Err(Error::Outdated { .. })));
 
     let other = client.query(&question.clone().datacenter("dc2")).await;
-    assert!(matches!(other, Err(Error::Unavailable { .. })), "another question has no answer: {other:?}");
+    assert!(matches!(other, Err(Error::Unavailable { .. })), "a different query has no cached response: {other:?}");
 }
 
 #[tokio::test]

@@ -33,7 +33,7 @@ async fn watch_yields_each_change_once_and_blocks_on_its_index() {
     let mut watch = server.client().watch(catalog::services());
     assert!(watch.next().await.unwrap().unwrap().value.contains_key("a"));
     let second = watch.next().await.unwrap().unwrap();
-    assert!(second.value.contains_key("b"), "the same contents under a new index are no change");
+    assert!(second.value.contains_key("b"), "identical contents under a new index are not a change");
     assert_eq!((second.index.0, server.request_count()), (12, 3));
 }
 

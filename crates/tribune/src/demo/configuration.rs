@@ -105,7 +105,7 @@ mod tests {
         assert_eq!(alone["services"].as_array().unwrap().len(), 4);
     }
 
-    /// Every key is one that agents know.
+    /// The configuration contains no unknown keys.
     #[test]
     fn generated_configuration_is_valid() {
         let files = vec![ConfigSource::Fragment(configuration("dc2-1").to_string())];

@@ -107,7 +107,7 @@ pub(super) mod tests {
             stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
             stream.read_to_string(&mut answer).await
         };
-        // What came until then is the answer.
+        // The bytes received so far are the response.
         let _ = timeout(ANSWER_MAX, exchange).await.unwrap();
         answer
     }

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use crate::daemon::{get, json, put, start};
 
-/// Timeout for one answer on a busy machine.
+/// Timeout for one response on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A query for the address of `one.node.consul`.

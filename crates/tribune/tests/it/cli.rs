@@ -258,7 +258,7 @@ fn wan_join_detects_a_consul_server() {
     let keys = files.map(|(key, text)| format!("{key} = {:?}", write(folder.path(), key, text)));
     let node = Node::start_with(&keys.join(" "));
 
-    // It answers its own ping, and closes what it does not understand.
+    // The fake server responds to Consul's ping and closes any other connection.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -290,7 +290,7 @@ fn keyring_error_names_the_rejecting_member() {
 fn service_event_is_not_delivered_to_later_registrations() {
     let node = Node::start();
     let fire = |words: &str| assert_eq!(node.run(&format!("event {words}")).code, 0, "{words}");
-    // Once another event is there, those before it were looked at.
+    // Once a later event has arrived, the earlier ones have been processed.
     let arrived = |name: &str| node.until("watch -type=event", |said| said.out.contains(name)).out;
     fire("-name=deploy -service=web");
     fire("-name=first");
@@ -407,7 +407,7 @@ fn leave_waits_for_shutdown_and_later_commands_fail() {
     let mut leave = node.command("leave").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     node.runtime.block_on(asked).unwrap();
     assert!(node.run("members").out.contains("alive"));
-    assert!(leave.try_wait().unwrap().is_none(), "it was said to have left before it had");
+    assert!(leave.try_wait().unwrap().is_none(), "the command returned before the agent had left");
     allow.send(()).unwrap();
     let said = Said::from(leave.wait_with_output().unwrap());
     assert_eq!((said.code, said.out.as_str()), (0, "Graceful leave complete\n"), "{said:?}");
@@ -575,7 +575,7 @@ fn usage_errors_have_specific_exit_codes() {
         assert!(!said.err.is_empty() && said.out.is_empty(), "{said:?}");
         said.code
     };
-    // A service manager does not start again what only another configuration can start.
+    // The exit code keeps a service manager from restarting a misconfigured agent.
     assert_eq!([code(&["agent", "-bogus"]), code(&["agent", "word"]), code(&["agent", "-dns-port=x"])], [78; 3]);
     assert_eq!((code(&["members", "-bogus"]), code(&[]), code(&["bogus"])), (1, 127, 127));
 }

@@ -230,7 +230,7 @@ async fn recursors_may_be_names() {
     let name = format!("localhost:{}", recursor.local_addr().unwrap().port());
     let server = start(folder.path(), &format!("recursors = [\"no.such.invalid\", {name:?}]")).await.unwrap();
     let client = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    // Asks for the address of `a.example`, recursively.
+    // A recursive query for the address of `a.example`.
     let question = b"\x00\x07\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x01a\x07example\x00\x00\x01\x00\x01";
     let mut bytes = [0; 512];
     let asked = async {
@@ -242,7 +242,7 @@ async fn recursors_may_be_names() {
             }
         }
     };
-    let length = tokio::time::timeout(JOINING_TIME, asked).await.expect("the recursor is asked");
+    let length = tokio::time::timeout(JOINING_TIME, asked).await.expect("the recursor is queried");
     assert!(bytes[..length].windows(8).any(|part| part == b"\x07example"));
     server.stop(false).await;
 }
@@ -271,13 +271,13 @@ async fn a_unix_socket_serves_programs_of_this_host() {
         path.display()
     );
     let daemon = start(folder.path(), &sockets).await.unwrap();
-    // Programs write what they like into `Host`.
+    // Clients send arbitrary `Host` headers.
     let mut stream = UnixStream::connect(&path).await.unwrap();
     stream.write_all(b"GET /v1/agent/self HTTP/1.1\r\nHost: some.name\r\n\r\n").await.unwrap();
     let mut start_of_answer = [0; 12];
     stream.read_exact(&mut start_of_answer).await.unwrap();
     assert_eq!(String::from_utf8_lossy(&start_of_answer), "HTTP/1.1 200");
-    // All programs of this host are one client, however they come.
+    // All local processes count as one client, however they connect.
     let refused = get(daemon.http_addresses[0], "/v1/agent/self").await;
     assert!(refused.starts_with("HTTP/1.1 429"), "{refused}");
     drop(stream);
@@ -367,7 +367,7 @@ async fn request_overload_causes_no_election_or_member_failure() {
         let alive = members.as_array().unwrap().iter().filter(|member| member["Status"] == 1);
         assert_eq!(alive.count(), folders.len(), "{members}");
     }
-    // Only now: who stops as the leader causes an election.
+    // Stop last, because stopping the leader causes an election.
     for server in servers {
         server.stop(false).await;
     }

@@ -40,7 +40,7 @@ impl Demo {
         let mut lines = BufReader::new(self.child.stdout.take().unwrap()).lines();
         let (found, shown) = mpsc::channel();
         std::thread::spawn(move || {
-            // Nobody is told after the test has failed.
+            // The receiver is gone if the test has already failed.
             let _ = found.send(lines.any(|line| line.unwrap().contains(text)));
             lines.for_each(drop);
         });
@@ -55,7 +55,7 @@ impl Demo {
         let mut output = self.child.stdout.take().unwrap();
         let (ended, shown) = mpsc::channel();
         std::thread::spawn(move || {
-            // Nobody is told after the test has failed.
+            // The receiver is gone if the test has already failed.
             let _ = ended.send(std::io::read_to_string(&mut output).unwrap());
         });
         shown.recv_timeout(PATIENCE).unwrap()
@@ -130,7 +130,7 @@ fn scripted_tour_completes() {
         println!("{shown}");
         was_good
     });
-    assert!(saw_everything, "each tour met with trouble");
+    assert!(saw_everything, "every tour failed");
 }
 
 #[test]

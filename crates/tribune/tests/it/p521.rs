@@ -1,4 +1,4 @@
-//! P-521 keys cannot be used, and every command that is given one says so.
+//! P-521 keys are unsupported, and every command that is given one reports that.
 
 use std::fs;
 use std::process::Command;

@@ -20,7 +20,7 @@ use tribune_agent::config::ConfigSource;
 
 use crate::daemon::{start_from, text};
 
-/// Longer than any answer takes.
+/// Timeout for one response.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Creates a CA and a server certificate in `folder`, replacing any existing ones.
@@ -82,7 +82,7 @@ async fn encrypted_dns_returns_the_same_records() {
     let folder = folder.path();
     make_certificates(folder);
     let file = |name: &str| folder.join(name);
-    // Callers of HTTPS must show a certificate; who asks for names need not, as over UDP.
+    // The HTTPS API requires a client certificate. DNS does not, as over UDP.
     let more = format!(
         "ports {{ dns_tls = \"auto\" dns_https = \"auto\" }} tls {{ https {{ ca_file = {:?} cert_file = {:?} key_file = {:?} \
          verify_incoming = true }} }}",

@@ -62,7 +62,7 @@ async fn watch_runs_at_startup_and_on_changes_but_not_on_reload() {
     let seen = wait_for_lines(&out, 3).await;
     assert!(seen.len() == 3 && seen[2].contains("\"Value\":\"Mg==\""), "{seen:?}");
 
-    // One that is not wanted any more is not run again.
+    // A removed watch does not run again.
     std::fs::write(
         &config,
         text(&folder.path().join("data"), "") + &watch("type = \"keyprefix\" prefix = \"a\"", &more),

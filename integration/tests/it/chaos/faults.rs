@@ -67,8 +67,8 @@ impl<'a> FaultInjector<'a> {
         let mut random = rand::rng();
         let mut left = Vec::new();
         while self.started.elapsed() < length {
-            // Each kind once before any comes again: a short run has room for few. Those after which a server starts
-            // anew, from its snapshot, come first.
+            // Use each kind once before repeating any, because a short run has time for few. Faults that restart a
+            // server from its snapshot come first.
             if left.is_empty() {
                 left.clone_from(&kinds);
                 left.shuffle(&mut random);

@@ -82,7 +82,7 @@ impl Client {
     }
 }
 
-/// The value and the ModifyIndex, if the key is there.
+/// The value and the ModifyIndex, if the key exists.
 fn entry(answer: &Response) -> Option<(u32, u64)> {
     if answer.status == 404 {
         return None;

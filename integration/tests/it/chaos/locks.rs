@@ -10,7 +10,7 @@ use super::{CLIENTS, CallOutcome, ChaosCluster, ChaosEndpoint, WriteOutcome};
 #[test]
 fn locks_have_one_holder_while_servers_are_killed_stopped_and_cut_off() {
     let mut chaos = ChaosCluster::start();
-    // Bound to nothing that a fault could end: what ends a session is another test's business.
+    // No fault can invalidate this session. Other tests cover invalidation.
     let body = json!({"LockDelay": "0s", "NodeChecks": [], "Checks": []});
     let create = Request::new("PUT", "/v1/session/create").body(body.to_string());
     let sessions: Vec<String> = (0..CLIENTS)

@@ -42,7 +42,7 @@ fn call(endpoint: &ChaosEndpoint, service: &str, version: u32) -> CallOutcome<Ca
     };
     match endpoint.write("PUT", target, &body.to_string()) {
         WriteOutcome::Answered(done) => {
-            assert!(done, "a registration was answered with something else than true");
+            assert!(done, "a registration did not return true");
             CallOutcome::Known(call)
         }
         WriteOutcome::Unknown => CallOutcome::Unknown(call),

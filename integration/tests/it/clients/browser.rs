@@ -86,7 +86,7 @@ fn every_page_is_readable_on_every_screen() {
         "/none",
     ];
     assert_readable(&browser, paths.map(|path| address(&node, path)));
-    // The page that is not there is one of the complaints.
+    // The missing page is one of the logged errors.
     let complaints = browser.complaints().unwrap();
     assert!(complaints.iter().all(|complaint| complaint.contains("/none ")), "{complaints:?}");
 }
@@ -133,7 +133,7 @@ fn page_updates_live_and_keeps_expanded_sections() {
     let check = json!({"Node": "node-3", "Address": "10.0.0.1", "Check": {"CheckID": "check-3", "Name": "answers",
         "ServiceID": "service-3", "Status": "critical", "Output": "the disk is full"}});
     node.put("/v1/catalog/register", &check).unwrap();
-    eventually("the page says why", LIMIT, || shows("the disk is full")).unwrap();
+    eventually("the page shows the reason", LIMIT, || shows("the disk is full")).unwrap();
     assert_eq!(browser.run("return document.querySelector('.instances details').open").unwrap(), true);
     assert_eq!(browser.run("return document.querySelectorAll('.instances .changed').length").unwrap(), 1);
 }

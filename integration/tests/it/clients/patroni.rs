@@ -22,7 +22,7 @@ fn patroni_elects_a_leader_and_fails_over() {
     let node = TestNode::start_with(NodeSettings::with_access_control()).unwrap();
     let token = node.token("patroni", RULES).unwrap();
     let folder = TempDir::with_prefix("tribune-test-").unwrap();
-    // PostgreSQL refuses to run as root, so its folder is not root's alone.
+    // PostgreSQL refuses to run as root, so another user needs access to its directory.
     fs::set_permissions(folder.path(), Permissions::from_mode(0o777)).unwrap();
     let start = |name: &'static str| {
         let file = folder.path().join(format!("{name}.yml"));
@@ -65,7 +65,7 @@ impl Member {
             Ok(answer.status == 200 && answer.text().contains(text))
         });
         let log = fs::read_to_string(&self.log).unwrap_or_default();
-        assert!(waited.is_ok(), "{key} never had {text}; Patroni said:\n{log}");
+        assert!(waited.is_ok(), "{key} never had {text}; Patroni's log:\n{log}");
     }
 }
 

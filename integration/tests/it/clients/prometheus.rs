@@ -41,7 +41,7 @@ fn prometheus_finds_the_services_that_its_token_may_read() {
     assert_eq!(services, ["web"]);
 }
 
-/// A Prometheus that looks for its targets at a node.
+/// A Prometheus that discovers its targets through a node.
 struct Prometheus {
     _program: Client,
     port: u16,

@@ -60,8 +60,12 @@ fn primary_acls_apply_in_all_datacenters() {
     let reader = json!({"Name": "reader", "Rules": "key_prefix \"\" { policy = \"read\" }"});
     create(other, "/v1/acl/policy", &reader);
     let global = create(other, "/v1/acl/token", &json!({"Policies": [{"Name": "reader"}]}));
-    assert_eq!(read(primary, "/v1/kv/a", secret(&global)).status, 200, "it was not made in the primary datacenter");
-    eventually("the token works where it was asked for", COPIED_WITHIN, || {
+    assert_eq!(
+        read(primary, "/v1/kv/a", secret(&global)).status,
+        200,
+        "the object was not created in the primary datacenter"
+    );
+    eventually("the token works in the datacenter that requested it", COPIED_WITHIN, || {
         Ok(read(other, "/v1/kv/a", secret(&global)).status == 200)
     })
     .unwrap();
@@ -93,7 +97,7 @@ fn replicated_tokens_work_without_the_primary() {
     let other = federation.dc(1);
     assert_eq!(ask(other, "PUT", "/v1/kv/a", MANAGEMENT, &json!("v")).status, 200);
     federation.set_all(LinkCondition::Silent).unwrap();
-    eventually("the failure is told", LIMIT, || {
+    eventually("the failure is reported", LIMIT, || {
         let status = read(other, "/v1/acl/replication", MANAGEMENT).json()?;
         Ok(status["LastErrorMessage"].as_str().is_some_and(|error| !error.is_empty()))
     })
@@ -108,8 +112,8 @@ fn replicated_tokens_work_without_the_primary() {
     assert_eq!(failed.status, 500);
     assert!(failed.text().starts_with("rpc error making call: "), "{}", failed.text());
     federation.set_all(LinkCondition::Open).unwrap();
-    eventually("policies can be made again", LIMIT, || {
-        // The one that was not answered may have arrived all the same.
+    eventually("policies can be created again", LIMIT, || {
+        // The request that got no response may still have been applied.
         let answer = ask(other, "PUT", "/v1/acl/policy", MANAGEMENT, &policy);
         Ok(answer.status == 200 || answer.text().contains("already exists"))
     })

@@ -32,8 +32,9 @@ fn warm_caches(federation: &Federation) {
             let answer = query_whereabouts(here, agent, there, "&cached").0;
             Ok(answer.is_some_and(|answer| answer.header("x-cache") == Some("HIT")))
         };
-        eventually("the answer is cached", LIMIT, hit).unwrap();
-        eventually("DNS knows it too", LIMIT, || Ok(dns_port(federation, agent)? == Some(WHEREABOUTS_PORT))).unwrap();
+        eventually("the response is cached", LIMIT, hit).unwrap();
+        eventually("the service resolves in DNS", LIMIT, || Ok(dns_port(federation, agent)? == Some(WHEREABOUTS_PORT)))
+            .unwrap();
     }
 }
 
@@ -49,7 +50,7 @@ fn dns_port(federation: &Federation, agent: usize) -> anyhow::Result<Option<u16>
 
 /// Waits until the first datacenter's history has exactly these events for its link to the second.
 fn wait_link_history(federation: &Federation, expected: &[&str]) {
-    eventually("the history tells of the link", LIMIT, || {
+    eventually("the history records the link change", LIMIT, || {
         let told = federation.dc(0).get(0, "/v1/tribune/history?kind=datacenter")?.json()?;
         let changes: Vec<_> = told["Changes"].as_array().into_iter().flatten().collect();
         assert!(changes.iter().all(|change| change["Datacenter"] == "dc2"), "{told}");
@@ -66,22 +67,22 @@ fn assert_cut_off(federation: &Federation, how: &str) {
     for agent in here.servers().chain(here.clients()) {
         assert_undisturbed(here);
         let limit = promised(REFUSAL_LIMIT);
-        eventually("a plain question fails in time", promised(LIMIT), || {
+        eventually("an uncached query fails promptly", promised(LIMIT), || {
             let (answer, took) = query_whereabouts(here, agent, there, "");
-            // What was already under way may still arrive.
+            // Data that was already in flight may still arrive.
             Ok(answer.is_some_and(|answer| answer.status == 500) && took < limit)
         })
         .unwrap_or_else(|error| panic!("{how}: {error:#}"));
         let how = format!("{how}, {}", here.name(agent));
         let was_quick = is_quick(limit, || {
             let answer = query_whereabouts(here, agent, there, "&cached").0;
-            let answer = answer.unwrap_or_else(|| panic!("{how}: a cached question was not answered"));
+            let answer = answer.unwrap_or_else(|| panic!("{how}: a cached query failed"));
             assert_eq!(answer.status, 200, "{how}: {}", answer.text());
             assert_eq!(answer.header("x-cache"), Some("HIT"), "{how}: {:?}", answer.headers);
-            answer.header("age").expect("a cached answer tells its age").parse::<u64>().is_ok()
+            answer.header("age").expect("a cached response has an age").parse::<u64>().is_ok()
         });
-        assert!(was_quick, "{how}: cached answers were slow each time");
-        // DNS goes on with its last good answer; Consul's has none.
+        assert!(was_quick, "{how}: cached responses were slow each time");
+        // DNS keeps serving its last good answer, unlike Consul's.
         if !Program::under_test().is_consul() {
             let was_quick = is_quick(limit, || {
                 assert_eq!(dns_port(federation, agent).unwrap(), Some(WHEREABOUTS_PORT), "{how}");
@@ -97,7 +98,7 @@ fn link_failure_is_isolated_and_recovers() {
     let federation = federation();
     let all =
         [LinkCondition::Refused, LinkCondition::Silent, LinkCondition::OnlyToTarget, LinkCondition::OnlyFromTarget];
-    // Through a silent link Consul's questions hang for minutes.
+    // Consul's queries hang for minutes on a silent link.
     let conditions = if Program::under_test().is_consul() { &all[..1] } else { &all };
     for condition in conditions.iter().copied() {
         warm_caches(&federation);
@@ -117,7 +118,7 @@ fn lost_connections_are_opened_again() {
         federation.lose_connections().unwrap();
         for agent in here.servers().chain(here.clients()) {
             let again = || Ok(answered(here, agent, there, ""));
-            eventually("the next question is answered", promised(HEALED_LIMIT), again).unwrap();
+            eventually("the next query succeeds", promised(HEALED_LIMIT), again).unwrap();
         }
     }
 }
@@ -129,10 +130,10 @@ fn slow_link_only_adds_latency() {
     let here = federation.dc(0);
     let there = federation.dc(1);
     for agent in here.servers().chain(here.clients()) {
-        eventually("the other datacenter answers", promised(HEALED_LIMIT), || {
+        eventually("the remote datacenter responds", promised(HEALED_LIMIT), || {
             let (answer, took) = query_whereabouts(here, agent, there, "");
             let is_good = answer.is_some_and(|answer| answer.status == 200);
-            // A refusal may come sooner.
+            // An error response may arrive sooner.
             assert!(!is_good || took >= Duration::from_millis(500), "it took only {took:?}");
             Ok(is_good)
         })
@@ -146,10 +147,10 @@ fn a_dead_gateway_is_replaced_by_another() {
     let members = vec![Member::new("dc1", 1, 1), Member::new("dc2", 3, 0)];
     let mut federation = Federation::start(members).unwrap();
     register_whereabouts(&federation);
-    // A question that was under way when it died may fail; the next ones go to another gateway. So do some when the
-    // machine stands still, but not after each death.
+    // A query in flight when the gateway died may fail; later ones use another gateway. A stalled machine also causes
+    // failures, but not after every kill.
     let is_replaced = |_: &usize| {
-        // The mark lives on the first server, which stays.
+        // The marker is registered on the first server, which keeps running.
         let victim = federation.dc(1).followers().unwrap().into_iter().find(|server| *server != 0).unwrap();
         federation.dc_mut(1).kill(victim).unwrap();
         let here = federation.dc(0);
@@ -158,14 +159,14 @@ fn a_dead_gateway_is_replaced_by_another() {
         let is_bad = |answer: &Option<Response>| answer.as_ref().is_none_or(|answer| answer.status != 200);
         let failures = answers.iter().filter(|(answer, _)| is_bad(answer)).count();
         let longest = answers.iter().map(|(_, took)| *took).max().unwrap();
-        println!("{failures} of 40 questions failed after a gateway died, the longest took {longest:?}");
+        println!("{failures} of 40 queries failed after a gateway died, the longest took {longest:?}");
         federation.dc_mut(1).restart(victim).unwrap();
         federation.dc_mut(1).wait_formed().unwrap();
         federation.wait_joined().unwrap();
         failures <= 2 && longest < promised(REFUSAL_LIMIT)
     };
     let replaced = (0..DEATHS).filter(is_replaced).take(2).count();
-    assert_eq!(replaced, 2, "questions went to a dead gateway nearly each time");
+    assert_eq!(replaced, 2, "queries went to a dead gateway nearly each time");
 }
 
 #[test]
@@ -188,7 +189,7 @@ fn datacenter_failure_is_isolated_and_recovers() {
     let there = federation.dc(1);
     here.send_until_ok(0, &Request::new("PUT", "/v1/kv/after?dc=dc2").body("back")).unwrap();
     assert_eq!(there.send_until_ok(0, &Request::new("GET", "/v1/kv/after?raw")).unwrap().text(), "back");
-    eventually("its own datacenter says that it has no such key", LIMIT, || {
+    eventually("the local datacenter reports the key as missing", LIMIT, || {
         let own = here.get(0, "/v1/kv/after")?;
         assert_ne!(own.status, 200, "written locally: {}", own.text());
         Ok(own.status == 404)

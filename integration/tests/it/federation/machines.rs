@@ -55,7 +55,7 @@ fn three_datacenters_survive_partitions_one_way_links_and_packet_loss() {
         assert_undisturbed(federation.dc(0));
         let from = federation.dc(0);
         let to = federation.dc(1);
-        eventually("answers come through all the loss", promised(LIMIT), || Ok(answered(from, server, to, "")))
+        eventually("queries succeed despite packet loss", promised(LIMIT), || Ok(answered(from, server, to, "")))
             .unwrap();
     }
     network.heal().unwrap();
@@ -67,15 +67,15 @@ fn assert_third_is_reached(federation: &Federation) {
     federation.dcs().iter().for_each(assert_undisturbed);
     for (here, there) in [(0, 2), (1, 2), (2, 0), (2, 1)] {
         let reached = || Ok(reaches(federation.dc(here), federation.dc(there)));
-        eventually("a datacenter that is not cut off answers", promised(HEALED_LIMIT), reached).unwrap();
+        eventually("a reachable datacenter responds", promised(HEALED_LIMIT), reached).unwrap();
     }
     let from = federation.dc(0);
     let to = federation.dc(1);
     if Program::under_test().is_consul() {
-        // It may answer or not, but only from the right place.
+        // The query may fail, but a response must come from the right datacenter.
         let _ = query_whereabouts(from, 0, to, "");
         return;
     }
-    // The third one passes questions on.
+    // The third datacenter relays requests.
     eventually("the third datacenter relays", promised(HEALED_LIMIT), || Ok(answered(from, 0, to, ""))).unwrap();
 }

@@ -42,7 +42,7 @@ fn wait_found(federation: &Federation, name: &str, datacenter: usize, limit: Dur
             let (_, instances) = found(federation, agent, name);
             let Some((port, target)) = instances.first() else { return Ok(false) };
             let is_there = usize::from(*port) == 1000 + datacenter && instances.len() == 1;
-            // Names in the answer are of the datacenter that was found.
+            // Names in the answer belong to the failover datacenter.
             Ok(is_there && target.contains(&format!(".{}.consul", federation.dc(datacenter).datacenter())))
         })
         .unwrap();
@@ -67,7 +67,7 @@ fn prepared_query_over_dns_fails_over_to_a_reachable_datacenter() {
         wait_found(&federation, name, 1, LIMIT);
     }
     let is_consul = Program::under_test().is_consul();
-    // Questions to a silent datacenter hang for minutes in Consul.
+    // Consul's queries to a silent datacenter hang for minutes.
     if !is_consul {
         federation.dc(1).pause(0).unwrap();
         let started = Instant::now();
@@ -92,7 +92,7 @@ fn prepared_query_over_dns_fails_over_to_a_reachable_datacenter() {
     if is_consul {
         return;
     }
-    // Without servers a client agent goes on with its last good answer, and knows that it does not know the rest.
+    // Without servers, a client agent serves its last good answer and fails uncached lookups.
     federation.dc_mut(0).kill(server).unwrap();
     for _ in 0..5 {
         assert_eq!(found(&federation, client, "nearby.query.consul.").1.len(), 1);

@@ -21,10 +21,10 @@ fn a_certificate_of_another_authority_is_refused() {
     assert!(Program::under_test().is_consul() || joined.status != 200, "an untrusted server has joined");
     for (from, to) in [(&one, &other), (&other, &one)] {
         for _ in 0..10 {
-            assert!(!answered(from.dc(0), 0, to.dc(0), ""), "an untrusted server's request was answered");
+            assert!(!answered(from.dc(0), 0, to.dc(0), ""), "an untrusted server's request was served");
         }
     }
-    // And nobody was harmed.
+    // The trusted side is unaffected.
     for federation in [&mut one, &mut other] {
         federation.dc_mut(0).wait_formed().unwrap();
         federation.dc(0).write("after", "fine").unwrap();
@@ -43,7 +43,7 @@ fn two_datacenters_with_one_name_are_refused() {
         federation.dc_mut(number).wait_formed().unwrap();
     }
     for cluster in federation.dcs() {
-        eventually("it says why it does not join", LIMIT, || {
+        eventually("the server logs why it cannot join", LIMIT, || {
             Ok(cluster.node(0).log().contains("two datacenters are called 'dc1'"))
         })
         .map_err(|error| error.context(about_wan(&cluster.node(0).log())))
@@ -61,7 +61,7 @@ fn two_datacenters_with_one_name_are_refused() {
 /// The lines of a log about other datacenters, each text once.
 fn about_wan(log: &str) -> String {
     let texts = log.lines().filter(|line| line.to_lowercase().contains("wan"));
-    // What comes before is the time.
+    // Skip the timestamp.
     let texts: BTreeSet<_> = texts.filter_map(|line| line.split_once(' ').map(|(_, text)| text)).collect();
     texts.into_iter().collect::<Vec<_>>().join("\n")
 }

@@ -34,7 +34,7 @@ fn refused_connection_logs_are_throttled() {
     let configuration = json!({"limits": {"http_max_conns_per_client": 10}});
     let node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
     let flood: Vec<_> = (0..500).map(|_| TcpStream::connect(node.http()).unwrap()).collect();
-    eventually("the log tells of it", LIMIT, || Ok(node.log().contains("rejected connection"))).unwrap();
+    eventually("the refusals are logged", LIMIT, || Ok(node.log().contains("rejected connection"))).unwrap();
     drop(flood);
     let is_served = || node.get("/v1/status/leader").is_ok_and(|answer| answer.status == 200);
     eventually("the flood is forgotten", LIMIT, || Ok(is_served())).unwrap();
@@ -48,7 +48,7 @@ fn slow_restore_upload_does_not_block_another() {
     let mut slow = TcpStream::connect(node.http()).unwrap();
     let head = "PUT /v1/snapshot HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100000\r\nExpect: 100-continue\r\n\r\n";
     slow.write_all(head.as_bytes()).unwrap();
-    // It is told to go on when its body is waited for.
+    // The server sends `100 Continue` once it waits for the body.
     let mut word = [0; 12];
     slow.read_exact(&mut word).unwrap();
     assert_eq!(&word, b"HTTP/1.1 100");

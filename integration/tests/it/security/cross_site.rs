@@ -17,7 +17,7 @@ fn cross_site_pages_can_neither_read_nor_write() {
             assert!(answer.text().contains("http_config.allowed_hosts"), "{}", answer.text());
         }
     }
-    // The page sends to another origin than its own, which a browser does without asking.
+    // A cross-origin request that a browser sends without a preflight.
     let page = Request::new("POST", "/v1/txn").header("Origin", "http://evil.example");
     let page = page.body(r#"[{"KV": {"Verb": "set", "Key": "x", "Value": "eQ=="}}]"#);
     assert_eq!(send(page).status, 403);

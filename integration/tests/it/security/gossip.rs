@@ -62,7 +62,7 @@ impl GuardedDatacenter {
         self.get(&format!("/v1/health/node/{name}"))[0]["Status"].clone()
     }
 
-    /// A stranger with the name and id of an agent.
+    /// An outsider with the name and ID of an agent.
     fn impostor(&self, number: usize) -> Stranger {
         let name = self.cluster.name(number);
         Stranger::start(&json!({"node_name": name, "node_id": self.catalog_node(&name)["Node"]["ID"]}))
@@ -190,7 +190,7 @@ fn the_address_of_a_failed_or_departed_node_changes_only_with_its_token() {
     assert_eq!(dc.catalog_node(&name), before);
     eventually("the impostor does not keep the node alive", LIMIT, || Ok(dc.liveness(&name) == "critical")).unwrap();
 
-    // The owner gets its name back although the impostor lives.
+    // The owner gets its name back although the impostor is alive.
     dc.cluster.restart(1).unwrap();
     eventually("the node is back", LIMIT, || Ok(dc.liveness(&name) == "passing")).unwrap();
     assert_eq!(dc.catalog_node(&name), before);
@@ -251,7 +251,7 @@ fn a_server_without_a_certificate_neither_changes_nor_reads_the_keyring() {
     let stranger = Stranger::start(&json!({"node_name": "stranger", "server": true}));
     stranger.join(dc.cluster.location(0));
     stranger.join(dc.cluster.location(1));
-    eventually("the stranger knows all members", LIMIT, || Ok(listed(&stranger.node, &dc.cluster.name(1)).is_some()))
+    eventually("the outsider lists all members", LIMIT, || Ok(listed(&stranger.node, &dc.cluster.name(1)).is_some()))
         .unwrap();
     let listing = stranger.node.get(KEYRING).unwrap().text();
     assert!(listing.contains(KEY) && !listing.contains(NEW_KEY), "{listing}");

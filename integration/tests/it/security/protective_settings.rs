@@ -65,7 +65,7 @@ fn check_pool_is_confined(setting: &str, authority: Option<&CertificateAuthority
     let false_address = PoolAgent::start("address", &hosts[2], authority, json!({advertise: hosts[4].address}));
     assert!(!false_source.join(&guarded) && !false_address.join(&guarded) && !guarded.join(&false_address));
 
-    // An allowed member that admits everybody does not bring them in.
+    // An allowed member without restrictions cannot introduce forbidden members.
     assert!(outsider.join(&friend) && friend.join(&guarded));
     eventually("the allowed member is listed", LIMIT, || Ok(guarded.lists(&friend))).unwrap();
     assert!(![outsider, false_source, false_address].iter().any(|other| guarded.lists(other)));

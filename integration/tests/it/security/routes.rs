@@ -98,10 +98,10 @@ fn clients_are_not_served_on_the_port_between_nodes() {
         Request::new("GET", "/v1/kv/kept").header("Host", &host),
         Request::new("DELETE", "/v1/kv/kept").header("Host", &host),
         Request::new("DELETE", "/%761/kv/kept").header("Host", &host),
-        // Pages: one that says where it is from, and one whose own name points here.
+        // Browser requests: one with a foreign origin, and one through DNS rebinding.
         Request::new("POST", "/rpc/propose").header("Host", &host).header("Origin", "null").body(DELETE_ALL),
         Request::new("POST", "/rpc/propose").header("Host", "page.example:8300").body(DELETE_ALL),
-        // A health check, which asks from inside what anybody has chosen.
+        // A health check, which makes the agent itself request a URL chosen by the user.
         Request::new("POST", "/rpc/propose")
             .header("Host", &host)
             .header("X-Tribune-Health-Check", "1")
@@ -127,7 +127,7 @@ fn uncertified_gossip_member_does_not_become_a_server() {
     let mut cluster = TestCluster::launch(settings, locations, &[extra]).unwrap();
     cluster.wait_formed().unwrap();
 
-    // It has no certificate, but says in gossip that it is a server.
+    // The node has no certificate, but claims the server role in gossip.
     let other = ClusterSettings { servers: 1, label: "other".to_owned(), ..ClusterSettings::default() };
     let location = cluster.location(0);
     let join = format!("{}:{}", location.host.address, location.ports.serf_lan);

@@ -18,7 +18,7 @@ fn check_passwords_appear_in_no_response_or_log() {
     let answer = node.put("/v1/agent/service/register", &json!({"Name": "web", "Check": check})).unwrap();
     assert_eq!(answer.status, 200, "{}", answer.text());
 
-    eventually("the catalog shows what the check found", LIMIT, || {
+    eventually("the catalog has the check's output", LIMIT, || {
         Ok(node.get("/v1/health/checks/web")?.text().contains("HTTP GET http://u:***@127.0.0.1:2/"))
     })
     .unwrap();

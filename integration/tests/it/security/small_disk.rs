@@ -60,7 +60,7 @@ fn full_disk_keeps_its_reserve_and_writes_resume_after_space_is_freed() {
     let keys = node.json("/v1/kv/filler/?keys").unwrap();
     assert_eq!(keys.as_array().unwrap().len(), written, "acknowledged and lost");
     disk.enlarge().unwrap();
-    eventually("writes go on", LIMIT, || {
+    eventually("writes continue", LIMIT, || {
         Ok(Request::new("PUT", "/v1/kv/after").body("fine").send(node.http())?.status == 200)
     })
     .unwrap();
@@ -70,9 +70,9 @@ fn full_disk_keeps_its_reserve_and_writes_resume_after_space_is_freed() {
 fn rewriting_one_key_does_not_permanently_fill_a_small_disk() {
     let Some(disk) = SmallDisk::mount() else { return };
     let node = start(&disk);
-    // Ten times what the disk holds, but for what is refused in between.
+    // Write ten times the disk's capacity, minus the rejected writes.
     write(&node, |_| "large".to_owned(), 40, usize::MAX);
-    eventually("writes go on", LIMIT, || {
+    eventually("writes continue", LIMIT, || {
         Ok(Request::new("PUT", "/v1/kv/after").body("fine").send(node.http())?.status == 200)
     })
     .unwrap();

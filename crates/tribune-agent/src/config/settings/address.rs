@@ -221,7 +221,7 @@ mod tests {
         check("{{ GetPrivateIP }} 127.0.0.1", &["10.0.0.5", "127.0.0.1"]);
         check("", &[]);
         check("{{ GetInterfaceIP \"wlan0\" }}", &[]);
-        // The address that needs a zone is left out, and numbers may stand in quotes.
+        // The address that needs a zone is omitted, and numbers may be quoted.
         check("{{ GetInterfaceIPs \"eth0\" }}", &["10.0.0.5", "10.0.0.9", "fd00::5"]);
         check("{{ GetPrivateInterfaces | limit \"1\" | attr \"address\" }}", &["10.0.0.5"]);
         let chain = |name| {

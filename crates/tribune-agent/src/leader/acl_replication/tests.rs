@@ -289,19 +289,19 @@ async fn replicated_acl_changes_apply_and_survive_a_partition() {
     eventually("a removed token is unknown", async || copy.may_read_keys("three").await.is_err()).await;
     eventually("new rules count", async || copy.may_read_keys("two").await == Ok(false)).await;
     assert!(begun.elapsed() < COPIED_WITHIN, "{:?}", begun.elapsed());
-    eventually("it is known that all is well", async || status.load().last_success.is_some()).await;
+    eventually("replication reports success", async || status.load().last_success.is_some()).await;
     assert_eq!(status.load().current_error(), None);
 
     copy.link.is_cut.store(true, Ordering::Relaxed);
     primary.change(vec![AclObject::Token(token(4, "four", &id(1)))], Vec::new()).await;
-    eventually("the failure is told", async || status.load().current_error().is_some()).await;
-    assert_eq!(copy.may_read_keys("two").await, Ok(false), "a known token goes on working");
+    eventually("the failure is reported", async || status.load().current_error().is_some()).await;
+    assert_eq!(copy.may_read_keys("two").await, Ok(false), "a replicated token keeps working");
     let begun = Instant::now();
     assert_eq!(copy.may_read_keys("four").await, Err(AuthorizeError::UnknownToken));
     assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
     copy.link.is_cut.store(false, Ordering::Relaxed);
-    eventually("what was missed is copied", async || copy.may_read_keys("four").await.is_ok()).await;
-    eventually("all is well again", async || status.load().current_error().is_none()).await;
+    eventually("missed changes are replicated", async || copy.may_read_keys("four").await.is_ok()).await;
+    eventually("replication recovers", async || status.load().current_error().is_none()).await;
     federation.stop(replicating).await;
 }
 

@@ -110,7 +110,7 @@ impl SimulatedDatacenter {
         }
     }
 
-    /// Renews a session often for as long as this; it must be there all the while.
+    /// Renews a session repeatedly for the given duration, asserting that it still exists.
     async fn renew_session(&self, id: &SessionId, span: Duration) {
         let begun = Instant::now();
         let mut renewed = begun;
@@ -121,7 +121,7 @@ impl SimulatedDatacenter {
                 Ok(other) => {
                     panic!("FOUND: a session was renewed {:?} ago and now: {other:?}", renewed.elapsed())
                 }
-                // A leader that has only just begun; there is time until the session would end.
+                // The leader was just elected; there is time to retry before the session expires.
                 Err(_) => assert!(renewed.elapsed() < TTL, "no renewal got a response"),
             }
             let state = self.replicas[0].read(ReadConsistency::Default).await.unwrap();

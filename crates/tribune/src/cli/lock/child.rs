@@ -49,7 +49,7 @@ mod tests {
 
     #[tokio::test]
     async fn stopping_the_child_stops_its_descendants() {
-        // What it started takes no notice of being asked, and the program itself ends at once.
+        // The grandchild ignores SIGTERM, while the child exits immediately.
         let folder = tempfile::tempdir().unwrap();
         let ready = folder.path().join("ready");
         let stubborn = format!("trap : TERM; touch {}; while :; do sleep 0.1; done", ready.display());
