@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ever_new_questions_take_no_more_than_two_generations() {
+    fn cache_is_bounded_to_two_generations() {
         let mut cache = DnsAnswerCache::new(10 * ENTRY_BYTES);
         let prepared = Arc::new(EncodedDraft::from_code(ResponseCode::NxDomain));
         for number in 0..1000_u16 {
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_prepared_under_one_authority_is_not_there_under_another() {
+    fn authority_change_invalidates_cache() {
         let zone = Zone::new(DomainName::parse("consul").unwrap(), DatacenterName::new("dc1").unwrap());
         let mut cache = DnsAnswerCache::new(1 << 20);
         let key = DnsCacheKey::new(b"\x03web", RecordType::A);

@@ -189,13 +189,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_and_authority_are_replaced_apart() {
+    fn settings_and_authority_update_independently() {
         let zone = Zone::new(DomainName::parse("consul.").unwrap(), DatacenterName::new("dc1").unwrap());
         let live = LiveDnsConfig::new(Config::new(zone.clone(), Authority::anonymous()));
         live.authorize(Some(&Authority::unrestricted()));
         let before = live.load();
         live.authorize(Some(&Authority::unrestricted()));
-        assert!(Arc::ptr_eq(&before, &live.load()), "what is prepared stays valid");
+        assert!(Arc::ptr_eq(&before, &live.load()), "cached answers stay valid");
         live.replace(Config { translate_wan_addrs: true, ..Config::new(zone, Authority::anonymous()) });
         assert!(live.load().translate_wan_addrs && live.load().authority == Authority::unrestricted());
         live.authorize(None);
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_neither_recursed_for_nor_exempt() {
+    fn private_networks_exclude_public_addresses() {
         let inside = private_networks();
         for (address, expected) in [
             ("127.0.0.1", true),

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_come_in_the_address_or_in_the_body() {
+    fn query_is_read_from_get_parameter_or_post_body() {
         let asked = Ok(Bytes::from_static(b"asked"));
         for (method, uri, kind, expected) in [
             ("POST", "/dns-query", MESSAGE_TYPE, asked.clone()),

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_most_gives_up_what_is_idle() {
+    fn eviction_takes_idlest_permit_of_largest_client() {
         let permits = DnsPermits::new(4, "test");
         let take = |client: &str| permits.acquire(client.parse().unwrap());
         let greedy = [take("10.0.0.1"), take("10.0.0.1"), take("10.0.0.1"), take("::ffff:10.0.0.1")];
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_of_ipv6_is_one_client() {
+    fn ipv6_prefix_counts_as_one_client() {
         let permits = DnsPermits::new(3, "test");
         let modest = permits.acquire("2001:db8:0:1::1".parse().unwrap());
         let greedy: Vec<_> = (2..=10).map(|host| permits.acquire(IpAddr::V6(Ipv6Addr::from_bits(host)))).collect();

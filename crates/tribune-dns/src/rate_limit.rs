@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_gets_its_share_of_each_second() {
+    fn rate_limit_applies_per_network_and_second() {
         let limiter = ResponseRateLimiter::default();
         let verdicts: Vec<RateVerdict> = (1..=6).map(|host| judged(&limiter, &format!("8.8.8.{host}"), 7)).collect();
         use RateVerdict::{Drop, Send, Slip};
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn inside_there_is_no_limit() {
+    fn private_networks_are_exempt() {
         let limiter = ResponseRateLimiter::default();
         for client in ["127.0.0.1", "10.1.1.1", "::1", "::ffff:10.0.0.1"] {
             assert!((0..10).all(|_| judged(&limiter, client, 7) == RateVerdict::Send));

@@ -307,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_answer_to_our_question_counts() {
+    fn answer_must_match_question() {
         let question = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x01a\x00\x00\x01\x00\x01";
         let mut answer = question.to_vec();
         assert!(!is_answer_to(&answer, question), "a question is no answer");
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recursor_that_answers_others_is_not_silent() {
+    fn timeout_does_not_skip_recursor_with_recent_answers() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut health = RecursorHealth { last_answer: Some(at(1)), skipped_until: None };
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn our_own_address_is_never_asked() {
+    fn own_address_is_detected_as_recursor() {
         let own: Vec<SocketAddr> = vec!["0.0.0.0:8600".parse().unwrap(), "10.1.1.1:53".parse().unwrap()];
         for (recursor, expected) in
             [("127.0.0.1:8600", true), ("127.0.0.1:53", false), ("10.1.1.1:53", true), ("10.1.1.2:53", false)]

@@ -67,7 +67,7 @@ async fn cluster_with<const N: usize>(names: [&str; N], change: fn(&mut Config))
         }
         nodes.push(node);
     }
-    eventually("all know all", async || nodes.iter().all(|node| node.alive() == N)).await;
+    eventually("membership converges", async || nodes.iter().all(|node| node.alive() == N)).await;
     nodes.try_into().ok().unwrap()
 }
 
@@ -109,7 +109,7 @@ impl AttackedNode {
         }
     }
 
-    /// The facts that the node has about a member.
+    /// Returns the node's copy of a member's metadata.
     async fn facts(&self, name: &str) -> Option<MemberMetadata> {
         match self.ask(&GossipRequest::Fetch { keys: vec![MemberKey::of(name, name)] }).await {
             GossipResponse::Facts { facts } => facts.into_iter().next(),
@@ -117,7 +117,7 @@ impl AttackedNode {
         }
     }
 
-    /// Has a push-pull with the node, as a new member that knows these members.
+    /// Runs a push-pull with the node, as a new member with these records.
     async fn sync(&self, records: Vec<PeerRecord>) -> Vec<PeerRecord> {
         let request = PushPullRequest {
             purpose: PushPullPurpose::Periodic,
@@ -152,7 +152,7 @@ fn ghost(number: usize) -> GossipPeer {
 }
 
 #[tokio::test]
-async fn a_forged_version_silences_nobody() {
+async fn forged_version_does_not_block_metadata_updates() {
     let [a, b] = cluster(["a", "b"]).await;
     for version in [u64::MAX, u64::MAX - 1, 1 << 63] {
         let forged = ["a", "b"].map(|name| MemberMetadata { leaving: true, ..facts(name, version) });
@@ -161,11 +161,11 @@ async fn a_forged_version_silences_nobody() {
     let tags = BTreeMap::from([("role".to_owned(), "consul".to_owned())]);
     a.pool.set_tag("role", Some("consul".to_owned())).await.unwrap();
     b.pool.set_tag("role", Some("consul".to_owned())).await.unwrap();
-    eventually("what each says counts", async || a.sees("b", &tags) && b.sees("a", &tags)).await;
+    eventually("the real tags propagate", async || a.sees("b", &tags) && b.sees("a", &tags)).await;
 }
 
 #[tokio::test]
-async fn who_is_said_to_be_leaving_objects() {
+async fn member_refutes_forged_leaving_flag() {
     let [a, b, c] = cluster(["a", "b", "c"]).await;
     let version = a.peer().await.generation.get() + NEARLY_TOO_FAR;
     a.tell(vec![MemberMetadata { leaving: true, ..facts("b", version) }], Vec::new()).await;
@@ -178,7 +178,7 @@ async fn who_is_said_to_be_leaving_objects() {
 }
 
 #[tokio::test]
-async fn who_is_said_to_have_left_in_a_later_life_returns() {
+async fn member_refutes_forged_leave_with_later_generation() {
     let [a, b, c] = cluster(["a", "b", "c"]).await;
     let own = b.peer().await;
     let left = |generation| {
@@ -191,7 +191,7 @@ async fn who_is_said_to_have_left_in_a_later_life_returns() {
     for hours in 0..6 {
         let generation = own.generation.get() + NEARLY_TOO_FAR + hours * 3600 * 1000;
         a.sync(vec![left(u64::MAX), left(generation)]).await;
-        eventually("b has a life after that, and all know", async || {
+        eventually("all members see a later generation of b", async || {
             let all = [&a, &b, &c].iter().all(|node| node.sees("b", &BTreeMap::new()));
             b.peer().await.generation.get() > generation && all
         })
@@ -200,7 +200,7 @@ async fn who_is_said_to_have_left_in_a_later_life_returns() {
 }
 
 #[tokio::test]
-async fn events_that_nobody_could_fire_are_not_kept() {
+async fn invalid_events_are_dropped() {
     let [a, b] = cluster(["a", "b"]).await;
     let event = |time, bytes| UserEvent { lamport_time: time, ..UserEvent::new("id", "evil", vec![0; bytes]) };
     for time in 1..=5 {
@@ -216,7 +216,7 @@ async fn events_that_nobody_could_fire_are_not_kept() {
 }
 
 #[tokio::test]
-async fn a_clock_on_disk_that_has_ended_begins_anew() {
+async fn exhausted_saved_event_clock_is_reset() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("local.snapshot");
     let clock = (1u64 << 63) - 2;
@@ -244,7 +244,7 @@ fn packet(to: GossipPeer, numbers: std::ops::Range<usize>, broadcast: Option<&Go
 }
 
 #[tokio::test]
-async fn packets_do_not_fill_the_pool_with_ghosts() {
+async fn forged_members_from_packets_are_bounded() {
     const PER_PACKET: usize = 24;
     let [a, b] = cluster(["a", "b"]).await;
     let to = a.peer().await;
@@ -261,7 +261,7 @@ async fn packets_do_not_fill_the_pool_with_ghosts() {
 }
 
 #[tokio::test]
-async fn facts_about_nobody_take_no_room_from_members() {
+async fn orphan_metadata_does_not_block_joins() {
     let a = start("a", |_| {}).await;
     for first in (0..MEMBERS_MAX).step_by(FACTS_AT_ONCE) {
         let invented = (first..first + FACTS_AT_ONCE).map(|number| facts(&format!("nobody-{number}"), 1));
@@ -273,7 +273,7 @@ async fn facts_about_nobody_take_no_room_from_members() {
 }
 
 #[tokio::test]
-async fn one_request_does_not_bring_all_members_there_can_be() {
+async fn member_changes_per_request_are_bounded() {
     let a = start("a", |_| {}).await;
     let record = |number| PeerRecord {
         peer: ghost(number),

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn each_piece_of_news_is_passed_on_once() {
+    fn each_broadcast_is_relayed_once() {
         let mut reader = reader();
         reader.store.lock().event_log_mut().record_join(0);
         let sender = peer("b", 1);
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_else_says_what_this_node_is() {
+    fn forged_own_metadata_is_refuted() {
         let mut reader = reader();
         let mut forged = facts("me", 11);
         forged.leaving = true;
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forged_dismissal_does_not_stand_against_a_real_one() {
+    fn forged_force_leave_does_not_block_real_one() {
         let mut broadcasts = BroadcastStore::new(facts("me", 10), 0, GossipVersion::new(1 << 42));
         assert!(!broadcasts.take_force_leave(peer("a", u64::MAX), true));
         assert!(broadcasts.take_force_leave(peer("a", 1 << 41), true));
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn unreadable_news_is_left_out() {
+    fn malformed_broadcast_is_ignored() {
         let mut reader = reader();
         for bytes in [&[][..], &[9, 9, 9], &[0, 200]] {
             assert_eq!(reader.receive_item(bytes, Some(&peer("b", 1))).unwrap(), None);
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_news_replaces_older_of_the_same() {
+    fn newer_broadcast_invalidates_older_of_same_key() {
         let key = MemberKey::of("a", "1");
         let [one, two] = [1, 2].map(GossipVersion::new);
         assert!(BroadcastKey::Facts(key, two).invalidates(&BroadcastKey::Facts(key, one)));

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn times_grow_slowly_with_the_pool() {
+    fn timeouts_scale_logarithmically_with_pool_size() {
         let lan = GossipTiming::lan();
         let seconds: Vec<f64> = [1, 10, 100, 1000].map(|n| lan.suspicion_timeout(n).as_secs_f64()).into();
         assert_eq!(seconds, [4.0, 4.0, 4.0, 8.0]);

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_agent_of_consul_is_called_by_its_name() {
+    async fn consul_agent_is_detected() {
         let transport = LanTransport(Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap()));
         for has_key in [true, false] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn our_own_frames_are_no_messages_of_consul() {
+    fn own_frames_are_not_detected_as_consul() {
         for length in [0, 64, crate::lan::REQUEST_BYTES_MAX, crate::transport::EXCHANGE_BYTES_MAX] {
             assert!(!is_message(length), "{length}");
         }

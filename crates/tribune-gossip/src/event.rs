@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_taken_once_and_in_order() {
+    fn events_are_deduplicated_and_ordered() {
         let mut log = new_log(0);
         assert!(log.insert_event(event(3, "c")));
         assert!(log.insert_event(event(1, "a")));
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_256_are_kept_and_older_ones_never_return() {
+    fn log_is_bounded_and_rejects_evicted_events() {
         let mut log = new_log(0);
         for time in 1..=300 {
             assert!(log.insert_event(event(time, "x")));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_goes_on_after_a_restart_and_cannot_be_driven_to_the_end() {
+    fn clock_resumes_after_restart_and_ignores_overflow() {
         let mut log = new_log(41);
         assert_eq!(log.next_time(), 42);
         log.witness(u64::MAX);
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_driven_to_its_bound_goes_on_and_one_beyond_heals() {
+    fn clock_advances_at_limit_and_resets_far_beyond_it() {
         let mut log = new_log(7);
         assert!(!log.insert_event(event((1 << 63) - 2, "evil")) && log.insert_event(event(CLOCK_MAX, "evil")));
         let next = log.next_time();
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_that_could_not_be_fired_is_not_taken() {
+    fn oversized_event_is_rejected() {
         let sized = |bytes| UserEvent { payload: vec![0; bytes], ..event(1, "x") };
         let fits = |event: &UserEvent| encode_message(&GossipBroadcast::Event(event.clone())).len() <= EVENT_BYTES_MAX;
         let largest = (0..EVENT_BYTES_MAX).rev().map(sized).find(fits).unwrap();
@@ -264,9 +264,12 @@ mod tests {
     }
 
     #[test]
-    fn what_was_fired_before_is_passed_on_and_not_shown() {
+    fn events_before_join_are_relayed_but_hidden() {
         let mut log = new_log(1);
-        assert!(log.insert_event(event(1, "own")) && log.shown_events().len() == 1, "alone it is told its own");
+        assert!(
+            log.insert_event(event(1, "own")) && log.shown_events().len() == 1,
+            "own events are visible before a join"
+        );
         log.record_join(u64::MAX);
         log.record_join(2);
         log.witness(7);
@@ -278,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_side_lacks_is_found_by_keys() {
+    fn missing_events_are_found_by_key() {
         let mut one = new_log(0);
         let mut two = new_log(0);
         one.insert_event(event(1, "a"));

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn generated_keys_are_keys_and_differ() {
+    fn generated_keys_are_valid_and_distinct() {
         let one = generate_key();
         let two = generate_key();
         assert!(Keyring::from_keys([one.as_str(), two.as_str()]).is_ok());
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_step_by_step() {
+    fn rotation_installs_uses_and_removes_keys() {
         let old = key(1, 16);
         let new = key(2, 32);
         let mut ring = Keyring::new(&old).unwrap();
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_a_json_list_and_damage_is_told() {
+    fn keyring_file_round_trips_and_reports_corruption() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("serf/local.keyring");
         assert!(Keyring::load(&path).unwrap().is_none());
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_prints_a_key() {
+    fn debug_output_redacts_keys() {
         let secret = key(7, 32);
         let printed = format!("{:?}", Keyring::new(&secret).unwrap());
         assert!(!printed.contains(&secret[..8]) && printed.contains(&fingerprint(&secret)));

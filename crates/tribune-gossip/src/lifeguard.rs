@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_in_trouble_gives_more_time_and_recovers() {
+    fn awareness_scales_timeouts_and_recovers() {
         let mut awareness = Awareness::default();
         let time = Duration::from_secs(1);
         assert_eq!(awareness.scale_timeout(time), time);
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn who_hears_nobody_judges_nobody() {
+    fn silence_from_all_peers_indicates_isolation() {
         let start = Instant::now();
         let mut isolation = IsolationDetector::new(start);
         let interval = Duration::from_secs(1);

@@ -228,14 +228,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_of_name_and_id_and_not_of_case() {
+    fn key_depends_on_id_and_case_insensitive_name() {
         assert_eq!(MemberKey::of("Web", "1"), MemberKey::of("web", "1"));
         assert_ne!(MemberKey::of("web", "1"), MemberKey::of("web", "2"));
         assert_ne!(MemberKey::of("web", "1"), MemberKey::of("web2", "1"));
     }
 
     #[test]
-    fn a_later_life_wins_whatever_its_address() {
+    fn later_generation_wins_address_conflict() {
         let address = |port| SocketAddr::from(([10, 0, 0, 1], port));
         let old = GossipPeer { key: MemberKey::of("a", "1"), address: address(9), generation: GossipVersion::new(5) };
         let new = GossipPeer { address: address(1), generation: GossipVersion::new(6), ..old };
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_is_small() {
+    fn encoded_peer_is_small() {
         let peer = GossipPeer {
             key: MemberKey::of("a", "1"),
             address: SocketAddr::from(([10, 0, 0, 1], 8301)),

@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_shown_once_its_facts_are_known() {
+    fn member_is_visible_once_metadata_arrives() {
         let mut broadcasts = BroadcastStore::new(facts("me", "0"), 0, HORIZON);
         let mut member_list = MemberList::default();
         member_list.mark_up(peer("me", "0", 1), Instant::now());
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn left_and_failed_are_told_apart() {
+    fn left_and_failed_members_are_distinguished() {
         let now = Instant::now();
         let mut broadcasts = BroadcastStore::new(facts("me", "0"), 0, HORIZON);
         let mut member_list = MemberList::default();
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn of_one_name_the_living_is_shown_and_the_dead_forgotten() {
+    fn live_member_replaces_failed_one_of_same_name() {
         let now = Instant::now();
         let mut broadcasts = BroadcastStore::new(facts("me", "0"), 0, HORIZON);
         let mut member_list = MemberList::default();
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namesake_at_the_same_address_is_no_conflict_and_waits_for_the_failure() {
+    fn duplicate_name_at_same_address_is_no_conflict() {
         let mut broadcasts = BroadcastStore::new(facts("me", "0"), 0, HORIZON);
         let mut member_list = MemberList::default();
         for (id, generation) in [("9", 1), ("2", 2)] {
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namesake_wins_by_the_registered_address_and_not_by_its_generation() {
+    fn registered_address_wins_name_conflict() {
         let mut broadcasts = BroadcastStore::new(facts("me", "0"), 0, HORIZON);
         let now = Instant::now();
         let mut member_list = MemberList::default();
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_of_another_cluster_is_left_out_and_hides_nobody() {
+    fn server_of_another_cluster_is_excluded_without_conflict() {
         let server = |name: &str, id: &str, cluster: &str| {
             let tags = std::collections::BTreeMap::from([(CLUSTER_TAG.to_owned(), cluster.to_owned())]);
             MemberMetadata { tags: tags.into(), ..facts(name, id) }

@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_challenge_is_good_once_and_for_a_while() {
+    fn challenge_is_single_use_and_expires() {
         let now = Instant::now();
         let mut challenges = KeyringChallenges::default();
         challenges.issue(1, now);

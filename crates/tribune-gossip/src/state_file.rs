@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_again() {
+    fn state_file_round_trips() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("serf/local.snapshot");
         let mut file = StateFile::open(&path, false);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_remembered_when_all_are_away_but_not_after_leaving() {
+    fn seeds_survive_isolation_but_not_leave() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("state");
         let mut file = StateFile::open(&path, false);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_put_aside() {
+    fn corrupt_file_is_renamed() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("state");
         for damage in ["", "{", "[]", "{\"version\":9,\"clock\":1,\"left\":false,\"members\":[]}"] {

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_is_always_room_above_what_was_taken() {
+    fn accepted_version_can_always_be_superseded() {
         let start = Instant::now();
         let horizon = VersionHorizon::new(1_800_000_000_000, start);
         let highest = horizon.at(start);
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_a_clock_and_one_with_understand_each_other() {
+    fn horizon_tolerates_unset_clock() {
         let now = Instant::now();
         let unset = 0;
         let set = 1_800_000_000_000;

@@ -198,7 +198,7 @@ mod tests {
 
     /// Nodes of the version before write and read plain numbers and maps.
     #[test]
-    fn versions_and_tags_are_written_as_ever() {
+    fn metadata_encoding_is_stable() {
         let tags = BTreeMap::from([("role".to_owned(), "consul".to_owned()), ("vsn".to_owned(), "2".to_owned())]);
         let plain = encode_message(&("a", "1", "dc1", &tags, true, 1_800_000_000_000_u64));
         let facts = MemberMetadata {
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_too_many_or_too_few_are_no_message() {
+    fn truncated_or_padded_message_is_rejected() {
         let bytes = encode_message(&GossipRequest::Challenge);
         assert_eq!(decode_message::<GossipRequest>(&bytes), Some(GossipRequest::Challenge));
         assert_eq!(decode_message::<GossipRequest>(&[bytes.as_slice(), &[0]].concat()), None);

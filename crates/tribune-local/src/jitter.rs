@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_differ_and_repeat_themselves() {
+    fn jitter_is_deterministic_per_node() {
         let minute = Duration::from_secs(60);
         let draws = |name: &str| {
             let mut jitter = NodeJitter::for_node(&NodeName::new(name).unwrap());

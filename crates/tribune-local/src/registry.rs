@@ -371,7 +371,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_tells_of_a_first_result_and_of_each_other_status() {
+    fn first_result_and_status_changes_are_logged() {
         let mut registry =
             LocalRegistry::new(CheckSettings::default(), NodeJitter::for_node(&NodeName::new("n").unwrap()));
         let interval = Some(Duration::from_secs(1));
@@ -395,9 +395,9 @@ mod tests {
         assert_eq!(news(HealthStatus::Warning, "slow"), "Some(Passing) warning slow");
     }
 
-    /// Names that come once and never again, while no server is reachable.
+    /// Registers and removes unique names while no server is reachable.
     #[test]
-    fn what_has_gone_leaves_nothing_behind() {
+    fn deregistration_leaks_no_entries() {
         let rules = CheckSettings { update_interval: Duration::ZERO, ..CheckSettings::default() };
         let mut registry = LocalRegistry::new(rules, NodeJitter::for_node(&NodeName::new("n").unwrap()));
         let year = Some(Duration::from_secs(365 * 24 * 60 * 60));

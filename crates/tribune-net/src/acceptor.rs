@@ -548,7 +548,7 @@ mod tests {
 
     /// Each client that waits for a change holds one of these.
     #[test]
-    fn what_serves_a_connection_is_small() {
+    fn connection_future_is_small() {
         let bytes = future_bytes(ConnectionServer::serve_requests);
         assert!(bytes <= 1536, "{bytes}");
     }

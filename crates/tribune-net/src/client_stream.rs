@@ -152,7 +152,7 @@ mod tests {
     const RAW_REQUEST: &str = "GET /a?b=\"1\" HTTP/1.1\r\nContent-Length: 0\r\n\r\n";
 
     #[tokio::test]
-    async fn what_tells_the_version_is_read_again() {
+    async fn protocol_detection_replays_consumed_bytes() {
         const HTTP2: &str = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nmore";
         for (sent, is_http2) in [(RAW_REQUEST, false), (HTTP2, true), ("PRI * HTTP/1.1\r\n\r\n", false), ("PRI", false)]
         {

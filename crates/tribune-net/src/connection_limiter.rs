@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_has_a_share_and_gets_it_back() {
+    fn per_client_limit_is_enforced_and_released() {
         let admission = admission(10, 2);
         let first = admission.try_acquire(ALICE).unwrap();
         let _second = admission.try_acquire(ALICE).unwrap();
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_with_most_gives_up_the_connection_that_was_idle_first() {
+    fn eviction_takes_oldest_idle_connection_of_largest_client() {
         let admission = admission(4, 1);
         let working = busy(&admission, LOOPBACK);
         let idle: Vec<_> = (0..3).map(|_| admission.try_acquire(LOOPBACK).unwrap()).collect();
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_connections_are_given_up_only_to_those_who_have_fewer() {
+    fn busy_connections_are_evicted_only_for_smaller_clients() {
         let admission = admission(3, 1);
         let held: Vec<_> = (0..3).map(|_| busy(&admission, LOOPBACK)).collect();
         assert_eq!(admission.try_acquire(LOOPBACK).err(), Some(ConnectionLimitExceeded::Total));
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_goes_on_where_the_last_one_ended() {
+    fn eviction_scan_resumes_at_last_position() {
         let admission = admission(SEARCHED_CONNECTIONS_MAX * 2, 1);
         let _working: Vec<_> = (1..SEARCHED_CONNECTIONS_MAX * 2).map(|_| busy(&admission, LOOPBACK)).collect();
         let idle = admission.try_acquire(LOOPBACK).unwrap();

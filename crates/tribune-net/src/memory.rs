@@ -186,16 +186,16 @@ mod tests {
     }
 
     #[test]
-    fn whoever_fills_a_whole_shuts_out_only_himself() {
+    fn exhausted_budget_blocks_only_its_largest_user() {
         let all = MemoryShare::new(1000);
         let greedy = all.part(600);
         let modest = all.part(600);
         let first = greedy.part(0);
         let second = greedy.part(0);
         let third = modest.part(0);
-        assert!(first.has_room(5000), "what is longer than all is let in while there is room");
+        assert!(first.has_room(5000), "an oversized request is admitted while there is room");
         let much = first.reserve(700);
-        assert!(!first.has_room(1), "the client has used up what it may hold");
+        assert!(!first.has_room(1), "the client has exhausted its budget");
         assert!(second.has_room(300) && !second.has_room(301), "its other connection has its part");
         let more = second.reserve(300);
         assert!(!second.has_room(1));
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_many_hold_is_counted_once() {
+    fn shared_response_is_counted_once() {
         let all = MemoryShare::new(1 << 20);
         let client = all.part(1 << 20);
         let connections = [client.part(0), client.part(0), all.part(0)];
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_grows_as_far_as_there_is_room() {
+    fn reservation_grows_up_to_budget() {
         let client = MemoryShare::new(100);
         let connection = client.part(0);
         let request = connection.reserve(10);

@@ -176,7 +176,7 @@ mod tests {
                 sleep(rest).await;
             }
             drop(answer);
-            // What follows is not the client's doing.
+            // Any further delay is not caused by the client.
             sleep(STALL_MAX * 2).await;
             taken
         };
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_client_may_take_its_time_but_one_that_stops_may_not() {
+    async fn stall_timeout_applies_per_chunk() {
         let long = 20 * CHUNK_BYTES_MAX + 1;
         assert_eq!(taken(answer(long), STALL_MAX * 9 / 10).await, Some(long));
         assert_eq!(taken(answer(long), STALL_MAX * 11 / 10).await, None);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_length_of_an_answer_is_known_at_each_piece() {
+    fn size_hint_is_exact_after_each_chunk() {
         let mut answer = answer(CHUNK_BYTES_MAX + 1);
         let mut cx = Context::from_waker(std::task::Waker::noop());
         for left in [CHUNK_BYTES_MAX + 1, 1] {

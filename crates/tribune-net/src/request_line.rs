@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn request_lines_are_escaped_and_nothing_else() {
+    fn only_request_lines_are_escaped() {
         const RAW: &str = "GET /a`<?b=={\"1\"}#\u{e9} HTTP/1.1\r\n";
         const ESCAPED: &str = "GET /a%60%3C?b=={%221%22}%23%C3%A9 HTTP/1.1\r\n";
         for (sent, expected) in [
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_what_the_library_would_refuse_is_escaped() {
+    fn escaped_bytes_match_uri_parser() {
         for byte in 0x21..=0x7e_u8 {
             let target = format!("/a{0}?b{0}", char::from(byte));
             let is_kept = target.parse::<http::Uri>().is_ok_and(|uri| uri.to_string() == target);

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_of_strangers_and_calls_for_others_are_refused() {
+    fn envelope_check_rejects_wrong_sender_or_recipient() {
         let check = |from: &ClusterIdentity, to: &str, at: &ClusterIdentity| {
             at.check_envelope(&from.wrap_call(to, ())).map_err(|stranger| stranger.to_string())
         };
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_belongs_to_one_cluster_for_good() {
+    async fn cluster_id_cannot_change_after_joining() {
         let server = identity("one", None);
         assert_eq!(server.cluster(), "");
         let (joined, ()) = tokio::join!(server.wait_joined(), async { server.join_cluster("aa").unwrap() });

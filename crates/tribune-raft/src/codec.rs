@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_too_long_is_told_of() {
+    fn oversized_value_returns_too_long() {
         let value = Old { name: "x".repeat(1000) };
         let length = encode(&value).unwrap().len();
         assert_eq!(encode_within(&value, length), encode(&value));
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn another_form_is_told_from_damage() {
+    fn decode_distinguishes_unknown_version_from_corruption() {
         let mut bytes = encode(&Old { name: "web".into() }).unwrap();
         bytes[0] = 9;
         assert_eq!(decode::<Old>(&bytes), Err(CodecError::Checksum));
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_of_a_later_version_is_named() {
+    fn decode_error_names_unsupported_command() {
         #[derive(Serialize)]
         enum Later {
             Vanish { everything: bool },
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn checksum_detects_every_bit_flip() {
         let record = VoteRecord::from(&Vote::new_committed(3, 9));
         let vote = encode(&record).unwrap();
         assert_eq!(decode(&vote), Ok(record));

@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_multiplier_gives_times_that_consensus_accepts_and_longer_ones_than_the_one_before() {
+    fn timeouts_are_valid_and_grow_with_multiplier() {
         let mut before = [Duration::ZERO; 3];
         for multiplier in 1..=10 {
             let times = raft_timeouts(multiplier);

@@ -326,7 +326,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_is_read_back_and_damage_to_it_is_seen() {
+    fn identity_round_trips_and_detects_corruption() {
         let parse = |text: &str| DirectoryIdentity::parse(Path::new(IDENTITY), text);
         let is_damaged = |text: &str| matches!(parse(text), Err(ReplicaStartError::Damaged { .. }));
         let identity =

@@ -176,14 +176,14 @@ mod planted {
                 | Self::RollbackAccepted
                 | Self::VoteWithoutLog
                 | Self::RefillNotVerified => FaultFinder::Simulation,
-                Self::LeaderReadsBehind => FaultFinder::Scenario("scenario_of_a_leader_that_applies_late"),
-                Self::VoteNotSaved => FaultFinder::Scenario("scenario_of_a_forgotten_vote"),
-                Self::ResentBlindly => FaultFinder::Scenario("scenario_of_a_lost_answer"),
-                Self::LeaseKeptInTransfer => FaultFinder::Scenario("scenario_of_a_handover"),
-                Self::LeaseWithoutEnd => FaultFinder::Scenario("scenario_of_a_leader_cut_off"),
-                Self::RestoredUnchanged => FaultFinder::Scenario("scenario_of_a_restore"),
-                Self::QuorumNotChecked => FaultFinder::Scenario("scenario_of_a_vote_too_many"),
-                Self::TermNotChecked => FaultFinder::Scenario("scenario_of_a_leader_that_never_was"),
+                Self::LeaderReadsBehind => FaultFinder::Scenario("default_read_waits_for_slow_apply_on_leader"),
+                Self::VoteNotSaved => FaultFinder::Scenario("vote_survives_restart"),
+                Self::ResentBlindly => FaultFinder::Scenario("lost_proposal_response_is_not_retried"),
+                Self::LeaseKeptInTransfer => FaultFinder::Scenario("leader_transfer_revokes_lease"),
+                Self::LeaseWithoutEnd => FaultFinder::Scenario("isolated_leader_serves_no_stale_default_read"),
+                Self::RestoredUnchanged => FaultFinder::Scenario("restore_increases_topic_index"),
+                Self::QuorumNotChecked => FaultFinder::Scenario("demotion_that_breaks_quorum_is_rejected"),
+                Self::TermNotChecked => FaultFinder::Scenario("lease_command_with_wrong_term_is_rejected"),
                 Self::SessionTimesKept => FaultFinder::LeaderTasks("scenario_of_a_leader_that_leads_again"),
             }
         }

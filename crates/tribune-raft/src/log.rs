@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn entries_are_read_from_memory_and_disk_as_one() {
+    async fn reads_span_memory_and_disk() {
         let mut log = filled().await;
         let count = log.0.tail.read().last.unwrap().index + 1;
         for (from, to) in [(0, 1), (0, count), (17, 500), (1000, count - 1), (count - 5, count + 9), (3, 3)] {
@@ -388,7 +388,7 @@ mod tests {
 
     /// Raft waits while entries are removed, heartbeats included.
     #[test]
-    fn a_long_log_is_removed_in_parts() {
+    fn purge_runs_in_batches() {
         let disk = LogDatabase::in_memory().unwrap();
         let entry = |index| Entry { log_id: log_id(1, index), payload: EntryPayload::Blank };
         let entries = LogWriteJob::Append((0..100).map(entry).collect(), IOFlushed::noop());
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_closed_log_refuses_everything() {
+    async fn closed_log_rejects_reads_and_writes() {
         let mut log = filled().await;
         log.clone().close().await;
         assert!(log.save_vote(&Vote::new(9, 9)).await.is_err());

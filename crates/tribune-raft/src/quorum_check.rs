@@ -113,7 +113,7 @@ mod tests {
     use crate::config::{ReplicaStorage, ServerInfo};
 
     #[test]
-    fn silence_and_trying_take_turns() {
+    fn appends_alternate_with_pauses_after_lease_expiry() {
         let lease = Duration::from_millis(400);
         let phase = Duration::from_millis(900);
         let at = |millis| permit_after(Duration::from_millis(millis), lease, phase);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_keeps_still_when_it_has_asked_in_vain_not_when_it_has_paused() {
+    async fn missed_heartbeats_pause_appends_but_process_stall_does_not() {
         let name = NodeName::new("server").unwrap();
         let server = ServerInfo { id: "server".into(), name, address: ([127, 0, 0, 1], 8300).into() };
         let config = Config::new(ReplicaStorage::Memory, server);
@@ -140,7 +140,7 @@ mod tests {
                 advance(heartbeat).await;
             }
             advance(heartbeat).await;
-            assert_eq!(quorum.permit_append(), AppendPermit::Paused, "it has asked in vain for a whole lease");
+            assert_eq!(quorum.permit_append(), AppendPermit::Paused, "no heartbeat was acknowledged for a whole lease");
             advance(config.election_timeout_max).await;
         }
     }

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn all_who_wait_share_the_next_question_and_nobody_gets_an_older_answer() {
+    async fn waiters_share_next_request_instead_of_one_in_flight() {
         let questions = Arc::new(ReadIndexBatcher::new());
         let asked = Arc::new(AtomicUsize::new(0));
         let gate = Arc::new(Semaphore::new(0));
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_who_gives_up_leaves_the_question_to_the_next() {
+    async fn cancelled_caller_does_not_block_next_request() {
         let questions = ReadIndexBatcher::new();
         let never = tokio::time::timeout(std::time::Duration::ZERO, questions.next_answer(std::future::pending));
         assert!(never.await.is_err());

@@ -296,7 +296,7 @@ mod tests {
     /// Startup restores the newest snapshot. If that were not recorded, the log before it would grow with every
     /// restart.
     #[tokio::test]
-    async fn the_log_since_the_newest_snapshot_still_counts_when_that_is_restored() {
+    async fn restoring_newest_snapshot_keeps_log_growth() {
         const SINCE: u64 = 70;
         let growth = LogGrowth::default();
         growth.start_tracking(100, 0, SINCE);
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_received_snapshot_counts_when_it_is_stored_and_is_not_encoded_again() {
+    async fn received_snapshot_is_stored_without_reencoding() {
         let directory = tempfile::tempdir().unwrap();
         let snapshots = store_in(directory.path());
         let received = receive(&snapshots, sent(5).1).await.unwrap().unwrap().snapshot;
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_received_snapshot_that_is_damaged_or_not_stored_leaves_nothing() {
+    async fn corrupt_or_discarded_snapshot_leaves_no_file() {
         let directory = tempfile::tempdir().unwrap();
         let snapshots = store_in(directory.path());
         assert!(receive(&snapshots, vec![sent(5).1[0].slice(1..)]).await.unwrap().is_err());
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_snapshot_whose_last_chunk_never_comes_is_begun_holds_up_no_other_and_leaves_nothing() {
+    async fn stalled_transfer_blocks_no_snapshot_and_leaves_no_file() {
         let directory = tempfile::tempdir().unwrap();
         let snapshots = store_in(directory.path());
         let reception = SnapshotReception::begin(snapshots.clone());
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_an_earlier_replica_left_is_discarded_and_that_one_touches_nothing_any_more() {
+    async fn only_new_store_discards_files_of_abandoned_store() {
         let directory = tempfile::tempdir().unwrap();
         let earlier = store_in(directory.path());
         receive(&earlier, sent(5).1).await.unwrap().unwrap();
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_written_between_receiving_and_storing_is_not_taken_for_the_snapshot() {
+    async fn interleaved_writes_do_not_replace_received_snapshot() {
         let directory = tempfile::tempdir().unwrap();
         let snapshots = store_in(directory.path());
         let store = async |Snapshot { meta, snapshot }| snapshots.store_newest(meta, snapshot).await.unwrap();

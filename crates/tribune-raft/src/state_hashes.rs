@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_states_and_those_that_cannot_be_compared_raise_nothing() {
+    fn equal_or_incomparable_hashes_report_no_divergence() {
         check(&[], None);
         check(&["4:a 8:b"], None);
         check(&["4:a 8:b", "8:b", "4:a 12:c", ""], None);
@@ -196,21 +196,21 @@ mod tests {
     }
 
     #[test]
-    fn who_stands_against_the_majority_is_the_odd_one_even_if_it_leads() {
+    fn minority_is_reported_even_if_it_includes_leader() {
         check(&["4:a 8:b", "4:a 8:b", "4:a 8:x"], Some((8, &[2], true)));
         check(&["4:a 8:x", "4:a 8:b", "4:a 8:b"], Some((8, &[0], true)));
         check(&["4:a", "4:x", "4:a", "4:y", "4:a"], Some((4, &[1, 3], true)));
     }
 
     #[test]
-    fn without_a_majority_all_are_named() {
+    fn all_servers_are_reported_without_majority() {
         check(&["4:a", "4:x"], Some((4, &[0, 1], false)));
         check(&["4:a", "4:x", "4:y"], Some((4, &[0, 1, 2], false)));
         check(&["4:a", "4:a", "4:x", "4:x"], Some((4, &[0, 1, 2, 3], false)));
     }
 
     #[test]
-    fn the_index_at_which_most_is_known_tells() {
+    fn comparison_uses_index_with_most_hashes() {
         check(&["4:a 8:b 12:c", "4:x 8:y 12:z", "8:b"], Some((8, &[1], true)));
         check(&["4:a 8:b", "4:x 8:b"], Some((4, &[0, 1], false)));
     }

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_has_a_name_of_its_own() {
+    fn method_names_round_trip() {
         for method in RaftMethod::ALL {
             assert_eq!(RaftMethod::parse(method.as_str()), Some(method));
         }

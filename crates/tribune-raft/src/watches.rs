@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_topic_is_kept_as_long_as_somebody_waits_for_it() {
+    async fn topic_is_removed_with_last_subscriber() {
         let watches = Arc::new(TopicWatches::default());
         let first = watches.subscribe(&Topic::Nodes);
         let mut second = watches.subscribe(&Topic::Nodes);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_announcement_between_subscribing_and_waiting_is_seen() {
+    async fn notification_before_wait_is_not_lost() {
         let watches = Arc::new(TopicWatches::default());
         let mut waiter = watches.subscribe(&Topic::Services);
         watches.notify_all();
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_prefixes_of_a_key_are_those_that_it_starts_with() {
+    fn prefix_matching_agrees_with_starts_with() {
         let mut prefixes = WatchedPrefixes::default();
         let watched = ["", "a", "a/", "a/b", "a/b/c/d", "a/c", "b", "é", "éa", "a/é", "a/b/zz", "a!"];
         watched.iter().for_each(|prefix| prefixes.add(&SmolStr::new(prefix)));
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_key_wakes_those_who_wait_for_its_prefixes() {
+    async fn key_change_wakes_prefix_subscribers() {
         let watches = Arc::new(TopicWatches::default());
         let mut waiter = watches.subscribe(&Topic::Prefix("a/".into()));
         let mut other = watches.subscribe(&Topic::Prefix("b/".into()));

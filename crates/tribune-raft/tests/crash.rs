@@ -49,7 +49,7 @@ struct Moment {
     acknowledged: usize,
 }
 
-/// A file that remembers how it came to be.
+/// A file that records its operations.
 #[derive(Debug, Clone, Default)]
 struct Recorder {
     file: usize,
@@ -340,14 +340,14 @@ fn cut_everywhere(recording: Recording) -> (usize, Vec<String>) {
 }
 
 #[tokio::test]
-async fn nothing_acknowledged_is_lost_whenever_the_power_fails() {
+async fn acknowledged_writes_survive_power_loss_at_any_point() {
     let (tried, complaints) = cut_everywhere(record(0..0).await);
     assert!(tried > 250, "only {tried} disks were tried");
     assert_eq!(complaints.first(), None, "{} of {tried} disks are wrong", complaints.len());
 }
 
 #[tokio::test]
-async fn a_sync_left_out_is_noticed() {
+async fn missing_fsync_is_detected() {
     let (_, complaints) = cut_everywhere(record(20..22).await);
     assert!(!complaints.is_empty(), "a log that does not sync passed");
 }

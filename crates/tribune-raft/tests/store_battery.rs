@@ -42,11 +42,11 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for OnDisk {
 }
 
 #[tokio::test]
-async fn the_suite_passes_in_memory() {
+async fn storage_suite_passes_in_memory() {
     Suite::test_all(InMemory).await.unwrap();
 }
 
 #[tokio::test]
-async fn the_suite_passes_on_a_disk() {
+async fn storage_suite_passes_on_disk() {
     Suite::test_all(OnDisk).await.unwrap();
 }

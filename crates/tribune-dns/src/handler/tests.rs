@@ -75,9 +75,9 @@ fn packets() -> impl Strategy<Value = Vec<u8>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// Whatever comes in: no panic, and an answer is one that can be read and fits.
+    /// No input causes a panic, and every answer is well-formed and within the size limit.
     #[test]
-    fn no_packet_does_harm(packet in packets(), tcp in any::<bool>()) {
+    fn arbitrary_packet_does_not_panic(packet in packets(), tcp in any::<bool>()) {
         static HANDLER: std::sync::LazyLock<DnsHandler> = std::sync::LazyLock::new(handler);
         let handler = &*HANDLER;
         let transport = if tcp { DnsTransport::Tcp } else { DnsTransport::Udp };
@@ -95,7 +95,7 @@ proptest! {
 
     /// The in-place parser agrees with hickory.
     #[test]
-    fn both_readers_agree(packet in packets()) {
+    fn fast_and_full_parsers_agree(packet in packets()) {
         let Some(header) = packet.first_chunk() else { return Ok(()) };
         let Some(quick) = DnsQuery::read_ordinary(&packet, header) else { return Ok(()) };
         if let Some(thorough) = DnsQuery::read_any(&packet, header, PEER, DnsTransport::Udp) {
@@ -108,7 +108,7 @@ proptest! {
 }
 
 #[test]
-fn an_ordinary_question_is_read_in_place() {
+fn fast_parser_reads_ordinary_query() {
     let packet = ordinary();
     let query = DnsQuery::read_ordinary(&packet, packet.first_chunk().unwrap()).unwrap();
     let edns = query.edns.as_ref().unwrap();
@@ -127,7 +127,7 @@ fn foreign(name: &str) -> Vec<u8> {
 
 /// With an unknown token the name may still exist, so the answer is not NXDOMAIN.
 #[test]
-fn whoever_may_not_look_at_the_catalog_knows_nothing_of_it() {
+fn unauthorized_catalog_lookup_returns_servfail() {
     let config = LiveDnsConfig::new(config());
     let whole = server(Some(Arc::default()), Arc::new(NoOtherDatacenters), config.clone());
     let servers = Servers::new(true, true);
@@ -175,8 +175,8 @@ impl RemoteLookup for Silent {
 }
 
 #[tokio::test]
-async fn whoever_has_most_questions_waiting_gives_way_and_ours_are_apart() {
-    // It takes questions and says nothing.
+async fn recursion_flood_evicts_only_its_own_queries() {
+    // A recursor that never responds.
     let silent = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let handler = server(Some(Arc::default()), Arc::new(Silent), LiveDnsConfig::new(config()));
     let recursors = vec![silent.local_addr().unwrap()];
@@ -188,7 +188,7 @@ async fn whoever_has_most_questions_waiting_gives_way_and_ours_are_apart() {
         let packet = foreign(name);
         match handler.answer_packet(&context, &mut cache, &packet, from, DnsTransport::Udp, &mut Vec::new()) {
             DnsPacketOutcome::Deferred(deferred) => deferred,
-            DnsPacketOutcome::Reply | DnsPacketOutcome::Ignored => panic!("nobody can answer that at once"),
+            DnsPacketOutcome::Reply | DnsPacketOutcome::Ignored => panic!("expected a deferred query"),
         }
     };
     let elsewhere = ask(1, "web.service.dc2.consul");
@@ -264,7 +264,7 @@ impl Catalog for Servers {
 }
 
 fn away() -> CallError {
-    CallError::NotSent("nobody is there".to_owned())
+    CallError::NotSent("no server is reachable".to_owned())
 }
 
 /// Every datacenter has the same queries: `here` finds `web` in the queried datacenter, `there` finds it in dc3, and
@@ -348,7 +348,7 @@ fn agent(cached: bool, are_there: bool) -> DnsHandler {
 }
 
 #[tokio::test]
-async fn without_a_catalog_servers_are_asked_unless_their_answer_is_at_hand() {
+async fn client_agent_queries_servers_on_cache_miss() {
     let home = "10.0.0.1".to_owned();
     for (cached, asked) in [(true, false), (false, true)] {
         let agent = agent(cached, true);
@@ -366,7 +366,7 @@ async fn without_a_catalog_servers_are_asked_unless_their_answer_is_at_hand() {
 }
 
 #[tokio::test]
-async fn answers_about_other_datacenters_are_at_hand_too_and_give_wan_addresses() {
+async fn remote_answers_are_cached_and_use_wan_addresses() {
     for (cached, asked) in [(true, false), (false, true)] {
         let agent = agent(cached, true);
         let wan = vec!["198.51.100.1".to_owned()];
@@ -375,7 +375,7 @@ async fn answers_about_other_datacenters_are_at_hand_too_and_give_wan_addresses(
         }
         assert_eq!(resolve(&agent, "db.service.dc2.consul").await, (3, Vec::new(), asked));
     }
-    // With one cache for all, what is kept of one datacenter is not given for another.
+    // The shared cache keeps datacenters separate.
     let agent = agent(true, true);
     let mut cache = cache();
     let mut ask = |name: &str| {
@@ -392,7 +392,7 @@ async fn answers_about_other_datacenters_are_at_hand_too_and_give_wan_addresses(
 }
 
 #[tokio::test]
-async fn without_a_catalog_servers_execute_prepared_queries() {
+async fn client_agent_executes_prepared_queries_on_servers() {
     let home = vec!["10.0.0.1".to_owned()];
     let wan = vec!["198.51.100.1".to_owned()];
     for (cached, asked) in [(true, false), (false, true)] {
@@ -403,13 +403,13 @@ async fn without_a_catalog_servers_execute_prepared_queries() {
         }
         assert_eq!(resolve(&agent, "there.query.dc1.consul").await, (0, wan.clone(), asked));
         assert_eq!(resolve(&agent, "absent.query.consul").await, (3, Vec::new(), asked));
-        // Better no answer than one that says there is none.
+        // An unknown result is SERVFAIL, not NXDOMAIN.
         assert_eq!(resolve(&agent, "lost.query.consul").await, (2, Vec::new(), true));
     }
 }
 
 #[tokio::test]
-async fn what_is_found_for_a_query_is_not_kept_beyond_the_question() {
+async fn prepared_query_results_do_not_leak_between_questions() {
     let agent = agent(true, true);
     let mut cache = cache();
     let mut ask = |name: &str| {
@@ -437,7 +437,7 @@ fn with_query(remote: Arc<dyn RemoteLookup>, datacenters: Vec<String>) -> DnsHan
 }
 
 #[tokio::test]
-async fn a_server_asks_elsewhere_for_what_a_query_does_not_find_here() {
+async fn server_fails_over_prepared_query_without_local_instances() {
     for (cached, asked) in [(true, false), (false, true)] {
         let fails_over = with_query(Servers::new(cached, true), vec!["dc3".to_owned()]);
         let home = vec!["10.0.0.1".to_owned()];
@@ -450,14 +450,14 @@ async fn a_server_asks_elsewhere_for_what_a_query_does_not_find_here() {
 }
 
 #[tokio::test]
-async fn a_server_whose_catalog_is_still_to_come_never_says_that_a_name_does_not_exist() {
+async fn server_without_catalog_returns_servfail_not_nxdomain() {
     for remote in [Arc::new(NoOtherDatacenters) as Arc<dyn RemoteLookup>, Servers::new(false, true)] {
         let blank = server(None, remote, LiveDnsConfig::new(config()));
         for name in ["web.service", "web.service.dc1", "n1.node", "there.query", "consul.service"] {
             let (code, addresses, _) = resolve(&blank, &format!("{name}.consul")).await;
             assert_eq!((code, addresses), (2, Vec::new()), "{name}");
         }
-        // What needs no catalog is answered.
+        // Names that need no catalog still resolve.
         assert_eq!(resolve(&blank, "7f000001.addr.consul").await, (0, vec!["127.0.0.1".to_owned()], false));
         assert_eq!(resolve(&blank, "example.org").await, (5, Vec::new(), false));
     }

@@ -63,7 +63,7 @@ impl tribune_core::Catalog for Catalog {
     }
 
     async fn read(&self, _: &Topic, _: ReadConsistency, _: &Authority) -> Result<Arc<State>, CallError> {
-        unreachable!("a server answers from what is at hand")
+        unreachable!("a server answers from local data")
     }
 
     async fn wait_for_change(&self, _: &Topic, _: Index, _: Duration, _: &Authority) -> Result<Arc<State>, CallError> {

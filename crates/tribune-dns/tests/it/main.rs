@@ -25,7 +25,7 @@ fn code(message: &Message) -> ResponseCode {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn srv_records_come_with_addresses_over_udp_and_tcp() {
+async fn srv_answers_include_addresses_over_udp_and_tcp() {
     let server = Server::start(config());
     server
         .client(|client| {
@@ -51,7 +51,7 @@ async fn srv_records_come_with_addresses_over_udp_and_tcp() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn datagrams_are_short_whatever_a_client_can_take() {
+async fn udp_answers_are_capped_regardless_of_edns_size() {
     let server = Server::start(config());
     for number in 11..=200 {
         server.catalog.register("web", number, &format!("10.1.0.{number}"));
@@ -62,7 +62,7 @@ async fn datagrams_are_short_whatever_a_client_can_take() {
                 let asked = with_edns(question("web.service.consul.", RecordType::A), offered).to_vec().unwrap();
                 let answer = client.exchange(&asked);
                 assert!((1000..=1232).contains(&answer.len()), "{} bytes for {offered}", answer.len());
-                // Who could have taken more is told where there is more.
+                // A client that offered a larger size gets the TC flag, so that it retries over TCP.
                 let message = Message::from_vec(&answer).unwrap();
                 assert_eq!(message.metadata.truncation, offered > 1232);
             }
@@ -73,7 +73,7 @@ async fn datagrams_are_short_whatever_a_client_can_take() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn changes_show_in_the_next_answer() {
+async fn catalog_and_config_changes_apply_to_next_answer() {
     let server = Server::start(config());
     let ask = || server.client(|client| client.udp(&question("late.service.consul.", RecordType::A)));
     assert_eq!(code(&ask().await), ResponseCode::NXDomain);
@@ -92,7 +92,7 @@ async fn changes_show_in_the_next_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_letter_case_of_a_question_comes_back() {
+async fn answer_preserves_question_case() {
     let server = Server::start(config());
     server
         .client(|client| {
@@ -108,7 +108,7 @@ async fn the_letter_case_of_a_question_comes_back() {
 
 /// Checks each requirement of RFC 8906.
 #[tokio::test(flavor = "multi_thread")]
-async fn unusual_questions_get_the_answers_of_rfc_8906() {
+async fn unusual_queries_follow_rfc_8906() {
     let server = Server::start(config());
     server
         .client(|client| {
@@ -163,7 +163,7 @@ async fn unusual_questions_get_the_answers_of_rfc_8906() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn malformed_packets_get_formerr_or_silence_and_nobody_is_hurt() {
+async fn malformed_packets_get_formerr_or_are_dropped() {
     let server = Server::start(config());
     server
         .client(|client| {
@@ -192,7 +192,7 @@ async fn malformed_packets_get_formerr_or_silence_and_nobody_is_hurt() {
             looped[13] = 12;
             formerr(&looped);
 
-            // Answers, and what is shorter than a header, get nothing; the next question shows that it is alive.
+            // Responses and packets shorter than a header are dropped. The next query shows that the server is alive.
             client.socket.send(&with(2, 0x80)).unwrap();
             client.socket.send(&good[..11]).unwrap();
             client.socket.send(&[]).unwrap();
@@ -231,7 +231,7 @@ async fn answers_of_concurrent_questions_never_mix() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_carries_many_questions_and_ends_when_silent() {
+async fn tcp_connection_is_reused_and_closed_when_idle() {
     let mut settings = config();
     settings.tcp_idle = Duration::from_secs(2);
     settings.tcp_connections_max = 1;
@@ -258,7 +258,7 @@ async fn a_connection_carries_many_questions_and_ends_when_silent() {
             // The only place is taken; a second connection gets it, for the first one is idle.
             let mut first = std::mem::replace(&mut stream, connect());
             is_closed(&mut first);
-            // Half a message, then nothing: the server gives up.
+            // The server closes a connection that stalls within a message.
             std::io::Write::write_all(&mut stream, &[0, 40, 1]).unwrap();
             is_closed(&mut stream);
         })
@@ -267,7 +267,7 @@ async fn a_connection_carries_many_questions_and_ends_when_silent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_connections_of_one_client_shut_out_nobody() {
+async fn idle_connections_do_not_block_new_ones() {
     let server = Server::start(tribune_dns::Config { tcp_connections_max: 32, ..config() });
     server
         .client(|client| {
@@ -286,7 +286,7 @@ async fn idle_connections_of_one_client_shut_out_nobody() {
             let mut modest = connect([127, 0, 0, 2]);
             assert_eq!(ask(&mut modest).unwrap(), 10);
             let idle: Vec<_> = (0..100).map(|_| connect([127, 0, 0, 1])).collect();
-            // Neither those behind the same address are shut out nor others, and what others have they keep.
+            // New connections from any address succeed, and other clients keep their existing ones.
             for from in [[127, 0, 0, 1], [127, 0, 0, 3]] {
                 assert_eq!(ask(&mut connect(from)).unwrap(), 10);
             }
@@ -335,7 +335,7 @@ fn asking(recursors: Vec<std::net::SocketAddr>) -> tribune_dns::Config {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_names_are_asked_of_the_recursors_in_turn() {
+async fn recursors_are_tried_in_order() {
     let (failing, first) = recursor(0, ResponseCode::ServFail);
     let (working, second) = recursor(3, ResponseCode::NoError);
     let settings = asking(vec![failing, working]);
@@ -350,7 +350,7 @@ async fn other_names_are_asked_of_the_recursors_in_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn aliases_that_lead_outside_are_followed() {
+async fn external_cnames_are_resolved() {
     // As in Consul, only node lookups pass on the recursor's TTL.
     for (name, ttls) in [("host.service", vec![0, 0]), ("db.node", vec![0, 60]), ("db.service", vec![0, 0, 0])] {
         let (address, thread) = recursor(0, ResponseCode::NoError);
@@ -369,7 +369,7 @@ async fn aliases_that_lead_outside_are_followed() {
 
 /// A query without recursion (RD=0) is answered from local data only.
 #[tokio::test(flavor = "multi_thread")]
-async fn recursors_are_asked_only_for_those_who_want_it() {
+async fn recursion_requires_rd_flag() {
     let recursor = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let server = Server::start(asking(vec![recursor.local_addr().unwrap()]));
     server.catalog.register("host", 1, "www.example.com");
@@ -380,7 +380,7 @@ async fn recursors_are_asked_only_for_those_who_want_it() {
     };
     for answer in ask("www.example.com.", RecordType::A).await {
         assert_eq!(code(&answer), ResponseCode::Refused);
-        assert!(answer.metadata.recursion_available, "who wants it can have it");
+        assert!(answer.metadata.recursion_available, "recursion is still advertised");
     }
     for answer in ask("host.service.consul.", RecordType::A).await {
         assert_eq!(answer.answers.len(), 1, "the alias alone");
@@ -396,7 +396,7 @@ async fn recursors_are_asked_only_for_those_who_want_it() {
 
 /// The client's socket is connected, so it takes nothing from another address.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_on_all_addresses_answers_from_the_one_that_was_asked() {
+async fn wildcard_listener_replies_from_queried_address() {
     // Some machines that run tests have no IPv6.
     let has_ipv6 = UdpSocket::bind("[::1]:0").is_ok();
     for (listens, asked) in [("0.0.0.0", "127.0.0.2"), ("::", "127.0.0.2"), ("::", "::1")] {
@@ -419,7 +419,7 @@ async fn a_server_on_all_addresses_answers_from_the_one_that_was_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_recurses_for_strangers_or_when_recursors_are_silent() {
+async fn recursion_fails_on_timeout_or_for_disallowed_client() {
     let silent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let mut settings = config();
     settings.recursors = vec![silent.local_addr().unwrap()];
@@ -439,7 +439,7 @@ async fn nobody_recurses_for_strangers_or_when_recursors_are_silent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn floods_are_limited_and_real_clients_told_to_use_tcp() {
+async fn rate_limit_drops_or_truncates_udp_answers() {
     let mut settings = config();
     settings.rate_limit =
         DnsRateLimit { answers_per_second: 5, slip: 2, exempt: Vec::new(), ..DnsRateLimit::default() };
@@ -476,7 +476,7 @@ async fn floods_are_limited_and_real_clients_told_to_use_tcp() {
     server.stop().await;
 }
 
-/// Knows the service `far` of dc2, and that dc3 is away.
+/// Resolves the service `far` in dc2, and reports dc3 as unreachable.
 struct Elsewhere;
 
 #[async_trait::async_trait]
@@ -516,7 +516,7 @@ impl RemoteLookup for Elsewhere {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_datacenters_are_asked_and_answered_for() {
+async fn remote_datacenter_names_are_resolved() {
     let server = Server::start_with(config(), Arc::new(Elsewhere));
     server
         .client(|client| {
@@ -560,10 +560,10 @@ const GROWTH_BYTES_MAX: usize = 96 << 20;
 const ALONE: &str = "TRIBUNE_DNS_TEST_ALONE";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ever_new_names_fill_the_caches_and_no_more() {
+async fn unique_names_keep_cache_memory_bounded() {
     if std::env::var_os(ALONE).is_none() {
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-        child.args(["--exact", "ever_new_names_fill_the_caches_and_no_more", "--nocapture"]).env(ALONE, "yes");
+        child.args(["--exact", "unique_names_keep_cache_memory_bounded", "--nocapture"]).env(ALONE, "yes");
         let output = child.output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && text.contains("1 passed"), "{output:?}");

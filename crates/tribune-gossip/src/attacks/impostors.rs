@@ -34,7 +34,7 @@ async fn settled_view(node: &AttackedNode, round: usize) -> GossipMember {
 }
 
 #[tokio::test]
-async fn a_living_member_keeps_its_address_role_and_status() {
+async fn forged_gossip_cannot_change_live_member() {
     let [a, b] = cluster_with(["a", "b"], as_server).await;
     let before = settled_view(&a, 1).await;
     let real = b.peer().await;
@@ -74,7 +74,7 @@ async fn a_living_member_keeps_its_address_role_and_status() {
 }
 
 #[tokio::test]
-async fn a_joiner_that_advertises_the_address_of_a_namesake_is_refused() {
+async fn join_with_duplicate_name_and_address_is_rejected() {
     let [a, b] = cluster(["a", "b"]).await;
     let impostor = start("b", |config| (config.id, config.address) = ("other".into(), b.address)).await;
     let outcome = impostor.pool.join(&[a.address]).await;
@@ -82,7 +82,7 @@ async fn a_joiner_that_advertises_the_address_of_a_namesake_is_refused() {
 }
 
 #[tokio::test]
-async fn all_members_follow_one_that_restarts_elsewhere_with_another_role() {
+async fn restart_with_new_address_and_role_propagates() {
     let [a, b, c] = cluster_with(["a", "b", "c"], as_server).await;
     drop(b);
     let moved = start("b", |_| {}).await;
@@ -94,7 +94,7 @@ async fn all_members_follow_one_that_restarts_elsewhere_with_another_role() {
 }
 
 #[tokio::test]
-async fn the_agent_at_the_registered_address_gets_its_name_back() {
+async fn agent_at_registered_address_reclaims_name() {
     for id in ["b", "other"] {
         let a = start("a", |_| {}).await;
         let as_impostor = |config: &mut Config| config.id = id.into();

@@ -16,7 +16,7 @@ fn new_crypto(label: PoolLabel, keys: &[&str]) -> GossipCrypto {
 }
 
 #[test]
-fn a_packet_is_opened_by_whoever_has_the_key() {
+fn packet_decrypts_with_any_installed_key() {
     for keys in [&[][..], &[OLD], &[NEW], &[ODD]] {
         let one = new_crypto(dc("dc1"), keys);
         let two = new_crypto(dc("dc1"), keys);
@@ -53,7 +53,7 @@ fn forged_packets_are_refused() {
 }
 
 #[test]
-fn the_pool_is_authenticated_and_not_only_named() {
+fn pool_label_is_authenticated() {
     let ours = new_crypto(dc("dc1"), &[OLD]);
     let theirs = new_crypto(dc("dc2"), &[OLD]);
     let mut forged = theirs.seal_packet(b"x").to_vec();
@@ -62,7 +62,7 @@ fn the_pool_is_authenticated_and_not_only_named() {
 }
 
 #[test]
-fn an_answer_belongs_to_its_request() {
+fn response_is_bound_to_request_nonce() {
     let one = new_crypto(dc("dc1"), &[OLD]);
     let two = new_crypto(dc("dc1"), &[OLD]);
     let (request, nonce) = one.seal_request(b"question");
@@ -71,13 +71,13 @@ fn an_answer_belongs_to_its_request() {
     let answer = two.seal_answer(&opened.envelope, b"answer");
     assert_eq!(one.open_answer(nonce, &answer), Ok(b"answer".to_vec()));
     let (_, other) = one.seal_request(b"another question");
-    assert_eq!(one.open_answer(other, &answer), Err(GossipRefusal::Undecryptable), "an answer of before");
+    assert_eq!(one.open_answer(other, &answer), Err(GossipRefusal::Undecryptable), "a replayed response");
     assert!(one.open_request(&answer).is_err(), "sent back as a request");
     assert!(one.open_answer(nonce, &request).is_err());
 }
 
 #[test]
-fn who_was_away_during_a_rotation_can_read_the_answer() {
+fn response_is_encrypted_with_key_of_request() {
     let away = new_crypto(dc("dc1"), &[OLD]);
     let there = new_crypto(dc("dc1"), &[NEW, OLD]);
     let (request, nonce) = away.seal_request(b"question");
@@ -87,7 +87,7 @@ fn who_was_away_during_a_rotation_can_read_the_answer() {
 }
 
 #[test]
-fn an_answer_never_goes_in_clear_text_because_its_key_was_removed() {
+fn key_removal_never_causes_plaintext_response() {
     let away = new_crypto(dc("dc1"), &[OLD]);
     let there = new_crypto(dc("dc1"), &[NEW, OLD]);
     let (request, nonce) = away.seal_request(b"question");
@@ -100,7 +100,7 @@ fn an_answer_never_goes_in_clear_text_because_its_key_was_removed() {
 }
 
 #[test]
-fn refusals_name_both_datacenters_to_both_sides() {
+fn datacenter_mismatch_is_reported_on_both_sides() {
     let ours = new_crypto(dc("dc1"), &[OLD]);
     let theirs = new_crypto(dc("dc2"), &[OLD]);
     let (request, nonce) = theirs.seal_request(b"question");
@@ -111,7 +111,7 @@ fn refusals_name_both_datacenters_to_both_sides() {
 }
 
 #[test]
-fn a_reason_in_clear_text_cannot_do_harm() {
+fn plaintext_rejection_reason_is_sanitized() {
     let ours = new_crypto(dc("dc1"), &[OLD]);
     let (_, nonce) = ours.seal_request(b"question");
     let evil = GossipRefusal::RefusedByOther(format!("\u{1b}[2J{}", "x".repeat(10_000)));

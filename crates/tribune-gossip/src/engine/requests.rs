@@ -310,7 +310,7 @@ mod tests {
     use crate::wire::encode_message;
 
     #[test]
-    fn the_largest_facts_that_are_asked_for_at_once_fit_a_request() {
+    fn largest_metadata_batch_fits_request_limit() {
         let tag = |number| (format!("{number:016}"), "v".repeat(4096 / 64 - 16));
         let tags: BTreeMap<String, String> = (0..64).map(tag).collect();
         let facts = MemberMetadata {

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_newly_takes_the_place_of_the_oldest_silent_connection() {
+    fn new_connection_evicts_oldest_silent_one() {
         let slots = ConnectionSlots::default();
         let held = crowd(&slots);
         held[0].mark_request_received();
@@ -114,14 +114,14 @@ mod tests {
     }
 
     #[test]
-    fn one_client_has_a_number_of_places_and_pushes_out_only_itself() {
+    fn client_at_limit_evicts_only_own_connections() {
         let slots = ConnectionSlots::default();
         let held: Vec<ConnectionSlot> =
             [host(1); CONNECTIONS_PER_CLIENT_MAX].map(|it| slots.acquire(it).unwrap()).into();
         let again = slots.acquire(host(1)).unwrap();
         assert!(held[0].revoked.is_cancelled() && !held[1].revoked.is_cancelled());
         held.iter().chain([&again]).for_each(ConnectionSlot::mark_request_received);
-        assert!(slots.acquire(host(1)).is_none(), "all are being answered");
+        assert!(slots.acquire(host(1)).is_none(), "all connections are busy");
         assert!(slots.acquire(host(2)).is_some());
     }
 }

@@ -89,11 +89,11 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_is_too_long_is_no_message() {
+    fn oversized_list_is_rejected() {
         let longest = fetch(FACTS_AT_ONCE);
         assert_eq!(decode_message(&encode_message(&longest)), Some(longest));
         assert_eq!(decode_message::<GossipRequest>(&encode_message(&fetch(FACTS_AT_ONCE + 1))), None);
-        // Two megabytes of the smallest facts there are.
+        // Two megabytes of minimal metadata records.
         let facts = [&[2, 0x80, 0x80, 0x10][..], &[0; 2 << 20]].concat();
         assert_eq!(decode_message::<GossipRequest>(&facts), None);
         let event = UserEvent::new("id", "deploy", Vec::new());
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_large_is_left_out_of_a_list() {
+    fn oversized_list_element_is_skipped() {
         let event = |bytes| UserEvent::new("id", "deploy", vec![0; bytes]);
         let told = tell(vec![event(1), event(2 << 20), event(2)]);
         assert_eq!(decode_message(&encode_message(&told)), Some(tell(vec![event(1), event(2)])));

@@ -15,7 +15,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn two_pools_join_and_know_each_other() {
+async fn joined_nodes_list_each_other() {
     let nodes = cluster(&["a", "b"]).await;
     let members = nodes[0].pool.members();
     let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
@@ -28,7 +28,7 @@ async fn two_pools_join_and_know_each_other() {
 }
 
 #[tokio::test]
-async fn a_death_is_seen_as_failed_and_a_good_bye_as_left() {
+async fn crash_marks_failed_and_leave_marks_left() {
     let mut nodes = cluster(&["a", "b", "c", "d"]).await;
     let left = nodes.pop().unwrap();
     left.pool.leave().await;
@@ -53,7 +53,7 @@ async fn a_death_is_seen_as_failed_and_a_good_bye_as_left() {
 }
 
 #[tokio::test]
-async fn a_restart_with_another_address_leaves_no_ghost() {
+async fn restart_with_new_address_leaves_no_duplicate() {
     let mut nodes = cluster(&["a", "b", "c"]).await;
     let old = nodes.pop().unwrap();
     drop(old.running);
@@ -76,7 +76,7 @@ async fn a_restart_with_another_address_leaves_no_ghost() {
 }
 
 #[tokio::test]
-async fn a_machine_that_was_set_up_anew_takes_its_name_again() {
+async fn node_with_new_id_reclaims_name_of_dead_member() {
     let mut nodes = cluster(&["a", "b", "c"]).await;
     drop(nodes.pop().unwrap().running);
     let again = start("c", |config| config.id = "another-id".into()).await;
@@ -94,7 +94,7 @@ async fn a_machine_that_was_set_up_anew_takes_its_name_again() {
 }
 
 #[tokio::test]
-async fn names_and_ids_of_the_living_are_not_given_away() {
+async fn join_with_name_or_id_of_live_member_is_rejected() {
     let nodes = cluster(&["a", "b"]).await;
     let same_name = start("B", |config| config.id = "another".into()).await;
     let outcome = same_name.pool.join(&[nodes[0].address()]).await;
@@ -115,7 +115,7 @@ async fn names_and_ids_of_the_living_are_not_given_away() {
 }
 
 #[tokio::test]
-async fn another_datacenter_is_refused_and_both_are_named() {
+async fn join_from_another_datacenter_is_rejected() {
     for key in [None, Some(Keyring::new(KEY_16).unwrap())] {
         let ours = start("a", |config| config.keyring = key.clone()).await;
         let theirs = start("b", |config| {
@@ -136,7 +136,7 @@ fn cluster_tag(cluster: &str) -> BTreeMap<String, String> {
 }
 
 #[tokio::test]
-async fn servers_of_two_clusters_keep_apart() {
+async fn servers_of_different_clusters_stay_separate() {
     let one = start("one", |config| config.tags = cluster_tag("aa")).await;
     let two = start("two", |config| config.tags = cluster_tag("bb")).await;
     for (from, to) in [(&one, &two), (&two, &one)] {
@@ -145,7 +145,7 @@ async fn servers_of_two_clusters_keep_apart() {
         assert!(reason.contains("cluster aa") && reason.contains("cluster bb"), "{reason}");
         assert_eq!((one.pool.members().len(), two.pool.members().len()), (1, 1));
     }
-    // One that has no cluster yet is taken in, and stays when it says that it belongs to this one.
+    // A server without a cluster ID is admitted, and stays when it announces this cluster's ID.
     let new = start("new", |_| {}).await;
     new.join(&one).await;
     new.pool.set_tag(CLUSTER_TAG, Some("aa".into())).await.unwrap();
@@ -165,7 +165,7 @@ async fn servers_of_two_clusters_keep_apart() {
 }
 
 #[tokio::test]
-async fn keys_must_agree() {
+async fn join_requires_matching_keys() {
     let encrypted = start_with_key("a", &[KEY_32]).await;
     let others = [
         (start_with_key("b", &[KEY_16]).await, "the gossip keys of the two agents differ"),
@@ -184,7 +184,7 @@ async fn keys_must_agree() {
 }
 
 #[tokio::test]
-async fn joining_oneself_and_nobody() {
+async fn join_reports_own_and_unreachable_addresses() {
     let node = start("a", |_| {}).await;
     let nobody: SocketAddr = "127.0.0.1:1".parse().unwrap();
     let outcome = node.pool.join(&[node.address(), nobody]).await;
@@ -195,7 +195,7 @@ async fn joining_oneself_and_nobody() {
 }
 
 #[tokio::test]
-async fn tags_travel_small_and_large() {
+async fn small_and_large_tags_propagate() {
     let nodes = cluster(&["a", "b", "c"]).await;
     let large: BTreeMap<String, String> = (0..30).map(|n| (format!("tag-{n}"), "v".repeat(60))).collect();
     let mut tags = BTreeMap::new();
@@ -215,7 +215,7 @@ async fn tags_travel_small_and_large() {
 }
 
 #[tokio::test]
-async fn events_reach_everybody_who_was_there() {
+async fn events_reach_members_present_when_fired() {
     let mut nodes = cluster(&["a", "b", "c"]).await;
     let mut event = UserEvent::new("id-1", "deploy", b"v2".to_vec());
     event.service_filter = "web".into();
@@ -224,7 +224,7 @@ async fn events_reach_everybody_who_was_there() {
     nodes[1].pool.fire_event(UserEvent::new("id-2", "deploy", b"v3".to_vec())).await.unwrap();
     eventually("each has both", || nodes.iter().all(|node| node.pool.events().len() == 2)).await;
     assert_eq!(*nodes[2].pool.events()[0], fired);
-    // A newcomer gets what is fired from then on, and so does one that has been restarted.
+    // A new or restarted member receives only events that are fired after it joins.
     drop(nodes.remove(1).running);
     for name in ["d", "b"] {
         let late = start(name, |_| {}).await;
@@ -243,7 +243,7 @@ async fn events_reach_everybody_who_was_there() {
 }
 
 #[tokio::test]
-async fn members_of_before_are_found_again() {
+async fn restart_rejoins_saved_members() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("serf/local.snapshot");
     let keep = |config: &mut Config| config.state_file = Some(path.clone());
@@ -259,7 +259,7 @@ async fn members_of_before_are_found_again() {
     again.pool.leave().await;
     again.running.stop().await;
     let after_leaving = start("b", keep).await;
-    assert_eq!(after_leaving.pool.members().len(), 1, "who left does not return by itself");
+    assert_eq!(after_leaving.pool.members().len(), 1, "a member that left does not rejoin");
     after_leaving.running.stop().await;
     fs::write(&path, "{damage").unwrap();
     let damaged = start("b", keep).await;
@@ -310,7 +310,7 @@ async fn keys_rotate_while_a_member_is_down() {
 }
 
 #[tokio::test]
-async fn a_key_is_not_removed_while_a_member_may_write_with_it() {
+async fn key_removal_requires_report_from_every_member() {
     let ring = |keys: &[&str]| Some(Keyring::from_keys(keys.iter().copied()).unwrap());
     // A death is not noticed for a while.
     let a = start("a", |config| {
@@ -331,7 +331,7 @@ async fn a_key_is_not_removed_while_a_member_may_write_with_it() {
 }
 
 #[tokio::test]
-async fn forged_packets_change_nothing() {
+async fn forged_packets_are_ignored() {
     let a = start_with_key("a", &[KEY_32]).await;
     let b = start_with_key("b", &[KEY_32]).await;
     b.join(&a).await;
@@ -361,7 +361,7 @@ async fn silent_connections(to: SocketAddr) -> Vec<TcpStream> {
 }
 
 #[tokio::test]
-async fn silent_connections_keep_nobody_out() {
+async fn silent_connections_do_not_block_joins() {
     for keys in [&[][..], &[KEY_32]] {
         let keyring = || Keyring::from_keys(keys.iter().copied()).ok();
         let a = start("a", |config| config.keyring = keyring()).await;
@@ -374,7 +374,7 @@ async fn silent_connections_keep_nobody_out() {
 }
 
 #[tokio::test]
-async fn ten_pools_in_a_chain_of_joins() {
+async fn chained_joins_converge() {
     let mut nodes: Vec<Node> = Vec::new();
     for number in 0..10 {
         let node = start(&format!("n{number}"), |_| {}).await;
@@ -383,12 +383,12 @@ async fn ten_pools_in_a_chain_of_joins() {
         }
         nodes.push(node);
     }
-    eventually("all know all", || nodes.iter().all(|node| node.alive() == 10)).await;
+    eventually("membership converges", || nodes.iter().all(|node| node.alive() == 10)).await;
     stop(nodes).await;
 }
 
 #[tokio::test]
-async fn a_pool_that_cannot_work_says_why() {
+async fn invalid_config_fails_startup() {
     let (udp, tcp, address) = sockets();
     let mut config = Config::new("a", "id", dc("dc1"), SocketAddr::from(([0, 0, 0, 0], address.port())));
     let error = start_lan_pool(config.clone(), udp, tcp).await.err().unwrap();

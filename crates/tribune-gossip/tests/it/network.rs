@@ -28,7 +28,7 @@ struct State {
     /// Share of packets that get lost.
     loss: f64,
     delay: Duration,
-    /// Nothing goes from the first to the second.
+    /// Drops all traffic from the first to the second.
     cuts: BTreeSet<(SocketAddr, SocketAddr)>,
     traffic: Traffic,
     /// The keyring of hosts started from now on.
@@ -178,7 +178,7 @@ impl GossipTransport for SimulatedTransport {
     async fn send_packet(&self, to: &MemberAddress, bytes: Bytes) {
         self.network.count(|traffic| {
             traffic.packets += 1;
-            // What UDP and IP add.
+            // UDP and IP header overhead.
             traffic.packet_bytes += bytes.len() as u64 + 28;
         });
         self.network.keep(&bytes);
@@ -191,7 +191,7 @@ impl GossipTransport for SimulatedTransport {
 
     async fn send_request(&self, to: &MemberAddress, bytes: Bytes) -> Result<Bytes, CallError> {
         let sent = bytes.len() as u64;
-        // A stream repeats what gets lost: it is slow on a lossy network, and works.
+        // A stream retransmits, so packet loss only delays it.
         let loss = self.network.0.lock().loss;
         let repeats = Duration::from_millis(200).mul_f64(loss * 4.0);
         let Some((pool, delay)) = self.network.route(self.here, to.socket, false) else {

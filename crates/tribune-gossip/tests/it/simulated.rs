@@ -15,7 +15,7 @@ fn all_know(hosts: &[Host], count: usize) -> bool {
 
 async fn settled(hosts: &[Host], seconds: u64) {
     let count = hosts.iter().filter(|host| host.running.is_some()).count();
-    eventually_within(Duration::from_secs(seconds), "all know all", || all_know(hosts, count)).await;
+    eventually_within(Duration::from_secs(seconds), "membership converges", || all_know(hosts, count)).await;
 }
 
 async fn stop(hosts: Vec<Host>) {
@@ -42,7 +42,7 @@ async fn false_failures(hosts: &[Host], time: Duration) -> BTreeSet<(String, Str
 }
 
 #[tokio::test(start_paused = true)]
-async fn fifty_members_know_each_other_and_a_death_within_nine_seconds() {
+async fn fifty_members_converge_and_detect_failure_in_time() {
     let network = SimulatedNetwork::new(1);
     let mut hosts = network.hosts(50, &GossipTiming::lan()).await;
     settled(&hosts, 10).await;
@@ -65,7 +65,7 @@ async fn fifty_members_know_each_other_and_a_death_within_nine_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wave_of_joins_is_a_few_lists() {
+async fn join_burst_batches_member_list_updates() {
     let network = SimulatedNetwork::new(13);
     let mut hosts = Vec::new();
     for number in 0..50 {
@@ -80,7 +80,7 @@ async fn a_wave_of_joins_is_a_few_lists() {
         let to = hosts[0].address;
         joins.spawn(async move { pool.join(&[to]).await.joined });
     }
-    eventually_within(Duration::from_secs(1), "the first knows all", || alive(&first) == 50).await;
+    eventually_within(Duration::from_secs(1), "the first member sees all others", || alive(&first) == 50).await;
     let lists = u128::from(*first.changes().borrow() - before);
     let pauses = start.elapsed().as_millis() / 10;
     assert!(lists <= pauses + 1, "{lists} lists in {pauses} pauses");
@@ -89,7 +89,7 @@ async fn a_wave_of_joins_is_a_few_lists() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_hundred_members_know_each_other_and_a_death() {
+async fn two_hundred_members_converge_and_detect_failure() {
     let network = SimulatedNetwork::new(2);
     let mut hosts = network.hosts(200, &GossipTiming::lan()).await;
     settled(&hosts, 20).await;
@@ -107,7 +107,7 @@ async fn two_hundred_members_know_each_other_and_a_death() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_packet_in_ten_lost_takes_nobody_for_dead() {
+async fn packet_loss_causes_no_false_failures() {
     let network = SimulatedNetwork::new(3);
     let hosts = network.hosts(50, &GossipTiming::lan()).await;
     settled(&hosts, 10).await;
@@ -118,7 +118,7 @@ async fn one_packet_in_ten_lost_takes_nobody_for_dead() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_was_cut_off_is_given_the_events_it_missed() {
+async fn partitioned_member_receives_missed_events() {
     let network = SimulatedNetwork::new(3);
     let hosts = network.hosts(3, &GossipTiming::lan()).await;
     settled(&hosts, 10).await;
@@ -136,7 +136,7 @@ async fn who_was_cut_off_is_given_the_events_it_missed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_death_is_seen_through_loss_and_events_arrive() {
+async fn failures_and_events_propagate_despite_packet_loss() {
     let network = SimulatedNetwork::new(4);
     let mut hosts = network.hosts(20, &GossipTiming::lan()).await;
     network.set_loss(0.2);
@@ -157,7 +157,7 @@ async fn a_death_is_seen_through_loss_and_events_arrive() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_hears_nothing_takes_nobody_with_it() {
+async fn member_without_inbound_traffic_causes_no_false_failures() {
     let network = SimulatedNetwork::new(5);
     let hosts = network.hosts(20, &GossipTiming::lan()).await;
     settled(&hosts, 10).await;
@@ -174,7 +174,7 @@ async fn a_member_that_hears_nothing_takes_nobody_with_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_does_not_answer_for_a_moment_keeps_its_name() {
+async fn briefly_unreachable_member_keeps_name() {
     let network = SimulatedNetwork::new(14);
     let hosts = network.hosts(3, &GossipTiming::lan()).await;
     settled(&hosts, 10).await;
@@ -194,7 +194,7 @@ async fn who_does_not_answer_for_a_moment_keeps_its_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_link_cut_between_two_of_many_harms_nobody() {
+async fn single_cut_link_causes_no_false_failures() {
     let network = SimulatedNetwork::new(6);
     let hosts = network.hosts(10, &GossipTiming::lan()).await;
     settled(&hosts, 10).await;
@@ -244,7 +244,7 @@ async fn a_wan_link_that_heals_is_back_within_five_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_members_are_forgotten_in_time_and_left_ones_earlier() {
+async fn left_members_are_reaped_before_failed_ones() {
     let network = SimulatedNetwork::new(9);
     let mut hosts = Vec::new();
     for number in 0..5 {
@@ -281,7 +281,7 @@ fn view(host: &Host) -> Vec<(String, MemberStatus)> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replayed_packets_change_nothing() {
+async fn replayed_packets_are_ignored() {
     let network = SimulatedNetwork::new(11);
     network.encrypt(Keyring::new(KEY_32).unwrap());
     network.record();
@@ -310,7 +310,7 @@ async fn replayed_packets_change_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn damaged_packets_and_requests_stop_nobody() {
+async fn pool_survives_corrupt_packets_and_requests() {
     let network = SimulatedNetwork::new(12);
     network.record();
     let hosts = network.hosts(4, &GossipTiming::lan()).await;
@@ -334,13 +334,13 @@ async fn damaged_packets_and_requests_stop_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn members_restart_one_after_the_other_with_a_clock_that_was_set_back() {
+async fn rolling_restart_tolerates_clock_regression() {
     let network = SimulatedNetwork::new(10);
     let mut hosts = network.hosts(8, &GossipTiming::lan()).await;
     settled(&hosts, 10).await;
     for number in 1..8 {
         network.kill(&mut hosts[usize::from(number)]);
-        // Its clock was set back: its generation is not later than before, and it comes back all the same.
+        // The clock was set back, so the member must rejoin without a later generation.
         let again = network.host(number, GossipTiming::lan()).await;
         assert_eq!(again.pool.join(&[hosts[0].address]).await.joined, 1);
         hosts[usize::from(number)] = again;

@@ -85,7 +85,7 @@ pub(crate) async fn start_with_key(name: &str, keys: &[&str]) -> Node {
     start(name, |config| config.keyring = Some(keyring)).await
 }
 
-/// Pools that know one another.
+/// Starts nodes and waits until their membership converges.
 pub(crate) async fn cluster(names: &[&str]) -> Vec<Node> {
     let mut nodes: Vec<Node> = Vec::new();
     for name in names {
@@ -95,7 +95,7 @@ pub(crate) async fn cluster(names: &[&str]) -> Vec<Node> {
         }
         nodes.push(node);
     }
-    eventually("all know all", || nodes.iter().all(|node| node.alive() == names.len())).await;
+    eventually("membership converges", || nodes.iter().all(|node| node.alive() == names.len())).await;
     nodes
 }
 

@@ -15,8 +15,10 @@ async fn measure(count: u16) -> f64 {
     let hosts: Vec<Host> = network.hosts(count, &GossipTiming::lan()).await;
     let joined = start.elapsed();
     let all = usize::from(count);
-    eventually_within(Duration::from_secs(60), "all know all", || hosts.iter().all(|host| alive(&host.pool) == all))
-        .await;
+    eventually_within(Duration::from_secs(60), "membership converges", || {
+        hosts.iter().all(|host| alive(&host.pool) == all)
+    })
+    .await;
     let known = start.elapsed();
     // Until the joins have been broadcast as often as they are.
     sleep(Duration::from_secs(30)).await;

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_exit_code_in_the_container_is_the_status() {
+    async fn container_exit_code_sets_status() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("docker.sock");
         let daemon = UnixListener::bind(&socket).unwrap();
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_docker_the_reason_is_the_output() {
+    async fn missing_docker_socket_is_reported_in_output() {
         let directory = tempfile::tempdir().unwrap();
         let probe =
             DockerProbe::new(&ProbeTls::new(ProbeCredentials::default()), &directory.path().join("none")).unwrap();

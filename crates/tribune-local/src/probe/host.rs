@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn use_is_weighed_against_both_limits() {
+    fn usage_thresholds_set_warning_and_critical() {
         let check = HostCheck { resource: HostResource::Memory, warning_percent: 80, critical_percent: 90 };
         let statuses = [79.0, 80.0, 90.0].map(|percent| compare_with_limits(&check, "memory", percent).status);
         assert_eq!(statuses, [HealthStatus::Passing, HealthStatus::Warning, HealthStatus::Critical]);

@@ -21,7 +21,7 @@ async fn receive_alert(State(received): State<AlertSender>, Json(alert): Json<se
 }
 
 #[tokio::test]
-async fn the_webhook_hears_of_each_transition_once() {
+async fn webhook_receives_each_transition_once() {
     let (sender, mut received) = mpsc::unbounded_channel();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/hook", listener.local_addr().unwrap());
@@ -53,5 +53,5 @@ async fn the_webhook_hears_of_each_transition_once() {
     }
     assert_eq!(messages, ["passing -> critical down", "critical -> warning better", "warning -> critical down again"]);
     running.stop().await;
-    assert!(received.try_recv().is_err(), "nothing was told twice");
+    assert!(received.try_recv().is_err(), "no alert is sent twice");
 }

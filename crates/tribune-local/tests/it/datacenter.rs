@@ -80,7 +80,7 @@ impl Datacenter {
         let until = Instant::now() + Duration::from_secs(300);
         while !is_expected(self) {
             let waited = timeout_at(until, changes.changed()).await;
-            assert!(waited.is_ok(), "never came to pass: {what}");
+            assert!(waited.is_ok(), "timed out waiting for: {what}");
         }
     }
 }

@@ -79,7 +79,7 @@ async fn a_request_in_a_provisional_catalog_is_neither_adopted_nor_reverted() {
     request(&provisional, None, true);
     let target: Arc<dyn SyncTarget> = Arc::new(provisional.clone() as Arc<dyn tribune_core::Catalog>);
     agent.set_provisional_targets([(1, target)].into());
-    provisional.eventually("the first round has begun", |it| it.has_service("written")).await;
+    provisional.eventually("the first round has started", |it| it.has_service("written")).await;
     agent.register_service(service("later"), vec![], false).await.unwrap();
     provisional.eventually("the first round has ended", |it| it.has_service("later")).await;
     assert!(agent.snapshot().check("_node_maintenance").is_none());

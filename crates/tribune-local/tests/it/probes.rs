@@ -58,12 +58,12 @@ async fn serve(router: Router) -> (SocketAddr, JoinSet<()>) {
 
 async fn echo(headers: HeaderMap, method: axum::http::Method, body: String) -> String {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap().to_owned()).unwrap_or_default();
-    assert!(headers.contains_key(PROBE_HEADER), "ports between nodes would answer it");
+    assert!(headers.contains_key(PROBE_HEADER), "internal ports would accept the probe");
     format!("{method} {} {} {} {body}", text("host"), text("x-a"), text("user-agent"))
 }
 
 #[tokio::test]
-async fn http_answers_are_judged_by_their_status() {
+async fn http_status_code_sets_check_status() {
     let (address, _server) = serve(
         Router::new()
             .route("/ok", get(async || "fine"))
@@ -110,7 +110,7 @@ async fn http_answers_are_judged_by_their_status() {
 
 /// Many simple servers close without the end that HTTP or TLS wants, and some streams have none.
 #[tokio::test]
-async fn a_status_counts_although_the_body_does_not_end() {
+async fn http_status_applies_despite_incomplete_body() {
     let (agent, running) = agent().await;
     for (status, expected) in [("200 OK", HealthStatus::Passing), ("503 Busy", HealthStatus::Critical)] {
         for closes in [true, false] {
@@ -138,7 +138,7 @@ async fn a_status_counts_although_the_body_does_not_end() {
 }
 
 #[tokio::test]
-async fn passwords_reach_the_service_and_nobody_else() {
+async fn url_credentials_are_sent_but_redacted_in_output() {
     let seen = async |headers: HeaderMap| headers[header::AUTHORIZATION].to_str().unwrap().len().to_string();
     let (address, _server) = serve(Router::new().route("/", get(seen))).await;
     let (agent, running) = agent().await;
@@ -155,7 +155,7 @@ async fn passwords_reach_the_service_and_nobody_else() {
 }
 
 #[tokio::test]
-async fn slow_answers_count_as_configured_and_hanging_ones_time_out() {
+async fn latency_thresholds_and_timeout_set_status() {
     let slow = async || tokio::time::sleep(Duration::from_millis(1100)).await;
     let (address, _server) = serve(
         Router::new()
@@ -184,7 +184,7 @@ async fn slow_answers_count_as_configured_and_hanging_ones_time_out() {
 }
 
 #[tokio::test]
-async fn hanging_probes_do_not_hold_up_others() {
+async fn hanging_probes_do_not_block_others() {
     let (address, _server) = serve(
         Router::new()
             .route("/never", get(async || std::future::pending::<()>().await))
@@ -202,7 +202,7 @@ async fn hanging_probes_do_not_hold_up_others() {
 }
 
 #[tokio::test]
-async fn an_empty_host_is_this_one() {
+async fn empty_host_defaults_to_localhost() {
     let (agent, running) = agent().await;
     let (address, _serving) = serve(Router::new().route("/", any(echo))).await;
     let target = format!(":{}", address.port());
@@ -214,7 +214,7 @@ async fn an_empty_host_is_this_one() {
 }
 
 #[tokio::test]
-async fn tcp_and_udp_tell_whether_somebody_listens() {
+async fn tcp_and_udp_probes_detect_closed_port() {
     let (agent, running) = agent().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -281,7 +281,7 @@ async fn serve_tls(own: Arc<CertifiedKey>, client_ca: Option<CertificateDer<'sta
 }
 
 #[tokio::test]
-async fn tls_is_verified_unless_told_otherwise() {
+async fn tls_is_verified_by_default() {
     let (ca, own) = certificate_for("web.test");
     let (address, _server) = serve_tls(own, None).await;
     let config = Config { probe_credentials: ProbeCredentials::new(trusted(&ca), None), ..memory() };
@@ -304,7 +304,7 @@ async fn tls_is_verified_unless_told_otherwise() {
     let odd = CheckDefinition { http: format!("https://{address}/").into(), tls_skip_verify: true, ..every_second() };
     let (status, output) = probe_once(&agent, check("odd", odd)).await;
     assert_eq!(status, HealthStatus::Passing, "{output}");
-    // Another CA from now on: whoever reads the output learns what to do.
+    // After the CA changes, the output explains the remedy.
     credentials.replace(trusted(&certificate_for("other.test").0), None);
     let (status, output) = probe_once(&agent, check("untrusted", named)).await;
     assert_eq!((status, output.contains("or to ca_file")), (HealthStatus::Critical, true), "{output}");
@@ -312,7 +312,7 @@ async fn tls_is_verified_unless_told_otherwise() {
 }
 
 #[tokio::test]
-async fn services_that_want_a_certificate_are_shown_that_of_the_agent() {
+async fn probe_presents_agent_certificate() {
     let (ca, own) = certificate_for("node-1");
     let (client_ca, shown) = certificate_for("agent.test");
     let (address, _server) = serve_tls(own, Some(client_ca)).await;
@@ -337,7 +337,7 @@ async fn health<T: AsyncRead + AsyncWrite + Unpin>(stream: T) {
     while let Some(Ok((request, mut respond))) = connection.accept().await {
         assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
         assert_eq!(request.headers()["content-type"], "application/grpc");
-        assert!(request.headers().contains_key(PROBE_HEADER), "ports between nodes would answer it");
+        assert!(request.headers().contains_key(PROBE_HEADER), "internal ports would accept the probe");
         let mut body = request.into_body();
         // The body moves only while the connection is polled; it is small enough to be there already or soon.
         let message = tokio::select! {
@@ -363,7 +363,7 @@ async fn health<T: AsyncRead + AsyncWrite + Unpin>(stream: T) {
 }
 
 #[tokio::test]
-async fn grpc_and_h2ping_speak_http2() {
+async fn grpc_and_h2ping_probes_use_http2() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let mut server = JoinSet::new();
@@ -398,7 +398,7 @@ async fn grpc_and_h2ping_speak_http2() {
 }
 
 #[tokio::test]
-async fn programs_are_judged_by_their_exit_code_and_killed_with_all_they_started() {
+async fn script_exit_code_sets_status_and_timeout_kills_children() {
     let (agent, running) = agent().await;
     let script = |args: &[&str]| CheckDefinition {
         script_args: args.iter().map(|arg| SmolStr::from(*arg)).collect(),
@@ -427,7 +427,7 @@ async fn programs_are_judged_by_their_exit_code_and_killed_with_all_they_started
     let sleeper: i32 = std::fs::read_to_string(&file).unwrap().trim().parse().unwrap();
     let process = format!("/proc/{sleeper}/stat");
     let until = tokio::time::Instant::now() + Duration::from_secs(30);
-    // Gone, or dead and not yet collected by whoever inherited it.
+    // The process is gone, or is a zombie that its new parent has not reaped yet.
     while std::fs::read_to_string(&process).is_ok_and(|stat| !stat.contains(") Z ")) {
         assert!(tokio::time::Instant::now() < until, "the grandchild still runs");
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -436,7 +436,7 @@ async fn programs_are_judged_by_their_exit_code_and_killed_with_all_they_started
 }
 
 #[tokio::test]
-async fn the_host_and_its_services_can_be_checked() {
+async fn host_and_os_service_checks_report_status() {
     let (agent, running) = agent().await;
     let host = |resource, warning_percent, critical_percent| {
         let mut spec = check("host", every_second());
@@ -457,7 +457,7 @@ async fn the_host_and_its_services_can_be_checked() {
 }
 
 #[tokio::test]
-async fn the_third_failure_in_a_row_makes_it_critical() {
+async fn failures_before_critical_counts_consecutive_failures() {
     let asked = Arc::new(AtomicUsize::new(0));
     let count = asked.clone();
     let (address, _server) = serve(Router::new().route(

@@ -17,7 +17,7 @@ fn on_disk(directory: &tempfile::TempDir) -> Config {
 }
 
 #[tokio::test]
-async fn the_same_registration_again_writes_nothing_and_keeps_the_status() {
+async fn repeated_registration_skips_write_and_keeps_status() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     agent.register_service(service("web"), vec![ttl("c", 60)], false).await.unwrap();
@@ -30,7 +30,7 @@ async fn the_same_registration_again_writes_nothing_and_keeps_the_status() {
     assert_eq!(catalog.writes.load(Ordering::Relaxed), writes);
     assert_eq!(agent.snapshot().check("C").unwrap(), before.check("c").unwrap());
 
-    // Another definition of the check keeps its status too; a check that is not named stays or goes as asked.
+    // A redefined check keeps its status too. An omitted check is removed only on request.
     agent.register_service(service("web"), vec![ttl("c", 90), ttl("d", 60)], false).await.unwrap();
     assert_eq!(agent.snapshot().check("c").unwrap().status, HealthStatus::Passing);
     agent.register_service(service("web"), vec![ttl("d", 60)], false).await.unwrap();
@@ -42,7 +42,7 @@ async fn the_same_registration_again_writes_nothing_and_keeps_the_status() {
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_is_there_after_a_restart() {
+async fn registrations_survive_restart() {
     let directory = tempfile::tempdir().unwrap();
     let catalog = Datacenter::new();
     let (agent, running) = start(on_disk(&directory), &catalog).await;
@@ -70,7 +70,7 @@ async fn what_was_acknowledged_is_there_after_a_restart() {
 }
 
 #[tokio::test]
-async fn a_damaged_list_stops_the_start_and_stays_as_it_is() {
+async fn corrupt_store_fails_startup_and_is_preserved() {
     let directory = tempfile::tempdir().unwrap();
     let catalog = Datacenter::new();
     let (agent, running) = start(on_disk(&directory), &catalog).await;
@@ -97,7 +97,7 @@ async fn a_damaged_list_stops_the_start_and_stays_as_it_is() {
 }
 
 #[tokio::test]
-async fn files_override_what_was_registered_and_are_forgotten_when_they_go() {
+async fn file_definitions_override_registrations_until_removed() {
     let directory = tempfile::tempdir().unwrap();
     let catalog = Datacenter::new();
     let (agent, running) = start(on_disk(&directory), &catalog).await;
@@ -129,7 +129,7 @@ async fn files_override_what_was_registered_and_are_forgotten_when_they_go() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_done_is_refused_with_a_reason() {
+async fn invalid_operations_return_specific_errors() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     let script = CheckDefinition {
@@ -164,7 +164,7 @@ async fn what_cannot_be_done_is_refused_with_a_reason() {
 }
 
 #[tokio::test]
-async fn one_check_of_a_file_that_cannot_run_takes_nothing_along() {
+async fn invalid_check_in_file_does_not_block_other_definitions() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     let script = CheckDefinition {
@@ -190,7 +190,7 @@ async fn one_check_of_a_file_that_cannot_run_takes_nothing_along() {
 }
 
 #[tokio::test]
-async fn a_ttl_that_ran_out_while_the_agent_was_away_is_critical_at_once() {
+async fn ttl_expired_during_downtime_is_critical_at_startup() {
     let directory = tempfile::tempdir().unwrap();
     let catalog = Datacenter::new();
     let (agent, running) = start(on_disk(&directory), &catalog).await;
@@ -216,7 +216,7 @@ async fn a_ttl_that_ran_out_while_the_agent_was_away_is_critical_at_once() {
 }
 
 #[tokio::test]
-async fn a_sidecar_gets_a_port_and_goes_with_its_service() {
+async fn sidecar_gets_port_and_is_removed_with_service() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     let sidecar = |id: &str| {
@@ -245,7 +245,7 @@ async fn a_sidecar_gets_a_port_and_goes_with_its_service() {
 }
 
 #[tokio::test]
-async fn a_waiter_sees_its_service_change_and_nothing_else() {
+async fn service_wait_ignores_unrelated_changes() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     agent.register_service(service("web"), vec![ttl("c", 60)], false).await.unwrap();

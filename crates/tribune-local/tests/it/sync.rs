@@ -19,7 +19,7 @@ fn id(check: &str) -> CheckId {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_registration_without_a_leader_succeeds_and_is_told_later() {
+async fn registration_without_leader_succeeds_and_syncs_later() {
     let catalog = Datacenter::new();
     catalog.leaderless.store(true, Ordering::Relaxed);
     let (agent, running) = start(memory(), &catalog).await;
@@ -61,7 +61,7 @@ async fn a_registration_waits_for_the_log_in_a_short_outage_but_not_in_a_long_on
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_others_did_to_this_node_is_undone() {
+async fn sync_reverts_external_catalog_changes() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     let open = ServiceInstance { enable_tag_override: true, ..service("open") };
@@ -72,7 +72,7 @@ async fn what_others_did_to_this_node_is_undone() {
     let tagged = |instance: ServiceInstance| ServiceInstance { tags: ["x".into()].into(), ..instance };
     catalog.apply(registration_command(&node(), true, Some(tagged(service("web"))), vec![]));
     catalog.apply(registration_command(&node(), true, Some(tagged(open)), vec![]));
-    // The comparison comes by itself.
+    // The periodic full sync needs no trigger.
     catalog.eventually("the unknown service is gone", |catalog| !catalog.has_service("unknown")).await;
     agent.sync_now().await.unwrap();
     assert!(catalog.has_service("consul"));
@@ -105,16 +105,16 @@ async fn a_reload_restores_what_the_catalog_has_lost() {
 
 /// The catalog may have lost the service, or not have got it yet.
 #[tokio::test(start_paused = true)]
-async fn a_check_that_comes_without_its_service_is_no_reason_to_warn() {
+async fn missing_service_is_resent_without_warning() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let writer = Arc::new(log.reopen().unwrap());
     let _log = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(writer).finish());
-    // With one subscriber alone, what another thread comes by first is taken for what nobody logs.
+    // With a single subscriber, tracing caches a callsite as disabled if another thread reaches it first.
     let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     agent.register_service(service("web"), vec![ttl("c", 600)], false).await.unwrap();
-    // The comparison at the start would find what is missing, and the next is far away.
+    // Let the initial full sync pass, because it would restore the service. The next one is much later.
     tokio::time::sleep(Duration::from_secs(10)).await;
     let target = AgentDeregistrationTarget::Instance(instance("web"));
     catalog.apply(AgentCommand::Deregister { node: node().name, target });
@@ -126,7 +126,7 @@ async fn a_check_that_comes_without_its_service_is_no_reason_to_warn() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_status_goes_at_once_and_an_output_waits() {
+async fn status_syncs_immediately_and_output_is_deferred() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     agent.register_check(ttl("c", 3600)).await.unwrap();
@@ -150,7 +150,7 @@ async fn a_status_goes_at_once_and_an_output_waits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ten_thousand_renewals_write_nothing() {
+async fn unchanged_ttl_renewals_cause_no_writes() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     for n in 0..1000 {
@@ -170,7 +170,7 @@ async fn ten_thousand_renewals_write_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_ttl_runs_out_in_time_and_its_service_goes_when_it_stays_critical() {
+async fn ttl_expires_and_critical_service_is_deregistered() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     let mut check = ttl("c", 10);
@@ -188,7 +188,7 @@ async fn a_ttl_runs_out_in_time_and_its_service_goes_when_it_stays_critical() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn aliases_follow_services_here_and_on_other_nodes() {
+async fn alias_checks_track_local_and_remote_services() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     agent.register_service(service("web"), vec![ttl("c", 3600)], false).await.unwrap();
@@ -215,7 +215,7 @@ async fn aliases_follow_services_here_and_on_other_nodes() {
 }
 
 #[tokio::test]
-async fn a_paused_sync_goes_on_where_it_stopped() {
+async fn sync_resumes_after_pause() {
     let catalog = Datacenter::new();
     let checks = CheckSettings { ae_interval: Duration::from_secs(3600), ..CheckSettings::default() };
     let (agent, running) = start(Config { checks, ..memory() }, &catalog).await;
@@ -229,7 +229,7 @@ async fn a_paused_sync_goes_on_where_it_stopped() {
 
 /// All agents compare with the same few servers.
 #[tokio::test(start_paused = true)]
-async fn agents_of_a_large_datacenter_compare_less_often() {
+async fn sync_interval_scales_with_cluster_size() {
     let compared = async |nodes| {
         let catalog = Datacenter::new();
         catalog.nodes.store(nodes, Ordering::Relaxed);

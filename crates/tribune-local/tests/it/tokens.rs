@@ -66,7 +66,7 @@ async fn each_registration_is_written_with_its_token() {
     bearer(&agent, "a").register_service(service("web"), vec![ttl("c", 600)], false).await.unwrap();
     bearer(&agent, "b").register_check(of_service(ttl("other", 600), "web")).await.unwrap();
     assert_eq!(proposals(&catalog), ["default: +plain", "a: +web +c", "b: +other"]);
-    // What another token has written does not profit from the one of the service.
+    // A check that was registered with another token does not use the service's token.
     bearer(&agent, "new").register_service(service("web"), vec![], false).await.unwrap();
     assert_eq!(proposals(&catalog), ["new: +web"]);
     agent.deregister_check(&CheckId::new("other").unwrap()).await.unwrap();
@@ -76,7 +76,7 @@ async fn each_registration_is_written_with_its_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_denied_is_tried_again_with_everything_else_and_not_before() {
+async fn denied_registration_is_retried_only_at_full_sync() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     catalog.denied.lock().unwrap().insert("bad");
@@ -93,7 +93,7 @@ async fn what_is_denied_is_tried_again_with_everything_else_and_not_before() {
     catalog.eventually("the token has become good", |catalog| catalog.has_service("web")).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(agent.denied_registrations().is_empty());
-    // The agent's own token removes what that of the registration cannot.
+    // Deregistration falls back to the agent token.
     catalog.denied.lock().unwrap().insert("bad");
     proposals(&catalog);
     agent.deregister_service(&instance("web")).await.unwrap();
@@ -130,7 +130,7 @@ async fn the_agent_token_reports_failures_but_no_recovery_and_nothing_new() {
 
 /// Otherwise an alias would expose data that only the agent may read to the caller that registered it.
 #[tokio::test(start_paused = true)]
-async fn an_alias_reads_other_nodes_with_the_token_it_came_with() {
+async fn alias_check_reads_with_its_registration_token() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     let alias = CheckDefinition { alias_node: "n2".into(), alias_service: "db".into(), ..CheckDefinition::default() };

@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_are_alike_share_and_the_near_ones_are_preferred() {
+    fn ranking_balances_equal_endpoints_and_prefers_nearest() {
         let mut peers = EndpointHealth::default();
         let now = Instant::now();
         let alike = firsts(&mut peers, &[candidate(1, Some(20)), candidate(2, Some(21))], now);
@@ -370,17 +370,17 @@ mod tests {
         let slow = candidate(1, Some(10));
         (0..10).for_each(|_| peers.note_success(&slow.endpoint, Some(secs(1)), now + secs(20)));
         let measured = firsts(&mut peers, &[slow, candidate(2, Some(20))], now + secs(20));
-        assert_eq!(measured[0], 0, "what was measured counts for more than what is told");
+        assert_eq!(measured[0], 0, "measured latency overrides the estimate");
     }
 
     #[test]
-    fn a_node_that_failed_is_left_out_until_it_answers() {
+    fn failed_endpoint_is_ejected_until_it_responds() {
         let mut peers = EndpointHealth::default();
         let now = Instant::now();
         let both = [candidate(1, Some(10)), candidate(2, Some(10))];
         assert!(
             peers.note_failure(&both[0].endpoint, EndpointFailure::Unreachable, now, 1),
-            "somebody has to probe it"
+            "the first failure starts a probe"
         );
         assert!(!peers.note_failure(&both[0].endpoint, EndpointFailure::Unreachable, now, 1), "but only one");
         assert_eq!(firsts(&mut peers, &both, now + secs(30)), [0, 1000]);
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn one_lost_answer_makes_a_node_dearer_and_another_one_opens() {
+    fn first_lost_response_penalizes_and_second_ejects() {
         let mut peers = EndpointHealth::default();
         let now = Instant::now();
         let both = [candidate(1, Some(10)), candidate(2, Some(10))];
@@ -403,15 +403,12 @@ mod tests {
         // Three on one connection, which breaks.
         for after in 1..=3 {
             let broke = now + secs(after);
-            assert!(
-                !peers.note_failure(endpoint, EndpointFailure::AnswerLost(now), broke, 1),
-                "nobody has to probe it"
-            );
+            assert!(!peers.note_failure(endpoint, EndpointFailure::AnswerLost(now), broke, 1), "no probe is needed");
         }
         let later = now + secs(4);
-        assert_eq!(peers.rank(&both[..1], later, 1).len(), 1, "the only node is still asked");
+        assert_eq!(peers.rank(&both[..1], later, 1).len(), 1, "the only endpoint is still used");
         assert_eq!(firsts(&mut peers, &both, later), [0, 1000], "another one is preferred");
-        assert!(!peers.answered_lately(endpoint, later, secs(60)), "what must not be lost is preceded by a ping");
+        assert!(!peers.answered_lately(endpoint, later, secs(60)), "a write is preceded by a ping");
         assert!(
             peers.note_failure(endpoint, EndpointFailure::AnswerLost(later), later + secs(1), 1),
             "sent after the first was lost"
@@ -424,13 +421,13 @@ mod tests {
         let lost = later + secs(3);
         assert!(
             !peers.note_failure(endpoint, EndpointFailure::AnswerLost(sent), lost, 1),
-            "an answer in between counts"
+            "a success resets the count"
         );
         assert!(peers.note_failure(endpoint, EndpointFailure::Unreachable, lost, 1), "and one that is gone is gone");
     }
 
     #[test]
-    fn a_server_without_a_leader_is_asked_last_and_knocked_at_first() {
+    fn leaderless_server_ranks_last_and_needs_ping() {
         let mut peers = EndpointHealth::default();
         let now = Instant::now();
         let both = [candidate(1, Some(10)), candidate(2, Some(80))];
@@ -441,14 +438,14 @@ mod tests {
         assert_eq!(peers.rank(&both, now, 1).len(), 2, "it is still there");
         let later = now + secs(20);
         peers.note_success(endpoint, None, later);
-        assert_eq!(firsts(&mut peers, &both, later), [1000, 0], "it may know one by now");
+        assert_eq!(firsts(&mut peers, &both, later), [1000, 0], "the server may have a leader by now");
         assert!(peers.is_leaderless(endpoint) && !peers.answered_lately(endpoint, later, secs(60)));
         peers.note_leader(endpoint, true, later);
         assert!(!peers.is_leaderless(endpoint) && peers.answered_lately(endpoint, later, secs(60)));
     }
 
     #[test]
-    fn a_failure_is_forgotten_by_and_by() {
+    fn failure_penalty_decays() {
         let mut peers = EndpointHealth::default();
         let now = Instant::now();
         let both = [candidate(1, Some(10)), candidate(2, Some(10))];
@@ -460,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn rests_grow_and_are_bounded_and_end_when_nobody_asks() {
+    fn ejection_backoff_is_bounded_and_probing_stops_when_idle() {
         let mut peers = EndpointHealth::default();
         let mut now = Instant::now();
         let one = [candidate(1, None)];

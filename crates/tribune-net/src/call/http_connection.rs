@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_is_heard_although_not_all_could_be_written() {
+    async fn rejection_is_reported_despite_failed_write() {
         for writes in 0..2 {
             let origin = RequestOrigin { scheme: Scheme::HTTPS, authority: Authority::from_static("peer") };
             let refused = match open_http2(Slammed { writes, is_closed: false }, origin, KeepAlive::NODES).await {
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_turn_taken_before_a_farewell_and_used_after_it_is_given_back() {
+    async fn permit_used_after_goaway_returns_unprocessed_request() {
         let (local, far) = tokio::io::duplex(1 << 16);
         let (asked, was_asked) = tokio::sync::oneshot::channel::<()>();
         let asked = parking_lot::Mutex::new(Some(asked));
@@ -396,7 +396,7 @@ mod tests {
         driver.wait_for_preface(protocol).await.unwrap();
         let running = tokio::spawn(driver.run(Duration::from_secs(60), std::future::pending(), || {}));
         let deadline = Instant::now() + Duration::from_secs(20);
-        // Its answer never comes, so that the connection stays open after the GOAWAY.
+        // This request never completes, so the connection stays open after the GOAWAY.
         let first = tokio::spawn(connection.request_permit().send(Request::new(Bytes::new()), deadline));
         let late = connection.request_permit();
         // One thread and no network: after these rounds the GOAWAY has arrived.

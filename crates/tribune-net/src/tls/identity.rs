@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_two_names_count() {
+    fn only_server_and_client_names_are_identities() {
         check("server.dc1.consul", Some((PeerRole::Server, "dc1")));
         check("Client.DC-1.Consul", Some((PeerRole::Client, "dc-1")));
         check("server.my_dc.consul", Some((PeerRole::Server, "my_dc")));
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn two_datacenters_in_one_certificate_are_no_identity() {
+    fn certificate_for_two_datacenters_is_ambiguous() {
         let claim = |role, name: &str| PeerIdentity {
             role,
             datacenter: DatacenterName::new(name).unwrap(),
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_certificates_are_read_without_harm() {
+    fn corrupt_certificate_does_not_panic() {
         use rustls_pki_types::CertificateDer;
         use rustls_pki_types::pem::PemObject;
 
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_certificate_claims_nothing() {
+    fn invalid_certificate_has_no_claims() {
         assert_eq!(certificate_claims(b"garbage", "consul"), []);
         assert_eq!(certificate_claims(b"", "consul"), []);
     }

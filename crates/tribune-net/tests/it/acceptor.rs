@@ -51,7 +51,7 @@ async fn ask(stream: &mut TcpStream, path: &str) -> String {
     let mut chunk = [0; 1024];
     while !answer.ends_with(b"hello") && !answer.ends_with(TEXT.as_bytes()) {
         let read = stream.read(&mut chunk).await.unwrap();
-        assert!(read > 0, "the connection ended without an answer: {:?}", String::from_utf8_lossy(&answer));
+        assert!(read > 0, "the connection closed without a response: {:?}", String::from_utf8_lossy(&answer));
         answer.extend_from_slice(&chunk[..read]);
     }
     String::from_utf8(answer).unwrap()
@@ -64,7 +64,7 @@ async fn rest(stream: &mut TcpStream) -> String {
 }
 
 #[tokio::test]
-async fn a_client_beyond_its_share_hears_429_and_is_served_again_later() {
+async fn client_over_limit_gets_429_until_connections_close() {
     let server = serve(|limits| {
         limits.per_client_max = Some(2);
         limits.loopback_limited = true;
@@ -97,7 +97,7 @@ async fn a_client_beyond_its_share_hears_429_and_is_served_again_later() {
 
 /// The bodies look like requests, so a parser that miscounts either changes them or consumes the next request.
 #[tokio::test]
-async fn request_lines_are_taken_unescaped_and_bodies_stay_as_they_are() {
+async fn unescaped_request_lines_are_accepted_and_bodies_preserved() {
     let server = serve(|_| ()).await;
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     let line = "GET /echo?\"<a>\" HTTP/1.1\r\n";
@@ -119,7 +119,7 @@ async fn request_lines_are_taken_unescaped_and_bodies_stay_as_they_are() {
 }
 
 #[tokio::test]
-async fn this_machine_is_not_limited_unless_asked_for() {
+async fn loopback_is_unlimited_by_default() {
     let server = serve(|limits| limits.per_client_max = Some(1)).await;
     let mut open = Vec::new();
     for _ in 0..20 {
@@ -130,7 +130,7 @@ async fn this_machine_is_not_limited_unless_asked_for() {
 }
 
 #[tokio::test]
-async fn a_header_that_does_not_come_closes_the_connection_but_an_idle_one_stays() {
+async fn header_timeout_spares_idle_connections() {
     let server = serve(|limits| limits.header_timeout = Duration::from_millis(200)).await;
     let mut idle = TcpStream::connect(server.address).await.unwrap();
     ask(&mut idle, "/").await;
@@ -153,7 +153,7 @@ async fn a_header_that_does_not_come_closes_the_connection_but_an_idle_one_stays
 }
 
 #[tokio::test]
-async fn an_idle_connection_is_closed_in_the_end() {
+async fn idle_timeout_closes_connection() {
     let server = serve(|limits| {
         limits.header_timeout = Duration::from_millis(50);
         limits.idle_timeout = Duration::from_millis(300);
@@ -165,7 +165,7 @@ async fn an_idle_connection_is_closed_in_the_end() {
 }
 
 #[tokio::test]
-async fn headers_beyond_the_limits_are_answered_with_431() {
+async fn oversized_headers_return_431() {
     let server = serve(|_| {}).await;
     for (name, count, size) in [("many", 200, 1), ("large", 1, 200_000)] {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
@@ -181,7 +181,7 @@ async fn headers_beyond_the_limits_are_answered_with_431() {
 }
 
 #[tokio::test]
-async fn a_stop_lets_the_request_in_flight_end() {
+async fn shutdown_drains_in_flight_request() {
     let mut server = serve(|_| {}).await;
     let mut busy = TcpStream::connect(server.address).await.unwrap();
     busy.write_all(b"GET /slow HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();

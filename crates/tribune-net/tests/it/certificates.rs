@@ -100,7 +100,7 @@ fn made_by_the_program(ca: &CertificateAndKey, second: &CertificateAndKey) -> Ve
         case("of the second of two CAs", issued(second, CertificateHolder::Server, "dc1"), ALL),
         case("of another CA", issued(&stranger, CertificateHolder::Server, "dc1"), NONE),
         case("of another, confined CA", issued(&confined.unwrap(), CertificateHolder::Server, "dc1"), NONE),
-        // Whoever has its key could be anybody, but its name makes him nobody.
+        // Its key could sign any identity, but its own name grants none.
         case("a CA itself", ca.clone(), ANONYMOUS),
         case("another CA itself", stranger, NONE),
     ]
@@ -116,7 +116,7 @@ fn of_odd_names(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<Case> {
         case("a wildcard for everything", named(&["*.consul"]).signed_by(root), ANONYMOUS),
         case("a common name alone", common_name(named(&[])), ANONYMOUS),
         case("a common name beside another name", common_name(named(&["localhost"])), ANONYMOUS),
-        case("a name that goes on", named(&["server.dc1.consul.example"]).signed_by(root), ANONYMOUS),
+        case("a name with an extra suffix", named(&["server.dc1.consul.example"]).signed_by(root), ANONYMOUS),
         case("a name that begins earlier", named(&["a.server.dc1.consul"]).signed_by(root), ANONYMOUS),
         case("a name in another domain", named(&["server.dc1.example"]).signed_by(root), ANONYMOUS),
         case("a name without a datacenter", named(&["server.consul"]).signed_by(root), ANONYMOUS),
@@ -197,7 +197,7 @@ fn of_odd_chains(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<Case> {
         case("through one CA too many", long, NONE),
         case("through a CA whose time is over", through(&below(over, root)), NONE),
         case("through a certificate that is no CA", through(&leaf), NONE),
-        case("through a CA of the right name that nobody vouched for", through(&strange), NONE),
+        case("through an untrusted CA with the right name", through(&strange), NONE),
         case("through a CA confined to another domain", through(&below(confined, root)), NONE),
         case(
             "a node whose certificate is marked as that of a CA",
@@ -233,12 +233,12 @@ fn outcome(answer: Result<bytes::Bytes, CallError>, name: &str) -> String {
     match answer {
         Ok(text) => String::from_utf8(text.to_vec()).unwrap(),
         Err(CallError::Refused(_)) => NO.to_owned(),
-        Err(other) => panic!("{name}: a refusal must be told as one, not as {other:?}"),
+        Err(other) => panic!("{name}: expected a rejection, got {other:?}"),
     }
 }
 
 #[tokio::test]
-async fn nobody_is_wrongly_let_in_or_kept_out() {
+async fn verifiers_accept_only_valid_certificates() {
     let World { roots, good, cases } = world();
     assert!(cases.len() >= 25, "{}", cases.len());
     let ours = pki::from_pem(&roots, Some(&good)).unwrap();
@@ -262,7 +262,7 @@ async fn nobody_is_wrongly_let_in_or_kept_out() {
 }
 
 #[tokio::test]
-async fn who_shows_no_certificate_is_let_in_only_where_none_is_needed() {
+async fn missing_certificate_is_accepted_only_when_optional() {
     let ca = pki::ca();
     let ours = pki::server(&ca, "dc1");
     let none = pki::from_pem(&ca.certificate, None).unwrap();
@@ -288,7 +288,7 @@ async fn who_shows_no_certificate_is_let_in_only_where_none_is_needed() {
 }
 
 #[tokio::test]
-async fn a_certificate_is_of_no_use_without_its_key() {
+async fn certificate_with_wrong_key_is_rejected() {
     use rustls::sign::{CertifiedKey, SingleCertAndKey};
     use rustls_pki_types::pem::PemObject;
     use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -322,7 +322,7 @@ async fn a_certificate_is_of_no_use_without_its_key() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_is_said_with_what_to_do() {
+async fn tls_errors_suggest_remedy() {
     let ca = pki::ca();
     let node = Node::tls(&pki::server(&ca, "dc2"), ClientAuth::Server(None)).await;
     let told = |tls: TlsCredentials, datacenter: &'static str| {
@@ -341,7 +341,7 @@ async fn what_is_wrong_is_said_with_what_to_do() {
 }
 
 #[test]
-fn a_listener_without_the_means_is_refused_at_once() {
+fn listener_requires_certificate_and_ca() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let ca = pki::ca();
@@ -376,7 +376,7 @@ MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQgR3xnXnGVwyDnhwH2
 ];
 
 #[test]
-fn files_are_taken_as_people_have_them_and_what_is_wrong_is_named() {
+fn pem_loading_accepts_chains_and_explains_errors() {
     let ca = pki::ca();
     let own = issued(&ca, CertificateHolder::Server, "dc1");
     let tls = pki::from_pem(&format!("{}{}", own.certificate, ca.certificate), Some(&own)).unwrap();

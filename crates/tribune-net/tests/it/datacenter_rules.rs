@@ -24,7 +24,7 @@ fn of_dc1() -> ClientAuth {
 }
 
 #[tokio::test]
-async fn servers_make_client_agents_of_those_who_have_no_certificate() {
+async fn server_issued_certificate_grants_client_role() {
     let ca = pki::ca();
     let first = issuing_server(&ca);
     let second = issuing_server(&ca);
@@ -63,7 +63,7 @@ async fn servers_make_client_agents_of_those_who_have_no_certificate() {
 }
 
 #[tokio::test]
-async fn certificates_of_hosts_count_for_the_members_that_they_name() {
+async fn host_certificate_grants_role_of_matching_member() {
     let company = root(ca_params("company"));
     let host_role = |names: &[String]| match names.first().map(String::as_str) {
         Some("db1.example.com") => Some(PeerRole::Server),
@@ -82,12 +82,12 @@ async fn certificates_of_hosts_count_for_the_members_that_they_name() {
     let told = async |name: &str, accepts: bool| ask(&NodeClient::tls(of(name, accepts), true), &to, "/who").await;
     assert_eq!(told("web7.example.com", true).await.unwrap(), "client dc1");
     assert_eq!(told("db1.example.com", true).await.unwrap(), "server dc1");
-    assert!(told("printer.example.com", true).await.is_err(), "nobody's host");
+    assert!(told("printer.example.com", true).await.is_err(), "the host is not a member");
     assert!(told("web7.example.com", false).await.is_err(), "the name of a role is wanted of the server");
     let person = Odd::named(&["db1.example.com", "cli.dc1.consul"]).signed_by(&company);
     let person = NodeClient::tls(pki::from_pem(&company.pem(), Some(&person)).unwrap(), false);
-    assert!(ask(&person, &to, "/who").await.is_err(), "a certificate that says what somebody is names no host");
-    // Nobody passes for a server with the certificate of a client agent's host.
+    assert!(ask(&person, &to, "/who").await.is_err(), "a role certificate is not a host certificate");
+    // The host certificate of a client agent does not grant the server role.
     let node = Node::tls(&of("web7.example.com", true), of_dc1()).await;
     assert!(ask(&NodeClient::tls(of("db1.example.com", true), true), &node.endpoint("dc1"), "/").await.is_err());
     let between = Node::tls(&of("db1.example.com", true), ClientAuth::Server(None)).await;
@@ -96,7 +96,7 @@ async fn certificates_of_hosts_count_for_the_members_that_they_name() {
 
 /// Many companies use one CA for all their hosts, and members declare their own roles.
 #[tokio::test]
-async fn nobody_becomes_a_server_by_the_name_of_a_host_where_servers_have_certificates_of_theirs() {
+async fn server_with_role_certificate_denies_server_role_to_hosts() {
     let company = root(ca_params("company"));
     let of = |name: &str| {
         let tls = pki::from_pem(&company.pem(), Some(&Odd::named(&[name]).signed_by(&company))).unwrap();
@@ -117,7 +117,7 @@ async fn nobody_becomes_a_server_by_the_name_of_a_host_where_servers_have_certif
 }
 
 #[tokio::test]
-async fn the_names_of_hosts_are_those_that_people_have_in_certificates() {
+async fn host_names_come_from_san_or_common_name() {
     let company = root(ca_params("company"));
     let hosts =
         |names: &[String]| (names == ["db1.example.com"] || names == ["db1.hosts.consul"]).then_some(PeerRole::Client);
@@ -151,7 +151,7 @@ async fn the_names_of_hosts_are_those_that_people_have_in_certificates() {
 }
 
 #[tokio::test]
-async fn where_no_certificate_is_needed_a_wrong_one_does_no_harm() {
+async fn invalid_optional_certificate_is_treated_as_anonymous() {
     let company = root(ca_params("company"));
     let over =
         |params: &mut rcgen::CertificateParams| params.not_after = (std::time::SystemTime::now() - pki::DAY / 2).into();
@@ -167,13 +167,13 @@ async fn where_no_certificate_is_needed_a_wrong_one_does_no_harm() {
     let stranger = pki::issued(&pki::ca(), CertificateHolder::Client, "dc1");
     assert_eq!(told(pki::from_pem(&company.pem(), Some(&stranger)).unwrap()).await.unwrap(), "nobody");
     assert_eq!(told(tls(client().with(of_servers))).await.unwrap(), "client dc1");
-    // Servers have to show who they are, if only with what companies make for web servers.
+    // Servers must authenticate, but a certificate with only the serverAuth usage is enough.
     assert_eq!(told(tls(server(of_servers))).await.unwrap(), "server dc1");
     assert!(told(tls(server(over))).await.is_err());
 }
 
 #[tokio::test]
-async fn no_certificate_outlives_that_of_the_server_that_gave_it() {
+async fn issued_certificate_expires_with_issuer() {
     let company = root(ca_params("company"));
     let own = Odd::named(&["server.dc1.consul"]).signed_by(&company);
     let server = pki::from_pem(&company.pem(), Some(&own)).unwrap();
@@ -184,7 +184,7 @@ async fn no_certificate_outlives_that_of_the_server_that_gave_it() {
 }
 
 #[tokio::test]
-async fn whoever_is_refused_knows_why() {
+async fn rejected_node_records_reason() {
     let ca = pki::ca();
     let node = Node::tls(&pki::server(&ca, "dc1"), of_dc1()).await;
     let why = async |tls: Option<TlsCredentials>| {
@@ -226,7 +226,7 @@ async fn whoever_is_refused_knows_why() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_forgotten_when_the_connection_is_there() {
+async fn successful_connection_clears_rejection() {
     let ca = pki::ca();
     let node = Node::tls(&pki::server(&ca, "dc1"), of_dc1()).await;
     let tls = pki::tls(&ca, &pki::issued(&pki::ca(), CertificateHolder::Client, "dc1"));
@@ -241,7 +241,7 @@ async fn a_refusal_is_forgotten_when_the_connection_is_there() {
 
 /// `openssl req -x509` marks its output as a CA certificate, and many operators copy that one to all hosts.
 #[tokio::test]
-async fn all_nodes_may_share_one_certificate_that_is_its_own_ca() {
+async fn nodes_can_share_one_self_signed_certificate() {
     let of_host =
         |names: &[&str]| Odd { params: ca_params("shared") }.with(|it| it.subject_alt_names = dns_names(names));
     let tls = |own: &tribune_net::ca::CertificateAndKey| {
@@ -257,7 +257,7 @@ async fn all_nodes_may_share_one_certificate_that_is_its_own_ca() {
 }
 
 #[tokio::test]
-async fn a_wildcard_for_all_names_of_the_datacenter_counts_inside_it() {
+async fn wildcard_certificate_is_valid_only_within_datacenter() {
     let company = root(ca_params("company"));
     let of = |name: &str| {
         let tls = pki::from_pem(&company.pem(), Some(&Odd::named(&[name]).signed_by(&company))).unwrap();

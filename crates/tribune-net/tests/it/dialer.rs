@@ -18,7 +18,7 @@ fn after(time: Duration) -> Instant {
 }
 
 #[tokio::test]
-async fn requests_go_both_plain_and_over_tls() {
+async fn requests_work_over_plaintext_and_tls() {
     let plain = Node::plain().await;
     let dialer = NodeClient::plain();
     assert_eq!(ask(&dialer, &plain.endpoint("dc1"), "/who").await.unwrap(), "nobody");
@@ -38,7 +38,7 @@ async fn requests_go_both_plain_and_over_tls() {
 
 /// `curl -I` breaks off when a body follows.
 #[tokio::test]
-async fn who_asks_for_the_header_alone_gets_no_body_over_http2() {
+async fn head_response_has_no_body_over_http2() {
     let node = Node::plain().await;
     let mut head = request("/big/1000");
     *head.method_mut() = http::Method::HEAD;
@@ -69,7 +69,7 @@ async fn many_requests_share_one_connection() {
 }
 
 #[tokio::test]
-async fn an_impatient_caller_does_not_take_the_attempt_with_it() {
+async fn caller_timeout_does_not_cancel_connection_attempt() {
     let fake = Fake::silent().await;
     let dialer =
         NodeClient::plain().with_config(NodeClientConfig { connect_timeout: PATIENCE, ..NodeClientConfig::default() });
@@ -84,7 +84,7 @@ async fn an_impatient_caller_does_not_take_the_attempt_with_it() {
 }
 
 #[tokio::test]
-async fn a_peer_that_dies_is_dialled_again_when_it_is_back() {
+async fn dialer_reconnects_after_peer_restart() {
     let node = Node::apart().await;
     let dialer = NodeClient::plain();
     let to = node.endpoint("dc1");
@@ -109,7 +109,7 @@ async fn a_peer_that_dies_is_dialled_again_when_it_is_back() {
 }
 
 #[tokio::test]
-async fn a_peer_that_stops_in_order_loses_no_request() {
+async fn graceful_peer_shutdown_loses_no_request() {
     let node = Node::apart().await;
     let dialer = NodeClient::plain();
     let to = node.endpoint("dc1");
@@ -128,7 +128,7 @@ async fn a_peer_that_stops_in_order_loses_no_request() {
 }
 
 #[tokio::test]
-async fn answers_that_do_not_come_or_do_not_end_are_told_apart() {
+async fn timeouts_and_interrupted_responses_have_distinct_errors() {
     let fake = Fake::start().await;
     let dialer = NodeClient::plain();
     ask(&dialer, &fake.endpoint(), "/").await.unwrap();
@@ -141,7 +141,7 @@ async fn answers_that_do_not_come_or_do_not_end_are_told_apart() {
     assert!(matches!(error, CallError::Unknown(_)), "{error:?}");
     let error = ask(&dialer, &fake.endpoint(), "/refused").await.unwrap_err();
     assert!(matches!(error, CallError::Refused(_)), "{error:?}");
-    assert_eq!(fake.accepted(), 1, "what is wrong with one answer does not touch the others");
+    assert_eq!(fake.accepted(), 1, "a failed response does not close the connection");
     let error = ask(&dialer, &fake.endpoint(), "/breaks").await.unwrap_err();
     assert!(matches!(&error, CallError::Unknown(why) if why.contains("was interrupted")), "{error:?}");
     let error = ask(&dialer, &fake.endpoint(), "/header").await.unwrap_err();
@@ -150,7 +150,7 @@ async fn answers_that_do_not_come_or_do_not_end_are_told_apart() {
 }
 
 #[tokio::test]
-async fn answers_are_collected_up_to_a_limit() {
+async fn response_size_limit_is_enforced() {
     let node = Node::plain().await;
     let dialer = NodeClient::plain();
     let to = node.endpoint("dc1");
@@ -172,7 +172,7 @@ async fn answers_are_collected_up_to_a_limit() {
 }
 
 #[tokio::test]
-async fn a_connection_nobody_uses_is_closed_and_made_anew() {
+async fn idle_connection_is_closed_and_reopened() {
     let fake = Fake::start().await;
     let dialer = NodeClient::plain()
         .with_config(NodeClientConfig { idle_timeout: Duration::from_secs(1), ..NodeClientConfig::default() });
@@ -183,7 +183,7 @@ async fn a_connection_nobody_uses_is_closed_and_made_anew() {
 }
 
 #[tokio::test]
-async fn a_dead_link_is_noticed_without_a_deadline() {
+async fn keepalive_detects_dead_link() {
     let fake = Fake::start().await;
     let pace = NodeClientConfig {
         keep_alive_interval: Duration::from_millis(100),
@@ -237,13 +237,13 @@ async fn dropping_the_dialer_closes_its_connections() {
     eventually("the connection is closed", || fake.open() == 0).await;
 }
 
-/// A farewell that names the last request that was looked at: requests have odd numbers from 1.
+/// Returns a GOAWAY frame with the last processed stream ID. Requests have odd IDs, starting at 1.
 const fn farewell(last: u8) -> [u8; 17] {
     [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, last, 0, 0, 0, 0]
 }
 
 #[tokio::test]
-async fn a_request_that_a_farewell_leaves_out_is_offered_again() {
+async fn request_excluded_by_goaway_is_retried() {
     let fake = Fake::scripted(&[&farewell(0)]).await;
     assert_eq!(ask(&NodeClient::plain(), &fake.endpoint(), "/").await.unwrap(), "whole");
     assert_eq!(fake.accepted(), 2);
@@ -255,7 +255,7 @@ async fn a_request_that_a_farewell_leaves_out_is_offered_again() {
 
 #[tokio::test]
 async fn a_request_that_may_have_been_processed_is_never_sent_twice() {
-    // Half of a frame; a header that cannot be read; a frame of no known connection; a farewell that includes it.
+    // A partial frame, a malformed header, a frame for an unknown stream, and a GOAWAY that covers the request.
     let half = [0, 0, 50, 1, 4, 0, 0, 0, 1, 0x88];
     let garbled = [0, 0, 4, 1, 4, 0, 0, 0, 1, 0xff, 0xff, 0xff, 0xff];
     let misplaced = [0, 0, 1, 0, 0, 0, 0, 0, 0, 7];

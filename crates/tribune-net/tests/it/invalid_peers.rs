@@ -84,7 +84,7 @@ async fn welcomes(node: &Node, ca: &CertificateAndKey) {
 }
 
 #[tokio::test]
-async fn whoever_does_not_speak_tls_of_today_is_turned_away() {
+async fn obsolete_tls_and_plaintext_are_rejected() {
     let ca = pki::ca();
     let node = impatient(&pki::server(&ca, "dc1"), 64).await;
     for (name, version) in [("ssl 3", [3, 0]), ("tls 1.0", [3, 1]), ("tls 1.1", [3, 2])] {
@@ -114,7 +114,7 @@ async fn whoever_does_not_speak_tls_of_today_is_turned_away() {
 }
 
 #[tokio::test]
-async fn those_who_stall_in_a_handshake_leave_room_for_others() {
+async fn stalled_handshakes_do_not_block_other_clients() {
     let ca = pki::ca();
     let node = impatient(&pki::server(&ca, "dc1"), 4).await;
     let mut stalled = Vec::new();
@@ -131,7 +131,7 @@ async fn those_who_stall_in_a_handshake_leave_room_for_others() {
 }
 
 #[tokio::test]
-async fn versions_of_tls_are_kept_to() {
+async fn minimum_tls_version_is_enforced() {
     let ca = pki::ca();
     let folder = tempfile::tempdir().unwrap();
     let own = pki::issued(&ca, tribune_net::ca::CertificateHolder::Server, "dc1");
@@ -191,7 +191,7 @@ async fn shake(
 }
 
 #[tokio::test]
-async fn ordinary_clients_are_served_over_tls_and_counted() {
+async fn https_clients_are_served_and_limited() {
     let ca = pki::ca();
     let limits = AcceptorLimits { per_client_max: Some(2), loopback_limited: true, ..AcceptorLimits::new("too many") };
     let acceptor = Acceptor::new(TcpListener::bind("127.0.0.1:0").await.unwrap(), limits);
@@ -241,7 +241,7 @@ async fn fake(says: Option<Vec<u8>>) -> (NodeEndpoint, tokio::task::JoinHandle<(
 }
 
 #[tokio::test]
-async fn what_listens_in_the_place_of_a_node_gets_no_request() {
+async fn invalid_peer_receives_no_request() {
     let ca = pki::ca();
     let pace = NodeClientConfig { connect_timeout: Duration::from_millis(500), ..NodeClientConfig::default() };
     let tls = || NodeClient::tls(pki::server(&ca, "dc2"), true).with_config(pace);
@@ -283,7 +283,7 @@ async fn what_listens_in_the_place_of_a_node_gets_no_request() {
 
 /// Host by host a datacenter gets certificates, and all the time its nodes talk to each other.
 #[tokio::test]
-async fn nodes_with_and_without_tls_reach_each_other_where_it_is_optional() {
+async fn optional_tls_interoperates_with_plaintext_nodes() {
     let ca = pki::ca();
     let tls = pki::server(&ca, "dc1");
     let acceptor = acceptor().await.with_optional_tls().with_tls(tls.clone(), ClientAuth::Optional).unwrap();
@@ -292,11 +292,11 @@ async fn nodes_with_and_without_tls_reach_each_other_where_it_is_optional() {
     let secured = NodeClient::tls(tls.clone(), true);
     assert_eq!(ask(&NodeClient::plain(), &mixed.endpoint("dc1"), "/who").await.unwrap(), "nobody");
     assert_eq!(ask(&secured, &mixed.endpoint("dc1"), "/who").await.unwrap(), "server dc1");
-    assert!(ask(&secured, &old.endpoint("dc1"), "/who").await.is_err(), "clear text is spoken only where that is said");
+    assert!(ask(&secured, &old.endpoint("dc1"), "/who").await.is_err(), "plaintext must be enabled explicitly");
     let optional = secured.with_optional_tls();
     assert_eq!(ask(&optional, &old.endpoint("dc1"), "/who").await.unwrap(), "nobody");
     assert_eq!(ask(&optional, &mixed.endpoint("dc1"), "/who").await.unwrap(), "server dc1");
-    // Whoever shows a wrong certificate is no node without one.
+    // An invalid certificate does not cause a fallback to plaintext.
     let stranger = Node::tls(&pki::server(&pki::ca(), "dc1"), ClientAuth::None).await;
     assert!(ask(&optional, &stranger.endpoint("dc1"), "/who").await.is_err());
 }

@@ -47,7 +47,7 @@ async fn one_request(stream: &mut TcpStream) {
 }
 
 #[tokio::test]
-async fn calls_go_both_plain_and_over_tls() {
+async fn calls_work_over_plaintext_and_tls() {
     let plain = Node::plain().await;
     assert_eq!(call(&NodeClient::plain(), &plain.endpoint("dc1"), "/echo").await.unwrap(), "asked");
     let ca = ca();
@@ -59,7 +59,7 @@ async fn calls_go_both_plain_and_over_tls() {
 }
 
 #[tokio::test]
-async fn calls_that_follow_one_another_share_a_connection() {
+async fn sequential_calls_reuse_connection() {
     let (to, peer) = scripted(&[&[GOOD; 20]]).await;
     let dialer = NodeClient::plain();
     for _ in 0..20 {
@@ -67,11 +67,11 @@ async fn calls_that_follow_one_another_share_a_connection() {
     }
     peer.await.unwrap();
     let error = call(&dialer, &to, "/").await.unwrap_err();
-    assert!(matches!(error, CallError::NotSent(_)), "nobody listens any more: {error:?}");
+    assert!(matches!(error, CallError::NotSent(_)), "the listener is closed: {error:?}");
 }
 
 #[tokio::test]
-async fn calls_at_once_do_not_wait_for_one_another() {
+async fn concurrent_calls_do_not_block_each_other() {
     let node = Node::plain().await;
     let dialer = NodeClient::plain();
     let to = node.endpoint("dc1");
@@ -84,20 +84,20 @@ async fn calls_at_once_do_not_wait_for_one_another() {
     for _ in 0..20 {
         assert_eq!(call(&dialer, &to, "/echo").await.unwrap(), "asked");
     }
-    assert!(calls.try_join_next().is_none(), "the slow one is still being answered");
+    assert!(calls.try_join_next().is_none(), "the slow call is still pending");
 }
 
 #[tokio::test]
-async fn a_connection_that_comes_too_late_is_there_for_the_next_call() {
+async fn connection_of_cancelled_call_is_reused() {
     let (to, peer) = scripted(&[&[GOOD]]).await;
     let dialer = NodeClient::plain();
     let over = Instant::now() - Duration::from_secs(1);
     let error = dialer.post_sequential(&to, "/", Bytes::new(), over).await.unwrap_err();
     assert!(matches!(error, CallError::NotSent(_)), "nothing was sent: {error:?}");
-    // This one has begun to connect when its caller gives up.
+    // This call is cancelled while it connects.
     tokio::select! {
         biased;
-        early = call(&dialer, &to, "/") => panic!("answered before it was connected: {early:?}"),
+        early = call(&dialer, &to, "/") => panic!("completed before connecting: {early:?}"),
         () = tokio::task::yield_now() => {}
     }
     assert_eq!(call(&dialer, &to, "/").await.unwrap(), "good", "the peer takes one connection only");
@@ -105,7 +105,7 @@ async fn a_connection_that_comes_too_late_is_there_for_the_next_call() {
 }
 
 #[tokio::test]
-async fn what_may_have_been_processed_is_not_sent_again() {
+async fn call_with_unknown_outcome_is_not_retried() {
     let endings = ["HTTP/1.1 200 OK\r\ncontent-length: 400\r\n\r\ncut", "HTTP/1.1 2", "nonsense\r\n\r\n"];
     for ending in endings {
         let (to, peer) = scripted(&[&[ending], &[GOOD]]).await;
@@ -118,7 +118,7 @@ async fn what_may_have_been_processed_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn an_answer_that_is_too_long_or_too_late_is_none() {
+async fn oversized_or_late_response_fails_call() {
     let node = Node::plain().await;
     let dialer = NodeClient::plain();
     let too_long = format!("/big/{}", ANSWER_BYTES_MAX + 1);

@@ -34,7 +34,7 @@ impl Server {
 
     fn start(is_long_poll: LongPollPredicate, limits: AcceptorLimits) -> Self {
         let socket = TcpSocket::new_v4().unwrap();
-        // So that the end of a long answer is still with the server when it reads the next request.
+        // Keeps the end of a long response buffered on the server while it reads the next request.
         socket.set_send_buffer_size(4096).unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let limits = AcceptorLimits { stop_grace: Duration::from_secs(600), ..limits };
@@ -106,7 +106,7 @@ async fn rest(mut stream: TcpStream) -> String {
 }
 
 #[tokio::test]
-async fn any_two_requests_are_answered_byte_for_byte_as_without_parking() {
+async fn parking_does_not_change_pipelined_responses() {
     const REQUESTS: [&str; 17] = [
         "GET /a HTTP/1.1\r\n\r\n",
         "GET /long HTTP/1.1\r\n\r\n",
@@ -139,7 +139,7 @@ async fn any_two_requests_are_answered_byte_for_byte_as_without_parking() {
 }
 
 #[tokio::test]
-async fn a_connection_is_parked_only_when_the_end_of_its_answer_is_sent() {
+async fn parking_waits_for_end_of_response() {
     let server = Server::parking();
     let mut stream = server.send("GET /chunks?wait HTTP/1.1\r\n\r\n").await;
     let mut answer = Vec::new();
@@ -149,8 +149,8 @@ async fn a_connection_is_parked_only_when_the_end_of_its_answer_is_sent() {
 }
 
 #[tokio::test]
-async fn a_connection_is_parked_only_when_the_answer_before_is_sent() {
-    // Behind a body that nobody has read, the library takes the next request while it is still sending.
+async fn parking_waits_for_previous_response() {
+    // After an unread body, hyper reads the next request while it is still sending.
     const UNREAD: &str = "PUT /long HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n0\r\n\r\n";
     let server = Server::parking();
     let answers = rest(server.send(&[UNREAD, "GET /a?wait HTTP/1.1\r\n\r\n", LAST].concat()).await).await;
@@ -159,7 +159,7 @@ async fn a_connection_is_parked_only_when_the_answer_before_is_sent() {
 }
 
 #[tokio::test]
-async fn the_next_request_may_begin_at_any_time() {
+async fn parked_connection_accepts_next_request_at_any_offset() {
     let mut server = Server::parking();
     for at in 0..LAST.len() {
         let with_it = &LAST[..at / 2];
@@ -177,7 +177,7 @@ async fn the_next_request_may_begin_at_any_time() {
 }
 
 #[tokio::test]
-async fn the_request_of_a_client_that_goes_is_given_up() {
+async fn client_disconnect_cancels_parked_request() {
     let mut server = Server::parking();
     let stream = server.send(HELD).await;
     let mut release = server.next_held().await;
@@ -186,7 +186,7 @@ async fn the_request_of_a_client_that_goes_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_stop_closes_those_who_were_answered_and_answers_those_who_wait() {
+async fn shutdown_closes_idle_connections_and_completes_parked_requests() {
     let mut server = Server::parking();
     let answered = server.answered_watcher("").await;
     let with_stray_line = server.answered_watcher("\r\n").await;
@@ -202,7 +202,7 @@ async fn a_stop_closes_those_who_were_answered_and_answers_those_who_wait() {
 }
 
 #[tokio::test]
-async fn only_who_has_been_answered_counts_as_idle() {
+async fn idle_timeout_spares_parked_requests() {
     let header_timeout = Duration::from_secs(1);
     let idle_timeout = Duration::from_secs(1);
     let mut server =

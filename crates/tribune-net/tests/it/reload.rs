@@ -19,7 +19,7 @@ fn bundle(authorities: &[&CertificateAndKey]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ca_is_exchanged_under_load_without_a_dropped_request() {
+async fn ca_rotation_under_load_drops_no_request() {
     let old = pki::ca();
     let new = pki::ca();
     let ours = pki::from_pem(&old.certificate, Some(&issued(&old, CertificateHolder::Server, "dc1"))).unwrap();
@@ -52,7 +52,7 @@ async fn a_ca_is_exchanged_under_load_without_a_dropped_request() {
     let more = || {
         let before = answered.load(SeqCst);
         let answered = Arc::clone(&answered);
-        eventually("more answers", move || answered.load(SeqCst) >= before + 50)
+        eventually("more responses", move || answered.load(SeqCst) >= before + 50)
     };
     more().await;
     // First everyone believes both, then certificates change hands, then the old CA is forgotten.
@@ -79,7 +79,7 @@ async fn a_ca_is_exchanged_under_load_without_a_dropped_request() {
 }
 
 #[tokio::test]
-async fn who_is_not_believed_any_more_loses_the_connection_too() {
+async fn reload_disconnects_untrusted_peer() {
     let old = pki::ca();
     let new = pki::ca();
     let ours = pki::server(&old, "dc1");
@@ -90,7 +90,7 @@ async fn who_is_not_believed_any_more_loses_the_connection_too() {
     let to = node.endpoint("dc1");
     assert_eq!(ask(&dialer, &to, "/who").await.unwrap(), "server dc2");
     pki::replace(&ours, &new.certificate, &issued(&new, CertificateHolder::Server, "dc1"));
-    eventually("the connection is given up", || dialer.connection_count() == 0).await;
+    eventually("the connection is closed", || dialer.connection_count() == 0).await;
     let error = ask(&dialer, &to, "/who").await.unwrap_err();
     assert!(matches!(error, CallError::Refused(_)), "{error:?}");
 }
@@ -105,7 +105,7 @@ fn anew(dialer: &NodeClient) -> NodeClient {
 }
 
 #[tokio::test]
-async fn files_are_read_again_and_wrong_ones_change_nothing() {
+async fn reload_applies_valid_files_and_rejects_invalid_ones() {
     let ca = pki::ca();
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
@@ -188,25 +188,25 @@ fn short_lived(name: &str) -> (TlsCredentials, TlsCredentials) {
 }
 
 #[tokio::test]
-async fn who_was_dialled_gives_up_a_connection_whose_certificate_is_over() {
+async fn listener_disconnects_when_client_certificate_expires() {
     let (theirs, ours) = short_lived("server.dc2.consul");
     let node = Node::tls(&ours, ClientAuth::Server(None)).await;
     let dialer = NodeClient::tls(theirs, true);
     let to = node.endpoint("dc1");
     assert_eq!(ask(&dialer, &to, "/who").await.unwrap(), "server dc2");
-    eventually("the connection is given up", || dialer.connection_count() == 0).await;
+    eventually("the connection is closed", || dialer.connection_count() == 0).await;
     let error = ask(&dialer, &to, "/who").await.unwrap_err();
     assert!(matches!(error, CallError::Refused(_)), "{error:?}");
 }
 
 #[tokio::test]
-async fn who_dialled_gives_up_a_connection_whose_certificate_is_over() {
+async fn dialer_disconnects_when_server_certificate_expires() {
     let (theirs, ours) = short_lived("server.dc1.consul");
     let node = Node::tls(&theirs, ClientAuth::None).await;
     let dialer = NodeClient::tls(ours, true);
     let to = node.endpoint("dc1");
     assert_eq!(ask(&dialer, &to, "/").await.unwrap(), "hello");
-    eventually("the connection is given up", || dialer.connection_count() == 0).await;
+    eventually("the connection is closed", || dialer.connection_count() == 0).await;
     let error = ask(&dialer, &to, "/").await.unwrap_err();
     assert!(matches!(&error, CallError::Refused(why) if why.contains("renew it")), "{error:?}");
 }

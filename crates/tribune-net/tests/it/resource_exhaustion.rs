@@ -90,7 +90,7 @@ async fn ask(from: IpAddr, to: SocketAddr, request: &str) -> String {
         stream.read_to_end(&mut answer).await.unwrap();
         String::from_utf8(answer).unwrap()
     };
-    timeout(PATIENCE, asking).await.expect("nobody answers")
+    timeout(PATIENCE, asking).await.expect("the request timed out")
 }
 
 async fn is_served(from: IpAddr, to: SocketAddr) {
@@ -117,7 +117,7 @@ fn get(path: &str) -> Request<()> {
 }
 
 #[tokio::test]
-async fn silent_connections_beyond_a_share_hold_up_nobody() {
+async fn silent_connections_over_limit_do_not_block_others() {
     let server = serve(|limits| (limits.per_client_max, limits.loopback_limited) = (Some(1), true)).await;
     let mut silent = Vec::new();
     for _ in 0..400 {
@@ -130,7 +130,7 @@ async fn silent_connections_beyond_a_share_hold_up_nobody() {
 }
 
 #[tokio::test]
-async fn idle_connections_leave_room_for_others_and_for_their_own_client() {
+async fn idle_connections_are_evicted_for_new_ones() {
     let server = serve(|limits| limits.connections_max = 40).await;
     let mut idle = Vec::new();
     for _ in 0..60 {
@@ -152,7 +152,7 @@ async fn idle_connections_leave_room_for_others_and_for_their_own_client() {
 }
 
 #[tokio::test]
-async fn a_connection_has_so_many_requests_with_headers_so_long() {
+async fn http2_limits_streams_and_header_size() {
     let server = serve(|_| {}).await;
     let mut tasks = JoinSet::new();
     let mut asking = http2(GREEDY, server.address, &mut tasks).await;
@@ -166,7 +166,7 @@ async fn a_connection_has_so_many_requests_with_headers_so_long() {
 }
 
 #[tokio::test]
-async fn answers_that_nobody_reads_are_few_and_end() {
+async fn unread_responses_are_bounded_and_time_out() {
     let server = serve(|limits| {
         limits.memory_per_client_bytes_max = 4 * LONG;
         limits.answer_stall_max = Duration::from_secs(1);
@@ -190,16 +190,16 @@ async fn answers_that_nobody_reads_are_few_and_end() {
     is_served(MODEST, server.address).await;
     eventually("the memory is given back", || server.long_answers.load(Relaxed) == 0).await;
     let (answer, _) = asking.send_request(get("/"), true).unwrap();
-    assert_eq!(answer.await.unwrap().status(), 200, "the connection goes on");
+    assert_eq!(answer.await.unwrap().status(), 200, "the connection stays open");
     let mut body = unread.remove(0).into_body();
     while let Some(Ok(data)) = body.data().await {
         body.flow_control().release_capacity(data.len()).unwrap();
     }
-    assert!(!body.is_end_stream(), "an answer that was given up must not look whole");
+    assert!(!body.is_end_stream(), "an aborted response must not look complete");
 }
 
 #[tokio::test]
-async fn an_answer_over_http1_that_nobody_reads_ends_its_connection() {
+async fn unread_http1_response_releases_memory() {
     let server = serve(|limits| limits.answer_stall_max = Duration::from_millis(300)).await;
     let mut stream = connect(GREEDY, server.address).await;
     stream.write_all(b"GET /long HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
@@ -208,7 +208,7 @@ async fn an_answer_over_http1_that_nobody_reads_ends_its_connection() {
 }
 
 #[tokio::test]
-async fn a_body_that_trickles_is_given_up() {
+async fn slow_request_body_times_out() {
     let server = serve(|limits| limits.upload_interval = Duration::from_millis(300)).await;
     let request = "PUT /read HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n";
     let (mut reading, mut writing) = connect(GREEDY, server.address).await.into_split();

@@ -32,7 +32,7 @@ async fn text(response: Response<RemoteBody>) -> bytes::Bytes {
 }
 
 async fn until_open(transport: &TwoWayTransport) {
-    eventually("a tunnel is there", || transport.connected_datacenters() == [dc("dc2")]).await;
+    eventually("a tunnel is open", || transport.connected_datacenters() == [dc("dc2")]).await;
 }
 
 async fn until_closed(transport: &TwoWayTransport) {
@@ -40,7 +40,7 @@ async fn until_closed(transport: &TwoWayTransport) {
 }
 
 #[tokio::test]
-async fn a_node_behind_nat_is_asked_over_the_connection_it_opened() {
+async fn tunnel_reaches_node_behind_nat() {
     let ca = ca();
     let transport = transport();
     let gateway = Node::with_reverse(&pki::server(&ca, "dc1"), &transport).await;
@@ -54,7 +54,7 @@ async fn a_node_behind_nat_is_asked_over_the_connection_it_opened() {
     }));
     until_open(&transport).await;
     let answer = ask_back(&transport, "/who").await.unwrap();
-    assert_eq!(text(answer).await, "server dc1", "the one who asks, not who dialled");
+    assert_eq!(text(answer).await, "server dc1", "the caller is the gateway, not the dialer");
     assert_eq!(ask(&dialer, &to, "/who").await.unwrap(), "server dc2", "the other way at the same time");
 
     stop.send(()).unwrap();
@@ -87,7 +87,7 @@ async fn a_request_that_waits_for_a_connection_moves_to_a_new_tunnel() {
 }
 
 #[tokio::test]
-async fn a_gateway_that_takes_no_such_connections_refuses_them() {
+async fn gateway_without_tunnel_support_rejects_tunnels() {
     let ca = ca();
     let gateway = Node::tls(&pki::server(&ca, "dc1"), ClientAuth::Server(None)).await;
     let dialer = NodeClient::tls(pki::server(&ca, "dc2"), true);
@@ -97,7 +97,7 @@ async fn a_gateway_that_takes_no_such_connections_refuses_them() {
     assert!(matches!(error, CallError::Refused(_)), "{error:?}");
 }
 
-/// A gateway of dc1, the road of a server in dc2 to it, and the gateway's end of that road.
+/// A gateway of dc1, and both ends of a tunnel to it from a server in dc2.
 struct Both {
     gateway: Node,
     gateway_tls: TlsCredentials,
@@ -117,7 +117,7 @@ async fn both(ca: &CertificateAndKey) -> Both {
 }
 
 #[tokio::test]
-async fn a_road_whose_builder_dies_is_closed() {
+async fn tunnel_closes_when_dialer_dies() {
     let Both { gateway: _gateway, transport, serving, .. } = both(&ca()).await;
     let asked = {
         let transport = transport.clone();
@@ -131,7 +131,7 @@ async fn a_road_whose_builder_dies_is_closed() {
 }
 
 #[tokio::test]
-async fn a_gateway_that_stops_lets_answers_come_and_closes_the_road() {
+async fn gateway_shutdown_drains_and_closes_tunnel() {
     let Both { gateway, transport, serving, .. } = both(&ca()).await;
     let asked = {
         let transport = transport.clone();
@@ -173,7 +173,7 @@ async fn closing_tunnels_lets_requests_finish() {
 }
 
 #[tokio::test]
-async fn a_road_is_built_anew_after_a_reload() {
+async fn tls_reload_closes_tunnel() {
     let ca = ca();
     let Both { gateway: _gateway, gateway_tls, transport, serving } = both(&ca).await;
     pki::replace(&gateway_tls, &ca.certificate, &pki::issued(&ca, CertificateHolder::Server, "dc1"));
@@ -182,7 +182,7 @@ async fn a_road_is_built_anew_after_a_reload() {
 }
 
 #[tokio::test]
-async fn a_road_of_nobody_in_particular_is_not_taken() {
+async fn tunnel_without_node_identity_is_rejected() {
     let ca = ca();
     let transport = transport();
     let acceptor = crate::node::acceptor().await.with_reverse(transport.clone());

@@ -134,7 +134,7 @@ mod tests {
 
     /// Logs and snapshots hold this, and older versions read it.
     #[test]
-    fn the_lists_never_change() {
+    fn positional_encoding_is_stable() {
         let node = json!(["n", "i", "a", [["wan", "w"]], [["k", "v"]]]);
         let instance = json!(["web-1", "web", ["t"], "b", [], [["l", "u"]], 80, "/s", [3, 2], true, false]);
         let check = json!(["c", "C", "Warning", "N", "O", "web-1", "http", null, "9s", "1s"]);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_and_records_are_read_as_they_were_also_with_what_no_list_holds() {
+    fn commands_and_records_round_trip_with_extra_fields() {
         let changes: [fn(&mut ServiceInstance, &mut Check); 4] = [
             |_, _| (),
             |service, _| service.mesh = Some(Arc::new(MeshRole { is_sidecar: true, ..MeshRole::default() })),

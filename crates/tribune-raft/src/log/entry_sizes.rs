@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_much_is_found_from_either_end() {
+    fn byte_budget_limits_ranges_from_either_end() {
         let sizes = sizes();
         let from = 8;
         let until = 6;
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ends_are_forgotten() {
+    fn purge_and_truncate_drop_sizes() {
         let mut sizes = sizes();
         sizes.purge(5);
         sizes.truncate(8);

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_is_due_by_the_budget_or_by_its_own_size_whichever_is_more() {
+    fn threshold_is_larger_of_budget_and_snapshot_size() {
         let growth = LogGrowth::default();
         growth.start_tracking(100, 0, 99);
         assert!(!growth.is_exceeded());
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_snapshot_waits_until_the_log_has_grown_by_a_part_of_it() {
+    fn large_snapshot_requires_proportional_log_growth() {
         let growth = LogGrowth::default();
         growth.set_snapshot_bytes(SMALL_BYTES);
         assert!(growth.is_worth_snapshot());

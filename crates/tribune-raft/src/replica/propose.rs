@@ -417,7 +417,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_lost_to_a_new_leader_is_told_of_in_our_words() {
+    fn discarded_write_error_hides_openraft_details() {
         let discarded = ClientWriteError::LogEntryDiscarded(ForwardToLeader::<TypeConfig>::empty());
         let text = Error::Unknown(unknown_outcome_reason(&RaftError::APIError(discarded)).to_owned()).to_string();
         assert!(text.starts_with("the outcome of the write is unknown, it may still take effect"), "{text}");

@@ -228,7 +228,7 @@ mod tests {
         let log = tempfile::NamedTempFile::new().unwrap();
         let writer = Arc::new(log.reopen().unwrap());
         let _log = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(writer).finish());
-        // With one subscriber alone, what another thread comes by first is taken for what nobody logs.
+        // With a single subscriber, tracing caches a callsite as disabled if another thread reaches it first.
         let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
         let replica = start_alone().await;
         assert!(replica.current_vote().now_or_never().is_none());
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_lags_does_not_say_that_there_is_no_leader() {
+    async fn lagging_server_reports_lag_instead_of_no_leader() {
         let replica = start_alone().await;
         let hold = replica.0.config.rpc_hold_timeout;
         let applied = *replica.0.applied.borrow();

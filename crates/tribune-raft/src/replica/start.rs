@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tables_that_fail_lose_nothing_that_the_journal_has_acknowledged() {
+    async fn database_failure_keeps_journaled_writes() {
         let tables = TestFile::default();
         let journal = TestFile::default();
         let replica = start_on(open_log(&tables, &journal)).await;
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_disk_that_fails_ends_writing_with_its_reason_and_reading_goes_on() {
+    async fn disk_failure_stops_writes_but_not_reads() {
         let disk = TestFile::default();
         let replica = start_on(open_log(&TestFile::default(), &disk)).await;
         let anyone = Authority::unrestricted();

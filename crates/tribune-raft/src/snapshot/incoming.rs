@@ -133,17 +133,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pieces_are_gathered_in_order_and_a_repeated_one_counts_once() {
+    async fn chunks_are_ordered_and_deduplicated() {
         check(&[("a", 0, 1), ("a", 0, 1), ("a", 2, 1), ("a", 1, 2), ("a", 2, 3)]).await;
     }
 
     #[tokio::test]
-    async fn another_sender_begins_anew() {
+    async fn new_sender_restarts_transfer() {
         check(&[("a", 0, 1), ("b", 1, 0), ("b", 0, 1), ("b", 1, 2), ("b", 2, 3)]).await;
     }
 
     #[tokio::test]
-    async fn a_stray_chunk_ends_nothing() {
+    async fn stray_chunk_does_not_abort_transfer() {
         check(&[("a", 0, 1), ("b", 1, 0), ("a", 1, 2), ("a", 2, 3)]).await;
     }
 }

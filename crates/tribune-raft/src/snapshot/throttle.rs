@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_for_which_the_disk_is_tight_does_not_pause() {
+    fn low_disk_space_disables_throttling() {
         assert_eq!(pauses(u64::MAX / 2, [(1, 10)]), [0]);
     }
 }

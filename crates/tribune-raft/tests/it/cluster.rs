@@ -21,7 +21,7 @@ fn node(number: u32) -> NodeName {
 }
 
 #[tokio::test(start_paused = true)]
-async fn three_servers_elect_replicate_and_answer_everywhere() {
+async fn three_servers_replicate_writes_and_serve_reads() {
     let cluster = Cluster::bootstrap(3).await;
     let mut number = 0;
     for server in 1..=3 {
@@ -49,13 +49,13 @@ async fn three_servers_elect_replicate_and_answer_everywhere() {
         let view = cluster.get(server).cluster();
         view.servers.iter().filter(|one| one.last_log == Some(view.last_log)).count()
     };
-    until("that the leader knows how far all have come", || known(leader) == 3).await;
-    assert_eq!(known(follower), 1, "a follower knows that of itself");
+    until("the leader has the progress of all servers", || known(leader) == 3).await;
+    assert_eq!(known(follower), 1, "a follower reports only its own progress");
     cluster.end().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_would_change_nothing_is_told_by_a_follower_without_writing() {
+async fn follower_does_not_forward_noop_write() {
     let cluster = Cluster::bootstrap(3).await;
     let follower = cluster.get(cluster.follower().await).clone();
     propose(&follower, register(1, "web")).await;
@@ -68,7 +68,7 @@ async fn what_would_change_nothing_is_told_by_a_follower_without_writing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_the_leader_dies_another_one_leads_and_nothing_acknowledged_is_lost() {
+async fn leader_failover_keeps_acknowledged_writes() {
     let mut cluster = Cluster::bootstrap(3).await;
     for number in 0..20 {
         propose(cluster.get(1), register(number, "web")).await;
@@ -91,7 +91,7 @@ async fn when_the_leader_dies_another_one_leads_and_nothing_acknowledged_is_lost
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_minority_refuses_within_bounds_and_goes_on_giving_what_it_has() {
+async fn minority_times_out_but_serves_stale_reads() {
     let cluster = Cluster::bootstrap_with(3, |config| tribune_raft::Config {
         rpc_hold_timeout: Duration::from_millis(1500),
         ..config
@@ -107,7 +107,7 @@ async fn a_minority_refuses_within_bounds_and_goes_on_giving_what_it_has() {
     propose(cluster.get(leader), register(2, "web")).await;
 
     let alone = cluster.get(cut_off);
-    until("that the old leader gives up", || !alone.cluster().is_leader).await;
+    until("the old leader steps down", || !alone.cluster().is_leader).await;
     assert!(matches!(try_propose(alone, register(3, "web")).await, Err(Error::NoLeader(_))));
     for consistency in [ReadConsistency::Default, ReadConsistency::Consistent] {
         assert!(matches!(alone.read(consistency).await, Err(Error::NoLeader(_))));
@@ -125,7 +125,7 @@ async fn a_minority_refuses_within_bounds_and_goes_on_giving_what_it_has() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_whose_answer_is_lost_is_of_unknown_outcome_and_not_sent_again() {
+async fn lost_write_response_returns_unknown_without_retry() {
     let cluster = Cluster::bootstrap_with(3, |config| tribune_raft::Config {
         rpc_hold_timeout: Duration::from_millis(800),
         ..config
@@ -160,7 +160,7 @@ async fn writes_wait_through_an_election() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_readers_on_a_follower_share_one_question() {
+async fn follower_batches_read_index_requests() {
     let cluster = Cluster::bootstrap(3).await;
     let follower = cluster.get(cluster.follower().await);
     propose(follower, register(1, "web")).await;
@@ -171,12 +171,12 @@ async fn many_readers_on_a_follower_share_one_question() {
         assert!(state.unwrap().has_instance(&node(1), &harness::instance_id("web")));
     }
     let asked = cluster.network.call_count(RaftMethod::ReadIndex) - before;
-    assert!(asked <= 4, "{asked} questions for 200 readers");
+    assert!(asked <= 4, "{asked} read index requests for 200 readers");
     cluster.end().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn for_a_consistent_read_the_leader_of_three_asks_one_other_and_the_rest_if_that_is_gone() {
+async fn consistent_read_contacts_one_follower_and_falls_back() {
     let cluster = Cluster::bootstrap(3).await;
     let leader = cluster.leader().await;
     propose(cluster.get(leader), register(1, "web")).await;
@@ -186,7 +186,7 @@ async fn for_a_consistent_read_the_leader_of_three_asks_one_other_and_the_rest_i
         assert!(state.has_instance(&node(1), &harness::instance_id("web")));
         cluster.network.call_count(RaftMethod::CurrentVote) - before
     };
-    until("that the leader has heard from the others", || {
+    until("the followers have responded to the leader", || {
         cluster.get(leader).cluster().servers.iter().all(|server| server.last_log.is_some())
     })
     .await;
@@ -202,13 +202,13 @@ async fn for_a_consistent_read_the_leader_of_three_asks_one_other_and_the_rest_i
 /// A default read on the old leader must see writes acknowledged by the new one, even right after a leadership
 /// transfer, while the old lease would still be valid.
 #[tokio::test(start_paused = true)]
-async fn no_default_read_is_older_than_an_acknowledged_write_while_leading_is_handed_over() {
+async fn default_reads_stay_linearizable_during_leader_transfer() {
     let cluster = Cluster::bootstrap(3).await;
     let mut number = 1000;
     for _ in 0..6 {
         let old = cluster.leader().await;
         let new = (1..=3).find(|number| *number != old).unwrap();
-        // The old leader learns late of the new one: it must have given up its lease by itself.
+        // The old leader learns of the new one late, so it must release its lease by itself.
         let admin = cluster.get(old).admin();
         let new_id = id(new);
         let handing_over = admin.transfer_leader(Some(&new_id));
@@ -254,12 +254,12 @@ async fn a_server_that_returns_from_isolation_does_not_disturb_the_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_link_of_three_may_be_cut() {
+async fn cluster_tolerates_one_cut_link() {
     let cluster = Cluster::bootstrap(3).await;
     let leader = cluster.leader().await;
     let term = cluster.get(leader).cluster().term;
     let others: Vec<usize> = (1..=3).filter(|number| *number != leader).collect();
-    // Between the followers: nobody may notice.
+    // A cut between the followers must have no effect.
     cluster.network.cut_link(&id(others[0]), &id(others[1]));
     for number in 0..20 {
         assert_eq!(
@@ -282,7 +282,7 @@ async fn one_link_of_three_may_be_cut() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn five_in_a_chain_find_a_leader() {
+async fn chain_topology_elects_leader() {
     let cluster = Cluster::bootstrap(5).await;
     for one in 1..=5_usize {
         for other in one + 2..=5 {
@@ -308,7 +308,7 @@ async fn five_in_a_chain_find_a_leader() {
 
 /// The leader can send, but receives nothing: it must make room for one that does.
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_hears_nobody_is_replaced() {
+async fn leader_without_inbound_traffic_is_replaced() {
     let cluster = Cluster::bootstrap_with(3, |config| tribune_raft::Config {
         rpc_hold_timeout: Duration::from_secs(5),
         ..config
@@ -319,12 +319,12 @@ async fn a_leader_that_hears_nobody_is_replaced() {
     for other in &others {
         cluster.network.cut_one_way(&id(*other), &id(deaf));
     }
-    // Entries that it goes on sending must not keep the others from electing.
+    // The entries that it keeps sending must not prevent an election.
     let pending = cluster.get(deaf).clone();
     let trying = tokio::spawn(async move { try_propose(&pending, register(1, "web")).await });
     let deadline = Instant::now() + crate::harness::cluster::TIMEOUT;
     while !others.iter().any(|other| cluster.get(*other).cluster().is_leader) {
-        assert!(Instant::now() < deadline, "nobody takes over from a leader that receives nothing");
+        assert!(Instant::now() < deadline, "the leader without inbound traffic was not replaced");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let leader = *others.iter().find(|other| cluster.get(**other).cluster().is_leader).unwrap();
@@ -363,7 +363,7 @@ async fn a_flapping_link_costs_no_acknowledged_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_is_stopped_hands_over_first() {
+async fn leader_transfers_leadership_on_shutdown() {
     let mut cluster = Cluster::bootstrap(3).await;
     let leader = cluster.leader().await;
     let term = cluster.get(leader).cluster().term;
@@ -377,7 +377,7 @@ async fn a_leader_that_is_stopped_hands_over_first() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_leader_decides_is_written_in_its_own_term_or_never() {
+async fn propose_as_leader_rejects_stale_term() {
     let cluster = Cluster::bootstrap(3).await;
     let old = cluster.leader().await;
     let new = cluster.follower().await;
@@ -397,7 +397,7 @@ async fn what_a_leader_decides_is_written_in_its_own_term_or_never() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_servers_start_again_with_what_was_acknowledged() {
+async fn full_restart_keeps_acknowledged_writes() {
     let mut cluster = Cluster::bootstrap_with(3, |config| tribune_raft::Config {
         snapshot_threshold: 50,
         snapshot_interval: Duration::ZERO,
@@ -425,7 +425,7 @@ async fn all_servers_start_again_with_what_was_acknowledged() {
 
 /// A change that no call could carry would keep the log from reaching the others.
 #[tokio::test(start_paused = true)]
-async fn a_change_that_is_too_long_is_refused_and_the_others_go_on() {
+async fn oversized_command_is_rejected_without_blocking_others() {
     let cluster = Cluster::bootstrap(3).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
@@ -446,7 +446,7 @@ async fn a_change_that_is_too_long_is_refused_and_the_others_go_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn large_values_reach_the_others_over_a_narrow_link() {
+async fn large_values_replicate_over_slow_link() {
     let cluster = Cluster::bootstrap(3).await;
     cluster.network.limit_bandwidth(4 << 20);
     let leader = cluster.get(cluster.leader().await);
@@ -458,7 +458,7 @@ async fn large_values_reach_the_others_over_a_narrow_link() {
 
 /// The entries that a server has missed may exceed the size of one RPC.
 #[tokio::test(start_paused = true)]
-async fn a_server_that_lacks_many_large_values_gets_them() {
+async fn follower_catches_up_on_many_large_values() {
     let mut cluster = Cluster::bootstrap(3).await;
     let away = cluster.follower().await;
     cluster.kill(away).await;
@@ -494,7 +494,7 @@ impl RaftTransport for TightTransport {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_without_room_for_a_long_append_gets_shorter_ones() {
+async fn rejected_append_is_retried_in_smaller_batches() {
     let tight = |config: Config| Config { transport: Arc::new(TightTransport(config.transport.clone())), ..config };
     let mut cluster = Cluster::bootstrap_with(3, tight).await;
     let away = cluster.follower().await;

@@ -78,7 +78,7 @@ fn cut(file: &Path, length: u64) {
 }
 
 #[tokio::test]
-async fn a_damaged_log_is_named() {
+async fn corrupt_log_fails_startup() {
     let data = data().await;
     let log = data.directory.join("log.redb");
     let whole = fs::read(&log).unwrap();
@@ -87,7 +87,7 @@ async fn a_damaged_log_is_named() {
         let at = used[used.len() * part / 20];
         flip(&log, at);
         if let Ok(replica) = Replica::start(data.config.clone()).await {
-            // Parts of the file are free space, where a change harms nobody: then everything is still there.
+            // Corruption of free space is harmless, and all data must then be intact.
             assert_eq!(replica.state().records().filter(is_node).count(), 40, "byte {at}");
             replica.shutdown().await;
         } else {
@@ -102,7 +102,7 @@ fn is_node(record: &tribune_core::state::SnapshotRecord) -> bool {
 }
 
 #[tokio::test]
-async fn a_log_that_was_cut_is_named() {
+async fn truncated_log_fails_startup() {
     let data = data().await;
     let log = data.directory.join("log.redb");
     let whole = fs::read(&log).unwrap();
@@ -114,7 +114,7 @@ async fn a_log_that_was_cut_is_named() {
 }
 
 #[tokio::test]
-async fn a_killed_replica_has_its_newest_entries_in_the_journal_and_does_not_start_without() {
+async fn restart_after_crash_requires_journal() {
     let mut data = data().await;
     let replica = Replica::start(data.config.clone()).await.unwrap();
     propose(&replica, register(100, "web")).await;
@@ -151,7 +151,7 @@ async fn killed_with_three_new_entries() -> TestDirectory {
 
 /// One of these bits selects the current commit and has no checksum.
 #[tokio::test]
-async fn no_flipped_bit_in_the_flags_of_the_tables_rolls_a_commit_back() {
+async fn bit_flip_in_database_flags_never_rolls_back_commit() {
     const FLAGS_OFFSET: usize = 9;
     let data = killed_with_three_new_entries().await;
     let files = ["log.redb", "log.journal"].map(|name| data.directory.join(name));
@@ -175,7 +175,7 @@ async fn no_flipped_bit_in_the_flags_of_the_tables_rolls_a_commit_back() {
 }
 
 #[tokio::test]
-async fn files_of_another_server_and_outdated_copies_are_named() {
+async fn foreign_or_outdated_files_fail_startup() {
     let data = killed_with_three_new_entries().await;
     let other = tempfile::tempdir().unwrap();
     let mut config = config(&ReplicaStorage::Directory(other.path().into()));
@@ -196,7 +196,7 @@ async fn files_of_another_server_and_outdated_copies_are_named() {
 }
 
 #[tokio::test]
-async fn a_damaged_last_record_is_named_and_can_be_salvaged_on_request() {
+async fn corrupt_last_record_fails_startup_until_salvaged() {
     let data = killed_with_three_new_entries().await;
     let journal = data.directory.join("log.journal");
     let at = fs::read(&journal).unwrap().windows(8).rposition(|bytes| bytes == b"node-102").unwrap();
@@ -214,7 +214,7 @@ async fn a_damaged_last_record_is_named_and_can_be_salvaged_on_request() {
 }
 
 #[tokio::test]
-async fn a_lost_log_is_not_replaced_by_an_empty_one() {
+async fn missing_or_empty_log_fails_startup() {
     let data = data().await;
     let log = data.directory.join("log.redb");
     fs::remove_file(&log).unwrap();
@@ -230,7 +230,7 @@ async fn a_lost_log_is_not_replaced_by_an_empty_one() {
 }
 
 #[tokio::test]
-async fn a_lost_or_damaged_identity_is_named() {
+async fn missing_or_corrupt_identity_fails_startup() {
     let data = data().await;
     let identity = data.directory.join("identity");
     let whole = fs::read(&identity).unwrap();
@@ -245,7 +245,7 @@ async fn a_lost_or_damaged_identity_is_named() {
 }
 
 #[tokio::test]
-async fn the_directory_of_another_server_is_not_taken() {
+async fn directory_of_another_server_is_rejected() {
     let data = data().await;
     let mut config = data.config.clone();
     config.server.id = "another".into();
@@ -254,7 +254,7 @@ async fn the_directory_of_another_server_is_not_taken() {
 }
 
 #[tokio::test]
-async fn a_directory_in_use_is_not_opened_twice() {
+async fn locked_directory_is_rejected() {
     let data = data().await;
     let replica = Replica::start(data.config.clone()).await.unwrap();
     let error = data.refusal().await;
@@ -263,7 +263,7 @@ async fn a_directory_in_use_is_not_opened_twice() {
 }
 
 #[tokio::test]
-async fn damaged_and_lost_snapshots_are_named() {
+async fn missing_or_corrupt_snapshot_fails_startup() {
     let data = data().await;
     let mut snapshots = data.snapshots();
     let newest = snapshots.pop().unwrap();
@@ -287,7 +287,7 @@ async fn damaged_and_lost_snapshots_are_named() {
 }
 
 #[tokio::test]
-async fn an_older_snapshot_stands_in_when_the_log_covers_the_gap() {
+async fn startup_falls_back_to_older_snapshot_if_log_covers_gap() {
     let mut data = data().await;
     // From now on nothing is purged.
     data.config.trailing_logs = 1_000_000;

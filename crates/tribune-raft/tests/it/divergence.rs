@@ -148,7 +148,8 @@ impl Datacenter {
             propose(&self.replicas[0], register(number, "web")).await;
         }
         let last = self.replicas[0].cluster().applied;
-        eventually("what was written", || self.replicas.iter().all(|one| one.cluster().applied >= last)).await;
+        eventually("all servers apply the writes", || self.replicas.iter().all(|one| one.cluster().applied >= last))
+            .await;
     }
 
     /// The names of the servers that the leader has found to differ.
@@ -170,7 +171,7 @@ fn run_captured<F: Future<Output = ()>>(test: impl FnOnce(CapturedAlarms) -> F) 
     let sink = alarms.clone();
     let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || sink.clone()).finish();
     let _log = tracing::subscriber::set_default(subscriber);
-    // With one subscriber alone, what another thread comes by first is taken for what nobody logs.
+    // With a single subscriber, tracing caches a callsite as disabled if another thread reaches it first.
     let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
     let _metrics = metrics::set_default_local_recorder(&alarms);
     let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -178,12 +179,12 @@ fn run_captured<F: Future<Output = ()>>(test: impl FnOnce(CapturedAlarms) -> F) 
 }
 
 #[test]
-fn equal_states_raise_no_alarm_whatever_happens_to_the_servers() {
+fn restarts_and_replacements_raise_no_divergence_alarm() {
     run_captured(async |alarms| {
         let mut datacenter = Datacenter::bootstrap().await;
         datacenter.write(0).await;
         tokio::time::sleep(COMPARISON_TIME).await;
-        // A server that starts again replays its log; one that begins anew gets it, or a snapshot.
+        // A restarted server replays its log. A replacement receives the log or a snapshot.
         let leader = datacenter.leader().await;
         datacenter.replicas[leader].kill().await;
         datacenter.replicas[leader] = datacenter.start(datacenter.numbers[leader]).await;
@@ -201,7 +202,7 @@ fn equal_states_raise_no_alarm_whatever_happens_to_the_servers() {
 }
 
 #[test]
-fn the_server_that_passed_a_command_over_is_named_until_it_has_joined_anew() {
+fn diverged_follower_is_reported_until_replaced() {
     run_captured(async |alarms| {
         let mut datacenter = Datacenter::bootstrap().await;
         datacenter.write(0).await;
@@ -221,7 +222,7 @@ fn the_server_that_passed_a_command_over_is_named_until_it_has_joined_anew() {
 }
 
 #[test]
-fn a_leader_whose_own_state_is_the_odd_one_does_not_accuse_the_others() {
+fn diverged_leader_reports_itself() {
     run_captured(async |alarms| {
         let datacenter = Datacenter::bootstrap().await;
         let leader = datacenter.leader().await;

@@ -80,7 +80,7 @@ impl ElectionCluster {
         }
     }
 
-    /// The highest that any server knows of.
+    /// Returns the highest term of any server.
     fn term(&self) -> u64 {
         self.replicas.iter().map(|replica| replica.cluster().term).max().unwrap()
     }
@@ -121,14 +121,14 @@ impl ElectionCluster {
     async fn wait_until_replaced(&mut self, unnoticed: Duration) -> usize {
         let term = self.term();
         let begun = Instant::now();
-        let leader = timeout(self.silence_max * 20, self.leader_after(term)).await.expect("somebody leads");
+        let leader = timeout(self.silence_max * 20, self.leader_after(term)).await.expect("a leader is elected");
         let took = begun.elapsed();
         let terms = self.term() - term;
         // Two rounds of votes, each written to disks, take less than the time between two signs of life. Candidates
         // that have split the votes wait again.
         let round = self.silence_max + self.heartbeat;
         let limit = unnoticed + self.silence_max + round * u32::try_from(terms).unwrap();
-        assert!(took <= limit, "nobody led for {took:?} and {terms} terms, more than {limit:?}");
+        assert!(took <= limit, "no leader for {took:?} and {terms} terms, more than {limit:?}");
         self.elections += 1;
         self.terms += terms;
         self.assert_leader_stays(leader).await;
@@ -162,7 +162,7 @@ fn sum(one: (u64, u64), other: (u64, u64)) -> (u64, u64) {
 }
 
 #[test]
-fn partial_networks_have_a_leader_in_time_and_no_election_for_nothing() {
+fn partial_partitions_elect_leader_without_needless_elections() {
     let (elections, terms) = thread::scope(|scope| {
         let scenarios = [
             scope.spawn(|| run_scenario(3, one_cut_link)),

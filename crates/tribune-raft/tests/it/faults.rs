@@ -56,7 +56,7 @@ fn planted_faults_are_found_in_their_scenarios() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn scenario_of_a_lost_answer() {
+async fn lost_proposal_response_is_not_retried() {
     if !plant_requested_fault() {
         return;
     }
@@ -66,13 +66,13 @@ async fn scenario_of_a_lost_answer() {
     let before = cluster.network.call_count(RaftMethod::Propose);
     cluster.network.drop_answers(RaftMethod::Propose, 1);
     let outcome = try_propose(follower, register(7, "web")).await;
-    assert!(matches!(outcome, Err(Error::Unknown(_))), "FOUND: a lost answer gives {outcome:?}");
+    assert!(matches!(outcome, Err(Error::Unknown(_))), "FOUND: a lost response returned {outcome:?}");
     assert_eq!(cluster.network.call_count(RaftMethod::Propose), before + 1, "FOUND: it was sent again");
     cluster.end().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn scenario_of_a_restore() {
+async fn restore_increases_topic_index() {
     if !plant_requested_fault() {
         return;
     }
@@ -88,9 +88,9 @@ async fn scenario_of_a_restore() {
     cluster.end().await;
 }
 
-/// A server that has voted in a term must still know so after a restart, or it could vote twice.
+/// A vote must survive a restart, or the server could vote twice in one term.
 #[tokio::test(start_paused = true)]
-async fn scenario_of_a_forgotten_vote() {
+async fn vote_survives_restart() {
     if !plant_requested_fault() {
         return;
     }
@@ -101,20 +101,20 @@ async fn scenario_of_a_forgotten_vote() {
     until("the term of the leader", || cluster.get(follower).cluster().term == cluster.get(leader).cluster().term)
         .await;
     let term = cluster.get(follower).cluster().term;
-    // Alone after its restart, it has nobody to learn the term from.
+    // Isolate the follower, so that it cannot learn the term from a peer.
     for other in (1..=3).filter(|other| *other != follower) {
         cluster.network.cut_link(&id(follower), &id(other));
     }
     cluster.kill(follower).await;
     let again = cluster.start(follower).await;
     let known = again.cluster().term;
-    assert!(known >= term, "FOUND: it voted in term {term} and knows of term {known} only");
+    assert!(known >= term, "FOUND: voted in term {term}, but restarted in term {known}");
     cluster.end().await;
 }
 
 /// Once a leadership transfer starts, the old leader must not serve lease reads.
 #[tokio::test(start_paused = true)]
-async fn scenario_of_a_handover() {
+async fn leader_transfer_revokes_lease() {
     if !plant_requested_fault() {
         return;
     }
@@ -132,7 +132,7 @@ async fn scenario_of_a_handover() {
         let third = (1..=3).find(|number| ![old, new].contains(number)).unwrap();
         propose(cluster.get(old), register(round * 10, "web")).await;
         until("the other has it too", || holds(&cluster.get(new).state(), round * 10)).await;
-        // Once the old leader knows that, it is not told what follows.
+        // After that, the old leader receives no further messages.
         tokio::time::sleep(Duration::from_secs(1)).await;
         cluster.network.cut_one_way(&id(new), &id(old));
         cluster.network.cut_one_way(&id(third), &id(old));
@@ -146,7 +146,7 @@ async fn scenario_of_a_handover() {
             assert!(holds(&state, round * 10 + 1), "FOUND: a default read misses an acknowledged write");
         }
         cluster.network.clear_faults();
-        // Whatever came of it.
+        // The outcome of the transfer is irrelevant.
         let _ = handing_over.await;
     }
     cluster.end().await;
@@ -154,7 +154,7 @@ async fn scenario_of_a_handover() {
 
 /// An isolated leader must not serve lease reads once another server could be leader.
 #[tokio::test(start_paused = true)]
-async fn scenario_of_a_leader_cut_off() {
+async fn isolated_leader_serves_no_stale_default_read() {
     if !plant_requested_fault() {
         return;
     }
@@ -174,7 +174,7 @@ async fn scenario_of_a_leader_cut_off() {
 
 /// A vote may only be taken from a server if those that are left with one can agree without it.
 #[tokio::test(start_paused = true)]
-async fn scenario_of_a_vote_too_many() {
+async fn demotion_that_breaks_quorum_is_rejected() {
     if !plant_requested_fault() {
         return;
     }
@@ -183,11 +183,11 @@ async fn scenario_of_a_vote_too_many() {
     let leader = cluster.leader().await;
     let others: Vec<usize> = (1..=3).filter(|number| *number != leader).collect();
     cluster.kill(others[0]).await;
-    // Once the leader knows that it is gone, the other's vote is needed.
+    // Once the leader detects the failure, the quorum depends on the other follower.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let refused = cluster.get(leader).admin().demote_voter(&id(others[1])).await;
     let written = try_propose(cluster.get(leader), register(1, "web")).await;
-    assert_eq!(written, Ok(CommandOutcome::Applied), "FOUND: nobody can agree any more: {refused:?}");
+    assert_eq!(written, Ok(CommandOutcome::Applied), "FOUND: the quorum was lost: {refused:?}");
     assert!(matches!(refused, Err(ClusterAdminError::BreaksQuorum(_))), "{refused:?}");
     cluster.end().await;
 }
@@ -195,7 +195,7 @@ async fn scenario_of_a_vote_too_many() {
 /// Regression: a proposal that assigned session timing to the leader of a future term stopped all sessions from
 /// expiring.
 #[tokio::test(start_paused = true)]
-async fn scenario_of_a_leader_that_never_was() {
+async fn lease_command_with_wrong_term_is_rejected() {
     if !plant_requested_fault() {
         return;
     }
@@ -205,12 +205,12 @@ async fn scenario_of_a_leader_that_never_was() {
     let term = cluster.get(leader).cluster().term;
     let keep = |term| harness::change_sessions(SessionChange::KeepLeases { term });
     assert_eq!(propose(cluster.get(leader), keep(term)).await, CommandOutcome::Applied);
-    // A refusal has no entry, so no follower waits for the leader's log before it answers.
+    // A rejection has no log entry, so a follower responds without waiting for replication.
     until("the follower has it too", || cluster.get(follower).state().lease_term() == term).await;
     for claimed in [term - 1, term + 1, u64::MAX] {
         for server in [leader, follower] {
             let outcome = propose(cluster.get(server), keep(claimed)).await;
-            assert!(!outcome.is_change(), "FOUND: in term {term} the leader of term {claimed} was heard");
+            assert!(!outcome.is_change(), "FOUND: a command of term {claimed} was accepted in term {term}");
             assert_eq!(cluster.get(server).state().lease_term(), term);
         }
     }
@@ -219,7 +219,7 @@ async fn scenario_of_a_leader_that_never_was() {
 
 /// Once a follower has shown a write, no default read may show the state before it.
 #[tokio::test(start_paused = true)]
-async fn scenario_of_a_leader_that_applies_late() {
+async fn default_read_waits_for_slow_apply_on_leader() {
     if !plant_requested_fault() {
         return;
     }

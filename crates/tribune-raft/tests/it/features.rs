@@ -18,11 +18,11 @@ pub(crate) async fn tell(cluster: &Cluster, common: CommonFeatureLevel) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_new_is_written_before_all_servers_can_read_it() {
+async fn new_feature_requires_support_on_all_servers() {
     let cluster = Cluster::bootstrap(3).await;
     let follower = cluster.get(cluster.follower().await);
     let unknown = use_something_new(follower).await;
-    assert!(matches!(unknown, Err(Error::NoLeader(_))), "the leader cannot know yet: {unknown:?}");
+    assert!(matches!(unknown, Err(Error::NoLeader(_))), "the common level is still unknown: {unknown:?}");
 
     tell(&cluster, CommonFeatureLevel { level: FeatureLevel::FIRST, held_back_by: vec!["old".into()] }).await;
     let refused = use_something_new(follower).await.unwrap_err().to_string();

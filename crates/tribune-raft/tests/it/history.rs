@@ -20,7 +20,7 @@ fn told(replica: &Replica) -> Vec<(HistoryCursor, Index, Option<Change>)> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restore_is_told_by_what_it_changed_and_by_all_servers_alike() {
+async fn restore_records_same_diff_on_all_servers() {
     let cluster = Cluster::bootstrap(3).await;
     let leader = cluster.get(cluster.leader().await).clone();
     for command in [register(1, "web"), register(2, "web"), put_key("a", "old")] {
@@ -51,7 +51,7 @@ async fn a_restore_is_told_by_what_it_changed_and_by_all_servers_alike() {
 }
 
 #[tokio::test]
-async fn a_restart_forgets_nothing_and_a_lost_history_says_so() {
+async fn history_survives_restart_and_reports_loss() {
     let place = tempfile::tempdir().unwrap();
     let directory = place.path().join("raft");
     let storage = ReplicaStorage::Directory(directory.clone());
@@ -79,5 +79,5 @@ async fn a_restart_forgets_nothing_and_a_lost_history_says_so() {
     let read = replica.history().read_after(Some(HistoryCursor::default()), &filter, 1);
     assert!(matches!(read, Err(HistoryReadError::Gone { .. })), "{read:?}");
     let known = replica.history().read_after(None, &filter, 100).unwrap();
-    assert!(known.changes.len() < 10, "old news were told as new ones");
+    assert!(known.changes.len() < 10, "replayed changes were recorded as new");
 }

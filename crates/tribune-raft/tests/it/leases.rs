@@ -65,7 +65,7 @@ async fn a_leader_with_a_suspended_clock_decides_no_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restarted_follower_helps_nobody_to_lead_within_the_lease() {
+async fn restarted_follower_withholds_vote_during_lease() {
     let mut cluster = Cluster::bootstrap(3).await;
     let lease = cluster.config(1).election_timeout_min;
     // The candidate's attempts come at random times, so the restart is repeated at different moments.

@@ -181,7 +181,7 @@ async fn grown_from_one_server(bootstraps_again: bool) -> Cluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wiped_voter_does_not_lead_by_the_part_of_the_log_in_which_it_was_alone() {
+async fn wiped_voter_does_not_lead_from_old_single_voter_membership() {
     let mut cluster = grown_from_one_server(false).await;
     cluster.wipe(1).await;
     cluster.leader().await;
@@ -235,14 +235,14 @@ async fn a_learner_that_lost_its_log_is_reported_and_added_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_without_data_does_not_help_one_to_lead_that_lacks_what_was_acknowledged() {
+async fn wiped_voter_does_not_elect_lagging_candidate() {
     let mut cluster = Cluster::bootstrap(3).await;
     let leader = cluster.leader().await;
     let [lagging, wiped] = *cluster.numbers().into_iter().filter(|it| *it != leader).collect::<Vec<_>>() else {
         panic!("three servers")
     };
     propose(cluster.get(leader), register(1, "web")).await;
-    until("everybody has it", || holds(&cluster.get(lagging).state(), 1)).await;
+    until("the write is replicated", || holds(&cluster.get(lagging).state(), 1)).await;
     cluster.stop(lagging).await;
     propose(cluster.get(leader), register(2, "web")).await;
     cluster.wipe(wiped).await;
@@ -263,11 +263,11 @@ async fn a_server_without_data_does_not_help_one_to_lead_that_lacks_what_was_ack
 
 /// Otherwise clients would mistake missing data for nonexistent data.
 #[tokio::test(start_paused = true)]
-async fn a_server_without_data_answers_nothing_until_it_has_what_the_others_had() {
+async fn empty_server_serves_no_reads_until_caught_up() {
     let mut cluster =
         Cluster::bootstrap_with(3, |config| Config { rpc_hold_timeout: Duration::from_millis(500), ..config }).await;
     let leader = cluster.get(cluster.leader().await).clone();
-    // More than comes in one piece.
+    // More entries than fit in one append.
     let count = 2000;
     let writes = (0..count).map(|number| {
         let leader = &leader;
@@ -286,18 +286,18 @@ async fn a_server_without_data_answers_nothing_until_it_has_what_the_others_had(
     let first = loop {
         match new.stale_state() {
             Some(state) => break state,
-            None => assert!(Instant::now() < deadline, "it never has anything to say"),
+            None => assert!(Instant::now() < deadline, "the server never served a stale read"),
         }
         tokio::time::sleep(Duration::from_micros(100)).await;
     };
     let missing = (0..count).filter(|number| !holds(&first, *number)).count();
-    assert_eq!(missing, 0, "it answers from a part of what there is");
+    assert_eq!(missing, 0, "the server served an incomplete state");
     taking_in.await.unwrap().unwrap();
     cluster.end().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_comes_back_with_its_data_answers_at_once_and_alone() {
+async fn restarted_server_serves_stale_reads_without_quorum() {
     let mut cluster = Cluster::bootstrap(3).await;
     for number in 0..10 {
         propose(cluster.get(1), register(number, "web")).await;
@@ -316,7 +316,7 @@ async fn a_server_that_comes_back_with_its_data_answers_at_once_and_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_was_stopped_before_it_had_a_vote_answers_nothing_until_it_hears_a_leader() {
+async fn restarted_learner_serves_no_reads_before_leader_contact() {
     let mut cluster = Cluster::bootstrap(3).await;
     propose(cluster.get(1), register(1, "web")).await;
     let leader = cluster.leader().await;
@@ -330,7 +330,7 @@ async fn a_server_that_was_stopped_before_it_had_a_vote_answers_nothing_until_it
     for number in 1..=3 {
         cluster.start(number).await;
     }
-    until("it has heard a leader", || new.stale_state().is_some_and(|state| holds(&state, 1))).await;
+    until("contact with a leader", || new.stale_state().is_some_and(|state| holds(&state, 1))).await;
     cluster.end().await;
 }
 
@@ -348,7 +348,7 @@ async fn a_learner_is_not_promoted_before_its_log_is_complete() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wiped_voter_of_five_waits_for_a_dead_one_until_that_is_removed() {
+async fn wiped_voter_waits_until_dead_voter_is_removed() {
     let mut cluster = Cluster::bootstrap(5).await;
     let leader = cluster.leader().await;
     let dead = leader % 5 + 1;

@@ -36,11 +36,11 @@ async fn eventually_ok<F: Future<Output = Result<(), ClusterAdminError>>>(step: 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_is_taken_in_given_a_vote_and_let_go() {
+async fn server_is_added_promoted_demoted_and_removed() {
     let mut cluster = Cluster::bootstrap(3).await;
     propose(cluster.get(1), register(1, "web")).await;
     cluster.start(4).await;
-    // Asked of any server: the leader does it.
+    // Any server accepts the request and forwards it to the leader.
     let follower = cluster.follower().await;
     let admin = cluster.get(follower).admin();
     admin.add_learner(server(4)).await.unwrap();
@@ -69,7 +69,7 @@ async fn a_server_is_taken_in_given_a_vote_and_let_go() {
 
 /// An operator who saw it listed as a voter might stop another server for maintenance and lose quorum.
 #[tokio::test(start_paused = true)]
-async fn a_server_does_not_count_as_voter_before_its_vote_is_agreed_upon() {
+async fn voter_is_listed_only_after_promotion_commits() {
     let mut cluster = Cluster::bootstrap(2).await;
     cluster.start(3).await;
     let leader = cluster.leader().await;
@@ -88,7 +88,7 @@ async fn a_server_does_not_count_as_voter_before_its_vote_is_agreed_upon() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_step_that_would_leave_no_majority_is_refused() {
+async fn membership_change_that_breaks_quorum_is_rejected() {
     let mut cluster = Cluster::bootstrap(3).await;
     cluster.start(4).await;
     let leader = cluster.leader().await;
@@ -189,7 +189,7 @@ async fn all_servers_are_replaced_under_writes() {
 
 /// The new server needs purged entries, so it receives a snapshot while writes continue and some chunks are lost.
 #[tokio::test(start_paused = true)]
-async fn an_empty_server_gets_a_snapshot_while_writes_go_on() {
+async fn empty_server_installs_snapshot_during_writes() {
     let mut cluster = Cluster::bootstrap_with(3, |config| Config {
         snapshot_threshold: 300,
         snapshot_interval: Duration::ZERO,
@@ -262,7 +262,7 @@ fn restored_topics() -> [Topic; 16] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restored_state_is_the_same_everywhere_and_no_index_falls() {
+async fn restore_replicates_and_keeps_indexes_monotonic() {
     let mut cluster = Cluster::bootstrap(3).await;
     for number in 0..30 {
         propose(cluster.get(1), register(number, "web")).await;
@@ -294,7 +294,7 @@ async fn a_restored_state_is_the_same_everywhere_and_no_index_falls() {
     cluster.get(follower).admin().restore_state(records.clone()).await.unwrap();
     for watcher in watchers {
         let (is_told, topic) = watcher.await.unwrap();
-        assert!(is_told, "who waits for {topic:?} is not told");
+        assert!(is_told, "waiters on {topic:?} are not notified");
     }
     let mut states = Vec::new();
     for number in 1..=3 {
@@ -308,7 +308,7 @@ async fn a_restored_state_is_the_same_everywhere_and_no_index_falls() {
         states.push(state);
     }
     assert!(states.windows(2).all(|pair| pair[0] == pair[1]));
-    // It goes on, survives a restart, and reaches a new server.
+    // The restored state accepts writes, survives a restart, and replicates to a new server.
     propose(cluster.get(1), register(100, "web")).await;
     cluster.kill(follower).await;
     cluster.start(follower).await;
@@ -319,7 +319,7 @@ async fn a_restored_state_is_the_same_everywhere_and_no_index_falls() {
     .await;
     assert_eq!(*cluster.get(follower).state(), *cluster.get(cluster.leader().await).state());
 
-    // What is no state is refused before anything is written.
+    // An invalid snapshot is rejected before anything is written.
     let refused = cluster.get(1).admin().restore_state(records[1..].to_vec()).await;
     assert!(matches!(refused, Err(ClusterAdminError::Invalid(_))), "{refused:?}");
     cluster.end().await;
@@ -327,7 +327,7 @@ async fn a_restored_state_is_the_same_everywhere_and_no_index_falls() {
 
 /// A state from a datacenter whose log was longer: nothing may claim to be newer than the log.
 #[tokio::test(start_paused = true)]
-async fn a_state_from_a_longer_log_is_restored_into_a_new_datacenter() {
+async fn new_cluster_restores_snapshot_with_higher_index() {
     let old = Cluster::bootstrap(1).await;
     for number in 0..50 {
         propose(old.get(1), register(number, "web")).await;
@@ -345,7 +345,7 @@ async fn a_state_from_a_longer_log_is_restored_into_a_new_datacenter() {
     new.get(1).admin().restore_state(records.clone()).await.unwrap();
     let state = new.get(1).read(ReadConsistency::Default).await.unwrap();
     assert!(holds(&state, 49));
-    // No number means two things: what clients still hold of the old datacenter is below all that is to come.
+    // Indexes are never reused: all new ones exceed those that clients hold from the old cluster.
     assert!(state.restored().at > Index(saved.0 + 1000) && state.index() >= state.restored().at);
     assert!(state.restored().at > Index(32 << 32), "a provisional catalog may have issued a higher index");
     for record in state.records() {
@@ -399,7 +399,7 @@ impl RaftTransport for RecordingTransport {
 }
 
 #[tokio::test(start_paused = true)]
-async fn outsiders_are_refused_and_nothing_is_written() {
+async fn calls_from_another_cluster_are_rejected() {
     let one = Cluster::bootstrap(3).await;
     propose(one.get(1), register(1, "web")).await;
     let before = one.get(1).cluster();
@@ -446,7 +446,7 @@ impl LeaderService for Echo {
 }
 
 #[tokio::test(start_paused = true)]
-async fn questions_reach_the_leader_wherever_it_is() {
+async fn leader_requests_are_routed_from_any_server() {
     let mut cluster = Cluster::bootstrap(3).await;
     let names = ["one ", "two ", "three "];
     let serve = |replica: &Replica, number: usize| {
@@ -459,7 +459,7 @@ async fn questions_reach_the_leader_wherever_it_is() {
         let leader = cluster.leader().await;
         for number in cluster.numbers() {
             let answer = cluster.get(number).ask_leader(Bytes::from_static(b"who?")).await.unwrap();
-            assert_eq!(answer, format!("{}who?", names[leader - 1]), "asked on {number}");
+            assert_eq!(answer, format!("{}who?", names[leader - 1]), "sent to server {number}");
             let failed = cluster.get(number).ask_leader(Bytes::from_static(b"fail")).await;
             assert!(matches!(failed, Err(tribune_raft::Error::Unknown(reason)) if reason.contains("cannot")));
         }
@@ -499,7 +499,7 @@ async fn a_request_that_waits_at_a_stopping_leader_moves_to_the_next_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_leader_is_handed_to_the_server_that_is_named() {
+async fn leadership_transfers_to_requested_server() {
     let cluster = Cluster::bootstrap(3).await;
     for wanted in [2, 3, 1, 2] {
         let wanted_id = id(wanted);

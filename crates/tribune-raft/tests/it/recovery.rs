@@ -30,7 +30,7 @@ async fn bootstrap(folder: &Path, count: usize) -> Cluster {
 /// Regardless of the restored lease records, the current leader keeps tracking session TTLs, even after the log with
 /// the restore is replayed, and watchers of keys and sessions are notified.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_restore_sessions_still_end_when_their_time_has_run_out() {
+async fn sessions_expire_after_restore() {
     let from = |commands: &[Command]| {
         let mut state = State::default();
         commands.iter().zip(1..).for_each(|(command, at)| drop(state.apply(Index(at), command)));
@@ -77,7 +77,7 @@ async fn after_a_restore_sessions_still_end_when_their_time_has_run_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_datacenter_whose_majority_is_lost_goes_on_with_those_that_are_left() {
+async fn survivors_recover_from_quorum_loss() {
     let folder = tempfile::tempdir().unwrap();
     let mut cluster = bootstrap(folder.path(), 5).await;
     for number in 0..20 {
@@ -106,7 +106,7 @@ async fn a_datacenter_whose_majority_is_lost_goes_on_with_those_that_are_left() 
     assert!((0..20).chain([100]).all(|number| holds(&state, number)));
     assert_eq!(cluster.get(1).cluster().servers.len(), 2);
 
-    // Those given up come back together: they are a majority of the old datacenter and must not meet the new one.
+    // The removed servers restart. They are a majority of the old membership and must not disturb the new one.
     for number in 3..=5 {
         cluster.start(number).await;
     }

@@ -41,7 +41,7 @@ async fn acknowledged_proposals_survive_a_restart() {
 
 /// A client that comes from another datacenter of this name would otherwise wait its whole time.
 #[tokio::test]
-async fn an_index_that_was_never_given_is_not_waited_for() {
+async fn wait_on_future_index_returns_immediately() {
     let replica = start(&ReplicaStorage::Memory).await;
     propose(&replica, register(1, "web")).await;
     let asked = Instant::now();
@@ -82,7 +82,7 @@ async fn a_snapshot_and_the_rest_of_the_log_give_the_same_state() {
 }
 
 #[tokio::test]
-async fn proposing_the_same_again_moves_nothing() {
+async fn repeated_proposal_appends_no_entry() {
     let replica = start(&ReplicaStorage::Memory).await;
     propose(&replica, register(1, "web")).await;
     let state = replica.state();
@@ -96,7 +96,7 @@ async fn proposing_the_same_again_moves_nothing() {
 }
 
 #[tokio::test]
-async fn a_refused_proposal_says_why_and_writes_nothing() {
+async fn rejected_proposal_returns_reason_and_appends_no_entry() {
     let replica = start(&ReplicaStorage::Memory).await;
     let before = replica.cluster().last_log;
     let outcome = propose(&replica, harness::check_of_nobody()).await;
@@ -117,7 +117,7 @@ async fn every_consistency_sees_an_acknowledged_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thousands_of_waiters_are_woken_by_their_own_topic_only() {
+async fn waiters_wake_only_for_their_topic() {
     const WAITERS: usize = 5000;
     let replica = start(&ReplicaStorage::Memory).await;
     propose(&replica, register(1, "web")).await;
@@ -147,7 +147,7 @@ async fn thousands_of_waiters_are_woken_by_their_own_topic_only() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_misses_no_last_change_and_never_wakes_without_one() {
+async fn watcher_has_no_missed_or_spurious_wakeups() {
     const WRITES: u32 = 500;
     let replica = start(&ReplicaStorage::Memory).await;
     let far = Instant::now() + Duration::from_secs(60);
@@ -179,7 +179,7 @@ async fn a_watcher_misses_no_last_change_and_never_wakes_without_one() {
 }
 
 #[tokio::test]
-async fn a_wait_ends_at_its_time() {
+async fn wait_returns_at_deadline() {
     let replica = start(&ReplicaStorage::Memory).await;
     let state = replica.changed(&service("web"), Index(0), Instant::now() + Duration::from_millis(20)).await;
     assert_eq!(state.index_of(&service("web")), Index(0));
@@ -187,7 +187,7 @@ async fn a_wait_ends_at_its_time() {
 }
 
 #[tokio::test]
-async fn a_lone_server_leads_and_tells_so() {
+async fn single_server_reports_itself_as_leader() {
     let replica = start(&ReplicaStorage::Memory).await;
     let mut leadership = replica.watch_leadership();
     assert!(matches!(leadership.next_role().await, Some(RaftRole::Leader { .. })));

@@ -66,7 +66,7 @@ const SEED_TIMEOUT: Duration = Duration::from_secs(600);
 fn start(seed: u64, fault: Option<Fault>, clients: Option<&str>) -> Child {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "sim::one_seed", "--nocapture"]).env("TRIBUNE_SIM_SEED", seed.to_string());
-    // What a child says is read when it has ended: a backtrace would fill the pipe, and it would wait for ever.
+    // A child's output is read only after it exits, so a backtrace would fill the pipe and block it.
     command.env("RUST_BACKTRACE", "0");
     if let Some(fault) = fault {
         command.env("TRIBUNE_SIM_FAULT", format!("{fault:?}"));
@@ -130,7 +130,7 @@ fn run_all(seeds: impl Iterator<Item = u64>, fault: Option<Fault>) -> (u64, Opti
 }
 
 #[test]
-fn every_promise_holds_whatever_happens() {
+fn invariants_hold_under_random_faults() {
     if number("TRIBUNE_SIM_SEED").is_some() {
         return;
     }
@@ -180,7 +180,7 @@ fn the_simulation_finds_planted_faults() {
 
 /// Each kind of client detects faults that other kinds would otherwise find first.
 #[test]
-fn each_kind_of_client_finds_faults_by_itself() {
+fn each_client_kind_detects_planted_fault() {
     if number("TRIBUNE_SIM_SEED").is_some() {
         return;
     }
@@ -189,6 +189,6 @@ fn each_kind_of_client_finds_faults_by_itself() {
             let child = start(seed, Some(Fault::AcknowledgedEarly), Some(clients));
             finish(seed, child).text.contains(expected)
         };
-        assert!((1..=SEEDS_FOR_FAULTS).any(finds), "{clients}: {SEEDS_FOR_FAULTS} seeds do not say {expected:?}");
+        assert!((1..=SEEDS_FOR_FAULTS).any(finds), "{clients}: none of {SEEDS_FOR_FAULTS} seeds reports {expected:?}");
     }
 }

@@ -27,7 +27,7 @@ fn taken(directory: &Path) -> u64 {
 }
 
 #[tokio::test]
-async fn a_large_key_that_is_written_again_and_again_takes_little_of_the_disk() {
+async fn rewriting_large_key_keeps_disk_usage_bounded() {
     let place = tempfile::tempdir().unwrap();
     let directory = place.path().join("raft");
     let mut config = config(&ReplicaStorage::Directory(directory.clone()));

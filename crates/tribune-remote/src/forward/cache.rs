@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_given_within_what_the_client_accepts() {
+    fn fresh_lookup_honors_cache_control() {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
         cache.insert(&"k".into(), answer("a"), start);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_newer_answer_the_last_one_goes_to_those_who_allow_it() {
+    fn stale_lookup_honors_stale_if_error() {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
         cache.insert(&"k".into(), answer("a"), start);
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_came_old_is_as_old_as_that_and_does_not_replace_a_younger_one() {
+    fn aged_response_keeps_age_and_does_not_replace_newer_one() {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
         let aged = |body, seconds| Arc::new(ForwardedResponse { age: secs(seconds), ..(*answer(body)).clone() });
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_is_kept_fresh_is_as_old_as_the_last_sign_of_life() {
+    fn live_entry_ages_from_last_contact() {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
         cache.insert(&"k".into(), answer("a"), start);
@@ -329,11 +329,11 @@ mod tests {
         assert_eq!(found.1, secs(10));
         cache.set_live("k", false, last_contact);
         let found = cache.get_fresh("k", &control("max-age=60"), start + secs(119), Some(start + secs(119))).unwrap();
-        assert_eq!(found.1, secs(20), "what comes later from there confirms nothing");
+        assert_eq!(found.1, secs(20), "later contact does not confirm the entry");
     }
 
     #[test]
-    fn what_is_unused_for_longest_goes_first() {
+    fn least_recently_used_entry_is_evicted() {
         let now = Instant::now();
         let mut cache = ForwardCache::new(3 * ENTRY_BYTES + 100);
         for key in ["a", "b", "c"] {
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn to_be_kept_fresh_is_no_use() {
+    fn refresh_does_not_count_as_use() {
         let now = Instant::now();
         let mut cache = ForwardCache::new(3 * ENTRY_BYTES + 100);
         for key in ["unused", "used", "late"] {
@@ -364,11 +364,11 @@ mod tests {
         let held = |key: &str| cache.entries.contains_key(key);
         assert!(!held("unused") && held("used") && held("late") && held("new"));
         cache.refresh(&"unused".into(), answer("z"), now);
-        assert_eq!((cache.entries.len(), cache.by_use.len()), (3, 3), "what has gone does not come back");
+        assert_eq!((cache.entries.len(), cache.by_use.len()), (3, 3), "a refresh does not restore an evicted entry");
     }
 
     #[test]
-    fn care_ends_when_an_entry_is_not_used() {
+    fn refresh_stops_for_idle_entry() {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
         cache.insert(&"k".into(), answer("a"), start);

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn edits_keep_the_text_and_the_parameters_in_step() {
+    fn edits_keep_query_string_and_pairs_consistent() {
         let mut query = ForwardedQuery::parse("a=%20b&%64c=x&dc=y&&index").unwrap();
         query.remove("index");
         query.set("dc", "d c&2");

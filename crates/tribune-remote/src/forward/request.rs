@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_repeated_follows_from_the_request() {
+    fn request_kind_follows_from_method_and_uri() {
         let kind = |method: &str, uri: &str| {
             forwarded_request(Request::builder().method(method).uri(uri).body(()).unwrap())
                 .map(|forwarded| forwarded.kind)
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_one_hop_and_of_nodes_stay_behind() {
+    fn hop_by_hop_and_internal_headers_are_stripped() {
         let request = Request::get("/v1/kv/a")
             .header("host", "h")
             .header("connection", "close, x-mine")
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_is_written_down() {
+    fn via_header_lists_datacenters_in_order() {
         let dc = |name: &str| DatacenterName::new(name).unwrap();
         let forwarded = forwarded_request(Request::get("/v1/kv/a").body(()).unwrap()).unwrap();
         let forwarded = forwarded.via(&dc("dc1")).via(&dc("dc2"));
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_are_changed_where_they_must_be_only() {
+    fn query_is_rewritten_only_when_needed() {
         let to = DatacenterName::new("dc2").unwrap();
         let addressed = |uri: &str| {
             let forwarded = forwarded_request(Request::get(uri).body(()).unwrap()).unwrap();
@@ -511,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_for_others_are_asked_for_where_there_are_any() {
+    fn wan_addresses_are_requested_only_for_catalog_reads() {
         let asked = |method: Method, uri: &str| {
             let settings = EntrySettings { translates_addresses: true, ..EntrySettings::default() };
             let request = Request::builder().method(method).uri(uri).extension(origin(settings)).body(()).unwrap();
@@ -539,7 +539,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_that_was_given_up_says_why() {
+    async fn body_errors_map_to_status_codes() {
         for (kind, status) in [
             (ErrorKind::TimedOut, StatusCode::REQUEST_TIMEOUT),
             (ErrorKind::QuotaExceeded, StatusCode::TOO_MANY_REQUESTS),

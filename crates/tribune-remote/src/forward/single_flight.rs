@@ -183,7 +183,7 @@ mod tests {
     const KEY: u8 = 7;
 
     #[tokio::test(start_paused = true)]
-    async fn those_who_come_at_once_share_one_flight() {
+    async fn concurrent_callers_share_one_call() {
         let single_flight = SingleFlight::new();
         let flown = Arc::new(AtomicUsize::new(0));
         let ask = || {
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_flight_that_has_left_is_joined_only_by_those_who_may() {
+    async fn joining_started_call_depends_on_policy() {
         let single_flight = SingleFlight::new();
         let call = |number: u8| {
             move || async move {
@@ -218,12 +218,12 @@ mod tests {
             futures::join!(single_flight.run(&KEY, JoinPolicy::NotStarted, call(3)), any)
         };
         let (first, (fresh, any)) = futures::join!(single_flight.run(&KEY, JoinPolicy::Any, call(1)), later);
-        // Who may join any call joins the one that gathers, if there is one: it is newer.
+        // A caller that may join any call prefers the pending one, which is newer.
         assert_eq!((first, fresh, any), (1, 3, 3));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_flight_that_hangs_does_not_hold_up_the_next() {
+    async fn hanging_call_does_not_block_next() {
         let single_flight = SingleFlight::new();
         let hanging = single_flight.run(&KEY, JoinPolicy::Any, futures::future::pending::<u8>);
         let next = async {
@@ -233,6 +233,6 @@ mod tests {
         let either = futures::future::select(Box::pin(hanging), Box::pin(next)).await;
         assert!(matches!(either, futures::future::Either::Right((2, _))));
         drop(either);
-        assert!(single_flight.slots.lock().is_empty(), "a call nobody waits for leaves nothing behind");
+        assert!(single_flight.slots.lock().is_empty(), "an abandoned call frees its slot");
     }
 }

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_path_of_a_client_names_a_call() {
+    fn client_path_cannot_target_internal_call() {
         for call in NodeCall::ALL {
             assert_eq!(RequestTarget::from_path(call.path()), Some(RequestTarget::Call(call)));
             let escaped = call.path().replace('r', "%72");
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn the_api_is_known_however_it_is_written() {
+    fn api_prefix_is_recognized_when_percent_encoded() {
         let written = |path: &str| ApiPath::new(path).map(|path| path.0);
         assert_eq!(written("/v1/kv/a%2fb").as_deref(), Some("/v1/kv/a%2fb"));
         assert_eq!(written("/%761/kv/a%2fb").as_deref(), Some("/v1/kv/a%2fb"));

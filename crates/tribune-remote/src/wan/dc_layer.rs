@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn own_requests_pass_untouched() {
+    async fn local_requests_pass_through_unchanged() {
         for uri in [
             "/v1/catalog/nodes",
             "/v1/catalog/nodes?dc=dc1&a=b",
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_some_reads_cover_all_datacenters() {
+    async fn dc_all_is_rejected_on_unsupported_endpoints() {
         assert_eq!(ask("/v1/kv/a?dc=_all").await, (400, ALL_IS_UNSUPPORTED.to_owned()));
         let layer = DcLayer::new(DatacenterName::new("dc1").unwrap(), None, Arc::new(NoAccessControl));
         let write = Request::put("/v1/catalog/services?dc=_all").body(Body::empty()).unwrap();
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_forwarder_there_is_no_path_elsewhere() {
+    async fn remote_request_fails_without_forwarder() {
         for uri in [
             "/v1/catalog/nodes?dc=dc2",
             "/v1/catalog/nodes?%64%63=x",

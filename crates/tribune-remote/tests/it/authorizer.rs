@@ -17,7 +17,7 @@ use crate::world::{Link, Shelf, World, dc};
 const ACCESSOR: &str = "6ba7b810-9dad-11d1-80b4-00c04fd430c8";
 const TTL: Duration = Duration::from_secs(30);
 
-/// A server that knows the token `known`, which may do this to `web`.
+/// A server that resolves the token `known`, with this access to `web`.
 #[derive(Clone)]
 struct Server(Arc<Mutex<Option<AccessLevel>>>);
 
@@ -104,7 +104,7 @@ async fn ask(authorizer: &Arc<dyn Authorizer>, secret: &str) -> Result<bool, Aut
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_counts_for_a_while_and_names_the_token() {
+async fn resolved_token_is_cached_for_ttl_with_accessor() {
     let (world, server, authorizer) = agent(DownPolicy::ExtendCache, DefaultPolicy::Deny);
     assert_eq!(ask(&authorizer, "known").await, Ok(true));
     let asked = world.sent().len();
@@ -123,7 +123,7 @@ async fn an_answer_counts_for_a_while_and_names_the_token() {
 
 /// Section 17 of the specification as a table.
 #[tokio::test(start_paused = true)]
-async fn the_configuration_decides_while_no_server_answers() {
+async fn down_policy_applies_when_servers_are_unreachable() {
     use DefaultPolicy::{Allow, Deny};
     for (policy, default, known, unknown) in [
         (DownPolicy::ExtendCache, Deny, true, false),
@@ -148,7 +148,7 @@ async fn the_configuration_decides_while_no_server_answers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_waits_for_what_is_asked_behind_their_back() {
+async fn async_cache_refreshes_in_background() {
     let (_, server, authorizer) = agent(DownPolicy::AsyncCache, DefaultPolicy::Deny);
     assert_eq!(ask(&authorizer, "known").await, Ok(true));
     *server.0.lock().unwrap() = None;

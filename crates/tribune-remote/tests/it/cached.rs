@@ -66,7 +66,7 @@ async fn ask_with(forwarder: &Forwarder, control: &str) -> (u16, HeaderMap, Stri
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hot_answer_is_kept_and_kept_fresh_by_one_blocking_query() {
+async fn one_blocking_query_refreshes_cached_response() {
     let (world, shelf, forwarder) = world();
     shelf.register("web", "n1");
     let (status, headers, body) = ask(&forwarder, "dc2", CACHED).await;
@@ -89,7 +89,7 @@ async fn a_hot_answer_is_kept_and_kept_fresh_by_one_blocking_query() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_the_link_down_the_last_good_answer_goes_to_those_who_allow_it() {
+async fn partition_serves_stale_response_if_client_allows() {
     let (world, shelf, forwarder) = world();
     shelf.register("web", "n1");
     ask(&forwarder, "dc2", CACHED).await;
@@ -111,7 +111,7 @@ async fn with_the_link_down_the_last_good_answer_goes_to_those_who_allow_it() {
     ] {
         assert_eq!(ask_with(&forwarder, control).await.0, expected, "{control}");
     }
-    assert_eq!(ask(&forwarder, "dc2", "/v1/health/service/web").await.0, 500, "who did not ask for the cache");
+    assert_eq!(ask(&forwarder, "dc2", "/v1/health/service/web").await.0, 500, "an uncached read fails");
     assert_eq!(ask_with(&forwarder, "max-age=x").await.0, 400);
     tokio::time::sleep(secs(600)).await;
     let (status, _, body) = ask(&forwarder, "dc2", CACHED).await;
@@ -124,7 +124,7 @@ async fn with_the_link_down_the_last_good_answer_goes_to_those_who_allow_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_entry_that_nobody_uses_is_no_longer_asked_about() {
+async fn idle_entry_is_no_longer_refreshed() {
     let world = World::default();
     let shelf = Arc::new(Shelf::default());
     put_counting(&world, "a", shelf.clone());
@@ -141,7 +141,7 @@ async fn an_entry_that_nobody_uses_is_no_longer_asked_about() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_entry_is_kept_fresh_again_when_the_same_request_comes_after_a_long_time() {
+async fn refresh_resumes_when_idle_entry_is_read() {
     let world = World::default();
     let shelf = Arc::new(Shelf::default());
     put_counting(&world, "a", shelf.clone());
@@ -157,7 +157,7 @@ async fn an_entry_is_kept_fresh_again_when_the_same_request_comes_after_a_long_t
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_the_cache_in_the_configuration_nothing_is_kept() {
+async fn disabled_cache_stores_no_responses() {
     let world = World::default();
     let shelf = Arc::new(Shelf::default());
     put_counting(&world, "a", shelf);
@@ -171,7 +171,7 @@ async fn without_the_cache_in_the_configuration_nothing_is_kept() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cached_question_that_waits_or_must_be_consistent_goes_through() {
+async fn blocking_and_consistent_queries_bypass_cache() {
     let (world, shelf, forwarder) = world();
     shelf.register("web", "n1");
     let (_, headers, _) = ask(&forwarder, "dc2", "/v1/health/service/web?cached&index=1&wait=2s").await;
@@ -185,7 +185,7 @@ async fn a_cached_question_that_waits_or_must_be_consistent_goes_through() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn errors_are_not_kept() {
+async fn errors_are_not_cached() {
     let world = World::default();
     world.put("dc2", "a", |_: Request<Bytes>| async {
         let mut response = answer("No cluster leader");
@@ -203,7 +203,7 @@ async fn errors_are_not_kept() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_has_become_too_long_to_keep_is_passed_on_and_not_asked_for_again_and_again() {
+async fn oversized_response_is_forwarded_and_stops_refresh() {
     let world = World::default();
     let is_long = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let grown = is_long.clone();
@@ -232,7 +232,7 @@ async fn an_answer_that_has_become_too_long_to_keep_is_passed_on_and_not_asked_f
 /// The blocking query that refreshes an entry is lost with one gateway and hangs at the other, so heartbeats from there
 /// do not prove that the entry is fresh.
 #[tokio::test(start_paused = true)]
-async fn an_entry_whose_question_does_not_stand_any_more_ages() {
+async fn entry_ages_when_refresh_fails() {
     let world = World::default();
     let shelf = Arc::new(Shelf::default());
     shelf.register("web", "n1");
@@ -267,7 +267,7 @@ async fn an_entry_whose_question_does_not_stand_any_more_ages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_gateway_without_a_place_takes_nothing_away_from_the_cache() {
+async fn overloaded_gateway_does_not_invalidate_cache() {
     let world = World::default();
     let shelf = Arc::new(Shelf::default());
     let is_full = Arc::new(std::sync::atomic::AtomicBool::new(false));
@@ -290,13 +290,13 @@ async fn a_gateway_without_a_place_takes_nothing_away_from_the_cache() {
     ask(&forwarder, "dc2", CACHED).await;
     tokio::time::sleep(secs(1)).await;
     full.store(true, std::sync::atomic::Ordering::Relaxed);
-    // The question that stands is answered; the next one finds no place.
+    // The pending blocking query completes, and the next one is rejected.
     shelf.register("web", "n2");
     tokio::time::sleep(secs(60)).await;
     let (status, headers, body) = ask(&forwarder, "dc2", CACHED).await;
     assert_eq!((status, body.as_str(), seen(&headers).0), (200, "2", "HIT"));
     assert_eq!(headers["x-consul-knownleader"], "false");
-    assert_eq!(ask_with(&forwarder, "max-age=5").await.0, 429, "beyond what the client accepts");
+    assert_eq!(ask_with(&forwarder, "max-age=5").await.0, 429, "older than max-age");
     assert_eq!(ask_with(&forwarder, "max-age=5, stale-if-error=300").await.0, 200);
     full.store(false, std::sync::atomic::Ordering::Relaxed);
     shelf.register("web", "n3");

@@ -55,7 +55,7 @@ async fn knock(role: PeerRole, from: Option<&str>, via: &str, uri: &str) -> (u16
 }
 
 #[tokio::test(start_paused = true)]
-async fn servers_of_known_datacenters_are_answered() {
+async fn gateway_accepts_servers_of_federated_datacenters() {
     let ask = |uri| knock(PeerRole::Server, Some("dc1"), "dc1", uri);
     assert_eq!(ask("/v1/kv/a?dc=DC2&raw").await, (200, "dc2 /v1/kv/a?dc=DC2&raw ".to_owned()));
     assert_eq!(ask("/v1/kv/a").await, (200, "dc2 /v1/kv/a ".to_owned()));
@@ -63,7 +63,7 @@ async fn servers_of_known_datacenters_are_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn any_server_may_call_for_a_link() {
+async fn link_call_is_open_to_any_server() {
     for from in ["dc1", "dc2", "dc9"] {
         assert_eq!(knock(PeerRole::Server, Some(from), from, "/rpc/link").await, (200, format!("link from {from}")));
     }
@@ -71,7 +71,7 @@ async fn any_server_may_call_for_a_link() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_cluster_of_the_same_name_neither_calls_nor_answers() {
+async fn cluster_id_mismatch_is_rejected_in_both_directions() {
     for (viewer, twin, is_relayed) in [("dc1", "dc3", false), ("dc3", "dc1", false), ("dc1", "dc3", true)] {
         let world = World::default();
         ["dc1", "dc3"].into_iter().for_each(|name| put_server(&world, name));
@@ -87,7 +87,7 @@ async fn another_cluster_of_the_same_name_neither_calls_nor_answers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_else_is() {
+async fn gateway_rejects_unauthorized_and_unroutable_requests() {
     let server = PeerRole::Server;
     for (role, from, via, uri, status, text) in [
         (server, None, "dc1", "/v1/kv/a", 403, "require TLS"),
@@ -117,7 +117,7 @@ async fn nobody_else_is() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_datacenter_that_only_a_third_one_reaches_is_asked_through_it() {
+async fn request_is_relayed_when_direct_link_is_cut() {
     let world = World::default();
     world.put_echo("dc1", "home", Duration::ZERO);
     put_server(&world, "dc2");
@@ -141,7 +141,7 @@ async fn a_datacenter_that_only_a_third_one_reaches_is_asked_through_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_nobody_reaches_it_the_answer_comes_after_the_silence_and_then_fast() {
+async fn unreachable_datacenter_times_out_then_fails_fast() {
     let world = World::default();
     world.put_echo("dc1", "home", Duration::ZERO);
     for datacenter in ["dc2", "dc3", "dc4"] {
@@ -156,14 +156,14 @@ async fn when_nobody_reaches_it_the_answer_comes_after_the_silence_and_then_fast
         assert!(begun.elapsed() <= Duration::from_millis(most), "{:?}", begun.elapsed());
     }
     let farthest = world.sent().iter().map(|sent| sent.headers["x-tribune-via"].len()).max();
-    assert_eq!(farthest, Some("dc1".len()), "nobody made a second detour");
+    assert_eq!(farthest, Some("dc1".len()), "no request was relayed twice");
 }
 
 /// A gateway that has just started knows no peers yet, so its rejection does not speak for its datacenter.
 #[tokio::test(start_paused = true)]
-async fn a_gateway_that_does_not_know_us_yet_is_passed_over() {
+async fn gateway_without_peer_list_is_skipped() {
     let newcomer = |world: &World, name: &'static str| {
-        // Its own world holds nobody else.
+        // Its own world has no peers.
         let alone = World::default();
         let forwarder = alone.forwarder("dc2");
         let rpc = RpcService::new(
@@ -186,12 +186,12 @@ async fn a_gateway_that_does_not_know_us_yet_is_passed_over() {
     }
     let forwarder = world.forwarder("dc1");
     for _ in 0..3 {
-        // When nobody else is there, the client learns why.
+        // Without another gateway, the client receives the rejection.
         let (status, _, body) = ask(&forwarder, "dc2", "/v1/kv/a").await;
         assert_eq!(status, 403);
         assert!(body.contains("dc1 is not federated with dc2"), "{body}");
     }
-    // What was so is not told for ever: now nobody is there.
+    // The rejection is not reported once the gateway is unreachable.
     for name in ["new1", "new2"] {
         world.link(name, Link::Closed);
     }
@@ -241,7 +241,7 @@ async fn status_of(gateway: Router, via: &'static str, mut request: Request<Body
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_datacenter_cannot_take_all_places() {
+async fn request_limits_apply_per_datacenter() {
     let gateway = slow_gateway(&World::default());
     let ask = |via: &'static str, uri: &'static str| status_of(gateway.clone(), via, get(uri).map(Body::new));
     let waiting: Vec<_> = (0..5000).map(|_| tokio::spawn(ask("dc1", "/v1/kv/slow?index=1"))).collect();

@@ -120,9 +120,9 @@ fn is_unsure<T>(found: Result<T, CallError>) -> bool {
     matches!(found, Err(CallError::NotSent(_) | CallError::Unknown(_)))
 }
 
-/// It cannot know whether there is such a query.
+/// The server cannot determine whether the query exists.
 #[tokio::test(start_paused = true)]
-async fn a_server_without_data_finds_nothing_out() {
+async fn query_fails_on_server_without_data() {
     let it = Federation::new();
     it.shelves[0].is_blank.store(true, Ordering::Relaxed);
     assert!(peek(&it.seeker, "dc1", "q").is_none());
@@ -131,10 +131,10 @@ async fn a_server_without_data_finds_nothing_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_datacenter_that_has_instances_answers() {
+async fn failover_picks_first_datacenter_with_instances() {
     let it = Federation::new();
-    assert!(peek(&it.seeker, "dc1", "q").is_none(), "nobody was asked yet");
-    assert_eq!(find(&it.seeker, "q").await, Ok((dc("dc1"), 0)), "nobody has any");
+    assert!(peek(&it.seeker, "dc1", "q").is_none(), "the cache starts empty");
+    assert_eq!(find(&it.seeker, "q").await, Ok((dc("dc1"), 0)), "no datacenter has instances");
     assert!(execute(&it.seeker, "dc1", "other").await.unwrap().query.is_none());
     it.shelves[2].register("web", "c1");
     tokio::time::sleep(SOON).await;
@@ -151,7 +151,7 @@ async fn the_first_datacenter_that_has_instances_answers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_datacenter_costs_one_question_its_time_and_the_next_one_answers() {
+async fn silent_datacenter_delays_only_first_query() {
     let it = Federation::new();
     it.shelves[2].register("web", "c1");
     it.world.link("dc2", Link::Cut);
@@ -165,7 +165,7 @@ async fn a_silent_datacenter_costs_one_question_its_time_and_the_next_one_answer
         assert_eq!(place(&peek(&it.seeker, "dc1", "q").unwrap()), (dc("dc3"), 1));
         assert_eq!(begun.elapsed(), Duration::ZERO);
     }
-    // Nor does a question that has to be asked wait for it again.
+    // An uncached query does not wait for it again either.
     let service = ServiceQuery { service: "db".into(), ..query("", &["dc2", "dc3"]).service };
     it.shelves[0].apply(&put(PreparedQueryDefinition { service, ..query("other", &[]) }, true));
     it.shelves[2].register("db", "c2");
@@ -173,7 +173,7 @@ async fn a_silent_datacenter_costs_one_question_its_time_and_the_next_one_answer
     let begun = Instant::now();
     assert_eq!(execute(&it.seeker, "dc1", "other").await.unwrap().datacenter, dc("dc3"));
     assert!(begun.elapsed() < Duration::from_millis(100), "{:?}", begun.elapsed());
-    // Where it could have instances, "nobody has any" is not known.
+    // Where it could have instances, "no datacenter has instances" is not known.
     it.remove(2, "c1");
     tokio::time::sleep(SOON).await;
     let begun = Instant::now();
@@ -187,7 +187,7 @@ async fn a_silent_datacenter_costs_one_question_its_time_and_the_next_one_answer
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_kept_of_a_datacenter_that_went_away_is_the_last_resort() {
+async fn cache_of_unreachable_datacenter_is_last_resort() {
     let it = Federation::new();
     it.shelves[1].register("web", "b1");
     assert_eq!(find(&it.seeker, "q").await, Ok((dc("dc2"), 1)));
@@ -201,7 +201,7 @@ async fn what_is_kept_of_a_datacenter_that_went_away_is_the_last_resort() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_agent_has_its_servers_execute_and_follows_what_they_find() {
+async fn client_agent_executes_on_servers_and_watches_result() {
     let it = Federation::new();
     let slices = it.agent();
     assert_eq!(ask(&slices, "q").await, Ok((dc("dc1"), 0)));
@@ -220,7 +220,7 @@ async fn a_client_agent_has_its_servers_execute_and_follows_what_they_find() {
     it.shelves[0].register("web", "a1");
     tokio::time::sleep(Duration::from_millis(1500)).await;
     known(("dc1", 1));
-    // While it finds what is here it is asked about seldom, and hears of a change of the query at once.
+    // A query with local results is rarely polled, but a change of its definition arrives immediately.
     tokio::time::sleep(SOON).await;
     let before = it.world.sent().len();
     let nowhere = ServiceQuery { service: "absent".into(), ..ServiceQuery::default() };
@@ -232,7 +232,7 @@ async fn a_client_agent_has_its_servers_execute_and_follows_what_they_find() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_servers_the_last_good_finding_answers_and_else_an_error_in_time() {
+async fn server_outage_returns_cached_result_or_times_out() {
     let it = Federation::new();
     it.shelves[0].register("web", "a1");
     let template = PreparedQueryDefinition { template: Some(QueryTemplateSpec::default()), ..query("geo-", &["dc2"]) };
@@ -254,7 +254,7 @@ async fn without_servers_the_last_good_finding_answers_and_else_an_error_in_time
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_query_of_another_datacenter_is_executed_there() {
+async fn remote_query_executes_in_its_datacenter() {
     let it = Federation::new();
     it.shelves[1].apply(&put(query("theirs", &[]), true));
     it.shelves[1].register("web", "b1");

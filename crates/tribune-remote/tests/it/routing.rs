@@ -28,7 +28,7 @@ fn put(uri: &str) -> Request<Full<Bytes>> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_reaches_the_other_datacenter_as_it_was() {
+async fn forwarding_preserves_uri_and_token() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
     let layer = DcLayer::new(dc("dc1"), Some(world.forwarder("dc1")), Arc::new(NoAccessControl));
@@ -57,7 +57,7 @@ async fn the_long_form_of_dc_is_forwarded_in_the_short_form() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_route_nothing_is_sent() {
+async fn request_without_route_is_not_sent() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
     world.topology("dc1").set_relays("dc2", &[]);
@@ -78,7 +78,7 @@ async fn a_stall_of_two_seconds_fails_no_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_datacenter_is_told_at_once() {
+async fn unknown_datacenter_fails_immediately() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
     let begun = Instant::now();
@@ -88,7 +88,7 @@ async fn an_unknown_datacenter_is_told_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unreachable_one_fails_after_three_seconds_then_fast_and_is_back_soon() {
+async fn unreachable_datacenter_times_out_fails_fast_and_recovers() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
     world.put_echo("dc2", "b", NOW);
@@ -120,7 +120,7 @@ async fn an_unreachable_one_fails_after_three_seconds_then_fast_and_is_back_soon
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_waits_or_writes_finds_a_dead_link_after_three_seconds_too() {
+async fn writes_and_blocking_queries_detect_dead_link() {
     for request in [put("/v1/kv/a"), get("/v1/kv/a?index=5&wait=60s")] {
         let world = World::default();
         world.put_echo("dc2", "a", NOW);
@@ -134,7 +134,7 @@ async fn what_waits_or_writes_finds_a_dead_link_after_three_seconds_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_second_gateway_is_asked_when_the_first_is_slow() {
+async fn slow_gateway_triggers_hedged_request() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
     world.put_echo("dc2", "b", NOW);
@@ -150,7 +150,7 @@ async fn a_second_gateway_is_asked_when_the_first_is_slow() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_answer_is_no_dead_link() {
+async fn slow_response_does_not_fail_link() {
     let world = World::default();
     world.put_echo("dc2", "a", ms(4000));
     let (status, _, body) = ask(&world.forwarder("dc1"), "dc2", "/v1/kv/a").await;
@@ -159,7 +159,7 @@ async fn a_slow_answer_is_no_dead_link() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_was_asleep_itself_takes_nobody_for_dead() {
+async fn local_process_pause_does_not_eject_gateway() {
     for uri in ["/v1/kv/a", "/v1/kv/a?index=5&wait=60s", "a write"] {
         let world = World::default();
         world.put("dc2", "a", |_| async {
@@ -183,7 +183,7 @@ async fn a_node_that_was_asleep_itself_takes_nobody_for_dead() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_distant_datacenter_is_neither_taken_for_dead_nor_asked_twice() {
+async fn high_latency_causes_no_ejection_or_hedging() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
     world.put_echo("dc2", "b", NOW);
@@ -204,7 +204,7 @@ async fn a_distant_datacenter_is_neither_taken_for_dead_nor_asked_twice() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_nearer_gateway_takes_most_requests() {
+async fn nearest_gateway_receives_most_requests() {
     let world = World::default();
     world.put_echo("dc2", "far", NOW);
     world.put_echo("dc2", "near", NOW);
@@ -218,7 +218,7 @@ async fn the_nearer_gateway_takes_most_requests() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_may_have_been_done_is_not_sent_again() {
+async fn write_with_unknown_outcome_is_not_retried() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
     world.put_echo("dc2", "b", NOW);
@@ -230,7 +230,7 @@ async fn a_write_that_may_have_been_done_is_not_sent_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_lost_answer_does_not_close_the_only_gateway() {
+async fn one_lost_response_does_not_eject_only_gateway() {
     let requests = || [get("/v1/kv/a"), put("/v1/kv/a"), get("/v1/kv/a?index=5&wait=60s")];
     for lost in requests() {
         for next in requests() {
@@ -249,7 +249,7 @@ async fn one_lost_answer_does_not_close_the_only_gateway() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_gateway_that_loses_one_answer_after_the_other_is_closed() {
+async fn repeated_lost_responses_eject_gateway() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
     let forwarder = world.forwarder("dc1");
@@ -264,7 +264,7 @@ async fn a_gateway_that_loses_one_answer_after_the_other_is_closed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_was_certainly_not_sent_goes_to_the_next() {
+async fn unsent_write_is_retried_on_next_gateway() {
     for _ in 0..8 {
         let world = World::default();
         world.put_echo("dc2", "a", NOW);
@@ -277,7 +277,7 @@ async fn a_write_that_was_certainly_not_sent_goes_to_the_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blocking_query_waits_its_time_and_is_shared_when_equal() {
+async fn identical_blocking_queries_are_coalesced() {
     let world = World::default();
     world.put_echo("dc2", "a", ms(60_000));
     let forwarder = world.forwarder("dc1");
@@ -290,7 +290,7 @@ async fn a_blocking_query_waits_its_time_and_is_shared_when_equal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_thousand_equal_questions_at_once_are_one_on_the_wire() {
+async fn concurrent_identical_reads_send_one_request() {
     for uri in ["/v1/health/service/web", "/v1/health/service/web?stale", "/v1/health/service/web?cached"] {
         let world = World::default();
         world.put_echo("dc2", "a", ms(50));
@@ -329,27 +329,27 @@ async fn storm(uri: &'static str) -> (Option<usize>, Duration) {
 
 /// The multi-threaded variant, in which requests do not arrive at exactly the same time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_storm_of_equal_questions_is_a_few_on_the_wire() {
+async fn burst_of_identical_reads_sends_few_requests() {
     for uri in ["/v1/health/service/web", "/v1/health/service/web?cached"] {
         let mut storms = 1;
         let (sent, took) = loop {
             match storm(uri).await {
                 (Some(sent), took) => break (sent, took),
-                // Only on a machine that stalls for so long is somebody taken for dead who is not.
+                // Only a stall of the test machine this long can cause a false ejection.
                 (None, took) => {
-                    assert!(took >= ms(900) && storms < STORMS, "{uri}: not all answered in {took:?}")
+                    assert!(took >= ms(900) && storms < STORMS, "{uri}: not all succeeded in {took:?}")
                 }
             }
             storms += 1;
         };
-        // Each answer takes 50 ms, and those who come meanwhile share the next one.
+        // Each response takes 50 ms, and requests that arrive meanwhile share the next one.
         let most = if uri.ends_with("cached") { 1 } else { 2 + took.as_millis() / 50 };
         assert!(sent as u128 <= most, "{uri}: {sent} in {took:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn questions_that_differ_in_what_matters_are_not_shared() {
+async fn distinct_requests_are_not_coalesced() {
     let world = World::default();
     world.put_echo("dc2", "a", ms(50));
     let forwarder = world.forwarder("dc1");
@@ -392,21 +392,21 @@ fn put_breaking(world: &World) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_gateway_that_dies_in_the_middle_of_an_answer() {
+async fn interrupted_response_retries_reads_but_not_writes() {
     let world = World::default();
     put_breaking(&world);
     let (status, _, body) = ask(&world.forwarder("dc1"), "dc2", "/v1/kv/a").await;
-    assert_eq!((status, body.as_str()), (200, "whole"), "a read is asked for once more");
+    assert_eq!((status, body.as_str()), (200, "whole"), "a read is retried");
 
     let world = World::default();
     put_breaking(&world);
     let response = world.forwarder("dc1").answer(&dc("dc2"), put("/v1/kv/a")).await;
-    assert!(response.into_body().collect().await.is_err(), "a write is not, and nobody takes half for whole");
+    assert!(response.into_body().collect().await.is_err(), "a write fails instead of returning a partial body");
     assert_eq!(world.sent().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_that_are_long_are_streamed_and_those_that_never_end_are_given_up() {
+async fn large_responses_stream_and_stalled_ones_time_out() {
     let world = World::default();
     world.put("dc2", "a", |request: Request<Bytes>| async move {
         let piece = Bytes::from(vec![b'x'; 1 << 20]);
@@ -432,7 +432,7 @@ async fn answers_that_are_long_are_streamed_and_those_that_never_end_are_given_u
 }
 
 #[tokio::test(start_paused = true)]
-async fn whole_states_take_their_time_and_are_asked_for_once() {
+async fn snapshot_requests_have_long_timeout_and_no_hedging() {
     let world = World::default();
     world.put_echo("dc2", "a", ms(120_000));
     world.put_echo("dc2", "b", ms(120_000));
@@ -446,7 +446,7 @@ async fn whole_states_take_their_time_and_are_asked_for_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_cannot_travel_is_refused() {
+async fn oversized_request_is_rejected_before_sending() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
     let forwarder = world.forwarder("dc1");
@@ -463,7 +463,7 @@ async fn a_request_that_cannot_travel_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_question_with_a_body_is_asked_again_elsewhere_like_any_other() {
+async fn read_with_body_is_hedged() {
     let world = World::default();
     for name in ["a", "b"] {
         world.put("dc2", name, move |request: Request<Bytes>| async move {
@@ -482,7 +482,7 @@ async fn a_question_with_a_body_is_asked_again_elsewhere_like_any_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_is_near_somewhere_else_has_an_answer_of_his_own() {
+async fn prepared_queries_are_coalesced_per_client_address() {
     for (uri, expected) in [
         ("/v1/query/web/execute", 2),
         ("/v1/query/web/execute?cached&near=_ip", 2),

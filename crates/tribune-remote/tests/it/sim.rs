@@ -77,7 +77,7 @@ fn run_all(seeds: impl Iterator<Item = u64>, chaos: Duration, mut done: impl FnM
 }
 
 #[test]
-fn every_promise_holds_whatever_happens() {
+fn invariants_hold_under_random_faults() {
     if let Some(seed) = number("TRIBUNE_SIM_SEED") {
         let outcome = random_run::run(seed, CHAOS, true);
         println!("seed {seed} trace {}: {}", outcome.trace, outcome.summary);

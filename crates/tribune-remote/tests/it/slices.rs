@@ -26,7 +26,7 @@ fn world() -> (World, Arc<Shelf>, Forwarder) {
     let shelf = Arc::new(Shelf::default());
     let inner = Router::new().fallback(|| async { answer("") });
     world.put_server("dc2", "a", shelf.clone(), inner);
-    // A gateway answers only datacenters it knows.
+    // A gateway serves only known datacenters.
     world.put_echo("dc1", "home", Duration::ZERO);
     let forwarder = world.forwarder("dc1");
     (world, shelf, forwarder)
@@ -53,7 +53,7 @@ fn is_away<T>(counted: Result<T, CallError>) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slice_is_fetched_once_and_followed() {
+async fn slice_is_fetched_once_and_watched() {
     let (world, shelf, forwarder) = world();
     shelf.register("web", "n1");
     shelf.register("db", "n2");
@@ -64,14 +64,14 @@ async fn a_slice_is_fetched_once_and_followed() {
     let state = peek(&slices).unwrap();
     assert_eq!(instances(&state, "db"), 0);
     tokio::time::sleep(secs(1)).await;
-    assert_eq!(world.sent().len(), 2, "one question and one that waits");
+    assert_eq!(world.sent().len(), 2, "one fetch and one blocking query");
     shelf.register("web", "n3");
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(instances(&peek(&slices).unwrap(), "web"), 2);
     tokio::time::sleep(secs(300)).await;
     let now = peek(&slices).unwrap();
     let later = peek(&slices).unwrap();
-    assert!(Arc::ptr_eq(&now, &later), "what has not changed is the same");
+    assert!(Arc::ptr_eq(&now, &later), "an unchanged slice is reused");
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,11 +87,11 @@ async fn callers_of_different_authority_never_share_a_slice() {
     assert!(Arc::ptr_eq(&asked.0.unwrap(), &asked.1.unwrap()));
     assert!(catalog.cached(&topic, &client).is_some() && catalog.cached(&topic, &node).is_none());
     let asked = futures::join!(catalog.read(&Topic::Nodes, stale, &client), catalog.read(&Topic::Nodes, stale, &node));
-    assert!(!Arc::ptr_eq(&asked.0.unwrap(), &asked.1.unwrap()), "not even while both are asked for");
+    assert!(!Arc::ptr_eq(&asked.0.unwrap(), &asked.1.unwrap()), "concurrent fetches are not shared either");
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_the_other_side_is_away_the_last_good_slice_answers() {
+async fn partition_serves_last_cached_slice() {
     let (world, shelf, forwarder) = world();
     shelf.register("web", "n1");
     let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
@@ -110,7 +110,7 @@ async fn while_the_other_side_is_away_the_last_good_slice_answers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_be_had_is_told_in_time() {
+async fn unavailable_slice_fails_within_timeout() {
     let (world, _, forwarder) = world();
     let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
     let fetch = |name: &'static str| {
@@ -126,10 +126,10 @@ async fn what_cannot_be_had_is_told_in_time() {
 
 /// Such a response would report that there are no instances.
 #[tokio::test(start_paused = true)]
-async fn a_server_without_data_is_passed_over() {
+async fn server_without_data_is_skipped() {
     let (world, blank, _) = world();
     blank.is_blank.store(true, Ordering::Relaxed);
-    // Whoever asks for the first time prefers neither.
+    // A new forwarder prefers neither server.
     let ask = async || count(&world.forwarder("dc1").catalog_cache(CatalogCacheConfig::default())).await;
     assert!(is_away(ask().await));
     let shelf = Arc::new(Shelf::default());
@@ -139,11 +139,11 @@ async fn a_server_without_data_is_passed_over() {
     for _ in 0..20 {
         assert_eq!(ask().await, Ok(1));
     }
-    assert!(world.sent().iter().filter(|sent| sent.to == "a").count() > 1, "it was asked too");
+    assert!(world.sent().iter().filter(|sent| sent.to == "a").count() > 1, "the empty server was tried too");
 }
 
 #[tokio::test(start_paused = true)]
-async fn slices_are_bounded_and_let_go_when_unused() {
+async fn slice_cache_is_bounded_and_evicts_idle_entries() {
     let (world, shelf, forwarder) = world();
     shelf.register("web", "n1");
     let config = CatalogCacheConfig { entries_max: 10, idle_max: secs(60), ..CatalogCacheConfig::default() };
@@ -156,7 +156,7 @@ async fn slices_are_bounded_and_let_go_when_unused() {
     }
     assert_eq!(slices.size().0, 10);
     tokio::time::sleep(Duration::from_millis(10)).await;
-    assert_eq!(world.open(), 10, "a slice that was let go is no longer asked about");
+    assert_eq!(world.open(), 10, "an evicted slice is no longer watched");
     tokio::time::sleep(secs(120)).await;
     assert_eq!(slices.size(), (0, 0));
     let before = world.sent().len();
@@ -186,7 +186,7 @@ async fn agents_get_slices_of_other_datacenters_from_their_servers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_no_slice_is_never_taken_for_one() {
+async fn malformed_slice_is_rejected() {
     type MakeBody = fn() -> tribune_net::RemoteBody;
     let bad: [(&str, MakeBody); 4] = [
         ("garbage", || tribune_net::remote_body(Full::new(Bytes::from_static(b"\xc1\xff\x00")))),

@@ -180,7 +180,7 @@ async fn requests_travel_over_mutual_tls() {
     };
     assert_eq!(state.view(&authority).instances("web").count(), 1);
 
-    // A stranger with a certificate of our CA, and one who says it is a server of a datacenter that is ours.
+    // An unknown peer with a certificate of our CA, and one that claims to be a server of a known datacenter.
     for (name, text) in [("dc9", "dc9 is not federated with dc2"), ("dc2", "the caller is also in dc2")] {
         let road = Arc::new(NodeClient::tls(server(&ca, name), true));
         let known = Book(vec![(dc("dc1"), closed), book.0[1].clone()]);
@@ -200,7 +200,7 @@ async fn requests_travel_over_mutual_tls() {
 
 /// The dc2 gateway is behind a firewall, so it dials dc1 and receives requests over that connection.
 #[tokio::test]
-async fn a_datacenter_that_can_only_dial_out_is_asked_on_the_connection_it_opened() {
+async fn outbound_only_datacenter_is_reached_through_tunnel() {
     let ca = ca::create_ca(&CaRequest::default()).unwrap();
     let home = listener().await;
     let (_wall, closed) = nobody();

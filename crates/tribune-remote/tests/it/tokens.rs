@@ -31,7 +31,7 @@ fn id(number: u32) -> AclId {
     AclId::new(&format!("{number:08x}-0000-4000-8000-000000000000")).unwrap()
 }
 
-/// Denies by default, and knows the tokens of a datacenter.
+/// Resolves the tokens of a datacenter, and denies by default.
 struct Guard(&'static str, Arc<Shelf>);
 
 #[async_trait]
@@ -114,7 +114,7 @@ fn with_token(uri: &str, secret: &str) -> Request<Full<Bytes>> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_local_token_is_not_shown_elsewhere() {
+async fn local_token_is_not_forwarded() {
     let world = World::default();
     let home = Arc::new(Shelf::default());
     world.put_echo("dc2", "a", Duration::ZERO);
@@ -134,7 +134,7 @@ async fn a_local_token_is_not_shown_elsewhere() {
         (get("/v1/kv/a?token=local&raw"), None),
         (bearer("global"), Some("global")),
         (bearer("local"), None),
-        // It is nobody's token, which is not the same as none.
+        // An invalid token is not the same as no token.
         (get("/v1/kv/a?token=a%0A"), Some("invalid")),
     ] {
         forwarder.answer(&dc("dc2"), request).await;
@@ -146,7 +146,7 @@ async fn a_local_token_is_not_shown_elsewhere() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_kept_for_a_token_ends_with_it() {
+async fn token_change_invalidates_cached_responses() {
     let world = World::default();
     let home = Arc::new(Shelf::default());
     // With an index, so that it is kept fresh.
@@ -302,7 +302,7 @@ async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_gets_nothing_when_the_token_has_ended_meanwhile() {
+async fn token_deletion_fails_pending_wait() {
     let world = World::default();
     let far = Arc::new(Shelf::default());
     let inner = Router::new().fallback(|| async { answer("") });
@@ -326,7 +326,7 @@ async fn who_waits_gets_nothing_when_the_token_has_ended_meanwhile() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_of_a_datacenter_get_no_secrets_here_or_through_here() {
+async fn local_nodes_cannot_call_acl_replication_or_feed() {
     let world = World::default();
     let home = Arc::new(Shelf::default());
     world.put_echo("dc2", "a", Duration::ZERO);

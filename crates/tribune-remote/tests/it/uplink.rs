@@ -41,7 +41,7 @@ fn world() -> (World, Arc<Shelf>, Uplink) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_go_to_any_server_as_they_came() {
+async fn uplink_forwards_requests_unchanged() {
     let (world, _, uplink) = world();
     for uri in ["/v1/kv/a?raw", "/v1/catalog/nodes?dc=dc1&stale", "/v1/catalog/nodes?dc=dc2"] {
         let (status, _, body) = read(uplink.answer(get(uri)).await).await;
@@ -53,7 +53,7 @@ async fn requests_go_to_any_server_as_they_came() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_command_is_written_once_and_its_fate_is_told() {
+async fn proposal_is_sent_once_and_reports_outcome() {
     let (world, shelf, uplink) = world();
     let command = registration("web", "n1");
     let propose = async |command| uplink.catalog().propose(command, &Authority::unrestricted()).await;
@@ -73,7 +73,7 @@ async fn a_command_is_written_once_and_its_fate_is_told() {
 
 /// With a client agent's certificate, or from anywhere where there is no TLS, this once had no session ever end again.
 #[tokio::test]
-async fn what_is_not_an_agents_to_say_is_not_understood_from_agents() {
+async fn server_only_commands_are_rejected_from_agents() {
     let shelf = Arc::new(Shelf::default());
     shelf.register("web", "n1");
     let before = shelf.newest();
@@ -100,7 +100,7 @@ async fn what_is_not_an_agents_to_say_is_not_understood_from_agents() {
         assert_eq!(status, 400, "{command:?}: {body}");
     }
     assert_eq!(shelf.newest(), before);
-    // What agents do say is understood by servers of other versions.
+    // Agent commands have the same encoding as `Command`.
     let target = AgentDeregistrationTarget::Check(CheckId::new("c").unwrap());
     for command in
         [registration("web", "n1"), AgentCommand::PutCoordinates([placed]), AgentCommand::Deregister { node, target }]
@@ -111,7 +111,7 @@ async fn what_is_not_an_agents_to_say_is_not_understood_from_agents() {
     }
 }
 
-/// Two servers of dc1 of which these know of no leader. They hold a write as long as they hope for one.
+/// Starts two servers of dc1. The named ones have no leader, and hold writes until the timeout.
 fn with_leaderless(leaderless: &'static [&'static str]) -> (World, Uplink) {
     let world = World::default();
     for name in ["a", "b"] {
@@ -155,9 +155,9 @@ async fn write(uplink: &Uplink) -> (u16, String, Duration) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_one_server_finds_no_leader_for_is_taken_to_another() {
+async fn write_fails_over_from_leaderless_server() {
     let (world, uplink) = with_leaderless(&["a"]);
-    // The one without a leader is the nearest, and answers whatever needs none.
+    // The leaderless server is the nearest, and serves requests that need no leader.
     world.link("b", Link::Up(Duration::from_millis(50)));
     for _ in 0..3 {
         look(&uplink).await;
@@ -176,7 +176,7 @@ async fn a_write_that_one_server_finds_no_leader_for_is_taken_to_another() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_any_leader_a_write_is_refused_after_one_wait() {
+async fn write_without_leader_fails_after_one_hold_timeout() {
     let (world, uplink) = with_leaderless(&["a", "b"]);
     for _ in 0..5 {
         let (status, body, took) = write(&uplink).await;
@@ -187,7 +187,7 @@ async fn without_any_leader_a_write_is_refused_after_one_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_own_part_of_the_catalog_is_read_and_waited_for() {
+async fn node_slice_supports_reads_and_waits() {
     let (_, shelf, uplink) = world();
     let topic = Topic::Node(FoldedName::new("n1"));
     shelf.register("web", "n1");
@@ -215,7 +215,7 @@ async fn the_own_part_of_the_catalog_is_read_and_waited_for() {
 
 /// Regression: an alias check of a removed node made its agent query the servers in a busy loop.
 #[tokio::test(start_paused = true)]
-async fn who_waits_for_a_node_that_does_not_exist_asks_only_when_nodes_change() {
+async fn wait_for_missing_node_polls_only_on_node_changes() {
     let (world, shelf, uplink) = world();
     shelf.register("web", "n1");
     let topic = Topic::Node(FoldedName::new("n2"));
@@ -240,7 +240,7 @@ async fn who_waits_for_a_node_that_does_not_exist_asks_only_when_nodes_change() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_server_what_was_known_is_told_with_its_age() {
+async fn server_outage_serves_cached_response_with_age() {
     let (world, _, uplink) = world();
     let uri = "/v1/health/service/web?passing";
     assert_eq!(uplink.answer(get(uri)).await.status(), 200);
@@ -257,7 +257,7 @@ async fn without_a_server_what_was_known_is_told_with_its_age() {
 
 /// A server that cannot reach the other datacenter returns its cached response without knowing the client's age limit.
 #[tokio::test(start_paused = true)]
-async fn a_kept_answer_of_a_server_keeps_its_age_and_goes_only_to_those_who_allow_it() {
+async fn server_cached_response_keeps_age_and_honors_cache_control() {
     let world = World::default();
     world.put("dc1", "a", move |_: Request<Bytes>| async move {
         let mut response = answer("kept");
@@ -279,7 +279,7 @@ async fn a_kept_answer_of_a_server_keeps_its_age_and_goes_only_to_those_who_allo
     let hit = |age: &str| (200, Some("HIT".to_owned()), Some(age.to_owned()));
     assert_eq!(ask("").await, hit("12"));
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(ask("").await, hit("12"), "it is asked again, and has no older answer than that");
+    assert_eq!(ask("").await, hit("12"), "the response is fetched again and has the same age");
     assert_eq!(ask("max-age=20").await, hit("12"));
     assert_eq!(ask("must-revalidate").await, (500, None, None));
     assert_eq!(ask("max-age=5").await, (500, None, None));
@@ -287,7 +287,7 @@ async fn a_kept_answer_of_a_server_keeps_its_age_and_goes_only_to_those_who_allo
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_agent_without_any_server_says_so() {
+async fn request_fails_without_known_servers() {
     let world = World::default();
     let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
     let (status, _, body) = read(uplink.answer(get("/v1/kv/a")).await).await;
@@ -297,7 +297,7 @@ async fn an_agent_without_any_server_says_so() {
 /// A blocking query may have been open for a long time when its server dies. The other servers were not contacted
 /// during that time, so they must still be tried.
 #[tokio::test(start_paused = true)]
-async fn a_server_that_dies_under_a_waiting_question_takes_no_other_with_it() {
+async fn blocking_query_fails_over_when_server_dies() {
     let world = World::default();
     for name in ["a", "b"] {
         let links = world.clone();
@@ -313,7 +313,7 @@ async fn a_server_that_dies_under_a_waiting_question_takes_no_other_with_it() {
                 answer("here")
             }
         });
-        // What is under way when a server dies gets lost.
+        // In-flight requests are lost when a server dies.
         world.link(name, Link::OneWay);
     }
     let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());

@@ -35,7 +35,7 @@ pub(crate) fn dc(name: &str) -> DatacenterName {
 pub(crate) enum Link {
     /// The node responds after this delay.
     Up(Duration),
-    /// Nothing comes back.
+    /// Responses are lost.
     Cut,
     /// Connections are refused at once.
     Closed,
@@ -302,7 +302,7 @@ pub(crate) struct Shelf {
     state: Mutex<Arc<State>>,
     changed: tokio::sync::Notify,
     pub(crate) refuses: Mutex<Option<CallError>>,
-    /// Whether the state is still to come.
+    /// Whether the server has no state yet.
     pub(crate) is_blank: AtomicBool,
 }
 

@@ -79,7 +79,7 @@ impl FederatedServer {
         self.state.apply(Index(self.state.index().0 + 1), command);
     }
 
-    /// Asks with EDNS, and returns the response.
+    /// Sends a query with EDNS, and returns the response.
     async fn send(&mut self, name: &str, kind: RecordType) -> Vec<u8> {
         let catalog =
             Arc::new(Servers { state: Arc::new(self.state.clone()), is_whole: true, cached: true, are_there: true });

@@ -117,7 +117,7 @@ mod tests {
 
     /// `/etc/ssl/certs` of Debian 12 has 291 files: certificates, links to them, and one file with all.
     #[test]
-    fn the_folder_of_a_distribution_is_read_and_each_certificate_counts_once() {
+    fn ca_directory_deduplicates_certificates() {
         let folder = tempfile::tempdir().unwrap();
         let ca = ca::create_ca(&CaRequest::default()).unwrap().certificate;
         let own = folder.path().join("ca.pem");

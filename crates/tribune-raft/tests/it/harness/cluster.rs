@@ -105,7 +105,7 @@ impl Cluster {
         &self.running[&id(number)]
     }
 
-    /// The number of the server that all running members take for their leader, once it hears from them.
+    /// Waits until all running members agree on a leader that is in contact with them, and returns its number.
     pub(crate) async fn leader(&self) -> usize {
         self.leader_among(&self.numbers()).await
     }
@@ -170,7 +170,7 @@ pub(crate) async fn try_propose(replica: &Replica, command: Command) -> Result<C
 pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "{what} did not come");
+        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

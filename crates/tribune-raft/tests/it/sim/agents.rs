@@ -107,7 +107,7 @@ impl SyncTarget for LossyTarget {
 }
 
 fn lost_answer() -> CallError {
-    CallError::Unknown("the answer was lost".to_owned())
+    CallError::Unknown("the response was lost".to_owned())
 }
 
 #[async_trait]
@@ -236,7 +236,7 @@ pub(crate) async fn run_programs(simulation: Rc<Simulation>, agent: LocalAgent, 
         let number = rng.random_range(0..SERVICES);
         let id = format!("s{number}");
         let check = CheckId::new(format!("c{number}")).unwrap();
-        // Not every service is there to be taken away or to say something.
+        // The service to deregister or update may not exist.
         match rng.random_range(0..10) {
             0..4 => {
                 let service = service(&id, rng.random_range(1..9));

@@ -40,7 +40,7 @@ impl ChainOracle {
             self.known = found.to_vec();
         }
         match self.known.iter().find(|link| self.refused.contains(link)) {
-            Some(link) => Err(format!("BROKEN: link {link} of the chain was refused, but is there")),
+            Some(link) => Err(format!("BROKEN: link {link} of the chain was refused, but exists")),
             None => Ok(()),
         }
     }

@@ -99,7 +99,7 @@ async fn change_members(simulation: &Rc<Simulation>, rng: &mut StdRng) {
         }
     };
     let outcome = tokio::time::timeout(timeout, change).await;
-    simulation.note(&format!("step {step} for {target} asked of {asked}: {outcome:?}"));
+    simulation.note(&format!("step {step} for {target} sent to {asked}: {outcome:?}"));
 }
 
 async fn transfer_leader(simulation: &Simulation, rng: &mut StdRng) {

@@ -103,7 +103,7 @@ pub(crate) async fn acquire_once(simulation: &Simulation, server: usize, replica
     let session = simulation.lock.borrow_mut().next_session();
     let anyone = Authority::unrestricted();
     let create = change_sessions(SessionChange::Create(harness::session(session.clone(), NODE)));
-    // The node is there but for the first time, and then this changes nothing.
+    // This is a no-op once the node exists.
     let is_mine = replica.propose(&anyone, register_node()).await.is_ok()
         && replica.propose(&anyone, create).await == Ok(CommandOutcome::Applied)
         && acquire(simulation, server, replica, &session).await;
@@ -112,7 +112,7 @@ pub(crate) async fn acquire_once(simulation: &Simulation, server: usize, replica
     }
     simulation.lock.borrow_mut().ends(&session);
     if rng.random() {
-        // Whatever comes of it, the session ends next.
+        // The outcome is irrelevant, because the session is destroyed next.
         let _ = replica.propose(&anyone, put(KvPutMode::Release(session.clone()))).await;
     }
     end(simulation, replica, &session).await;
@@ -123,7 +123,7 @@ async fn acquire(simulation: &Simulation, server: usize, replica: &Replica, sess
     for _ in 0..ATTEMPTS {
         let command = put(KvPutMode::Acquire(session.clone()));
         let outcome = replica.propose(&Authority::unrestricted(), command).await;
-        simulation.note(&format!("{session} asks for the lock on {server}: {outcome:?}"));
+        simulation.note(&format!("{session} requests the lock on {server}: {outcome:?}"));
         match outcome {
             Ok(CommandOutcome::Applied) => {
                 let acquired = simulation.lock.borrow_mut().acquired(session);

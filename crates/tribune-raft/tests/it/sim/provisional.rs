@@ -122,7 +122,7 @@ async fn watch(simulation: &Simulation, server: usize, replica: &Replica) {
         state = catalog.wait_for_change(&topic, seen, WAIT, &all).await.unwrap();
         simulation.note(&format!("discovery is at {} on {server}", state.index_of(&topic)));
         if state.index_of(&topic) == seen {
-            // A server that is stopping lets nobody wait.
+            // A stopping server ends waits immediately.
             sleep(RETRY_PAUSE).await;
         }
     }

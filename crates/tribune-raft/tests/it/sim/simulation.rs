@@ -33,7 +33,7 @@ use crate::sim::{chaos, incidents, undo};
 const CHAOS: Duration = Duration::from_secs(10);
 /// Timeout for the servers to recover afterward.
 const RECOVERY: Duration = Duration::from_secs(60);
-/// Clients that register and look whether all is there, that add to the chain, and that want the lock.
+/// The clients that register and verify services, append to the chain, and compete for the lock.
 const CLIENTS: u64 = 6;
 const CHAIN_CLIENTS: u64 = 3;
 const LOCK_CLIENTS: u64 = 3;
@@ -78,7 +78,7 @@ pub(crate) fn run(seed: u64, only_incident: Option<Incident>) -> String {
     seed_randomness(seed);
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
-    // Without this tokio wakes those who wait for the same thing in an order of its own.
+    // Without this, tokio wakes waiters in a nondeterministic order.
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
     builder.build().unwrap().block_on(LocalSet::new().run_until(async move {
@@ -109,7 +109,7 @@ async fn simulate(simulation: &Rc<Simulation>, seed: u64) {
     let clients = start_clients(simulation, &agents, seed);
     tokio::select! {
         () = run_phases(simulation, seed, &mut rng, clients, &agents) => {}
-        ended = watching.join_next() => panic!("who watches has ended: {ended:?}"),
+        ended = watching.join_next() => panic!("a watcher exited: {ended:?}"),
     }
     watching.shutdown().await;
     println!(
@@ -412,7 +412,7 @@ async fn watch(simulation: Rc<Simulation>) {
     }
 }
 
-/// Everything works again: each server takes a write, and all come to the same state.
+/// Checks recovery: each server accepts a write, and all converge on one state.
 async fn check_progress(simulation: &Rc<Simulation>) {
     let deadline = Instant::now() + RECOVERY;
     for number in members(simulation, deadline).await {
@@ -459,18 +459,18 @@ async fn check_turns(simulation: &Rc<Simulation>, deadline: Instant) {
     }
 }
 
-/// The voters of the cluster. A change that was begun before the faults ended may still be carried out.
+/// The voters of the cluster. A change that started before the faults ended may still complete.
 async fn members(simulation: &Rc<Simulation>, deadline: Instant) -> Vec<usize> {
     let mut asked = 0;
     loop {
-        // One that was let go knows no leader any more; the others do.
+        // Only a removed server has no leader.
         asked = asked % SERVERS + 1;
         match simulation.server(asked).unwrap().admin().replication_progress().await {
             Ok(progress) => {
                 let numbers = progress.iter().map(|one| one.server.id.trim_start_matches("server-").parse());
                 return numbers.collect::<Result<Vec<usize>, _>>().unwrap();
             }
-            Err(error) => simulation.note(&format!("server {asked} tells no progress: {error}")),
+            Err(error) => simulation.note(&format!("server {asked} reports no progress: {error}")),
         }
         assert!(Instant::now() < deadline, "BROKEN: no progress after the faults ended");
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -50,7 +50,7 @@ impl WatcherOracle {
             && newer.is_none_or(|((_, at), newer)| follows(size, *newer, *at));
         match is_another {
             true => Ok(()),
-            false => Err(format!("BROKEN: the watcher of {topic:?} was given {size} for news at {index}")),
+            false => Err(format!("BROKEN: the watcher of {topic:?} received {size} as a change at {index}")),
         }
     }
 }
@@ -99,9 +99,9 @@ async fn follow(simulation: &Simulation, server: usize, replica: &Replica, topic
         state = replica.changed(&topic, seen, until).await;
         let index = state.index_of(&topic);
         simulation.note(&format!("{topic:?} is at {index} on {server}"));
-        // A server that is behind says so instead of letting its client wait.
+        // A lagging server returns immediately instead of blocking its client.
         if index <= seen && Instant::now() < until && state.index() >= seen {
-            // One that is stopping lets nobody wait: whoever follows it ends with it.
+            // A stopping server ends waits immediately, so its watcher exits too.
             tokio::time::sleep(STOPPING).await;
             simulation.expect(Err(format!("BROKEN: the watcher of {topic:?} on {server} was woken for nothing")));
         }
@@ -119,7 +119,7 @@ pub(crate) async fn check_wake_ups(simulation: Rc<Simulation>) {
         };
         let now = seen.into_iter().filter(|((server, topic), seen)| asleep(*server, topic, *seen)).collect();
         if let Some(((server, topic), seen)) = late.intersection(&now).next() {
-            // One that is stopping lets nobody wait: whoever follows it ends with it.
+            // A stopping server ends waits immediately, so its watcher exits too.
             tokio::time::sleep(STOPPING).await;
             simulation.expect(Err(format!("BROKEN: the watcher of {topic:?} on {server} sleeps on at {seen}")));
         }

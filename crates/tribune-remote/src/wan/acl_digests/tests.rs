@@ -85,7 +85,7 @@ fn no_digest_makes_the_primary_send_a_secret() {
 }
 
 #[test]
-fn what_is_new_changed_or_gone_is_copied_and_nothing_else() {
+fn only_changed_global_objects_are_replicated() {
     let primary = Datacenter::with([policy(1, "a"), policy(2, "b"), AclObject::Token(token(3, "s3"))]);
     let local = AclObject::Token(AclToken { is_local: true, ..token(9, "s9") });
     let there_only = AclObject::Token(AclToken { is_local: true, ..token(8, "s8") });
@@ -94,7 +94,7 @@ fn what_is_new_changed_or_gone_is_copied_and_nothing_else() {
     let mut expected = primary.objects();
     expected.push(local);
     assert_eq!(copy.objects(), expected);
-    assert_eq!(copy.copy_from(&primary, usize::MAX), (1, 0), "what is the same is not written again");
+    assert_eq!(copy.copy_from(&primary, usize::MAX), (1, 0), "unchanged objects are not rewritten");
     let mut primary = primary;
     primary.change(AclChange::Copy { put: vec![there_only], removed: vec![AclKey::Token(id(3))] });
     assert_eq!(copy.copy_from(&primary, usize::MAX), (1, 1));
@@ -103,17 +103,17 @@ fn what_is_new_changed_or_gone_is_copied_and_nothing_else() {
 }
 
 #[test]
-fn a_large_set_comes_in_parts_and_each_proposal_is_small() {
+fn large_set_replicates_in_batches() {
     let text = "x".repeat(10_000);
     let primary = Datacenter::with((0..500).map(|number| policy(number, &text)));
     let mut copy = Datacenter::default();
     let (answers, written) = copy.copy_from(&primary, 1 << 20);
-    assert!((4..=6).contains(&answers) && written >= answers, "{answers} answers, {written} proposals");
+    assert!((4..=6).contains(&answers) && written >= answers, "{answers} responses, {written} proposals");
     assert_eq!(copy.objects(), primary.objects());
 }
 
 #[test]
-fn a_policy_is_there_before_the_tokens_and_gone_after_them() {
+fn policies_are_added_before_tokens_and_removed_after() {
     let huge = "x".repeat(CHANGE_BYTES_MAX);
     let there = Datacenter::with([AclObject::Token(token(1, "s1")), policy(2, &huge)]);
     let here = Datacenter::with([AclObject::Token(token(3, "s3")), policy(4, "")]);
@@ -131,7 +131,7 @@ fn a_policy_is_there_before_the_tokens_and_gone_after_them() {
 }
 
 #[test]
-fn expired_tokens_are_not_written_back_and_forth() {
+fn expired_tokens_are_not_replicated() {
     let expired = AclToken { expires: Some(NOW), ..token(1, "s1") };
     let primary = Datacenter::with([AclObject::Token(expired)]);
     let mut copy = Datacenter::default();
@@ -139,7 +139,7 @@ fn expired_tokens_are_not_written_back_and_forth() {
 }
 
 #[test]
-fn a_redacted_secret_never_becomes_one() {
+fn redacted_secret_is_rejected() {
     let there = vec![AclBucket { number: 0, objects: vec![policy(1, ""), AclObject::Token(token(2, "<hidden>"))] }];
     let refused = changes_to_copy(&there, Datacenter::default().0.acl(), NOW).unwrap_err();
     assert!(refused.to_string().contains("'acl:write'"), "{refused}");

@@ -120,7 +120,7 @@ fn restart_some(world: &World, dice: &mut StdRng) {
 
 fn trouble(world: &World, dice: &mut StdRng) {
     let in_pieces = [0, 100, 400][dice.random_range(0..3)];
-    world.oracle.note(&format!("of a thousand answers {in_pieces} come in pieces"));
+    world.oracle.note(&format!("{in_pieces} of 1000 responses are chunked"));
     world.network.trouble(in_pieces);
 }
 

@@ -131,7 +131,7 @@ impl Client {
             answered = answered => answered,
         };
         let [there, here] = [target, self.home].map(|at| self.world.network.alone_since(&self.site(at).name));
-        // Whoever is on the way to help may be cut off too, and is waited for.
+        // A relay may be partitioned too, which adds its timeout.
         let is_calm = self.world.network.changed_at() <= sent;
         let since = [there, here].into_iter().flatten().min().filter(|_| target != self.home && is_calm);
         // A gateway cannot have noticed a partition before it started.
@@ -143,9 +143,9 @@ impl Client {
         let status = head.status.as_u16();
         let headers = head.headers;
         let kept = ["x-cache", "age", "x-consul-knownleader"].map(|name| headers.get(name));
-        self.world.oracle.note(&format!("client {} asked {asked}: {status} {body} {kept:?}", self.number));
+        self.world.oracle.note(&format!("client {} requested {asked}: {status} {body} {kept:?}", self.number));
         let ours = headers.keys().all(|name| !name.as_str().starts_with("x-tribune-"));
-        self.expect(ours, || format!("what nodes say to one another reached a client: {headers:?}"));
+        self.expect(ours, || format!("internal headers reached a client: {headers:?}"));
         Some(Said { status, headers, body, sent, alone_for })
     }
 
@@ -158,7 +158,7 @@ impl Client {
         let request = Request::get(LOCAL_PATH).body(Full::default()).unwrap();
         let Some(said) = self.ask(gateway, self.home, request).await else { return };
         let name = self.site(self.home).name.as_str();
-        self.expect(said.status == 200 && said.body == name, || format!("home said {}", said.body));
+        self.expect(said.status == 200 && said.body == name, || format!("the local datacenter returned {}", said.body));
         self.expect(said.sent.elapsed().is_zero(), || format!("home took {:?}", said.sent.elapsed()));
         let Some(own) = self.ask(gateway, self.home, self.get(self.home, "&stale")).await else { return };
         self.told(&own, self.home, own.sent);
@@ -196,7 +196,7 @@ impl Client {
         match said.header("x-cache") {
             Some("HIT") => {
                 let age = said.number("age");
-                self.expect(age.is_some(), || "a kept answer without its age".to_owned());
+                self.expect(age.is_some(), || "a cached response has no age".to_owned());
                 let age = age.unwrap_or_default();
                 let is_last_good = said.header("x-consul-knownleader") == Some("false");
                 let accepted = match (is_last_good, is_strict, max_age) {
@@ -204,11 +204,11 @@ impl Client {
                     (false, true, _) => 0,
                     (false, false, given) => given.unwrap_or(AGE_MAX),
                 };
-                self.expect(age <= accepted, || format!("{age} s old, where {control:?} was asked for"));
+                self.expect(age <= accepted, || format!("{age} s old despite {control:?}"));
                 let given_up = is_last_good && if_error.is_none() && (is_strict || max_age.is_some());
-                self.expect(!given_up, || format!("an old answer, where {control:?} was asked for"));
+                self.expect(!given_up, || format!("a stale response despite {control:?}"));
                 // A connection may have been dead undetected, or two, one after the other, where
-                // a third datacenter passes the question on. Ages are cut to seconds.
+                // a third datacenter relays the request. Ages are truncated to seconds.
                 let slack = CURRENT_MAX + UNNOTICED_MAX + Duration::from_secs(1);
                 let known = Instant::now() - Duration::from_secs(age) - slack;
                 self.told(&said, target, known);
@@ -253,7 +253,7 @@ impl Client {
         match verdict {
             Verdict::Done => {
                 let expected = format!("{} wrote", self.site(target).label);
-                self.expect(said.body == expected, || format!("{expected} was expected, {} came", said.body));
+                self.expect(said.body == expected, || format!("expected {expected}, got {}", said.body));
             }
             Verdict::NotDone => self.refused(&said, target),
             Verdict::Unknown => {}
@@ -265,11 +265,13 @@ impl Client {
     async fn ask_nowhere(&self, gateway: &Alive) {
         let request = Request::get(format!("{SERVICE_PATH}?dc={NOWHERE}")).body(Full::default()).unwrap();
         let Some(said) = self.ask(gateway, self.home, request).await else { return };
-        self.expect(said.status == 500 && said.body.contains(NO_PATH), || format!("nowhere said {}", said.body));
+        self.expect(said.status == 500 && said.body.contains(NO_PATH), || {
+            format!("an unknown datacenter returned {}", said.body)
+        });
         self.expect(said.sent.elapsed().is_zero(), || "nowhere is found out at once".to_owned());
     }
 
-    /// A question has not taken longer than it may.
+    /// Checks that a request finished within its time limit.
     fn in_time(&self, kind: &'static str, said: &Said, most: Duration) {
         let took = said.sent.elapsed();
         self.world.oracle.took(kind, took.as_millis());
@@ -282,7 +284,7 @@ impl Client {
                 _ => ("unreachable", UNREACHABLE_MAX),
             };
             self.world.oracle.took(what, took.as_millis());
-            self.expect(took <= most, || format!("{kind} took {took:?} to find out that nobody is there"));
+            self.expect(took <= most, || format!("{kind} took {took:?} to detect an unreachable datacenter"));
         }
     }
 
@@ -296,7 +298,7 @@ impl Client {
         let (name, version) = said.body.split_once(' ').unwrap_or_default();
         let expected = self.site(target).label.as_str();
         let version = version.parse();
-        self.expect(name == expected, || format!("asked for {expected}, and {} was told", said.body));
+        self.expect(name == expected, || format!("expected {expected}, got {}", said.body));
         let version = version.ok()?;
         self.is_true(version, target, known);
         self.world.oracle.count("answers");

@@ -67,7 +67,7 @@ struct Wires {
     silent: BTreeSet<SocketAddr>,
     /// Hosts whose firewall drops new inbound connections.
     outbound_only: BTreeSet<SocketAddr>,
-    /// Nothing goes from the first to the second.
+    /// Drops all traffic from the first to the second.
     cuts: BTreeSet<Ends>,
     lines: BTreeMap<Ends, Arc<Line>>,
     /// When the first last received anything from the second.
@@ -276,7 +276,7 @@ impl Network {
                 () = line.asker.over() => Err(CallError::Unknown("the connection broke".into())),
             }
         };
-        let late = |_| Err(CallError::Unknown("the answer did not come in time".into()));
+        let late = |_| Err(CallError::Unknown("the response timed out".into()));
         timeout_at(deadline, answered).await.unwrap_or_else(late)
     }
 
@@ -331,7 +331,7 @@ impl Network {
             let (serve, request) = self.arrive(ends, request)?;
             let response = tokio::select! {
                 biased;
-                // Whoever waits learns of it at their own end.
+                // Each waiter detects the failure at its own end.
                 () = line.server.over() => return None,
                 response = serve(request) => response,
             };
@@ -409,7 +409,7 @@ impl Network {
         let (head, body) = response.into_parts();
         let body = match body.collect().await {
             Ok(body) => body,
-            // What broke off on its way here breaks off for the next one too.
+            // An interrupted body is also interrupted for the next hop.
             Err(error) => {
                 let broken = futures::stream::once(async { Err::<Frame<Bytes>, _>(error) });
                 return Response::from_parts(head, remote_body(StreamBody::new(broken)));
@@ -422,7 +422,7 @@ impl Network {
         let second = async move {
             tokio::select! {
                 biased;
-                () = line.asker.over() => Err(BodyError::new("the connection broke under the answer")),
+                () = line.asker.over() => Err(BodyError::new("the connection broke during the response")),
                 () = network.travel(back) => Ok(Frame::data(second)),
             }
         };
@@ -444,7 +444,7 @@ impl Wires {
         self.latency.unwrap_or_else(|| Duration::from_micros(way * self.luck.now(ends, 100..130) / 100))
     }
 
-    /// Notes which connections nothing comes through from now on, and which come to life again.
+    /// Records which connections become blocked and which recover.
     fn note_silence(&mut self) {
         for (&(from, to), line) in &self.lines {
             let is_cut = self.cuts.contains(&(from, to)) || self.cuts.contains(&(to, from));

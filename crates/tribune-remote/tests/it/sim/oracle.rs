@@ -89,12 +89,12 @@ impl Oracle {
         self.inside.lock().broken.clone()
     }
 
-    /// A request has arrived at a gateway: it must have come straight, or through one other datacenter.
+    /// Checks that a request reached a gateway directly or through one relay.
     pub(crate) fn arrived<B>(&self, from: &DatacenterName, here: &DatacenterName, request: &Request<B>) {
         let path = request.uri().path();
         let query = request.uri().query().unwrap_or_default();
         let via = request.headers().get("x-tribune-via").and_then(|value| value.to_str().ok()).unwrap_or_default();
-        self.note(&format!("{from} asks {here} {path}?{query} via {via}"));
+        self.note(&format!("{from} calls {here} {path}?{query} via {via}"));
         // A join, or a call to another server of the same datacenter.
         if from == here {
             return;
@@ -126,7 +126,7 @@ impl Oracle {
         self.expect(meant == datacenter, || format!("write {id} for dc{meant} was applied in dc{datacenter}"));
         self.expect(applied == 1, || format!("write {id} was applied {applied} times"));
         let refused = verdict == Some(Verdict::NotDone);
-        self.expect(!refused, || format!("write {id} was applied after its client was told that it was not"));
+        self.expect(!refused, || format!("write {id} was applied after it was reported as rejected"));
     }
 
     /// A client is about to write.

@@ -185,7 +185,7 @@ impl Site {
             query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, ""))).collect();
         let named = pairs.iter().find(|(name, _)| *name == "dc").map(|(_, value)| *value);
         let ours = named.is_none_or(|named| named == self.name.as_str());
-        self.oracle.expect(ours, || format!("{} was asked {path}?{query}", self.name));
+        self.oracle.expect(ours, || format!("{} received {path}?{query}", self.name));
         let stale = pairs.iter().any(|(name, _)| *name == "stale");
         if self.is_leaderless() && !stale {
             let mut response = text(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER.to_owned());
@@ -272,6 +272,6 @@ impl Catalog for Site {
     }
 
     async fn propose(&self, _: AgentCommand, _: &Authority) -> Result<CommandOutcome, CallError> {
-        Err(CallError::Refused("nobody proposes here".into()))
+        Err(CallError::Refused("proposals are not supported".into()))
     }
 }

@@ -64,7 +64,7 @@ pub(crate) fn simulate(
         let world = Arc::new(world);
         tokio::select! {
             biased;
-            // Not even a moment longer: what goes in circles would not end.
+            // Stop immediately, because a routing loop would never end.
             () = world.oracle.is_broken.over() => {}
             () = world.network.keep_alive() => {}
             () = Box::pin(script(&world)) => {}
@@ -167,7 +167,7 @@ impl World {
         here.get(dice.random_range(0..here.len().max(1))).cloned()
     }
 
-    /// Waits until something has come true, which it must within `most`.
+    /// Waits for a condition, which must hold within `most`.
     pub(crate) async fn within(&self, most: Duration, what: &'static str, holds: impl AsyncFn() -> bool) {
         let begun = Instant::now();
         while !holds().await {
@@ -195,7 +195,7 @@ impl World {
         })
     }
 
-    /// Waits until each gateway of these clusters gets current answers from the others, forwarded and from its mirror.
+    /// Waits until each gateway of these clusters reads current data of the others, forwarded and from its mirror.
     pub(crate) async fn recover(&self, sites: &[usize]) {
         let gateways = self.gateways(sites);
         let pairs = gateways.iter().flat_map(|gateway| sites.iter().map(move |target| (gateway, *target)));
@@ -216,7 +216,7 @@ impl World {
             Ok(body) => (head.status.as_u16(), String::from_utf8(body.to_bytes().to_vec()).unwrap()),
             Err(error) => (500, error.to_string()),
         };
-        self.oracle.note(&format!("{} hears of dc{target}: {status} {body}", gateway.site.label));
+        self.oracle.note(&format!("{} reads dc{target}: {status} {body}", gateway.site.label));
         (status, body)
     }
 
@@ -227,7 +227,7 @@ impl World {
         let (status, body) = self.ask(gateway, target).await;
         let told = body.strip_prefix(&format!("{} ", site.label)).and_then(|told| told.parse::<u64>().ok());
         let is_true = status != 200 || told.is_some_and(|told| told >= version);
-        self.oracle.expect(is_true, || format!("asked for {} {version}, and {body} was told", site.label));
+        self.oracle.expect(is_true, || format!("expected {} {version}, got {body}", site.label));
         status == 200
     }
 }
