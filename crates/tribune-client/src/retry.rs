@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tribune_core::Backoff;
+
 /// The number of attempts for a request and the delays between them.
 ///
 /// Before attempt *n*+1, the caller waits a random time between zero and `delay_base` × 2ⁿ⁻¹ ("full jitter"), so that
@@ -31,8 +33,7 @@ impl RetryPolicy {
 
     /// Returns the delay after `attempt` failed attempts (1 or more). `random` is a random number between 0 and 1.
     pub fn backoff_delay(&self, attempt: u32, random: f64) -> Duration {
-        let doublings = attempt.saturating_sub(1).min(31);
-        let bound = self.delay_base.saturating_mul(1 << doublings).min(self.delay_max);
+        let bound = Backoff::new(self.delay_base, self.delay_max).nth_delay(attempt.saturating_sub(1));
         bound.mul_f64(random.clamp(0.0, 1.0))
     }
 }

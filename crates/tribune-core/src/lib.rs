@@ -9,6 +9,7 @@ mod time;
 
 pub mod duration;
 
+mod backoff;
 mod client_network;
 mod empty_host;
 mod log_throttle;
@@ -70,6 +71,7 @@ mod watch;
 
 pub use agent_command::{AgentCommand, AgentDeregistrationTarget};
 pub use authority::{AccessObserver, Authority, TokenAuthority, TokenSource};
+pub use backoff::Backoff;
 pub use call_error::CallError;
 pub use catalog::{
     AuthorizeError, Authorizer, Catalog, ForeignCatalogs, FoundRecords, NoAccessControl, ReadConsistency, RemoteLookup,

@@ -35,6 +35,7 @@ use tracing::{info, warn};
 use tribune_client::Client;
 use tribune_client::acl::LoginRequest;
 use tribune_client::lock::{DistributedLock, LockSettings};
+use tribune_core::Backoff;
 
 use arguments::RegistryCredentials;
 pub(crate) use arguments::SyncArguments;
@@ -204,15 +205,16 @@ impl SyncContext<'_> {
         };
         let on_token = |_: &str| _ = self.is_logged_in.send_replace(true);
         // A token keeps the grants from the time of its login, but the binding rules may have changed since.
-        let mut pause = RELOGIN_PAUSE_MIN;
+        let mut backoff = Backoff::new(RELOGIN_PAUSE_MIN, RELOGIN_PAUSE_MAX);
         loop {
+            let pause = backoff.next_delay();
             let denied = async {
                 sleep(pause).await;
                 self.status.denied.notified().await;
             };
             tokio::select! {
                 never = self.registry.stay_logged_in(credential, on_token) => return never,
-                () = denied => pause = RELOGIN_PAUSE_MAX.min(pause * 2),
+                () = denied => {}
             }
         }
     }

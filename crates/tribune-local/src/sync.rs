@@ -23,8 +23,8 @@ use tracing::{debug, info, warn};
 use tribune_core::reconcile::{self, CHECKS_PER_COMMAND, DesiredCheck, DesiredNode, ReconcilePlan};
 use tribune_core::state::View;
 use tribune_core::{
-    AgentCommand, AgentDeregistrationTarget, Authority, CallError, Check, CheckId, CommandOutcome, CommandRefusal,
-    FoldedName, InstanceId, Node, State, SyncTarget,
+    AgentCommand, AgentDeregistrationTarget, Authority, Backoff, CallError, Check, CheckId, CommandOutcome,
+    CommandRefusal, FoldedName, InstanceId, Node, State, SyncTarget,
 };
 
 use crate::agent_state::AgentState;
@@ -312,7 +312,7 @@ impl AgentState {
 /// Keeps the catalog in sync until it is stopped.
 pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
     let mut full_at = Instant::now();
-    let mut retry = RETRY_MIN;
+    let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
     // After a failure, when to retry if a server has a provisional catalog. It counts from the start of the failed
     // round, which that server held while it waited for a leader. A new leader therefore finds a round waiting.
     let mut early_retry_at = None;
@@ -328,8 +328,8 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
         }
         if state.sync_failed.swap(false, Ordering::AcqRel) {
             // A catalog write just failed. Schedule a full sync after a backoff.
-            full_at = full_at.min(Instant::now() + add_jitter(state, retry));
-            retry = (retry * 2).min(state.scale_interval(RETRY_MAX));
+            backoff.set_max(state.scale_interval(RETRY_MAX));
+            full_at = full_at.min(Instant::now() + add_jitter(state, backoff.next_delay()));
             early_retry_at.get_or_insert_with(|| Instant::now() + state.scale_interval(RETRY_MIN));
             continue;
         }
@@ -347,14 +347,14 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
             Ok(true) => {
                 early_retry_at = None;
                 if !state.sync_failed.load(Ordering::Acquire) {
-                    retry = RETRY_MIN;
+                    backoff.reset();
                 }
                 let interval = add_jitter(state, state.scale_interval(state.config.checks.ae_interval));
                 full_at = state.restart_grace.next_full_sync(begun, Instant::now() + interval);
             }
             Err(error) => {
                 warn!(error = error.reason(), "failed to sync remote state");
-                full_at = Instant::now() + add_jitter(state, retry);
+                full_at = Instant::now() + add_jitter(state, backoff.delay());
                 early_retry_at = Some(begun + state.scale_interval(RETRY_MIN));
             }
         }

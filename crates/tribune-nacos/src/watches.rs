@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tribune_core::Authority;
 use tribune_core::acl::TokenSecret;
+use tribune_core::{Authority, Backoff};
 use tribune_net::{ClientConnection, MemoryReservation};
 
 use crate::agent_api::{AgentApi, NacosCaller};
@@ -199,7 +199,7 @@ impl<S: FollowedSubject> WatchTask<S> {
     async fn follow(&self) {
         let (subject, token) = &self.key;
         let mut position = None::<WatchPosition>;
-        let mut backoff = POLL_INTERVAL;
+        let mut backoff = Backoff::new(POLL_INTERVAL, POLL_INTERVAL_MAX);
         let mut _memory = self.payer.reserve(WATCH_BYTES);
         loop {
             let begun = Instant::now();
@@ -211,15 +211,15 @@ impl<S: FollowedSubject> WatchTask<S> {
                 (Ok((value, next)), _) => {
                     _memory = self.payer.reserve(WATCH_BYTES + S::bytes(&value));
                     self.publish(Ok(Arc::new(value)));
-                    (position, backoff) = (Some(next), POLL_INTERVAL);
+                    position = Some(next);
+                    backoff.reset();
                     if after.is_none_or(|after| next.index > after.index) {
                         continue;
                     }
                 }
                 (Err(error), _) => {
                     self.publish(Err(error));
-                    sleep(backoff).await;
-                    backoff = POLL_INTERVAL_MAX.min(2 * backoff);
+                    sleep(backoff.next_delay()).await;
                 }
             }
             sleep_until(begun + POLL_INTERVAL).await;

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tribune_core::dns::DnsSubject;
 use tribune_core::prepared_query::{NEAR_CLIENT, QueryOrigin};
 use tribune_core::state::SnapshotRecord;
-use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index, State, Topic};
+use tribune_core::{Authority, Backoff, CallError, DatacenterName, FoldedName, FoundRecords, Index, State, Topic};
 
 use crate::forward::cache_refresher::{BACKOFF_MAX, BACKOFF_MIN, QUERY_WAIT, UPDATE_INTERVAL_MIN};
 use crate::forward::error::ForwardError;
@@ -361,7 +361,7 @@ fn unavailable_error(key: &SliceKey, error: &dyn std::error::Error) -> CallError
 
 /// Refreshes one entry until it becomes idle.
 async fn follow_slice(transport: Arc<dyn DatacenterTransport>, table: Arc<Mutex<SliceTable>>, key: SliceKey) {
-    let mut pause = BACKOFF_MIN;
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     let mut is_lost = false;
     loop {
         let Some(known) = table.lock().next_request(&key, Instant::now()) else { return };
@@ -370,7 +370,7 @@ async fn follow_slice(transport: Arc<dyn DatacenterTransport>, table: Arc<Mutex<
         is_lost = !matches!(fetched, Ok(Ok(_)));
         match fetched {
             Ok(Ok(slice)) => {
-                pause = BACKOFF_MIN;
+                backoff.reset();
                 table.lock().update(&key, slice, Instant::now());
                 tokio::time::sleep(UPDATE_INTERVAL_MIN).await;
             }
@@ -391,8 +391,7 @@ async fn follow_slice(transport: Arc<dyn DatacenterTransport>, table: Arc<Mutex<
             }
             Ok(Err(_)) | Err(_) => {
                 table.lock().mark_lost(&key);
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(BACKOFF_MAX);
+                tokio::time::sleep(backoff.next_delay()).await;
             }
         }
     }

@@ -14,7 +14,7 @@ use tonic::Status;
 use tracing::{info, warn};
 use tribune_core::acl::TokenSecret;
 use tribune_core::endpoints::{EndpointSet, EndpointSource};
-use tribune_core::{AuthorizeError, LogThrottle};
+use tribune_core::{AuthorizeError, Backoff, LogThrottle};
 use tribune_net::{ClientConnection, MemoryReservation};
 
 use crate::resources;
@@ -145,7 +145,8 @@ impl EndpointWatches {
                 Ok(changed) => (changed, None),
                 // A token that does not exist has no permissions.
                 Err(AuthorizeError::UnknownToken) => {
-                    let pause = retry_pause.map_or(RETRY_PAUSE, |it| UNKNOWN_TOKEN_PAUSE_MAX.min(it * 2));
+                    let backoff = Backoff::new(RETRY_PAUSE, UNKNOWN_TOKEN_PAUSE_MAX);
+                    let pause = backoff.delay_after(retry_pause.unwrap_or_default());
                     (Some(EndpointSet::default()), Some(pause))
                 }
                 // Clients keep what they have.

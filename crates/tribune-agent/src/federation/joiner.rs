@@ -10,8 +10,8 @@ use futures::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use tribune_core::DatacenterName;
 use tribune_core::federation::LinkState;
+use tribune_core::{Backoff, DatacenterName};
 use tribune_gossip::{ConsulAgentFound, is_consul_agent};
 use tribune_remote::WanJoinError;
 
@@ -105,12 +105,13 @@ impl WanJoiner {
                 return Err("failed to join any start_join address (WAN); use retry_join to keep trying".to_owned());
             }
         }
-        let mut pause = PAUSE_MIN;
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         let mut attempts = 0;
         while !joining.retry_join.is_empty() {
             changes.mark_unchanged();
             if !self.has_work() {
-                (pause, attempts) = (PAUSE_MIN, 0);
+                backoff.reset();
+                attempts = 0;
                 self.federation.join_failure.store(None);
                 let _ = changes.changed().await;
                 sleep(PAUSE_MIN).await;
@@ -125,9 +126,8 @@ impl WanJoiner {
                 return Err(format!("failed to join the WAN pool after {attempts} attempts (retry_max)"));
             }
             let is_urgent = failure.is_some() && joining.retry_max.is_none();
-            pause = pause.min(joining.retry_interval).min(if is_urgent { FIRST_JOIN_PAUSE_MAX } else { PAUSE_MAX });
-            sleep(pause).await;
-            pause *= 2;
+            backoff.set_max(joining.retry_interval.min(if is_urgent { FIRST_JOIN_PAUSE_MAX } else { PAUSE_MAX }));
+            sleep(backoff.next_delay()).await;
         }
         Ok(())
     }

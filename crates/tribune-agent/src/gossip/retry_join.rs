@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use tribune_auto_join::JoinSource;
+use tribune_core::Backoff;
 use tribune_gossip::{GossipPool, MemberStatus};
 
 use crate::config::settings::JoinSettings;
@@ -103,7 +104,7 @@ impl PoolJoiner {
     }
 
     async fn retry_join(&self) -> Result<(), String> {
-        let mut pause = FIRST_RETRY_PAUSE.min(self.joining.retry_interval);
+        let mut backoff = Backoff::new(FIRST_RETRY_PAUSE, self.joining.retry_interval);
         let mut attempts = 0;
         while self.is_alone() {
             if self.try_addresses(&self.joining.retry_join).await {
@@ -113,9 +114,8 @@ impl PoolJoiner {
             if self.joining.retry_max.is_some_and(|max| attempts >= max) {
                 return Err(format!("failed to join the LAN pool after {attempts} attempts (retry_max)"));
             }
-            warn!(pool = "LAN", again_in = ?pause, "Join failed, will retry");
-            sleep(pause).await;
-            pause = (pause * 2).min(self.joining.retry_interval);
+            warn!(pool = "LAN", again_in = ?backoff.delay(), "Join failed, will retry");
+            sleep(backoff.next_delay()).await;
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use tribune_core::acl::{
 };
 use tribune_core::federation::FederationChange;
 use tribune_core::state::AclTable;
-use tribune_core::{Authority, Command, CommandOutcome, DatacenterName, Index, State, Timestamp, Topic};
+use tribune_core::{Authority, Backoff, Command, CommandOutcome, DatacenterName, Index, State, Timestamp, Topic};
 use tribune_raft::{Error, RaftRole, Replica};
 use uuid::Uuid;
 
@@ -111,7 +111,7 @@ impl AclDuties {
     }
 
     async fn run_rounds(&self, term: u64) {
-        let mut pause = ROUND_PAUSE;
+        let mut backoff = Backoff::new(ROUND_PAUSE, ROUND_INTERVAL);
         loop {
             let state = self.replica.state();
             let seen = state.index_of(&Topic::Acl);
@@ -124,11 +124,9 @@ impl AclDuties {
                 has_failed |= !self.propose(term, change).await;
             }
             // Also spaces out rounds if the wait for a change returns immediately.
-            tokio::time::sleep(pause).await;
-            if has_failed {
-                pause = (pause * 2).min(ROUND_INTERVAL);
-            } else {
-                pause = ROUND_PAUSE;
+            tokio::time::sleep(backoff.next_delay()).await;
+            if !has_failed {
+                backoff.reset();
                 // The lower bound avoids spinning on a token that has just expired.
                 let wait = until_expiry.clamp(ROUND_PAUSE, ROUND_INTERVAL);
                 self.replica.changed(&Topic::Acl, seen, Instant::now() + wait).await;

@@ -22,7 +22,9 @@ use tracing::{info, warn};
 use tribune_core::acl::{AclChange, AclKey, AclObject, AclReplicationStatus, AclToken, TokenSecret};
 use tribune_core::federation::{ClusterId, FederationChange};
 use tribune_core::state::AclTable;
-use tribune_core::{Authority, CallError, Command, CommandOutcome, DatacenterName, FeatureLevel, Index, State, Topic};
+use tribune_core::{
+    Authority, Backoff, CallError, Command, CommandOutcome, DatacenterName, FeatureLevel, Index, State, Topic,
+};
 use tribune_raft::{Error, RaftRole, Replica};
 use tribune_remote::{AclCopyRequest, AclDigests, AclUpdate, AdmissionWriter, Forwarder, WanTopology};
 
@@ -117,14 +119,14 @@ impl ReplicationRun<'_> {
     async fn follow_primary(&self) {
         let status = &self.replicator.status;
         let mut synced = None;
-        let mut pause = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             let request = status.latest_request();
             let error = match self.copy_changes(synced.as_ref()).await {
                 Ok(point) => {
                     self.note_success(point.index);
                     status.serve_requests_up_to(request);
-                    pause = BACKOFF_MIN;
+                    backoff.reset();
                     match self.wait_until_due(synced.insert(point), request).await {
                         Ok(()) => continue,
                         Err(error) => error,
@@ -139,9 +141,8 @@ impl ReplicationRun<'_> {
             }
             synced = None;
             sleep(UPDATE_INTERVAL_MIN).await;
-            let rest = pause.saturating_sub(UPDATE_INTERVAL_MIN);
+            let rest = backoff.next_delay().saturating_sub(UPDATE_INTERVAL_MIN);
             let _ = tokio::time::timeout(rest, status.wait_for_request_after(request)).await;
-            pause = (pause * 2).min(BACKOFF_MAX);
         }
     }
 

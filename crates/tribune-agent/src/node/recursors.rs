@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use tracing::warn;
+use tribune_core::Backoff;
 
 use super::RunningNode;
 use crate::config::settings::Settings;
@@ -20,15 +21,15 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
 impl RunningNode {
     /// Passes the named recursors to the DNS server as soon as they resolve.
     pub(crate) async fn follow_recursors(&self) {
-        let mut pause = RETRY_PAUSE;
+        let mut backoff = Backoff::new(RETRY_PAUSE, RETRY_PAUSE_MAX);
         loop {
             let found_all = self.look_up_recursors(&self.settings.load_full()).await;
             let changed = self.dns_changed.notified();
             if found_all {
                 changed.await;
-                pause = RETRY_PAUSE;
-            } else if timeout(pause, changed).await.is_err() {
-                pause = (pause * 2).min(RETRY_PAUSE_MAX);
+                backoff.reset();
+            } else if timeout(backoff.delay(), changed).await.is_err() {
+                backoff.next_delay();
             }
         }
     }

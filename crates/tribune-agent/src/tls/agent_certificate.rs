@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 use tribune_api::headers::TOKEN;
 use tribune_core::acl::TokenSecret;
-use tribune_core::{DatacenterName, NodeName};
+use tribune_core::{Backoff, DatacenterName, NodeName};
 use tribune_gossip::{GossipPool, MemberStatus};
 use tribune_net::{AgentKey, ISSUED_DAYS, NodeClient, NodeEndpoint, NodeTransport as _, PeerRefusals, TlsCredentials};
 
@@ -113,18 +113,17 @@ impl CertificateRenewal {
 
     /// Retries a certificate request with exponential backoff, or immediately after a token change.
     async fn retry_until_issued<F: Future<Output = anyhow::Result<()>>>(&self, purpose: &str, renew: impl Fn() -> F) {
-        let mut pause = RETRY_PAUSE;
+        let mut backoff = Backoff::new(RETRY_PAUSE, RETRY_PAUSE_MAX);
         let mut reported = String::new();
         let mut token_changes = self.tokens.subscribe();
         while let Err(error) = renew().await {
             // Log each distinct error only once in a row.
             let why = format!("{error:#}");
-            if why != reported && pause >= REPORTED_FROM {
+            if why != reported && backoff.delay() >= REPORTED_FROM {
                 warn!(purpose, %why, "failed to obtain an auto_encrypt certificate; retrying");
                 reported = why;
             }
-            let _elapsed = timeout(pause, token_changes.changed()).await;
-            pause = (pause * 2).min(RETRY_PAUSE_MAX);
+            let _elapsed = timeout(backoff.next_delay(), token_changes.changed()).await;
         }
         info!(purpose, days = ISSUED_DAYS, "obtained an auto_encrypt certificate");
     }
@@ -234,7 +233,7 @@ impl RenewalSchedule {
 
 /// Returns the minimum time to keep the next certificate, given the previous minimum and how long that one was in use.
 fn next_kept_min(kept_min: Duration, lasted: Duration) -> Duration {
-    if lasted > 2 * KEPT_MAX { Duration::ZERO } else { (kept_min * 2).clamp(KEPT_MIN, KEPT_MAX) }
+    if lasted > 2 * KEPT_MAX { Duration::ZERO } else { Backoff::new(KEPT_MIN, KEPT_MAX).delay_after(kept_min) }
 }
 
 /// Returns whether there is at least one server and all of them reject the certificate. A single server that rejects

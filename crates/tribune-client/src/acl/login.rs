@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
+use tribune_core::Backoff;
 
 use super::{TokenEntry, own_token};
 use crate::client::Client;
@@ -57,7 +58,7 @@ impl Client {
         credential: impl Fn() -> F,
         on_token: impl Fn(&str),
     ) -> Infallible {
-        let mut pause = LOGIN_PAUSE_MIN;
+        let mut backoff = Backoff::new(LOGIN_PAUSE_MIN, LOGIN_PAUSE_MAX);
         loop {
             let login = async {
                 let request = credential().await.map_err(|error| Error::InvalidConfig(error.to_string()))?;
@@ -68,14 +69,13 @@ impl Client {
                 Ok(token) => {
                     info!(method = token.auth_method, accessor = token.accessor_id, "logged in");
                     on_token(token.secret_id.as_deref().unwrap_or_default());
-                    pause = LOGIN_PAUSE_MIN;
+                    backoff.reset();
                     let renewal = lifetime(&token).map_or(Duration::MAX, |lifetime| lifetime * 2 / 3);
                     let _elapsed = timeout(renewal.max(TOKEN_CHECK_INTERVAL), self.wait_until_token_is_gone()).await;
                 }
                 Err(error) => {
-                    warn!(%error, again_in = ?pause, "failed to log in");
-                    sleep(pause).await;
-                    pause = (pause * 2).min(LOGIN_PAUSE_MAX);
+                    warn!(%error, again_in = ?backoff.delay(), "failed to log in");
+                    sleep(backoff.next_delay()).await;
                 }
             }
         }

@@ -20,6 +20,7 @@ use kube::{Api, Resource, ResourceExt as _};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
+use tribune_core::Backoff;
 
 use super::status::SyncStatus;
 
@@ -137,7 +138,7 @@ impl ObjectFollower {
     {
         let config = watcher::Config::default().page_size(PAGE_OBJECTS);
         let mut events = watcher(Api::<K>::all(self.client.clone()), config).boxed();
-        let mut pause = RETRY_MIN;
+        let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         while let Some(event) = events.next().await {
             match event {
                 Ok(mut event) => {
@@ -147,15 +148,14 @@ impl ObjectFollower {
                     }
                     writer.apply_watcher_event(&event);
                     if !matches!(event, watcher::Event::Init | watcher::Event::InitApply(_)) {
-                        pause = RETRY_MIN;
+                        backoff.reset();
                         self.changes.send_replace(());
                     }
                 }
                 Err(error) => {
                     warn!(kind = %K::kind(&()), %error, "failed to watch the cluster; keeping what is known");
                     self.status.errors.fetch_add(1, Relaxed);
-                    sleep(pause).await;
-                    pause = (pause * 2).min(RETRY_MAX);
+                    sleep(backoff.next_delay()).await;
                 }
             }
         }

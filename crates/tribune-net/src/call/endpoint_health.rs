@@ -21,7 +21,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tribune_core::DatacenterName;
+use tribune_core::{Backoff, DatacenterName};
 
 use super::discovery::{DiscoveredEndpoint, NodeEndpoint};
 
@@ -303,7 +303,7 @@ impl EndpointHealth {
             }
         }
         score.failures_in_row = score.failures_in_row.saturating_add(1);
-        let rest = EJECTION_MIN.saturating_mul(1 << (score.failures_in_row - 1).min(4)).min(EJECTION_MAX);
+        let rest = Backoff::new(EJECTION_MIN, EJECTION_MAX).nth_delay(score.failures_in_row - 1);
         score.ejected_until = Some(now + rest.mul_f64(jitter_factor(endpoint, salt).min(1.0)));
         !std::mem::replace(&mut score.is_probed, true)
     }

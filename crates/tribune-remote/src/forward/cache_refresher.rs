@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-use tribune_core::DatacenterName;
+use tribune_core::{Backoff, DatacenterName};
 use tribune_net::{BodyError, CollectError};
 
 use crate::forward::cache::{ForwardCache, ForwardedResponse};
@@ -104,7 +104,7 @@ struct EntryRefresher {
 
 impl EntryRefresher {
     async fn run(self) {
-        let mut pause = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         // The entry is fresh, and the next blocking query reports any later change.
         self.cache.lock().set_live(&self.key, true, None);
         loop {
@@ -112,12 +112,12 @@ impl EntryRefresher {
             let Some(index) = index else { return };
             match self.query_newer(index).await {
                 Ok(answer) if answer.status == StatusCode::OK && answer.index.is_some() => {
-                    pause = BACKOFF_MIN;
+                    backoff.reset();
                     self.store_answer(answer);
                     tokio::time::sleep(UPDATE_INTERVAL_MIN).await;
                 }
-                Ok(answer) if answer.is_unavailable() => pause = self.back_off(pause).await,
-                Err(CollectError::TimedOut | CollectError::Broken(_)) => pause = self.back_off(pause).await,
+                Ok(answer) if answer.is_unavailable() => self.back_off(backoff.next_delay()).await,
+                Err(CollectError::TimedOut | CollectError::Broken(_)) => self.back_off(backoff.next_delay()).await,
                 Ok(_) | Err(CollectError::TooLong(_)) => {
                     // The query now fails or is uncacheable, so the cached response is invalid.
                     self.cache.lock().remove(&self.key);
@@ -127,12 +127,11 @@ impl EntryRefresher {
         }
     }
 
-    /// Marks the entry as not live, sleeps for the backoff, and returns the next backoff.
-    async fn back_off(&self, pause: Duration) -> Duration {
+    /// Marks the entry as not live and sleeps for `pause`.
+    async fn back_off(&self, pause: Duration) {
         let last_contact = self.transport.last_contact(&self.datacenter);
         self.cache.lock().set_live(&self.key, false, last_contact);
         tokio::time::sleep(pause).await;
-        (pause * 2).min(BACKOFF_MAX)
     }
 
     fn store_answer(&self, answer: ForwardedResponse) {

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info};
 use tribune_core::federation::LinkState;
-use tribune_core::{CallError, DatacenterName};
+use tribune_core::{Backoff, CallError, DatacenterName};
 use tribune_net::{NodeEndpoint, WAN_SILENCE_MAX};
 
 use super::exchange::LinkFailure;
@@ -287,7 +287,7 @@ impl Links {
         let is_isolated = table.links.values().all(|link| link.endpoint().is_none());
         match &link.state.0 {
             Some(LinkState::Rejected) => spread(LinkState::Rejected).clamp(REJECTED_RETRY, RETRY_MAX),
-            Some(LinkState::Relayed(_)) if link.was_up => (RETRY_MIN * (1 << failures.min(9))).min(DIRECT_RETRY),
+            Some(LinkState::Relayed(_)) if link.was_up => Backoff::new(RETRY_MIN, DIRECT_RETRY).nth_delay(failures),
             Some(LinkState::Relayed(_)) if failures > 1 => DIRECT_RETRY,
             Some(LinkState::Relayed(_)) => RECHECK_INTERVAL,
             // A datacenter that has never been reached directly is probably not reachable from here.
@@ -299,14 +299,13 @@ impl Links {
     /// Replaces a reverse tunnel with a direct connection once that works.
     async fn retry_direct(&self, datacenter: &DatacenterName, wake: &Notify) {
         let uses_tunnel = |link: &DatacenterLink| link.state.0 == Some(LinkState::InboundOnly);
-        let mut delay = RECHECK_INTERVAL;
+        let mut backoff = Backoff::new(RECHECK_INTERVAL, DIRECT_RETRY).with_factor(4.0);
         loop {
             if !self.read_link(datacenter, uses_tunnel) {
                 self.wait_for(|table| table.links.get(datacenter).is_some_and(uses_tunnel).then_some(())).await;
-                delay = RECHECK_INTERVAL;
+                backoff.reset();
             }
-            sleep(delay).await;
-            delay = (delay * 4).min(DIRECT_RETRY);
+            sleep(backoff.next_delay()).await;
             let Some(endpoint) = self.read_link(datacenter, |link| link.endpoint().cloned()) else { continue };
             let ping = request::ping_request(&self.0.config.datacenter);
             if self.0.transports.direct.send(&endpoint, ping, Instant::now() + WAN_SILENCE_MAX).await.is_ok() {
