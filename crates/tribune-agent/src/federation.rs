@@ -3,8 +3,6 @@
 
 mod cache_files;
 mod description;
-mod gossip_bridge;
-mod gossip_transport;
 mod joiner;
 mod members;
 mod replica_log;
@@ -32,7 +30,6 @@ use tribune_remote::{
     PreparedQueryExecutor, WanAddressFilter,
 };
 
-use crate::gossip;
 use crate::leader::{AclReplicator, ReplicationToken, SharedReplicationStatus, watch_datacenter_links};
 use crate::listeners::connection_limits::{WAN_SIXTEENTHS, share_open_files};
 use crate::listeners::listener_context::NodeListenerContext;
@@ -42,12 +39,9 @@ use crate::tls::security::NodeSecurity;
 
 use cache_files::CacheFiles;
 use description::ServerDescriber;
-use gossip_transport::WanGossipTransport;
 use replica_log::ReplicaFederationLog;
 use reverse_tunnels::ReverseTunnels;
 
-pub(crate) use gossip_bridge::GossipBridge;
-pub(crate) use gossip_transport::{GOSSIP_EXCHANGE_PATH, GOSSIP_PACKET_PATH};
 pub(crate) use joiner::WanJoiner;
 pub(crate) use members::local_status;
 
@@ -70,7 +64,6 @@ pub(crate) struct Federation {
     pub(crate) acl_replication: SharedReplicationStatus,
     /// The runtime that serves requests from clients and other datacenters.
     pub(crate) request_runtime: Handle,
-    pub(crate) gossip: Arc<GossipBridge>,
     describer: Arc<ServerDescriber>,
     /// The last error of `retry_join_wan`.
     join_failure: Arc<ArcSwapOption<String>>,
@@ -98,7 +91,7 @@ impl Federation {
         let transports = LinkTransports {
             requests: Arc::new(transport.clone()),
             direct: Arc::new(client.clone()),
-            unverified: Arc::new(unverified.clone()),
+            unverified: Arc::new(unverified),
             tunnels: Arc::new(transport.clone()),
         };
         let config = LinksConfig {
@@ -114,9 +107,6 @@ impl Federation {
         let describer = Arc::new(ServerDescriber::new(context, links.clone(), lan.clone(), replica.clone()));
         describer.resolve_hostname().await;
         describer.describe_self();
-        let gossip_transport =
-            WanGossipTransport { transport: transport.clone(), unverified, links: links.clone(), own: own.clone() };
-        let gossip = Arc::new(GossipBridge::new(gossip::wan_pool_config(context, lan)?, gossip_transport));
         let token_ttl = settings.acl.enabled.then_some(settings.acl.token_ttl);
         let config = ForwardingConfig { token_ttl, ..ForwardingConfig::default() };
         let requests = Arc::new(transport.clone());
@@ -132,7 +122,6 @@ impl Federation {
             mirror,
             acl_replication: SharedReplicationStatus::new(settings.primary_datacenter.clone()),
             request_runtime: context.request_runtime.clone(),
-            gossip,
             describer,
             join_failure: Arc::default(),
             transport,
@@ -156,12 +145,6 @@ impl Federation {
             };
             stopped.run_until_cancelled(linking).await;
             "the datacenter link task"
-        });
-        let gossip = self.gossip.clone();
-        let stopped = stop.clone();
-        tasks.spawn(async move {
-            gossip.run(stopped).await;
-            "the WAN gossip task"
         });
         let mirror = self.mirror.clone();
         let stopped = stop.clone();
@@ -198,7 +181,7 @@ impl Federation {
 
     /// Tells the federation that this server leaves. Takes a few seconds at most.
     pub(crate) async fn leave(&self) {
-        tokio::join!(self.describer.leave(), self.gossip.leave());
+        self.describer.leave().await;
     }
 
     /// Serves calls from other datacenters until `stop`.

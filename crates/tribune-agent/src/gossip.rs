@@ -1,4 +1,4 @@
-//! Starts the gossip pools of a node from its settings.
+//! Starts the gossip pool of a node from its settings.
 
 pub(crate) mod coordinate_updater;
 pub(crate) mod keyring_servers;
@@ -47,27 +47,13 @@ pub(crate) async fn start_lan_pool(
     if settings.cluster.persists_keyring {
         config.keyring_file = state_file_path(data_dir, "local.keyring")?;
     }
-    apply_join_settings(&mut config, &settings.cluster.lan, state_file_path(data_dir, "local.snapshot")?);
+    config.state_file = state_file_path(data_dir, "local.snapshot")?;
+    config.rejoin_after_leave = settings.cluster.lan.rejoin_after_leave;
+    config.reconnect_timeout = settings.cluster.lan.reconnect_timeout;
     if settings.is_dev {
         config.timing = GossipTiming::local();
     }
     Ok(tribune_gossip::start_lan_pool(config, udp, tcp).await?)
-}
-
-/// Returns the configuration of the WAN pool, through which servers of older versions federate.
-pub(crate) fn wan_pool_config(context: &StartContext<'_>, lan_pool: &GossipPool) -> anyhow::Result<Config> {
-    let StartContext { settings, id, advertised, data_dir, .. } = *context;
-    let name = format!("{}.{}", settings.identity.name, settings.datacenter);
-    let address = advertised.wan.unwrap_or(advertised.lan);
-    let mut config = Config::new(name, id, settings.datacenter.clone(), address);
-    config.tags = membership::gossip_tags(settings, id, advertised, true);
-    config.allowed_networks = settings.network.wan_networks.clone();
-    config.confirms_departures = true;
-    config.role_tags = membership::ROLE_TAGS;
-    config.lan_pool = Some(lan_pool.clone());
-    config.timing = if settings.is_dev { GossipTiming::local() } else { GossipTiming::wan() };
-    apply_join_settings(&mut config, &settings.cluster.wan, state_file_path(data_dir, "remote.snapshot")?);
-    Ok(config)
 }
 
 /// Returns the cluster ID stored in a server's data directory.
@@ -76,12 +62,6 @@ fn stored_cluster_id(context: &StartContext<'_>) -> anyhow::Result<Option<String
         return Ok(None);
     };
     Ok(tribune_raft::read_cluster_id(&data_dir.create_folder(data_dir::RAFT_FOLDER)?))
-}
-
-fn apply_join_settings(config: &mut Config, joining: &JoinSettings, state_file: Option<PathBuf>) {
-    config.state_file = state_file;
-    config.rejoin_after_leave = joining.rejoin_after_leave;
-    config.reconnect_timeout = joining.reconnect_timeout;
 }
 
 fn state_file_path(data_dir: Option<&DataDir>, name: &str) -> anyhow::Result<Option<PathBuf>> {

@@ -1,4 +1,4 @@
-//! Members of the gossip pools: the tags that describe them, and their conversion for the catalog, Raft and the API.
+//! Members of the gossip pool: the tags that describe them, and their conversion for the catalog, Raft and the API.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -76,7 +76,7 @@ pub(crate) fn own_node_record(settings: &Settings, id: &str) -> Node {
     }
 }
 
-/// The tags of this node in the pools.
+/// The tags of this node in the pool.
 pub(crate) fn gossip_tags(
     settings: &Settings,
     id: &str,

@@ -415,7 +415,7 @@ impl AgentOperations for RunningNode {
             return Ok(());
         }
         let forced = match wan {
-            true => self.require_federation()?.force_leave(node, prune).await,
+            true => self.require_federation()?.force_leave(node, prune),
             false => self.parts.lan_pool.force_leave(node, prune).await,
         };
         match forced {

@@ -93,7 +93,7 @@ fn ports_accept_only_authorized_certificates() {
     // A caller that may read the catalog cannot reach agent endpoints, however the path is encoded.
     let stop = ("PUT", "/v1/agent/leave");
     let stop_escaped = ("PUT", "/v1/%61gent/leave");
-    let gossip = ("POST", "/gossip/packet");
+    let link = ("POST", "/rpc/link");
     let cases = [
         ("a server of this datacenter on the RPC port", rpc, Some(&server), read, Allowed),
         ("nobody on the RPC port", rpc, None, read, Refused),
@@ -106,12 +106,12 @@ fn ports_accept_only_authorized_certificates() {
         ("a client agent that does so in disguise", rpc, Some(&client), stop_escaped, Forbidden),
         ("a server of another datacenter that votes", rpc, Some(&remote_server), vote, Refused),
         ("a client agent of another datacenter that votes", rpc, Some(&remote_client), vote, Refused),
-        ("a server of another datacenter that gossips", wan, Some(&remote_server), gossip, Allowed),
+        ("a server of another datacenter that opens a link", wan, Some(&remote_server), link, Allowed),
         ("one that asks before it has joined", wan, Some(&remote_server), read, Forbidden),
-        ("nobody on the WAN port", wan, None, gossip, Refused),
-        ("an expired certificate on the WAN port", wan, Some(&remote_expired), gossip, Refused),
-        ("another authority on the WAN port", wan, Some(&remote_forged), gossip, Refused),
-        ("a client agent on the WAN port", wan, Some(&remote_client), gossip, Refused),
+        ("nobody on the WAN port", wan, None, link, Refused),
+        ("an expired certificate on the WAN port", wan, Some(&remote_expired), link, Refused),
+        ("another authority on the WAN port", wan, Some(&remote_forged), link, Refused),
+        ("a client agent on the WAN port", wan, Some(&remote_client), link, Refused),
         ("a client agent over HTTPS", https, Some(&client), read, Allowed),
         ("nobody over HTTPS", https, None, read, Refused),
         ("an expired certificate over HTTPS", https, Some(&expired), read, Refused),

@@ -18,3 +18,4 @@ mod routes;
 mod secrets;
 mod small_disk;
 mod ui_sessions;
+mod wan_port;

@@ -68,7 +68,7 @@ impl MirrorStore for CacheFiles {
 }
 
 /// Reads a file, unless it is larger than `bytes_max`.
-pub(super) fn read_up_to(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+fn read_up_to(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
     if length > bytes_max {
@@ -80,7 +80,7 @@ pub(super) fn read_up_to(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
 }
 
 /// Removes a file if it exists, and logs a failure.
-pub(super) fn remove_file(path: &Path) {
+fn remove_file(path: &Path) {
     if let Some(error) = fs::remove_file(path).err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
         warn!(path = %path.display(), %error, "failed to remove a file");
     }

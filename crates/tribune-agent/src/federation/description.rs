@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
+use tribune_core::DatacenterName;
 use tribune_core::federation::{DatacenterEntry, WanServer, WanServerStatus};
-use tribune_core::{DatacenterName, FeatureLevel};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_raft::Replica;
 use tribune_remote::Links;
@@ -65,7 +65,6 @@ impl ServerDescriber {
             via: settings.federation.via.clone(),
             primary: None,
             is_primary_by_default: false,
-            needs_gossip: false,
         };
         Self {
             links,
@@ -239,7 +238,6 @@ pub(super) fn observe_server(member: &GossipMember, address: SocketAddr) -> WanS
         via: Vec::new(),
         primary: None,
         is_primary_by_default: false,
-        needs_gossip: membership::feature_level(member) < FeatureLevel::FEDERATION,
     }
 }
 
@@ -247,22 +245,18 @@ pub(super) fn observe_server(member: &GossipMember, address: SocketAddr) -> WanS
 fn revise_sibling(known: Option<&WanServer>, previous: Option<&WanServer>, observed: &WanServer) -> Option<WanServer> {
     let Some(known) = known else { return (observed.status != WanServerStatus::Left).then(|| observed.clone()) };
     let is_news = match previous {
-        Some(previous) if observed.needs_gossip => previous != observed,
-        Some(previous) => (previous.status, previous.needs_gossip) != (observed.status, observed.needs_gossip),
-        None => observed.needs_gossip || observed.status != WanServerStatus::Alive,
+        Some(previous) => previous.status != observed.status,
+        None => observed.status != WanServerStatus::Alive,
     };
     if !is_news || (known.status, observed.status) == (WanServerStatus::Left, WanServerStatus::Failed) {
         return None;
     }
-    Some(match observed.needs_gossip || known.needs_gossip {
-        true => observed.clone(),
-        false => WanServer { status: observed.status, ..known.clone() },
-    })
+    Some(WanServer { status: observed.status, ..known.clone() })
 }
 
 /// Stores what another server has observed, with the lowest version that supersedes the known description. A server's
 /// own description starts at version 1, so it usually prevails without having to refute anything.
-pub(super) fn record_observation(entry: &mut DatacenterEntry, name: &SmolStr, mut server: WanServer) {
+fn record_observation(entry: &mut DatacenterEntry, name: &SmolStr, mut server: WanServer) {
     let known = entry.servers.get(name);
     server.version = known.map_or(0, |known| known.version);
     let version = known.is_none_or(|known| server > *known).then_some(server.version);
@@ -287,7 +281,6 @@ mod tests {
             via: Vec::new(),
             primary: None,
             is_primary_by_default: false,
-            needs_gossip: false,
         }
     }
 

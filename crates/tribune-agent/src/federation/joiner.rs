@@ -13,7 +13,6 @@ use tracing::{info, warn};
 use tribune_core::federation::LinkState;
 use tribune_core::{Backoff, DatacenterName};
 use tribune_gossip::{ConsulAgentFound, is_consul_agent};
-use tribune_remote::WanJoinError;
 
 use super::Federation;
 use crate::config::settings::JoinSettings;
@@ -31,20 +30,17 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(300);
 const CALLS_MAX: usize = 16;
 
 impl Federation {
-    /// Joins through the server at `address`. Returns its datacenter, unless it is an older server behind NAT.
-    pub(crate) async fn join(&self, address: SocketAddr) -> Result<Option<DatacenterName>, String> {
+    /// Joins through the server at `address`, and returns its datacenter.
+    pub(crate) async fn join(&self, address: SocketAddr) -> Result<DatacenterName, String> {
         // Nothing may be sent there, not even to find out whether it is a Consul agent.
         if let Some(reason) = self.links.address_rejection(address) {
             return Err(reason);
         }
         match self.links.join(address).await {
-            Ok(datacenter) => Ok(Some(datacenter)),
-            Err(WanJoinError::NeedsGossip) => {
-                self.gossip.join(address).await.map(|()| self.links.datacenter_at(address))
-            }
-            Err(WanJoinError::Failed(why)) => {
+            Ok(datacenter) => Ok(datacenter),
+            Err(error) => {
                 let is_consul = self.links.datacenter_at(address).is_none() && is_consul_agent(address).await;
-                Err(if is_consul { ConsulAgentFound.to_string() } else { why })
+                Err(if is_consul { ConsulAgentFound.to_string() } else { error.to_string() })
             }
         }
     }
@@ -168,7 +164,7 @@ impl WanJoiner {
         let joins = stream::iter(targets).map(|(address, names)| async move {
             let datacenter = federation.links.datacenter_at(address).or_else(|| known.get(&address).cloned());
             let result = match datacenter.filter(|it| it == own || others.get(it) == Some(&true)) {
-                Some(reachable) => Ok(Some(reachable)),
+                Some(reachable) => Ok(reachable),
                 None => federation.join(address).await,
             };
             (address, names, result)
@@ -176,14 +172,14 @@ impl WanJoiner {
         for (address, names, result) in joins.buffer_unordered(CALLS_MAX).collect::<Vec<_>>().await {
             match result {
                 Ok(datacenter) => {
-                    let is_own = datacenter.as_ref() == Some(own);
+                    let is_own = datacenter == *own;
                     if !is_own && names.iter().any(|name| !self.answered.contains(name)) {
                         info!(pool = "WAN", %address, "Join completed");
                     }
                     round.has_found_own |= is_own;
                     round.has_joined_other |= !is_own;
                     self.answered.extend(names);
-                    self.datacenters.extend(datacenter.map(|datacenter| (address, datacenter)));
+                    self.datacenters.insert(address, datacenter);
                 }
                 Err(why) => drop(round.failures.insert(address.to_string(), why)),
             }

@@ -48,50 +48,14 @@ impl Federation {
 
     /// Returns the servers of all datacenters, named `node.datacenter` and sorted by name.
     pub(crate) fn members(&self) -> Vec<GossipMember> {
-        let mut members: Vec<_> = self.status().datacenters.iter().flat_map(|it| self.members_of(it)).collect();
+        let mut members: Vec<_> = self.status().datacenters.iter().flat_map(members_of).collect();
         members.sort_by(|one, other| one.name.cmp(&other.name));
         members
     }
 
-    fn members_of(&self, datacenter: &DatacenterStatus) -> Vec<GossipMember> {
-        let entry = &datacenter.entry;
-        let gossiped = self.gossip.pool().map(|pool| pool.members());
-        let has_failed_in_gossip = |name: &str| {
-            gossiped.iter().flat_map(|it| it.iter()).any(|it| it.name == name && it.status == MemberStatus::Failed)
-        };
-        let to_member = |(node, server): (&SmolStr, &WanServer)| {
-            let name = format!("{node}.{}", entry.name);
-            let status = match server.status {
-                WanServerStatus::Left => MemberStatus::Left,
-                WanServerStatus::Failed => MemberStatus::Failed,
-                WanServerStatus::Alive if !datacenter.state.is_reachable() => MemberStatus::Failed,
-                // No server of such a datacenter reports the failures of the others.
-                WanServerStatus::Alive if entry.cluster.is_none() && has_failed_in_gossip(&name) => {
-                    MemberStatus::Failed
-                }
-                WanServerStatus::Alive => MemberStatus::Alive,
-            };
-            GossipMember {
-                name,
-                id: server.tags.get("id").cloned().unwrap_or_default(),
-                datacenter: entry.name.clone(),
-                address: server.address,
-                tags: server.tags.clone().into(),
-                status,
-                since: Instant::now(),
-                round_trip: datacenter.round_trip,
-            }
-        };
-        entry.servers.iter().filter(|(_, server)| !is_pruned(server)).map(to_member).collect()
-    }
-
     /// Marks a failed member as having left, and hides it if `prune` is set. Returns whether a member with that name
     /// exists. Live members are unaffected.
-    pub(crate) async fn force_leave(&self, name: &str, prune: bool) -> bool {
-        let is_gossiped = match self.gossip.pool() {
-            Some(pool) => pool.force_leave(name, prune).await,
-            None => false,
-        };
+    pub(crate) fn force_leave(&self, name: &str, prune: bool) -> bool {
         let listed = self.members().into_iter().find(|member| member.name.eq_ignore_ascii_case(name));
         if listed.is_some_and(|member| member.status == MemberStatus::Alive) {
             return true;
@@ -102,7 +66,7 @@ impl Federation {
             let is_named = |(name, server): &(SmolStr, _)| name.eq_ignore_ascii_case(node) && !is_pruned(server);
             Some((entry.name, entry.servers.into_iter().find(is_named)?))
         });
-        let Some((datacenter, (node, mut server))) = found else { return is_gossiped };
+        let Some((datacenter, (node, mut server))) = found else { return false };
         server.status = WanServerStatus::Left;
         if prune {
             server.tags.clear();
@@ -115,7 +79,7 @@ impl Federation {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let statistics = |status: &DatacenterStatus| {
             let entry = &status.entry;
-            let members = self.members_of(status);
+            let members = members_of(status);
             let ends = entry.current_servers().filter_map(|(_, it)| it.tags.get(CERTIFICATE_END_TAG)?.parse().ok());
             LinkStatistics {
                 datacenter: entry.name.clone(),
@@ -145,6 +109,31 @@ impl Federation {
             metrics::gauge!("tribune.wan.cache_age_seconds", &labels).set(seconds(link.cache_age));
         }
     }
+}
+
+/// Returns the servers of one datacenter as WAN members.
+fn members_of(datacenter: &DatacenterStatus) -> Vec<GossipMember> {
+    let entry = &datacenter.entry;
+    let to_member = |(node, server): (&SmolStr, &WanServer)| {
+        let name = format!("{node}.{}", entry.name);
+        let status = match server.status {
+            WanServerStatus::Left => MemberStatus::Left,
+            WanServerStatus::Failed => MemberStatus::Failed,
+            WanServerStatus::Alive if !datacenter.state.is_reachable() => MemberStatus::Failed,
+            WanServerStatus::Alive => MemberStatus::Alive,
+        };
+        GossipMember {
+            name,
+            id: server.tags.get("id").cloned().unwrap_or_default(),
+            datacenter: entry.name.clone(),
+            address: server.address,
+            tags: server.tags.clone().into(),
+            status,
+            since: Instant::now(),
+            round_trip: datacenter.round_trip,
+        }
+    };
+    entry.servers.iter().filter(|(_, server)| !is_pruned(server)).map(to_member).collect()
 }
 
 /// Returns whether a server was pruned. A deleted server would return with the next merge, so it loses its tags instead.

@@ -26,7 +26,6 @@ fn datacenter(text: &str, state: LinkState, reason: &str) -> DatacenterStatus {
         via: Vec::new(),
         primary: Some(name("dc1")),
         is_primary_by_default: false,
-        needs_gossip: false,
     };
     let mut entry = DatacenterEntry::new(name(text));
     entry.cluster = Some(ClusterId(format!("id-{text}").into()));

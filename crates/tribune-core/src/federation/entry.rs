@@ -30,7 +30,7 @@ pub struct DatacenterEntry {
     pub name: DatacenterName,
     /// Increases with each removal, admission and takeover.
     pub epoch: u64,
-    /// The cluster that owns the name. `None` after a removal, and while all its servers predate cluster identities.
+    /// The cluster that owns the name. `None` until a cluster claims it, and after a removal.
     pub cluster: Option<ClusterId>,
     /// Whether an operator has removed the datacenter. Its certificates are rejected until it is admitted again.
     pub is_removed: bool,
@@ -57,8 +57,6 @@ pub struct WanServer {
     pub primary: Option<DatacenterName>,
     /// Whether it is the primary only because `primary_datacenter` is not set.
     pub is_primary_by_default: bool,
-    /// Whether it runs a version that takes part in WAN gossip instead of links.
-    pub needs_gossip: bool,
 }
 
 /// The status of a server within its own datacenter.
@@ -100,11 +98,6 @@ impl DatacenterEntry {
     /// Returns the addresses of the servers that have not left.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.current_servers().map(|(_, server)| server.address).collect()
-    }
-
-    /// Returns whether a server that has not left still runs a version without links.
-    pub fn needs_gossip(&self) -> bool {
-        self.current_servers().any(|(_, server)| server.needs_gossip)
     }
 
     /// Returns whether the datacenter accepts direct links with `other`, according to `federation.via`.
@@ -241,7 +234,6 @@ mod tests {
                 via: Vec::new(),
                 primary: None,
                 is_primary_by_default: false,
-                needs_gossip: false,
             };
             (name.into(), server)
         };

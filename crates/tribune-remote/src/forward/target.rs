@@ -177,7 +177,7 @@ mod tests {
         let written = |path: &str| ApiPath::new(path).map(|path| path.0);
         assert_eq!(written("/v1/kv/a%2fb").as_deref(), Some("/v1/kv/a%2fb"));
         assert_eq!(written("/%761/kv/a%2fb").as_deref(), Some("/v1/kv/a%2fb"));
-        for path in ["/", "/v1", "/ui/", "/v1%2fkv/a", "/raft/vote", "/gossip/packet", "*", ""] {
+        for path in ["/", "/v1", "/ui/", "/v1%2fkv/a", "/raft/vote", "*", ""] {
             assert_eq!(written(path), None, "{path}");
         }
     }

@@ -137,7 +137,7 @@ mod tests {
             "/v1/event/list?dc=dc2",
             "/v1/catalog/datacenters?dc=dc2",
             "/rpc/propose?dc=dc2",
-            "/gossip/packet?dc=dc2",
+            "/rpc/link?dc=dc2",
             "/?dc=dc2",
             "/v1/catalog/nodes?datacenter=dc1",
             "/v1/catalog/nodes?dc=dc1&datacenter=dc2",

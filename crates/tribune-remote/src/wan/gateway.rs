@@ -28,10 +28,6 @@ use crate::wan::forwarder::Forwarder;
 use crate::wan::request_limits::{GatewayLimits, GatewayRequestClass};
 use crate::wan::restriction::{ExportFilter, RESTRICTED_HEADER, RemoteCaller, RestrictedAccess};
 
-/// The end of the error for a path that is not served. Newer servers recognize older ones by it.
-const NOT_AVAILABLE: &str = "is not available to other datacenters";
-/// The same in the earliest versions.
-const NOT_ANSWERED: &str = "is not answered for other datacenters";
 /// Prefix of agent-local endpoints.
 const AGENT_PREFIX: &str = "/v1/agent/";
 
@@ -84,7 +80,7 @@ impl Gateway {
         match target.filter(is_open) {
             Some(target) => self.answer_member(from, target, request).await,
             None if self.forwarder.topology().is_restricted(from) => Err(RestrictedAccess::denial(from)),
-            None => Err(forbidden(format!("{} {NOT_AVAILABLE}", request.uri().path()))),
+            None => Err(forbidden(format!("{} is not available to other datacenters", request.uri().path()))),
         }
     }
 
@@ -270,14 +266,6 @@ impl Gateway {
         if let Some(wanted) = claims.to_cluster.as_deref().and_then(|wanted| HeaderValue::from_str(wanted).ok()) {
             forwarded.headers.insert(TO_CLUSTER_HEADER, wanted);
         }
-        if was_restricted && route.has_older_servers {
-            return Err(forbidden(format!(
-                "datacenter {} matches `federation.restricted` in {}, and {datacenter} has servers of a version that \
-                 cannot enforce that",
-                caller.origin(),
-                self.own
-            )));
-        }
         if was_restricted {
             forwarded.headers.insert(RESTRICTED_HEADER, HeaderValue::from_static("1"));
         }
@@ -349,11 +337,6 @@ fn is_open(target: &RequestTarget) -> bool {
 
 fn header_text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
-}
-
-/// Returns whether the text of a 403 response means that the server's version does not know the call.
-pub(crate) fn is_unsupported_call(text: &str) -> bool {
-    text.ends_with(NOT_AVAILABLE) || text.ends_with(NOT_ANSWERED)
 }
 
 fn forbidden(text: String) -> ForwardError {

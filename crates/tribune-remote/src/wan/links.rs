@@ -311,13 +311,8 @@ impl WanTopology for Links {
 
     fn accepts(&self, datacenter: &DatacenterName, cluster: Option<&str>) -> bool {
         let table = self.0.table.read();
-        table.directory.get(datacenter).filter(|entry| entry.is_member()).is_some_and(|entry| {
-            match (&entry.cluster, cluster) {
-                (Some(owner), Some(cluster)) => owner.0 == cluster,
-                (Some(_), None) => entry.needs_gossip(),
-                (None, _) => true,
-            }
-        })
+        let member = table.directory.get(datacenter).filter(|entry| entry.is_member());
+        member.and_then(|entry| entry.cluster.as_ref()).is_some_and(|owner| cluster == Some(owner.0.as_str()))
     }
 
     fn is_restricted(&self, datacenter: &DatacenterName) -> bool {

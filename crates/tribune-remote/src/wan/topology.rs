@@ -64,8 +64,6 @@ pub struct WanRoute {
     pub relays: Vec<DatacenterName>,
     /// The cluster that must receive the requests.
     pub cluster: Option<ClusterId>,
-    /// Whether one of its servers runs a version that does not enforce restrictions.
-    pub has_older_servers: bool,
     /// When its direct link last showed that it has a leader.
     pub confirmed_at: Option<Instant>,
     /// The last heartbeat of its direct link.

@@ -11,9 +11,7 @@ use tokio::time::{sleep, timeout};
 use tribune_api::QueryParameters;
 use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, ExportedServices, ServiceExport};
 use tribune_core::{Authority, Catalog, Command, FoldedName, Index, ReadConsistency, Topic};
-use tribune_remote::WanRoute;
 
-use crate::topology::direct_route;
 use crate::world::{Link, Shelf, World, ask, dc, get, read};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -93,8 +91,6 @@ async fn a_relay_passes_its_restriction_on() {
     world.topology("shop-1").set_relays("hub", &["office"]);
     world.topology("office").restrict("shop-1");
     assert_sees_only_exports(&world).await;
-    world.topology("office").set_route("hub", WanRoute { has_older_servers: true, ..direct_route("hub") });
-    assert_eq!(ask(&world.forwarder("shop-1"), "hub", "/v1/health/service/billing").await.0, 403);
 }
 
 #[tokio::test(start_paused = true)]

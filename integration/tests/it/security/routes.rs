@@ -34,8 +34,8 @@ const CALLS: [&str; 23] = [
     "/rpc/query",
     "/rpc/summary",
     "/rpc/propose",
-    "/gossip/packet",
-    "/gossip/exchange",
+    "/rpc/link",
+    "/rpc/feed",
 ];
 
 /// Returns spellings of a path that a careless comparison would mistake for another path.

@@ -186,7 +186,7 @@ fn resolve_joining(config: &mut Config, suffix: &str, rejoin_after_leave: bool) 
         true => {
             "how long a failed member is retained and retried; below 8h, hosts that are down overnight are forgotten"
         }
-        false => "how long gossip retries a failed server of an older version; datacenters are never forgotten",
+        false => "accepted for compatibility with Consul, and has no effect: datacenters are never forgotten",
     };
     let mut joining = JoinSettings {
         start_join: read_join_list(config, &start_join, "nodes to join once at startup: `host` or `host:port`"),

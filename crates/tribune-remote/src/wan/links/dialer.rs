@@ -38,7 +38,7 @@ const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const HEARTBEAT_JITTER: f64 = 0.25;
 /// Time after which a heartbeat is late, in addition to a round trip.
 const HEARTBEAT_GRACE: Duration = Duration::from_secs(1);
-/// Interval at which a link looks for a better server than one without a leader or of an older version.
+/// Interval at which a link looks for a better server than one without a leader.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum delay before an unreachable datacenter is probed again.
 const RETRY_MIN: Duration = Duration::from_secs(1);
@@ -50,28 +50,19 @@ const REJECTED_RETRY: Duration = Duration::from_secs(3);
 const DIRECT_RETRY: Duration = Duration::from_secs(300);
 /// The change of a distance below which peers are not told.
 const REPORTED_CHANGE_MIN: Duration = Duration::from_millis(10);
-/// Parts of the errors with which an older version rejects a call from a datacenter that its gossip does not list, and
-/// from its own datacenter.
-const UNKNOWN_TO_OLDER: [&str; 2] = ["is not federated with", "the caller is also in"];
 
-/// The reason joining through an address failed.
+/// The reason joining through an address failed: the server is unreachable, or one side rejects the other.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum WanJoinError {
-    /// The server runs a version without links, and has to be joined through WAN gossip.
-    #[error("the server runs an older version")]
-    NeedsGossip,
-    /// The server is unreachable, or one side rejects the other.
-    #[error("{0}")]
-    Failed(String),
-}
+#[error("{0}")]
+pub struct WanJoinError(String);
 
 impl Links {
     /// Joins the federation through the server at `address`, and returns its datacenter, which may be the local one.
     pub async fn join(&self, address: SocketAddr) -> Result<DatacenterName, WanJoinError> {
         if let Some(reason) = self.address_rejection(address) {
-            return Err(WanJoinError::Failed(reason));
+            return Err(WanJoinError(reason));
         }
-        let failed = |error: CallError| WanJoinError::Failed(error.reason().to_owned());
+        let failed = |error: CallError| WanJoinError(error.reason().to_owned());
         let loaded = self.wait_for(|table| table.directory.own_entry().map(drop));
         timeout(RECHECK_INTERVAL, loaded).await.map_err(|_| failed(no_state_error()))?;
         // The name is only a hint. The calls that follow verify it against the certificate.
@@ -81,15 +72,11 @@ impl Links {
         let response = self.0.transports.unverified.send(&unknown, ping, Instant::now() + RECHECK_INTERVAL).await;
         let response = response.map_err(|error| failed(error.without_peer(&unknown)))?;
         let Some(datacenter) = answering_datacenter(&response) else {
-            return Err(WanJoinError::Failed("this is not the WAN port of a server (ports.serf_wan)".to_owned()));
+            return Err(WanJoinError("this is not the WAN port of a server (ports.serf_wan)".to_owned()));
         };
         let endpoint = |address| NodeEndpoint { address, datacenter: datacenter.clone() };
         match self.exchange(&*self.0.transports.direct, &endpoint(address), Duration::ZERO, true).await {
-            Ok(PeerQuality::Older) => Err(WanJoinError::NeedsGossip),
-            Ok(PeerQuality::Current | PeerQuality::Leaderless) => Ok(datacenter),
-            Err(failure) if UNKNOWN_TO_OLDER.iter().any(|text| failure.reason.contains(text)) => {
-                Err(WanJoinError::NeedsGossip)
-            }
+            Ok(_) => Ok(datacenter),
             Err(LinkFailure { reason, servers, .. }) => {
                 let others: Vec<_> = servers
                     .into_iter()
@@ -97,7 +84,7 @@ impl Links {
                     .map(endpoint)
                     .collect();
                 join_all(others.iter().map(|other| self.announce(other))).await;
-                Err(WanJoinError::Failed(reason))
+                Err(WanJoinError(reason))
             }
         }
     }
@@ -174,11 +161,7 @@ impl Links {
             // The call may have caused this probe, or have arrived during it.
             let has_called = link.called_at.is_some_and(|called| called + 2 * PROBE_INTERVAL_MIN >= started);
             match &result {
-                Ok((_, peer)) => {
-                    link.last_contact = Some(Instant::now());
-                    // Older versions do not say whether they can connect.
-                    link.owes_tunnel |= *peer == PeerQuality::Older;
-                }
+                Ok(_) => link.last_contact = Some(Instant::now()),
                 Err(failure) if has_called && !failure.is_rejected && link.needs_tunnel != Some(true) => {
                     (link.needs_tunnel, link.reported) = (Some(true), table.directory.next_sequence());
                 }
@@ -223,7 +206,7 @@ impl Links {
         while !attempts.is_empty() {
             match timeout(hedge_delay, attempts.next()).await {
                 Ok(Some(Ok(found @ (_, PeerQuality::Current)))) => return Ok(found),
-                Ok(Some(Ok(found))) if best.as_ref().is_none_or(|best| found.1 > best.1) => best = Some(found),
+                Ok(Some(Ok(found))) if best.is_none() => best = Some(found),
                 Ok(Some(Err(new))) if new.is_rejected >= failure.is_rejected => failure = new,
                 Err(_) if best.is_some() && endpoints.len() == 0 => break,
                 Ok(_) | Err(_) => {}
@@ -241,9 +224,6 @@ impl Links {
         loop {
             let heartbeat = self.heartbeat_interval().mul_f64(1.0 - HEARTBEAT_JITTER * jitter);
             let wait = if peer == PeerQuality::Current { heartbeat } else { RECHECK_INTERVAL };
-            if peer == PeerQuality::Older {
-                return sleep(wait).await;
-            }
             let started = Instant::now();
             let limit = wait + HEARTBEAT_GRACE + self.round_trip(datacenter);
             let result = timeout(limit, self.exchange(transport, endpoint, wait, false)).await;

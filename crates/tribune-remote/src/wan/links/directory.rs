@@ -167,8 +167,7 @@ impl DatacenterDirectory {
         });
     }
 
-    /// Returns the entries that would change the log. A datacenter that has never met another one records nothing, so
-    /// that it can still be downgraded.
+    /// Returns the entries that would change the log. A datacenter that has never met another one records nothing.
     pub(super) fn unrecorded<'a>(&'a self, recorded: &'a FederationTable) -> impl Iterator<Item = &'a DatacenterEntry> {
         self.entries_after(0).filter(|_| self.entries.len() > 1).filter(|entry| {
             recorded.datacenter(&entry.name).is_none_or(|known| {
@@ -316,7 +315,6 @@ mod tests {
             via: Vec::new(),
             primary: None,
             is_primary_by_default: false,
-            needs_gossip: false,
         }
     }
 

@@ -16,7 +16,6 @@ use super::{Links, no_state_error};
 use crate::forward::request::{ForwardedRequest, RequestKind};
 use crate::forward::target::NodeCall;
 use crate::rpc::{ANSWER_BYTES_MAX, COLLECT_MAX, answered_at, decode_message, encode_message, wait_ms};
-use crate::wan::gateway::is_unsupported_call;
 use crate::wan::topology::{FeedHeartbeat, WanTopology};
 
 /// Maximum number of servers that a rejected datacenter contacts in addition to the join address.
@@ -52,14 +51,13 @@ impl Links {
         let cursor = self.0.table.read().links.get(&to.datacenter).and_then(|link| link.cursor);
         let sent = Instant::now();
         let mut response = self.call(transport, to, cursor, wait, introduces).await?;
-        if matches!(response, Some(LinkResponse::UnknownCaller)) {
+        if matches!(response, LinkResponse::UnknownCaller) {
             response = self.call(transport, to, cursor, Duration::ZERO, true).await?;
         }
         match response {
-            None => Ok(PeerQuality::Older),
-            Some(LinkResponse::Update(update)) => self.apply_update(to, cursor, &update, sent),
-            Some(LinkResponse::UnknownCaller) => Err(CallError::Refused("the directory is full".to_owned()).into()),
-            Some(LinkResponse::Rejected(mut rejection)) => {
+            LinkResponse::Update(update) => self.apply_update(to, cursor, &update, sent),
+            LinkResponse::UnknownCaller => Err(CallError::Refused("the directory is full".to_owned()).into()),
+            LinkResponse::Rejected(mut rejection) => {
                 let mut table = self.0.table.write();
                 let about_us = rejection.conflict.take().filter(|it| Some(&it.claimant) == table.directory.identity());
                 if let Some(conflict) = about_us.filter(|it| it.to_string().len() <= REASON_BYTES_MAX) {
@@ -72,7 +70,6 @@ impl Links {
         }
     }
 
-    /// Returns `None` if the server runs a version without links.
     async fn call(
         &self,
         transport: &dyn NodeTransport,
@@ -80,7 +77,7 @@ impl Links {
         cursor: Option<LinkCursor>,
         wait: Duration,
         introduces: bool,
-    ) -> Result<Option<LinkResponse>, CallError> {
+    ) -> Result<LinkResponse, CallError> {
         let request = {
             let table = self.0.table.read();
             let cluster = table.directory.identity().ok_or_else(no_state_error)?.clone();
@@ -108,8 +105,7 @@ impl Links {
         };
         let text = || String::from_utf8_lossy(&body[..body.len().min(REASON_BYTES_MAX)]).into_owned();
         match status {
-            StatusCode::OK => Ok(Some(decode_message(&body)?)),
-            StatusCode::FORBIDDEN if is_unsupported_call(&text()) => Ok(None),
+            StatusCode::OK => Ok(decode_message(&body)?),
             StatusCode::FORBIDDEN => Err(CallError::Refused(text())),
             _ => Err(CallError::NotSent(text())),
         }

@@ -80,12 +80,10 @@ pub(super) enum LinkHealth {
     Down { reason: String, is_rejected: bool },
 }
 
-/// How useful a server that responds is, from worst to best.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// How useful a server that responds is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PeerQuality {
     Leaderless,
-    /// It serves requests, but its version has no links.
-    Older,
     Current,
 }
 
@@ -281,9 +279,7 @@ impl LinkTable {
         if let Some((_, relay)) = relays.min_by_key(|(distance, relay)| (is_new(*relay), *distance)) {
             return Some(LinkState::Relayed(relay.clone()));
         }
-        let is_undecided = |(_, neighbor): &(_, &DatacenterLink)| {
-            !neighbor.reported_names.contains(name) && !neighbor.has_quality(PeerQuality::Older)
-        };
+        let is_undecided = |(_, neighbor): &(_, &DatacenterLink)| !neighbor.reported_names.contains(name);
         match link.health {
             LinkHealth::Down { is_rejected: true, .. } => Some(LinkState::Rejected),
             LinkHealth::Connecting if link.may_dial => None,
@@ -299,17 +295,14 @@ impl LinkTable {
         };
         let is_pending = link.state.0.is_none();
         let is_direct = link.endpoint().is_some() || (is_pending && link.may_dial);
-        // Older versions relay, but do not report what they can reach.
         let may_reach = |(relay, neighbor): &(&DatacenterName, &DatacenterLink)| {
-            *relay != name
-                && (self.through(name, neighbor).is_some() || neighbor.has_quality(PeerQuality::Older) || is_pending)
+            *relay != name && (self.through(name, neighbor).is_some() || is_pending)
         };
         let relays = self.neighbors().filter(may_reach).map(|(relay, _)| relay.clone());
         Ok(WanRoute {
             is_direct,
             relays: if is_direct { Vec::new() } else { relays.collect() },
             cluster: entry.cluster.clone(),
-            has_older_servers: entry.needs_gossip(),
             confirmed_at: link.last_contact.filter(|_| link.has_quality(PeerQuality::Current)),
             heartbeat: link.heartbeat,
         })

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::StatusCode;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 use tribune_core::federation::ClusterId;
@@ -16,16 +15,12 @@ use super::slice::{EncodedSlice, MirroredSlice};
 use crate::forward::error::ForwardError;
 use crate::forward::target::NodeCall;
 use crate::rpc::{self, FEED_WAIT_MAX, FeedChanges, FeedRequest, FeedResponse};
-use crate::wan::gateway::is_unsupported_call;
 
 /// Minimum interval between blocking calls, which batches the changes of a busy datacenter.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Delay after a failed call. A call to a datacenter that is known to be unreachable fails without any traffic.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-
-/// Interval between calls to a datacenter that has no feed, or too many services.
-const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(15);
 
 /// Interval at which a waiting call takes over the heartbeats of its link, and checks the local ACL origin.
 const WAITING_INTERVAL: Duration = Duration::from_secs(2);
@@ -145,16 +140,8 @@ impl CatalogMirror {
                 self.switch_to_per_token(datacenter);
                 return NextCall::Poll;
             }
-            Err(ForwardError::Refused(StatusCode::FORBIDDEN, text)) if is_unsupported_call(&text) => {
-                self.switch_to_per_token(datacenter);
-                return NextCall::After(UNSUPPORTED_PAUSE);
-            }
             // A relay may not know a datacenter that this server knows.
             Err(ForwardError::UnknownDatacenter) if self.is_unknown(datacenter) => self.forget(datacenter),
-            Err(_) if self.has_only_older_relays(datacenter) => {
-                self.switch_to_per_token(datacenter);
-                return NextCall::After(UNSUPPORTED_PAUSE);
-            }
             // The call may have ended because the link moved to another server.
             Ok(FeedResponse::Behind) | Err(_) if was_blocking => return NextCall::After(Duration::ZERO),
             Ok(FeedResponse::Behind) => self.mark_lost(datacenter),
@@ -211,14 +198,6 @@ impl CatalogMirror {
             self.note_change();
         }
         if is_leaderless { NextCall::After(RETRY_PAUSE) } else { NextCall::Poll }
-    }
-
-    /// Returns whether nothing is cached of a datacenter that only older versions may reach. They cannot relay a feed.
-    fn has_only_older_relays(&self, datacenter: &DatacenterName) -> bool {
-        let topology = self.0.forwarder.topology();
-        let is_older = |relay: &DatacenterName| topology.route(relay).is_ok_and(|route| route.has_older_servers);
-        self.cache_age(datacenter).is_none()
-            && topology.route(datacenter).is_ok_and(|it| !it.relays.is_empty() && it.relays.iter().all(is_older))
     }
 
     fn mark_lost(&self, datacenter: &DatacenterName) {

@@ -120,7 +120,6 @@ impl Plan {
             via: self.via.clone(),
             primary: None,
             is_primary_by_default: false,
-            needs_gossip: false,
         }
     }
 }

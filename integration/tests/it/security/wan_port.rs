@@ -1,0 +1,77 @@
+//! Verifies that the WAN port rejects gossip from a server that has a valid certificate but has not joined.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::{Result, bail};
+use http::StatusCode;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
+use tribune_integration::{
+    CertificateAuthority, CertificateFiles, ClusterSettings, Program, TestCluster, long_election_timeout, skip,
+};
+
+#[test]
+fn gossip_from_an_unjoined_datacenter_is_rejected_and_starts_no_pool() {
+    if Program::under_test().is_consul() {
+        return skip("its ports speak another protocol");
+    }
+
+    let authority = CertificateAuthority::create(&Program::under_test()).unwrap();
+    let settings = ClusterSettings {
+        servers: 1,
+        federated: true,
+        configuration: long_election_timeout(),
+        ..ClusterSettings::default()
+    };
+    let locations = settings.locations().unwrap();
+    let tls = authority.server("dc1").unwrap().configuration();
+    let mut cluster = TestCluster::launch(settings, locations, &[tls]).unwrap();
+    cluster.wait_formed().unwrap();
+
+    let location = cluster.location(0);
+    let wan = SocketAddr::from((location.host.address, location.ports.serf_wan));
+    let unjoined = authority.server("dc2").unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    for path in ["/gossip/packet", "/gossip/exchange"] {
+        let response = async { timeout(crate::LIMIT, Box::pin(post_empty(wan, &unjoined, path))).await };
+        let status = runtime.block_on(response).unwrap().unwrap();
+        assert_eq!(status, StatusCode::FORBIDDEN, "{path}\n{}", cluster.log_tails());
+    }
+
+    // A running pool labels its metrics with its network.
+    let metrics = cluster.get(0, "/v1/agent/metrics").unwrap().json().unwrap().to_string();
+    assert!(!metrics.contains(r#""network":"wan""#), "{metrics}");
+}
+
+/// Posts an empty body to a server of `dc1` over mTLS, and returns the status of the response.
+async fn post_empty(to: SocketAddr, identity: &CertificateFiles, path: &str) -> Result<StatusCode> {
+    let name = ServerName::try_from("server.dc1.consul")?;
+    let stream = connector(identity)?.connect(name, TcpStream::connect(to).await?).await?;
+    let (mut client, connection) = h2::client::handshake(stream).await?;
+
+    let request = http::Request::post(format!("https://{to}{path}")).body(())?;
+    let (response, _body) = client.send_request(request, true)?;
+    tokio::select! {
+        response = response => Ok(response?.status()),
+        closed = connection => bail!("the connection closed without a response: {closed:?}"),
+    }
+}
+
+fn connector(identity: &CertificateFiles) -> Result<TlsConnector> {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(&identity.authority)?)?;
+    let chain = vec![CertificateDer::from_pem_file(&identity.certificate)?];
+    let key = PrivateKeyDer::from_pem_file(&identity.key)?;
+
+    let mut config = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_client_auth_cert(chain, key)?;
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Ok(TlsConnector::from(Arc::new(config)))
+}
