@@ -1,4 +1,4 @@
-//! The error type for failed calls to other nodes. All callers use the same three cases, because they alone determine
+//! The error type for failed calls to other nodes. All callers use the same few cases, because they alone determine
 //! whether a retry is safe and useful.
 
 use std::fmt;
@@ -18,6 +18,9 @@ pub enum CallError {
     /// Definitely not processed: the peer rejected it. Retrying is pointless until something changes.
     #[error("refused: {0}")]
     Refused(String),
+    /// Definitely not processed: the caller's token is unknown or lacks a permission.
+    #[error("refused: {0}")]
+    Denied(String),
 }
 
 impl CallError {
@@ -26,16 +29,14 @@ impl CallError {
         !matches!(self, Self::Unknown(_))
     }
 
-    /// Returns whether the call was rejected because of its token. The matched strings are the same in all server
-    /// versions, and clients match on them too.
+    /// Returns whether the call was rejected because of its token.
     pub fn is_denied(&self) -> bool {
-        let Self::Refused(reason) = self else { return false };
-        ["Permission denied", "ACL not found"].iter().any(|words| reason.contains(words))
+        matches!(self, Self::Denied(_))
     }
 
     /// Returns the reason without the classification prefix.
     pub fn reason(&self) -> &str {
-        let (Self::NotSent(reason) | Self::Unknown(reason) | Self::Refused(reason)) = self;
+        let (Self::NotSent(reason) | Self::Unknown(reason) | Self::Refused(reason) | Self::Denied(reason)) = self;
         reason
     }
 
@@ -57,6 +58,18 @@ impl CallError {
             Self::NotSent(reason) => Self::NotSent(change(reason)),
             Self::Unknown(reason) => Self::Unknown(change(reason)),
             Self::Refused(reason) => Self::Refused(change(reason)),
+            Self::Denied(reason) => Self::Denied(change(reason)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_permission_error_is_not_an_acl_denial() {
+        let error = CallError::Refused("failed to reserve indexes: Permission denied (os error 13)".to_owned());
+        assert!(!error.is_denied());
     }
 }

@@ -147,7 +147,7 @@ pub enum AuthorizeError {
 impl From<AuthorizeError> for CallError {
     fn from(error: AuthorizeError) -> Self {
         match error {
-            AuthorizeError::UnknownToken => Self::Refused(error.to_string()),
+            AuthorizeError::UnknownToken => Self::Denied(error.to_string()),
             AuthorizeError::Call(error) => error,
         }
     }

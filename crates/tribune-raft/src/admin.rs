@@ -188,7 +188,7 @@ impl ClusterAdmin {
                         let until = Instant::now() + hold + STEP_TIMEOUT_MARGIN;
                         let called = self.0.0.client.call(&leader, RaftMethod::Admin, &order, until).await;
                         called.unwrap_or_else(|error| match error {
-                            CallError::NotSent(_) | CallError::Refused(_) => {
+                            CallError::NotSent(_) | CallError::Refused(_) | CallError::Denied(_) => {
                                 AdminReply::Failed(ClusterAdminError::NoLeader(hold))
                             }
                             CallError::Unknown(reason) => AdminReply::Failed(ClusterAdminError::Unknown(reason)),

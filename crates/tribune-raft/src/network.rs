@@ -367,7 +367,9 @@ impl NetworkClient {
 
 fn to_rpc_error(method: RaftMethod, error: CallError) -> RPCError<TypeConfig> {
     match error {
-        CallError::NotSent(reason) | CallError::Refused(reason) => unreachable_error(reason),
+        CallError::NotSent(reason) | CallError::Refused(reason) | CallError::Denied(reason) => {
+            unreachable_error(reason)
+        }
         CallError::Unknown(reason) => NetworkError::from_string(format!("{method}: {reason}")).into(),
     }
 }

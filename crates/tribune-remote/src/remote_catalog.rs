@@ -120,6 +120,7 @@ impl From<ForwardError> for CallError {
     fn from(failure: ForwardError) -> Self {
         match failure {
             ForwardError::OutcomeUnknown(reason) => Self::Unknown(reason),
+            ForwardError::UnknownToken(reason) | ForwardError::Denied(reason) => Self::Denied(reason),
             ForwardError::Refused(..) | ForwardError::UnknownDatacenter => Self::Refused(failure.to_string()),
             ForwardError::Unreachable | ForwardError::NotFederated { .. } | ForwardError::NoServers => {
                 Self::NotSent(failure.to_string())

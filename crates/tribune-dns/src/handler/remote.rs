@@ -92,7 +92,7 @@ impl DnsHandler {
                 self.note_prepared_query(asked, &records, &config.zone, deferred.peer.ip());
                 draft_remote(config, &asked.question, &without_expired(records, config), deferred.source)
             }
-            Err(CallError::Refused(_)) => asked.unknown.clone(),
+            Err(CallError::Refused(_) | CallError::Denied(_)) => asked.unknown.clone(),
             Err(CallError::NotSent(_) | CallError::Unknown(_)) => {
                 if asked.is_prepared_query() {
                     metrics::counter!("dns.queries_unanswered").increment(1);

@@ -223,7 +223,7 @@ pub(crate) fn stable_hash(value: impl Hash) -> u64 {
 /// Converts the failure to read another datacenter.
 pub(crate) fn remote_read_error(error: CallError) -> ApiError {
     match &error {
-        CallError::Refused(reason) if error.is_denied() => ApiError::new(403, reason),
+        CallError::Denied(reason) => ApiError::new(403, reason),
         CallError::Refused(_) => ApiError::server_error(NO_PATH_TO_DATACENTER).with_detail(error),
         CallError::NotSent(_) | CallError::Unknown(_) => {
             ApiError::server_error(REMOTE_DC_UNREACHABLE).with_detail(error)

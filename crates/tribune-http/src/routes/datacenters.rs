@@ -79,7 +79,7 @@ async fn list_service_datacenters(
     mark_provisional(response.headers_mut(), state.is_provisional());
     let unconfirmed = others.iter().zip(&results).filter(|(_, result)| match result {
         Ok(found) => found.age.is_some(),
-        Err(error) => !matches!(error, CallError::Refused(_)),
+        Err(error) => !matches!(error, CallError::Refused(_) | CallError::Denied(_)),
     });
     let unreachable: Vec<&str> = unconfirmed.map(|(other, _)| other.as_str()).collect();
     if let Some(names) = HeaderValue::from_str(&unreachable.join(",")).ok().filter(|names| !names.is_empty()) {

@@ -83,9 +83,9 @@ impl ServiceLists {
     fn add(&mut self, datacenter: &DatacenterName, result: Result<RemoteServiceList, CallError>) {
         let is_unconfirmed = match &result {
             Ok(list) => list.age.is_some(),
-            // Unless the caller was denied, the datacenter has just been removed.
-            Err(error @ CallError::Refused(_)) => error.is_denied(),
-            Err(CallError::NotSent(_) | CallError::Unknown(_)) => true,
+            // The datacenter has just been removed.
+            Err(CallError::Refused(_)) => false,
+            Err(CallError::NotSent(_) | CallError::Unknown(_) | CallError::Denied(_)) => true,
         };
         if is_unconfirmed {
             self.unreachable.push(datacenter.clone());

@@ -126,7 +126,7 @@ impl Catalog for Datacenter {
         if let Some(secret) = authority.secret() {
             self.proposals.lock().unwrap().push(describe(&command, secret.expose_secret()));
             if self.denied.lock().unwrap().contains(secret.expose_secret()) {
-                return Err(CallError::Refused("Permission denied: token lacks permission".to_owned()));
+                return Err(CallError::Denied("Permission denied: token lacks permission".to_owned()));
             }
         }
         if self.leaderless.load(Ordering::Relaxed) {

@@ -134,12 +134,10 @@ impl From<Error> for CallError {
                 Self::NotSent("No cluster leader".to_owned())
             }
             Error::Unknown(reason) => Self::Unknown(reason),
-            Error::Denied(_)
-            | Error::TokenDeleted
-            | Error::Busy
-            | Error::TooLong(_)
-            | Error::NotUnderstood { .. }
-            | Error::DiskFull { .. } => Self::Refused(error.to_string()),
+            Error::Denied(_) | Error::TokenDeleted => Self::Denied(error.to_string()),
+            Error::Busy | Error::TooLong(_) | Error::NotUnderstood { .. } | Error::DiskFull { .. } => {
+                Self::Refused(error.to_string())
+            }
         }
     }
 }

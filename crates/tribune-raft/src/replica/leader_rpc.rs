@@ -50,7 +50,8 @@ impl Replica {
                 Ok(AskLeaderReply::Answer(answer)) => return Ok(answer),
                 Ok(AskLeaderReply::Failed(reason)) => return Err(Error::Unknown(reason)),
                 Err(CallError::Unknown(reason)) => return Err(Error::Unknown(reason)),
-                Ok(AskLeaderReply::NotLeader) | Err(CallError::NotSent(_) | CallError::Refused(_)) => {
+                Ok(AskLeaderReply::NotLeader)
+                | Err(CallError::NotSent(_) | CallError::Refused(_) | CallError::Denied(_)) => {
                     self.wait_to_retry(deadline).await?;
                 }
             }

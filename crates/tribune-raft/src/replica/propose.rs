@@ -315,7 +315,7 @@ impl Replica {
             }
             Ok(ProposeReply::Revoked(revoked)) => ProposeAttempt::Failed(revoked_error(revoked)),
             Ok(ProposeReply::Unknown(reason)) => ProposeAttempt::Failed(Error::Unknown(reason)),
-            Err(CallError::NotSent(_) | CallError::Refused(_)) => ProposeAttempt::NotLeader,
+            Err(CallError::NotSent(_) | CallError::Refused(_) | CallError::Denied(_)) => ProposeAttempt::NotLeader,
             Err(CallError::Unknown(_)) if Fault::ResentBlindly.is_planted() => ProposeAttempt::NotLeader,
             Err(CallError::Unknown(reason)) => {
                 ProposeAttempt::Failed(Error::Unknown(format!("the leader {} did not respond: {reason}", leader.name)))

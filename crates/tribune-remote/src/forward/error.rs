@@ -1,7 +1,8 @@
 //! Errors of forwarded requests, and their conversion to responses.
 
 use bytes::Bytes;
-use http::{HeaderValue, Response, StatusCode, header};
+use http::response::Parts;
+use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use tribune_api::ApiError;
 use tribune_api::error::{NO_KNOWN_SERVERS, NO_PATH_TO_DATACENTER, REMOTE_DC_UNREACHABLE};
 use tribune_core::{AuthorizeError, CallError, DatacenterName};
@@ -9,6 +10,12 @@ pub(crate) use tribune_net::mark_leaderless;
 use tribune_net::{FAILURE_HEADER, NOT_FEDERATED, RemoteBody, RequestKind};
 
 use crate::forward::response_body::full_body;
+
+/// Tells another node why access was denied. Unlike with [`FAILURE_HEADER`], the response is final, and relays pass it
+/// on.
+const DENIAL_HEADER: HeaderName = HeaderName::from_static("x-tribune-denial");
+const UNKNOWN_TOKEN: &str = "unknown-token";
+const MISSING_PERMISSION: &str = "missing-permission";
 
 /// The reason a forwarded request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -37,6 +44,12 @@ pub enum ForwardError {
          before retrying"
     )]
     OutcomeUnknown(String),
+    /// The token does not exist, so nothing that was cached for it may be served.
+    #[error("{0}")]
+    UnknownToken(String),
+    /// The caller lacks a permission.
+    #[error("{0}")]
+    Denied(String),
     /// The peer rejected the request, or it cannot be forwarded. Holds the status and message.
     #[error("{1}")]
     Refused(StatusCode, String),
@@ -46,6 +59,16 @@ impl ForwardError {
     /// Creates a rejection with a status and message.
     pub(crate) fn refused(status: StatusCode, text: impl Into<String>) -> Self {
         Self::Refused(status, text.into())
+    }
+
+    /// Converts the error response to a node call.
+    pub(crate) fn from_rejection(head: &Parts, body: &[u8]) -> Self {
+        let text = format!("server responded with {}: {}", head.status, String::from_utf8_lossy(body));
+        match head.headers.get(DENIAL_HEADER).and_then(|code| code.to_str().ok()) {
+            Some(UNKNOWN_TOKEN) => Self::UnknownToken(text),
+            Some(MISSING_PERMISSION) => Self::Denied(text),
+            _ => Self::Refused(head.status, text),
+        }
     }
 
     /// Maps a balancer error for a request of this kind.
@@ -63,28 +86,29 @@ impl ForwardError {
             "the prepared query's token is invalid; update the query with another Token: {}",
             AuthorizeError::UnknownToken
         );
-        Self::refused(StatusCode::FORBIDDEN, text)
+        Self::UnknownToken(text)
     }
 
     /// Returns whether another node rejected the caller's token as unknown.
     pub(crate) fn is_unknown_token(&self) -> bool {
-        let unknown = AuthorizeError::UnknownToken.to_string();
-        matches!(self, Self::Refused(StatusCode::FORBIDDEN, text) if text.ends_with(&unknown))
+        matches!(self, Self::UnknownToken(_))
     }
 
     fn status(&self) -> StatusCode {
         match self {
             Self::Refused(status, _) => *status,
-            Self::NotFederated { .. } => StatusCode::FORBIDDEN,
+            Self::NotFederated { .. } | Self::UnknownToken(_) | Self::Denied(_) => StatusCode::FORBIDDEN,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         }
     }
 
-    /// Returns the failure code sent between nodes.
-    fn wire_code(&self) -> Option<&'static str> {
+    /// Returns the header and code that identify the error between nodes.
+    fn wire_code(&self) -> Option<(HeaderName, &'static str)> {
         match self {
-            Self::UnknownDatacenter => Some("unknown"),
-            Self::Unreachable | Self::NoServers | Self::NotFederated { .. } => Some("unreachable"),
+            Self::UnknownDatacenter => Some((FAILURE_HEADER, "unknown")),
+            Self::Unreachable | Self::NoServers | Self::NotFederated { .. } => Some((FAILURE_HEADER, "unreachable")),
+            Self::UnknownToken(_) => Some((DENIAL_HEADER, UNKNOWN_TOKEN)),
+            Self::Denied(_) => Some((DENIAL_HEADER, MISSING_PERMISSION)),
             Self::OutcomeUnknown(_) | Self::Refused(..) => None,
         }
     }
@@ -119,8 +143,8 @@ impl ForwardError {
     /// Builds the response for another node.
     pub(crate) fn to_peer(&self) -> Response<RemoteBody> {
         let mut response = self.to_response();
-        if let Some(word) = self.wire_code() {
-            response.headers_mut().insert(FAILURE_HEADER, HeaderValue::from_static(word));
+        if let Some((name, code)) = self.wire_code() {
+            response.headers_mut().insert(name, HeaderValue::from_static(code));
         }
         response
     }
@@ -140,4 +164,27 @@ pub(crate) fn text_response(status: StatusCode, text: String) -> Response<Remote
     let plain = HeaderValue::from_static("text/plain; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, plain);
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn round_trip(error: &ForwardError) -> ForwardError {
+        let response = error.to_peer();
+        assert_eq!(ForwardError::from_response(&response), None);
+        ForwardError::from_rejection(&response.into_parts().0, error.to_string().as_bytes())
+    }
+
+    #[test]
+    fn denials_keep_their_type_between_nodes() {
+        assert!(round_trip(&ForwardError::unknown_query_token()).is_unknown_token());
+
+        let denied = round_trip(&ForwardError::Denied("not exported".to_owned()));
+        assert!(!denied.is_unknown_token());
+        assert!(CallError::from(denied).is_denied());
+
+        let other = round_trip(&ForwardError::refused(StatusCode::FORBIDDEN, "ACL not found"));
+        assert!(!CallError::from(other).is_denied());
+    }
 }

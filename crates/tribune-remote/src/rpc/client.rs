@@ -48,11 +48,10 @@ pub(crate) async fn send_call<A: DeserializeOwned>(
 ) -> Result<(A, usize), ForwardError> {
     let kind = forwarded.kind;
     let response = transport.send(datacenter, forwarded).await?;
-    let status = response.status();
-    let body = collect_body(response.into_body(), ANSWER_BYTES_MAX, COLLECT_MAX).await;
-    if !status.is_success() {
-        let text = format!("server responded with {status}: {}", String::from_utf8_lossy(&body.unwrap_or_default()));
-        return Err(ForwardError::refused(status, text));
+    let (head, body) = response.into_parts();
+    let body = collect_body(body, ANSWER_BYTES_MAX, COLLECT_MAX).await;
+    if !head.status.is_success() {
+        return Err(ForwardError::from_rejection(&head, &body.unwrap_or_default()));
     }
     let unusable = |status, reason: String| match kind {
         RequestKind::Write => ForwardError::OutcomeUnknown(reason),

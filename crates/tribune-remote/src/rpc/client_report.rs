@@ -59,7 +59,7 @@ impl RpcService {
         }
         let report: ClientReport = decode_message(body)?;
         let permitted = caller.require(Resource::Node, report.node.as_str(), Access::Write);
-        permitted.map_err(|denied| ForwardError::refused(StatusCode::FORBIDDEN, denied.to_string()))?;
+        permitted.map_err(|denied| ForwardError::Denied(denied.to_string()))?;
         for (client, count) in report.counts.iter().take(REPORTED_CLIENTS_MAX) {
             if client.program.bytes().all(|byte| byte.is_ascii_graphic()) {
                 let service = FoldedName::new(client.service.as_str());

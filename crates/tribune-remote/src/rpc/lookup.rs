@@ -64,7 +64,7 @@ impl RpcService {
         let response = match (self.authorizer.renew(&caller).await, found) {
             (Err(error @ AuthorizeError::UnknownToken), _) => return refuse_caller(error),
             (Ok(renewed), Ok(found)) if renewed == caller => build_response(&topic, found, request.known),
-            (_, Err(CallError::Refused(reason))) => LookupResponse::Unknown(reason),
+            (_, Err(CallError::Refused(reason) | CallError::Denied(reason))) => LookupResponse::Unknown(reason),
             (_, Err(error)) => LookupResponse::Unavailable(error.reason().to_owned()),
             (_, Ok(_)) => LookupResponse::Unavailable("the caller's permissions have changed: retry".to_owned()),
         };

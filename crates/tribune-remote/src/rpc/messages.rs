@@ -18,13 +18,14 @@ use tribune_core::{
 
 use crate::forward::error::ForwardError;
 
-/// The wire form of a [`CallError`], with variant names that all versions understand.
+/// The wire form of a [`CallError`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum CallErrorMessage {
     /// The datacenter currently has no leader.
     NoLeader,
     Unknown(String),
-    Unavailable(String),
+    Refused(String),
+    Denied(String),
 }
 
 impl From<CallError> for CallErrorMessage {
@@ -32,7 +33,8 @@ impl From<CallError> for CallErrorMessage {
         match error {
             CallError::NotSent(_) => Self::NoLeader,
             CallError::Unknown(reason) => Self::Unknown(reason),
-            CallError::Refused(reason) => Self::Unavailable(reason),
+            CallError::Refused(reason) => Self::Refused(reason),
+            CallError::Denied(reason) => Self::Denied(reason),
         }
     }
 }
@@ -42,7 +44,8 @@ impl From<CallErrorMessage> for CallError {
         match message {
             CallErrorMessage::NoLeader => leaderless_error(),
             CallErrorMessage::Unknown(reason) => Self::Unknown(reason),
-            CallErrorMessage::Unavailable(reason) => Self::Refused(reason),
+            CallErrorMessage::Refused(reason) => Self::Refused(reason),
+            CallErrorMessage::Denied(reason) => Self::Denied(reason),
         }
     }
 }

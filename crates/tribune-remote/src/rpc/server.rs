@@ -252,7 +252,7 @@ impl RpcService {
 pub(super) fn refuse_caller(error: AuthorizeError) -> Result<Response<RemoteBody>, ForwardError> {
     match error {
         AuthorizeError::Call(error) => result_response(Err::<(), _>(error)),
-        AuthorizeError::UnknownToken => Err(ForwardError::refused(StatusCode::FORBIDDEN, error.to_string())),
+        AuthorizeError::UnknownToken => Err(ForwardError::UnknownToken(error.to_string())),
     }
 }
 

@@ -127,20 +127,20 @@ impl ServerTokens {
     async fn resolve(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Authority, AuthorizeError> {
         let started = Instant::now();
         loop {
-            let result = self.ask(secret, hold).await;
-            if !matches!(&result, Err(AuthorizeError::Call(error)) if *error == leaderless_error()) {
+            if let Some(result) = self.ask(secret, hold).await.transpose() {
                 *self.leaderless_since.lock() = None;
                 return result;
             }
             let since = started.min(*self.leaderless_since.lock().get_or_insert(started));
             if hold == HoldPolicy::Never || since.elapsed() >= self.transport.hold_timeout {
-                return result;
+                return Err(leaderless_error().into());
             }
             sleep(RETRY_PAUSE).await;
         }
     }
 
-    async fn ask(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Authority, AuthorizeError> {
+    /// Returns `None` if the server needs a leader to resolve the token, and has none.
+    async fn ask(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Option<Authority>, AuthorizeError> {
         let bearer = Authority::Bearer(secret.clone());
         let asked = Instant::now();
         let body = encode_message(&()).map_err(CallError::from)?;
@@ -148,12 +148,16 @@ impl ServerTokens {
         let answer = send_call(&*self.transport, &self.transport.own, ForwardedRequest { hold, ..call }).await;
         let (answer, _): (Result<AuthorizeResponse, CallErrorMessage>, _) =
             answer.map_err(|error| CallError::NotSent(error.to_string()))?;
+        if matches!(answer, Err(CallErrorMessage::NoLeader)) {
+            return Ok(None);
+        }
+
         let authority = answer.map_err(CallError::from)?.into_authority(secret);
         match &authority {
             Ok(authority) => self.store(secret, authority, asked),
             Err(_) => self.known.invalidate(secret),
         }
-        authority
+        authority.map(Some)
     }
 
     fn store(&self, secret: &TokenSecret, authority: &Authority, asked: Instant) {
@@ -210,7 +214,7 @@ impl UplinkAuthorizer {
     pub(crate) async fn confirm_rejection(&self, secret: &TokenSecret) {
         if *secret != TokenSecret::ANONYMOUS
             && self.servers.known.contains_key(secret)
-            && self.servers.ask(secret, HoldPolicy::Never).await.is_err()
+            && !matches!(self.servers.ask(secret, HoldPolicy::Never).await, Ok(Some(_)))
         {
             self.servers.known.invalidate(secret);
         }

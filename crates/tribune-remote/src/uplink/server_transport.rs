@@ -124,7 +124,7 @@ impl DatacenterTransport for ServerTransport {
                 }
             },
             Err(error @ CallError::Unknown(_)) => Err(ForwardError::from_call(error, request.kind)),
-            Err(CallError::NotSent(_) | CallError::Refused(_)) => Err(ForwardError::NoServers),
+            Err(CallError::NotSent(_) | CallError::Refused(_) | CallError::Denied(_)) => Err(ForwardError::NoServers),
         }
     }
 

@@ -123,7 +123,7 @@ impl RestrictedAccess {
             "Permission denied: datacenter {origin} matches `federation.restricted`, and may only read the services \
              that are exported to it"
         );
-        ForwardError::refused(StatusCode::FORBIDDEN, text)
+        ForwardError::Denied(text)
     }
 }
 

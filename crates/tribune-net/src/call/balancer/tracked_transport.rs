@@ -118,7 +118,7 @@ impl TrackedTransport {
     /// probing the node.
     pub(super) fn note_failure(&self, endpoint: &NodeEndpoint, error: &CallError, sent: Option<Instant>) -> bool {
         let failure = match (error, sent) {
-            (CallError::Refused(_), _) => EndpointFailure::NotFederated,
+            (CallError::Refused(_) | CallError::Denied(_), _) => EndpointFailure::NotFederated,
             (CallError::Unknown(_), Some(sent)) => EndpointFailure::AnswerLost(sent),
             (CallError::Unknown(_), None) => EndpointFailure::Silent,
             (CallError::NotSent(_), _) => EndpointFailure::Unreachable,

@@ -161,7 +161,7 @@ fn unite(
 fn is_unconfirmed(result: &Result<FoundRecords, CallError>) -> bool {
     match result {
         Ok(found) => found.age.is_some(),
-        Err(error @ CallError::Refused(_)) => error.is_denied(),
-        Err(CallError::NotSent(_) | CallError::Unknown(_)) => true,
+        Err(CallError::Refused(_)) => false,
+        Err(CallError::NotSent(_) | CallError::Unknown(_) | CallError::Denied(_)) => true,
     }
 }
