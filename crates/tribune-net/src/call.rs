@@ -10,6 +10,7 @@
 //!                                        sequential requests
 //! ```
 
+mod connect_error;
 mod discovery;
 
 mod connection_tasks;
@@ -36,6 +37,7 @@ mod balancer;
 
 pub use balancer::{BalancedRequest, Balancer, CONTACT_TIMEOUT, RequestKind};
 pub use client::{NodeClient, NodeClientConfig};
+pub(crate) use connect_error::ConnectError;
 pub(crate) use connector::{IoStream, NodeTls};
 pub use discovery::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
 pub use endpoint_health::EndpointStatus;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::warn;
 use tribune_core::{CallError, LogThrottle};
 
-use crate::tls::error::REFUSED_BY_PEER;
+use crate::call::ConnectError;
 
 /// Maximum number of tracked peers. A client agent calls a few servers; a server calls those of all datacenters.
 const PEERS_MAX: usize = 256;
@@ -27,8 +27,21 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(120);
 pub struct PeerRefusals(Arc<RecordedRefusals>);
 
 struct RecordedRefusals {
-    reasons: Mutex<BTreeMap<SocketAddr, (String, Instant)>>,
+    reasons: Mutex<BTreeMap<SocketAddr, PeerRefusal>>,
     log: Mutex<LogThrottle<Instant, SocketAddr>>,
+}
+
+struct PeerRefusal {
+    reason: String,
+    /// Whether the peer rejected this node, as opposed to the reverse.
+    is_by_peer: bool,
+    at: Instant,
+}
+
+impl PeerRefusal {
+    fn is_recent(&self) -> bool {
+        self.at.elapsed() < FORGOTTEN_AFTER
+    }
 }
 
 impl Default for PeerRefusals {
@@ -40,15 +53,16 @@ impl Default for PeerRefusals {
 
 impl PeerRefusals {
     /// Records the outcome of a connection attempt.
-    pub(crate) fn note(&self, address: SocketAddr, outcome: Result<(), &CallError>) {
+    pub(crate) fn note(&self, address: SocketAddr, outcome: Result<(), &ConnectError>) {
+        let is_by_peer = matches!(outcome, Err(ConnectError::RefusedByPeer(_)));
         let now = Instant::now();
         let mut reasons = self.0.reasons.lock();
-        match outcome {
+        match outcome.map_err(|error| CallError::from(error.clone())) {
             Ok(()) => _ = reasons.remove(&address),
             Err(CallError::Refused(why)) => {
-                reasons.retain(|_, (_, since)| now.duration_since(*since) < FORGOTTEN_AFTER);
+                reasons.retain(|_, refusal| refusal.is_recent());
                 if reasons.len() < PEERS_MAX || reasons.contains_key(&address) {
-                    reasons.insert(address, (why.clone(), now));
+                    reasons.insert(address, PeerRefusal { reason: why.clone(), is_by_peer, at: now });
                 }
                 drop(reasons);
                 if self.0.log.lock().admit(address, now).is_some() {
@@ -62,19 +76,37 @@ impl PeerRefusals {
 
     /// Clears rejections of this node's certificate, after it has been replaced.
     pub fn forget_refused_certificate(&self) {
-        self.0.reasons.lock().retain(|_, (why, _)| !why.contains(REFUSED_BY_PEER));
+        self.0.reasons.lock().retain(|_, refusal| !refusal.is_by_peer);
     }
 
     /// Returns whether the node at this address rejects this node's certificate.
     pub fn is_refused_by(&self, address: SocketAddr) -> bool {
-        self.current().get(&address).is_some_and(|why| why.contains(REFUSED_BY_PEER))
+        self.0.reasons.lock().get(&address).is_some_and(|refusal| refusal.is_by_peer && refusal.is_recent())
     }
 
     /// Returns the current rejection reasons by peer address.
     pub fn current(&self) -> BTreeMap<SocketAddr, String> {
-        let now = Instant::now();
         let reasons = self.0.reasons.lock();
-        let recent = reasons.iter().filter(|(_, (_, since))| now.duration_since(*since) < FORGOTTEN_AFTER);
-        recent.map(|(address, (why, _))| (*address, why.clone())).collect()
+        let recent = reasons.iter().filter(|(_, refusal)| refusal.is_recent());
+        recent.map(|(address, refusal)| (*address, refusal.reason.clone())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_certificate_clears_only_rejections_by_peers() {
+        let rejecting = SocketAddr::from(([10, 0, 0, 1], 8300));
+        let plaintext = SocketAddr::from(([10, 0, 0, 2], 8300));
+        let refusals = PeerRefusals::default();
+        refusals.note(rejecting, Err(&ConnectError::RefusedByPeer(rustls::AlertDescription::UnknownCA)));
+        refusals.note(plaintext, Err(&ConnectError::WithoutTls));
+        assert!(refusals.is_refused_by(rejecting));
+        assert!(!refusals.is_refused_by(plaintext));
+
+        refusals.forget_refused_certificate();
+        assert_eq!(refusals.current().into_keys().collect::<Vec<_>>(), [plaintext]);
     }
 }

@@ -202,8 +202,9 @@ impl NodeClient {
         let connector = &self.0.connector;
         let clock = ReadClock::default();
         let opened = timeout(connector.config.connect_timeout, connector.open_stream(to, ALPN_REVERSE, &clock)).await;
-        let (stream, identity, _) =
-            opened.unwrap_or_else(|_| Err(connect_timed_out())).map_err(|error| error.with_peer(to))?;
+        let (stream, identity, _) = opened
+            .unwrap_or_else(|_| Err(connect_timed_out().into()))
+            .map_err(|error| CallError::from(error).with_peer(to))?;
         Ok(ReverseTunnel { stream, identity, address: to.address.ip(), keep_alive: connector.keep_alive() })
     }
 

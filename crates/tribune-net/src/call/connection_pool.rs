@@ -142,11 +142,12 @@ async fn run_connection(
 ) {
     let _closing = CloseGuard(Arc::clone(&pooled));
     let connected = timeout(connector.config.connect_timeout, connector.connect(&to, version, &pooled.clock)).await;
-    match connected.unwrap_or_else(|_| Err(connect_timed_out())) {
-        Err(why) => {
+    match connected.unwrap_or_else(|_| Err(connect_timed_out().into())) {
+        Err(error) => {
+            connector.refusals.note(to.address, Err(&error));
+            let why = CallError::from(error);
             metrics::counter!("tribune.net.dials_failed").increment(1);
             tracing::debug!(%to, error = %why, "failed to connect to node");
-            connector.refusals.note(to.address, Err(&why));
             pooled.state.send_replace(ConnectionState::Failed { why, since: Instant::now() });
         }
         Ok((connection, driver, identity)) => {

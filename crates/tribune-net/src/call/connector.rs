@@ -8,12 +8,12 @@ use tokio::net::TcpStream;
 use tribune_core::CallError;
 
 use super::client::NodeClientConfig;
+use super::connect_error::ConnectError;
 use super::discovery::NodeEndpoint;
 use super::http_connection::{self, ConnectionDriver, HttpConnection, KeepAlive, RequestOrigin};
 use super::read_clock::{ClockedStream, ReadClock};
 use crate::peer_refusals::PeerRefusals;
 use crate::socket;
-use crate::tls;
 use crate::tls::certificates::{CertificateMaterial, TlsCredentials};
 use crate::tls::handshake::{self, ALPN_H2, ALPN_HTTP1, ALPN_REVERSE};
 use crate::tls::identity::{self, PeerIdentity, PeerRole};
@@ -74,7 +74,7 @@ impl NodeConnector {
         to: &NodeEndpoint,
         version: HttpVersion,
         clock: &ReadClock,
-    ) -> Result<(HttpConnection, ConnectionDriver, Option<PeerIdentity>), CallError> {
+    ) -> Result<(HttpConnection, ConnectionDriver, Option<PeerIdentity>), ConnectError> {
         match version {
             HttpVersion::Http1 => {
                 let (stream, identity, origin) = self.open_stream(to, ALPN_HTTP1, clock).await?;
@@ -97,20 +97,23 @@ impl NodeConnector {
         to: &NodeEndpoint,
         alpn: &[u8],
         clock: &ReadClock,
-    ) -> Result<OpenedStream, CallError> {
+    ) -> Result<OpenedStream, ConnectError> {
         let Some(tls) = &self.tls else { return self.open_plain(to, alpn, clock).await };
         match self.open_tls(tls, to, alpn, clock).await {
-            Err(error) if tls.is_optional && tls::error::is_without_tls(&error) => {
-                self.open_plain(to, alpn, clock).await
-            }
+            Err(ConnectError::WithoutTls) if tls.is_optional => self.open_plain(to, alpn, clock).await,
             opened => opened,
         }
     }
 
-    async fn open_plain(&self, to: &NodeEndpoint, alpn: &[u8], clock: &ReadClock) -> Result<OpenedStream, CallError> {
+    async fn open_plain(
+        &self,
+        to: &NodeEndpoint,
+        alpn: &[u8],
+        clock: &ReadClock,
+    ) -> Result<OpenedStream, ConnectError> {
         if alpn == ALPN_REVERSE {
             let why = "a reverse tunnel needs TLS: set cert_file, key_file and ca_file";
-            return Err(CallError::Refused(why.to_owned()));
+            return Err(CallError::Refused(why.to_owned()).into());
         }
         let authority = request_authority(&to.address.to_string(), to);
         let stream = Box::new(self.open_tcp(to, clock).await?);
@@ -123,7 +126,7 @@ impl NodeConnector {
         to: &NodeEndpoint,
         alpn: &[u8],
         clock: &ReadClock,
-    ) -> Result<OpenedStream, CallError> {
+    ) -> Result<OpenedStream, ConnectError> {
         let stream = self.open_tcp(to, clock).await?;
         let name = identity::certificate_name(PeerRole::Server, &to.datacenter, tls.credentials.domain());
         let expected = tls.verify_server_name.then(|| to.datacenter.clone());

@@ -19,6 +19,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout_at};
 use tribune_core::CallError;
 
+use super::connect_error::ConnectError;
 use super::connection_tasks::ConnectionTasks;
 use super::connector::IoStream;
 use super::protocol_sniffer::{PeerProtocol, ProtocolSniffer};
@@ -203,7 +204,7 @@ pub(crate) async fn open_http2(
     stream: impl IoStream + 'static,
     origin: RequestOrigin,
     keep_alive: KeepAlive,
-) -> Result<(HttpConnection, ConnectionDriver, watch::Receiver<PeerProtocol>), CallError> {
+) -> Result<(HttpConnection, ConnectionDriver, watch::Receiver<PeerProtocol>), ConnectError> {
     let (stream, protocol) = ProtocolSniffer::new(stream);
     let tasks = ConnectionTasks::default();
     let mut builder = http2::Builder::new(tasks.executor());
@@ -219,7 +220,7 @@ pub(crate) async fn open_http2(
     let begun = builder.handshake(TokioIo::new(stream)).await;
     let (http, connection) = begun.map_err(|error| match &*protocol.borrow() {
         PeerProtocol::Refused(why) => why.clone(),
-        _ => CallError::NotSent(describe_error(&error)),
+        _ => ConnectError::Other(CallError::NotSent(describe_error(&error))),
     })?;
     let (connection, driver) = both_ends(HttpSender::Http2(http), origin, Box::pin(connection), tasks);
     Ok((connection, driver, protocol))
@@ -253,7 +254,7 @@ impl ConnectionDriver {
     pub(crate) async fn wait_for_preface(
         &mut self,
         mut protocol: watch::Receiver<PeerProtocol>,
-    ) -> Result<(), CallError> {
+    ) -> Result<(), ConnectError> {
         let spoke = async {
             let _heard = protocol.wait_for(|protocol| *protocol != PeerProtocol::Undetermined).await;
         };
@@ -265,12 +266,12 @@ impl ConnectionDriver {
         let heard = protocol.borrow().clone();
         match heard {
             PeerProtocol::Http2 => Ok(()),
-            PeerProtocol::Other => Err(CallError::Refused("the peer does not support HTTP/2".to_owned())),
+            PeerProtocol::Other => Err(CallError::Refused("the peer does not support HTTP/2".to_owned()).into()),
             PeerProtocol::Refused(why) => Err(why),
-            PeerProtocol::Undetermined => Err(CallError::NotSent(match ended {
+            PeerProtocol::Undetermined => Err(ConnectError::Other(CallError::NotSent(match ended {
                 Ok(()) => "the peer closed the connection immediately".to_owned(),
                 Err(error) => describe_error(&error),
-            })),
+            }))),
         }
     }
 
@@ -369,7 +370,7 @@ mod tests {
                 Ok((_connection, mut driver, protocol)) => driver.wait_for_preface(protocol).await.err(),
                 Err(error) => Some(error),
             };
-            assert!(matches!(refused, Some(CallError::Refused(_))), "{writes}: {refused:?}");
+            assert!(matches!(refused, Some(ConnectError::RefusedByPeer(_))), "{writes}: {refused:?}");
         }
     }
 

@@ -9,6 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tribune_core::CallError;
 
+use super::connect_error::ConnectError;
 use crate::tls;
 
 /// The peer's protocol, as detected from its first frame.
@@ -17,7 +18,7 @@ pub(crate) enum PeerProtocol {
     Undetermined,
     Http2,
     Other,
-    Refused(CallError),
+    Refused(ConnectError),
 }
 
 /// Bytes needed to identify the first frame: three for its length and one for its type.
@@ -50,7 +51,7 @@ impl<T> ProtocolSniffer<T> {
         self.head.extend_from_slice(&bytes[..bytes.len().min(missing)]);
         if self.head.len() == PREFACE_BYTES {
             let protocol = match self.head[..] {
-                [TLS_ALERT, 3, ..] => PeerProtocol::Refused(CallError::Refused(TLS_WANTED.to_owned())),
+                [TLS_ALERT, 3, ..] => PeerProtocol::Refused(CallError::Refused(TLS_WANTED.to_owned()).into()),
                 [.., SETTINGS_FRAME] => PeerProtocol::Http2,
                 _ => PeerProtocol::Other,
             };

@@ -6,16 +6,7 @@ use rustls::AlertDescription;
 use tribune_core::CallError;
 use tribune_trust_store::P521_UNSUPPORTED;
 
-/// Prefix of errors in which the peer rejected this node's certificate.
-pub(crate) const REFUSED_BY_PEER: &str = "the peer rejected the connection";
-
-/// The error for a peer that responds to a handshake with something other than TLS.
-const WITHOUT_TLS: &str = "the peer does not use TLS: configure its certificates, or use another port";
-
-/// Returns whether a handshake failed because the peer does not use TLS.
-pub(crate) fn is_without_tls(error: &CallError) -> bool {
-    matches!(error, CallError::Refused(why) if why == WITHOUT_TLS)
-}
+use crate::call::ConnectError;
 
 /// Extracts the rustls error from an I/O error.
 pub(crate) fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
@@ -23,17 +14,16 @@ pub(crate) fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
 }
 
 /// Classifies a failed handshake: TLS errors are rejections, while I/O errors may be transient.
-pub(crate) fn handshake_error(error: &io::Error) -> CallError {
+pub(crate) fn handshake_error(error: &io::Error) -> ConnectError {
     match tls_error(error) {
         Some(rustls::Error::InvalidCertificate(why)) => {
-            CallError::Refused(format!("the peer's certificate is not accepted: {}", describe_certificate_error(why)))
+            let cause = describe_certificate_error(why);
+            CallError::Refused(format!("the peer's certificate is not accepted: {cause}")).into()
         }
-        Some(rustls::Error::AlertReceived(alert)) => {
-            CallError::Refused(format!("{REFUSED_BY_PEER} ({alert:?}): {}", describe_alert(*alert)))
-        }
-        Some(rustls::Error::InvalidMessage(_)) => CallError::Refused(WITHOUT_TLS.to_owned()),
-        Some(other) => CallError::Refused(other.to_string()),
-        None => CallError::NotSent(format!("the TLS handshake was interrupted: {error}")),
+        Some(rustls::Error::AlertReceived(alert)) => ConnectError::RefusedByPeer(*alert),
+        Some(rustls::Error::InvalidMessage(_)) => ConnectError::WithoutTls,
+        Some(other) => CallError::Refused(other.to_string()).into(),
+        None => CallError::NotSent(format!("the TLS handshake was interrupted: {error}")).into(),
     }
 }
 

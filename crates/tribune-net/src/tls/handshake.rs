@@ -16,7 +16,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use tokio_util::either::Either;
 use tribune_core::{CallError, DatacenterName};
 
-use crate::call::{IoStream, NodeTls};
+use crate::call::{ConnectError, IoStream, NodeTls};
 use crate::listener::AcceptedStream;
 use crate::refusal;
 use crate::tls;
@@ -218,7 +218,7 @@ pub(crate) async fn connect_tls<S: IoStream>(
     name: &str,
     expected: Option<DatacenterName>,
     alpn: &[u8],
-) -> Result<(client::TlsStream<S>, Option<PeerIdentity>), CallError> {
+) -> Result<(client::TlsStream<S>, Option<PeerIdentity>), ConnectError> {
     let name = match DnsName::try_from(name.to_owned()) {
         Ok(name) => ServerName::DnsName(name),
         Err(_) => ServerName::IpAddress(address.into()),
@@ -230,9 +230,8 @@ pub(crate) async fn connect_tls<S: IoStream>(
     let (_, session) = stream.get_ref();
     if session.alpn_protocol() != Some(alpn) {
         let spoken = String::from_utf8_lossy(alpn).into_owned();
-        return Err(CallError::Refused(format!(
-            "the peer does not support {spoken}: another program is listening on that port"
-        )));
+        let why = format!("the peer does not support {spoken}: another program is listening on that port");
+        return Err(CallError::Refused(why).into());
     }
     let shown = session.peer_certificates().and_then(<[_]>::first);
     let identity = shown
@@ -240,7 +239,7 @@ pub(crate) async fn connect_tls<S: IoStream>(
     let identity = identity.or_else(|| tls.host_identity(shown?));
     if identity.as_ref().is_some_and(|it| it.role == PeerRole::Client) {
         let why = "the peer presented a client agent's certificate, but a server is required";
-        return Err(CallError::Refused(why.to_owned()));
+        return Err(CallError::Refused(why.to_owned()).into());
     }
     Ok((stream, identity))
 }
