@@ -57,6 +57,12 @@ pub const ACL_DISABLED: &str = "ACL support disabled";
 /// Describes the valid name characters in error messages.
 const NAME_CHARS: &str = "Only alphanumeric characters, '-' and '_' are allowed";
 
+/// Returns whether an error text of the API reports a missing permission. Prefer the status: only failed transactions,
+/// which have status 409 for every cause, need this.
+pub fn is_permission_denied(text: &str) -> bool {
+    text.contains("Permission denied")
+}
+
 /// Decodes a request body. Server-set fields are ignored because clients send back the objects they have read.
 fn decode_acl_body<T>(
     kind: &str,

@@ -87,7 +87,7 @@ async fn respond(visit: &PageRequest, content: Result<Content, ApiFailure>) -> R
         }
     };
     match content {
-        Err(failure) if failure.text.contains("ACL support disabled") => {
+        Err(failure) if failure.status == StatusCode::UNAUTHORIZED => {
             visit.respond(Ok(Content::new(Tab::Access, "Access", disabled))).await
         }
         content => visit.respond(content).await,

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use http::{Request, Response, StatusCode};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
+use tribune_api::acl::is_permission_denied;
 use tribune_net::{Acceptor, AcceptorLimits, RequestBody};
 
 /// Maximum number of connections. Only the kubelet and Prometheus connect.
@@ -35,7 +36,7 @@ impl SyncStatus {
     pub(super) fn record_failure(&self, error: &str) {
         self.errors.fetch_add(1, Relaxed);
         // A failed transaction has only this text to tell a denial from other causes.
-        if error.contains("Permission denied") {
+        if is_permission_denied(error) {
             self.denied.notify_waiters();
         }
     }

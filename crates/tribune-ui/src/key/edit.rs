@@ -8,6 +8,7 @@ use http::{Method, StatusCode};
 use maud::{Markup, html};
 use serde::de::IgnoredAny;
 use serde_json::json;
+use tribune_api::acl::is_permission_denied;
 
 use super::{KeyEntry, decode, find, last_part, path};
 use crate::api::{ApiFailure, ApiTarget};
@@ -170,12 +171,9 @@ pub(crate) async fn copy(visit: PageRequest, body: Bytes) -> Response {
             operations.push(json!({"KV": {"Verb": "delete-cas", "Key": name, "Index": entry.modify_index}}));
         }
         match visit.api.put(ApiTarget::new("/v1/txn"), json!(operations).to_string()).await {
-            Err(failure) if failure.status == StatusCode::CONFLICT && !failure.text.contains("Permission denied") => {
-                Err(ApiFailure::new(
-                    failure.status,
-                    format!("{to} already exists, or {name} was modified concurrently"),
-                ))
-            }
+            Err(failure) if failure.status == StatusCode::CONFLICT && !is_permission_denied(&failure.text) => Err(
+                ApiFailure::new(failure.status, format!("{to} already exists, or {name} was modified concurrently")),
+            ),
             written => written.map(|_| visit.link_below("kv", to)),
         }
     };
