@@ -14,19 +14,18 @@
 mod consul;
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use tribune_core::DatacenterName;
+use tribune_fs::DEFAULT_MODE;
 
 pub(crate) use consul::{import_consul_registrations, locate, needs_consul_import};
 
-/// Mode of newly created files, before the umask.
-const OPEN_MODE: u32 = 0o666;
 /// The data directory format that this version reads and writes.
 const FORMAT: u32 = 1;
 
@@ -164,7 +163,7 @@ fn check_marker(path: &Path, datacenter: &DatacenterName, consul: Option<&Path>)
     let shown = path.display();
     let Some(marker) = read_marker(path, datacenter.as_str(), "check that the user has read access")? else {
         consul.map(|consul| consul::copy_identity(consul, path)).transpose()?;
-        return write_atomically(&path.join(MARKER_FILE), DataDirMarker::json_for(datacenter.as_str()), OPEN_MODE);
+        return write_atomically(&path.join(MARKER_FILE), DataDirMarker::json_for(datacenter.as_str()), DEFAULT_MODE);
     };
     let format = marker.format;
     let found = marker.datacenter;
@@ -214,7 +213,7 @@ fn load_node_id(path: &Path, wanted: Option<&str>, drawn: &str) -> anyhow::Resul
         Ok(text) => text.trim().to_lowercase(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let id = wanted.unwrap_or(drawn).to_owned();
-            write_atomically(&file, &id, OPEN_MODE)?;
+            write_atomically(&file, &id, DEFAULT_MODE)?;
             return Ok(id);
         }
         Err(error) => return Err(io_error("read", &file, error, "check that the user has read access")),
@@ -232,17 +231,10 @@ fn load_node_id(path: &Path, wanted: Option<&str>, drawn: &str) -> anyhow::Resul
     Ok(kept)
 }
 
-/// Atomically replaces a file by renaming a temporary file. `mode` applies to a new file, subject to the umask.
+/// Calls [`tribune_fs::replace_file`] and adds advice for the operator to its error.
 pub(crate) fn write_atomically(file: &Path, content: impl AsRef<[u8]>, mode: u32) -> anyhow::Result<()> {
-    let draft = file.with_extension("new");
-    let write = || -> io::Result<()> {
-        let mut open = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&draft)?;
-        open.write_all(content.as_ref())?;
-        open.sync_all()?;
-        fs::rename(&draft, file)?;
-        File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()
-    };
-    write().map_err(|source| io_error("write", file, source, "check that the disk has space and is not read-only"))
+    tribune_fs::replace_file(file, content.as_ref(), mode)
+        .map_err(|source| io_error("write", file, source, "check that the disk has space and is not read-only"))
 }
 
 fn io_error(doing: &str, path: &Path, source: io::Error, advice: &str) -> anyhow::Error {

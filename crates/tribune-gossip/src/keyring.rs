@@ -4,8 +4,6 @@
 //! AES-192, so every member hashes a 24-byte key to 256 bits, which preserves its strength.
 
 use std::fs;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use base64::Engine;
@@ -195,7 +193,8 @@ impl Keyring {
     pub fn save(&self, path: &Path) -> Result<(), KeyringFileError> {
         let keys: Vec<&str> = self.keys().collect();
         let text = serde_json::to_string_pretty(&keys).unwrap_or_default() + "\n";
-        replace_file(path, text.as_bytes()).map_err(|reason| KeyringFileError::Io { path: path.to_owned(), reason })
+        write_private_file(path, text.as_bytes())
+            .map_err(|reason| KeyringFileError::Io { path: path.to_owned(), reason })
     }
 
     pub(crate) fn all_keys(&self) -> impl Iterator<Item = &GossipKey> {
@@ -228,18 +227,10 @@ pub fn generate_key() -> String {
     STANDARD.encode(rand::random::<[u8; 32]>())
 }
 
-/// Replaces a file atomically, so that a crash leaves either the old or the new content.
-pub(crate) fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    fs::create_dir_all(directory)?;
-    let mut draft = path.as_os_str().to_owned();
-    draft.push(".new");
-    let draft = PathBuf::from(draft);
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&draft)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&draft, path)?;
-    fs::File::open(directory)?.sync_all()
+/// Atomically replaces a file that only its owner may read. Creates its directory if necessary.
+pub(crate) fn write_private_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    tribune_fs::replace_file(path, content, tribune_fs::PRIVATE_MODE)
 }
 
 #[cfg(test)]

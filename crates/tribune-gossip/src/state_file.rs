@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use crate::keyring::replace_file;
+use crate::keyring::write_private_file;
 
 /// Maximum size of the state file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -106,7 +106,7 @@ impl StateFile {
 
 impl StateFileDraft {
     pub(crate) fn write(self) {
-        if let Err(error) = replace_file(&self.path, &self.content) {
+        if let Err(error) = write_private_file(&self.path, &self.content) {
             warn!(path = %self.path.display(), %error, "failed to write gossip state file");
         }
     }

@@ -11,8 +11,7 @@
 //! The identity file is written last when a directory is created, and records `used yes` before the first vote takes
 //! effect. A log that is missing or empty after that has been lost, and the replica does not start.
 
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -243,8 +242,7 @@ fn create_log(directory: &Path, log: &Path) -> Result<(), ReplicaStartError> {
         _ => {}
     }
     LogDatabase::create(&unfinished).map_err(|error| database_error(error, &unfinished, directory))?;
-    let renamed = std::fs::rename(&unfinished, log).and_then(|()| File::open(directory)?.sync_all());
-    renamed.map_err(|error| io_error("write", log, error))
+    tribune_fs::rename_durably(&unfinished, log).map_err(|error| io_error("write", log, error))
 }
 
 impl DirectoryIdentity {
@@ -293,12 +291,7 @@ impl DirectoryIdentity {
     }
 
     fn write(&self, directory: &Path) -> Result<(), io::Error> {
-        let unfinished = directory.join("identity.unfinished");
-        let mut file = File::create(&unfinished)?;
-        file.write_all(self.to_text().as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(&unfinished, directory.join(IDENTITY))?;
-        File::open(directory)?.sync_all()
+        tribune_fs::replace_file(&directory.join(IDENTITY), self.to_text().as_bytes(), tribune_fs::DEFAULT_MODE)
     }
 }
 

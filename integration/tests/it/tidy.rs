@@ -13,10 +13,10 @@ const EDGES: [(&str, &[&str]); 19] = [
     ("api", &["core"]),
     ("net", &["core", "trust-store"]),
     ("auth", &["core", "trust-store"]),
-    ("history", &["core"]),
-    ("raft", &["core", "history"]),
-    ("gossip", &["core"]),
-    ("local", &["core", "trust-store"]),
+    ("history", &["core", "fs"]),
+    ("raft", &["core", "fs", "history"]),
+    ("gossip", &["core", "fs"]),
+    ("local", &["core", "fs", "trust-store"]),
     ("http", &["core", "api", "net", "auth", "history", "raft", "local"]),
     ("dns", &["core"]),
     ("nacos", &["core", "api", "net", "local"]),
@@ -30,6 +30,7 @@ const EDGES: [(&str, &[&str]); 19] = [
         "agent",
         &[
             "core",
+            "fs",
             "api",
             "net",
             "auth",
@@ -48,7 +49,7 @@ const EDGES: [(&str, &[&str]); 19] = [
         ],
     ),
     ("kubernetes", &["core", "api", "net", "client", "auto-join"]),
-    ("tribune", &["core", "api", "net", "raft", "gossip", "client", "agent"]),
+    ("tribune", &["core", "fs", "api", "net", "raft", "gossip", "client", "agent"]),
 ];
 /// Module names that do not describe their contents.
 const NAMELESS: [&str; 9] = ["mod", "common", "util", "utils", "helper", "helpers", "manager", "misc", "prelude"];
@@ -56,6 +57,23 @@ const NAMELESS: [&str; 9] = ["mod", "common", "util", "utils", "helper", "helper
 const LINES_MAX: usize = 600;
 /// Names that several types may have, because they are always written with their module.
 const SHARED_TYPE_NAMES: [&str; 2] = ["Config", "Error"];
+/// Code that suggests a copy of a shared mechanism, what to use instead, and the files in `crates` that may contain it.
+const SHARED_MECHANISMS: [(&[&str], &str, &[&str]); 3] = [
+    (&["backon::", "* 2).min(", "* 2).clamp("], "tribune_core::Backoff", &["tribune-core/src/backoff.rs"]),
+    (&["\"%{", "AsciiSet"], "PercentEncoded", &["tribune-api/src/query_parameters.rs"]),
+    (
+        &["fs::rename("],
+        "tribune_fs",
+        &[
+            "tribune-fs/src/replace.rs",
+            // These two move a damaged file aside.
+            "tribune-gossip/src/state_file.rs",
+            "tribune-raft/src/data_directory.rs",
+            // Streams a download into a directory that may not allow fsync, and verifies it before the rename.
+            "tribune/src/cli/snapshot/save.rs",
+        ],
+    ),
+];
 /// Endpoints that must have a scenario directory: all agent, catalog, health, status, KV, session and transaction
 /// endpoints that clients and operators use.
 const ENDPOINTS: [&str; 48] = [
@@ -119,6 +137,30 @@ fn crate_dependencies_follow_the_allowed_edges() {
         let allowed = EDGES.iter().find(|(from, _)| *from == name).map_or(&[][..], |(_, to)| to);
         for used in dependencies(&manifest) {
             assert!(allowed.contains(&used.as_str()), "{name} must not use {used}: it may use {allowed:?}");
+        }
+    }
+}
+
+#[test]
+fn shared_mechanisms_are_not_reimplemented() {
+    let crates = root().join("crates");
+    for file in sources() {
+        let Ok(path) = file.strip_prefix(&crates) else { continue };
+        if path.iter().any(|part| part == "tests" || part == "tests.rs" || part == "fuzz.rs") {
+            continue;
+        }
+
+        let text = fs::read_to_string(&file).unwrap();
+        let product = text.split("\nmod tests {").next().unwrap();
+        for (patterns, replacement, exempt) in SHARED_MECHANISMS {
+            let is_exempt = exempt.iter().any(|exempt| path.ends_with(exempt));
+            for &pattern in patterns {
+                assert!(
+                    is_exempt || !product.contains(pattern),
+                    "{} has `{pattern}`: use {replacement}",
+                    path.display()
+                );
+            }
         }
     }
 }

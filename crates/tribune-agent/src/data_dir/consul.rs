@@ -5,9 +5,10 @@ use std::{fs, io};
 
 use anyhow::anyhow;
 use tracing::{info, warn};
+use tribune_fs::DEFAULT_MODE;
 use tribune_local::LocalAgent;
 
-use super::{MARKER_FILE, NODE_ID_FILE, OPEN_MODE, TRIBUNE_FILES, create_directory, io_error, write_atomically};
+use super::{MARKER_FILE, NODE_ID_FILE, TRIBUNE_FILES, create_directory, io_error, write_atomically};
 use crate::config::settings::{ConsulAgentSettings, Settings};
 
 /// Paths that exist in a Consul data directory.
@@ -74,7 +75,7 @@ pub(crate) async fn import_consul_registrations(settings: &Settings, agent: &Loc
     let in_mesh = imported.services.iter().filter(|(instance, _)| instance.mesh.is_some());
     let in_mesh: Vec<_> = in_mesh.map(|(instance, _)| instance.id.to_string()).collect();
     agent.import_registrations(imported).await?;
-    write_atomically(&own.join(IMPORTED_FILE), "", OPEN_MODE)?;
+    write_atomically(&own.join(IMPORTED_FILE), "", DEFAULT_MODE)?;
     info!(services, checks, from = %consul.display(), "imported the registrations of Consul's agent");
     if !in_mesh.is_empty() {
         warn!(

@@ -6,14 +6,13 @@ use std::path::{Path, PathBuf};
 
 use tracing::warn;
 use tribune_core::DatacenterName;
+use tribune_fs::TEMPORARY_EXTENSION;
 use tribune_remote::MirrorStore;
 
 use crate::config::settings::naming::parse_datacenter;
 use crate::data_dir::write_atomically;
 
 const EXTENSION: &str = "cache";
-/// The extension of a file that was being written when the process ended.
-const DRAFT_EXTENSION: &str = "new";
 /// The files may contain services that only some tokens can read.
 const FILE_MODE: u32 = 0o600;
 
@@ -49,7 +48,8 @@ impl MirrorStore for CacheFiles {
                     }
                     Err(error) => warn!(path = %path.display(), %error, "ignoring a cache file"),
                 },
-                (Some(_), Some(DRAFT_EXTENSION)) => remove_file(&path),
+                // The file was being written when the process ended.
+                (_, Some(TEMPORARY_EXTENSION)) => remove_file(&path),
                 _ => {}
             }
         }
@@ -104,5 +104,16 @@ mod tests {
         assert_eq!(fs::metadata(folder.path().join("hub.cache")).unwrap().permissions().mode() & 0o777, FILE_MODE);
         files.remove(&name("hub"));
         assert_eq!(files.load(), []);
+    }
+
+    #[test]
+    fn load_removes_interrupted_writes() {
+        let folder = tempfile::tempdir().unwrap();
+        let files = CacheFiles { folder: folder.path().to_owned(), bytes_max: 4 };
+        let leftover = folder.path().join("hub.cache.new");
+        fs::write(&leftover, "ab").unwrap();
+
+        assert_eq!(files.load(), []);
+        assert!(!leftover.exists());
     }
 }

@@ -116,9 +116,7 @@ fn create_database(path: &Path) -> Result<(), Box<dyn Error>> {
     write.open_table(META)?.insert(FORMAT, mark.as_slice())?;
     write.commit()?;
     drop(database);
-    std::fs::rename(&new, path)?;
-    let directory = path.parent().ok_or("the path has no parent directory")?;
-    Ok(std::fs::File::open(directory)?.sync_all()?)
+    Ok(tribune_fs::rename_durably(&new, path)?)
 }
 
 /// Returns the registrations and the number of the last commit. Works on a copy in memory, because redb repairs a file

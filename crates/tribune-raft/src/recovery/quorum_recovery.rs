@@ -154,6 +154,5 @@ fn write_note(path: &Path, old: &str, new: &str, servers: &[ServerInfo], last: &
         // Writing into a string does not fail.
         let _ = writeln!(text, "  {} {} {}", server.id, server.name, server.address);
     }
-    std::fs::write(path, text)?;
-    std::fs::File::open(path)?.sync_all()
+    tribune_fs::replace_file(path, text.as_bytes(), tribune_fs::DEFAULT_MODE)
 }

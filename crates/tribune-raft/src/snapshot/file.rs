@@ -131,8 +131,7 @@ fn write_file(
 
 /// Renames a written snapshot to its final name and removes expired ones.
 fn finish_file(directory: &Path, name: &str, meta: &SnapshotMeta) -> Result<(), io::Error> {
-    std::fs::rename(directory.join(name), snapshot_path(directory, meta))?;
-    File::open(directory)?.sync_all()?;
+    tribune_fs::rename_durably(&directory.join(name), &snapshot_path(directory, meta))?;
     list_snapshots(directory)?.iter().skip(SNAPSHOTS_KEPT).try_for_each(|path| remove_snapshot(path))
 }
 

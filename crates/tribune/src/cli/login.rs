@@ -1,21 +1,18 @@
 //! `tribune login`: exchanges an external credential, such as a JWT, for a token and writes it to a file.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::io;
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use tribune_client::acl::LoginRequest;
 use tribune_core::acl::POD_TOKEN_FILE;
+use tribune_fs::{PRIVATE_MODE, PendingFile};
 
 use super::connection::ScopeArguments;
 use super::flag::parse_pair;
 use super::output::CommandResult;
-
-/// Token files are accessible only to their owner.
-const SECRET_MODE: u32 = 0o600;
 
 /// Exchanges a credential, such as a JWT, for a token and writes it to a file. `tribune logout` destroys the token.
 #[derive(Debug, clap::Args)]
@@ -53,51 +50,20 @@ pub(super) fn run(arguments: &LoginArguments) -> CommandResult {
     }
     let bearer_token = proof.trim().to_owned();
     let login = LoginRequest { auth_method: method.clone(), bearer_token, meta: meta.iter().cloned().collect() };
+    let cannot_write = || format!("cannot write {token_sink_file}");
+
     // Open the file first, so that no token is created if it cannot be saved.
-    let sink = SecretFile::create(Path::new(token_sink_file))?;
+    let sink = create_sink(Path::new(token_sink_file)).with_context(cannot_write)?;
     let token =
         scope.connection.send("Error logging in", async |client| client.log_in(&login, scope.datacenter()).await)?;
-    sink.write(token.secret_id.as_deref().unwrap_or_default())?;
+    sink.commit(token.secret_id.as_deref().unwrap_or_default().as_bytes()).with_context(cannot_write)?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// A file that is replaced atomically by writing a temporary file next to it.
-struct SecretFile {
-    path: PathBuf,
-    draft: PathBuf,
-    open: File,
-}
-
-impl SecretFile {
-    fn create(path: &Path) -> anyhow::Result<Self> {
-        let failure = || format!("cannot write {}", path.display());
-        let mut draft = path.as_os_str().to_owned();
-        draft.push(format!(".{}.new", std::process::id()));
-        let create = || -> std::io::Result<File> {
-            if let Some(folder) = path.parent() {
-                fs::create_dir_all(folder)?;
-            }
-            OpenOptions::new().write(true).create_new(true).mode(SECRET_MODE).open(&draft)
-        };
-        let open = create().with_context(failure)?;
-        Ok(Self { path: path.to_owned(), draft: draft.into(), open })
-    }
-
-    fn write(mut self, secret: &str) -> anyhow::Result<()> {
-        let write = |file: &mut File| -> std::io::Result<()> {
-            file.write_all(secret.as_bytes())?;
-            file.sync_all()
-        };
-        let written = write(&mut self.open).and_then(|()| fs::rename(&self.draft, &self.path));
-        written.with_context(|| format!("cannot write {}", self.path.display()))
-    }
-}
-
-impl Drop for SecretFile {
-    fn drop(&mut self) {
-        // The temporary file still exists only if the write did not complete.
-        let _removed = fs::remove_file(&self.draft);
-    }
+/// Prepares a file that only its owner may read. Creates its directory if necessary.
+fn create_sink(path: &Path) -> io::Result<PendingFile> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    PendingFile::create(path, PRIVATE_MODE)
 }
 
 #[cfg(test)]
@@ -110,11 +76,11 @@ mod tests {
     fn token_file_is_replaced_atomically() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("new").join("token");
-        SecretFile::create(&path).unwrap().write("first").unwrap();
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, SECRET_MODE);
-        drop(SecretFile::create(&path).unwrap());
+        create_sink(&path).unwrap().commit(b"first").unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, PRIVATE_MODE);
+        drop(create_sink(&path).unwrap());
         assert_eq!(fs::read_to_string(&path).unwrap(), "first");
-        SecretFile::create(&path).unwrap().write("second").unwrap();
+        create_sink(&path).unwrap().commit(b"second").unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "second");
         assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 1, "no draft is left");
     }

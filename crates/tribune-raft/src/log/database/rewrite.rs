@@ -81,10 +81,7 @@ impl LogDatabase {
         if salvaged.exists() {
             std::fs::remove_file(salvaged)?;
         }
-        std::fs::rename(path.with_extension(UNFINISHED), path)?;
-        if let Some(directory) = path.parent() {
-            File::open(directory)?.sync_all()?;
-        }
+        tribune_fs::rename_durably(&path.with_extension(UNFINISHED), path)?;
         if let Some(tables) = self.files.lock().first_mut() {
             copy.file.wait_for_space(tables.waits_for_space());
             // Closing the old database writes to its file, which must not wait.
