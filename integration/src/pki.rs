@@ -83,7 +83,8 @@ impl CertificateAuthority {
         let signer = KeyPair::from_pem(&fs::read_to_string(key)?)?;
         let issuer = Issuer::from_ca_cert_pem(&fs::read_to_string(&authority)?, signer)?;
         let mut params = CertificateParams::new(vec![format!("{role}.{datacenter}.consul")])?;
-        (params.not_before, params.not_after) = (from.into(), to.into());
+        params.not_before = from.into();
+        params.not_after = to.into();
         params.use_authority_key_identifier_extension = true;
         let own = KeyPair::generate()?;
         let identity = CertificateFiles {

@@ -168,7 +168,8 @@ impl State {
     fn set_takeover(&mut self, next: TakeoverState) -> CommandEffect {
         let mut outcome = CommandOutcome::Unchanged;
         if next.version.checked_sub(1) == Some(self.takeover.version) {
-            (self.takeover, outcome) = (next, CommandOutcome::Applied);
+            self.takeover = next;
+            outcome = CommandOutcome::Applied;
         }
         CommandEffect { outcome, touched: Vec::new(), changes: Vec::new() }
     }

@@ -130,7 +130,8 @@ impl MemberList {
     /// Updates this node's own identity after other members had declared it failed.
     pub(crate) fn note_rejoin(&mut self, own: GossipPeer, now: Instant) {
         if let Some(entry) = self.entries.get_mut(&own.key) {
-            (entry.peer, entry.since) = (own, now);
+            entry.peer = own;
+            entry.since = now;
         }
     }
 

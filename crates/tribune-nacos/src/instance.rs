@@ -150,7 +150,8 @@ impl NacosInstance {
             let (ip, port) = self.address()?;
             let target = if ip.parse::<Ipv6Addr>().is_ok() { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") };
             check.definition.tcp = target.into();
-            (check.definition.interval, check.definition.timeout) = (Some(PROBE_INTERVAL), Some(PROBE_INTERVAL));
+            check.definition.interval = Some(PROBE_INTERVAL);
+            check.definition.timeout = Some(PROBE_INTERVAL);
         }
         Ok(check)
     }

@@ -95,7 +95,8 @@ impl<B> OutgoingBody<B> {
 
     /// Discards the content, for `HEAD` requests.
     pub(crate) fn emptied(mut self) -> Self {
-        (self.body, self.unsent) = (None, Bytes::new());
+        self.body = None;
+        self.unsent = Bytes::new();
         self
     }
 

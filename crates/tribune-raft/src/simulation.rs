@@ -180,7 +180,9 @@ impl SimulatedDisk {
     pub fn erase(&self) {
         let mut content = self.0.lock();
         (content.log, content.journal) = Default::default();
-        (content.snapshot, content.cluster, content.provisional_ceiling) = (None, None, Index(0));
+        content.snapshot = None;
+        content.cluster = None;
+        content.provisional_ceiling = Index(0);
     }
 
     /// Flips one random bit of a file and returns the byte's offset, or `None` if the file is empty. No replica may be

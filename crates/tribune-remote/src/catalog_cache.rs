@@ -194,7 +194,8 @@ impl SliceTable {
 
     fn update(&mut self, key: &SliceKey, slice: CatalogSlice, now: Instant) {
         let Some(entry) = self.entries.get_mut(key) else { return };
-        (entry.confirmed_at, entry.is_lost) = (now, false);
+        entry.confirmed_at = now;
+        entry.is_lost = false;
         // Replace it even if the index is unchanged, because older servers do not reflect permission changes in the
         // index.
         self.bytes = self.bytes - entry.slice.bytes + slice.bytes;

@@ -162,7 +162,8 @@ impl TakeoverCoordinator {
         self.reports.send_replace(BTreeMap::new());
         self.update_job(|job| {
             result.as_ref().err().into_iter().for_each(|error| warn!(error, "takeover job failed"));
-            (job.done, job.error) = (true, result.err());
+            job.done = true;
+            job.error = result.err();
         });
     }
 

@@ -135,7 +135,8 @@ async fn main() -> ExitCode {
 
 async fn measure(mut arguments: Arguments) -> Result<()> {
     if arguments.scale {
-        (arguments.sizes, arguments.only) = (SCALE_SIZES.to_vec(), SCALE_FIGURES.to_vec());
+        arguments.sizes = SCALE_SIZES.to_vec();
+        arguments.only = SCALE_FIGURES.to_vec();
     }
     ensure!(arguments.sizes.is_sorted(), "--sizes must be in ascending order");
     ensure!(arguments.sizes.first().is_some_and(|size| *size >= 10), "--sizes must be at least 10");

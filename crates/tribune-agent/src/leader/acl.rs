@@ -389,7 +389,8 @@ mod tests {
             let accessor = AclId::new(&format!("6ba7b810-9dad-11d1-80b4-00c04fd430c{last}")).unwrap();
             let ids = NewTokenIds { accessor, secret: TokenSecret::new(last.to_string()) };
             let mut token = management_token(ids, "", Timestamp(0));
-            (token.expires, token.is_local) = (Some(Timestamp(1)), is_local);
+            token.expires = Some(Timestamp(1));
+            token.is_local = is_local;
             token
         };
         let mut acl = tribune_core::State::default();

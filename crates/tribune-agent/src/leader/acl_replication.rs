@@ -201,7 +201,8 @@ impl ReplicationRun<'_> {
                 held_back = self.write_change(change).await?.or(held_back);
             }
             let Some(next) = update.next else { break };
-            (question.known, question.first) = (Index(0), next);
+            question.known = Index(0);
+            question.first = next;
             update = self.ask_primary(&question).await?;
         }
         if is_former_primary(self.replica.state().acl()) {

@@ -157,7 +157,8 @@ async fn announce_status(server: &ServerAgent) {
         if is_due && status != announced {
             server.announce_tag(ProvisionalStatus::TAG, status.map(|status| status.to_string())).await;
             record_gauges(status);
-            (announced, announced_at) = (status, Instant::now());
+            announced = status;
+            announced_at = Instant::now();
         }
         sleep(CHECK_INTERVAL).await;
     }

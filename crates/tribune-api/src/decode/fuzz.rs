@@ -28,7 +28,8 @@ fn fuzz_json_body() {
                 *entries = upper;
             }
         }
-        let (decoded, again) = (decode_all(body), decode_all(&json::to_vec(&value, Layout::Pretty).unwrap()));
+        let decoded = decode_all(body);
+        let again = decode_all(&json::to_vec(&value, Layout::Pretty).unwrap());
         // A rejected body may become valid, because 1.0 is written as 1.
         for (decoded, again) in decoded.iter().zip(&again).filter(|(decoded, _)| decoded.is_some()) {
             assert_eq!(decoded, again);

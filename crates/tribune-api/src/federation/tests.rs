@@ -70,7 +70,8 @@ fn check(status: &FederationStatus, expected: &[&str]) {
 #[test]
 fn a_row_has_all_fields_and_can_be_read_back() {
     let mut edge = datacenter("edge", LinkState::Relayed(name("hub")), "connection\u{1b}refused");
-    (edge.round_trip, edge.cache_age) = (Some(Duration::from_millis(250)), Some(Duration::from_secs(2)));
+    edge.round_trip = Some(Duration::from_millis(250));
+    edge.cache_age = Some(Duration::from_secs(2));
     let status = federation([edge]);
     let expected = json!({"Name": "edge", "State": "relayed via hub", "Since": "2027-01-15T08:00:00Z",
         "Reason": "connection refused", "Servers": 1, "ServersAlive": 1, "RoundTrip": 0.25, "Primary": "dc1",

@@ -163,7 +163,8 @@ impl CheckMachine {
 
     /// Makes the next result set the status regardless of the thresholds. For a check whose history is unknown.
     pub fn waive_thresholds_once(&mut self) {
-        (self.successes, self.failures) = (u32::MAX, u32::MAX);
+        self.successes = u32::MAX;
+        self.failures = u32::MAX;
     }
 
     /// Returns the next event due at `now`. Call it until it returns `None`.

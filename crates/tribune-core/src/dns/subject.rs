@@ -120,7 +120,8 @@ fn locate_subject(mut subject: DnsSubject, mut after: &[&str]) -> Option<Located
     if let (DnsSubject::Service { port, .. }, [name, keyword, rest @ ..]) = (&mut subject, after)
         && keyword.eq_ignore_ascii_case("port")
     {
-        (*port, after) = (Some((*name).into()), rest);
+        *port = Some((*name).into());
+        after = rest;
     }
     Some(LocatedSubject { subject, location: parse_location(after)? })
 }

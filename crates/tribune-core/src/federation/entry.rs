@@ -135,7 +135,9 @@ impl DatacenterEntry {
             Ordering::Greater | Ordering::Equal => {}
         }
         if other.epoch > self.epoch {
-            (self.epoch, self.is_removed, self.open_until) = (other.epoch, other.is_removed, other.open_until);
+            self.epoch = other.epoch;
+            self.is_removed = other.is_removed;
+            self.open_until = other.open_until;
         }
         self.is_removed |= other.is_removed;
         self.open_until = self.open_until.max(other.open_until);
@@ -174,7 +176,9 @@ impl DatacenterEntry {
 
     /// Lifts the ban, and lets another cluster take the name over until `until`. The current owner stays until then.
     pub fn admit(&mut self, until: Timestamp) {
-        (self.epoch, self.is_removed, self.open_until) = (self.decided_epoch(), false, Some(until));
+        self.epoch = self.decided_epoch();
+        self.is_removed = false;
+        self.open_until = Some(until);
     }
 
     /// Stores a description of a server with the next version, unless it is unchanged.

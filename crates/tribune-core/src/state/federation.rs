@@ -80,7 +80,8 @@ impl FederationTable {
 
     fn promote(&mut self, promotion: &Promotion) {
         if self.promotion.as_ref().is_none_or(|known| known.origin != promotion.origin || promotion.supersedes(known)) {
-            (self.promotion, self.acl_origin) = (Some(promotion.clone()), Some(promotion.origin.clone()));
+            self.promotion = Some(promotion.clone());
+            self.acl_origin = Some(promotion.origin.clone());
         }
     }
 

@@ -196,8 +196,10 @@ impl State {
         self.keys.tombstones.floor = index;
         let sessions = &mut self.sessions;
         sessions.lease_term = old.sessions.lease_term;
-        (sessions.index, sessions.leases_index) = (index, index);
-        (sessions.tombstones.floor, sessions.node_tombstones.floor) = (index, index);
+        sessions.index = index;
+        sessions.leases_index = index;
+        sessions.tombstones.floor = index;
+        sessions.node_tombstones.floor = index;
     }
 
     /// Roughly how many records the state has, without building them.

@@ -61,7 +61,9 @@ fn fuzz_gossip_request() {
 fn attack(send: impl AsyncFnOnce(&AttackedNode)) -> usize {
     let address = SocketAddr::from(([127, 0, 0, 1], 8302));
     let mut config = Config::new("a", "a", DatacenterName::new("dc1").unwrap(), address);
-    (config.generation, config.seed, config.timing) = (1_800_000_000_000, 1, GossipTiming::local());
+    config.generation = 1_800_000_000_000;
+    config.seed = 1;
+    config.timing = GossipTiming::local();
     config.keyring = Some(Keyring::from_keys(["AQEBAQEBAQEBAQEBAQEBAQ=="]).unwrap());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {

@@ -250,7 +250,8 @@ async fn left_members_are_reaped_before_failed_ones() {
     for number in 0..5 {
         let minutes = |count: u64| Duration::from_secs(count * 60);
         let change = |config: &mut tribune_gossip::Config| {
-            (config.reconnect_timeout, config.left_timeout) = (minutes(72), minutes(24));
+            config.reconnect_timeout = minutes(72);
+            config.left_timeout = minutes(24);
         };
         hosts.push(network.host_with(number, GossipTiming::wan(), change).await);
         hosts[usize::from(number)].pool.join(&[hosts[0].address]).await;

@@ -141,7 +141,8 @@ where
         waiting.get_or_insert_with(|| read.dc.count_waiting());
         let wait = Box::pin(local.wait(read, generation, until));
         let (has_changed, renewed) = reauthorize_after(&*read.dc.authorizer, &caller, wait).await?;
-        (is_over, caller) = (has_changed.transpose()? == Some(false), renewed);
+        is_over = has_changed.transpose()? == Some(false);
+        caller = renewed;
         state = read.read_state().await?;
     }
 }

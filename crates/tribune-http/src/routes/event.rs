@@ -130,6 +130,7 @@ async fn list_received_events(
             }
         };
         let (has_ended, renewed) = reauthorize_after(service.authorizer_for("/v1/event/"), &authority, wait).await?;
-        (is_over, authority) = (has_ended == Some(true), renewed);
+        is_over = has_ended == Some(true);
+        authority = renewed;
     }
 }

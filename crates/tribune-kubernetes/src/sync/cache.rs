@@ -63,7 +63,9 @@ impl ClusterCache {
             ObjectFollower { client: client.clone(), changes: cache.changes.clone(), status: status.clone() };
         let keep_addresses = |node: &mut Node| {
             let addresses = node.status.take().and_then(|status| status.addresses);
-            (node.spec, node.metadata.labels, node.metadata.annotations) = (None, None, None);
+            node.spec = None;
+            node.metadata.labels = None;
+            node.metadata.annotations = None;
             node.status = Some(NodeStatus { addresses, ..NodeStatus::default() });
         };
         let watches = async move {

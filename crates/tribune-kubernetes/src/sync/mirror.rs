@@ -65,7 +65,8 @@ impl<'a> ServiceMirror<'a> {
         let mut written = Instant::now();
         loop {
             if resynced.elapsed() >= RESYNC_INTERVAL {
-                (self.services, resynced) = (BTreeMap::new(), Instant::now());
+                self.services = BTreeMap::new();
+                resynced = Instant::now();
             }
             match self.read_services().await {
                 Ok(is_new)
@@ -195,7 +196,8 @@ impl<'a> ServiceMirror<'a> {
                 }
             }
         }
-        (self.empty_since, self.retry_at) = (empty_since, retry_at);
+        self.empty_since = empty_since;
+        self.retry_at = retry_at;
     }
 
     async fn write_service(

@@ -258,7 +258,8 @@ impl UnaryCall<'_> {
         let mut fields = json!({"message": error.to_string()});
         if response_type == "ServiceListResponse" {
             // The Python client cannot decode the response without these.
-            (fields["count"], fields["serviceNames"]) = (json!(0), json!([]));
+            fields["count"] = json!(0);
+            fields["serviceNames"] = json!([]);
         }
         Payload::new(response_type, &CallResponse { result_code: 500, error_code, success: false, request_id, fields })
     }

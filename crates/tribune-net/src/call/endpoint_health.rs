@@ -251,8 +251,12 @@ impl EndpointHealth {
         let score = self.scores.entry(endpoint.clone()).or_insert_with(|| EndpointScore::new(now));
         let weight = 1.0 - decay_factor(now.saturating_duration_since(score.updated)).min(0.75);
         score.decay(now);
-        (score.failures_in_row, score.ejected_until, score.last_success) = (0, None, Some(now));
-        (score.is_probed, score.is_not_federated, score.lost_at) = (false, false, None);
+        score.failures_in_row = 0;
+        score.ejected_until = None;
+        score.last_success = Some(now);
+        score.is_probed = false;
+        score.is_not_federated = false;
+        score.lost_at = None;
         score.failing_since = None;
         if let Some(took) = took.map(|took| took.as_secs_f64()) {
             score.round_trip = Some(score.round_trip.map_or(took, |old| old + (took - old) * weight));

@@ -155,7 +155,8 @@ impl Journal {
     /// Records durably that the tables have committed with [`Self::next_stamp`], and empties the journal.
     pub(super) fn start_next_generation(&mut self) -> Result<(), io::Error> {
         self.header.stamp = self.next_stamp();
-        (self.end, self.unstored) = (1, JournalRecord::default());
+        self.end = 1;
+        self.unstored = JournalRecord::default();
         self.file.write(0, &encode_header(&self.header)?)?;
         self.file.sync_data()
     }

@@ -81,7 +81,8 @@ impl Replica {
         let mut machine = StateMachine::new(snapshots.clone(), hashes.clone(), offload);
         let history = HistoryConfig { directory: history, ..config.history.clone() };
         let history = HistoryFeed::open(history, machine.published.clone(), offload).await.map_err(consensus_error)?;
-        (machine.history, machine.leads) = (Some(history.clone()), log.leads());
+        machine.history = Some(history.clone());
+        machine.leads = log.leads();
         let published = machine.published.clone();
         let watches = machine.watches.clone();
         let lapse = machine.lapse.clone();

@@ -136,7 +136,8 @@ impl ForwardCache {
         if let Some(name) = self.by_use.remove(&entry.use_number) {
             self.by_use.insert(self.uses, name);
         }
-        (entry.use_number, entry.last_use) = (self.uses, now);
+        entry.use_number = self.uses;
+        entry.last_use = now;
         Some(entry)
     }
 
@@ -214,7 +215,8 @@ impl ForwardCache {
         let entry = self.entries.get_mut(key)?;
         let index = entry.answer.index.filter(|_| now.saturating_duration_since(entry.last_use) <= idle_max);
         if index.is_none() {
-            (entry.is_live, entry.has_refresher) = (false, false);
+            entry.is_live = false;
+            entry.has_refresher = false;
         }
         index
     }

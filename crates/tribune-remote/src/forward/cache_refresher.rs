@@ -145,7 +145,8 @@ impl EntryRefresher {
         forwarded.query.set("index", &index.to_string());
         forwarded.query.set("wait", &format!("{}s", QUERY_WAIT.as_secs()));
         // While the query is open, heartbeats confirm the entry. A silent retry on another node would leave a gap.
-        (forwarded.kind, forwarded.hold) = (RequestKind::Watch(QUERY_WAIT), HoldPolicy::Never);
+        forwarded.kind = RequestKind::Watch(QUERY_WAIT);
+        forwarded.hold = HoldPolicy::Never;
         let sent = self.transport.send(&self.datacenter, forwarded).await;
         collect_response(sent.map_err(|failure| CollectError::Broken(BodyError::new(failure)))?).await
     }

@@ -131,7 +131,8 @@ impl ForwardError {
     /// Builds a response that tells another node to try a different route, because the request was not processed.
     pub(crate) fn to_peer_as_unreachable(&self) -> Response<RemoteBody> {
         let mut response = Self::Unreachable.to_peer();
-        (*response.status_mut(), *response.body_mut()) = (self.status(), full_body(Bytes::from(self.to_string())));
+        *response.status_mut() = self.status();
+        *response.body_mut() = full_body(Bytes::from(self.to_string()));
         response
     }
 

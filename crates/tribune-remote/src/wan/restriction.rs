@@ -218,7 +218,8 @@ impl ExportFilter {
                 request.topic = Topic::Service(self.absent.clone());
             }
             if !may_block || request.index < exports.index {
-                (request.index, forwarded.kind) = (Index(0), RequestKind::Read);
+                request.index = Index(0);
+                forwarded.kind = RequestKind::Read;
             }
             forwarded.body = encode_message(&request)?;
             return Ok(forwarded);

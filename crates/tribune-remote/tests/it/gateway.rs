@@ -78,7 +78,8 @@ async fn cluster_id_mismatch_is_rejected_in_both_directions() {
         let mut route = WanRoute { cluster: Some(cluster_of("other")), ..direct_route(twin) };
         if is_relayed {
             put_server(&world, "dc2");
-            (route.is_direct, route.relays) = (false, vec![dc("dc2")]);
+            route.is_direct = false;
+            route.relays = vec![dc("dc2")];
         }
         world.topology(viewer).set_route(twin, route);
         let (status, _, body) = ask(&world.forwarder("dc1"), "dc3", "/v1/kv/a").await;

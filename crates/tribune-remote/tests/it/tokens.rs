@@ -177,7 +177,7 @@ async fn each_read_of_the_cache_has_the_permissions_of_its_token() {
     let far = Arc::new(Shelf::default());
     world.put_echo("dc1", "home", Duration::ZERO);
     let inner = Router::new().fallback(|| async { answer("") });
-    world.put_guarded_server(("dc2", "far"), far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
+    world.put_guarded_server("dc2", "far", far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
     home.register("web", "h1");
     far.register("Web", "f1");
     admit(&far, "dc2");
@@ -209,7 +209,7 @@ async fn a_datacenter_that_is_not_admitted_gets_no_feed() {
     let home = Arc::new(Shelf::default());
     let far = Arc::new(Shelf::default());
     world.put_echo("dc1", "home", Duration::ZERO);
-    world.put_guarded_server(("dc2", "far"), far.clone(), Router::new(), Arc::new(Guard("dc2", far.clone())));
+    world.put_guarded_server("dc2", "far", far.clone(), Router::new(), Arc::new(Guard("dc2", far.clone())));
     far.register("web", "f1");
     share_acl_origin(&[&home, &far]);
     put_reader(&far, 1, "everywhere", &[], false);
@@ -223,7 +223,7 @@ async fn a_restricted_datacenter_that_denies_its_feed_gets_no_token() {
         let world = World::default();
         let far = Arc::new(Shelf::default());
         world.put_echo("dc1", "home", Duration::ZERO);
-        world.put_guarded_server(("dc2", "far"), far.clone(), Router::new(), Arc::new(Guard("dc2", far.clone())));
+        world.put_guarded_server("dc2", "far", far.clone(), Router::new(), Arc::new(Guard("dc2", far.clone())));
         far.register("web", "f1");
         put_reader(&far, 1, "global", &[], false);
         if is_restricted {
@@ -279,7 +279,7 @@ async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
     let far = Arc::new(Shelf::default());
     world.put_echo("dc1", "home", Duration::ZERO);
     let inner = Router::new().fallback(|| async { answer("") });
-    world.put_guarded_server(("dc2", "far"), far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
+    world.put_guarded_server("dc2", "far", far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
     far.register("web", "f1");
     put_reader(&home, 1, "everywhere", &[], false);
     put_reader(&far, 1, "everywhere", &[], false);
@@ -306,7 +306,7 @@ async fn token_deletion_fails_pending_wait() {
     let world = World::default();
     let far = Arc::new(Shelf::default());
     let inner = Router::new().fallback(|| async { answer("") });
-    world.put_guarded_server(("dc2", "far"), far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
+    world.put_guarded_server("dc2", "far", far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
     world.put_echo("dc1", "home", Duration::ZERO);
     far.register("web", "f1");
     put_reader(&far, 1, "ends", &[], false);

@@ -160,13 +160,14 @@ impl World {
 
     /// Puts a server with a whole gateway into the world, in front of `inner`.
     pub(crate) fn put_server(&self, datacenter: &'static str, name: &str, desk: Arc<Shelf>, inner: Router) {
-        self.put_guarded_server((datacenter, name), desk, inner, Arc::new(tribune_core::NoAccessControl));
+        self.put_guarded_server(datacenter, name, desk, inner, Arc::new(tribune_core::NoAccessControl));
     }
 
     /// Adds a server with ACLs enabled.
     pub(crate) fn put_guarded_server(
         &self,
-        (datacenter, name): (&'static str, &str),
+        datacenter: &'static str,
+        name: &str,
         desk: Arc<Shelf>,
         inner: Router,
         authorizer: Arc<dyn Authorizer>,

@@ -197,7 +197,8 @@ fn outages(visit: &PageRequest, rows: &[MatrixRow<'_>], columns: &[MatrixColumn<
     };
     let list = html! {
         ul.problems { @for row in down.iter().take(PROBLEMS_MAX) {
-            @let (failed, healthy) = (places(row, |it| it.condition() == Condition::Critical), places(row, |it| it.passing > 0));
+            @let failed = places(row, |it| it.condition() == Condition::Critical);
+            @let healthy = places(row, |it| it.passing > 0);
             li data-key=(row.name) {
                 (Condition::Critical.sign())
                 div {

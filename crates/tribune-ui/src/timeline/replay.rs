@@ -135,7 +135,8 @@ impl<'a> ReplayedInstance<'a> {
             self.exists = false;
             self.checks.retain(|_, (_, is_own)| !*is_own && change.kind == "instance");
         } else if change.kind == "instance" && change.what == "added" {
-            (self.exists, self.is_known) = (true, true);
+            self.exists = true;
+            self.is_known = true;
         }
     }
 

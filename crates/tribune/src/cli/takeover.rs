@@ -105,7 +105,8 @@ async fn follow_job(client: &Client, mut job: TakeoverJob) -> TakeoverJob {
             Ok(response) => (job, last_read) = (response.value, Instant::now()),
             Err(Error::Refused { status: 404, message }) => (job.done, job.error) = (true, Some(message)),
             Err(error) if last_read.elapsed() > SETTLE_TIMEOUT => {
-                (job.done, job.error) = (true, Some(error_text(&error)))
+                job.done = true;
+                job.error = Some(error_text(&error));
             }
             Err(_) => {}
         }

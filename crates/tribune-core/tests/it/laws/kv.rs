@@ -235,7 +235,8 @@ proptest! {
 
     #[test]
     fn apply_is_deterministic_and_keeps_invariants(log in log()) {
-        let (mut one, mut other) = (State::default(), State::default());
+        let mut one = State::default();
+        let mut other = State::default();
         for (at, command) in log.iter().enumerate() {
             let bytes = rmp_serde::to_vec_named(command).unwrap();
             let effect = other.apply(Index(at as u64 + 1), &rmp_serde::from_slice(&bytes).unwrap());
@@ -272,7 +273,8 @@ proptest! {
             let after = answers(&state);
             for (topic, answer) in &after {
                 let changed = *answer != before[topic];
-                let (was, is) = (old.index_of(topic), state.index_of(topic));
+                let was = old.index_of(topic);
+                let is = state.index_of(topic);
                 let touched = effect.touched.iter().any(|touched| covers(touched, topic));
                 prop_assert_eq!(is, if touched { state.index() } else { was }, "{:?} after {:?}", topic, command);
                 // A transaction may undo what it did; nobody is woken too late by that.

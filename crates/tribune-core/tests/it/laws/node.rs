@@ -31,8 +31,10 @@ proptest! {
             tcp: "localhost:1".into(), interval: Some(Duration::from_secs(1)), ..CheckDefinition::default()
         };
         let mut spec = spec(definition);
-        (spec.status, spec.success_before_passing) = (start, good);
-        (spec.failures_before_warning, spec.failures_before_critical) = (warning, critical);
+        spec.status = start;
+        spec.success_before_passing = good;
+        spec.failures_before_warning = warning;
+        spec.failures_before_critical = critical;
         let kind = spec.kind().expect("a usable check");
         let mut machine = CheckMachine::new(&spec, kind, Timestamp(0), Duration::ZERO);
         for (at, seen) in results.iter().enumerate() {

@@ -119,7 +119,8 @@ proptest! {
 
     #[test]
     fn apply_is_deterministic(log in log()) {
-        let (mut one, mut other) = (State::default(), State::default());
+        let mut one = State::default();
+        let mut other = State::default();
         replay::commands(&mut one, 1, &log);
         for (at, command) in log.iter().enumerate() {
             let bytes = rmp_serde::to_vec_named(command).unwrap();
@@ -134,7 +135,8 @@ proptest! {
     ) {
         let mut at_once = State::default();
         replay::commands(&mut at_once, 1, &log);
-        let (mut in_turn, index) = (at_once.clone(), Index(log.len() as u64 + 1));
+        let mut in_turn = at_once.clone();
+        let index = Index(log.len() as u64 + 1);
         let checks = checks.into_iter().map(|check| Check { service_id: Some(service.id.clone()), ..check });
         let node = Registration::new(Node::new(name, "1.1.1.1"));
         let checks = Registration { checks: checks.collect(), ..node.clone() };
@@ -218,7 +220,8 @@ proptest! {
             let after = answers(&state);
             for (topic, answer) in &after {
                 let changed = *answer != before[topic];
-                let (was, is) = (old.index_of(topic), state.index_of(topic));
+                let was = old.index_of(topic);
+                let is = state.index_of(topic);
                 prop_assert_eq!(is, if changed { state.index() } else { was }, "{:?} after {:?}", topic, command);
                 prop_assert_eq!(effect.touched.contains(topic), changed, "{:?} after {:?}", topic, command);
             }
@@ -231,7 +234,8 @@ proptest! {
     fn applied_commands_are_idempotent(log in log()) {
         let mut state = State::default();
         for (at, command) in log.iter().enumerate() {
-            let (foreseen, is_certain) = (state.preview(command), state.is_certain_change(command));
+            let foreseen = state.preview(command);
+            let is_certain = state.is_certain_change(command);
             let outcome = state.apply(Index(at as u64 + 1), command).outcome;
             prop_assert_eq!(&foreseen, &outcome);
             prop_assert!(!is_certain || outcome.is_change());

@@ -197,7 +197,9 @@ async fn follow(dc: Arc<DatacenterContext>, last: u16) -> usize {
         if port == last {
             return wakes;
         }
-        (index, seen, wakes) = (now, text, wakes + 1);
+        index = now;
+        seen = text;
+        wakes = wakes + 1;
     }
 }
 

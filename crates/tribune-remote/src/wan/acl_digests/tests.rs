@@ -65,7 +65,8 @@ impl Datacenter {
                 self.change(change);
                 written += 1;
             }
-            (first, answers) = (next, answers + 1);
+            first = next;
+            answers = answers + 1;
         }
         (answers, written)
     }

@@ -163,7 +163,8 @@ impl Links {
             match &result {
                 Ok(_) => link.last_contact = Some(Instant::now()),
                 Err(failure) if has_called && !failure.is_rejected && link.needs_tunnel != Some(true) => {
-                    (link.needs_tunnel, link.reported) = (Some(true), table.directory.next_sequence());
+                    link.needs_tunnel = Some(true);
+                    link.reported = table.directory.next_sequence();
                 }
                 Err(_) => {}
             }

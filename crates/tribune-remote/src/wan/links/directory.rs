@@ -161,7 +161,8 @@ impl DatacenterDirectory {
         // The identity changes when a snapshot is restored.
         self.edit(&self.own.clone(), |entry| match &entry.cluster {
             Some(cluster) if cluster != identity => {
-                (entry.epoch, entry.cluster) = (entry.epoch.saturating_add(1), Some(identity.clone()));
+                entry.epoch = entry.epoch.saturating_add(1);
+                entry.cluster = Some(identity.clone());
             }
             _ => (entry.cluster, entry.is_removed) = (Some(identity.clone()), false),
         });
@@ -236,7 +237,8 @@ impl DatacenterDirectory {
             }
             (PeerTrust::Full, _) => self.edit(&other.name, |entry| entry.merge(other)),
             (PeerTrust::Limited, None) if other.is_member() => self.edit(&other.name, |entry| {
-                (entry.cluster, entry.servers) = (other.cluster.clone(), other.servers.clone());
+                entry.cluster = other.cluster.clone();
+                entry.servers = other.servers.clone();
             }),
             (PeerTrust::Limited | PeerTrust::Restricted, _) => {}
         }

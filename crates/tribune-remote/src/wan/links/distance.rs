@@ -34,7 +34,8 @@ impl LinkDistance {
                 return;
             }
         }
-        (self.stable, self.differs_since) = (Some(smoothed), None);
+        self.stable = Some(smoothed);
+        self.differs_since = None;
     }
 }
 

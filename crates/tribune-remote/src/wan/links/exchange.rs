@@ -135,7 +135,8 @@ impl Links {
                 if is_own { PeerTrust::Full } else { table.links.get(peer).map(|it| it.trust).unwrap_or_default() };
             entries().for_each(|entry| table.directory.learn(entry, trust, now));
             if promotion.is_some() && table.offered_promotion != promotion {
-                (table.offered_promotion, table.has_local_change) = (promotion, true);
+                table.offered_promotion = promotion;
+                table.has_local_change = true;
             }
             if table.links.contains_key(peer) {
                 table.directory.forget_own_rejection();

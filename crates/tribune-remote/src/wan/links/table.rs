@@ -154,7 +154,8 @@ impl LinkTable {
                 // Fetch again what was ignored.
                 link.wake.notify_one();
             }
-            (link.trust, link.may_relay) = (trust, may_relay);
+            link.trust = trust;
+            link.may_relay = may_relay;
         }
         let neighbors: Vec<_> = self.neighbors().collect();
         // The spokes of a hub relay to nobody, and checking each of them for each link would take quadratic time.
@@ -166,7 +167,8 @@ impl LinkTable {
                 // The direct link may be in a long backoff.
                 link.wake.notify_one();
             }
-            (link.state, has_changed) = ((state, now), true);
+            link.state = (state, now);
+            has_changed = true;
         }
         has_changed
     }
@@ -201,7 +203,9 @@ impl LinkTable {
             LinkHealth::Up { is_tunnel, .. } => (link.was_up, link.needs_tunnel) = (true, Some(*is_tunnel)),
             LinkHealth::Connecting | LinkHealth::Down { .. } => link.needs_tunnel = link.needs_tunnel.filter(|it| *it),
         }
-        (link.health, link.heartbeat, self.has_local_change) = (health, None, true);
+        link.health = health;
+        link.heartbeat = None;
+        self.has_local_change = true;
         if visible(link) != before {
             link.reported = self.directory.next_sequence();
         }
@@ -230,7 +234,8 @@ impl LinkTable {
         }
         link.cursor = update.cursor;
         if let Some(owes) = update.needs_tunnel.filter(|owes| *owes != link.owes_tunnel) {
-            (link.owes_tunnel, self.has_local_change) = (owes, true);
+            link.owes_tunnel = owes;
+            self.has_local_change = true;
         }
         let mut lost = Vec::new();
         for (name, report) in update.reports.iter().filter(|(name, _)| *name != self.directory.own) {

@@ -220,8 +220,10 @@ impl DatacenterMirror {
                 (changes.services_index, state_without_services(changes.services_index));
         }
         self.nodes_index = nodes_index.unwrap_or(self.nodes_index);
-        (self.cursor, self.default_policy) = (Some(cursor), default_policy);
-        (self.is_per_token, self.is_lost) = (false, is_leaderless);
+        self.cursor = Some(cursor);
+        self.default_policy = default_policy;
+        self.is_per_token = false;
+        self.is_lost = is_leaderless;
         self.confirmed_at = if is_leaderless { self.confirmed_at } else { as_of };
         self.saved.take_if(|_| has_changed);
         has_changed

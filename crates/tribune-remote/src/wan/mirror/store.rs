@@ -170,9 +170,13 @@ impl SavedMirror {
         let instant = |elapsed: Duration| now.checked_sub(elapsed.saturating_add(downtime));
         let mut mirror = DatacenterMirror::new(instant(self.confirmed)?);
         // Nothing is current until the source has responded.
-        (mirror.cursor, mirror.default_policy, mirror.is_lost) = (Some(self.cursor), self.default_policy, true);
-        (mirror.services_index, mirror.nodes_index) = (self.services_index, self.nodes_index);
-        (mirror.empty, mirror.last_use) = (state_without_services(self.services_index), instant(self.last_use)?);
+        mirror.cursor = Some(self.cursor);
+        mirror.default_policy = self.default_policy;
+        mirror.is_lost = true;
+        mirror.services_index = self.services_index;
+        mirror.nodes_index = self.nodes_index;
+        mirror.empty = state_without_services(self.services_index);
+        mirror.last_use = instant(self.last_use)?;
         mirror.saved = Some(mirror.last_activity());
         self.services.into_iter().for_each(|summary| mirror.insert_summary(summary));
         for SavedSlice { topic, content, is_base, outdated, last_use } in self.slices {

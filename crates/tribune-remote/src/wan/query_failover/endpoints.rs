@@ -210,7 +210,8 @@ impl QueryExecutorInner {
                     && let Ok(authority) = self.executing_authority(state, &query, caller)
                 {
                     let order = failover_datacenters(&query.service, state, &self.own, &self.other_datacenters());
-                    (plan.authority, plan.order) = (authority, order.unwrap_or_default());
+                    plan.authority = authority;
+                    plan.order = order.unwrap_or_default();
                     plan.read_service(query.service);
                 }
             }

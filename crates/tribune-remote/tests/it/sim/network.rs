@@ -262,7 +262,7 @@ impl Network {
         }
         let (reply, answer) = oneshot::channel();
         let hung_up = Arc::new(Fate::default());
-        let call = self.clone().carry((from, to), line.clone(), request, (reply, hung_up.clone()));
+        let call = self.clone().carry((from, to), line.clone(), request, reply, hung_up.clone());
         {
             let mut calls = self.0.calls.lock();
             while calls.try_join_next().is_some() {}
@@ -315,7 +315,8 @@ impl Network {
         ends: Ends,
         line: Arc<Line>,
         request: Request<Bytes>,
-        (reply, hung_up): (oneshot::Sender<Response<RemoteBody>>, Arc<Fate>),
+        reply: oneshot::Sender<Response<RemoteBody>>,
+        hung_up: Arc<Fate>,
     ) {
         let back = (ends.1, ends.0);
         let arrived = Fate::default();

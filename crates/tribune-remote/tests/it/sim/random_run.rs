@@ -39,7 +39,8 @@ fn build(world: &mut World) {
         // Each cluster joins through any gateway of an earlier one.
         let known = world.plans.get(dice.random_range(0..world.plans.len().max(1))).map(|plan| plan.address);
         for plan in world.add(name, dice.random_range(1..=2)) {
-            (plan.others, plan.max_stale) = (known.into_iter().collect(), STALE_MAX);
+            plan.others = known.into_iter().collect();
+            plan.max_stale = STALE_MAX;
         }
     }
 }

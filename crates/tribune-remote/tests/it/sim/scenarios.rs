@@ -66,7 +66,8 @@ fn a_long_partition_with_restarts_forgets_no_datacenter() {
     let length = if crate::sim::number("TRIBUNE_SIM_SEEDS").is_some() { 7 * 24 * HOUR } else { HOUR };
     let build = |world: &mut World| {
         add_all(world, &[1, 1]);
-        (world.plans[0].max_stale, world.plans[1].max_stale) = (length / 4, 2 * length);
+        world.plans[0].max_stale = length / 4;
+        world.plans[1].max_stale = 2 * length;
     };
     check(build, async |world| {
         world.federate(&[0, 1]).await;

@@ -312,7 +312,10 @@ mod tests {
     fn at_three_in_the_morning() -> ClusterStatus {
         let mut status = ClusterStatus { failure_tolerance: Some(0), ..well() };
         let gamma = &mut status.servers[2];
-        (gamma.is_alive, gamma.is_healthy, gamma.lag, gamma.last_contact_ms) = (false, false, None, None);
+        gamma.is_alive = false;
+        gamma.is_healthy = false;
+        gamma.lag = None;
+        gamma.last_contact_ms = None;
         gamma.since = Some(at(250));
         let datacenters = status.datacenters.as_mut().unwrap();
         datacenters[0].servers_alive = 2;
@@ -451,7 +454,8 @@ mod tests {
     #[test]
     fn quorum_loss_and_certificate_expiry_are_reported() {
         let mut status = at_three_in_the_morning();
-        (status.has_leader, status.failure_tolerance) = (false, None);
+        status.has_leader = false;
+        status.failure_tolerance = None;
         status.servers[0].certificate_ends = Some(at(-3 * 24 * 3600));
         status.servers[1].is_alive = false;
         let report = report(&status).replace("\n  ", " ");

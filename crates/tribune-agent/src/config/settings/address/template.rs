@@ -134,7 +134,8 @@ impl<'a> TemplateParser<'a> {
             (otherwise, end) = self.parse_nodes()?;
         } else if end == TemplateBlockEnd::ElseIf {
             // One `end` closes both blocks.
-            (otherwise, end) = (vec![self.parse_block(TemplateBlockKind::If)?], TemplateBlockEnd::End);
+            otherwise = vec![self.parse_block(TemplateBlockKind::If)?];
+            end = TemplateBlockEnd::End;
         }
         self.depth -= 1;
         match end {
