@@ -238,7 +238,7 @@ impl CatalogMirror {
             slices.sort_by_key(|slice| slice.last_use);
             for slice in slices {
                 let Some(content) = slice.content.take_if(|_| bytes > self.0.config.bytes_max) else { continue };
-                bytes = bytes - content.bytes;
+                bytes -= content.bytes;
                 slice.is_followed = false;
                 metrics::counter!("tribune.wan.cache_evictions").increment(1);
             }

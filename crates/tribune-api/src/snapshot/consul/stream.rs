@@ -41,8 +41,8 @@ pub(super) fn read_records(
                     let record = ConsulRecord { record_type: encoded[0], value: &value, encoded };
                     visit(record).map_err(|error| failure(&error))?;
                 }
-                start = start + encoded.len();
-                position = position + encoded.len();
+                start += encoded.len();
+                position += encoded.len();
                 continue;
             }
             Err(MsgpackError::Invalid(why)) => return Err(failure(&why)),

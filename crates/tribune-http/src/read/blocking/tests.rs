@@ -199,7 +199,7 @@ async fn follow(dc: Arc<DatacenterContext>, last: u16) -> usize {
         }
         index = now;
         seen = text;
-        wakes = wakes + 1;
+        wakes += 1;
     }
 }
 

@@ -66,7 +66,7 @@ impl Datacenter {
                 written += 1;
             }
             first = next;
-            answers = answers + 1;
+            answers += 1;
         }
         (answers, written)
     }
