@@ -84,7 +84,7 @@ mod tests {
             (&[("wan_ipv4", "1.0.0.4"), ("wan", "wan.example.org")], "1.0.0.4"),
             (&[("wan", "wan.example.org")], "wan.example.org"),
             (&[], "10.0.0.1"),
-            // Which is of more use than the empty text that the reference gives, and than an address of the inside.
+            // More useful than the empty string that Consul returns, or than a LAN address.
             (&[("wan", "")], "10.0.0.1"),
             (&[("lan_ipv4", "3.0.0.4")], "10.0.0.1"),
         ] {

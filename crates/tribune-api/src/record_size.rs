@@ -64,7 +64,7 @@ mod tests {
     use crate::prepared_query::decode_prepared_query;
     use crate::session::SessionCreateRequest;
 
-    /// Fields of every body, known or not, filled in every form that a field can take.
+    /// Fills known and unknown fields of every body with oversized values of every type.
     #[test]
     fn record_size_limit_covers_every_field() {
         let long = "x".repeat(RECORD_BYTES_MAX);

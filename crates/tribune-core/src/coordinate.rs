@@ -273,7 +273,7 @@ mod tests {
         assert_eq!(far.distance_to(&node).as_micros(), 40_000);
     }
 
-    /// Nodes on a line, in two towns; each measures all others again and again.
+    /// Nodes on a line, in two groups. Each repeatedly measures its round trip to all others.
     #[test]
     fn coordinates_converge_to_measured_round_trips() {
         let true_place = [0.0, 0.001, 0.002, 0.050, 0.051];

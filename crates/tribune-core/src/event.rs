@@ -162,7 +162,7 @@ mod tests {
         let text = event("(", "", "").validate().unwrap_err().to_string();
         assert!(text.starts_with("Invalid node filter: error parsing regexp:"), "{text}");
         assert!(event(&"x".repeat(600), "", "").validate().is_err());
-        assert!(event("", &"a{1000}".repeat(60), "").validate().is_err(), "a pattern may not cost any amount");
+        assert!(event("", &"a{1000}".repeat(60), "").validate().is_err(), "pattern complexity must be limited");
         assert_eq!(event("n", "s", "t").validate(), Ok(()));
     }
 

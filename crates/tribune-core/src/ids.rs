@@ -182,7 +182,7 @@ mod tests {
         assert_eq!(FoldedName::new("ÄPFEL").as_str(), "äpfel");
     }
 
-    /// Tables are ordered by the one and searched by the other.
+    /// Tables are ordered by `FoldedName` and searched by `str`.
     #[test]
     fn folded_names_sort_like_strings() {
         let stems = (0..=26).map(|length| &"abcdefghijklmnopqrstuvwxyz"[..length]);

@@ -296,12 +296,12 @@ mod tests {
         leases.follow_state(&datacenter.0, Duration::ZERO);
         assert_eq!(leases.renew_session(&id(1), SECOND * 19), SessionRenewal::Renewed);
         assert_eq!(leases.renew_session(&id(2), SECOND * 19), SessionRenewal::Unknown);
-        // Looking at the same state again starts nothing anew.
+        // Following the same state again restarts no timer.
         leases.follow_state(&datacenter.0, SECOND * 20);
         assert_eq!(leases.next_deadline(), Some(SECOND * 39));
         assert_eq!(leases.take_expired(SECOND * 39, 9).sessions, [id(1)]);
         assert_eq!(leases.renew_session(&id(1), SECOND * 39), SessionRenewal::TooLate);
-        // The proposal to end it failed: it is proposed again and still cannot be renewed.
+        // If the expiry fails to commit, it is proposed again and the session still cannot be renewed.
         leases.retry_expired(SECOND * 40);
         assert_eq!(leases.renew_session(&id(1), SECOND * 40), SessionRenewal::TooLate);
         assert_eq!(leases.take_expired(SECOND * 40, 9).sessions, [id(1)]);
@@ -331,7 +331,7 @@ mod tests {
         assert_eq!(leases.renew_session(&id(1), SECOND * 39), SessionRenewal::TooLate);
         assert!(leases.take_expired(SECOND * 79 - JUST, 9).is_empty());
         assert_eq!(leases.take_expired(SECOND * 79, 9).sessions, [id(2)]);
-        // An end that was not written is proposed again after a restart too.
+        // An uncommitted expiry is also proposed again after a restart.
         leases.retry_expired(SECOND * 80);
         leases.restart_all(SECOND * 80);
         assert_eq!(leases.take_expired(SECOND * 80, 9).sessions, [id(1), id(2)]);

@@ -242,7 +242,7 @@ mod tests {
         Node { id: format!("id-of-{name}").into(), ..Node::new(NodeName::new(name).unwrap(), "10.0.0.1") }
     }
 
-    /// Applies the commands and shows that nothing is left to do.
+    /// Applies the commands and asserts that another round produces none.
     fn settle(state: &mut State, members: &[Member]) -> usize {
         let all = Authority::unrestricted();
         let commands = reconcile_members(members, UnknownNodes::Remove, state.view(&all)).unwrap();
@@ -275,7 +275,7 @@ mod tests {
         let thief = Member { node: Node { id: node("a").id, ..node("x") }, ..member("x", Liveness::Alive) };
         assert_eq!(settle(&mut state, &[thief.clone(), member("a", Liveness::Alive)]), 0);
         assert_eq!((status(&state, "a"), status(&state, "x")), (Some(HealthStatus::Passing), None));
-        // One that has been given another name keeps its id.
+        // A renamed node keeps its ID.
         settle(&mut state, &[thief, member("a", Liveness::Left)]);
         assert_eq!((status(&state, "a"), status(&state, "x")), (None, Some(HealthStatus::Passing)));
     }
@@ -348,7 +348,7 @@ mod tests {
             state.apply(Index(state.index().0 + 1), &command);
         }
         assert_eq!(state.view(&all).node("a").unwrap().node().value.id, "id-of-a");
-        // From elsewhere it waits until all members are known.
+        // A node at another address must wait until all members are known.
         let mut elsewhere = reborn.clone();
         elsewhere.node.address = "10.0.0.2".into();
         let commands = reconcile_members(&[elsewhere], UnknownNodes::Keep, state.view(&all)).unwrap();

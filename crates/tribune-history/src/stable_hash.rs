@@ -19,6 +19,6 @@ mod tests {
         assert_eq!(stable_hash(b'n', "a"), EXPECTED);
     }
 
-    /// Computed once; a change of it makes old files useless.
+    /// Changing this value invalidates existing files.
     const EXPECTED: u64 = 0x0a15_fd7f_ea8e_1fe8;
 }

@@ -89,7 +89,7 @@ mod tests {
         assert!(turns.begin(reader(1)).now_or_never().is_none());
         assert!(turns.begin(reader(2)).now_or_never().is_some());
         let waiting = held[0].pause(async { turns.begin(reader(1)).now_or_never().is_some() });
-        assert!(waiting.await, "a page that waits for news is no work");
+        assert!(waiting.await, "a blocked page holds no permit");
         held.pop();
         assert!(turns.begin(reader(1)).now_or_never().is_some());
     }

@@ -133,7 +133,7 @@ fn foreign_state_formats_are_detected() {
 
 #[test]
 fn decompressed_size_is_limited() {
-    // A state whose header announces more than is allowed, and two files of blanks without end.
+    // A state whose header declares a size over the limit, and two huge files of spaces.
     let mut header = tar::Header::new_gnu();
     header.set_path(STATE_FILE).unwrap();
     header.set_size(STATE_BYTES_MAX + 1);

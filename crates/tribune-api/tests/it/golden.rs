@@ -54,7 +54,7 @@ fn local_services() -> BTreeMap<String, ServiceSpec> {
     services.map(|service| (service.instance.id.as_str().to_owned(), service)).collect()
 }
 
-/// Fields of a check that later Consuls show and the reference does not.
+/// Check fields that were added after the reference Consul version.
 const YOUNGER_FIELDS: [&str; 2] = ["\"Interval\": ", "\"Timeout\": "];
 
 #[track_caller]
@@ -70,7 +70,7 @@ fn assert_golden(name: &str, actual: Vec<u8>) {
         let (at, next) = expected.next().unwrap_or_default();
         assert_eq!(line, next, "{name}, line {}", at + 1);
     }
-    assert_eq!(expected.next(), None, "{name} goes on");
+    assert_eq!(expected.next(), None, "{name} differs in length");
 }
 
 fn pretty_list<T: serde::Serialize>(items: impl IntoIterator<Item = T>) -> Vec<u8> {

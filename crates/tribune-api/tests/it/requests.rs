@@ -337,7 +337,7 @@ fn definition_files_accept_repeated_blocks_and_tokens() {
     assert!(script.to_string().contains("use `args`"), "{script}");
 }
 
-/// In both Consul differs between files and requests.
+/// In both respects, Consul treats files and requests differently.
 #[test]
 fn definition_files_number_check_field_last_and_default_weights() {
     let read =

@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(name("Ann"), Ok("n-ann".to_owned()));
         let refused = r#"computed "node" bind name for bind target is invalid: "n-al ice""#;
         assert_eq!(name("Al ice"), Err(refused.to_owned()));
-        // What is filled in is not read again, and no letter outside ASCII becomes one of them.
+        // Interpolated values are not expanded again, and non-ASCII letters are never folded to ASCII.
         for value in ["", "a/b", "a\n", "${value.user}", "\u{212a}", "-", &"a".repeat(256).leak()[..]] {
             assert!(name(value).is_err(), "{value:?}");
         }

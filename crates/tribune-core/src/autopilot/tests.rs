@@ -73,7 +73,7 @@ impl Dc {
         self.autopilot.run_round(self.now, sight)
     }
 
-    /// One round after so many seconds, its step carried out.
+    /// Advances the clock by this many seconds, runs one round and applies its step.
     fn after(&mut self, seconds: u64) -> Option<AutopilotStep> {
         self.now.0 += seconds * SECOND;
         let step = self.look().step;
@@ -127,7 +127,7 @@ fn server_with_lost_log_is_removed_and_added_again() {
     dc.peer("s3").lost_log = true;
     assert_eq!(dc.after(1), removed("s3", RemovalReason::LostLog));
     assert_eq!(dc.after(1), Some(AutopilotStep::AddLearner("s3".into())));
-    assert_eq!(dc.after(1), Some(AutopilotStep::Promote("s3".into())), "three are wanted");
+    assert_eq!(dc.after(1), Some(AutopilotStep::Promote("s3".into())), "three voters are expected");
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn server_with_lost_log_is_kept_without_quorum() {
     let mut dc = Dc::of(2);
     dc.after(2);
     dc.peer("s2").lost_log = true;
-    assert_eq!(dc.after(1), None, "one of two decides nothing");
+    assert_eq!(dc.after(1), None, "one of two voters is not a quorum");
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn left_server_is_removed_once_unreachable() {
     let mut dc = Dc::of(3);
     dc.config.cleanup_dead_servers = false;
     dc.live("s3", Liveness::Left);
-    // While it answers it has not left, whatever gossip says.
+    // A server that responds to the leader has not left, regardless of gossip.
     assert_eq!(dc.after(60), None);
     dc.peer("s3").last_contact = None;
     assert_eq!(dc.after(1), removed("s3", RemovalReason::Left));
@@ -381,7 +381,7 @@ fn report_includes_failure_tolerance() {
 
 #[test]
 fn every_step_keeps_a_healthy_majority() {
-    // Every mixture of lives among five voters, left alone for ten minutes.
+    // Runs every combination of liveness states of five voters for ten minutes.
     for pattern in 0..3_usize.pow(4) {
         let mut dc = Dc::of(5);
         let lives = [Liveness::Alive, Liveness::Failed, Liveness::Left];

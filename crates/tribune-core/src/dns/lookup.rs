@@ -566,6 +566,6 @@ mod tests {
         };
         let caller = Authority::Token(Arc::new(token));
         assert_eq!(["plain", "own"].map(|name| is_executed(name, &caller)), [false, true]);
-        assert!(!is_executed("own", &Authority::Anonymous), "without access control tokens mean nothing");
+        assert!(!is_executed("own", &Authority::Anonymous), "tokens are ignored when ACLs are disabled");
     }
 }

@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(log.put(bound("q1", &session.id.as_str().to_uppercase()), true), Ok(CommandOutcome::Applied));
         assert_eq!(log.put(bound("q2", session.id.as_str()), true), Ok(CommandOutcome::Applied));
         assert_eq!(log.put(bound("q3", ""), true), Ok(CommandOutcome::Applied));
-        // One that was unbound before the session ended stays.
+        // A query that was unbound before the session ended is kept.
         assert_eq!(log.put(bound("q2", ""), false), Ok(CommandOutcome::Applied));
         let mut again = State::from_records(log.0.records()).unwrap();
         assert_eq!(again, log.0);
@@ -269,7 +269,7 @@ mod tests {
         let again = State::from_records(log.0.records()).unwrap();
         assert_eq!(again, log.0);
         assert_eq!(again.find_prepared_query("geo-a"), log.0.find_prepared_query("geo-a"));
-        // Another version may have let it in.
+        // Another version may have accepted it.
         log.put(query("6", "t", "${x}", true), true).unwrap();
         assert!(matches!(log.0.find_prepared_query("tea"), Err(QueryRefusal::Template(_))));
     }

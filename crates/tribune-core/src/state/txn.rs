@@ -325,7 +325,7 @@ mod tests {
         assert_eq!(state.nodes.len(), 0);
     }
 
-    /// 128 times everything: a request of 5 kB that would come to gigabytes.
+    /// Reading all keys 128 times turns a 5 kB request into gigabytes of results.
     #[test]
     fn result_limit_does_not_abort_committed_transactions() {
         let mut state = State::default();
@@ -354,7 +354,7 @@ mod tests {
         let command = Command::Transaction(Box::new(Transaction(ops)));
         too_much(state.preview(&command));
         let CommandOutcome::Transacted { changed: true, results } = state.apply(Index(200), &command).outcome else {
-            panic!("it was in the log")
+            panic!("a committed transaction must be applied")
         };
         assert!(results.len() <= TXN_RESULTS_BYTES_MAX / (64 << 10) + 1);
         assert_eq!(results.last(), Some(&TxnResult::LeftOut));

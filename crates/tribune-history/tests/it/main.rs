@@ -72,7 +72,7 @@ impl Server {
         assert!(self.history.end() >= HistoryCursor::behind(Index(through)), "{}", self.history.end());
     }
 
-    /// Everything behind a position, page by page.
+    /// Reads all changes after a cursor, page by page.
     fn all_after(&self, after: Option<HistoryCursor>, filter: &HistoryFilter) -> Vec<PastChange> {
         let mut all = Vec::new();
         let mut after = after;
@@ -106,7 +106,7 @@ fn assert_same(seen: &[PastChange], expected: &[PastChange]) {
     for (at, (seen, expected)) in seen.iter().zip(expected).enumerate() {
         assert_eq!(told(seen), told(expected), "change {at}");
     }
-    assert_eq!(seen.len(), expected.len(), "one of them tells more");
+    assert_eq!(seen.len(), expected.len(), "the numbers of changes differ");
 }
 
 fn everything() -> HistoryFilter {
@@ -129,7 +129,7 @@ fn instance(on: &str, service: &str, status: HealthStatus) -> Command {
     Command::from(Registration { service, checks: vec![check], ..Registration::new(node(on)) })
 }
 
-/// Checks that turn, one after the other.
+/// Returns commands that flip the status of checks in turn.
 fn turning(count: usize) -> Vec<Command> {
     let status = |round| if round % 2 == 0 { HealthStatus::Passing } else { HealthStatus::Critical };
     (0..count).map(|at| instance(&format!("n{}", at % 3), &format!("s{}", at % 10), status(at / 30))).collect()
@@ -156,7 +156,7 @@ fn cursors_are_independent_of_batching() {
     assert_same(&seen, &expected);
     assert!(seen.len() > 400, "{}", seen.len());
     for past in &seen {
-        // Whoever goes on elsewhere gets exactly the rest.
+        // A client that resumes on another server gets exactly the remaining changes.
         let rest = seen.iter().filter(|later| later.cursor > past.cursor).count();
         assert_eq!(other.all_after(Some(past.cursor), &everything()).len(), rest);
     }
@@ -244,7 +244,7 @@ fn only_a_foreign_snapshot_creates_a_gap() {
     let backwards = server.all_before(&everything());
     let gap = backwards.iter().position(|past| past.event == PastEvent::Gap).unwrap();
     assert_eq!(gap, known.len());
-    assert!(backwards.len() > gap + 1, "people still see what was before");
+    assert!(backwards.len() > gap + 1, "changes before the gap stay readable");
 
     let server = server.restart();
     assert_eq!(gone(&server), oldest);
@@ -337,7 +337,7 @@ fn status_time_outlives_history_retention() {
 
     let other = Check { status: HealthStatus::Passing, ..ill.checks[0].clone() };
     assert!(matches!(server.history.since(&name, &stored(other.clone()), Timestamp(0)), StatusSince::Before(_)));
-    // A check that has just turned, and is not recorded yet.
+    // A status change that is not recorded yet.
     let new = Versioned { modified: Index(9000), ..stored(other) };
     assert_eq!(server.history.since(&name, &new, Timestamp(7)), StatusSince::At(Timestamp(7)));
     server.state = State::default();
@@ -359,7 +359,7 @@ fn status_times_are_checkpointed_lazily_and_survive_a_crash() {
     let mut next = 1;
     let mut apply = |commands: &[Command]| {
         server.apply(next, commands, 10);
-        // No file is touched any more when an entry behind them is recorded that changes nothing.
+        // Once a later no-op entry is recorded, all file writes have finished.
         server.apply(next + commands.len() as u64, std::slice::from_ref(&ill), 1);
         next += commands.len() as u64 + 1;
     };
@@ -371,7 +371,7 @@ fn status_times_are_checkpointed_lazily_and_survive_a_crash() {
     }
     assert!(!directory.path().join("status-times").exists());
     while first.exists() {
-        assert!(segment_files(directory.path()).len() < 16, "the times would be written for their number");
+        assert!(segment_files(directory.path()).len() < 16, "the segment count would trigger a checkpoint");
         apply(&[commands.next().unwrap()]);
     }
     let crashed = Server::start(config);

@@ -163,7 +163,7 @@ mod tests {
             check(host, "127.0.0.1", true);
             check(host, "::1", true);
             check(host, "::ffff:127.0.0.1", true);
-            // Others reach this host by names that only they know.
+            // Remote clients may use host names that the agent does not know.
             check(host, "10.0.0.7", false);
         }
         for host in [
@@ -195,10 +195,10 @@ mod tests {
             check(method.clone(), "http://evil.example", "127.0.0.1:8500", true);
             check(method.clone(), "http://127.0.0.1:9000", "127.0.0.1:8500", true);
             check(method.clone(), "null", "127.0.0.1:8500", true);
-            // Whatever else runs on the agent's host is not the agent.
+            // Other programs on the agent's host are different origins.
             check(method.clone(), "http://n1:9000", "n1:8500", true);
             check(method.clone(), "http://n1:8500", "n1:8500", false);
-            // Its own name points here for the moment.
+            // DNS rebinding: the attacker's name temporarily resolves to this host.
             check(method.clone(), "http://evil.example:8500", "evil.example:8500", true);
             check(method.clone(), "http://127.0.0.1:8500", "127.0.0.1:8500", false);
             check(method.clone(), "https://registry.example", "127.0.0.1:8500", false);

@@ -125,7 +125,7 @@ mod tests {
 
     use super::*;
 
-    /// The routes with a rest in these files, up to the rest.
+    /// Returns the prefixes of the wildcard routes in these files.
     fn routes_with_rest(files: &[&str]) -> BTreeSet<String> {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/routes");
         let read = |file: &&str| fs::read_to_string(folder.join(file)).unwrap();
@@ -166,7 +166,7 @@ mod tests {
         ];
         let missing: Vec<_> = routes_with_rest(&files)
             .into_iter()
-            // An agent answers the first itself, and all others below the second are refused.
+            // An agent handles the first itself, and rejects all other paths below the second.
             .filter(|route| !route.starts_with("/v1/agent/") && route != "/v1/operator/")
             .filter(|route| !ROUTES_WITH_REST.iter().any(|known| route.starts_with(known)))
             .collect();

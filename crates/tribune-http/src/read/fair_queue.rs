@@ -117,7 +117,7 @@ mod tests {
         queue.push("c1").unwrap();
         queue.push("c2").unwrap();
         assert_eq!(queue.take(9), "c1 b2 c2 a3");
-        assert!(queue.0.client_queues.is_empty(), "clients are forgotten");
+        assert!(queue.0.client_queues.is_empty(), "idle clients are removed");
     }
 
     #[test]
@@ -128,7 +128,7 @@ mod tests {
             queue.push(work).unwrap();
             queue.take(1);
         }
-        assert_eq!(queue.take(1), "a3", "b had its turn before a had its second");
+        assert_eq!(queue.take(1), "a3", "b is served before a's second item");
     }
 
     #[test]
@@ -155,7 +155,7 @@ mod tests {
             queue.push(work).unwrap();
         }
         assert_eq!(queue.push("a4"), Err(ClientQueueFull));
-        assert_eq!(queue.push("a3"), Ok(()), "it waits already");
+        assert_eq!(queue.push("a3"), Ok(()), "the item is already queued");
         assert_eq!(queue.push("b1"), Ok(()));
         assert_eq!(queue.take(9), "a1 b1 a2 a3");
     }

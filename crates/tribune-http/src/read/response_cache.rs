@@ -395,7 +395,7 @@ mod tests {
         assert!(Arc::ptr_eq(&first, &second));
         let (third, _) = show(&answers, 6, "b").await.unwrap();
         assert_eq!((third.index, &third.json.plain[..]), (Index(6), &b"b"[..]));
-        assert!(show(&answers, 5, "old").await.is_none(), "an older state must not take the answer back");
+        assert!(show(&answers, 5, "old").await.is_none(), "an older state must not replace the response");
     }
 
     #[tokio::test]
@@ -417,7 +417,7 @@ mod tests {
         let answers = Arc::new(ResponseCache::new(1 << 20));
         show(&answers, 4, "a").await.unwrap();
         let (tell, told) = std::sync::mpsc::channel();
-        // While one renders, another does with a newer state and is done first.
+        // A concurrent rendering of a newer state finishes first.
         let render = {
             let answers = Arc::clone(&answers);
             move || {
@@ -461,7 +461,7 @@ mod tests {
         for index in 1..=3 {
             assert!(ask(&answers, index, || Err(ApiError::bad_request("no"))).await.is_err());
         }
-        assert!(slot.newest.load().previous.load().is_none(), "they do not pile up");
+        assert!(slot.newest.load().previous.load().is_none(), "failed renderings must not accumulate");
         assert!(!show(&answers, 3, "a").await.unwrap().1);
     }
 
@@ -503,7 +503,7 @@ mod tests {
         let answers = ResponseCache::new(100_000);
         for n in 0..1000 {
             let slot = answers.entry(key(&n.to_string())).await;
-            let ResponseLookup::Miss(rendering) = slot.lookup(Index(1)) else { panic!("nobody has asked") };
+            let ResponseLookup::Miss(rendering) = slot.lookup(Index(1)) else { panic!("compression is lazy") };
             let render = || Ok(unfiltered(vec![b'x'; 10_000]));
             answers.render_once(&slot, rendering, &RenderingClient::any(), false, render).await.unwrap();
         }

@@ -113,7 +113,7 @@ mod tests {
         size_of::<F>()
     }
 
-    /// Each client that waits for a change holds one of these.
+    /// Each blocking query holds one of these futures.
     #[test]
     fn blocking_query_future_is_small() {
         let bytes = future_bytes(list_service_health);

@@ -14,14 +14,14 @@ use tribune_core::{Authority, Command, Timestamp};
 
 use crate::node::{Answer, TestNode};
 
-/// The token that may do everything.
+/// The management token.
 const ROOT: &str = "00000000-aaaa-4000-8000-000000000000";
 const SESSION: &str = "11111111-2222-4333-8444-555555555555";
 
 /// The response to a caller that lacks a permission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Without {
-    /// An error that names the right.
+    /// An error that names the missing permission.
     Refused,
     /// A response that omits this text.
     Hidden(&'static str),
@@ -355,7 +355,7 @@ impl Matrix {
         put("/v1/event/fire/deploy", "").await;
         self.restore_session().await;
         let named = r#"{"Name":"named","Service":{"Service":"db"}}"#;
-        // It is there already after the first time.
+        // It already exists after the first call.
         self.ask("POST /v1/query", named, Some(ROOT)).await;
     }
 
@@ -457,7 +457,7 @@ pub(crate) fn listed_routes() -> BTreeSet<&'static str> {
     table.split('"').filter(|quoted| quoted.starts_with('/')).collect()
 }
 
-/// Whether a path is of this route, and no other route is longer.
+/// Returns whether this route is the longest that matches the path.
 fn route_of<'a>(routes: &BTreeSet<&'a str>, path: &str) -> Option<&'a str> {
     let matches = |route: &&&'a str| match route.split_once('{') {
         Some((prefix, rest)) => path.starts_with(prefix) && path.ends_with(rest.split_once('}').unwrap().1),

@@ -132,7 +132,7 @@ async fn bootstrap_succeeds_once_unless_reset() {
     assert_eq!(node.put("/v1/acl/bootstrap", "").await.said(), (500, wrong.as_str()));
     *node.others.bootstrap_reset.lock().unwrap() = Some(Index(index));
     let second = bootstrap(&node).await;
-    assert_eq!(*node.others.bootstrap_reset.lock().unwrap(), None, "a number works once");
+    assert_eq!(*node.others.bootstrap_reset.lock().unwrap(), None, "a reset index is valid only once");
     assert_eq!(node.put("/v1/acl/bootstrap", "").await.status, 403);
     let old = Caller { node: &node, token: UNKNOWN.to_owned() };
     for caller in [old, second] {
@@ -158,7 +158,7 @@ async fn policies_are_written_read_and_removed() {
         assert_eq!(read.json(), made);
         assert!(read.index() >= made["ModifyIndex"].as_u64().unwrap());
     }
-    // What was read can be sent back, and what is not sent is emptied.
+    // A response is accepted as an update, and omitted fields are cleared.
     assert_eq!(root.put(&format!("acl/policy/{id}"), made.clone()).await.json(), made);
     let emptied = root.put(&format!("acl/policy/{id}"), json!({"name": "team/ops"})).await.json();
     assert_eq!((&emptied["Rules"], emptied.get("Datacenters")), (&json!(""), None));
@@ -236,7 +236,7 @@ async fn tokens_are_written_read_and_removed() {
     let made = made.json();
     let path = format!("acl/token/{}", made["AccessorID"].as_str().unwrap());
     assert_eq!(root.get(&path).await.json(), made);
-    // What was read can be sent back.
+    // A response is accepted as an update.
     assert_eq!(root.put(&path, made.clone()).await.json(), made);
     let own = Caller { node: &node, token: made["SecretID"].as_str().unwrap().to_owned() };
     assert_eq!(own.get("acl/token/self").await.json(), made);
@@ -256,7 +256,7 @@ async fn tokens_are_written_read_and_removed() {
         assert_eq!(root.ask("DELETE", &path, "").await.said(), (200, "true"));
     }
     assert_eq!(root.get(&path).await.said(), (403, "token does not exist: ACL not found"));
-    assert_eq!(own.get("acl/token/self").await.said(), (403, "ACL not found"), "it counts at once");
+    assert_eq!(own.get("acl/token/self").await.said(), (403, "ACL not found"), "the change takes effect immediately");
 }
 
 #[tokio::test]
@@ -403,7 +403,7 @@ async fn roles_are_written_read_and_removed() {
     ] {
         assert_eq!(root.put(path, body.clone()).await.said(), (status, text), "{path} {body}");
     }
-    // A link goes with what it leads to.
+    // Deleting an object removes the links to it.
     root.ask("DELETE", &format!("acl/policy/{policy}"), "").await;
     assert_eq!(root.get(&path).await.json().get("Policies"), None);
     assert_eq!(root.ask("DELETE", &path, "").await.said(), (200, "true"));
@@ -495,7 +495,7 @@ async fn would_be_denials_are_counted_under_default_allow() {
     assert_eq!(root.ask("PUT", "kv/b", "1").await.status, 200);
     let nothing = root.put("acl/token", json!({"Description": "CI"})).await.json();
     let nobody = Caller { node: &node, token: nothing["SecretID"].as_str().unwrap().to_owned() };
-    // A list of everything is rendered once for all who have the same rights, and counts for each of them.
+    // A full list is rendered once for all callers with equal rights, but is counted for each of them.
     for list in ["catalog/nodes", "catalog/services"] {
         node.get(&format!("/v1/{list}")).await.json();
         nobody.get(list).await.json();
@@ -519,7 +519,7 @@ async fn would_be_denials_are_counted_under_default_allow() {
     }
     assert!(!rows_told.iter().any(|row| row.contains("key:read")), "a rule allows that: {rows_told:?}");
 
-    // What has got a rule since is told no more.
+    // A denial is no longer reported once a rule allows the access.
     let policy = reader.get("acl/token/self").await.json()["Policies"][0]["ID"].as_str().unwrap().to_owned();
     let rules = "key_prefix \"\" { policy = \"write\" }";
     root.put(&format!("acl/policy/{policy}"), json!({"Name": "reader", "Rules": rules})).await.json();
@@ -565,7 +565,7 @@ async fn token_deletion_ends_the_log_stream() {
     let caller = root.with_rules("log", "agent \"n1\" { policy = \"read\" }").await;
     let own = caller.get("acl/token/self").await.json();
     let removed = async { root.ask("DELETE", &format!("acl/token/{}", own["AccessorID"].as_str().unwrap()), "").await };
-    // The log is asked for first, and has no end of its own.
+    // The log stream is opened first, and never ends by itself.
     let followed = futures::future::join(caller.get("agent/monitor?loglevel=trace"), removed);
     let (log, removed) = tokio::time::timeout(std::time::Duration::from_secs(30), followed).await.unwrap();
     assert_eq!((log.said(), removed.status), ((200, "TRACE false\nsecond\n"), 200));

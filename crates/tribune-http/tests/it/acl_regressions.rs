@@ -25,7 +25,7 @@ async fn put_hidden_service(manager: &Caller<'_>) {
     assert_eq!(manager.put("catalog/register", body).await.status, 200);
 }
 
-/// A token that may do everything, as the leader would copy it or a login would make it.
+/// Writes a management token directly to the log, as replication or a login would.
 pub(crate) async fn put_manager(node: &TestNode, is_local: bool) -> Caller<'_> {
     let digit = u8::from(is_local);
     let id = |kind: &str| AclId::new(&format!("{digit}{kind}a7b810-9dad-11d1-80b4-00c04fd430c8")).unwrap();
@@ -110,7 +110,7 @@ async fn recursive_delete_requires_write_on_the_whole_subtree() {
     assert_eq!(manager.get("kv/?keys").await.json(), json!(["a/1", "a/kept", "apart", "other"]));
 }
 
-/// CVE-2020-28053: the configuration of an authority holds its private key.
+/// CVE-2020-28053: the CA configuration contains the private key.
 #[tokio::test]
 async fn ca_configuration_requires_operator_write() {
     let node = start().await;
@@ -164,7 +164,7 @@ async fn id_reuse_cannot_overwrite_another_service() {
     assert_eq!((&after, after.as_array().unwrap().len()), (&before, before.as_array().unwrap().len()));
 }
 
-/// CVE-2021-41803: names that would mean something else in a selector, a URL or a certificate are no names.
+/// CVE-2021-41803: names with a special meaning in a selector, a URL or a certificate are invalid.
 #[tokio::test]
 async fn names_with_metacharacters_are_rejected() {
     let node = start().await;
@@ -183,7 +183,7 @@ async fn names_with_metacharacters_are_rejected() {
     }
 }
 
-/// CVE-2022-3920: nothing of the catalog comes by way of the web interface.
+/// CVE-2022-3920: the UI endpoints apply the same ACL filters as the catalog.
 #[tokio::test]
 async fn ui_endpoints_do_not_leak_hidden_services() {
     let node = start().await;
@@ -230,7 +230,7 @@ async fn body_is_drained_before_an_error_response() {
     }
 }
 
-/// CVE-2025-11392: rights are those for the key that is read or written in the end, however its path is written.
+/// CVE-2025-11392: permissions apply to the key that is actually accessed, however its path is encoded.
 #[tokio::test]
 async fn key_is_authorized_after_path_normalization() {
     let node = start().await;
@@ -241,7 +241,7 @@ async fn key_is_authorized_after_path_normalization() {
         for method in ["GET", "PUT", "DELETE"] {
             let answer = writer.ask(method, &format!("kv/{path}?raw"), "taken").await;
             assert!(!answer.text().contains("hidden"), "{method} {path}: {}", answer.text());
-            // A redirect does nothing, and is judged where it leads.
+            // A redirect has no effect, and its target is authorized separately.
             let moved = answer.headers.get("location").map(|to| to.to_str().unwrap().to_owned());
             if let Some(to) = moved.filter(|_| answer.status == 301) {
                 assert_eq!(writer.ask(method, to.strip_prefix("/v1/").unwrap(), "taken").await.status, 403, "{to}");
@@ -342,7 +342,7 @@ async fn token_deleted_during_blocking_query_is_denied() {
     }
 }
 
-/// Also when nothing came in all that time.
+/// The token is also checked again if nothing changed during the wait.
 #[tokio::test]
 async fn deleted_token_is_denied_when_the_wait_times_out() {
     let node = start().await;
@@ -419,7 +419,7 @@ async fn hidden_objects_are_indistinguishable_from_absent_ones() {
     {
         assert_alike(&caller, "PUT", ["txn", &transaction(operation)], names).await;
     }
-    // An operation that is invalid has the others tried, too.
+    // An invalid operation also causes the others to be evaluated.
     let tried = json!([{"KV": {"Verb": "none", "Key": "x"}}, {"KV": {"Verb": "get", "Key": "*"}},
                        {"KV": {"Verb": "check-not-exists", "Key": "*"}}]);
     assert_alike(&caller, "PUT", ["txn", &tried.to_string()], names).await;
@@ -457,7 +457,7 @@ async fn session_checks_require_read_access() {
     }
 }
 
-/// A token of one datacenter does not see the secrets that open all of them.
+/// A local token cannot read secrets that are valid in all datacenters.
 #[tokio::test]
 async fn local_management_token_cannot_read_global_secrets() {
     let node = TestNode::with_default_policy("dc2", DefaultPolicy::Deny).await;
@@ -469,14 +469,14 @@ async fn local_management_token_cannot_read_global_secrets() {
     let token = format!("acl/token/{accessor}");
     for path in ["acl/tokens", &token, &format!("{token}?expanded"), "query", &format!("query/{id}"), "query/q/explain"]
     {
-        // Both may do the same, so that they would share answers.
+        // Both have equal rights, so they could share cached responses.
         for (caller, is_shown) in [(&manager, true), (&local, false), (&manager, true)] {
             let answer = caller.get(path).await;
             assert_eq!(answer.status, 200, "{path}: {}", answer.text());
             assert_eq!(answer.text().contains(&manager.token), is_shown, "{path}");
         }
     }
-    assert!(local.get("acl/tokens").await.text().contains(&local.token), "its own kind");
+    assert!(local.get("acl/tokens").await.text().contains(&local.token), "local secrets are visible");
     assert_eq!((manager.get("snapshot").await.status, local.get("snapshot").await.status), (200, 403));
 }
 
@@ -572,7 +572,7 @@ async fn secrets_never_appear_in_logs_or_responses() {
     let subscriber =
         tracing_subscriber::fmt().with_max_level(tracing::Level::DEBUG).with_writer(move || writer.clone());
     let _logged = tracing::subscriber::set_default(subscriber.finish());
-    // With one subscriber alone, what another thread comes by first is taken for what nobody logs.
+    // With a single subscriber, tracing disables the call sites that another thread reaches first.
     let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
     let node = start().await;
     let manager = bootstrap(&node).await;
@@ -597,7 +597,7 @@ async fn secrets_never_appear_in_logs_or_responses() {
     }
     node.replica.read(ReadConsistency::Consistent).await.unwrap();
     let log = String::from_utf8_lossy(&log.0.lock().unwrap()).into_owned();
-    assert!(log.contains("HTTP request rejected"), "the log is read");
+    assert!(log.contains("HTTP request rejected"), "the log must be captured");
     for secret in [&manager.token, &reader.token] {
         let at = log.find(secret.as_str());
         assert_eq!(at.map(|at| log[at.saturating_sub(200)..at].to_owned()), None);

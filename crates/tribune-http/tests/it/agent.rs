@@ -123,7 +123,7 @@ async fn service_read_blocks_on_content_hash() {
     assert_ne!(changed.headers["x-consul-contenthash"], hash.as_str());
 }
 
-/// Without the bound the wait would outlast the test's patience.
+/// Without the limit, the wait would exceed the test's timeout.
 #[tokio::test]
 async fn hash_blocking_respects_configured_wait_limits() {
     let moment = Duration::from_millis(10);

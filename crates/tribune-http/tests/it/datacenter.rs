@@ -72,7 +72,7 @@ async fn nodes_are_found_by_name_and_by_id() {
     assert_eq!(node.get("/v1/catalog/node/nobody").await.said(), (200, "null"));
     let nobody = node.get("/v1/catalog/node-services/nobody").await;
     assert_eq!(nobody.text(), r#"{"Node":null,"Services":null}"#);
-    assert_eq!(node.get("/v1/catalog/node/4").await.text(), "null", "one digit is no prefix");
+    assert_eq!(node.get("/v1/catalog/node/4").await.text(), "null", "one digit is too short for an ID prefix");
 }
 
 #[tokio::test]
@@ -115,7 +115,7 @@ async fn index_does_not_fall_after_deregistration() {
     }
     let after = node.get("/v1/health/service/web").await;
     assert_eq!(after.text(), "[]");
-    assert!(after.index() > before, "an index must not fall when its service ends");
+    assert!(after.index() > before, "the index must not fall when the service is deregistered");
     let waiting = format!("/v1/health/service/web?index={}&wait=1m", after.index());
     let register = r#"{"Node":"c","Address":"10.0.0.3","Service":{"Service":"web","Port":90}}"#;
     let (woken, put) = tokio::join!(node.get(&waiting), node.put("/v1/catalog/register", register));

@@ -9,7 +9,7 @@ use tribune_http::{OperationError, ReceivedEvents, UserEvents};
 
 use crate::node::TestNode;
 
-/// Events that arrive at once, and here only.
+/// Delivers events immediately, and only to the local node.
 #[derive(Default)]
 pub(crate) struct Post {
     inbox: ReceivedEvents,
@@ -66,7 +66,7 @@ async fn event_list_supports_blocking() {
     };
     let (answer, ()) = tokio::join!(waiting, sending);
     assert_eq!(answer.json()[0]["Name"], json!("a"));
-    // An index of the past is answered at once, whichever is larger.
+    // Any outdated index returns immediately, whether it is larger or smaller.
     assert_ne!(node.get("/v1/event/list?name=a&index=5&wait=60s").await.index(), first);
     let same = format!("/v1/event/list?name=a&index={}&wait=10ms", answer.index());
     assert_eq!(node.get(&same).await.index(), answer.index());

@@ -109,7 +109,7 @@ async fn invalid_parameters_and_expired_cursors_are_rejected() {
     assert_eq!(node.get("/v1/tribune/history?after=1001.0").await.status, 200);
 }
 
-/// The next text of a stream that is not only a sign of life.
+/// Returns the next chunk of a stream that is not a keepalive.
 async fn next_event(body: &mut Body) -> String {
     loop {
         let frame = timeout(PATIENCE, body.frame()).await.unwrap().unwrap().unwrap();
@@ -189,7 +189,7 @@ async fn lagging_stream_ends_when_its_token_is_deleted() {
         let text = String::from_utf8(frame.unwrap().into_data().unwrap().to_vec()).unwrap();
         seen += text.matches("data: ").count();
     }
-    assert!(seen < 250, "it went on to the end");
+    assert!(seen < 250, "the stream outlived its token");
 }
 
 #[tokio::test]

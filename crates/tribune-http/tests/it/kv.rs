@@ -22,14 +22,14 @@ async fn values_are_written_and_read() {
     assert!(!answer.headers.contains_key("x-consul-effective-consistency"));
 
     node.done("/v1/kv/a/b?flags=42", "hello<").await;
-    assert_eq!(node.get("/v1/kv/a/b").await.index(), index, "the same again changes nothing");
+    assert_eq!(node.get("/v1/kv/a/b").await.index(), index, "an identical write changes nothing");
     node.done("/v1/kv/empty", "").await;
     assert_eq!(node.get("/v1/kv/empty").await.json()[0]["Value"], json!(null));
     node.done("/v1/kv/%C3%A4%20b%3F", "x").await;
     assert_eq!(node.get("/v1/kv/%C3%A4%20b%3F").await.json()[0]["Key"], "ä b?");
     assert_eq!(node.delete("/v1/kv/a/b").await.said(), (200, "true"));
     assert_eq!(node.delete("/v1/kv/a/b").await.said(), (200, "true"));
-    assert!(node.get("/v1/kv/a/b").await.index() > index, "an index must not fall with its key");
+    assert!(node.get("/v1/kv/a/b").await.index() > index, "the index must not fall when the key is deleted");
 }
 
 #[tokio::test]

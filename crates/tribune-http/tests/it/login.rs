@@ -54,7 +54,7 @@ impl Issuer {
 
 async fn log_in(node: &TestNode, method: &str, proof: &str) -> Answer {
     let body = json!({"AuthMethod": method, "BearerToken": proof, "Meta": {"b": "1", "a": "<2>"}});
-    // Whatever token comes with it is not looked at.
+    // The token of a login request is ignored.
     node.ask(Request::post("/v1/acl/login").header("x-consul-token", "unknown"), body.to_string()).await
 }
 
@@ -65,7 +65,7 @@ async fn login_applies_binding_rules_and_logout_deletes_the_token() {
     let root = bootstrap(&node).await;
     root.put("acl/auth-method", issuer.method("j")).await.json();
     let ann = issuer.sign(json!({"aud": "tribune", "name": "Ann", "groups": ["eng"]}));
-    assert_eq!(log_in(&node, "j", &ann).await.said(), (403, "Permission denied"), "no rule is about her");
+    assert_eq!(log_in(&node, "j", &ann).await.said(), (403, "Permission denied"), "no binding rule matches");
     root.put("acl/role", json!({"Name": "Dev"})).await.json();
     for (selector, bind_type, name) in [
         ("\"eng\" in list.groups", "service", "web-${value.user}"),
@@ -124,7 +124,7 @@ async fn auth_methods_are_written_read_and_removed_with_their_dependents() {
     let made = root.put("acl/auth-method", issuer.method("j")).await.json();
     assert_eq!((&made["Config"], &made["MaxTokenTTL"]), (&issuer.method("j")["Config"], &json!("5m0s")));
     assert_eq!(root.get("acl/auth-method/J").await.json(), made);
-    // What was read can be sent back.
+    // A response is accepted as an update.
     assert_eq!(root.put("acl/auth-method/j", made.clone()).await.json(), made);
     let list = root.get("acl/auth-methods").await.json();
     assert_eq!((&list[0]["Name"], list[0].get("Config"), list.as_array().unwrap().len()), (&json!("j"), None, 1));
@@ -159,7 +159,7 @@ async fn login_configuration_requires_acl_write() {
     let root = bootstrap(&node).await;
     let reader = root.with_rules("reader", "acl = \"read\"").await;
     assert_eq!(reader.get("acl/auth-methods").await.text(), "[]");
-    // No address is asked for somebody who may not.
+    // No URL is fetched for an unauthorized caller.
     let elsewhere = json!({"Name": "k", "Type": "jwt", "Config": {"JWKSURL": "http://127.0.0.1:1/keys"}});
     for (method, path, body) in [
         ("PUT", "acl/auth-method", issuer.method("j")),

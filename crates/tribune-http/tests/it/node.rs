@@ -31,7 +31,7 @@ use tribune_raft::{LeaderService, Replica, ReplicaStorage, ServerInfo};
 use crate::event::Post;
 use crate::operator::Others;
 
-/// How long a condition may take to come true.
+/// The time limit for a request or a condition.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A node with everything behind its API.
@@ -101,7 +101,7 @@ impl AgentOperations for Process {
         lines.try_send(Bytes::from(format!("{level} {json}\n"))).unwrap();
         lines.try_send(Bytes::from("second\n")).unwrap();
         if level == tracing::Level::TRACE {
-            // There is always more to come.
+            // The stream never ends.
             std::mem::forget(lines);
         }
         receiver
@@ -236,7 +236,7 @@ impl TestNode {
         self.ask(Request::delete(uri), "").await
     }
 
-    /// Puts and expects that it was taken.
+    /// Sends a PUT request and asserts that it succeeds.
     pub(crate) async fn done(&self, uri: &str, body: &str) {
         let answer = self.put(uri, body).await;
         assert_eq!(answer.status, 200, "{uri}: {}", answer.text());
@@ -258,7 +258,7 @@ impl Answer {
         self.headers["x-consul-index"].to_str().unwrap().parse().unwrap()
     }
 
-    /// Status and body at once.
+    /// Returns the status and the body.
     pub(crate) fn said(&self) -> (u16, &str) {
         (self.status, self.text())
     }

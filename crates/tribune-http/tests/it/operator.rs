@@ -255,7 +255,7 @@ async fn follower_forwards_to_the_leader_once() {
     let answer = node.ask(request, "").await;
     assert_eq!(answer.said(), (429, "[\"from afar\"]"));
     assert_eq!(answer.headers["content-type"], "application/json");
-    assert_eq!(answer.headers["content-length"], "13", "its own, not that of the leader's answer");
+    assert_eq!(answer.headers["content-length"], "13", "the length is not copied from the leader's response");
     assert_eq!(others.noted(), ["GET /v1/operator/autopilot/health?pretty=&dc=dc%201 2"]);
     let sent_on = Request::delete("/v1/operator/raft/peer?id=s2").header("x-tribune-for-leader", "1");
     assert_eq!(node.ask(sent_on, "").await.said(), (500, "No cluster leader"));

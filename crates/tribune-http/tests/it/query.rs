@@ -199,7 +199,7 @@ async fn addresses_are_translated_for_remote_clients() {
     create(&node, json!({"Name": "q", "Service": {"Service": "web"}})).await;
     let own = json!(["10.0.0.1", "10.9.9.9", 80]);
     let wan = json!(["198.51.100.1", "203.0.113.1", 8080]);
-    // Each is kept apart from the other, and filters see what is stored.
+    // The two forms are cached separately, and filters apply to the stored addresses.
     for (manner, shown) in [("", &own), ("?addresses=wan", &wan), ("", &own), ("?addresses=other", &own)] {
         let get = async |uri: &str| node.get(&format!("{uri}{manner}")).await.json();
         let show = |node: &Value, service: &Value, prefix: &str| {

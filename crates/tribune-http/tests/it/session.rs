@@ -6,7 +6,7 @@ use crate::node::TestNode;
 
 const UUID: &str = "11111111-1111-1111-1111-111111111111";
 
-/// A node whose liveness is known, as the leader makes sure of.
+/// Starts a node with the liveness check that a leader would register.
 async fn alive() -> TestNode {
     let node = TestNode::start().await;
     health(&node, "passing").await;
@@ -97,7 +97,7 @@ async fn lock_has_one_holder() {
     let waiting = format!("/v1/kv/lock?index={index}&wait=1m");
     let end = format!("/v1/session/destroy/{one}");
     let (woken, _) = tokio::join!(node.get(&waiting), node.put(&end, ""));
-    assert_eq!(woken.json()[0].get("Session"), None, "the end of a session lets go of its keys");
+    assert_eq!(woken.json()[0].get("Session"), None, "destroying a session releases its locks");
     assert_eq!(node.put(&format!("/v1/kv/lock?acquire={two}"), "2").await.text(), "true");
     assert_eq!(held().await["LockIndex"], 2);
 
@@ -107,5 +107,5 @@ async fn lock_has_one_holder() {
     health(&node, "passing").await;
     let three = create(&node, "").await;
     let early = node.put(&format!("/v1/kv/lock?acquire={three}"), "3").await;
-    assert_eq!(early.said(), (200, "false"), "the delay after a failed holder");
+    assert_eq!(early.said(), (200, "false"), "the lock delay applies");
 }

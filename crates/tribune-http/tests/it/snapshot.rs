@@ -61,7 +61,7 @@ async fn invalid_snapshot_changes_nothing() {
     let expected =
         format!("failed to read snapshot file: unexpected EOF, after reading {} bytes of the archive", cut.len());
     assert_eq!(put(cut).await.said(), (500, expected.as_str()));
-    // Larger than any other body may be, and still only no archive.
+    // A body over the general size limit is rejected only because it is not an archive.
     assert_eq!(put(vec![b'x'; 3 << 20]).await.status, 500);
     assert_eq!(node.get("/v1/catalog/service/web").await.index(), before);
 }

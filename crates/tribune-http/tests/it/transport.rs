@@ -47,7 +47,7 @@ async fn methods_paths_and_bodies_are_validated() {
         assert!(answer.text().contains(text), "{method} {uri}: {}", answer.text());
         assert_eq!(answer.headers["vary"], "Accept-Encoding");
     }
-    assert_eq!(node.get("/v1/agent/services").await.text(), "{}", "nothing of the bad bodies is kept");
+    assert_eq!(node.get("/v1/agent/services").await.text(), "{}", "invalid bodies must not be stored");
 }
 
 #[tokio::test]

@@ -193,8 +193,11 @@ async fn untrusted_text_is_escaped() {
         for datacenter in ["dc1", name] {
             let page = site.get(&format!("/ui/{datacenter}{path}")).await;
             assert_eq!(page.status, StatusCode::OK, "{path}: {}", page.text);
-            assert!(read_text(&page).contains("&lt;script&gt;") || path.ends_with("edit"), "{path} shows none of it");
-            assert!(page.text.contains("&lt;script&gt;"), "{path} shows none of it");
+            assert!(
+                read_text(&page).contains("&lt;script&gt;") || path.ends_with("edit"),
+                "{path} does not show the escaped text"
+            );
+            assert!(page.text.contains("&lt;script&gt;"), "{path} does not show the escaped text");
             let ours = "<script src=\"/ui/assets/live.js?v=";
             assert_eq!(page.text.matches("<script").count(), page.text.matches(ours).count(), "{path}: {}", page.text);
             assert!(!page.text.contains("<img") && !page.text.contains("href=\"javascript"), "{path}: {}", page.text);
@@ -291,7 +294,7 @@ async fn search_finds_instances_by_address() {
         let page = site.get(&format!("/ui/dc1/search?q={typed}")).await;
         assert!(page.text.contains("<code>10.0.3.7:8000</code>") && page.text.contains(">web-7</a>"), "{}", page.text);
     }
-    // Whoever types the name of a service or the address of a node wants these, not each instance there.
+    // A search for a service name or a node address lists the service or node, not each of its instances.
     for (typed, page) in [("web", "services/web"), ("10.0.2.1", "nodes/n7")] {
         let found = site.get(&format!("/ui/dc1/search?q={typed}")).await;
         assert_eq!(found.headers[LOCATION], format!("/ui/dc1/{page}"));
@@ -318,7 +321,7 @@ async fn token_list_shows_roles_and_identities() {
     assert!(read_text(&site.get("/ui/dc1/access/roles").await).contains("shop service web"));
 }
 
-/// As they are shown, they can be pasted into a terminal.
+/// The commands can be pasted into a terminal as shown.
 #[tokio::test]
 async fn example_commands_use_the_requested_host() {
     let page = Site::over(&[("/v1/health/service/", instance)]).get("/ui/dc1/services/web").await;
@@ -342,7 +345,7 @@ async fn unchanged_page_is_not_sent_again() {
     assert!(site.has_asked("GET /v1/tribune/services?index=7&wait="));
 }
 
-/// The text of the main part, as it is read.
+/// Returns the visible text of the main element.
 fn read_text(page: &Page) -> String {
     let main = page.text.split_once("<main").unwrap().1.split_once("</main>").unwrap().0;
     let words = main.split('<').filter_map(|part| part.split_once('>')).map(|(_, text)| text);
@@ -489,7 +492,7 @@ async fn blocked_pages_do_not_exhaust_the_render_limit() {
         let opened = tokio::time::timeout(std::time::Duration::from_secs(5), site.get("/ui/dc1/nodes"));
         tokio::select! {
             biased;
-            _ = followed => panic!("{path}: there was no news"),
+            _ = followed => panic!("{path}: returned without a change"),
             page = opened => assert!(page.is_ok(), "{path}"),
         }
     }

@@ -181,7 +181,7 @@ async fn key_fetches_are_single_flight_and_rate_limited() {
     for _ in 0..20 {
         assert_eq!(verifier.verify(&unknown.sign(&claims), &source, ALL).await, Err(Error::UnknownSignature));
     }
-    assert_eq!(server.requests.load(Ordering::SeqCst), 1, "anybody could have the source asked at will");
+    assert_eq!(server.requests.load(Ordering::SeqCst), 1, "key fetches must be rate limited");
     let known = verifier.source(&source);
     *known.last_fetch.lock().await = None;
     assert!(verifier.verify(&new.sign(&claims), &source, ALL).await.is_ok());

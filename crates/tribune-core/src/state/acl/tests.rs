@@ -92,7 +92,7 @@ fn token_rights_follow_linked_policies_and_roles() {
     log.put(AclObject::Token(AclToken { roles: vec![id(3)], ..token(9, "s", &[1]) })).unwrap();
     assert_eq!((log.may_write("s", "a/x"), log.may_write("s", "b/x")), (Some(true), Some(true)));
     assert_eq!((log.may_write("s", "c"), log.may_write("S", "a/x")), (Some(false), None));
-    // The rules change: so do the rights.
+    // Updating the rules updates the rights.
     log.put(AclObject::Policy(policy(1, "a", keys("a/", AccessLevel::Read)))).unwrap();
     assert_eq!(log.may_write("s", "a/x"), Some(false));
     log.change(AclChange::Remove(vec![AclKey::Role(id(3))])).unwrap();

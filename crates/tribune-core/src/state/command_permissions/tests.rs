@@ -73,7 +73,7 @@ fn replacing_an_instance_requires_write_on_both_services() {
     let replaces = register("n", Some(service("x", "web")), Vec::new());
     check_command(WEB, &replaces, "'node:write' on \"n\"");
     check_command("service:web w, service:db r", &replaces, "'service:write' on \"db\"");
-    // Whoever looks for `db` finds `DB` too.
+    // A lookup of `db` also finds `DB`.
     check_command("service:DB w", &register("n", Some(service("z", "DB")), Vec::new()), "'service:write' on \"db\"");
     check_command("service:web w, service:db w", &replaces, "allowed");
     check_command(WEB, &register("n", Some(service("y", "web")), Vec::new()), "allowed");

@@ -73,7 +73,7 @@ fn register(state: &mut State, node: Node, service: ServiceInstance) {
     );
 }
 
-/// Each instance is at a name that stands for all others: without a bound this takes hours.
+/// Each instance's address is an alias for all others. Without a bound, resolution takes hours.
 #[test]
 fn cyclic_alias_resolution_is_bounded() {
     const INSTANCES: usize = 100;

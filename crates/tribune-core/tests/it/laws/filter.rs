@@ -7,7 +7,7 @@ use tribune_core::filter::{DEPTH_MAX, FilterExpression, FilterSyntaxError, TEXT_
 
 use crate::filter_text::FilterText;
 
-/// Texts of expressions, built from parts that meet each other often.
+/// Generates expressions from a small set of parts, so that they often interact.
 fn expression() -> impl Strategy<Value = String> {
     let key = prop_oneof!["[a-zA-Z][a-zA-Z0-9_/]{0,4}", Just("not".to_owned()), Just("in".to_owned())];
     let index = "[^\"\\\\`]{0,4}".prop_map(|key| format!("[{key:?}]"));

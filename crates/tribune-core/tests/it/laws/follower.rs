@@ -88,7 +88,7 @@ impl Follower {
                 None => assert!(self.sessions.insert(session.clone()), "{change:?}"),
                 Some(_) => assert!(self.sessions.remove(session), "{change:?}"),
             },
-            Change::Leader { .. } => panic!("no command elects anybody"),
+            Change::Leader { .. } => panic!("commands never report a leader change"),
             Change::DatacenterLink { .. } | Change::Acl { .. } => {}
         }
     }

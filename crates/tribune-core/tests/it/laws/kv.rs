@@ -201,7 +201,7 @@ fn check_invariants(state: &State) {
     let view = state.view(&authority);
     for entry in view.keys_under("") {
         if let Some(holder) = &entry.value.session {
-            assert!(view.session(holder).is_some(), "{} is held by nobody", entry.value.key);
+            assert!(view.session(holder).is_some(), "{} is held by a missing session", entry.value.key);
             let delayed = Lease::LockDelay(entry.value.key.clone());
             assert!(state.leases().all(|(lease, _)| *lease != delayed), "{} is held and delayed", entry.value.key);
         }
@@ -277,7 +277,7 @@ proptest! {
                 let is = state.index_of(topic);
                 let touched = effect.touched.iter().any(|touched| covers(touched, topic));
                 prop_assert_eq!(is, if touched { state.index() } else { was }, "{:?} after {:?}", topic, command);
-                // A transaction may undo what it did; nobody is woken too late by that.
+                // A transaction may undo its own change, which causes at most a spurious wakeup.
                 if changed || !is_transaction(command) {
                     prop_assert_eq!(touched, changed, "{:?} after {:?}", topic, command);
                 }

@@ -22,7 +22,7 @@ fn spec(definition: CheckDefinition) -> CheckSpec {
 }
 
 proptest! {
-    /// A check turns critical only by so many failures in a row, and better only by so many good results.
+    /// A check changes its status only after the configured number of consecutive failures or successes.
     #[test]
     fn transitions_require_consecutive_results(
         results in vec(status(), 1..60), start in status(), good in 0..4_u32, warning in 0..4_u32, critical in 0..4_u32,
@@ -54,7 +54,7 @@ proptest! {
         }
     }
 
-    /// Whatever the renewals, a TTL check runs out exactly when none came for one TTL.
+    /// A TTL check expires exactly one TTL after its last renewal.
     #[test]
     fn ttl_expires_exactly_at_its_deadline(gaps in vec(1..20_000_u64, 1..40)) {
         const TTL: u64 = 10_000;

@@ -13,7 +13,7 @@ pub(crate) fn commands(state: &mut State, from: u64, commands: &[Command]) {
     }
 }
 
-/// A record as it comes out of a file.
+/// Round-trips a record through its serialized form.
 pub(crate) fn through_bytes(record: &SnapshotRecord) -> SnapshotRecord {
     let bytes = rmp_serde::to_vec_named(record).expect("a record that can be written");
     rmp_serde::from_slice(&bytes).expect("a record that can be read")

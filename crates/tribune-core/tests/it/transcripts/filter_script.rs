@@ -8,7 +8,7 @@ use tribune_core::{ServiceAddress, SmallMap};
 use crate::filter_text::FilterText;
 use crate::transcripts::transcript::Script;
 
-/// Two instances of a service: `one` with everything, `two` with nothing.
+/// Two instances of a service: `one` sets every field, and `two` sets none.
 #[derive(Default)]
 pub(crate) struct FilterScript;
 

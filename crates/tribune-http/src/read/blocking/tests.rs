@@ -33,7 +33,7 @@ async fn datacenter_of(adjust: impl FnOnce(Config) -> Config) -> Arc<DatacenterC
     Arc::new(DatacenterContext::new(replica, Arc::new(NoAccessControl), clients, DatacenterApiConfig::new(name, 7)))
 }
 
-/// Puts the service with this port; `output` is that of its check.
+/// Registers the service with this port and check output.
 async fn put(dc: &DatacenterContext, service: &str, port: u16, output: &str) {
     let instance = ServiceInstance {
         port,
@@ -55,7 +55,7 @@ fn query() -> CacheableQuery {
     CacheableQuery::new("/test/", SERVICE, Topic::Service(FoldedName::new(SERVICE)))
 }
 
-/// The ports of the service's instances: not all that its topic covers.
+/// Renders only the ports of the service's instances, a subset of its topic.
 fn ports(view: View<'_>) -> Result<Vec<u8>, ApiError> {
     let ports: Vec<String> = view.instances(SERVICE).map(|one| one.service.value.port.to_string()).collect();
     Ok(ports.join(",").into_bytes())
@@ -126,7 +126,7 @@ async fn server_without_data_reports_no_leader() {
     }
     let mut headers = HeaderMap::new();
     blank.insert_read_headers(&mut headers, Index(1), &read_options(0, PATIENCE));
-    assert_eq!(headers[LAST_CONTACT], "9223372036854", "never, in the words of Consul");
+    assert_eq!(headers[LAST_CONTACT], "9223372036854", "Consul's value for no contact");
 }
 
 #[tokio::test]
@@ -140,7 +140,7 @@ async fn timeout_returns_the_current_response() {
     let beyond = ask(&dc, index + 1000, Duration::from_millis(10)).await;
     assert_eq!(beyond.answer.index.0, index, "an index beyond the log just waits");
     let older = ask(&dc, index - 1, PATIENCE).await;
-    assert_eq!(older.answer.index.0, index, "an older index is answered at once");
+    assert_eq!(older.answer.index.0, index, "an older index returns immediately");
 }
 
 #[tokio::test]
@@ -157,7 +157,7 @@ async fn unchanged_response_does_not_wake_watchers() {
         put(&dc, "other", 1000 + round, "").await;
     }
     let early = tokio::time::timeout(Duration::from_millis(100), &mut waiting).await;
-    assert!(early.is_err(), "woken without a change of the answer");
+    assert!(early.is_err(), "woken although the response is unchanged");
     put(&dc, SERVICE, 81, "").await;
     let woken = tokio::time::timeout(PATIENCE, waiting).await.unwrap().unwrap();
     assert_eq!(woken.text(), "81");
@@ -167,7 +167,7 @@ async fn unchanged_response_does_not_wake_watchers() {
 async fn future_index_blocks_until_the_server_catches_up() {
     let dc = datacenter().await;
     put(&dc, SERVICE, 80, "").await;
-    // It has seen an answer that this server does not know yet; the next change may bring the same text.
+    // The client has seen a newer index than this server's. The next change may produce the same body.
     let ahead = dc.replica.state().index().0 + 1;
     let waiting = tokio::spawn({
         let dc = Arc::clone(&dc);
@@ -190,10 +190,10 @@ async fn follow(dc: Arc<DatacenterContext>, last: u16) -> usize {
         let shown = ask(&dc, index, PATIENCE).await;
         let now = shown.answer.index.0;
         let text = shown.text();
-        assert!(now > index, "an index stood still or fell: {index} → {now}");
+        assert!(now > index, "the index did not rise: {index} → {now}");
         assert_ne!(text, seen, "woken without a change");
         let port: u16 = text.parse().unwrap();
-        assert!(seen.is_empty() || port > seen.parse().unwrap(), "back in time: {seen} → {text}");
+        assert!(seen.is_empty() || port > seen.parse().unwrap(), "the response regressed: {seen} → {text}");
         if port == last {
             return wakes;
         }

@@ -20,7 +20,7 @@ pub(crate) fn kind(text: &str) -> RecordType {
     )
 }
 
-/// The message in the manner of dig.
+/// Formats the message like dig.
 pub(crate) fn print(message: &[u8]) -> String {
     let mut reader = Reader { message, at: 12 };
     let mut out = format!("{}\n", header(message));
