@@ -5,6 +5,7 @@
 mod access_matrix;
 mod acl;
 mod acl_regressions;
+mod acl_visibility;
 mod agent;
 mod config_entry;
 mod coordinate;
