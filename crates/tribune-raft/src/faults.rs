@@ -184,7 +184,7 @@ mod planted {
                 Self::RestoredUnchanged => FaultFinder::Scenario("restore_increases_topic_index"),
                 Self::QuorumNotChecked => FaultFinder::Scenario("demotion_that_breaks_quorum_is_rejected"),
                 Self::TermNotChecked => FaultFinder::Scenario("lease_command_with_wrong_term_is_rejected"),
-                Self::SessionTimesKept => FaultFinder::LeaderTasks("scenario_of_a_leader_that_leads_again"),
+                Self::SessionTimesKept => FaultFinder::LeaderTasks("sessions_survive_reelection_of_a_former_leader"),
             }
         }
 
