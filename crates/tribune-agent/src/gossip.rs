@@ -15,7 +15,6 @@ use crate::tls::security::NodeSecurity;
 
 use keyring_servers::TlsKeyringServers;
 
-use crate::config::settings::JoinSettings;
 use crate::data_dir::{self, DataDir};
 use crate::membership;
 

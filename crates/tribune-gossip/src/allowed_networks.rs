@@ -3,7 +3,7 @@
 //! It applies to the source of packets and connections, to a member's advertised address regardless of which member
 //! reports it, and to the destination of requests.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use tribune_core::CallError;
 
-use crate::transport::{GossipTransport, MemberAddress};
+use crate::transport::GossipTransport;
 
 /// The networks that members may use. The default allows every address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,14 +52,14 @@ struct ConfinedTransport(AllowedNetworks, Arc<dyn GossipTransport>);
 
 #[async_trait]
 impl GossipTransport for ConfinedTransport {
-    async fn send_packet(&self, to: &MemberAddress, bytes: Bytes) {
-        if self.0.admits(to.socket.ip()) {
+    async fn send_packet(&self, to: SocketAddr, bytes: Bytes) {
+        if self.0.admits(to.ip()) {
             self.1.send_packet(to, bytes).await;
         }
     }
 
-    async fn send_request(&self, to: &MemberAddress, bytes: Bytes) -> Result<Bytes, CallError> {
-        match self.0.refusal(to.socket.ip()) {
+    async fn send_request(&self, to: SocketAddr, bytes: Bytes) -> Result<Bytes, CallError> {
+        match self.0.refusal(to.ip()) {
             Some(reason) => Err(CallError::Refused(reason)),
             None => self.1.send_request(to, bytes).await,
         }

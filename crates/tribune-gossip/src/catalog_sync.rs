@@ -2,16 +2,15 @@
 
 use crate::member::GossipMember;
 use crate::pool::GossipPool;
-use crate::transport::MemberAddress;
 use crate::wire::GossipRequest;
 
 impl GossipPool {
     /// Sends the request to a member. Returns the reason if it was not delivered. Earlier versions reject it.
     pub async fn request_catalog_sync(&self, member: &GossipMember) -> Result<(), String> {
-        let to = MemberAddress { socket: member.address, datacenter: Some(member.datacenter.clone()) };
+        let to = member.address;
         let client = &self.shared.stream_client;
         let wait = self.shared.exchange_timeout;
-        client.send_request(&to, &GossipRequest::SyncCatalog, wait).await.map(drop)
+        client.send_request(to, &GossipRequest::SyncCatalog, wait).await.map(drop)
     }
 
     /// Waits until a request has arrived since this last returned. For a single caller, which must limit its rate.

@@ -11,7 +11,6 @@ use tribune_core::DatacenterName;
 use crate::allowed_networks::AllowedNetworks;
 use crate::crypto::EncryptionStage;
 use crate::keyring::Keyring;
-use crate::pool::GossipPool;
 use crate::rotation::KeyringServers;
 
 /// See [`Config::reconnect_timeout`].
@@ -20,7 +19,7 @@ pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(72 * 3600);
 /// Configuration of a gossip pool. [`Config::new`] returns the defaults.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The member name: the node name, or `node.dc` in the WAN pool.
+    /// The node name.
     pub name: String,
     /// The node's id, a UUID.
     pub id: String,
@@ -32,15 +31,11 @@ pub struct Config {
     pub allowed_networks: AllowedNetworks,
     /// The member's tags.
     pub tags: BTreeMap<String, String>,
-    /// WAN pool only: the local LAN pool. A server that claims to be in this datacenter but is not a LAN member belongs
-    /// to another datacenter with the same name, and its join is rejected.
-    pub lan_pool: Option<GossipPool>,
     /// Intervals and timeouts. Default: [`GossipTiming::lan`].
     pub timing: GossipTiming,
-    /// The gossip encryption keys. If set, all traffic is encrypted and plaintext is rejected. The WAN pool needs no
-    /// keys if its transport uses TLS.
+    /// The gossip encryption keys. If set, all traffic is encrypted and plaintext is rejected.
     pub keyring: Option<Keyring>,
-    /// LAN pool only: allows plaintext while encryption is being enabled. Default: [`EncryptionStage::Enforced`].
+    /// Allows plaintext while encryption is being enabled. Default: [`EncryptionStage::Enforced`].
     pub encryption_stage: EncryptionStage,
     /// File to which keyring changes are persisted (see `disable_keyring_file`). Default: none.
     pub keyring_file: Option<PathBuf>,
@@ -86,7 +81,6 @@ impl Config {
             address,
             allowed_networks: AllowedNetworks::default(),
             tags: BTreeMap::new(),
-            lan_pool: None,
             timing: GossipTiming::lan(),
             keyring: None,
             encryption_stage: EncryptionStage::default(),
@@ -105,7 +99,7 @@ impl Config {
     }
 }
 
-/// Intervals and timeouts of a pool: Consul's `gossip_lan` and `gossip_wan`, plus related settings.
+/// Intervals and timeouts of a pool: Consul's `gossip_lan`, plus related settings.
 #[derive(Debug, Clone, PartialEq)]
 pub struct GossipTiming {
     /// Time between two probes (`probe_interval`).
@@ -142,22 +136,6 @@ impl GossipTiming {
             push_pull_interval: Duration::from_secs(30),
             reconnect_interval: Duration::from_secs(10),
             stream_timeout: Duration::from_secs(1),
-        }
-    }
-
-    /// Returns the WAN preset. A failure is detected 25 to 30 seconds after a failed probe, or later if the local
-    /// health score is poor. A recovered link is detected within 5 seconds.
-    pub fn wan() -> Self {
-        Self {
-            probe_interval: Duration::from_secs(5),
-            probe_timeout: Duration::from_secs(3),
-            suspicion_mult: 6,
-            gossip_interval: Duration::from_millis(500),
-            gossip_nodes: 4,
-            push_pull_interval: Duration::from_secs(60),
-            reconnect_interval: Duration::from_secs(3),
-            stream_timeout: Duration::from_secs(5),
-            ..Self::lan()
         }
     }
 
@@ -200,7 +178,7 @@ mod tests {
 
     #[test]
     fn the_profiles_are_consistent() {
-        for timing in [GossipTiming::lan(), GossipTiming::wan(), GossipTiming::local()] {
+        for timing in [GossipTiming::lan(), GossipTiming::local()] {
             assert!(timing.probe_timeout < timing.probe_interval);
             assert!(timing.stream_timeout < timing.suspicion_timeout(2), "a suspicion leaves time for the final probe");
         }

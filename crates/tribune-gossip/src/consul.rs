@@ -56,7 +56,7 @@ mod tests {
 
     use super::*;
     use crate::lan::LanTransport;
-    use crate::transport::{GossipTransport, MemberAddress};
+    use crate::transport::GossipTransport;
 
     /// Responds like Consul 1.8.7, with or without a gossip key.
     async fn serve_like_consul(listener: TcpListener, has_key: bool) {
@@ -78,9 +78,9 @@ mod tests {
         let transport = LanTransport(Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap()));
         for has_key in [true, false] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let to = MemberAddress { socket: listener.local_addr().unwrap(), datacenter: None };
+            let to = listener.local_addr().unwrap();
             let server = tokio::spawn(serve_like_consul(listener, has_key));
-            let answer = transport.send_request(&to, Bytes::from_static(&[7; 64])).await;
+            let answer = transport.send_request(to, Bytes::from_static(&[7; 64])).await;
             let Err(CallError::Unknown(why)) = answer else { panic!("{answer:?}") };
             assert_eq!(why, ConsulAgentFound.to_string(), "with a key: {has_key}");
             server.abort();

@@ -58,15 +58,7 @@ pub(crate) struct PoolLabel {
 impl PoolLabel {
     /// Returns the label of a datacenter's LAN pool.
     pub(crate) fn lan(datacenter: &DatacenterName) -> Self {
-        Self::new(format!("lan {datacenter}"))
-    }
-
-    /// Returns the label of the WAN pool.
-    pub(crate) fn wan() -> Self {
-        Self::new("wan".into())
-    }
-
-    fn new(text: String) -> Self {
+        let text = format!("lan {datacenter}");
         let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
         let mut tag = [0; TAG_LEN];
         tag.copy_from_slice(&digest.as_ref()[..TAG_LEN]);

@@ -48,7 +48,6 @@ use crate::member_list::{MemberList, VisibleMembers};
 use crate::pool::{EngineCommand, PoolShared};
 use crate::state_file::StateFile;
 use crate::timer_queue::{TimedTask, TimerQueue};
-use crate::transport::MemberAddress;
 use crate::version::{GossipVersion, VersionHorizon};
 use crate::wire::{GossipBroadcast, encode_message};
 use disputes::DisputeQueue;
@@ -78,7 +77,7 @@ pub(crate) struct EngineChannels {
     pub(crate) commands: mpsc::Receiver<EngineCommand>,
     pub(crate) packets: mpsc::Receiver<Vec<u8>>,
     /// To the packet sender.
-    pub(crate) outgoing: mpsc::Sender<(MemberAddress, Bytes)>,
+    pub(crate) outgoing: mpsc::Sender<(SocketAddr, Bytes)>,
 }
 
 /// Lifeguard state, which keeps this node from declaring healthy members failed.
@@ -178,7 +177,7 @@ impl GossipEngine {
         let mut rng = StdRng::seed_from_u64(config.seed);
         let protocol_rng = StdRng::from_rng(&mut rng);
         let timing = config.timing.clone();
-        let received = metrics::histogram!("serf.msgs.received", "network" => shared.network);
+        let received = metrics::histogram!("serf.msgs.received", "network" => "lan");
         let reader = BroadcastReceiver { store: broadcasts.clone(), received };
         let foca = Foca::with_custom_broadcast(own, protocol_config(&timing, 1), protocol_rng, PostcardCodec, reader);
         let mut member_list = MemberList::default();
@@ -285,8 +284,7 @@ impl GossipEngine {
         }
         self.drain_protocol(now);
         if let Some(begun) = gossip_begun {
-            metrics::histogram!("memberlist.gossip", "network" => self.shared.network)
-                .record(begun.elapsed().as_secs_f64() * 1000.0);
+            metrics::histogram!("memberlist.gossip", "network" => "lan").record(begun.elapsed().as_secs_f64() * 1000.0);
         }
         if probe_over && !self.lifeguard.probe_failed {
             self.lifeguard.awareness.probe_answered();
@@ -320,9 +318,9 @@ impl GossipEngine {
             self.lifeguard.sent_incarnation = header.src_incarnation;
         }
         let sealed = self.shared.stream_client.crypto.seal_packet(packet);
-        metrics::counter!("memberlist.udp.sent", "network" => self.shared.network).increment(sealed.len() as u64);
-        if self.channels.outgoing.try_send((self.member_address(to), sealed)).is_err() {
-            metrics::counter!("memberlist.queue.dropped", "network" => self.shared.network).increment(1);
+        metrics::counter!("memberlist.udp.sent", "network" => "lan").increment(sealed.len() as u64);
+        if self.channels.outgoing.try_send((to.address, sealed)).is_err() {
+            metrics::counter!("memberlist.queue.dropped", "network" => "lan").increment(1);
         }
     }
 
@@ -366,11 +364,11 @@ impl GossipEngine {
         if let Some(more) = self.throttles.joined.admit((), now) {
             info!(member = %self.member_name(peer.key), address = %peer.address, more, "member joined");
         }
-        metrics::counter!("serf.member.join", "network" => self.shared.network).increment(1);
-        metrics::counter!("memberlist.msg.alive", "network" => self.shared.network).increment(1);
+        metrics::counter!("serf.member.join", "network" => "lan").increment(1);
+        metrics::counter!("memberlist.msg.alive", "network" => "lan").increment(1);
         // Recovery within a minute indicates a flapping link or node.
         if before.is_some_and(|it| !it.active && now.duration_since(it.since) < Duration::from_secs(60)) {
-            metrics::counter!("serf.member.flap", "network" => self.shared.network).increment(1);
+            metrics::counter!("serf.member.flap", "network" => "lan").increment(1);
         }
     }
 
@@ -381,18 +379,18 @@ impl GossipEngine {
         }
         self.dirty = true;
         let spoken = self.throttles.lost.admit((), now);
-        metrics::counter!("memberlist.msg.dead", "network" => self.shared.network).increment(1);
+        metrics::counter!("memberlist.msg.dead", "network" => "lan").increment(1);
         if self.broadcasts.lock().facts(peer.key).is_some_and(|facts| facts.leaving) {
             if let Some(more) = spoken {
                 info!(member = %self.member_name(peer.key), address = %peer.address, more, "member left");
             }
-            metrics::counter!("serf.member.left", "network" => self.shared.network).increment(1);
+            metrics::counter!("serf.member.left", "network" => "lan").increment(1);
             return;
         }
         if let Some(more) = spoken {
             warn!(member = %self.member_name(peer.key), address = %peer.address, more, "member failed");
         }
-        metrics::counter!("serf.member.failed", "network" => self.shared.network).increment(1);
+        metrics::counter!("serf.member.failed", "network" => "lan").increment(1);
     }
 
     /// Applies the effects of received broadcasts and publishes changes. Runs at the end of each loop iteration.
@@ -415,7 +413,7 @@ impl GossipEngine {
         match effect {
             BroadcastEffect::FactsChanged(_) => self.dirty = true,
             BroadcastEffect::TagsChanged => {
-                metrics::counter!("serf.member.update", "network" => self.shared.network).increment(1);
+                metrics::counter!("serf.member.update", "network" => "lan").increment(1);
             }
             BroadcastEffect::FetchFacts { key, from } => self.fetch_facts_from(from, vec![key]),
             BroadcastEffect::RefuteFacts { version } => self.refute_facts(version),
@@ -424,7 +422,7 @@ impl GossipEngine {
                 let list = self.broadcasts.lock().event_log().shown_events();
                 self.shared.events.store(Arc::new(list));
                 self.shared.event_changes.send_modify(|count| *count += 1);
-                metrics::counter!("serf.events", "network" => self.shared.network).increment(1);
+                metrics::counter!("serf.events", "network" => "lan").increment(1);
             }
             BroadcastEffect::ForceLeave { peer, prune } => self.apply_force_leave(peer, prune, now),
         }
@@ -451,12 +449,7 @@ impl GossipEngine {
         if let Err(error) = self.foca.add_broadcast(broadcast) {
             debug!(%error, "failed to queue broadcast");
         }
-        metrics::histogram!("serf.msgs.sent", "network" => self.shared.network).record(broadcast.len() as f64);
-    }
-
-    fn member_address(&self, peer: GossipPeer) -> MemberAddress {
-        let datacenter = self.broadcasts.lock().facts(peer.key).map(|facts| facts.datacenter.clone());
-        MemberAddress { socket: peer.address, datacenter }
+        metrics::histogram!("serf.msgs.sent", "network" => "lan").record(broadcast.len() as f64);
     }
 
     /// Returns a member's name for logging.

@@ -21,7 +21,7 @@ use tribune_core::{CallError, LogThrottle};
 
 use crate::consul::{self, ConsulAgentFound};
 use crate::pool::GossipPool;
-use crate::transport::{EXCHANGE_BYTES_MAX, GossipTransport, MemberAddress};
+use crate::transport::{EXCHANGE_BYTES_MAX, GossipTransport};
 use connection_slots::{ConnectionSlot, ConnectionSlots};
 
 /// Maximum request size. Requests contain the state of all members but the tags of only a few, so they are much smaller
@@ -57,23 +57,23 @@ impl LanTransport {
 
 #[async_trait]
 impl GossipTransport for LanTransport {
-    async fn send_packet(&self, to: &MemberAddress, bytes: Bytes) {
-        if let Err(error) = self.0.send_to(&bytes, to.socket).await {
-            debug!(to = %to.socket, %error, "failed to send packet");
+    async fn send_packet(&self, to: SocketAddr, bytes: Bytes) {
+        if let Err(error) = self.0.send_to(&bytes, to).await {
+            debug!(%to, %error, "failed to send packet");
         }
     }
 
-    async fn send_request(&self, to: &MemberAddress, bytes: Bytes) -> Result<Bytes, CallError> {
+    async fn send_request(&self, to: SocketAddr, bytes: Bytes) -> Result<Bytes, CallError> {
         let exchange = async {
             metrics::counter!("memberlist.tcp.connect", "network" => "lan").increment(1);
-            let mut stream = self.connect(to.socket).await?;
+            let mut stream = self.connect(to).await?;
             stream.set_nodelay(true)?;
             write_frame(&mut stream, &bytes).await?;
             let length = read_length(&mut stream, EXCHANGE_BYTES_MAX).await?;
             read_body(&mut stream, length).await
         };
         let answer = match exchange.await {
-            Err(error) if consul::is_hang_up(&error) && consul::is_consul_agent(to.socket).await => {
+            Err(error) if consul::is_hang_up(&error) && consul::is_consul_agent(to).await => {
                 Err(io::Error::other(ConsulAgentFound))
             }
             answer => answer,

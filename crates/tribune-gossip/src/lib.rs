@@ -1,7 +1,6 @@
-//! Gossip membership: the LAN pool of a datacenter's members (UDP and TCP, encrypted with a keyring) and the WAN pool
-//! of all federated servers (over mTLS).
+//! Gossip membership: the LAN pool of a datacenter's members (UDP and TCP, encrypted with a keyring).
 //!
-//! A [`GossipPool`] is a cheap handle returned by [`start_lan_pool`] or [`start_wan_pool`]. It lists the
+//! A [`GossipPool`] is a cheap handle returned by [`start_lan_pool`]. It lists the
 //! [`GossipMember`]s, joins, leaves, fires [`UserEvent`]s and rotates keys. Behind it, one event loop drives foca, an
 //! implementation of SWIM, and adds the features of memberlist and Serf: full-state push-pull over a stream on join and
 //! periodically, tags, encryption, a final stream probe before a member is declared failed, Lifeguard awareness, a
@@ -47,7 +46,7 @@ pub use keyring::{KeyError, Keyring, KeyringFileError, generate_key};
 pub use member::{CLUSTER_TAG, GossipMember, MemberStatus, Suspicions};
 pub use pool::{GossipPool, GossipTasks, JoinOutcome, start_lan_pool, start_wan_pool};
 pub use rotation::{KeyringError, KeyringReport, KeyringServers};
-pub use transport::{EXCHANGE_BYTES_MAX, GossipTransport, MemberAddress, PACKET_BYTES_MAX};
+pub use transport::{GossipTransport, PACKET_BYTES_MAX};
 
 #[cfg(test)]
 #[path = "../../tribune-core/src/fuzzer.rs"]

@@ -33,7 +33,7 @@ pub const CLUSTER_TAG: &str = "cluster";
 /// The public view of a pool member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GossipMember {
-    /// The node name, or `node.dc` in the WAN pool.
+    /// The node name.
     pub name: String,
     /// The node's id, a UUID.
     pub id: String,

@@ -1,5 +1,6 @@
 //! Sends packets in a separate task, so that the event loop never blocks on the network.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::transport::{GossipTransport, MemberAddress};
+use crate::transport::GossipTransport;
 
 /// Maximum number of packets in flight. Further packets are queued, or dropped if the queue is full.
 const IN_FLIGHT_MAX: usize = 256;
@@ -22,7 +23,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Sends packets until the event loop exits, then flushes those in flight.
 pub(crate) async fn send_packets(
     transport: Arc<dyn GossipTransport>,
-    mut packets: mpsc::Receiver<(MemberAddress, Bytes)>,
+    mut packets: mpsc::Receiver<(SocketAddr, Bytes)>,
 ) {
     let mut in_flight = JoinSet::new();
     loop {
@@ -33,7 +34,7 @@ pub(crate) async fn send_packets(
                 let Some((to, bytes)) = packet else { break };
                 let transport = transport.clone();
                 in_flight.spawn(async move {
-                    let _ = timeout(PACKET_TIMEOUT, transport.send_packet(&to, bytes)).await;
+                    let _ = timeout(PACKET_TIMEOUT, transport.send_packet(to, bytes)).await;
                 });
             }
         }

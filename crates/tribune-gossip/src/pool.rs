@@ -1,6 +1,6 @@
 //! The pool handle, pool startup, and ownership of the background tasks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::error::Error;
 use crate::event::{UserEvent, UserEventError};
 use crate::keyring::{Keyring, fingerprint};
 use crate::lan::{LanListeners, LanTransport};
-use crate::member::{GossipMember, MemberMetadata, MemberStatus, Suspicions, check_name_and_id, check_tags};
+use crate::member::{GossipMember, MemberMetadata, Suspicions, check_name_and_id, check_tags};
 use crate::packet_sender::send_packets;
 use crate::rotation::{KeyringChallenges, KeyringServers, SentKeyringOperation};
 use crate::state_file::StateFile;
@@ -106,11 +106,9 @@ pub(crate) struct PoolShared {
     pub(crate) catalog_sync_requested: Notify,
     pub(crate) suspicions: ArcSwap<Suspicions>,
     pub(crate) stream_client: StreamClient,
-    pub(crate) network: &'static str,
     pub(crate) allowed_networks: AllowedNetworks,
     pub(crate) stop: CancellationToken,
     pub(crate) name: String,
-    pub(crate) lan_pool: Option<GossipPool>,
     pub(crate) exchange_timeout: Duration,
     pub(crate) challenges: Mutex<KeyringChallenges>,
     pub(crate) keyring_file: Option<PathBuf>,
@@ -134,26 +132,25 @@ pub async fn start_lan_pool(
 ) -> Result<(GossipPool, GossipTasks), Error> {
     check_config(&config)?;
     let keyring = load_keyring(&config).await?;
-    let crypto = GossipCrypto::new(PoolLabel::lan(&config.datacenter), keyring).with_stage(config.encryption_stage);
     udp.set_nonblocking(true)?;
     tcp.set_nonblocking(true)?;
     let udp = Arc::new(tokio::net::UdpSocket::from_std(udp)?);
     let tcp = tokio::net::TcpListener::from_std(tcp)?;
     let transport = Arc::new(LanTransport(udp.clone()));
-    let (pool, mut running) = start_pool(config, transport, crypto, "lan").await;
+    let (pool, mut running) = start_pool(config, transport, keyring).await;
     running.listeners = Some(LanListeners::start(pool.clone(), udp, tcp));
     Ok((pool, running))
 }
 
-/// Starts the WAN pool over a transport. The caller passes inbound messages to [`GossipPool::receive_packet`] and
-/// [`GossipPool::receive_request`].
+/// Starts a pool over a custom transport, such as a simulated network. The caller passes inbound messages to
+/// [`GossipPool::receive_packet`] and [`GossipPool::receive_request`].
 pub async fn start_wan_pool(
     config: Config,
     transport: Arc<dyn GossipTransport>,
 ) -> Result<(GossipPool, GossipTasks), Error> {
     check_config(&config)?;
-    let crypto = GossipCrypto::new(PoolLabel::wan(), config.keyring.clone());
-    Ok(start_pool(config, transport, crypto, "wan").await)
+    let keyring = load_keyring(&config).await?;
+    Ok(start_pool(config, transport, keyring).await)
 }
 
 fn check_config(config: &Config) -> Result<(), Error> {
@@ -193,9 +190,9 @@ async fn load_keyring(config: &Config) -> Result<Option<Keyring>, Error> {
 async fn start_pool(
     config: Config,
     transport: Arc<dyn GossipTransport>,
-    crypto: GossipCrypto,
-    network: &'static str,
+    keyring: Option<Keyring>,
 ) -> (GossipPool, GossipTasks) {
+    let crypto = GossipCrypto::new(PoolLabel::lan(&config.datacenter), keyring).with_stage(config.encryption_stage);
     let transport = config.allowed_networks.confine(transport);
     let (commands, commands_in) = mpsc::channel(COMMANDS_MAX);
     let (packets, packets_in) = mpsc::channel(PACKETS_MAX);
@@ -211,12 +208,10 @@ async fn start_pool(
         event_changes: watch::Sender::new(0),
         catalog_sync_requested: Notify::new(),
         suspicions: ArcSwap::default(),
-        stream_client: StreamClient { transport: transport.clone(), crypto: Arc::new(crypto), network },
-        network,
+        stream_client: StreamClient { transport: transport.clone(), crypto: Arc::new(crypto) },
         allowed_networks: config.allowed_networks.clone(),
         stop: stop.clone(),
         name: config.name.clone(),
-        lan_pool: config.lan_pool.clone(),
         exchange_timeout: config.timing.stream_timeout * 10,
         challenges: Mutex::default(),
         keyring_file: config.keyring_file.clone(),
@@ -255,21 +250,6 @@ impl GossipPool {
     /// Returns the addresses of the members known before the restart, which the pool rejoins on its own.
     pub fn former_members(&self) -> &[SocketAddr] {
         &self.shared.former_members
-    }
-
-    /// Returns the members of a datacenter that may respond to requests. Includes failed members, which may be
-    /// unreachable only by gossip.
-    pub fn members_in(&self, datacenter: &DatacenterName) -> Vec<GossipMember> {
-        let may_answer = |member: &&GossipMember| matches!(member.status, MemberStatus::Alive | MemberStatus::Failed);
-        let there = |member: &&GossipMember| member.datacenter == *datacenter;
-        self.members().iter().filter(there).filter(may_answer).cloned().collect()
-    }
-
-    /// Returns the sorted datacenters of all members that have not left.
-    pub fn datacenters(&self) -> BTreeSet<DatacenterName> {
-        let members = self.members();
-        let stay = members.iter().filter(|member| member.status != MemberStatus::Left);
-        stay.map(|member| member.datacenter.clone()).collect()
     }
 
     /// Returns a receiver that is notified when the members change.
@@ -374,12 +354,11 @@ impl GossipPool {
     /// Handles an inbound packet. Packets that are forged, truncated, meant for another pool or in excess of the queue
     /// capacity are counted and dropped.
     pub fn receive_packet(&self, packet: &[u8]) {
-        let network = self.shared.network;
-        metrics::counter!("memberlist.udp.received", "network" => network).increment(packet.len() as u64);
+        metrics::counter!("memberlist.udp.received", "network" => "lan").increment(packet.len() as u64);
         match self.shared.stream_client.crypto.open_packet(packet) {
             Ok(body) => {
                 if self.shared.packets.try_send(body).is_err() {
-                    metrics::counter!("memberlist.queue.dropped", "network" => network).increment(1);
+                    metrics::counter!("memberlist.queue.dropped", "network" => "lan").increment(1);
                 }
             }
             Err(refusal) => self.shared.report_refused(&refusal, "packet"),
@@ -455,35 +434,20 @@ impl GossipTasks {
 impl PoolShared {
     /// Returns the reason a member cannot share a pool with this node, or `None` if it can.
     pub(crate) fn incompatibility(&self, ours: &MemberMetadata, theirs: &MemberMetadata) -> Option<String> {
-        self.datacenter_mismatch(&ours.datacenter, &theirs.datacenter)
-            .or_else(|| self.duplicate_datacenter(&ours.datacenter, theirs))
-            .or_else(|| cluster_mismatch(ours, theirs))
+        self.datacenter_mismatch(&ours.datacenter, &theirs.datacenter).or_else(|| cluster_mismatch(ours, theirs))
     }
 
     fn datacenter_mismatch(&self, ours: &DatacenterName, theirs: &DatacenterName) -> Option<String> {
-        (self.network == "lan" && ours != theirs)
+        (ours != theirs)
             .then(|| format!("Member '{}' part of wrong datacenter '{theirs}'; expected '{ours}'", self.name))
-    }
-
-    /// Detects a member of a different datacenter that has the same name as ours.
-    fn duplicate_datacenter(&self, ours: &DatacenterName, facts: &MemberMetadata) -> Option<String> {
-        let lan_pool = self.lan_pool.as_ref().filter(|_| facts.datacenter == *ours)?;
-        let is_sibling = lan_pool.members().iter().any(|member| member.id == facts.id);
-        (!is_sibling).then(|| {
-            format!(
-                "two datacenters are called '{ours}': '{}' is not in the same one as '{}'; rename one of them \
-                 (`datacenter`) and issue it new certificates",
-                facts.name, self.name
-            )
-        })
     }
 
     /// Counts rejected messages and logs them at most once per interval.
     pub(crate) fn report_refused(&self, refusal: &GossipRefusal, what: &'static str) {
-        metrics::counter!("memberlist.refused", "network" => self.network, "reason" => refusal.reason()).increment(1);
+        metrics::counter!("memberlist.refused", "network" => "lan", "reason" => refusal.reason()).increment(1);
         let spoken = self.refusal_throttle.lock().admit((), Instant::now());
         if let Some(more) = spoken {
-            warn!(what, reason = %refusal, more, network = self.network, "rejected gossip message");
+            warn!(what, reason = %refusal, more, "rejected gossip message");
         }
     }
 }

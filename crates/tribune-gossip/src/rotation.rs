@@ -19,7 +19,6 @@ use tracing::{info, warn};
 use crate::keyring::{KeyError, Keyring, fingerprint};
 use crate::member::{GossipMember, MemberStatus};
 use crate::pool::{GossipPool, PoolShared};
-use crate::transport::MemberAddress;
 use crate::wire::{GossipKeyringOperation, GossipRequest, GossipResponse, KeyringState};
 use confirmation::ConfirmableOperation;
 pub use confirmation::KeyringServers;
@@ -213,16 +212,16 @@ impl GossipPool {
         member: &GossipMember,
         operation: GossipKeyringOperation,
     ) -> Result<KeyringState, String> {
-        let to = MemberAddress { socket: member.address, datacenter: Some(member.datacenter.clone()) };
+        let to = member.address;
         let client = &self.shared.stream_client;
         let wait = self.shared.exchange_timeout;
-        let GossipResponse::Challenge(challenge) = client.send_request(&to, &GossipRequest::Challenge, wait).await?
+        let GossipResponse::Challenge(challenge) = client.send_request(to, &GossipRequest::Challenge, wait).await?
         else {
             return Err("the member did not return a challenge".into());
         };
         let sent = SentKeyringOperation { member: member.name.clone(), challenge, operation: operation.clone() };
         let _confirmable = ConfirmableOperation::new(&self.shared, sent);
-        match client.send_request(&to, &GossipRequest::Keyring { challenge, operation }, wait).await? {
+        match client.send_request(to, &GossipRequest::Keyring { challenge, operation }, wait).await? {
             GossipResponse::Keyring(state) => state,
             _ => Err("unexpected response type".into()),
         }

@@ -1,5 +1,6 @@
 //! The client side of an exchange: one request to another member over a stream, and its response.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use tokio::time::timeout;
 
 use crate::blocking::run_off_runtime;
 use crate::crypto::GossipCrypto;
-use crate::transport::{GossipTransport, MemberAddress};
+use crate::transport::GossipTransport;
 use crate::wire::{GossipRequest, GossipResponse, decode_message, encode_message};
 
 /// Encrypts and sends requests, and decrypts the responses.
@@ -15,15 +16,13 @@ use crate::wire::{GossipRequest, GossipResponse, decode_message, encode_message}
 pub(crate) struct StreamClient {
     pub(crate) transport: Arc<dyn GossipTransport>,
     pub(crate) crypto: Arc<GossipCrypto>,
-    /// The `network` label of this pool's metrics.
-    pub(crate) network: &'static str,
 }
 
 impl StreamClient {
     /// Sends a request and waits for the response. The error is a human-readable message that does not name the peer.
     pub(crate) async fn send_request(
         &self,
-        to: &MemberAddress,
+        to: SocketAddr,
         request: &GossipRequest,
         wait: Duration,
     ) -> Result<GossipResponse, String> {
@@ -31,13 +30,13 @@ impl StreamClient {
             GossipRequest::Keyring { .. } => self.crypto.seal_keyring_request(&encode_message(request)),
             _ => self.crypto.seal_request(&encode_message(request)),
         };
-        metrics::counter!("memberlist.tcp.sent", "network" => self.network).increment(frame.len() as u64);
+        metrics::counter!("memberlist.tcp.sent", "network" => "lan").increment(frame.len() as u64);
         let answer = match timeout(wait, self.transport.send_request(to, frame)).await {
             Ok(answer) => answer.map_err(|error| error.reason().to_owned())?,
             Err(_) => return Err(format!("no response within {wait:?}")),
         };
         let length = answer.len();
-        metrics::counter!("memberlist.tcp.received", "network" => self.network).increment(length as u64);
+        metrics::counter!("memberlist.tcp.received", "network" => "lan").increment(length as u64);
         let crypto = self.crypto.clone();
         let read = move || crypto.open_answer(nonce, &answer).map(|body| decode_message(&body));
         let Some(read) = run_off_runtime(length, read).await else {

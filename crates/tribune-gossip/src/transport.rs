@@ -1,34 +1,25 @@
-//! The transport for packets and requests to other members. The LAN pool has its own (`lan.rs`), the WAN pool is given
-//! one that uses HTTP/2 over mTLS, and tests supply one that simulates loss, delay and partitions.
+//! The transport for packets and requests to other members. Agents use UDP and TCP (`lan.rs`), and tests supply one
+//! that simulates loss, delay and partitions.
 
 use std::net::SocketAddr;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use tribune_core::{CallError, DatacenterName};
+use tribune_core::CallError;
 
 /// Maximum size of a packet passed to a transport. With headers, it fits the minimum IPv6 MTU (1280 bytes).
 pub const PACKET_BYTES_MAX: usize = 1232;
 
 /// Maximum size of a request or response. Fits the full state of 10,000 members with their tags.
-pub const EXCHANGE_BYTES_MAX: usize = 8 << 20;
-
-/// The address of a member.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct MemberAddress {
-    /// The member's socket address.
-    pub socket: SocketAddr,
-    /// The datacenter that the member reported, or `None` before the first exchange with it.
-    pub datacenter: Option<DatacenterName>,
-}
+pub(crate) const EXCHANGE_BYTES_MAX: usize = 8 << 20;
 
 /// Sends unreliable packets and request-response exchanges.
 #[async_trait]
 pub trait GossipTransport: Send + Sync + 'static {
     /// Sends a packet. Its loss is not reported.
-    async fn send_packet(&self, to: &MemberAddress, bytes: Bytes);
+    async fn send_packet(&self, to: SocketAddr, bytes: Bytes);
 
     /// Sends a request and returns the response. Errors should not repeat the address being joined. The caller enforces
     /// the timeout, so dropping the future must cancel the attempt.
-    async fn send_request(&self, to: &MemberAddress, bytes: Bytes) -> Result<Bytes, CallError>;
+    async fn send_request(&self, to: SocketAddr, bytes: Bytes) -> Result<Bytes, CallError>;
 }

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tribune_core::membership::Liveness;
 use tribune_core::{CallError, DatacenterName, NodeName};
-use tribune_gossip::{Config as GossipConfig, GossipTransport, MemberAddress};
+use tribune_gossip::{Config as GossipConfig, GossipTransport};
 use tribune_raft::simulated_network::SimulatedNetwork;
 use tribune_raft::simulation::SimulatedDisk;
 use tribune_raft::{Config, ReplicaStorage, ServerInfo};
@@ -22,9 +22,9 @@ struct BlockedGossip;
 
 #[async_trait]
 impl GossipTransport for BlockedGossip {
-    async fn send_packet(&self, _: &MemberAddress, _: Bytes) {}
+    async fn send_packet(&self, _: SocketAddr, _: Bytes) {}
 
-    async fn send_request(&self, _: &MemberAddress, _: Bytes) -> Result<Bytes, CallError> {
+    async fn send_request(&self, _: SocketAddr, _: Bytes) -> Result<Bytes, CallError> {
         Err(CallError::NotSent("blocked".to_owned()))
     }
 }

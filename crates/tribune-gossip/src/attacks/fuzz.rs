@@ -6,16 +6,16 @@ use tribune_core::CallError;
 
 use super::*;
 use crate::fuzzer::fuzz_target;
-use crate::{GossipTransport, Keyring, MemberAddress, start_wan_pool};
+use crate::{GossipTransport, Keyring, start_wan_pool};
 
 /// Discards everything, so that nothing is sent to a mutated address.
 struct BlackholeTransport;
 
 #[async_trait]
 impl GossipTransport for BlackholeTransport {
-    async fn send_packet(&self, _: &MemberAddress, _: Bytes) {}
+    async fn send_packet(&self, _: SocketAddr, _: Bytes) {}
 
-    async fn send_request(&self, _: &MemberAddress, _: Bytes) -> Result<Bytes, CallError> {
+    async fn send_request(&self, _: SocketAddr, _: Bytes) -> Result<Bytes, CallError> {
         std::future::pending().await
     }
 }

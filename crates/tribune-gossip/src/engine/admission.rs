@@ -150,7 +150,7 @@ impl GossipEngine {
         if refused == 0 {
             return;
         }
-        metrics::counter!("memberlist.members_refused", "network" => self.shared.network).increment(refused as u64);
+        metrics::counter!("memberlist.members_refused", "network" => "lan").increment(refused as u64);
         if let Some(more) = self.throttles.refused.admit((), now) {
             let members = self.member_list.len();
             warn!(

@@ -110,7 +110,7 @@ impl GossipEngine {
             info!(member = %self.member_name(peer.key), address = %peer.address, prune, more, "member was forced to leave");
         }
         if self.member_list.force_leave(peer.key, peer.generation, now) {
-            metrics::counter!("serf.member.left", "network" => self.shared.network).increment(1);
+            metrics::counter!("serf.member.left", "network" => "lan").increment(1);
         }
         if prune {
             // foca retains this generation for a while, so that stale broadcasts cannot revive it.
@@ -141,7 +141,7 @@ impl GossipEngine {
             self.foca.iter_members().map(|member| *member.id()).sample(&mut self.rng, DIRECT_LEAVE_NOTICES);
         for peer in told {
             let request = GossipRequest::Tell { facts: vec![own.clone()], events: Vec::new() };
-            let to = self.member_address(peer);
+            let to = peer.address;
             self.start_exchange(PendingExchange::PushFacts, to, request, self.timing.stream_timeout);
         }
     }

@@ -128,7 +128,7 @@ impl GossipEngine {
             DisputeStep::FinalProbe => (probe, timeout * FINAL_PROBE_TIMEOUT_FACTOR),
             DisputeStep::FetchFacts => (GossipRequest::Fetch { keys: vec![key] }, timeout),
         };
-        let to = self.member_address(dispute.holder);
+        let to = dispute.holder.address;
         match self.start_exchange(PendingExchange::Dispute(Box::new(dispute)), to, request, wait) {
             Some(PendingExchange::Dispute(dispute)) => drop(self.disputes.waiting.entry(key).or_insert(dispute.claim)),
             _ => {
@@ -190,7 +190,7 @@ impl GossipEngine {
         if dispute.is_about_failure() {
             return;
         }
-        metrics::counter!("serf.member.claims_rejected", "network" => self.shared.network).increment(1);
+        metrics::counter!("serf.member.claims_rejected", "network" => "lan").increment(1);
         if let Some(more) = self.duplicate_throttle.admit((), now) {
             let claimed = dispute.claim.state.as_ref().map_or(holder.address, |state| state.id().address);
             warn!(

@@ -16,7 +16,6 @@ use super::requests::PendingPushPull;
 use crate::member::{GossipPeer, MemberKey};
 use crate::pool::PushPullOutcome;
 use crate::timer_queue::TimedTask;
-use crate::transport::MemberAddress;
 use crate::wire::{FACTS_AT_ONCE, GossipRequest, GossipResponse, PushPullPurpose};
 
 /// Maximum number of concurrent exchanges.
@@ -66,18 +65,18 @@ impl GossipEngine {
     pub(super) fn start_exchange(
         &mut self,
         exchange: PendingExchange,
-        to: MemberAddress,
+        to: SocketAddr,
         request: GossipRequest,
         wait: Duration,
     ) -> Option<PendingExchange> {
         if self.exchanges.len() >= EXCHANGES_MAX {
-            metrics::counter!("memberlist.queue.dropped", "network" => self.shared.network).increment(1);
+            metrics::counter!("memberlist.queue.dropped", "network" => "lan").increment(1);
             return Some(exchange);
         }
         let client = self.shared.stream_client.clone();
         self.exchanges.spawn(async move {
             let start = Instant::now();
-            let answer = client.send_request(&to, &request, wait).await;
+            let answer = client.send_request(to, &request, wait).await;
             CompletedExchange { exchange, answer, took: start.elapsed() }
         });
         None
@@ -89,8 +88,7 @@ impl GossipEngine {
         match exchange {
             PendingExchange::Join { address, reply } => self.finish_join(address, reply, answer, now),
             PendingExchange::PushPull { peer } => {
-                metrics::histogram!("memberlist.pushPullNode", "network" => self.shared.network)
-                    .record(took.as_secs_f64() * 1000.0);
+                metrics::histogram!("memberlist.pushPullNode", "network" => "lan").record(took.as_secs_f64() * 1000.0);
                 let outcome = self.finish_push_pull(answer, now);
                 if let Err(reason) = outcome {
                     debug!(address = %peer.address, %reason, "push-pull failed");
@@ -127,9 +125,8 @@ impl GossipEngine {
         now: Instant,
     ) {
         let request = GossipRequest::Sync(Box::new(self.push_pull_request(PushPullPurpose::Join, now)));
-        let to = MemberAddress { socket: address, datacenter: None };
         let exchange = PendingExchange::Join { address, reply };
-        let refused = self.start_exchange(exchange, to, request, self.push_pull_timeout());
+        let refused = self.start_exchange(exchange, address, request, self.push_pull_timeout());
         if let Some(PendingExchange::Join { reply: Some(reply), .. }) = refused {
             let _ = reply.send(Err("too many gossip exchanges in progress; try again".into()));
         }
@@ -219,7 +216,7 @@ impl GossipEngine {
             return;
         }
         let request = GossipRequest::Sync(Box::new(self.push_pull_request(purpose, now)));
-        let to = self.member_address(peer);
+        let to = peer.address;
         self.start_exchange(PendingExchange::PushPull { peer }, to, request, self.push_pull_timeout());
     }
 
@@ -247,7 +244,7 @@ impl GossipEngine {
 
     pub(super) fn fetch_facts_from(&mut self, whom: MemberKey, keys: Vec<MemberKey>) {
         let Some(peer) = self.member_list.get(whom).map(|entry| entry.peer) else { return };
-        let to = self.member_address(peer);
+        let to = peer.address;
         let wait = self.timing.stream_timeout;
         self.fetching |=
             self.start_exchange(PendingExchange::FetchFacts, to, GossipRequest::Fetch { keys }, wait).is_none();

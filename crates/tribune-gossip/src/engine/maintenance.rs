@@ -142,13 +142,10 @@ impl GossipEngine {
     }
 
     fn record_gauges(&self) {
-        let network = self.shared.network;
-        metrics::gauge!("memberlist.health.score", "network" => network)
-            .set(f64::from(self.lifeguard.awareness.score()));
-        metrics::gauge!("memberlist.nodes", "network" => network).set(self.member_list.active_count() as f64);
-        metrics::histogram!("serf.queue.Event", "network" => network)
-            .record(self.foca.custom_broadcast_backlog() as f64);
-        metrics::histogram!("serf.queue.Intent", "network" => network).record(self.foca.updates_backlog() as f64);
+        metrics::gauge!("memberlist.health.score", "network" => "lan").set(f64::from(self.lifeguard.awareness.score()));
+        metrics::gauge!("memberlist.nodes", "network" => "lan").set(self.member_list.active_count() as f64);
+        metrics::histogram!("serf.queue.Event", "network" => "lan").record(self.foca.custom_broadcast_backlog() as f64);
+        metrics::histogram!("serf.queue.Intent", "network" => "lan").record(self.foca.updates_backlog() as f64);
     }
 
     /// Records an address at which a member responded.

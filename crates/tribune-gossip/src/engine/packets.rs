@@ -50,7 +50,7 @@ impl GossipEngine {
         {
             self.member_list.record_round_trip(peer.key, now.duration_since(sent));
             self.lifeguard.current_probe = None;
-            metrics::histogram!("memberlist.probeNode", "network" => self.shared.network)
+            metrics::histogram!("memberlist.probeNode", "network" => "lan")
                 .record(now.duration_since(sent).as_secs_f64() * 1000.0);
         }
         let declared_failed = header.message == Message::TurnUndead && header.dst == self.own_peer();
@@ -67,7 +67,7 @@ impl GossipEngine {
     }
 
     fn count_unreadable(&self) {
-        metrics::counter!("memberlist.msg.unreadable", "network" => self.shared.network).increment(1);
+        metrics::counter!("memberlist.msg.unreadable", "network" => "lan").increment(1);
     }
 
     /// Returns the packet with rejected members removed, or `None` if the sender is rejected. The packet is almost

@@ -124,7 +124,7 @@ impl GossipEngine {
         if facts.is_empty() && events.is_empty() {
             return;
         }
-        let to = self.member_address(to);
+        let to = to.address;
         let wait = self.push_pull_timeout();
         self.start_exchange(PendingExchange::PushFacts, to, GossipRequest::Tell { facts, events }, wait);
     }

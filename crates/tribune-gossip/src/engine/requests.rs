@@ -17,7 +17,7 @@ use crate::version::GossipVersion;
 use crate::wire::{FACTS_AT_ONCE, GossipRequest, GossipResponse, PushPullAnswer, PushPullPurpose, PushPullRequest};
 
 /// Maximum bytes of facts in a push-pull response. The response must stay below
-/// [`EXCHANGE_BYTES_MAX`](crate::EXCHANGE_BYTES_MAX) or all joins would fail. The peer fetches the rest.
+/// [`EXCHANGE_BYTES_MAX`](crate::transport::EXCHANGE_BYTES_MAX) or all joins would fail. The peer fetches the rest.
 const NEWER_FACTS_BYTES_MAX: usize = 6 << 20;
 
 /// A push-pull request awaiting a response.
@@ -99,7 +99,7 @@ impl GossipEngine {
     /// been busy.
     fn probe_holder(&mut self, holder: GossipPeer, held: PendingPushPull, last: bool, now: Instant) {
         let request = GossipRequest::Ping { target: holder.key, suspected: None };
-        let to = self.member_address(holder);
+        let to = holder.address;
         let wait = self.timing.stream_timeout * if last { FINAL_PROBE_TIMEOUT_FACTOR } else { 1 };
         let exchange = PendingExchange::ProbeHolder { holder, held: Box::new(held), last };
         if let Some(PendingExchange::ProbeHolder { held, .. }) = self.start_exchange(exchange, to, request, wait) {
@@ -132,7 +132,7 @@ impl GossipEngine {
             let address = held.request.from.address;
             warn!(%from, %address, %reason, more, "rejected join request");
         }
-        metrics::counter!("serf.member.refused", "network" => self.shared.network).increment(1);
+        metrics::counter!("serf.member.refused", "network" => "lan").increment(1);
         let _ = held.reply.send(GossipResponse::Refused(reason));
     }
 

@@ -41,7 +41,7 @@ impl GossipEngine {
         if known.is_some_and(|it| (it.peer, it.incarnation) == (peer, incarnation)) {
             return;
         }
-        metrics::counter!("memberlist.msg.suspect", "network" => self.shared.network).increment(1);
+        metrics::counter!("memberlist.msg.suspect", "network" => "lan").increment(1);
         if let Some(more) = self.throttles.suspected.admit((), now) {
             info!(member = %self.member_name(peer.key), address = %peer.address, more, "member suspected: no response to probe");
         }
@@ -92,7 +92,7 @@ impl GossipEngine {
     fn probe_suspect(&mut self, peer: GossipPeer, incarnation: u16, last: bool) -> bool {
         let request = GossipRequest::Ping { target: peer.key, suspected: Some(incarnation) };
         let exchange = PendingExchange::ProbeSuspect { peer, incarnation, last };
-        let to = self.member_address(peer);
+        let to = peer.address;
         self.start_exchange(exchange, to, request, self.timing.stream_timeout).is_none()
     }
 

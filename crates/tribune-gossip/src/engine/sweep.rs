@@ -70,7 +70,7 @@ impl GossipEngine {
             && let Some(&peer) = self.sweep.pending.last()
         {
             let request = GossipRequest::Ping { target: peer.key, suspected: None };
-            let to = self.member_address(peer);
+            let to = peer.address;
             let timeout = self.timing.stream_timeout;
             if self.start_exchange(PendingExchange::Sweep { peer }, to, request, timeout).is_some() {
                 return;

@@ -105,7 +105,7 @@ impl PoolShared {
         let Err(reason) = self.ask_servers(&**servers, &KeyringServerRequest::Confirm(sent)).await else {
             return Ok(());
         };
-        metrics::counter!("serf.keyring.refused", "network" => self.network).increment(1);
+        metrics::counter!("serf.keyring.refused", "network" => "lan").increment(1);
         let admitted = self.keyring_throttle.lock().admit((), Instant::now());
         if let Some(more) = admitted {
             warn!(%reason, more, "rejected a keyring operation that no server with a valid certificate confirmed");

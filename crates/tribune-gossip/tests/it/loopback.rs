@@ -10,7 +10,7 @@ use tribune_gossip::{
 };
 
 use crate::support::{
-    KEY_16, KEY_24, KEY_32, Node, cluster, dc, eventually, eventually_asked, is_measured, sockets, start,
+    KEY_16, KEY_24, KEY_32, Node, cluster, dc, eventually, eventually_asked, is_measured, slow_timing, sockets, start,
     start_with_key, stop,
 };
 
@@ -314,7 +314,7 @@ async fn key_removal_requires_report_from_every_member() {
     let ring = |keys: &[&str]| Some(Keyring::from_keys(keys.iter().copied()).unwrap());
     // A death is not noticed for a while.
     let a = start("a", |config| {
-        config.timing = GossipTiming::wan();
+        config.timing = slow_timing();
         config.keyring = ring(&[KEY_24, KEY_16]);
     })
     .await;

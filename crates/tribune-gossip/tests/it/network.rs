@@ -12,9 +12,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 use tribune_core::CallError;
-use tribune_gossip::{
-    Config, GossipPool, GossipTasks, GossipTiming, GossipTransport, Keyring, MemberAddress, start_wan_pool,
-};
+use tribune_gossip::{Config, GossipPool, GossipTasks, GossipTiming, GossipTransport, Keyring, start_wan_pool};
 
 use crate::support::dc;
 
@@ -175,7 +173,7 @@ impl SimulatedNetwork {
 
 #[async_trait]
 impl GossipTransport for SimulatedTransport {
-    async fn send_packet(&self, to: &MemberAddress, bytes: Bytes) {
+    async fn send_packet(&self, to: SocketAddr, bytes: Bytes) {
         self.network.count(|traffic| {
             traffic.packets += 1;
             // UDP and IP header overhead.
@@ -183,24 +181,24 @@ impl GossipTransport for SimulatedTransport {
         });
         self.network.keep(&bytes);
         assert!(bytes.len() <= tribune_gossip::PACKET_BYTES_MAX);
-        if let Some((pool, delay)) = self.network.route(self.here, to.socket, true) {
+        if let Some((pool, delay)) = self.network.route(self.here, to, true) {
             sleep(delay).await;
             pool.receive_packet(&bytes);
         }
     }
 
-    async fn send_request(&self, to: &MemberAddress, bytes: Bytes) -> Result<Bytes, CallError> {
+    async fn send_request(&self, to: SocketAddr, bytes: Bytes) -> Result<Bytes, CallError> {
         let sent = bytes.len() as u64;
         // A stream retransmits, so packet loss only delays it.
         let loss = self.network.0.lock().loss;
         let repeats = Duration::from_millis(200).mul_f64(loss * 4.0);
-        let Some((pool, delay)) = self.network.route(self.here, to.socket, false) else {
+        let Some((pool, delay)) = self.network.route(self.here, to, false) else {
             sleep(Duration::from_secs(3600)).await;
             return Err(CallError::NotSent("unreachable".into()));
         };
         sleep(delay * 3 + repeats).await;
         let answer = pool.receive_request(bytes).await;
-        if self.network.route(to.socket, self.here, false).is_none() {
+        if self.network.route(to, self.here, false).is_none() {
             sleep(Duration::from_secs(3600)).await;
         }
         sleep(delay).await;

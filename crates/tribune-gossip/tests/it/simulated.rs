@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 use tribune_gossip::{GossipTiming, Keyring, MemberStatus, UserEvent};
 
 use crate::network::{Host, SimulatedNetwork};
-use crate::support::{KEY_32, alive, eventually_within, status};
+use crate::support::{KEY_32, alive, eventually_within, slow_timing, status};
 
 fn all_know(hosts: &[Host], count: usize) -> bool {
     hosts.iter().filter(|host| host.running.is_some()).all(|host| alive(&host.pool) == count)
@@ -224,9 +224,9 @@ async fn a_split_is_detected_and_heals() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wan_link_that_heals_is_back_within_five_seconds() {
+async fn a_link_that_heals_is_back_within_five_seconds() {
     let network = SimulatedNetwork::new(8);
-    let hosts = network.hosts(6, &GossipTiming::wan()).await;
+    let hosts = network.hosts(6, &slow_timing()).await;
     settled(&hosts, 20).await;
     for host in &hosts[1..] {
         network.cut(host.address, hosts[0].address);
@@ -253,7 +253,7 @@ async fn left_members_are_reaped_before_failed_ones() {
             config.reconnect_timeout = minutes(72);
             config.left_timeout = minutes(24);
         };
-        hosts.push(network.host_with(number, GossipTiming::wan(), change).await);
+        hosts.push(network.host_with(number, slow_timing(), change).await);
         hosts[usize::from(number)].pool.join(&[hosts[0].address]).await;
     }
     settled(&hosts, 20).await;
@@ -326,7 +326,7 @@ async fn pool_survives_corrupt_packets_and_requests() {
             damaged[at] = (chance >> 20) as u8;
         }
         hosts[0].pool.receive_packet(&damaged);
-        let request = [&[1, 0, 0, 3][..], b"wan", &damaged].concat();
+        let request = [&[1, 0, 0, 7][..], b"lan dc1", &damaged].concat();
         assert!(!hosts[0].pool.receive_request(request.into()).await.is_empty());
         sleep(Duration::from_millis(1)).await;
     }

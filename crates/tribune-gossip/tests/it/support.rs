@@ -126,3 +126,18 @@ pub(crate) async fn eventually_asked<F: Future<Output = bool>>(what: &str, condi
         sleep(Duration::from_millis(50)).await;
     }
 }
+
+/// Returns a timing with which a failure goes undetected for about 30 seconds, and long simulations need few packets.
+pub(crate) fn slow_timing() -> GossipTiming {
+    GossipTiming {
+        probe_interval: Duration::from_secs(5),
+        probe_timeout: Duration::from_secs(3),
+        suspicion_mult: 6,
+        gossip_interval: Duration::from_millis(500),
+        gossip_nodes: 4,
+        push_pull_interval: Duration::from_secs(60),
+        reconnect_interval: Duration::from_secs(3),
+        stream_timeout: Duration::from_secs(5),
+        ..GossipTiming::lan()
+    }
+}
