@@ -44,7 +44,7 @@ pub use error::Error;
 pub use event::{UserEvent, UserEventError};
 pub use keyring::{KeyError, Keyring, KeyringFileError, generate_key};
 pub use member::{CLUSTER_TAG, GossipMember, MemberStatus, Suspicions};
-pub use pool::{GossipPool, GossipTasks, JoinOutcome, start_lan_pool, start_wan_pool};
+pub use pool::{GossipPool, GossipTasks, JoinOutcome, start_lan_pool, start_pool_with_transport};
 pub use rotation::{KeyringError, KeyringReport, KeyringServers};
 pub use transport::{GossipTransport, PACKET_BYTES_MAX};
 

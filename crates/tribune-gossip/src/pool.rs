@@ -144,7 +144,7 @@ pub async fn start_lan_pool(
 
 /// Starts a pool over a custom transport, such as a simulated network. The caller passes inbound messages to
 /// [`GossipPool::receive_packet`] and [`GossipPool::receive_request`].
-pub async fn start_wan_pool(
+pub async fn start_pool_with_transport(
     config: Config,
     transport: Arc<dyn GossipTransport>,
 ) -> Result<(GossipPool, GossipTasks), Error> {

@@ -43,7 +43,7 @@ async fn start_leader_loop(replica: &Replica, info: &ServerInfo) -> (LeaderLoop,
     let address = SocketAddr::new(info.address.ip(), 8301);
     let datacenter = DatacenterName::new("dc1").unwrap();
     let config = GossipConfig::new(info.name.as_str(), &info.id, datacenter.clone(), address);
-    let (pool, running) = tribune_gossip::start_wan_pool(config, Arc::new(BlockedGossip)).await.unwrap();
+    let (pool, running) = tribune_gossip::start_pool_with_transport(config, Arc::new(BlockedGossip)).await.unwrap();
     let certified_servers = Arc::new(CertifiedServers::new(pool.clone(), replica.clone(), None, datacenter));
     let autopilot = AutopilotLoop {
         replica: replica.clone(),

@@ -6,7 +6,7 @@ use tribune_core::CallError;
 
 use super::*;
 use crate::fuzzer::fuzz_target;
-use crate::{GossipTransport, Keyring, start_wan_pool};
+use crate::{GossipTransport, Keyring, start_pool_with_transport};
 
 /// Discards everything, so that nothing is sent to a mutated address.
 struct BlackholeTransport;
@@ -67,7 +67,7 @@ fn attack(send: impl AsyncFnOnce(&AttackedNode)) -> usize {
     config.keyring = Some(Keyring::from_keys(["AQEBAQEBAQEBAQEBAQEBAQ=="]).unwrap());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
-        let (pool, running) = start_wan_pool(config, Arc::new(BlackholeTransport)).await.unwrap();
+        let (pool, running) = start_pool_with_transport(config, Arc::new(BlackholeTransport)).await.unwrap();
         let node = AttackedNode { pool, _running: running, address };
         send(&node).await;
         sleep(Duration::from_secs(1)).await;

@@ -12,7 +12,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 use tribune_core::CallError;
-use tribune_gossip::{Config, GossipPool, GossipTasks, GossipTiming, GossipTransport, Keyring, start_wan_pool};
+use tribune_gossip::{
+    Config, GossipPool, GossipTasks, GossipTiming, GossipTransport, Keyring, start_pool_with_transport,
+};
 
 use crate::support::dc;
 
@@ -114,7 +116,7 @@ impl SimulatedNetwork {
         config.tags = tags.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         change(&mut config);
         let (pool, running) =
-            start_wan_pool(config, Arc::new(SimulatedTransport { network: self.clone(), here: address }))
+            start_pool_with_transport(config, Arc::new(SimulatedTransport { network: self.clone(), here: address }))
                 .await
                 .expect("it starts");
         self.0.lock().pools.insert(address, pool.clone());
