@@ -39,9 +39,6 @@ pub const CERTIFICATE_END_TAG: &str = "tls_ends";
 /// The tag that shows whether a member has ACLs enabled: `1` or `0`.
 pub(crate) const ACCESS_CONTROL_TAG: &str = "acls";
 
-/// The tag of an agent that adopts maintenance requests from the catalog. Earlier versions revert them.
-pub(crate) const MAINTENANCE_TAG: &str = "maint";
-
 /// The tag of an agent that stands in front of a Consul agent.
 pub(crate) const TAKEOVER_TAG: &str = "takeover";
 
@@ -92,7 +89,6 @@ pub(crate) fn gossip_tags(
     put(RELEASE, version::TRIBUNE.to_owned());
     put("dc", settings.datacenter.to_string());
     put("id", id.to_owned());
-    put(MAINTENANCE_TAG, "1".to_owned());
     put("segment", String::new());
     if settings.takeover.agent.is_some() {
         put(TAKEOVER_TAG, "1".to_owned());
@@ -150,9 +146,9 @@ pub(crate) fn is_voter(member: &Gossiped) -> bool {
     !member.tags.contains_key("read_replica")
 }
 
-/// Returns a member's Tribune version. Older builds lack the tag and report the Consul version they emulate.
+/// Returns a member's Tribune version.
 pub(crate) fn release(member: &Gossiped) -> &str {
-    member.tags.get(RELEASE).or_else(|| member.tags.get("build")).map_or("", String::as_str)
+    member.tags.get(RELEASE).map_or("", String::as_str)
 }
 
 /// Returns a server's feature level, which determines the commands it can apply.

@@ -32,9 +32,6 @@ pub const TEXT_BYTES_MAX: usize = 64 * 1024;
 /// expression is matched against the whole name.
 pub const TEMPLATE_NAME_BYTES_MAX: usize = crate::name_pattern::MATCHED_NAME_BYTES_MAX;
 
-/// Memory limit of the previous version for the regular expression of a template.
-const EARLIER_REGEXP_MEMORY_MAX: usize = 256 * 1024;
-
 /// A prepared query as it is stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -184,13 +181,9 @@ impl PreparedQueryDefinition {
         single + listed.sum::<usize>()
     }
 
-    /// Checks the size limit and the template before the query is proposed. The template must also be valid for servers
-    /// of the previous version, which validate it again on apply.
+    /// Checks the size limit and the template before the query is proposed.
     pub fn validate(&self) -> Result<(), QueryRefusal> {
-        self.compile_template()?;
-        let regexp = self.template.as_ref().map_or("", |template| template.regexp.as_str());
-        let built = regex::RegexBuilder::new(regexp).size_limit(EARLIER_REGEXP_MEMORY_MAX).build();
-        built.map(|_| ()).map_err(|error| QueryRefusal::Template(format!("Bad Regexp: {error}")))
+        self.compile_template().map(drop)
     }
 
     /// Compiles the template, if any. Rejects an oversized query or an invalid template.

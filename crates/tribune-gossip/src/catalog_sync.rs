@@ -5,7 +5,7 @@ use crate::pool::GossipPool;
 use crate::wire::GossipRequest;
 
 impl GossipPool {
-    /// Sends the request to a member. Returns the reason if it was not delivered. Earlier versions reject it.
+    /// Sends the request to a member. Returns the reason if it was not delivered.
     pub async fn request_catalog_sync(&self, member: &GossipMember) -> Result<(), String> {
         let to = member.address;
         let client = &self.shared.stream_client;

@@ -105,7 +105,6 @@ impl Authorized<ServerContext> {
         call.path_and_query = format!("{}?{LOCAL_ONLY}&{}", call.path_and_query, **query);
         call.show_token(&self.authority);
         let read = |answer: Response<Bytes>| {
-            // Older servers may have no such route.
             serde_json::from_slice(answer.body()).map_err(|_| format!("server responded with {}", answer.status()))
         };
         let answers = self.server.query_other_servers(call, timeout).await.into_iter();

@@ -109,7 +109,7 @@ impl HttpService {
                 error_response(error)
             }
         };
-        // A server of an earlier version adds this header according to its own configuration.
+        // A datacenter that runs Consul adds this header according to its own configuration.
         response.headers_mut().remove(TRANSLATE_ADDRESSES);
         self.insert_common_headers(response.headers_mut(), entered_here);
         response

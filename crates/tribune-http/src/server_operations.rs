@@ -47,8 +47,8 @@ pub trait ServerOperations: Send + Sync + 'static {
     /// Returns this server's name and disk usage, or `None` if it has no data directory or cannot measure it promptly.
     async fn disk_usage(&self) -> Option<(String, DiskUsageBody)>;
 
-    /// Returns whether the agent of a node adopts maintenance requests, or `None` if gossip knows no such agent.
-    fn adopts_maintenance(&self, node: &NodeName) -> Option<bool>;
+    /// Returns whether gossip lists an agent for a node, and that agent has not left.
+    fn has_agent(&self, node: &NodeName) -> bool;
 
     /// Asks the agent of a node to start a full sync. Delivery is not guaranteed. The caller bounds the wait.
     async fn request_full_sync(&self, node: &NodeName);

@@ -115,12 +115,9 @@ impl RaftClient {
 
     /// Builds a rejection error and logs it with throttling, because calls are retried several times a second.
     fn refused_error(&self, server: &ServerInfo, method: RaftMethod, reason: String) -> CallError {
-        // Older builds do not support this method, and callers have a fallback.
-        if method != RaftMethod::CurrentVote {
-            self.report_throttled(&server.id, || {
-                tracing::warn!(server = %server.id, %method, %reason, "server rejected a Raft request");
-            });
-        }
+        self.report_throttled(&server.id, || {
+            tracing::warn!(server = %server.id, %method, %reason, "server rejected a Raft request");
+        });
         CallError::Refused(reason)
     }
 

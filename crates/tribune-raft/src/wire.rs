@@ -36,12 +36,9 @@ pub(crate) struct AppendEntriesCall {
     pub(crate) previous: Option<LogIdRecord>,
     pub(crate) entries: Vec<EntryRecord>,
     pub(crate) commit: Option<LogIdRecord>,
-    /// Whether the leader counts the receiver's response toward a quorum. Older versions, which cannot decode
-    /// [`AppendEntriesReply::NeedsRefill`], never set it.
-    #[serde(default)]
+    /// Whether the leader counts the receiver's response toward a quorum.
     pub(crate) to_voter: bool,
     /// Whether the receiver has acknowledged `previous` before.
-    #[serde(default)]
     pub(crate) was_acknowledged: bool,
     /// Whether the leader has lost its quorum, so that it cannot commit anything.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -133,8 +130,7 @@ pub(crate) struct SnapshotChunkCall {
     pub(crate) offset: u64,
     pub(crate) bytes: Bytes,
     pub(crate) last: bool,
-    /// Total size of all chunks. 0 from versions that do not send it.
-    #[serde(default)]
+    /// Total size of all chunks.
     pub(crate) total_bytes: u64,
 }
 
@@ -159,7 +155,7 @@ pub(crate) struct ProposeCall {
     pub(crate) proposal: LogProposal,
     /// How long the proposer will wait, in milliseconds.
     pub(crate) hold_ms: u64,
-    /// The token that the proposer has authorized the write with. Earlier versions neither send nor check it.
+    /// The token that the proposer has authorized the write with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) caller: Option<TokenReference>,
     /// The client that requested the write.
@@ -176,7 +172,6 @@ pub(crate) enum ProposeReply {
     DiskFull { directory: String, available: u64, needed: u64 },
     NotUnderstood { needed: FeatureLevel, held_back_by: String },
     Unknown(String),
-    // Only for proposers that have sent a `caller`.
     Revoked(TokenRevoked),
 }
 
@@ -201,7 +196,6 @@ pub(crate) struct CurrentVoteCall;
 pub(crate) struct CurrentVoteReply {
     pub(crate) vote: VoteRecord,
     /// Whether the server may have forgotten a later vote.
-    #[serde(default)]
     pub(crate) is_recovering: bool,
 }
 

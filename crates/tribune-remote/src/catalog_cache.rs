@@ -196,8 +196,6 @@ impl SliceTable {
         let Some(entry) = self.entries.get_mut(key) else { return };
         entry.confirmed_at = now;
         entry.is_lost = false;
-        // Replace it even if the index is unchanged, because older servers do not reflect permission changes in the
-        // index.
         self.bytes = self.bytes - entry.slice.bytes + slice.bytes;
         entry.slice = slice;
         self.make_room();

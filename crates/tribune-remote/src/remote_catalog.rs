@@ -88,7 +88,7 @@ impl Catalog for RemoteCatalog {
 
     /// Not cached: any catalog change could affect the result, and most addresses are looked up only once.
     async fn read_address(&self, address: IpAddr, authority: &Authority) -> Result<Arc<State>, CallError> {
-        // A server of an earlier version ignores the address and returns this topic's slice, which is empty.
+        // The address takes precedence over the topic.
         let topic = Topic::Service(FoldedName::new(""));
         let request = SliceRequest {
             topic,

@@ -160,8 +160,7 @@ fn call_address(member: &GossipMember) -> SocketAddr {
     membership::rpc_address(member).unwrap_or(member.address)
 }
 
-/// Returns whether the server with `id` responds at `to`. A server of the previous version does not implement the call,
-/// but its error response still proves its certificate.
+/// Returns whether the server with `id` responds at `to`.
 pub(crate) async fn confirms_identity(rpc_client: &NodeClient, to: &NodeEndpoint, id: &str) -> bool {
     let question = Request::post(IDENTITY_PATH).body(Bytes::new()).unwrap_or_default();
     match rpc_client.send(to, question, Instant::now() + ANSWER_TIMEOUT).await {
@@ -169,6 +168,6 @@ pub(crate) async fn confirms_identity(rpc_client: &NodeClient, to: &NodeEndpoint
             let answer = collect_body(response.into_body(), NAME_BYTES_MAX, ANSWER_TIMEOUT).await;
             answer.is_ok_and(|answer| rmp_serde::from_slice(&answer).is_ok_and(|there: String| there == id))
         }
-        answered => answered.is_ok(),
+        _ => false,
     }
 }

@@ -127,8 +127,8 @@ impl ServerOperations for RunningNode {
         Some((self.record.name.to_string(), measure_disk_usage(data_dir).await?))
     }
 
-    fn adopts_maintenance(&self, node: &NodeName) -> Option<bool> {
-        Some(self.member_of_node(node)?.tags.contains_key(membership::MAINTENANCE_TAG))
+    fn has_agent(&self, node: &NodeName) -> bool {
+        self.member_of_node(node).is_some()
     }
 
     async fn request_full_sync(&self, node: &NodeName) {

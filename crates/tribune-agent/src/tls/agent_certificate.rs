@@ -50,10 +50,6 @@ const KEPT_MAX: Duration = Duration::from_secs(20);
 /// Timeout for a request to one server.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the HTTPS port waits for its own certificate before it uses the one for servers. Older servers issue no
-/// other.
-const HTTPS_FALLBACK_AFTER: Duration = Duration::from_secs(5);
-
 /// Obtains and renews the certificates in this agent's credentials.
 pub(crate) struct CertificateRenewal {
     pub(crate) datacenter: DatacenterName,
@@ -92,22 +88,13 @@ impl CertificateRenewal {
 
     async fn keep_https_certificate(&self) {
         let Some(https) = &self.https else { return };
-        let fall_back = async {
-            loop {
-                sleep(HTTPS_FALLBACK_AFTER).await;
-                https.copy_newer_certificate(&self.credentials);
-            }
-        };
-        tokio::select! {
-            () = self.retry_until_issued("HTTPS", || self.renew_https(https)) => {}
-            () = fall_back => {}
-        }
         loop {
+            self.retry_until_issued("HTTPS", || self.renew_https(https)).await;
+
             let schedule = RenewalSchedule::new(https.expiry(), SystemTime::now());
             while !schedule.is_due(SystemTime::now()) {
                 sleep(DUE_CHECK_INTERVAL).await;
             }
-            self.retry_until_issued("HTTPS", || self.renew_https(https)).await;
         }
     }
 

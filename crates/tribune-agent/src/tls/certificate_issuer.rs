@@ -40,7 +40,7 @@ pub(crate) const AGENT_ACCESS_PATH: &str = "/rpc/agent-access";
 /// The calls that need no certificate.
 pub(crate) const ISSUER_PATHS: [&str; 3] = [CERTIFICATE_PATH, HTTPS_CERTIFICATE_PATH, AGENT_ACCESS_PATH];
 
-/// The node that a certificate is requested for. It is a header, like the token, because older servers ignore those.
+/// The node that a certificate is requested for.
 pub(crate) const NODE_HEADER: &str = "x-tribune-certificate-node";
 
 /// Has room for a public key and [`CERTIFICATE_NAMES_MAX`] names.
@@ -107,10 +107,7 @@ impl CertificateIssuer {
             return encode_message(&request.authority.allows(Resource::Agent, &request.node, Access::Write));
         }
         if !request.authority.allows(Resource::Node, &request.node, Access::Write) {
-            let advice = match request.node.as_str() {
-                "" => "this version of the agent sends no token, upgrade it".to_owned(),
-                node => format!("set acl.tokens.agent to a token with node:write on {node:?}"),
-            };
+            let advice = format!("set acl.tokens.agent to a token with node:write on {:?}", request.node);
             return Err(self.deny(request.source, format!("Permission denied: {advice}")));
         }
         let response = if path == HTTPS_CERTIFICATE_PATH {
@@ -125,7 +122,6 @@ impl CertificateIssuer {
 
     /// Opens the body, and only then resolves the token.
     async fn resolve_request(&self, request: Request) -> Result<IssuerRequest, RpcRefusal> {
-        // Older agents send neither, which passes only if the anonymous token may write nodes by default.
         let node = header_text(&request, NODE_HEADER).unwrap_or_default();
         let secret = header_text(&request, TOKEN)
             .filter(|secret| !secret.is_empty())

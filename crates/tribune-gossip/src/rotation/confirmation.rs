@@ -111,7 +111,7 @@ impl PoolShared {
             warn!(%reason, more, "rejected a keyring operation that no server with a valid certificate confirmed");
         }
         Err(format!(
-            "no server with a valid certificate confirmed the operation; upgrade all servers, and check that this agent \
+            "no server with a valid certificate confirmed the operation; check that this agent \
              reaches their server port: {reason}"
         ))
     }

@@ -12,7 +12,7 @@ use crate::member::{MemberKey, MemberMetadata};
 /// An element of a bounded list.
 pub(crate) trait BoundedElement {
     /// Returns whether the element's size is valid. An oversized element is dropped without rejecting the list, because
-    /// a member running an earlier version may have accepted it and the rest of its list is valid.
+    /// the other elements describe other members and events, and remain valid.
     fn is_small(&self) -> bool {
         true
     }

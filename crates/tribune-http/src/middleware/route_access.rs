@@ -124,7 +124,6 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("*", "/v1/event/list", ByName),
     ("*", "/v1/query", ByName),
     ("*", "/v1/query/{*id}", ByName),
-    ("*", "/v1/internal/query/execute", ByName),
     // Operators.
     ("GET", "/v1/operator/raft/configuration", OPERATOR_READ),
     ("*", "/v1/operator/raft/peer", OPERATOR_WRITE),

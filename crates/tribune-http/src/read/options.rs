@@ -20,7 +20,7 @@ const JITTER_DIVISOR: u32 = 16;
 const DISCOVERY_PATHS: [&str; 2] = ["/v1/catalog/", "/v1/health/"];
 
 /// The other reads that a provisional catalog serves, besides the execution of a prepared query.
-const PROVISIONAL_PATHS: [&str; 3] = ["/v1/tribune/services", "/v1/tribune/nodes", "/v1/internal/query/"];
+const PROVISIONAL_PATHS: [&str; 2] = ["/v1/tribune/services", "/v1/tribune/nodes"];
 
 /// The options of a read after applying the configuration to those in the request.
 pub(crate) struct EffectiveReadOptions {

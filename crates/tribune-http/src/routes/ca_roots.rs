@@ -25,7 +25,7 @@ use crate::server_context::ServerContext;
 
 /// The error while the CA is unknown.
 pub const AGENT_CA_PENDING: &str =
-    "the auto_encrypt CA is not available yet: it requires a quorum of upgraded servers with auto_encrypt.allow_tls";
+    "the auto_encrypt CA is not available yet: it requires a quorum of servers with auto_encrypt.allow_tls";
 
 /// How long a request waits for the CA of servers that have just started.
 const PENDING_WAIT: std::time::Duration = std::time::Duration::from_secs(3);

@@ -63,7 +63,7 @@ async fn change_and_wait(
             MaintenanceProgress::Opposed if was_recorded => {
                 return Err(ApiError::new(409, "A concurrent request has reversed this change").into());
             }
-            _ if !target.needs_adoption(context)? => {
+            _ if !target.needs_adoption(context) => {
                 return write(context, target.direct_command(), wanted).await.map(|()| true);
             }
             _ => {
@@ -123,20 +123,12 @@ impl<'a> PermittedMaintenance<'a> {
         self.node.check(LIVENESS_CHECK).map(|it| it.check.value.status)
     }
 
-    /// Returns whether an agent owns the target's checks. Fails if that agent would revert the request.
-    fn needs_adoption(&self, context: &ServerContext) -> Result<bool, ApiError> {
+    /// Returns whether an agent owns the target's checks.
+    fn needs_adoption(&self, context: &ServerContext) -> bool {
         if self.request.spec.service_id.as_ref().is_some_and(|id| id.as_str() == SERVER_INSTANCE) {
-            return Ok(false);
+            return false;
         }
-        let node = self.node.name();
-        match context.server.adopts_maintenance(node) {
-            Some(true) => Ok(true),
-            Some(false) => Err(ApiError::bad_request(format!(
-                "The agent of node \"{node}\" runs a version that would revert this change: upgrade the agent, or run \
-                 `tribune maint` on that host"
-            ))),
-            None => Ok(self.liveness().is_some()),
-        }
+        context.server.has_agent(self.node.name()) || self.liveness().is_some()
     }
 
     /// Returns the command that records the request for the agent.

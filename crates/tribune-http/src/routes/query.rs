@@ -27,9 +27,6 @@ use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
-/// The route at which servers of earlier versions in other datacenters execute their prepared queries for failover.
-const REMOTE_EXECUTE_PATH: &str = "/v1/internal/query/execute";
-
 /// Length of a UUID.
 const ID_BYTES: usize = 36;
 
@@ -37,7 +34,6 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/query", get(list_queries).post(create_query))
         .route("/v1/query/{*id}", get(get_or_run_query).put(update_query).delete(delete_query))
-        .route(REMOTE_EXECUTE_PATH, get(execute::execute_remote_query))
 }
 
 async fn list_queries(read: DatacenterRead) -> Result<Response, Error> {

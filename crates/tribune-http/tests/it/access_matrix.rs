@@ -141,12 +141,6 @@ const CATALOG: &[Row] = &[
     ("GET /v1/tribune/takeover/jobs/1", "", "", Open),
     ("GET /v1/status/leader", "", "", Open),
     ("GET /v1/status/peers", "", "", Open),
-    (
-        "GET /v1/internal/query/execute",
-        r#"{"Name":"q","Service":{"Service":"db"}}"#,
-        "service:db r, node:far r",
-        Hidden("db-1"),
-    ),
     ("GET /v1/query/named/execute", "", "service:db r, node:far r", Hidden("db-1")),
     ("GET /v1/query/named/explain", "", "query:named r", Refused),
     ("GET /v1/query", "", "query:named r", Hidden("named")),

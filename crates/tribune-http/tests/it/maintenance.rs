@@ -84,7 +84,6 @@ async fn the_later_of_two_opposite_requests_wins() {
 #[tokio::test]
 async fn invalid_requests_change_nothing() {
     let node = start(Some("passing")).await;
-    node.others.agents.lock().unwrap().insert("far", false);
     for (query, status, text) in [
         ("enable=true", 400, "Missing node name"),
         ("node=far", 400, "Missing value for enable"),
@@ -92,7 +91,6 @@ async fn invalid_requests_change_nothing() {
         (&format!("node=far&enable=true&reason={}", "x".repeat(1025)), 400, "the limit is 1024 bytes"),
         ("node=none&enable=true", 404, "No node registered"),
         ("node=far&service-id=web&enable=false", 404, "No service registered"),
-        ("node=far&service-id=web-1&enable=true", 400, "upgrade the agent"),
     ] {
         let answer = node.put(&format!("/v1/tribune/maintenance?{query}"), "").await;
         assert!(answer.status == status && answer.text().contains(text), "{query}: {:?}", answer.said());

@@ -34,8 +34,6 @@ pub(crate) struct Others {
     pub(crate) catalogs: Mutex<Option<Arc<dyn RemoteCatalogs>>>,
     /// The bootstrap reset index on disk.
     pub(crate) bootstrap_reset: Mutex<Option<Index>>,
-    /// The gossip members, each with whether it adopts maintenance requests.
-    pub(crate) agents: Mutex<BTreeMap<&'static str, bool>>,
     pub(crate) sync_requested: tokio::sync::Notify,
 }
 
@@ -102,8 +100,8 @@ impl ServerOperations for Others {
         Some(("node-s1".to_owned(), DiskUsageBody::default()))
     }
 
-    fn adopts_maintenance(&self, node: &NodeName) -> Option<bool> {
-        self.agents.lock().unwrap().get(node.as_str()).copied()
+    fn has_agent(&self, _: &NodeName) -> bool {
+        false
     }
 
     async fn request_full_sync(&self, _: &NodeName) {

@@ -181,15 +181,6 @@ async fn execute_supports_blocking() {
 }
 
 #[tokio::test]
-async fn a_query_of_an_older_datacenter_is_executed() {
-    let node = TestNode::start().await;
-    register(&node, "a", "web", "passing", &[]).await;
-    let body = json!({"ID": "1", "Name": "q", "Service": {"Service": "web"}, "DNS": {"TTL": "9s"}}).to_string();
-    let answer = node.ask(Request::get("/v1/internal/query/execute?limit=1"), body).await.json();
-    assert_eq!((&answer["Nodes"][0]["Node"]["Node"], &answer["DNS"]["TTL"]), (&json!("a"), &json!("9s")));
-}
-
-#[tokio::test]
 async fn addresses_are_translated_for_remote_clients() {
     let node = TestNode::start().await;
     let body = json!({"Node": "far", "Address": "10.0.0.1", "TaggedAddresses": {"wan": "198.51.100.1"},

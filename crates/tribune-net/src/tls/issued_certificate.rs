@@ -102,14 +102,6 @@ impl TlsCredentials {
         let (_, issuer) = parse_x509_certificate(own.cert.get(1)?).ok()?;
         Some(identity::system_time(issuer.validity().not_after.timestamp()))
     }
-
-    /// Adopts the issued certificate of `other` if this one is missing or expires earlier.
-    pub fn copy_newer_certificate(&self, other: &Self) {
-        if let Some(certificate) = other.own_certificate().filter(|_| self.expiry() < other.expiry()) {
-            // It was parsed when `other` installed it.
-            let _ = self.replace_issued(CertifiedKey::clone(&certificate));
-        }
-    }
 }
 
 /// This node's private key, adapted for signing certificates with rcgen.

@@ -89,7 +89,6 @@ impl Replica {
         loop {
             let until = Instant::now() + self.0.config.contact_timeout();
             let response = self.0.client.call(&member.server, RaftMethod::CurrentVote, CurrentVoteCall, until).await;
-            // Servers of older versions may not know the request.
             let is_recovering = response.is_ok_and(|response: CurrentVoteReply| response.is_recovering);
             if !is_recovering || Instant::now() >= deadline {
                 return is_recovering;

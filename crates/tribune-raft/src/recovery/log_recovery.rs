@@ -61,7 +61,7 @@ struct RecoveryState {
     status: LogStatus,
     /// Identifies this recovery, so that a delayed request of an earlier refill is rejected.
     incarnation: u64,
-    /// Whether the last leader replicated to this server as to a learner. Leaders of older versions always do.
+    /// Whether the last leader replicated to this server as to a learner.
     is_learner: bool,
     /// Whether the server takes part in the bootstrap election. Its winner may contact it before its vote is stored.
     is_founder: bool,

@@ -8,8 +8,8 @@ use tokio::sync::Notify;
 /// Servers with lost logs, recorded by the network clients from append responses.
 #[derive(Debug, Default)]
 pub(crate) struct LostLogs {
-    /// Servers that do not recover by themselves: learners, and servers of older versions. They receive no entries
-    /// until the autopilot has removed them and added them again.
+    /// Learners, which do not recover by themselves. They receive no entries until the autopilot has removed them and
+    /// added them again.
     pub(crate) to_replace: Mutex<BTreeSet<u64>>,
     /// Voters waiting for this leader to send them its log.
     to_refill: Mutex<BTreeSet<u64>>,

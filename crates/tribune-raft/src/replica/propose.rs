@@ -381,7 +381,7 @@ fn superseded_result() -> ApplyResult {
     ApplyResult::Outcome(CommandOutcome::Refused(CommandRefusal::Session(SessionRefusal::Superseded)))
 }
 
-/// Returns the proposal's encoded length with all field names, as an older leader would send it. An entry too large for
+/// Returns the proposal's encoded length with all field names, which is an upper bound. An entry too large for
 /// one call would block replication forever.
 pub(super) fn encoded_length(proposal: &LogProposal) -> Result<usize, Error> {
     codec::length_within(proposal, PROPOSAL_BYTES_MAX).map_err(|error| match error {

@@ -15,7 +15,7 @@ pub fn write_origin(headers: &mut HeaderMap, origin: &OriginAgent) {
     }
 }
 
-/// Turns the origin header of a request into an `Arc<OriginAgent>` extension. Nodes of earlier versions send none.
+/// Turns the origin header of a request into an `Arc<OriginAgent>` extension.
 ///
 /// Call this only for requests of other nodes: a client could name any origin.
 pub fn accept_origin<B>(request: &mut Request<B>) {

@@ -23,7 +23,7 @@ impl ForwardedQuery {
         &self.raw
     }
 
-    /// Replaces `datacenter` with its short form `dc`, the only one that servers of earlier versions understand.
+    /// Replaces `datacenter` with its short form `dc`, the only one that cache keys and older Consul versions know.
     pub(crate) fn shorten_datacenter(&mut self) {
         if self.get("datacenter").is_none() {
             return;

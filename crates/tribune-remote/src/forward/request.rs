@@ -69,7 +69,7 @@ pub(crate) const HEADER_FIELDS_MAX: usize = 100;
 const NOT_API: &str = "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'";
 
 /// Endpoints whose responses contain addresses.
-const PATHS_WITH_ADDRESSES: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/query/", "/v1/internal/query/"];
+const PATHS_WITH_ADDRESSES: [&str; 3] = ["/v1/catalog/", "/v1/health/", "/v1/query/"];
 
 /// Hop-by-hop headers (RFC 9110, 7.6.1), and headers that are regenerated for the next hop.
 static HOP_BY_HOP_HEADERS: [HeaderName; 10] = [
@@ -94,8 +94,7 @@ pub(crate) struct ForwardedRequest {
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     pub(crate) kind: RequestKind,
-    /// The agent that received the client's request. `None` for node-to-node calls and for requests from a datacenter
-    /// that runs an earlier version.
+    /// The agent that received the client's request. `None` for node-to-node calls.
     pub(crate) origin: Option<Arc<OriginAgent>>,
     pub(crate) hold: HoldPolicy,
 }
@@ -234,8 +233,8 @@ impl ForwardedRequest {
         self
     }
 
-    /// Names the origin in the body of a new session that has no node, for servers of earlier versions, which ignore
-    /// the origin and would use their own node.
+    /// Names the origin in the body of a new session that has no node, because a server may pass the request on to a
+    /// datacenter that runs Consul, which ignores the origin.
     #[must_use]
     fn with_session_node(mut self) -> Self {
         if self.method == Method::PUT
@@ -432,7 +431,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_session_names_its_node_for_servers_of_earlier_versions() {
+    async fn forwarded_session_defaults_to_the_origin_node() {
         let request = Request::put("/v1/session/create").extension(origin(EntrySettings::default()));
         let forwarded = from_client_request(request.body(Full::new(Bytes::new())).unwrap()).await.unwrap();
         assert_eq!(forwarded.body, r#"{"Node":"agent"}"#);

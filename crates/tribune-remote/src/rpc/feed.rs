@@ -82,7 +82,6 @@ pub(crate) enum FeedResponse {
 pub(crate) struct FeedChanges {
     pub(crate) cursor: FeedCursor,
     /// The time from the arrival of the call until its state was read, in milliseconds.
-    #[serde(default)]
     pub(crate) held_ms: u64,
     /// Whether the summaries are complete, and the caller's slices are no base for further changes.
     pub(crate) is_full: bool,

@@ -65,11 +65,8 @@ pub(crate) struct SliceRequest {
     /// Whether the response must reflect all previously acknowledged writes.
     pub(crate) fresh: bool,
     /// Requests the service at this address instead of the topic.
-    #[serde(default)]
     pub(crate) address: Option<IpAddr>,
-    /// Adds the sameness group that plain names fail over in to the slice of a service. Earlier versions cannot decode
-    /// it.
-    #[serde(default)]
+    /// Adds the sameness group that plain names fail over in to the slice of a service.
     pub(crate) with_failover_group: bool,
 }
 
@@ -85,7 +82,6 @@ pub(crate) struct SliceResponse {
 pub(crate) struct PreparedQueryRequest {
     /// The query's ID or name.
     pub(crate) name: String,
-    #[serde(default)]
     pub(crate) origin: QueryOrigin,
     /// Blocks until the result differs from this version. `None` returns immediately.
     pub(crate) known: Option<QueryResultVersion>,
@@ -99,12 +95,9 @@ pub(crate) struct QueryResultVersion {
     pub(crate) index: Index,
     /// The failover datacenter, and the index of the service's last change there.
     pub(crate) elsewhere: Option<(DatacenterName, Index)>,
-    /// The index of the last change to the nodes or coordinates that determine the order. Earlier versions do not send
-    /// it.
-    #[serde(default)]
-    pub(crate) context: Option<Index>,
+    /// The index of the last change to the nodes or coordinates that determine the order.
+    pub(crate) context: Index,
     /// Whether the failover datacenter is unreachable.
-    #[serde(default)]
     pub(crate) is_stale: bool,
 }
 
@@ -117,7 +110,6 @@ pub(crate) struct PreparedQueryResponse {
     pub(crate) datacenter: DatacenterName,
     pub(crate) records: Vec<SnapshotRecord>,
     /// The age of the records, if their datacenter is unreachable.
-    #[serde(default)]
     pub(crate) age: Option<Duration>,
 }
 

@@ -47,8 +47,7 @@ impl Uplink {
         self.tally.add(ReportedClient { service: service.clone(), address, program: program.into() }, count);
     }
 
-    /// Sends the lookups since the last call to a server, if there are any. They are dropped if that fails, as it does
-    /// with servers of earlier versions.
+    /// Sends the lookups since the last call to a server, if there are any. They are dropped if that fails.
     pub async fn report_lookups(&self, own_address: IpAddr, authority: &Authority) -> Result<(), ForwardError> {
         let report = ClientReport { node: self.node.clone(), counts: self.tally.take(own_address) };
         if report.counts.is_empty() {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use http::StatusCode;
 use moka::sync::Cache;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -47,14 +46,13 @@ const ENTRY_BYTES: usize = 2048;
 
 type LookupKey = (LookupSubject, Authority);
 
-/// The outer error means that the servers run a version without lookups.
-type LookupOutcome = Result<Result<FederatedRecords, CallError>, ForwardError>;
+type LookupOutcome = Result<FederatedRecords, CallError>;
 
 /// The [`RemoteLookup`] of a client agent.
 #[derive(Clone)]
 pub(crate) struct LookupCache {
     own: DatacenterName,
-    /// Executes prepared queries, and reads other datacenters through servers of earlier versions.
+    /// Executes prepared queries, and reads the local datacenter.
     slices: CatalogCache,
     results: Cache<LookupKey, Arc<CachedLookup>>,
     single_flight: Arc<SingleFlight<LookupKey, LookupOutcome>>,
@@ -128,9 +126,8 @@ impl LookupCache {
                     Ok(new) => self.results.insert(key, Arc::clone(new)),
                     Err(_) => self.results.invalidate(&key),
                 }
-                return Ok(result.map(|new| new.records.clone()));
+                return result.map(|new| new.records.clone());
             }
-            Err(failure @ ForwardError::Refused(StatusCode::NOT_FOUND, _)) => return Err(failure),
             Err(failure) => failure,
         };
         if failure.is_unknown_token() {
@@ -140,7 +137,7 @@ impl LookupCache {
             *cached.attempt.lock() = (Instant::now(), true);
             cached.to_stale()
         });
-        Ok(stale.ok_or_else(|| CallError::NotSent(failure.to_string())))
+        stale.ok_or_else(|| CallError::NotSent(failure.to_string()))
     }
 }
 
@@ -153,8 +150,10 @@ impl RemoteLookup for LookupCache {
         origin: &QueryOrigin,
         authority: &Authority,
     ) -> Option<FoundRecords> {
-        let looked_up = self.key(datacenter, subject, authority).and_then(|key| self.peek(&key)?.parts.pop());
-        looked_up.or_else(|| self.slices.cached(datacenter, subject, origin, authority))
+        match self.key(datacenter, subject, authority) {
+            Some(key) => self.peek(&key)?.parts.pop(),
+            None => self.slices.cached(datacenter, subject, origin, authority),
+        }
     }
 
     async fn fetch(
@@ -164,12 +163,10 @@ impl RemoteLookup for LookupCache {
         origin: &QueryOrigin,
         authority: &Authority,
     ) -> Result<FoundRecords, CallError> {
-        if let Some(key) = self.key(datacenter, subject, authority)
-            && let Ok(found) = self.get(key).await
-        {
-            return found?.parts.pop().ok_or_else(|| ForwardError::Unreachable.into());
+        match self.key(datacenter, subject, authority) {
+            Some(key) => self.get(key).await?.parts.pop().ok_or_else(|| ForwardError::Unreachable.into()),
+            None => self.slices.fetch(datacenter, subject, origin, authority).await,
         }
-        self.slices.fetch(datacenter, subject, origin, authority).await
     }
 
     fn cached_search(&self, search: &ServiceSearch, authority: &Authority) -> Option<FederatedRecords> {
@@ -177,10 +174,7 @@ impl RemoteLookup for LookupCache {
     }
 
     async fn search(&self, search: &ServiceSearch, authority: &Authority) -> Result<FederatedRecords, CallError> {
-        let found = self.get((LookupSubject::Search(search.clone()), authority.to_bearer())).await;
-        found.unwrap_or_else(|_| {
-            Err(CallError::NotSent("the servers cannot search other datacenters: upgrade them".to_owned()))
-        })
+        self.get((LookupSubject::Search(search.clone()), authority.to_bearer())).await
     }
 }
 

@@ -220,7 +220,7 @@ impl PreparedQueryExecutor {
             drop(state);
             let watch =
                 Watch { catalog: &*self.0.catalog, authorizer, topics: &topics, consistency: ReadConsistency::Stale };
-            let seen = known.filter(|known| known.index == version.index).and_then(|known| known.context);
+            let seen = known.filter(|known| known.index == version.index).map(|known| known.context);
             // The query may run with a token of its own. A change of either token ends the wait.
             let changed = async {
                 tokio::select! {
@@ -431,7 +431,7 @@ fn result_version(
     QueryResultVersion {
         index: topics.visible_index(local.state.view(&local.authority)),
         elsewhere: remote.zip(local.query.as_deref()).map(there),
-        context: Some(context.iter().map(|topic| local.state.index_of(topic)).max().unwrap_or_default()),
+        context: context.iter().map(|topic| local.state.index_of(topic)).max().unwrap_or_default(),
         is_stale: remote.is_some_and(|remote| remote.age.is_some()),
     }
 }
@@ -440,7 +440,7 @@ impl QueryResultVersion {
     /// Returns whether this version supersedes `known`. Servers may see other datacenters differently, so such a
     /// difference counts only after a wait. A lagging server's version is never newer.
     fn is_newer_than(&self, known: &Self, has_waited: bool) -> bool {
-        let has_new_context = known.context.is_some() && self.context > known.context;
+        let has_new_context = self.context > known.context;
         let differs =
             (self.elsewhere != known.elsewhere || self.is_stale != known.is_stale || has_new_context) && has_waited;
         self.index > known.index || (self.index == known.index && differs)

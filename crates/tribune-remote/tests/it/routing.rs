@@ -474,7 +474,7 @@ async fn read_with_body_is_hedged() {
     world.link("a", Link::Cut);
     for question in ["one", "two", "three", "four"] {
         let begun = Instant::now();
-        let request = Request::get("/v1/internal/query/execute").body(Full::new(Bytes::from(question)));
+        let request = Request::get("/v1/catalog/nodes").body(Full::new(Bytes::from(question)));
         let (status, _, body) = read(forwarder.answer(&dc("dc2"), request.unwrap()).await).await;
         assert_eq!((status, body), (200, format!("b {question}")));
         assert!(begun.elapsed() < ms(300), "{:?}", begun.elapsed());

@@ -11,7 +11,7 @@ use super::output::{CommandResult, OutputFormat, align_columns, request_failed, 
 use crate::columns::wrap_text;
 
 /// The explanation for a 404 from the status endpoint.
-pub(super) const SERVER_TOO_OLD: &str = "the server is too old to report on datacenters; use tribune members -wan";
+pub(super) const STATUS_UNSUPPORTED: &str = "Consul does not report on datacenters; use tribune members -wan";
 /// Width to which problems are wrapped, so that they fit 80 columns with their mark.
 const PROBLEM_COLUMNS: usize = 78;
 
@@ -67,7 +67,7 @@ pub(super) fn run(arguments: &FederationArguments) -> CommandResult {
     }
 }
 
-/// Reads the status of the federation as a datacenter sees it. Returns `None` if the server is too old to report it.
+/// Reads the status of the federation as a datacenter sees it. Returns `None` if the server runs Consul.
 pub(super) async fn query_federation(
     client: &Client,
     datacenter: Option<&str>,
@@ -84,7 +84,7 @@ fn show(arguments: &FederationArguments) -> CommandResult {
     let client = arguments.connection.build_client()?;
     let body =
         block_on(async { query_federation(&client, None).await.map_err(|error| request_failed(FAILURE, &error)) })?;
-    let Some(body) = body else { anyhow::bail!("{FAILURE}: {SERVER_TOO_OLD}") };
+    let Some(body) = body else { anyhow::bail!("{FAILURE}: {STATUS_UNSUPPORTED}") };
     if arguments.format.is_json() {
         return succeed_with_json(&body);
     }

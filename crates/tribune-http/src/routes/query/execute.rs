@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::response::{IntoResponse, Response};
 use serde_json::value::RawValue;
 use tokio::time::Instant;
-use tribune_api::prepared_query::{QueryDnsOptions, QueryExecuteResponse, decode_prepared_query};
+use tribune_api::prepared_query::{QueryDnsOptions, QueryExecuteResponse};
 use tribune_api::render::HealthEntryJson;
 use tribune_api::{AddressTranslation, ApiError, Layout, headers, json};
 use tribune_core::acl::TokenSecret;
@@ -161,15 +161,6 @@ async fn execute_locally(
 /// Returns the client's address, which the agent at which the request entered put in `X-Forwarded-For`.
 fn client_address(call: &ForwardedCall) -> Option<IpAddr> {
     headers::parse_forwarded_for(call.headers.get(headers::FORWARDED_FOR)?.as_bytes())
-}
-
-/// Executes a query of another datacenter, whose server sent it in the body. It never fails over from here.
-pub(super) async fn execute_remote_query(read: DatacenterRead, call: ForwardedCall) -> Result<JsonBody, Error> {
-    let query = decode_prepared_query(&call.body)?;
-    let (state, caller) = read.read_authorized().await?;
-    read.note_service_client(&FoldedName::new(&query.service.service));
-    let answer = execute_locally(&read, &call, None, state, &query, caller).await?;
-    Ok(json::to_vec(&answer, read.query.layout)?.into())
 }
 
 /// Finds the named query and applies the request's parameters to it.

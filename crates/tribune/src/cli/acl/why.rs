@@ -38,7 +38,7 @@ pub(super) fn run(arguments: &AclWhyArguments) -> CommandResult {
         explained => explained.map(Some),
     };
     let Some(explanation) = scope.connection.send("Error explaining the ACL decision", explain)? else {
-        bail!("Error explaining the ACL decision: not supported by Consul or older Tribune agents");
+        bail!("Error explaining the ACL decision: not supported by Consul");
     };
     print(format_explanation(&words.join(" "), &explanation))?;
     Ok(if explanation.allowed { ExitCode::SUCCESS } else { ExitCode::from(DENIED) })

@@ -46,7 +46,7 @@ pub(super) struct ClusterStatus {
     /// Number of additional voters that may fail; `None` without a leader.
     pub(super) failure_tolerance: Option<usize>,
     pub(super) servers: Vec<ServerStatus>,
-    /// The datacenters, or `None` if the server is too old to report on them.
+    /// The datacenters, or `None` if the server runs Consul.
     pub(super) datacenters: Option<Vec<DatacenterBody>>,
     /// The problems that the server found in the federation. The JSON output has them among the other problems.
     #[serde(skip)]
@@ -233,7 +233,7 @@ impl ClusterStatus {
         let leases = if has_leader { ask(client, catalog::leases(), remote).await } else { Ok(Vec::new()) };
         let mut unanswered = Vec::new();
         let mut members = or_note(members, "the members", &mut unanswered);
-        let is_too_old = matches!(federation, Ok(None));
+        let is_consul = matches!(federation, Ok(None));
         let federation = or_note(federation, "the datacenters", &mut unanswered).unwrap_or_default();
         let mut checks = or_note(checks, "the critical checks", &mut unanswered);
         let kept = or_note(kept, "the nodes kept after a mass failure", &mut unanswered);
@@ -253,14 +253,14 @@ impl ClusterStatus {
                 Some(_) => autopilot.as_ref().map(remote_server_statuses).unwrap_or_default(),
                 None => server_statuses(&members, autopilot.as_ref()),
             },
-            datacenters: (!is_too_old).then_some(federation.datacenters),
+            datacenters: (!is_consul).then_some(federation.datacenters),
             federation_problems: federation.problems,
             maintenance: maintenance(&checks, &since),
             critical_checks: critical_checks(checks, &since),
             kept_nodes: kept.into_iter().map(|check| check.node).collect(),
             // The replication request is rejected if ACLs are disabled.
             acl_copy: acl_copy.ok().and_then(read_acl_copy),
-            // Servers of earlier versions have no leases.
+            // Consul has no leases.
             leases: leases.unwrap_or_default(),
             unanswered,
             ..Self::default()

@@ -8,7 +8,7 @@ use super::cluster_status::{
     AclCopy, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, ServerStatus, XdsStatus,
 };
 use super::problem::{Problem, format_age};
-use crate::cli::federation::{SERVER_TOO_OLD, table};
+use crate::cli::federation::{STATUS_UNSUPPORTED, table};
 use crate::cli::output::replace_controls;
 use crate::columns::{align_columns, wrap_text};
 
@@ -89,7 +89,7 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
         text.push_str(&style.table(&servers));
     }
     match status.datacenters.as_deref() {
-        None => text.push_str(&format!("\n{}\n", paragraph("  ", &format!("Note: {SERVER_TOO_OLD}"), style))),
+        None => text.push_str(&format!("\n{}\n", paragraph("  ", &format!("Note: {STATUS_UNSUPPORTED}"), style))),
         // The request failed, which is among the problems.
         Some([]) => {}
         Some(datacenters) => text.push_str(&style.table(&datacenter_rows(datacenters, now, style.columns))),
@@ -383,9 +383,9 @@ mod tests {
     }
 
     #[test]
-    fn an_old_server_is_noted_but_is_not_a_problem() {
+    fn a_consul_server_is_noted_but_is_not_a_problem() {
         let report = report(&ClusterStatus { datacenters: None, ..well() });
-        assert!(report.starts_with("dc1: healthy at ") && report.contains("the server is too old"), "{report}");
+        assert!(report.starts_with("dc1: healthy at ") && report.contains("Consul does not report"), "{report}");
     }
 
     #[test]

@@ -57,7 +57,7 @@ impl<'a> AgentTokens<'a> {
         let mut text = format!("{node}: agent token set.\n");
         match agent.client.set_agent_token(AgentTokenKind::Dns, &self.dns_secret).await {
             Ok(()) => text = format!("{node}: agent and DNS tokens set.\n"),
-            // Older agents answer DNS queries with the permissions of requests that have no token.
+            // Older Consul agents answer DNS queries with the permissions of requests that have no token.
             Err(Error::Refused { status: 404, .. }) => {
                 self.open_catalog().await?;
                 text.push_str(
@@ -109,7 +109,7 @@ impl<'a> AgentTokens<'a> {
         let is_readable = |token: &TokenEntry| token.secret_id.as_deref() != Some(HIDDEN);
         let known = self.known.iter().find(|token| token.description == description && is_readable(token));
         let token = match known {
-            // Older servers omit secrets from the list.
+            // Older Consul servers omit secrets from the list.
             Some(token) => {
                 self.manager.query(&acl::read::<TokenEntry>(&token.accessor_id)).await.map(|read| read.value)
             }

@@ -10,7 +10,7 @@ use crate::cli::acl::object::ANONYMOUS_ID;
 
 /// Describes the registrations and the fix. Returns an empty string if there are none.
 pub(super) async fn describe(manager: &Client, agents: &Agents) -> String {
-    // Consul and older servers do not count denials.
+    // Consul does not count denials.
     let refusals = manager.query(&acl::refusals()).await.map(|answer| answer.value).unwrap_or_default();
     let of_agents = agents.reached.iter().flat_map(|agent| {
         let services = agent.services_without_token.iter();
