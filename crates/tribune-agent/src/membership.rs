@@ -96,7 +96,7 @@ pub(crate) fn gossip_tags(
     put("vsn", "2".to_owned());
     put("vsn_max", "3".to_owned());
     put("vsn_min", "2".to_owned());
-    let NodeRole::Server { bootstrap: founding, votes } = settings.cluster.role else {
+    let NodeRole::Server { bootstrap, votes } = settings.cluster.role else {
         put("role", CLIENT_ROLE.to_owned());
         return tags;
     };
@@ -115,7 +115,7 @@ pub(crate) fn gossip_tags(
         put("read_replica", "1".to_owned());
         put("nonvoter", "1".to_owned());
     }
-    match founding {
+    match bootstrap {
         BootstrapMode::Single if !settings.is_dev => put("bootstrap", "1".to_owned()),
         BootstrapMode::Expect(count) => put("expect", count.to_string()),
         BootstrapMode::Single | BootstrapMode::JoinExisting => {}

@@ -328,7 +328,7 @@ mod tests {
         let role = |text: &str| {
             resolve(&format!("data_dir = \"/x\" bind_addr = \"10.1.2.3\" {text}"), false).unwrap().0.cluster.role
         };
-        let server = |founding| NodeRole::Server { bootstrap: founding, votes: true };
+        let server = |bootstrap| NodeRole::Server { bootstrap, votes: true };
         assert_eq!(role(""), NodeRole::Client);
         assert_eq!(role("server = true"), server(BootstrapMode::JoinExisting));
         assert_eq!(role("server = true bootstrap_expect = 1"), server(BootstrapMode::Single));

@@ -23,7 +23,7 @@ use crate::leader::confirms_identity;
 use crate::membership;
 
 /// RPC path for requesting this server's bootstrap vote.
-pub(crate) const BOOTSTRAP_VOTE_PATH: &str = "/rpc/found";
+pub(crate) const BOOTSTRAP_VOTE_PATH: &str = "/rpc/bootstrap-vote";
 
 /// How long a vote is binding. Longer than a bootstrapper takes to collect all votes.
 const VOTE_BINDING_TIME: Duration = Duration::from_secs(10);

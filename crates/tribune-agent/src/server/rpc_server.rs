@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `/raft/<method>` | servers | Raft RPC |
 //! | `/rpc/identity` | servers and client agents | returns this server's ID |
-//! | `/rpc/found` | servers | requests this server's vote to bootstrap the datacenter |
+//! | `/rpc/bootstrap-vote` | servers | requests this server's vote to bootstrap the datacenter |
 //! | `/rpc/agent-ca` | servers, by their certificate | returns the CA for the HTTPS certificates of client agents |
 //! | `/rpc/nacos` | servers | changes a Nacos instance if this server holds it |
 //! | `/rpc/certificate`, `/rpc/https-certificate` | holders of a gossip key and `node:write` | issues a certificate |

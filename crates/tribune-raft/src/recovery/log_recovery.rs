@@ -64,7 +64,7 @@ struct RecoveryState {
     /// Whether the last leader replicated to this server as to a learner.
     is_learner: bool,
     /// Whether the server takes part in the bootstrap election. Its winner may contact it before its vote is stored.
-    is_founder: bool,
+    is_bootstrapping: bool,
 }
 
 impl LogRecovery {
@@ -75,7 +75,7 @@ impl LogRecovery {
                 status,
                 incarnation: random_number(),
                 is_learner: false,
-                is_founder: false,
+                is_bootstrapping: false,
             }),
             stage: watch::Sender::new(stage_of(status)),
             old_lease_end: Instant::now() + config.election_timeout_max,
@@ -88,8 +88,8 @@ impl LogRecovery {
     }
 
     /// Records that this server is about to vote in the bootstrap election, so it has nothing to recover.
-    pub(crate) fn mark_founder(&self) {
-        self.state.lock().is_founder = true;
+    pub(crate) fn mark_bootstrapping(&self) {
+        self.state.lock().is_bootstrapping = true;
     }
 
     /// Returns whether this server may still be bound by a leader's lease from before its restart.
@@ -134,8 +134,9 @@ impl Replica {
     /// Marks the log as lost if it has never held anything. Must be called before a request of an established cluster
     /// is processed.
     pub(crate) async fn mark_blank_log_lost(&self) -> Result<(), io::Error> {
-        let is_blank =
-            |state: &RecoveryState| state.status == LogStatus::Complete && !state.is_founder && self.0.log.is_blank();
+        let is_blank = |state: &RecoveryState| {
+            state.status == LogStatus::Complete && !state.is_bootstrapping && self.0.log.is_blank()
+        };
         self.change_log_status(LogStatus::Lost, is_blank).await.map(drop)
     }
 

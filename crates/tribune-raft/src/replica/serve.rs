@@ -188,7 +188,7 @@ impl Replica {
         if call.last.is_some_and(|last| last.index > 0) {
             self.mark_blank_log_lost().await?;
         } else if !is_pre_vote {
-            self.0.recovery.mark_founder();
+            self.0.recovery.mark_bootstrapping();
         }
         if !self.may_vote(&call) {
             let own = self.0.metrics.borrow_watched().vote;

@@ -114,7 +114,7 @@ impl NodeCall {
     /// Returns the call's request path.
     pub const fn path(self) -> &'static str {
         match self {
-            Self::Ping => "/rpc/knock",
+            Self::Ping => "/rpc/ping",
             Self::Slice => "/rpc/slice",
             Self::Query => "/rpc/query",
             Self::Lookup => "/rpc/lookup",

@@ -28,7 +28,7 @@ fn put_counting(world: &World, name: &'static str, shelf: Arc<Shelf>) {
 }
 
 async fn count(shelf: &Shelf, request: &Request<Bytes>) -> Response<RemoteBody> {
-    if request.uri().path() == "/rpc/knock" {
+    if request.uri().path() == "/rpc/ping" {
         return answer("");
     }
     let query = tribune_api::QueryParameters::parse(request.uri().query().unwrap_or_default()).unwrap();

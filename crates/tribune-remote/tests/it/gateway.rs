@@ -29,7 +29,7 @@ fn put_server(world: &World, datacenter: &'static str) {
 }
 
 /// Sends a request to a dc2 gateway with the given peer identity.
-async fn knock(role: PeerRole, from: Option<&str>, via: &str, uri: &str) -> (u16, String) {
+async fn call_gateway(role: PeerRole, from: Option<&str>, via: &str, uri: &str) -> (u16, String) {
     let world = World::default();
     world.put_echo("dc1", "a", Duration::ZERO);
     world.put_echo("dc3", "c", Duration::ZERO);
@@ -56,18 +56,21 @@ async fn knock(role: PeerRole, from: Option<&str>, via: &str, uri: &str) -> (u16
 
 #[tokio::test(start_paused = true)]
 async fn gateway_accepts_servers_of_federated_datacenters() {
-    let ask = |uri| knock(PeerRole::Server, Some("dc1"), "dc1", uri);
+    let ask = |uri| call_gateway(PeerRole::Server, Some("dc1"), "dc1", uri);
     assert_eq!(ask("/v1/kv/a?dc=DC2&raw").await, (200, "dc2 /v1/kv/a?dc=DC2&raw ".to_owned()));
     assert_eq!(ask("/v1/kv/a").await, (200, "dc2 /v1/kv/a ".to_owned()));
-    assert_eq!(ask("/rpc/knock?dc=dc2").await, (200, String::new()));
+    assert_eq!(ask("/rpc/ping?dc=dc2").await, (200, String::new()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn link_call_is_open_to_any_server() {
     for from in ["dc1", "dc2", "dc9"] {
-        assert_eq!(knock(PeerRole::Server, Some(from), from, "/rpc/link").await, (200, format!("link from {from}")));
+        assert_eq!(
+            call_gateway(PeerRole::Server, Some(from), from, "/rpc/link").await,
+            (200, format!("link from {from}"))
+        );
     }
-    assert_eq!(knock(PeerRole::Client, Some("dc1"), "dc1", "/rpc/link").await.0, 403);
+    assert_eq!(call_gateway(PeerRole::Client, Some("dc1"), "dc1", "/rpc/link").await.0, 403);
 }
 
 #[tokio::test(start_paused = true)]
@@ -107,11 +110,11 @@ async fn gateway_rejects_unauthorized_and_unroutable_requests() {
         (server, Some("dc1"), "dc1", "/rpc/link?dc=dc3", 403, "never relayed"),
         (server, Some("dc1"), "dc1", "/rpc/acl-copy?dc=dc3", 403, "never relayed"),
         (server, Some("dc1"), "dc9,dc1", "/v1/kv/a", 403, "dc9 is not federated with dc2"),
-        (server, Some("dc9"), "dc9", "/rpc/knock", 403, "dc9 is not federated with dc2"),
+        (server, Some("dc9"), "dc9", "/rpc/ping", 403, "dc9 is not federated with dc2"),
         (server, Some("dc1"), "dc1", "/v1/kv/a?dc=dc8", 500, "No path to datacenter"),
         (server, Some("dc1"), "dc3,dc1", "/v1/kv/a?dc=dc3", 500, "no server currently reachable"),
     ] {
-        let (got, body) = knock(role, from, via, uri).await;
+        let (got, body) = call_gateway(role, from, via, uri).await;
         assert_eq!(got, status, "{uri} {via}: {body}");
         assert!(body.contains(text), "{uri} {via}: {body}");
     }
@@ -250,7 +253,7 @@ async fn request_limits_apply_per_datacenter() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(ask("dc1", "/v1/kv/a").await, 429);
     assert_eq!(ask("dc3", "/v1/kv/a").await, 200, "others are not harmed");
-    assert_eq!(ask("dc1", "/rpc/knock").await, 200, "nor are internal calls");
+    assert_eq!(ask("dc1", "/rpc/ping").await, 200, "nor are internal calls");
     for status in futures::future::join_all(slow.into_iter().chain(waiting)).await {
         assert_eq!(status.unwrap(), 200);
     }

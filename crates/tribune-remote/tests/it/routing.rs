@@ -379,7 +379,7 @@ async fn distinct_requests_are_not_coalesced() {
 fn put_breaking(world: &World) {
     let first = std::sync::atomic::AtomicBool::new(true);
     world.put("dc2", "a", move |request: Request<Bytes>| {
-        let breaks = request.uri().path() != "/rpc/knock" && first.swap(false, std::sync::atomic::Ordering::Relaxed);
+        let breaks = request.uri().path() != "/rpc/ping" && first.swap(false, std::sync::atomic::Ordering::Relaxed);
         async move {
             if !breaks {
                 return answer("whole");

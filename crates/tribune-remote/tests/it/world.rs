@@ -106,7 +106,7 @@ impl World {
     /// Adds a node that responds to every request with its name after `delay`, and to pings immediately.
     pub(crate) fn put_echo(&self, datacenter: &str, name: &'static str, delay: Duration) {
         self.put(datacenter, name, move |request: Request<Bytes>| async move {
-            if request.uri().path() != "/rpc/knock" {
+            if request.uri().path() != "/rpc/ping" {
                 tokio::time::sleep(delay).await;
             }
             answer(&format!("{name} {}", request.uri()))
@@ -126,7 +126,7 @@ impl World {
     /// Returns the sent requests, excluding pings.
     pub(crate) fn sent(&self) -> Vec<Sent> {
         let all = self.0.lock().unwrap().sent.clone();
-        all.into_iter().filter(|sent| !sent.uri.starts_with("/rpc/knock")).collect()
+        all.into_iter().filter(|sent| !sent.uri.starts_with("/rpc/ping")).collect()
     }
 
     /// Returns the number of in-flight requests.
@@ -228,12 +228,12 @@ impl NodeTransport for Roads {
         let datacenter = dc(&self.from);
         request.extensions_mut().insert(PeerIdentity { role, datacenter, expires: UNIX_EPOCH });
         tokio::time::sleep(delay).await;
-        let is_knock = request.uri().path() == "/rpc/knock";
+        let is_ping = request.uri().path() == "/rpc/ping";
         let response = (place.serve)(request).await;
         if self.way(to).1 == Link::Cut {
             return futures::future::pending().await;
         }
-        if link == Link::OneWay && !is_knock {
+        if link == Link::OneWay && !is_ping {
             tokio::time::sleep(Duration::from_millis(100)).await;
             return Err(CallError::Unknown("the connection broke".into()));
         }
