@@ -47,7 +47,7 @@ impl AgentTokenUpdate {
     }
 }
 
-/// A member of the LAN or WAN gossip pool.
+/// A member of the LAN gossip pool, or a server of the federation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct MemberBody {
