@@ -128,7 +128,7 @@ async fn register(agent: &Daemon, server: &Daemon, name: &str) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(FOUNDING_TIME, registered).await.expect("the service is in the catalog");
+    tokio::time::timeout(BOOTSTRAP_TIMEOUT, registered).await.expect("the service is in the catalog");
 }
 
 /// Returns the certificate directory, a server, and a client agent that trusts its CA.
@@ -317,7 +317,7 @@ const REQUEST_THREADS: usize = 2;
 const BLOCKED_FOR: Duration = Duration::from_secs(5);
 
 /// Timeout for three servers to bootstrap a datacenter.
-const FOUNDING_TIME: Duration = Duration::from_secs(60);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn request_overload_causes_no_election_or_member_failure() {
@@ -339,12 +339,12 @@ async fn request_overload_causes_no_election_or_member_failure() {
         let configuration = json(servers[0].http_addresses[0], "/v1/operator/raft/configuration").await;
         configuration["Servers"].as_array().map_or(0, Vec::len)
     };
-    let founded = async {
+    let bootstrapped = async {
         while voters().await < servers.len() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(FOUNDING_TIME, founded).await.unwrap();
+    tokio::time::timeout(BOOTSTRAP_TIMEOUT, bootstrapped).await.unwrap();
     let before = term(&servers[0]).await;
 
     let blocked = Arc::new(Barrier::new(REQUEST_THREADS + 1));
