@@ -29,9 +29,9 @@ use tribune_http::UserEvents as _;
 use tribune_net::{Acceptor, ConnectionLimiter, Listener};
 use tribune_remote::RpcService;
 
-use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::acl::agent_tokens::AgentTokenStore;
 use crate::acl::token_authority::TokenAuthorities;
-use crate::config::settings::Settings;
+use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::data_dir::DataDir;
 use crate::gossip::start_lan_pool;
 use crate::leader::{AclDuties, AclDutiesConfig, ReplicaAdmissionWriter};
@@ -347,7 +347,7 @@ impl Daemon {
             takeover: self.node.parts.takeover.coordinator.clone(),
         };
         if let Some(listener) = rpc {
-            let issuer = crate::tls::certificate_issuer::CertificateIssuer::of(&self.node);
+            let issuer = crate::server::certificate_issuer::CertificateIssuer::of(&self.node);
             server.serve_rpc(listener, security, context.clone(), issuer, &mut self.tasks, stop.clone())?;
         }
         if let (Some(listener), Some(federation), Some(tls)) = (wan, federation, security.wan_tls()) {

@@ -24,13 +24,19 @@ use serde::{Deserialize, Serialize};
 use tribune_core::DatacenterName;
 use tribune_fs::DEFAULT_MODE;
 
-pub(crate) use consul::{import_consul_registrations, locate, needs_consul_import};
+pub(crate) use consul::locate;
 
 /// The data directory format that this version reads and writes.
 const FORMAT: u32 = 1;
 
 /// The subdirectory that holds the Raft log and snapshots.
 pub const RAFT_FOLDER: &str = "raft";
+
+/// The gossip subdirectory of the data directory.
+pub(crate) const GOSSIP_FOLDER: &str = "serf";
+
+/// The file in the data directory with the route that the agent last followed.
+pub(crate) const TAKEOVER_FILE: &str = "takeover.json";
 
 /// The datacenter name used in example commands.
 const EXAMPLE_DATACENTER: &str = "dc1";

@@ -9,17 +9,13 @@ use std::sync::Arc;
 
 use tribune_gossip::{CLUSTER_TAG, Config, GossipPool, GossipTasks, GossipTiming};
 
+use crate::data_dir::{self, DataDir, GOSSIP_FOLDER};
 use crate::listeners::sockets::GossipSockets;
+use crate::membership;
 use crate::start_context::StartContext;
 use crate::tls::security::NodeSecurity;
 
 use keyring_servers::TlsKeyringServers;
-
-use crate::data_dir::{self, DataDir};
-use crate::membership;
-
-/// The gossip subdirectory of the data directory.
-pub(crate) const GOSSIP_FOLDER: &str = "serf";
 
 pub(crate) async fn start_lan_pool(
     context: &StartContext<'_>,

@@ -4,7 +4,7 @@ pub(crate) mod connection_limits;
 pub(crate) mod encrypted_dns;
 pub(crate) mod http_frontend;
 pub(crate) mod listener_context;
-mod probes;
+pub(crate) mod probes;
 pub(crate) mod sockets;
 pub(crate) mod unix_socket;
 pub(crate) mod web_ui;

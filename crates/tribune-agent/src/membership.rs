@@ -15,7 +15,6 @@ use tribune_net::PeerRole;
 use tribune_raft::ServerInfo;
 
 use crate::config::settings::{BootstrapMode, NodeRole, Settings};
-use crate::gossip::coordinate_updater::PeerRoundTrip;
 use crate::version;
 
 /// The value of the tag `role` for servers and client agents.
@@ -171,6 +170,9 @@ pub(crate) fn rpc_address(member: &Gossiped) -> Option<SocketAddr> {
 pub(crate) fn wan_address(member: &Gossiped) -> Option<SocketAddr> {
     member.tags.get(WAN_ADDRESS_TAG)?.parse().ok()
 }
+
+/// A node's name and round-trip time.
+pub(crate) type PeerRoundTrip = (String, Duration);
 
 /// Returns the measured round-trip times to live members.
 pub(crate) fn measured_round_trips(pool: &GossipPool) -> Vec<PeerRoundTrip> {

@@ -7,13 +7,15 @@ mod auto_reload;
 mod debug_config;
 mod events;
 mod host_info;
+mod local_agent;
 mod login;
-pub(crate) mod nacos;
+mod nacos;
 mod operator;
 mod provisional;
+mod readiness;
 mod recursors;
 mod reload;
-pub(crate) mod role;
+mod role;
 mod sync_requests;
 mod takeover;
 mod xds;
@@ -44,10 +46,10 @@ use tribune_http::{
 use tribune_local::LocalAgent;
 use tribune_remote::{DcLayer, PreparedQueryExecutor};
 
-use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::acl::agent_tokens::AgentTokenStore;
 use crate::acl::token_authority::TokenAuthorities;
 use crate::config::ConfigSources;
-use crate::config::settings::Settings;
+use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::federation::Federation;
 use crate::gossip::retry_join;
 use crate::leader::record_replication_gauges;
@@ -62,7 +64,7 @@ use crate::{telemetry, version};
 
 pub(crate) use nacos::NacosFrontend;
 pub(crate) use role::RunningRole;
-pub(crate) use takeover::{TAKEOVER_FILE, TakeoverParts};
+pub(crate) use takeover::TakeoverParts;
 pub(crate) use xds::serve_xds;
 
 use agent_authorizer::AgentAuthorizer;

@@ -1,7 +1,9 @@
 //! The parts specific to a server: its Raft replica, its leader tasks, and the RPC port for the datacenter's other
 //! nodes.
 
+mod agent_ca_store;
 mod bootstrap;
+pub(crate) mod certificate_issuer;
 pub(crate) mod disk_usage;
 mod raft_transport;
 pub(crate) mod rpc_server;
@@ -33,9 +35,10 @@ use crate::listeners::connection_limits::{NODE_SIXTEENTHS, share_open_files};
 use crate::listeners::listener_context::NodeListenerContext;
 use crate::membership;
 use crate::start_context::StartContext;
-use crate::tls::agent_ca_store::AgentCaStore;
-use crate::tls::certificate_issuer::CertificateIssuer;
 use crate::tls::security::NodeSecurity;
+
+use agent_ca_store::AgentCaStore;
+use certificate_issuer::CertificateIssuer;
 
 use bootstrap::{BootstrapVoter, Bootstrapper};
 use raft_transport::HttpRaftTransport;

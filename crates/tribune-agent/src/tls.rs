@@ -1,7 +1,6 @@
-//! A node's certificates, both sides of `auto_encrypt`, and the servers whose certificates have been verified.
+//! A node's certificates, the client side of `auto_encrypt`, and the servers whose certificates have been verified.
 
-pub(crate) mod agent_ca_store;
 pub(crate) mod agent_certificate;
-pub(crate) mod certificate_issuer;
+pub(crate) mod certificate_calls;
 pub(crate) mod security;
 pub(crate) mod verified_servers;

@@ -7,8 +7,8 @@ use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, AuthorizeError, Authorizer};
 use tribune_local::{SyncAuthorizer, SyncToken};
 
-use super::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
-use crate::config::settings::Settings;
+use super::agent_tokens::AgentTokenStore;
+use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::node::role::RunningRole;
 
 /// The authority of this agent's own tokens.

@@ -20,6 +20,7 @@ mod raft;
 mod reload;
 mod takeover;
 mod tls;
+mod tokens;
 mod ui;
 mod unix_sockets;
 mod watches;
@@ -50,6 +51,7 @@ pub use network::NetworkSettings;
 pub use takeover::{ConsulAgentSettings, ConsulApiSettings, TakeoverSettings};
 pub(crate) use tls::CERTIFICATE_NAMES_MAX;
 pub use tls::TlsSettings;
+pub use tokens::{AgentTokenPurpose, AgentTokenSet};
 pub use unix_sockets::UnixSocketSettings;
 
 /// The complete settings of a node.

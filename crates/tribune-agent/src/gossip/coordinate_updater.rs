@@ -11,6 +11,8 @@ use tribune_core::coordinate::{Coordinate, CoordinateEstimator, NodeCoordinate};
 use tribune_core::{AgentCommand, Authority, CallError, Catalog, FoldedName, Index, NodeName, Topic};
 use tribune_local::SyncAuthorizer;
 
+use crate::membership::PeerRoundTrip;
+
 /// Interval between updates.
 const ROUND_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -19,9 +21,6 @@ const FIRST_ROUND_DELAY: Duration = Duration::from_secs(3);
 
 /// Minimum movement that triggers a write, because every write is stored by all servers.
 const MOVEMENT_MIN: Duration = Duration::from_micros(500);
-
-/// A node's name and round-trip time.
-pub(crate) type PeerRoundTrip = (String, Duration);
 
 /// Maximum number of peer coordinates that a client agent fetches per round.
 const PEERS_ASKED_MAX: usize = 8;

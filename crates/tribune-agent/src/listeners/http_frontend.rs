@@ -36,8 +36,8 @@ use tribune_ui::ReaderAddress;
 
 use super::probes::NodeReadiness;
 use super::web_ui::WebInterface;
-use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
-use crate::config::settings::Settings;
+use crate::acl::agent_tokens::AgentTokenStore;
+use crate::config::settings::{AgentTokenPurpose, Settings};
 
 /// Endpoints of the agent itself.
 const AGENT_PREFIX: &str = "/v1/agent/";

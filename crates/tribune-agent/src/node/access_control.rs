@@ -12,7 +12,7 @@ use tribune_core::{Authority, AuthorizeError, Catalog, Index, TokenSource, Topic
 use tribune_remote::DownPolicy;
 
 use super::{RunningNode, RunningRole};
-use crate::acl::agent_tokens::AgentTokenPurpose;
+use crate::config::settings::AgentTokenPurpose;
 use crate::membership::{self, ACCESS_CONTROL_TAG};
 
 /// Delay before retrying a token that is unknown or could not be resolved by any server.

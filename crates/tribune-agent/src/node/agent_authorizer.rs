@@ -8,7 +8,8 @@ use async_trait::async_trait;
 use tribune_core::acl::{AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
 use tribune_core::{Authority, AuthorizeError, Authorizer, NodeName, TokenAuthority};
 
-use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::acl::agent_tokens::AgentTokenStore;
+use crate::config::settings::AgentTokenPurpose;
 use crate::tls::agent_certificate::CertificateRenewal;
 
 pub(crate) struct AgentAuthorizer {
@@ -93,7 +94,7 @@ mod tests {
     use tribune_core::acl::Access;
 
     use super::*;
-    use crate::acl::agent_tokens::AgentTokenSet;
+    use crate::config::settings::AgentTokenSet;
 
     /// Servers that recognize no token.
     struct Strangers;

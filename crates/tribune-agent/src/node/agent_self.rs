@@ -15,8 +15,7 @@ use tribune_raft::ClusterView;
 
 use super::debug_config::{debug_config, first_port, go_duration};
 use super::{RunningNode, RunningRole};
-use crate::acl::agent_tokens::AgentTokenPurpose;
-use crate::config::settings::Settings;
+use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::federation::Federation;
 use crate::telemetry::ProcessUsage;
 use crate::{membership, version};

@@ -22,11 +22,10 @@ use tribune_net::{Acceptor, NodeClient, RequestBody};
 
 use super::RunningParts;
 use super::role::RunningRole;
-use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::acl::agent_tokens::AgentTokenStore;
+use crate::config::settings::AgentTokenPurpose;
 use crate::listeners::http_frontend::HttpFrontend;
-
-/// The RPC path on which servers forward changes of Nacos instances.
-pub(crate) const NACOS_PATH: &str = "/rpc/nacos";
+use crate::server::rpc_server::NACOS_PATH;
 
 /// How long a server has to respond to a forwarded change. Clients time out after three seconds.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -23,13 +23,10 @@ use tribune_takeover::{
 };
 
 use super::{RunningParts, RunningRole};
-use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
-use crate::config::settings::{ConsulAgentSettings, ConsulApiSettings, Settings};
-use crate::data_dir::write_atomically;
+use crate::acl::agent_tokens::AgentTokenStore;
+use crate::config::settings::{AgentTokenPurpose, ConsulAgentSettings, ConsulApiSettings, Settings};
+use crate::data_dir::{TAKEOVER_FILE, write_atomically};
 use crate::membership::TAKEOVER_TAG;
-
-/// The file in the data directory with the route that the agent last followed.
-pub(crate) const TAKEOVER_FILE: &str = "takeover.json";
 
 /// The parts of a migration that this node has. All are `None` without a `takeover` block.
 #[derive(Clone, Default)]

@@ -16,7 +16,7 @@ use tribune_net::Acceptor;
 use tribune_xds::{XdsHost, XdsServer, XdsStats};
 
 use super::{RunningNode, RunningRole};
-use crate::acl::agent_tokens::AgentTokenPurpose;
+use crate::config::settings::AgentTokenPurpose;
 
 /// The program under which `/v1/tribune/clients` lists xDS clients.
 const XDS_PROGRAM: &str = "xDS";

@@ -48,13 +48,16 @@ use tribune_raft::{BODY_BYTES_MAX, RaftMethod, Replica};
 use tribune_remote::{RpcService, is_api_path};
 use tribune_takeover::{TAKEOVER_PATH, TAKEOVER_REQUEST_BYTES_MAX, TakeoverCoordinator};
 
+use super::agent_ca_store::AGENT_CA_PATH;
 use super::bootstrap::{BOOTSTRAP_VOTE_PATH, BootstrapVoteRequest, BootstrapVoter};
+use super::certificate_issuer::CertificateIssuer;
 use crate::gossip::keyring_servers::KEYRING_PATH;
 use crate::leader::IDENTITY_PATH;
-use crate::node::nacos::NACOS_PATH;
 use crate::runtimes::run_on;
-use crate::tls::agent_ca_store::AGENT_CA_PATH;
-use crate::tls::certificate_issuer::{CertificateIssuer, ISSUER_PATHS};
+use crate::tls::certificate_calls::ISSUER_PATHS;
+
+/// The RPC path on which servers forward changes of Nacos instances.
+pub(crate) const NACOS_PATH: &str = "/rpc/nacos";
 
 /// Timeout for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -15,11 +15,12 @@ use tribune_core::{Backoff, DatacenterName, NodeName};
 use tribune_gossip::{GossipPool, MemberStatus};
 use tribune_net::{AgentKey, ISSUED_DAYS, NodeClient, NodeEndpoint, NodeTransport as _, PeerRefusals, TlsCredentials};
 
-use super::certificate_issuer::{
+use super::certificate_calls::{
     AGENT_ACCESS_PATH, CERTIFICATE_PATH, HTTPS_CERTIFICATE_PATH, HttpsCertificateRequest, HttpsCertificateResponse,
     NODE_HEADER,
 };
-use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::acl::agent_tokens::AgentTokenStore;
+use crate::config::settings::AgentTokenPurpose;
 use crate::membership;
 
 /// Certificates are renewed halfway through their lifetime.

@@ -21,8 +21,7 @@ use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::NodeEndpoint;
 
 use super::security::NodeSecurity;
-use crate::data_dir::write_atomically;
-use crate::gossip::GOSSIP_FOLDER;
+use crate::data_dir::{GOSSIP_FOLDER, write_atomically};
 use crate::leader::confirms_identity;
 use crate::membership;
 

@@ -7,7 +7,7 @@ use tribune_client::AgentAddress;
 use tribune_core::acl::{DefaultPolicy, POD_TOKEN_FILE, TokenSecret, is_identity_name};
 use tribune_remote::DownPolicy;
 
-use crate::acl::agent_tokens::{AgentTokenPurpose, AgentTokenSet};
+use super::{AgentTokenPurpose, AgentTokenSet};
 use crate::config::{Config, SecretText};
 
 /// The ACL settings of a node.

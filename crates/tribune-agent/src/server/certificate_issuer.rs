@@ -10,7 +10,6 @@ use std::time::Duration;
 use axum::extract::Request;
 use http::StatusCode;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::warn;
 use tribune_api::headers::TOKEN;
@@ -26,43 +25,15 @@ use crate::membership;
 use crate::node::RunningNode;
 use crate::node::role::RunningRole;
 use crate::server::rpc_server::{RpcRefusal, encode_message, read_body};
-
-/// Requests the certificate that an agent presents to servers. The body is a public key; the response is a certificate
-/// chain.
-pub(crate) const CERTIFICATE_PATH: &str = "/rpc/certificate";
-
-/// Requests the certificate for an agent's HTTPS port, with an [`HttpsCertificateRequest`].
-pub(crate) const HTTPS_CERTIFICATE_PATH: &str = "/rpc/https-certificate";
-
-/// Checks whether a token has `agent:write` on a node, so that an agent without a certificate can be given its token.
-pub(crate) const AGENT_ACCESS_PATH: &str = "/rpc/agent-access";
-
-/// The calls that need no certificate.
-pub(crate) const ISSUER_PATHS: [&str; 3] = [CERTIFICATE_PATH, HTTPS_CERTIFICATE_PATH, AGENT_ACCESS_PATH];
-
-/// The node that a certificate is requested for.
-pub(crate) const NODE_HEADER: &str = "x-tribune-certificate-node";
+use crate::tls::certificate_calls::{
+    AGENT_ACCESS_PATH, HTTPS_CERTIFICATE_PATH, HttpsCertificateRequest, HttpsCertificateResponse, NODE_HEADER,
+};
 
 /// Has room for a public key and [`CERTIFICATE_NAMES_MAX`] names.
 const REQUEST_BYTES_MAX: usize = 32 * 1024;
 
 /// Timeout for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct HttpsCertificateRequest {
-    pub(crate) public_key: Vec<u8>,
-    /// `auto_encrypt.dns_san` and `auto_encrypt.ip_san`.
-    pub(crate) names: Vec<String>,
-}
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct HttpsCertificateResponse {
-    /// In DER.
-    pub(crate) certificate: Vec<u8>,
-    /// Requested names that the certificate does not contain.
-    pub(crate) omitted: Vec<String>,
-}
 
 /// Issues certificates to client agents.
 pub(crate) struct CertificateIssuer {
@@ -99,7 +70,7 @@ impl CertificateIssuer {
         })
     }
 
-    /// Responds to a request at one of the [`ISSUER_PATHS`].
+    /// Responds to a request at one of the [`crate::tls::certificate_calls::ISSUER_PATHS`].
     pub(crate) async fn respond(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {
         let path = request.uri().path().to_owned();
         let request = self.resolve_request(request).await?;
