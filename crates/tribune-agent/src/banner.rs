@@ -6,7 +6,8 @@ use std::net::SocketAddr;
 use tribune_nacos::GRPC_PORT_OFFSET;
 
 use crate::config::settings::Settings;
-use crate::{Daemon, version};
+use crate::daemon::Daemon;
+use crate::version;
 
 /// Returns the text printed to standard output after `==> Starting …`.
 pub fn startup_banner(settings: &Settings, daemon: &Daemon) -> String {

@@ -114,7 +114,7 @@ impl Daemon {
         security.set_datacenter_rules(&settings, &lan);
         security.warn_of_open_ports(&settings, lan.is_encrypted());
         let role = RunningRole::start(&context, &lan, &security).await?;
-        let authorities = Arc::new(TokenAuthorities::new(tokens.clone(), &role, &settings));
+        let authorities = Arc::new(TokenAuthorities::new(tokens.clone(), role.authorizer(), &settings));
         let started = context.start_local_agent(&role, &lan, authorities.clone(), record.clone()).await;
         let (local_agent, running_agent) = match started {
             Ok(started) => started,
@@ -347,7 +347,7 @@ impl Daemon {
             takeover: self.node.parts.takeover.coordinator.clone(),
         };
         if let Some(listener) = rpc {
-            let issuer = crate::server::certificate_issuer::CertificateIssuer::of(&self.node);
+            let issuer = self.node.certificate_issuer();
             server.serve_rpc(listener, security, context.clone(), issuer, &mut self.tasks, stop.clone())?;
         }
         if let (Some(listener), Some(federation), Some(tls)) = (wan, federation, security.wan_tls()) {

@@ -7,31 +7,37 @@
 //!
 //! The command line is in the `tribune` crate. No library crate below this one binds a socket or reads configuration.
 
-pub mod config;
-
-mod banner;
-mod daemon;
+// Building blocks that know nothing of the configuration.
 pub mod data_dir;
-pub mod node;
-pub mod runtimes;
-
-mod acl;
-mod client;
-mod federation;
-mod gossip;
 mod host_port;
-mod leader;
-mod listeners;
-pub mod membership;
-mod server;
-pub mod shell;
-mod start_context;
-mod tls;
-pub mod watch;
-
 pub mod logging;
+pub mod runtimes;
+pub mod shell;
 pub mod telemetry;
 pub mod version;
+pub mod watch;
+
+// The configuration, and what is derived from it.
+pub mod config;
+pub mod membership;
+mod start_context;
+
+// The components of a node.
+mod acl;
+mod gossip;
+mod leader;
+mod listeners;
+mod tls;
+
+// The roles of a node.
+mod client;
+mod federation;
+mod server;
+
+// The assembled node.
+mod banner;
+mod daemon;
+pub mod node;
 
 pub use banner::startup_banner;
 pub use daemon::{Daemon, DaemonExit};

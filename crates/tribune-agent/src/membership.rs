@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use smol_str::SmolStr;
 use tribune_api::agent::MemberBody as Listed;

@@ -58,6 +58,7 @@ use crate::listeners::sockets::ServedAddresses;
 use crate::listeners::web_ui::WebInterface;
 use crate::logging::{LogFormat, LogHandle};
 use crate::membership::{self, AdvertisedAddresses};
+use crate::server::certificate_issuer::CertificateIssuer;
 use crate::tls::security::NodeSecurity;
 use crate::watch::ConfiguredWatches;
 use crate::{telemetry, version};
@@ -191,6 +192,16 @@ impl RunningNode {
             Some(on_consul) => executor.with_foreign(on_consul),
             None => executor,
         }
+    }
+
+    /// Returns the issuer of a server that has `auto_encrypt.allow_tls`.
+    pub(crate) fn certificate_issuer(&self) -> Option<CertificateIssuer> {
+        let RunningRole::Server(server, federation) = &self.parts.role else { return None };
+        let federation = federation.clone();
+        let wan_members = Box::new(move || federation.as_deref().map(Federation::members).unwrap_or_default());
+        let lan_pool = self.parts.lan_pool.clone();
+
+        CertificateIssuer::new(server, &self.parts.security, lan_pool, wan_members, self.settings.load_full())
     }
 
     /// Returns the federation, or the reason this node has none.

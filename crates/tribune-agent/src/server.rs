@@ -38,9 +38,8 @@ use crate::start_context::StartContext;
 use crate::tls::security::NodeSecurity;
 
 use agent_ca_store::AgentCaStore;
-use certificate_issuer::CertificateIssuer;
-
 use bootstrap::{BootstrapVoter, Bootstrapper};
+use certificate_issuer::CertificateIssuer;
 use raft_transport::HttpRaftTransport;
 use rpc_server::RpcServer;
 use server_addresses::ServerAddresses;

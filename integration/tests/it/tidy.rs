@@ -51,6 +51,32 @@ const EDGES: [(&str, &[&str]); 19] = [
     ("kubernetes", &["core", "api", "net", "client", "auto-join"]),
     ("tribune", &["core", "fs", "api", "net", "raft", "gossip", "client", "agent"]),
 ];
+/// The top-level modules of `tribune-agent`. Each may use only those before it.
+const AGENT_MODULES: [&str; 23] = [
+    "fuzzer",
+    "data_dir",
+    "host_port",
+    "logging",
+    "runtimes",
+    "shell",
+    "telemetry",
+    "version",
+    "watch",
+    "config",
+    "membership",
+    "start_context",
+    "acl",
+    "leader",
+    "listeners",
+    "tls",
+    "gossip",
+    "client",
+    "server",
+    "federation",
+    "node",
+    "daemon",
+    "banner",
+];
 /// Module names that do not describe their contents.
 const NAMELESS: [&str; 9] = ["mod", "common", "util", "utils", "helper", "helpers", "manager", "misc", "prelude"];
 /// A longer file should be split. Tests at the end of a file do not count.
@@ -143,7 +169,7 @@ fn crate_dependencies_follow_the_allowed_edges() {
 
 #[test]
 fn shared_mechanisms_are_not_reimplemented() {
-    let crates = root().join("crates");
+    let crates = repository().join("crates");
     for file in sources() {
         let Ok(path) = file.strip_prefix(&crates) else { continue };
         if path.iter().any(|part| part == "tests" || part == "tests.rs" || part == "fuzz.rs") {
@@ -163,6 +189,34 @@ fn shared_mechanisms_are_not_reimplemented() {
             }
         }
     }
+}
+
+#[test]
+fn agent_modules_use_only_lower_modules() {
+    let folder = repository().join("crates/tribune-agent/src");
+    for file in sources().iter().filter(|file| file.starts_with(&folder) && !file.ends_with("lib.rs")) {
+        let path = file.strip_prefix(&folder).unwrap().to_str().unwrap();
+        let module = first_identifier(path);
+        let position = AGENT_MODULES.iter().position(|name| *name == module);
+        let position = position.unwrap_or_else(|| panic!("add {module} to AGENT_MODULES"));
+
+        let text = fs::read_to_string(file).unwrap();
+        let relative_root = format!("\nuse {}", "super::".repeat(path.split('/').count()));
+        assert!(!text.contains(&relative_root), "{path} must name other top-level modules with `crate::`");
+
+        let code: String = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+        for rest in code.split("crate::").skip(1) {
+            let group = rest.strip_prefix('{').and_then(|rest| rest.split('}').next());
+            let names = group.unwrap_or(first_identifier(rest)).split(',').map(first_identifier);
+            for used in names.filter(|name| !name.is_empty()) {
+                assert!(AGENT_MODULES[..=position].contains(&used), "{path} must not use crate::{used}");
+            }
+        }
+    }
+}
+
+fn first_identifier(text: &str) -> &str {
+    text.trim_start().split(|end: char| !end.is_alphanumeric() && end != '_').next().unwrap_or_default()
 }
 
 /// A handler that reads the state directly uses it to decide a write, which must not depend on the leader's lease.

@@ -215,7 +215,11 @@ mod tests {
     use super::*;
 
     fn tokens(written: &[(AgentTokenPurpose, &str)]) -> AgentTokenSet {
-        AgentTokenSet(written.iter().map(|(kind, secret)| (*kind, TokenSecret::new(*secret))).collect())
+        let mut tokens = AgentTokenSet::default();
+        for (kind, secret) in written {
+            tokens.set(*kind, Some(TokenSecret::new(*secret)));
+        }
+        tokens
     }
 
     fn in_use(store: &AgentTokenStore, kind: AgentTokenPurpose) -> String {

@@ -9,7 +9,6 @@ use tribune_local::{SyncAuthorizer, SyncToken};
 
 use super::agent_tokens::AgentTokenStore;
 use crate::config::settings::{AgentTokenPurpose, Settings};
-use crate::node::role::RunningRole;
 
 /// The authority of this agent's own tokens.
 pub(crate) struct TokenAuthorities {
@@ -20,9 +19,9 @@ pub(crate) struct TokenAuthorities {
 }
 
 impl TokenAuthorities {
-    /// Creates the resolver for `tokens` on a node with the given role.
-    pub(crate) fn new(tokens: Arc<AgentTokenStore>, role: &RunningRole, settings: &Settings) -> Self {
-        Self { tokens, authorizer: role.authorizer(), is_server: settings.cluster.is_server() }
+    /// Creates the resolver for `tokens`.
+    pub(crate) fn new(tokens: Arc<AgentTokenStore>, authorizer: Arc<dyn Authorizer>, settings: &Settings) -> Self {
+        Self { tokens, authorizer, is_server: settings.cluster.is_server() }
     }
 
     /// Returns the authority of the agent's token for `kind`.

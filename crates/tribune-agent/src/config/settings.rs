@@ -195,7 +195,8 @@ impl Settings {
             network::refuse_tls_ports(config, &network);
         }
         let takeover = takeover::resolve_takeover(config, &datacenter, &network, is_server);
-        let (data_dir, consul_data_dir) = crate::data_dir::locate(resolve_data_dir(config), takeover.agent.as_ref());
+        let takeover_dir = takeover.agent.as_ref().map(|agent| agent.data_dir.clone());
+        let (data_dir, consul_data_dir) = crate::data_dir::locate(resolve_data_dir(config), takeover_dir);
         Self {
             is_dev: config.is_dev,
             data_dir,

@@ -8,6 +8,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::Daemon;
+use crate::client::lookup_reports::report_lookups;
 use crate::federation::{Federation, WanJoiner};
 use crate::gossip::coordinate_updater::CoordinateUpdater;
 use crate::gossip::retry_join::PoolJoiner;
@@ -149,7 +150,8 @@ impl Daemon {
         let node = self.node.clone();
         let stop = self.stop_serving.clone();
         let reporting = async move {
-            stop.run_until_cancelled(node.report_lookups(&uplink)).await;
+            let address = node.parts.advertised.lan.ip();
+            stop.run_until_cancelled(report_lookups(&uplink, address, &*node.parts.authorities)).await;
             "the lookup report task"
         };
         self.tasks.spawn_on(reporting, &self.request_runtime);

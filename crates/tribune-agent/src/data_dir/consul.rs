@@ -3,10 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use tribune_fs::DEFAULT_MODE;
-
 use super::{MARKER_FILE, NODE_ID_FILE, TRIBUNE_FILES, create_directory, io_error, write_atomically};
-use crate::config::settings::ConsulAgentSettings;
 
 /// Paths that exist in a Consul data directory.
 const CONSUL_FILES: [&str; 5] = ["raft/raft.db", "serf", "checkpoint-signature", "services", "checks"];
@@ -17,12 +14,8 @@ const OWN_FOLDER: &str = "tribune";
 /// The files that both products write in the same format.
 const IDENTITY_FILES: [&str; 3] = [NODE_ID_FILE, "serf/local.keyring", "acl-tokens.json"];
 
-/// Returns Tribune's data directory and Consul's, given the configured `data_dir` and the `takeover` block.
-pub(crate) fn locate(
-    configured: Option<PathBuf>,
-    takeover: Option<&ConsulAgentSettings>,
-) -> (Option<PathBuf>, Option<PathBuf>) {
-    let named = takeover.map(|agent| agent.data_dir.clone());
+/// Returns Tribune's data directory and Consul's, given the configured `data_dir` and the one named in `takeover`.
+pub(crate) fn locate(configured: Option<PathBuf>, named: Option<PathBuf>) -> (Option<PathBuf>, Option<PathBuf>) {
     let Some(path) = configured else { return (None, named) };
     let has_any = |names: &[&str]| names.iter().any(|name| path.join(name).exists());
     let is_consuls =

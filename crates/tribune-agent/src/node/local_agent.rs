@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use anyhow::anyhow;
 use tracing::{info, warn};
+use tribune_fs::DEFAULT_MODE;
 use tribune_gossip::GossipPool;
 use tribune_local::{LocalAgent, StoreLocation};
 
 use super::RunningRole;
 use crate::acl::token_authority::TokenAuthorities;
 use crate::config::settings::Settings;
-use crate::data_dir::{OPEN_MODE, TAKEOVER_FILE, write_atomically};
+use crate::data_dir::{TAKEOVER_FILE, write_atomically};
 use crate::runtimes::run_on;
 use crate::start_context::StartContext;
 

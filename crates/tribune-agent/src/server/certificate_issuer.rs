@@ -15,19 +15,18 @@ use tracing::warn;
 use tribune_api::headers::TOKEN;
 use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_core::{Authority, AuthorizeError, Authorizer, LogThrottle};
-use tribune_gossip::{GossipPool, MemberStatus};
+use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::{CertificateNamePolicy, ClientAddress, TlsCredentials};
 
+use super::ServerAgent;
 use super::agent_ca_store::AgentCaStore;
+use super::rpc_server::{RpcRefusal, encode_message, read_body};
 use crate::config::settings::{CERTIFICATE_NAMES_MAX, Settings};
-use crate::federation::Federation;
 use crate::membership;
-use crate::node::RunningNode;
-use crate::node::role::RunningRole;
-use crate::server::rpc_server::{RpcRefusal, encode_message, read_body};
 use crate::tls::certificate_calls::{
     AGENT_ACCESS_PATH, HTTPS_CERTIFICATE_PATH, HttpsCertificateRequest, HttpsCertificateResponse, NODE_HEADER,
 };
+use crate::tls::security::NodeSecurity;
 
 /// Has room for a public key and [`CERTIFICATE_NAMES_MAX`] names.
 const REQUEST_BYTES_MAX: usize = 32 * 1024;
@@ -35,13 +34,16 @@ const REQUEST_BYTES_MAX: usize = 32 * 1024;
 /// Timeout for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Returns the current servers of the federation.
+pub(crate) type WanMemberSource = Box<dyn Fn() -> Vec<GossipMember> + Send + Sync>;
+
 /// Issues certificates to client agents.
 pub(crate) struct CertificateIssuer {
     pub(crate) ca_store: Arc<AgentCaStore>,
     credentials: TlsCredentials,
     authorizer: Arc<dyn Authorizer>,
     lan_pool: GossipPool,
-    federation: Option<Box<Federation>>,
+    wan_members: WanMemberSource,
     settings: Arc<Settings>,
     refusal_throttle: Mutex<LogThrottle<Instant>>,
 }
@@ -56,15 +58,19 @@ struct IssuerRequest {
 
 impl CertificateIssuer {
     /// Returns the issuer of a server that has `auto_encrypt.allow_tls`.
-    pub(crate) fn of(node: &RunningNode) -> Option<Self> {
-        let RunningRole::Server(server, federation) = &node.parts.role else { return None };
-        let settings = node.settings.load_full();
+    pub(crate) fn new(
+        server: &ServerAgent,
+        security: &NodeSecurity,
+        lan_pool: GossipPool,
+        wan_members: WanMemberSource,
+        settings: Arc<Settings>,
+    ) -> Option<Self> {
         Some(Self {
             ca_store: server.agent_ca.clone()?,
-            credentials: node.parts.security.issuer(&settings)?,
+            credentials: security.issuer(&settings)?,
             authorizer: server.authorizer.clone(),
-            lan_pool: node.parts.lan_pool.clone(),
-            federation: federation.clone(),
+            lan_pool,
+            wan_members,
             settings,
             refusal_throttle: Mutex::new(LogThrottle::per_minute(1)),
         })
@@ -147,7 +153,7 @@ impl CertificateIssuer {
                 names.extend([member.name.clone(), member.address.ip().to_string()]);
             }
         }
-        for member in self.federation.iter().flat_map(|federation| federation.members()) {
+        for member in (self.wan_members)() {
             let name = member.name.rsplit_once('.').map_or(member.name.as_str(), |(node, _datacenter)| node);
             names.extend([name.to_owned(), member.address.ip().to_string()]);
         }

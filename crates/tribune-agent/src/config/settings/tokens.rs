@@ -78,7 +78,7 @@ impl AgentTokenPurpose {
 
 /// An agent's tokens, keyed by purpose.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AgentTokenSet(pub(crate) BTreeMap<AgentTokenPurpose, TokenSecret>);
+pub struct AgentTokenSet(BTreeMap<AgentTokenPurpose, TokenSecret>);
 
 impl AgentTokenSet {
     /// Returns the token set for `kind`, without fallback.
