@@ -55,7 +55,7 @@ pub enum DecodeReason {
         /// The actual type (`number`, `string`, …).
         found: &'static str,
         /// The expected type, by its Go name.
-        wanted: &'static str,
+        expected: &'static str,
     },
     /// A number is out of range.
     OutOfRange {
@@ -85,8 +85,8 @@ impl fmt::Display for DecodeError {
             DecodeReason::Ambiguous { name } => {
                 write!(f, "json: {name} is specified more than once with different capitalization")
             }
-            DecodeReason::WrongType { found, wanted } => {
-                write!(f, "json: cannot unmarshal {found} into {path} of type {wanted}")
+            DecodeReason::WrongType { found, expected } => {
+                write!(f, "json: cannot unmarshal {found} into {path} of type {expected}")
             }
             DecodeReason::OutOfRange { value, min, max } => {
                 write!(f, "json: {value} is out of range for {path}: it must be between {min} and {max}")
@@ -120,7 +120,7 @@ impl DecodeError {
         self
     }
 
-    fn wrong_type(found: &Value, wanted: &'static str) -> Self {
+    fn wrong_type(found: &Value, expected: &'static str) -> Self {
         let found = match found {
             Value::Null => "null",
             Value::Bool(_) => "bool",
@@ -129,7 +129,7 @@ impl DecodeError {
             Value::Array(_) => "array",
             Value::Object(_) => "object",
         };
-        Self::from_reason(DecodeReason::WrongType { found, wanted })
+        Self::from_reason(DecodeReason::WrongType { found, expected })
     }
 }
 

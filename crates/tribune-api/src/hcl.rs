@@ -37,7 +37,7 @@ pub fn parse(text: &str, source: &str, format: ConfigFormat) -> Result<ConfigNod
     }
     let mut reader = ConfigParser { rest: text, source, line: 1, column: 1, format };
     reader.skip_blank()?;
-    let place = reader.current_place();
+    let place = reader.current_location();
     let is_block = reader.take_char('{');
     if format == ConfigFormat::Json && !is_block {
         return Err(reader.error_here("expected a JSON object starting with '{'"));
@@ -89,7 +89,7 @@ impl ConfigParser<'_> {
         if depth > DEPTH_MAX {
             return Err(self.error_here(format!("blocks are nested more than {DEPTH_MAX} levels deep")));
         }
-        let place = self.current_place();
+        let place = self.current_location();
         let key = self.parse_key()?;
         self.skip_blank()?;
         let value = if self.take_char('=') || self.take_char(':') {
@@ -127,7 +127,7 @@ impl ConfigParser<'_> {
         if depth > DEPTH_MAX {
             return Err(self.error_here(format!("lists are nested more than {DEPTH_MAX} levels deep")));
         }
-        let place = self.current_place();
+        let place = self.current_location();
         let value = match self.rest.chars().next() {
             Some('"') => ConfigValue::Text(self.parse_string()?),
             Some('[') => ConfigValue::List(self.parse_list(depth)?),
@@ -160,7 +160,7 @@ impl ConfigParser<'_> {
     }
 
     fn parse_bare_word(&mut self) -> Result<ConfigValue, Diagnostic> {
-        let start = self.current_place();
+        let start = self.current_location();
         let word = self.parse_word();
         match word.as_str() {
             "true" => Ok(ConfigValue::Bool(true)),
@@ -178,7 +178,7 @@ impl ConfigParser<'_> {
     }
 
     fn parse_number(&mut self) -> Result<serde_json::Number, Diagnostic> {
-        let start = self.current_place();
+        let start = self.current_location();
         let end = self.rest.find(|c: char| !(c.is_ascii_alphanumeric() || "+-.".contains(c)));
         let text = &self.rest[..end.unwrap_or(self.rest.len())];
         let (sign, digits) = text.strip_prefix('-').map_or((1, text), |digits| (-1, digits));
@@ -196,7 +196,7 @@ impl ConfigParser<'_> {
     }
 
     fn parse_string(&mut self) -> Result<String, Diagnostic> {
-        let start = self.current_place();
+        let start = self.current_location();
         self.take_char('"');
         let mut text = String::new();
         let mut interpolations = 0_usize;
@@ -228,7 +228,7 @@ impl ConfigParser<'_> {
     }
 
     fn parse_escape(&mut self) -> Result<char, Diagnostic> {
-        let place = self.current_place();
+        let place = self.current_location();
         let code = match self.next_char() {
             Some('n') => return Ok('\n'),
             Some('t') => return Ok('\t'),
@@ -270,7 +270,7 @@ impl ConfigParser<'_> {
 
     /// Parses `<<EOF` or `<<-EOF`, which strips the common indentation.
     fn parse_heredoc(&mut self) -> Result<String, Diagnostic> {
-        let start = self.current_place();
+        let start = self.current_location();
         self.skip_bytes(2);
         let is_indented = self.take_char('-');
         let marker = self.parse_word();
@@ -354,12 +354,12 @@ impl ConfigParser<'_> {
         self.rest = rest;
     }
 
-    fn current_place(&self) -> SourceLocation {
+    fn current_location(&self) -> SourceLocation {
         SourceLocation { source: self.source.clone(), line: self.line, column: self.column }
     }
 
     fn error_here(&self, text: impl Into<String>) -> Diagnostic {
-        self.current_place().diagnostic(text)
+        self.current_location().diagnostic(text)
     }
 }
 

@@ -52,7 +52,7 @@ pub(crate) async fn read_response(request: RequestBuilder, bytes_max: usize) -> 
 async fn resolve(host: &str, port: u16, is_encrypted: bool) -> Result<Vec<SocketAddr>, String> {
     let name = host.trim_matches(['[', ']']);
     let found = tokio::net::lookup_host((name, port)).await.map_err(|error| format!("lookup {name}: {error}"))?;
-    let allowed: Vec<SocketAddr> = found.filter(|address| may_ask(address.ip(), is_encrypted)).collect();
+    let allowed: Vec<SocketAddr> = found.filter(|address| is_allowed_address(address.ip(), is_encrypted)).collect();
     match (allowed.is_empty(), is_encrypted) {
         (false, _) => Ok(allowed),
         (true, true) => Err(format!("{name} resolves to an address from which keys may not be fetched")),
@@ -65,7 +65,7 @@ async fn resolve(host: &str, port: u16, is_encrypted: bool) -> Result<Vec<Socket
 /// Returns whether keys may be fetched from an address. Metadata service addresses are never allowed. Without TLS, only
 /// loopback and private addresses (where Nomad and similar issuers run) are allowed, because an attacker who can modify
 /// the response in transit can log in as anyone.
-fn may_ask(address: IpAddr, is_encrypted: bool) -> bool {
+fn is_allowed_address(address: IpAddr, is_encrypted: bool) -> bool {
     match address.to_canonical() {
         IpAddr::V4(it) => {
             let is_usual = !it.is_link_local() && !it.is_multicast() && !it.is_broadcast() && it.octets()[0] != 0;
@@ -134,7 +134,7 @@ mod tests {
             ("224.0.0.1", false, false),
         ] {
             let ip: IpAddr = address.parse().unwrap();
-            assert_eq!((may_ask(ip, true), may_ask(ip, false)), (by_https, by_http), "{address}");
+            assert_eq!((is_allowed_address(ip, true), is_allowed_address(ip, false)), (by_https, by_http), "{address}");
         }
     }
 }

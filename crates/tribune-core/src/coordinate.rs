@@ -250,7 +250,7 @@ fn random_direction(seed: u64) -> [f64; DIMENSIONS] {
 mod tests {
     use super::*;
 
-    fn place(first: f64, height: f64, adjustment: f64) -> Coordinate {
+    fn coordinate_at(first: f64, height: f64, adjustment: f64) -> Coordinate {
         let mut place = Coordinate { height, adjustment, ..Coordinate::unknown() };
         place.vec[0] = first;
         place
@@ -258,14 +258,14 @@ mod tests {
 
     #[test]
     fn distance_includes_heights_and_adjustments() {
-        let a = place(0.010, 0.001, 0.0);
-        let b = place(-0.020, 0.002, 0.0);
+        let a = coordinate_at(0.010, 0.001, 0.0);
+        let b = coordinate_at(-0.020, 0.002, 0.0);
         assert_eq!(a.distance_to(&b).as_micros(), 33_000);
-        let a = place(0.010, 0.001, 0.002);
-        let b = place(-0.020, 0.002, -0.005);
+        let a = coordinate_at(0.010, 0.001, 0.002);
+        let b = coordinate_at(-0.020, 0.002, -0.005);
         assert_eq!(a.distance_to(&b).as_micros(), 30_000);
         // An adjustment that would make the distance negative is left out.
-        let a = place(0.010, 0.001, -1.0);
+        let a = coordinate_at(0.010, 0.001, -1.0);
         assert_eq!(a.distance_to(&b).as_micros(), 33_000);
         let node = Coordinate::unknown();
         assert_eq!(node.distance_to(&node).as_micros(), 20);
@@ -307,7 +307,7 @@ mod tests {
     #[test]
     fn invalid_samples_are_ignored() {
         let mut node = CoordinateEstimator::default();
-        let broken = place(f64::NAN, 0.0, 0.0);
+        let broken = coordinate_at(f64::NAN, 0.0, 0.0);
         assert_eq!(node.record_round_trip("p", &broken, Duration::from_millis(5), 1), Coordinate::unknown());
         let peer = Coordinate::unknown();
         assert_eq!(node.record_round_trip("p", &peer, Duration::from_secs(11), 1), Coordinate::unknown());
@@ -316,7 +316,7 @@ mod tests {
         let moved = node.record_round_trip("p", &peer, Duration::from_millis(5), 1);
         assert!(moved.is_valid() && moved != Coordinate::unknown());
         for _ in 0..1000 {
-            let far = place(1e300, 1e300, 0.0);
+            let far = coordinate_at(1e300, 1e300, 0.0);
             assert!(node.record_round_trip("q", &far, Duration::from_millis(5), 3).is_valid());
         }
     }

@@ -171,14 +171,14 @@ pub enum FilterError {
         selector: String,
     },
     /// The value is not of the field's type.
-    #[error("Failed to coerce value \"{value}\" for selector \"{selector}\": it must be {wanted}")]
+    #[error("Failed to coerce value \"{value}\" for selector \"{selector}\": it must be {expected}")]
     WrongValue {
         /// The value.
         value: String,
         /// The field.
         selector: String,
         /// The expected type.
-        wanted: &'static str,
+        expected: &'static str,
     },
     /// The filter has too many regular expressions or character classes.
     #[error("the filter has more than {COMPLEXITY_MAX} regular expressions and character classes combined")]
@@ -305,7 +305,7 @@ fn compile_operator(found: &FieldMatch, fields: &'static [FilterField]) -> Resul
     let selector = || found.selector.to_string();
     let kind = found.selector.resolve_type(fields).ok_or_else(|| FilterError::UnknownSelector(selector()))?;
     let wrong_value =
-        |value: &String, wanted| FilterError::WrongValue { value: value.clone(), selector: selector(), wanted };
+        |value: &String, expected| FilterError::WrongValue { value: value.clone(), selector: selector(), expected };
     match (&found.operator, kind) {
         (MatchOperator::Equals(value), FilterFieldType::Text) => Ok(CompiledOperator::Text(value.clone())),
         (MatchOperator::Equals(value), FilterFieldType::Number) => {
@@ -376,9 +376,9 @@ impl CompiledExpression {
 impl CompiledOperator {
     fn accepts(&self, value: FilterValue<'_>) -> bool {
         match (self, value) {
-            (Self::Text(wanted), FilterValue::Text(text)) => text == wanted,
-            (Self::Number(wanted), FilterValue::Number(number)) => number == *wanted,
-            (Self::Bool(wanted), FilterValue::Bool(flag)) => flag == *wanted,
+            (Self::Text(expected), FilterValue::Text(text)) => text == expected,
+            (Self::Number(expected), FilterValue::Number(number)) => number == *expected,
+            (Self::Bool(expected), FilterValue::Bool(flag)) => flag == *expected,
             (Self::Contains(part), FilterValue::Text(text)) => text.contains(part.as_str()),
             (Self::Contains(element), FilterValue::List(list)) => list.iter().any(|one| one == element),
             (Self::Contains(key), FilterValue::Keys(keys)) => keys.contains_key(key),

@@ -234,7 +234,7 @@ mod tests {
     use crate::session::{Session, SessionChange};
 
     const SECOND: Duration = Duration::from_secs(1);
-    const JUST: Duration = Duration::from_nanos(1);
+    const EPSILON: Duration = Duration::from_nanos(1);
 
     fn id(number: u64) -> SessionId {
         SessionId::new(&format!("00000000-0000-0000-0000-{number:012}")).unwrap()
@@ -282,9 +282,9 @@ mod tests {
         let mut leases = LeaseTimers::default();
         leases.follow_state(&datacenter.0, SECOND * 100);
         assert_eq!(leases.known.len(), 2);
-        assert!(leases.take_expired(SECOND * 120 - JUST, 9).is_empty());
+        assert!(leases.take_expired(SECOND * 120 - EPSILON, 9).is_empty());
         assert_eq!(leases.take_expired(SECOND * 120, 9).sessions, [id(1)]);
-        assert!(leases.take_expired(SECOND * 140 - JUST, 9).is_empty());
+        assert!(leases.take_expired(SECOND * 140 - EPSILON, 9).is_empty());
         assert_eq!(leases.take_expired(SECOND * 140, 9).sessions, [id(2)]);
         assert_eq!(leases.next_deadline(), None);
     }
@@ -329,7 +329,7 @@ mod tests {
         assert_eq!(leases.take_expired(SECOND * 20, 9).sessions, [id(1)]);
         leases.restart_all(SECOND * 39);
         assert_eq!(leases.renew_session(&id(1), SECOND * 39), SessionRenewal::TooLate);
-        assert!(leases.take_expired(SECOND * 79 - JUST, 9).is_empty());
+        assert!(leases.take_expired(SECOND * 79 - EPSILON, 9).is_empty());
         assert_eq!(leases.take_expired(SECOND * 79, 9).sessions, [id(2)]);
         // An uncommitted expiry is also proposed again after a restart.
         leases.retry_expired(SECOND * 80);

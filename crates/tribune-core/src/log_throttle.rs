@@ -11,7 +11,7 @@ pub struct LogThrottle<T, K = ()> {
     interval: Duration,
     lines_max: u32,
     subjects_max: usize,
-    begun: Option<T>,
+    window_start: Option<T>,
     lines: BTreeMap<K, u32>,
     left_out: u64,
 }
@@ -19,7 +19,7 @@ pub struct LogThrottle<T, K = ()> {
 impl<T, K: Ord> LogThrottle<T, K> {
     /// Allows `lines_max` lines for each of up to `subjects_max` subjects per interval.
     pub const fn new(interval: Duration, lines_max: u32, subjects_max: usize) -> Self {
-        Self { interval, lines_max, subjects_max, begun: None, lines: BTreeMap::new(), left_out: 0 }
+        Self { interval, lines_max, subjects_max, window_start: None, lines: BTreeMap::new(), left_out: 0 }
     }
 }
 
@@ -33,8 +33,8 @@ impl<T> LogThrottle<T> {
 impl<T: Copy + Sub<Output = Duration>, K: Ord> LogThrottle<T, K> {
     /// Returns the number of lines suppressed since the last admitted one, or `None` if this line must be suppressed.
     pub fn admit(&mut self, subject: K, now: T) -> Option<u64> {
-        if self.begun.is_none_or(|begun| now - begun >= self.interval) {
-            self.begun = Some(now);
+        if self.window_start.is_none_or(|window_start| now - window_start >= self.interval) {
+            self.window_start = Some(now);
             self.lines.clear();
         }
         let has_room = self.lines.len() < self.subjects_max || self.lines.contains_key(&subject);
@@ -73,19 +73,19 @@ mod tests {
     #[test]
     fn each_subject_is_logged_once_per_interval() {
         let mut throttle = LogThrottle::new(INTERVAL, 1, 32);
-        let begun = Duration::ZERO;
-        assert_eq!(throttle.admit(1, begun), Some(0));
-        assert_eq!(throttle.admit(1, begun + INTERVAL / 2), None);
-        assert_eq!(throttle.admit(2, begun + INTERVAL / 2), Some(1));
-        assert_eq!(throttle.admit(1, begun + INTERVAL), Some(0));
+        let window_start = Duration::ZERO;
+        assert_eq!(throttle.admit(1, window_start), Some(0));
+        assert_eq!(throttle.admit(1, window_start + INTERVAL / 2), None);
+        assert_eq!(throttle.admit(2, window_start + INTERVAL / 2), Some(1));
+        assert_eq!(throttle.admit(1, window_start + INTERVAL), Some(0));
     }
 
     #[test]
     fn lines_are_limited_across_subjects() {
         let mut throttle = LogThrottle::new(INTERVAL, 1, 32);
-        let begun = Duration::ZERO;
+        let window_start = Duration::ZERO;
         let mut lines = |now| (0..10_000).filter_map(|it| throttle.admit(it, now)).collect::<Vec<_>>();
-        assert_eq!(lines(begun).len(), 32);
-        assert_eq!(lines(begun + INTERVAL).iter().sum::<u64>(), 10_000 - 32);
+        assert_eq!(lines(window_start).len(), 32);
+        assert_eq!(lines(window_start + INTERVAL).iter().sum::<u64>(), 10_000 - 32);
     }
 }

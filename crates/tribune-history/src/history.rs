@@ -101,7 +101,7 @@ impl History {
         let _closed = self.0.opening.clone().changed().await;
     }
 
-    fn hand_over(&self, event: HistoryEvent) {
+    fn submit(&self, event: HistoryEvent) {
         match &self.0.writer {
             HistoryWriter::Caller(recorder) => recorder.lock().record_events([event], false),
             HistoryWriter::Thread { queue, .. } => queue.push(event),
@@ -113,17 +113,17 @@ impl History {
         // After a restart, log replay would fill the queue with changes that are already recorded.
         let end = self.end().index;
         batch.entries.retain(|entry| entry.index >= end);
-        self.hand_over(HistoryEvent::Applied(batch));
+        self.submit(HistoryEvent::Applied(batch));
     }
 
     /// Records that the state was replaced by a snapshot at this index. Any changes not yet recorded become a gap.
     pub fn note_replaced_state(&self, through: Index, time: Timestamp) {
-        self.hand_over(HistoryEvent::Replaced(through, time));
+        self.submit(HistoryEvent::Replaced(through, time));
     }
 
     /// Records that the log up to now may be compacted soon.
     pub fn note_snapshot(&self) {
-        self.hand_over(HistoryEvent::Checkpoint);
+        self.submit(HistoryEvent::Checkpoint);
     }
 
     /// Returns the position after the newest change.

@@ -97,7 +97,7 @@ impl Timeline {
         let mut page = PageBuilder::new(filter, limit);
         let mut files = 0;
         for segment in self.closed.iter().filter(|segment| segment.summary.end > after) {
-            if !is_wanted(segment, filter) {
+            if !segment_may_match(segment, filter) {
                 continue;
             }
             if files == FILES_PER_PAGE {
@@ -133,7 +133,7 @@ impl Timeline {
                 break;
             }
             // Gaps are reported regardless of the filter.
-            if segment.summary.last_gap.is_none() && !is_wanted(segment, filter) {
+            if segment.summary.last_gap.is_none() && !segment_may_match(segment, filter) {
                 continue;
             }
             if files == FILES_PER_PAGE {
@@ -154,7 +154,7 @@ impl Timeline {
     }
 }
 
-fn is_wanted(segment: &ClosedSegment, filter: &HistoryFilter) -> bool {
+fn segment_may_match(segment: &ClosedSegment, filter: &HistoryFilter) -> bool {
     filter.not_before.is_none_or(|time| segment.summary.last_time >= time) && filter.may_match(&segment.summary.names)
 }
 

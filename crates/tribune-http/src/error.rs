@@ -36,7 +36,7 @@ pub(crate) enum Error {
     Operation(#[from] OperationError),
     /// The request was forwarded and another server has responded, successfully or not.
     #[error("another server responded with {}", .0.status())]
-    Answered(Box<Response<Bytes>>),
+    Forwarded(Box<Response<Bytes>>),
 }
 
 impl From<PermissionDenied> for Error {
@@ -65,7 +65,7 @@ impl From<Error> for ApiError {
             Error::Operation(OperationError::BadRequest(text)) => Self::bad_request(text),
             Error::Operation(OperationError::NotFound(text)) => Self::not_found(text),
             Error::Operation(OperationError::Failed(text)) => Self::server_error(text),
-            Error::Answered(answer) => Self::new(answer.status().as_u16(), ""),
+            Error::Forwarded(answer) => Self::new(answer.status().as_u16(), ""),
         }
     }
 }
@@ -118,7 +118,7 @@ impl IntoResponse for Error {
     /// Attaches the error to the response as an extension, for the log.
     fn into_response(self) -> Response {
         let error = match self {
-            Self::Answered(answer) => return forwarded_response(*answer),
+            Self::Forwarded(answer) => return forwarded_response(*answer),
             error => ApiError::from(error),
         };
         let mut response = error_response(error.clone());

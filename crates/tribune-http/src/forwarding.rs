@@ -39,7 +39,7 @@ const CALL_FAILED: &str = "rpc error making call: ";
 
 impl Authorized<ServerContext> {
     /// Forwards a write of ACL data that all datacenters share to the primary datacenter, unless that is this one. The
-    /// response from there ends the request as [`Error::Answered`], once the write has been replicated to this server.
+    /// response from there ends the request as [`Error::Forwarded`], once the write has been replicated to this server.
     pub(crate) async fn forward_unless_primary(&self, call: ForwardedCall) -> Result<(), Error> {
         let sync = ForwardedCall {
             method: Method::GET,
@@ -49,8 +49,8 @@ impl Authorized<ServerContext> {
             ..call.clone()
         };
         let deadline = tokio::time::Instant::now() + REPLICATION_WAIT_MAX;
-        let forwarded = self.ask_unless_primary(call).await;
-        if matches!(&forwarded, Err(Error::Answered(response)) if response.status().is_success()) {
+        let forwarded = self.forward_read_unless_primary(call).await;
+        if matches!(&forwarded, Err(Error::Forwarded(response)) if response.status().is_success()) {
             // The write has succeeded even if it arrives later.
             let _ = tokio::time::timeout_at(deadline, Box::pin(self.wait_for_replication(sync))).await;
         }
@@ -74,7 +74,7 @@ impl Authorized<ServerContext> {
     }
 
     /// Like [`Self::forward_unless_primary`], but does not wait for replication. For reads.
-    pub(crate) async fn ask_unless_primary(&self, mut call: ForwardedCall) -> Result<(), Error> {
+    pub(crate) async fn forward_read_unless_primary(&self, mut call: ForwardedCall) -> Result<(), Error> {
         let own = &self.dc.config.name;
         let primary = &self.primary_datacenter();
         if own != primary && call.received_query.has_flag(FOR_PRIMARY) {
@@ -114,7 +114,7 @@ impl Authorized<ServerContext> {
 
 impl ServerContext {
     /// Forwards a write to the named datacenter, unless that is this one or the name is empty. The remote response ends
-    /// the request as [`Error::Answered`].
+    /// the request as [`Error::Forwarded`].
     pub(crate) async fn forward_unless_local(&self, named: &str, mut call: ForwardedCall) -> Result<(), Error> {
         if named.is_empty() || named.eq_ignore_ascii_case(self.dc.name()) {
             return Ok(());
@@ -125,11 +125,11 @@ impl ServerContext {
             call.add_flag("pretty");
         }
         let answer = self.server.forward_to_datacenter(&datacenter, call).await?;
-        Err(Error::Answered(Box::new(name_forwarded_error(answer))))
+        Err(Error::Forwarded(Box::new(name_forwarded_error(answer))))
     }
 
     /// Forwards a call to the leader, unless this server is the leader. The leader's response ends the request as
-    /// [`Error::Answered`].
+    /// [`Error::Forwarded`].
     pub(crate) async fn forward_unless_leader(&self, query: &Query, mut call: ForwardedCall) -> Result<(), Error> {
         if self.server.is_leader() {
             return Ok(());
@@ -141,7 +141,7 @@ impl ServerContext {
         if !query.is_empty() {
             call.path_and_query = format!("{}?{query}", call.path_and_query);
         }
-        Err(Error::Answered(Box::new(self.server.forward_to_leader(call).await?)))
+        Err(Error::Forwarded(Box::new(self.server.forward_to_leader(call).await?)))
     }
 }
 

@@ -52,7 +52,7 @@ impl HttpService {
     /// Creates the service for these routes on the agent `own`.
     pub fn new(routes: Router, own: Arc<OriginAgent>, response_headers: Vec<(HeaderName, HeaderValue)>) -> Self {
         let known = routes.clone();
-        let routes = routes.fallback(move |request| answer_unknown_path(known, request));
+        let routes = routes.fallback(move |request| handle_unknown_path(known, request));
         Self { routes, context: ServiceContext::without_acls(own), response_headers, plans: PlanCache::default() }
     }
 
@@ -63,10 +63,10 @@ impl HttpService {
     }
 
     /// Handles a request. May take it and leave an empty one in its place.
-    pub async fn answer(&self, request: &mut Request) -> Response {
+    pub async fn handle(&self, request: &mut Request) -> Response {
         let entered_here = has_entered_here(request);
         let gzip_for = takes_gzip(request.headers()).then(|| self.context.rendering_client(request.extensions()));
-        let mut response = match self.plans.answer(&self.context, request) {
+        let mut response = match self.plans.handle(&self.context, request) {
             Some(answer) => {
                 let response = answer.await;
                 log_error(&response, request.method(), request.uri());
@@ -77,7 +77,7 @@ impl HttpService {
                 let uri = request.uri().clone();
                 let settings = self.context.origin_of(request.extensions()).settings;
                 let keeps_plan = allows_plan(request.headers());
-                let mut response = Box::pin(self.answer_by_route(&method, request)).await;
+                let mut response = Box::pin(self.dispatch(&method, request)).await;
                 log_error(&response, &method, &uri);
                 if keeps_plan {
                     self.plans.take_from(&mut response, &uri, settings);
@@ -93,8 +93,8 @@ impl HttpService {
     }
 
     /// Handles a request by passing it to `forward` with its origin attached. Body limits and response headers apply as
-    /// in [`HttpService::answer`].
-    pub async fn answer_by_forwarding<F>(&self, mut request: Request, forward: impl FnOnce(Request) -> F) -> Response
+    /// in [`HttpService::handle`].
+    pub async fn handle_by_forwarding<F>(&self, mut request: Request, forward: impl FnOnce(Request) -> F) -> Response
     where
         F: Future<Output = Response>,
     {
@@ -134,7 +134,7 @@ impl HttpService {
         }
     }
 
-    async fn answer_by_route(&self, method: &Method, request: &mut Request) -> Response {
+    async fn dispatch(&self, method: &Method, request: &mut Request) -> Response {
         let prepared = self.prepare_request(request);
         if let Some(response) = prepared.unwrap_or_else(|error| Some(error_response(error))) {
             drain_refused_body(request.body_mut()).await;
@@ -194,7 +194,7 @@ fn method_response(method: &Method, handled: &HeaderValue) -> Response {
 }
 
 /// Redirects to the path with a trailing slash if that is a route, and otherwise responds with 404.
-async fn answer_unknown_path(mut routes: Router, mut request: Request) -> Result<Response, Error> {
+async fn handle_unknown_path(mut routes: Router, mut request: Request) -> Result<Response, Error> {
     drain_refused_body(request.body_mut()).await;
     let path = request.uri().path();
     let with_slash = format!("{path}/");
@@ -294,9 +294,9 @@ mod tests {
         Arc::new(HttpService::new(routes, Arc::new(own), Vec::new()))
     }
 
-    async fn ask(method: &str, uri: &str) -> (u16, HeaderMap, String) {
+    async fn send(method: &str, uri: &str) -> (u16, HeaderMap, String) {
         let mut request = Request::builder().method(method).uri(uri).body(Body::empty()).unwrap();
-        let (head, body) = service().answer(&mut request).await.into_parts();
+        let (head, body) = service().handle(&mut request).await.into_parts();
         let body: Bytes = to_bytes(body, usize::MAX).await.unwrap();
         (head.status.as_u16(), head.headers, String::from_utf8(body.to_vec()).unwrap())
     }
@@ -305,7 +305,7 @@ mod tests {
     #[test]
     fn request_future_is_small() {
         let mut request = Request::new(Body::empty());
-        assert!(size_of_val(&service().answer(&mut request)) <= 1024);
+        assert!(size_of_val(&service().handle(&mut request)) <= 1024);
     }
 
     #[tokio::test]
@@ -320,7 +320,7 @@ mod tests {
             ("/v1/kv/a/b", "kv(a/b)"),
             ("/v1/kv/a/b/c", "deep(c)"),
         ] {
-            let (status, _, body) = ask("GET", uri).await;
+            let (status, _, body) = send("GET", uri).await;
             assert_eq!((status, body.as_str()), (200, answer), "{uri}");
         }
     }
@@ -328,17 +328,17 @@ mod tests {
     #[tokio::test]
     async fn unknown_paths_and_methods_are_rejected() {
         for uri in ["/v1/none", "/v1/node/", "/v1/node/x"] {
-            let (status, _, body) = ask("GET", uri).await;
+            let (status, _, body) = send("GET", uri).await;
             assert_eq!((status, body.as_str()), (404, "Invalid URL path: not a recognized HTTP API endpoint"));
         }
-        assert!(ask("GET", "/kv").await.2.ends_with("ensure the path starts with '/v1/'"));
-        let (status, headers, body) = ask("POST", "/v1/kv/x").await;
+        assert!(send("GET", "/kv").await.2.ends_with("ensure the path starts with '/v1/'"));
+        let (status, headers, body) = send("POST", "/v1/kv/x").await;
         assert_eq!((status, body.as_str()), (405, "method POST not allowed"));
         assert_eq!(headers[ALLOW], "OPTIONS,GET,PUT");
-        let (status, headers, body) = ask("OPTIONS", "/v1/node").await;
+        let (status, headers, body) = send("OPTIONS", "/v1/node").await;
         assert_eq!((status, body.as_str()), (200, ""));
         assert_eq!(headers[ALLOW], "OPTIONS,GET");
-        assert_eq!(ask("HEAD", "/v1/node").await.0, 405);
+        assert_eq!(send("HEAD", "/v1/node").await.0, 405);
     }
 
     #[tokio::test]
@@ -346,7 +346,7 @@ mod tests {
         for (uri, location) in
             [("/v1//node?a=b", "/v1/node?a=b"), ("/v1/kv", "/v1/kv/"), ("/v1/kv/a%2f%2fb", "/v1/kv/a/b")]
         {
-            let (status, headers, body) = ask("GET", uri).await;
+            let (status, headers, body) = send("GET", uri).await;
             assert_eq!(status, 301, "{uri}");
             assert_eq!(headers[LOCATION], location);
             assert_eq!(body, format!("<a href=\"{location}\">Moved Permanently</a>.\n\n"));

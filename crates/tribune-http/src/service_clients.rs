@@ -49,7 +49,7 @@ pub(crate) struct ServiceClient {
     pub(crate) program: SmolStr,
     waiting: AtomicU32,
     /// Time of the last request, in milliseconds since the Unix epoch.
-    last_asked: AtomicU64,
+    last_request: AtomicU64,
     /// Requests per second at that time, stored as `f64` bits.
     rate: AtomicU64,
 }
@@ -66,8 +66,8 @@ impl Drop for WaitingServiceClient {
 
 impl ServiceClient {
     fn new(address: IpAddr, program: &str) -> Self {
-        let (waiting, last_asked, rate) = Default::default();
-        Self { address, program: program.into(), waiting, last_asked, rate }
+        let (waiting, last_request, rate) = Default::default();
+        Self { address, program: program.into(), waiting, last_request, rate }
     }
 
     /// Returns the number of blocking queries in progress.
@@ -76,13 +76,13 @@ impl ServiceClient {
     }
 
     /// Returns the time of the last request.
-    pub(crate) fn last_asked(&self) -> Timestamp {
-        Timestamp(self.last_asked.load(Ordering::Relaxed))
+    pub(crate) fn last_request(&self) -> Timestamp {
+        Timestamp(self.last_request.load(Ordering::Relaxed))
     }
 
     /// Returns the request rate as an exponentially decaying average over about 30 seconds.
     pub(crate) fn requests_per_second(&self, now: Timestamp) -> f64 {
-        let silent = now.duration_since(self.last_asked());
+        let silent = now.duration_since(self.last_request());
         f64::from_bits(self.rate.load(Ordering::Relaxed)) * (-silent.as_secs_f64() / RATE_SPAN.as_secs_f64()).exp()
     }
 
@@ -97,7 +97,7 @@ impl ServiceClient {
     fn note_requests(&self, count: u32, now: Timestamp) {
         let rate = self.requests_per_second(now) + f64::from(count) / RATE_SPAN.as_secs_f64();
         self.rate.store(rate.to_bits(), Ordering::Relaxed);
-        self.last_asked.store(now.0, Ordering::Relaxed);
+        self.last_request.store(now.0, Ordering::Relaxed);
     }
 }
 
@@ -164,7 +164,7 @@ impl RequestedService {
         }
         if clients.len() == CLIENTS_MAX {
             let silent = clients.iter().enumerate().filter(|(_, client)| client.waiting() == 0);
-            let (longest, _) = silent.min_by_key(|(_, client)| client.last_asked())?;
+            let (longest, _) = silent.min_by_key(|(_, client)| client.last_request())?;
             clients.swap_remove(longest);
         }
         let client = Arc::new(ServiceClient::new(address, program));

@@ -26,7 +26,7 @@ pub(crate) use stream::OpenStreams;
 /// Maximum size of a message from the client on its stream, which carries only its labels and acknowledgements.
 const STREAM_MESSAGE_BYTES_MAX: usize = 32 * 1024;
 
-pub(crate) async fn answer(server: &Arc<NacosServer>, request: Request<RequestBody>) -> Response<Body> {
+pub(crate) async fn handle(server: &Arc<NacosServer>, request: Request<RequestBody>) -> Response<Body> {
     let address = client_address(&request);
     let connection = request.body().connection();
     // Browsers use HTTP/2 only with TLS, so this also keeps web pages out.
@@ -39,7 +39,7 @@ pub(crate) async fn answer(server: &Arc<NacosServer>, request: Request<RequestBo
                 Err(error) => return Status::resource_exhausted(error.to_string()).into_http(),
             };
             let call = service_fn(async |request: tonic::Request<Payload>| {
-                Ok(tonic::Response::new(calls::answer(server, address, &connection, request.into_inner()).await))
+                Ok(tonic::Response::new(calls::handle(server, address, &connection, request.into_inner()).await))
             });
             let mut grpc = Grpc::new(PayloadCodec).max_decoding_message_size(BODY_BYTES_MAX);
             grpc.unary(call, Request::from_parts(head, body)).await

@@ -28,7 +28,7 @@ const LOGIN_PATHS: [&str; 3] = ["/nacos/v3/auth/user/login", "/nacos/v1/auth/use
 
 type HttpResponse = Response<Full<Bytes>>;
 
-pub(crate) async fn answer(server: &NacosServer, request: Request<RequestBody>) -> HttpResponse {
+pub(crate) async fn handle(server: &NacosServer, request: Request<RequestBody>) -> HttpResponse {
     let result = server.unless_stopped(route(server, request)).await;
     count_request("http", result.as_ref().err());
     result.unwrap_or_else(|error| {

@@ -91,13 +91,13 @@ impl NacosServer {
     }
 
     /// Handles a request on the HTTP port.
-    pub async fn answer_http(&self, request: Request<RequestBody>) -> Response<Full<Bytes>> {
-        http_api::answer(self, request).await
+    pub async fn handle_http(&self, request: Request<RequestBody>) -> Response<Full<Bytes>> {
+        http_api::handle(self, request).await
     }
 
     /// Handles a request on the gRPC port.
-    pub async fn answer_grpc(self: &Arc<Self>, request: Request<RequestBody>) -> Response<tonic::body::Body> {
-        grpc_api::answer(self, request).await
+    pub async fn handle_grpc(self: &Arc<Self>, request: Request<RequestBody>) -> Response<tonic::body::Body> {
+        grpc_api::handle(self, request).await
     }
 
     /// Applies a change from another server if this one holds the instance. The change is authorized again.

@@ -20,7 +20,7 @@ use tribune_api::query_parameters::PercentEncoded;
 pub(crate) use self::patience::CURRENT_AGE_MAX;
 use self::patience::LateRequests;
 use crate::login_sessions::LoginSession;
-use crate::render_limit::{PageTurn, ReaderAddress};
+use crate::render_limit::{PagePermit, ReaderAddress};
 
 /// The `User-Agent` of these requests.
 pub(crate) const PROGRAM: HeaderValue = HeaderValue::from_static("tribune-ui");
@@ -63,14 +63,14 @@ pub(crate) struct ApiSession {
     pub(crate) is_remote: bool,
     /// The address of the user on whose behalf requests are made.
     pub(crate) reader: ReaderAddress,
-    pub(crate) turn: Arc<PageTurn>,
+    pub(crate) turn: Arc<PagePermit>,
     /// Set once the datacenter has left a read unanswered, so that the rest of the page does not wait for it again.
     pub(crate) is_silent: Arc<AtomicBool>,
 }
 
 /// A decoded response and its freshness.
 #[derive(Debug)]
-pub(crate) struct ApiAnswer<T> {
+pub(crate) struct DecodedResponse<T> {
     pub(crate) value: T,
     /// Changes whenever the response may have changed.
     pub(crate) index: u64,
@@ -78,9 +78,9 @@ pub(crate) struct ApiAnswer<T> {
     pub(crate) age: Option<Duration>,
 }
 
-impl<T> ApiAnswer<T> {
-    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> ApiAnswer<U> {
-        ApiAnswer { value: convert(self.value), index: self.index, age: self.age }
+impl<T> DecodedResponse<T> {
+    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> DecodedResponse<U> {
+        DecodedResponse { value: convert(self.value), index: self.index, age: self.age }
     }
 }
 
@@ -137,7 +137,7 @@ impl ApiSession {
     }
 
     /// Performs a stale read, which works without a leader. Returns cached data if a remote datacenter does not respond.
-    pub(crate) async fn get<T: DeserializeOwned>(&self, path: ApiTarget) -> Result<ApiAnswer<T>, ApiFailure> {
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: ApiTarget) -> Result<DecodedResponse<T>, ApiFailure> {
         let path = path.parameter("stale", "");
         let response = match self.is_remote {
             true => self.read_or_use_cache(path).await?,
@@ -147,13 +147,19 @@ impl ApiSession {
     }
 
     /// Performs a read that reflects every acknowledged write.
-    pub(crate) async fn get_current<T: DeserializeOwned>(&self, path: ApiTarget) -> Result<ApiAnswer<T>, ApiFailure> {
+    pub(crate) async fn get_current<T: DeserializeOwned>(
+        &self,
+        path: ApiTarget,
+    ) -> Result<DecodedResponse<T>, ApiFailure> {
         decode(&self.call(Method::GET, path, Bytes::new()).await?)
     }
 
     /// Like [`Self::get_current`], but falls back to a stale read if there is no leader, and hence no newer write.
-    pub(crate) async fn get_latest<T: DeserializeOwned>(&self, path: ApiTarget) -> Result<ApiAnswer<T>, ApiFailure> {
-        if self.ask_leader().await { self.get_current(path).await } else { self.get(path).await }
+    pub(crate) async fn get_latest<T: DeserializeOwned>(
+        &self,
+        path: ApiTarget,
+    ) -> Result<DecodedResponse<T>, ApiFailure> {
+        if self.fetch_has_leader().await { self.get_current(path).await } else { self.get(path).await }
     }
 
     /// Blocks until the result changes or `wait` elapses. `known` is a page version, which starts with the index. Does
@@ -163,7 +169,7 @@ impl ApiSession {
         path: ApiTarget,
         known: Option<&str>,
         wait: &str,
-    ) -> Result<ApiAnswer<T>, ApiFailure> {
+    ) -> Result<DecodedResponse<T>, ApiFailure> {
         if let Some(index) = known.and_then(|version| version.split('/').next()) {
             let blocking = path.clone().parameter("index", index).parameter("wait", wait).parameter("stale", "");
             if let Some(answer) = self.wait_for(blocking).await? {
@@ -178,7 +184,7 @@ impl ApiSession {
     pub(crate) async fn wait_for<T: DeserializeOwned>(
         &self,
         path: ApiTarget,
-    ) -> Result<Option<ApiAnswer<T>>, ApiFailure> {
+    ) -> Result<Option<DecodedResponse<T>>, ApiFailure> {
         let waiting = async {
             match self.get_current(path).await {
                 Err(failure) if failure.status.is_server_error() => {
@@ -203,7 +209,7 @@ impl ApiSession {
     }
 
     /// Returns whether the datacenter has a leader.
-    pub(crate) async fn ask_leader(&self) -> bool {
+    pub(crate) async fn fetch_has_leader(&self) -> bool {
         let answer = self.get::<String>(ApiTarget::new("/v1/status/leader")).await;
         answer.is_ok_and(|answer| !answer.value.is_empty())
     }
@@ -274,11 +280,11 @@ fn require_success(response: Response<Bytes>) -> Result<Response<Bytes>, ApiFail
 }
 
 /// Decodes a response. The value may borrow from it.
-pub(crate) fn decode<'a, T: Deserialize<'a>>(response: &'a Response<Bytes>) -> Result<ApiAnswer<T>, ApiFailure> {
+pub(crate) fn decode<'a, T: Deserialize<'a>>(response: &'a Response<Bytes>) -> Result<DecodedResponse<T>, ApiFailure> {
     let value = serde_json::from_slice(response.body()).map_err(|error| {
         ApiFailure::new(StatusCode::BAD_GATEWAY, format!("failed to decode the API response: {error}"))
     })?;
-    Ok(ApiAnswer { value, index: header_number(response, INDEX).unwrap_or_default(), age: age_of(response) })
+    Ok(DecodedResponse { value, index: header_number(response, INDEX).unwrap_or_default(), age: age_of(response) })
 }
 
 fn age_of(response: &Response<Bytes>) -> Option<Duration> {

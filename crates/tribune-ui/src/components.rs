@@ -76,7 +76,7 @@ impl Condition {
     }
 
     /// Returns the status as it follows "is".
-    pub(crate) fn words(self) -> &'static str {
+    pub(crate) fn status_text(self) -> &'static str {
         if self == Self::Maintenance { "in maintenance" } else { self.name() }
     }
 
@@ -131,11 +131,11 @@ impl StatusCounts {
     }
 
     /// Returns [`Self::condition`] in words.
-    pub(crate) fn words(self) -> &'static str {
+    pub(crate) fn status_text(self) -> &'static str {
         match self.condition() {
             Condition::Critical => "down",
             Condition::Warning => "degraded",
-            other => other.words(),
+            other => other.status_text(),
         }
     }
 

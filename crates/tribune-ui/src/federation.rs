@@ -14,7 +14,7 @@ use serde::de::IgnoredAny;
 use tribune_api::federation::{DatacenterBody, FederationBody};
 use tribune_api::summary::BriefService;
 
-use crate::api::{ApiAnswer, ApiFailure, ApiSession, ApiTarget, CURRENT_AGE_MAX, decode};
+use crate::api::{ApiFailure, ApiSession, ApiTarget, CURRENT_AGE_MAX, DecodedResponse, decode};
 use crate::components::{Condition, StatusCounts, counted};
 use crate::page_request::PageRequest;
 
@@ -81,8 +81,10 @@ impl FederationState {
 
 /// Returns the instance counts of a datacenter's services by name. If only the servers' cache of remote services has the
 /// datacenter, the counts are unknown and zero.
-pub(crate) async fn count_services_in(api: &ApiSession) -> Result<ApiAnswer<Vec<(String, StatusCounts)>>, ApiFailure> {
-    let failure = match api.glance(ApiTarget::new("/v1/tribune/services").parameter("brief", "")).await {
+pub(crate) async fn count_services_in(
+    api: &ApiSession,
+) -> Result<DecodedResponse<Vec<(String, StatusCounts)>>, ApiFailure> {
+    let failure = match api.read_optional(ApiTarget::new("/v1/tribune/services").parameter("brief", "")).await {
         Ok(response) => {
             let counts = |it: BriefService<'_>| (it.name.to_string(), StatusCounts::from(&it));
             return Ok(decode::<Vec<BriefService<'_>>>(&response)?.map(|all| all.into_iter().map(counts).collect()));
@@ -90,7 +92,7 @@ pub(crate) async fn count_services_in(api: &ApiSession) -> Result<ApiAnswer<Vec<
         Err(failure) if api.is_remote && failure.status.is_server_error() && !failure.is_late() => failure,
         Err(failure) => return Err(failure),
     };
-    let names = api.glance(ApiTarget::new("/v1/catalog/services")).await.map_err(|_| failure)?;
+    let names = api.read_optional(ApiTarget::new("/v1/catalog/services")).await.map_err(|_| failure)?;
     let names = decode::<BTreeMap<String, IgnoredAny>>(&names)?;
     Ok(names.map(|names| names.into_keys().map(|name| (name, StatusCounts::default())).collect()))
 }
@@ -99,7 +101,7 @@ pub(crate) async fn count_services_in(api: &ApiSession) -> Result<ApiAnswer<Vec<
 #[derive(Debug)]
 pub(crate) struct DatacenterHealth<'a> {
     pub(crate) link: &'a DatacenterBody,
-    services: Result<ApiAnswer<Vec<(String, StatusCounts)>>, ApiFailure>,
+    services: Result<DecodedResponse<Vec<(String, StatusCounts)>>, ApiFailure>,
 }
 
 impl DatacenterHealth<'_> {

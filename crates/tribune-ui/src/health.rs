@@ -132,7 +132,7 @@ impl CheckEntry {
     /// Renders the status with the time for which it has lasted.
     pub(crate) fn state(&self, since: &FailingSince, now: Timestamp) -> Markup {
         let condition = self.condition();
-        let words = if self.is_liveness() && condition.is_failure() { "unreachable" } else { condition.words() };
+        let words = if self.is_liveness() && condition.is_failure() { "unreachable" } else { condition.status_text() };
         condition.since(words, since.of(self), now)
     }
 

@@ -35,13 +35,13 @@ struct KeyFileEntry {
 /// Shows a folder if the path is empty or ends in a slash, and a key otherwise.
 pub(crate) async fn show(visit: PageRequest) -> Response {
     let content = match visit.name() {
-        name if name.is_empty() || name.ends_with('/') => folder(&visit, name).await,
+        name if name.is_empty() || name.ends_with('/') => prefix_listing(&visit, name).await,
         name => key::content(&visit, name).await,
     };
     visit.respond(content).await
 }
 
-async fn folder(visit: &PageRequest, prefix: &str) -> Result<Content, ApiFailure> {
+async fn prefix_listing(visit: &PageRequest, prefix: &str) -> Result<Content, ApiFailure> {
     let searched = visit.query.get_non_empty("search");
     let path = ApiTarget::new("/v1/kv").segment(prefix).parameter("keys", "");
     let path = if searched.is_some() { path } else { path.parameter("separator", "/") };

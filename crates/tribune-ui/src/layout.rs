@@ -67,7 +67,7 @@ impl Content {
 
 /// The data that the shared layout needs.
 #[derive(Debug)]
-pub(crate) struct Surroundings {
+pub(crate) struct LayoutContext {
     pub(crate) federation: FederationState,
     /// Whether the agent's own datacenter has a leader.
     pub(crate) has_leader: bool,
@@ -121,7 +121,7 @@ pub(crate) const FEDERATION_SECTIONS: [NavigationEntry; 2] = [
 ];
 
 /// Renders the complete HTML document.
-pub(crate) fn document(visit: &PageRequest, content: &Content, around: &Surroundings) -> Markup {
+pub(crate) fn document(visit: &PageRequest, content: &Content, around: &LayoutContext) -> Markup {
     let base = &visit.site.config.content_path;
     html! {
         (DOCTYPE)
@@ -149,7 +149,7 @@ pub(crate) fn document(visit: &PageRequest, content: &Content, around: &Surround
     }
 }
 
-fn header(visit: &PageRequest, around: &Surroundings) -> Markup {
+fn header(visit: &PageRequest, around: &LayoutContext) -> Markup {
     html! {
         header.top {
             a.brand href=(visit.link(&[])) aria-label="Tribune" { (mark()) span { "Tribune" } }
@@ -165,7 +165,7 @@ fn header(visit: &PageRequest, around: &Surroundings) -> Markup {
 }
 
 /// Renders the sidebar. On small screens it is a popover, which needs no script.
-fn navigation(visit: &PageRequest, open: Tab, around: &Surroundings) -> Markup {
+fn navigation(visit: &PageRequest, open: Tab, around: &LayoutContext) -> Markup {
     let links = |entries: &[NavigationEntry]| {
         html! {
             @for (tab, name, path, outline) in entries {
@@ -232,7 +232,7 @@ fn datacenter_menu(visit: &PageRequest, federation: &FederationState) -> Markup 
 }
 
 /// Renders a warning if the page's data may be stale.
-fn notices(visit: &PageRequest, content: &Content, around: &Surroundings) -> Markup {
+fn notices(visit: &PageRequest, content: &Content, around: &LayoutContext) -> Markup {
     let name = &visit.api.datacenter;
     let cut_off = around.federation.datacenter(name).filter(|it| it.is_cut_off());
     let is_about_all = matches!(content.tab, Tab::Matrix | Tab::Datacenters);

@@ -85,7 +85,7 @@ struct Site {
     api: Api,
     cookie_name: String,
     form_secret: session::FormSecret,
-    turns: render_limit::ReaderTurns,
+    turns: render_limit::RenderLimiter,
 }
 
 impl Site {

@@ -9,7 +9,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use tribune_api::agent::MemberBody;
 
-use crate::api::{ApiAnswer, ApiFailure, ApiTarget};
+use crate::api::{ApiFailure, ApiTarget, DecodedResponse};
 use crate::components::{Condition, cancel_button, counted, dialog, pairs, panel, tag_list};
 use crate::federation::{self, REFRESH_WAIT};
 use crate::health::{
@@ -44,7 +44,7 @@ impl NodeDetails {
         visit: &PageRequest,
         name: &str,
         known: Option<&str>,
-    ) -> Result<ApiAnswer<Self>, ApiFailure> {
+    ) -> Result<DecodedResponse<Self>, ApiFailure> {
         let path = ApiTarget::new("/v1/health/node").segment(name);
         let checks = visit.api.follow::<Vec<CheckEntry>>(path, known, REFRESH_WAIT).await?;
         let found = visit.api.get::<Option<NodeContent>>(ApiTarget::new("/v1/catalog/node").segment(name)).await?;
@@ -66,7 +66,7 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
 
 async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     let name = visit.name();
-    let ApiAnswer { value, index, age } = NodeDetails::load(visit, name, visit.known.as_deref()).await?;
+    let DecodedResponse { value, index, age } = NodeDetails::load(visit, name, visit.known.as_deref()).await?;
     let visit = &visit.after_wait();
     let NodeDetails { node, checks, instances } = value;
     let since = FailingSince::load(&visit.api).await;

@@ -28,7 +28,7 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
 async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     let path = ApiTarget::new("/v1/tribune/nodes");
     let answer = visit.api.follow::<Vec<NodeSummary>>(path, visit.known.as_deref(), FOLLOW_WAIT).await?;
-    let troubles = NodeTroubles::load(&visit.api).await;
+    let troubles = NodeProblems::load(&visit.api).await;
     let all = answer.value.len();
     let mut nodes = answer.value;
     let wanted = visit.query.get("filter").unwrap_or_default().to_lowercase();
@@ -70,7 +70,7 @@ fn nothing(visit: &PageRequest, all: usize) -> Markup {
     }
 }
 
-fn table(visit: &PageRequest, nodes: &[&NodeSummary], troubles: &NodeTroubles) -> Markup {
+fn table(visit: &PageRequest, nodes: &[&NodeSummary], troubles: &NodeProblems) -> Markup {
     html! {
         section.panel { table.list.stacked {
             thead { tr { th { "Node" } th { "Address" } th.wide.number { "Instances" } th { "Status" } } }
@@ -100,7 +100,7 @@ fn cells(visit: &PageRequest, nodes: &[NodeSummary]) -> Markup {
 }
 
 /// Failing checks, keyed by node name.
-struct NodeTroubles {
+struct NodeProblems {
     checks: HashMap<String, Vec<CheckEntry>>,
     since: FailingSince,
 }
@@ -110,7 +110,7 @@ fn weight(check: &CheckEntry) -> (bool, bool) {
     (check.is_liveness(), check.service_id.is_empty())
 }
 
-impl NodeTroubles {
+impl NodeProblems {
     async fn load(api: &ApiSession) -> Self {
         let (failing, since) = tokio::join!(failing_checks(api), FailingSince::load(api));
         let mut checks: HashMap<String, Vec<CheckEntry>> = HashMap::new();

@@ -59,7 +59,7 @@ impl ChangeSignals {
     async fn read(visit: &PageRequest) -> Self {
         let own = visit.own_api();
         let (federation, has_leader, newest) =
-            tokio::join!(FederationState::load(visit), own.ask_leader(), history::read(&visit.api, 1, &[]));
+            tokio::join!(FederationState::load(visit), own.fetch_has_leader(), history::read(&visit.api, 1, &[]));
         let cursor =
             newest.ok().and_then(|mut page| page.changes.pop()).map(|change| change.cursor).unwrap_or_default();
         let state = |it: &DatacenterBody| format!("{}{}", it.state.replace(' ', "-"), it.servers_alive);
@@ -119,7 +119,7 @@ impl OverviewData<'_> {
     async fn render(mut self, visit: &PageRequest) -> Markup {
         services::sort(&mut self.services, "");
         let is_listed =
-            |it: &&ServiceSummary| StatusCounts::of(it).condition().is_failure() && self.causes.is_own_trouble(it);
+            |it: &&ServiceSummary| StatusCounts::of(it).condition().is_failure() && self.causes.has_own_failure(it);
         let unhealthy: Vec<_> = self.services.iter().filter(is_listed).collect();
         let instances: usize = self.services.iter().map(ServiceSummary::instances).sum();
         let all_unhealthy = html! { a href={ (visit.link(&["services"])) "?status=unhealthy" } { "View all" } };
@@ -172,7 +172,7 @@ impl OverviewData<'_> {
                 (counts.condition().sign())
                 div {
                     a.row-link href=(visit.link(&["services", &service.name])) { (service.name) }
-                    " " (counts.condition().since(counts.words(), since, visit.now))
+                    " " (counts.condition().since(counts.status_text(), since, visit.now))
                     " " span.muted { (service.passing) " of " (service.instances()) " passing" }
                     @for (cause, count) in causes.iter().take(CAUSES_MAX) {
                         div.one-line { @if *count > 1 { span.times { (count) "×" } " " } (cause_line(cause)) }

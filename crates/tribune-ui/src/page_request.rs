@@ -22,7 +22,7 @@ use tribune_api::query_parameters::PercentEncoded;
 use crate::Site;
 use crate::api::{ApiFailure, ApiSession, ApiTarget};
 use crate::federation::FederationState;
-use crate::layout::{self, Content, Surroundings};
+use crate::layout::{self, Content, LayoutContext};
 use crate::render_limit::ReaderAddress;
 use crate::session::{self, FormToken, Reader};
 
@@ -203,9 +203,9 @@ impl PageRequest {
         };
         let version = content.version.as_deref().and_then(|version| HeaderValue::from_str(version).ok());
         let own = self.own_api();
-        let (has_leader, reader) = tokio::join!(own.ask_leader(), Reader::find(&own));
+        let (has_leader, reader) = tokio::join!(own.fetch_has_leader(), Reader::find(&own));
         let provisional = if has_leader { Vec::new() } else { self.provisional_catalogs().await };
-        let around = Surroundings { federation, has_leader, provisional, reader };
+        let around = LayoutContext { federation, has_leader, provisional, reader };
         let text = Bytes::from(layout::document(self, &content, &around).into_string());
         let mut response = compress(status.into_response(), text, &self.headers);
         session::remove_token_cookie(&self.site, &self.headers, &mut response);

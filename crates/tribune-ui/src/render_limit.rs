@@ -26,18 +26,18 @@ impl Default for ReaderAddress {
 
 /// One semaphore per client address.
 #[derive(Debug, Default)]
-pub(crate) struct ReaderTurns(Mutex<HashMap<IpAddr, Arc<Semaphore>>>);
+pub(crate) struct RenderLimiter(Mutex<HashMap<IpAddr, Arc<Semaphore>>>);
 
 /// A page's render permit, which is released during blocking queries.
 #[derive(Debug)]
-pub(crate) struct PageTurn {
+pub(crate) struct PagePermit {
     reader: Arc<Semaphore>,
     held: Mutex<Option<OwnedSemaphorePermit>>,
 }
 
-impl ReaderTurns {
+impl RenderLimiter {
     /// Waits for a render permit for this client.
-    pub(crate) async fn begin(&self, ReaderAddress(address): ReaderAddress) -> Arc<PageTurn> {
+    pub(crate) async fn begin(&self, ReaderAddress(address): ReaderAddress) -> Arc<PagePermit> {
         let reader = {
             let mut readers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             if readers.len() > READERS_KEPT {
@@ -45,13 +45,13 @@ impl ReaderTurns {
             }
             readers.entry(address).or_insert_with(|| Arc::new(Semaphore::new(PAGES_PER_READER))).clone()
         };
-        let turn = Arc::new(PageTurn { reader, held: Mutex::default() });
+        let turn = Arc::new(PagePermit { reader, held: Mutex::default() });
         turn.resume().await;
         turn
     }
 }
 
-impl PageTurn {
+impl PagePermit {
     /// Releases the permit while awaiting `waiting`, then reacquires it.
     pub(crate) async fn pause<T>(&self, waiting: impl Future<Output = T>) -> T {
         self.release();
@@ -80,7 +80,7 @@ mod tests {
 
     #[tokio::test]
     async fn render_limit_is_per_client() {
-        let turns = ReaderTurns::default();
+        let turns = RenderLimiter::default();
         let reader = |last| ReaderAddress(Ipv4Addr::new(10, 0, 0, last).into());
         let mut held = Vec::new();
         for _ in 0..PAGES_PER_READER {

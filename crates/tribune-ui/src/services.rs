@@ -6,7 +6,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 use tribune_api::summary::ServiceSummary;
 
-use crate::api::{ApiAnswer, ApiFailure, ApiTarget, FOLLOW_WAIT};
+use crate::api::{ApiFailure, ApiTarget, DecodedResponse, FOLLOW_WAIT};
 use crate::clients::{self, rate_text};
 use crate::components::{Condition, Pages, StatusCounts, choice, copyable, counted, filter_field, grouped, tag_list};
 use crate::federation::count_services_in;
@@ -26,7 +26,7 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
 pub(crate) async fn load(
     visit: &PageRequest,
     known: Option<&str>,
-) -> Result<ApiAnswer<Vec<ServiceSummary>>, ApiFailure> {
+) -> Result<DecodedResponse<Vec<ServiceSummary>>, ApiFailure> {
     let failure = match visit.api.follow(ApiTarget::new("/v1/tribune/services"), known, FOLLOW_WAIT).await {
         Err(failure) if visit.api.is_remote && failure.status.is_server_error() => failure,
         answer => return answer,
@@ -163,7 +163,7 @@ fn line(visit: &PageRequest, service: &ServiceSummary, rate: f64) -> Markup {
                 @if condition.is_some() { (counts.bar()) (counts.passing) " of " (counts.total()) } @else { span.muted { "unknown" } }
             }
             td.wide.one-piece {
-                @if let Some(condition) = condition.filter(|it| *it != Condition::Passing) { (condition.since(counts.words(), since, visit.now)) }
+                @if let Some(condition) = condition.filter(|it| *it != Condition::Passing) { (condition.since(counts.status_text(), since, visit.now)) }
             }
             td.wide.number { (rate_text(rate)) }
             td.wide.fill { (tag_list(&service.tags)) }

@@ -80,8 +80,7 @@ impl StateTimeline {
     /// Drops the changes that matter only for drawing the timeline of a service.
     pub(crate) fn into_service_history(self) -> Result<PastChanges, ApiFailure> {
         let mut page = self.page?;
-        page.changes
-            .retain(|change| !change.service.is_empty() || change.kind == "gap" || change.concerns_whole_node());
+        page.changes.retain(|change| !change.service.is_empty() || change.kind == "gap" || change.affects_whole_node());
         Ok(page)
     }
 
@@ -145,7 +144,7 @@ impl StateTimeline {
             .iter()
             .rev()
             .take(3)
-            .map(|(from, _, it)| format!("{} from {}", it.words(), from.strftime("%H:%M:%S")));
+            .map(|(from, _, it)| format!("{} from {}", it.status_text(), from.strftime("%H:%M:%S")));
         let summary = summary.collect::<Vec<_>>().join(", before that ");
         spans.sort_by_key(|(.., state)| *state);
         html! {
@@ -153,7 +152,7 @@ impl StateTimeline {
                 @for (from, to, state) in spans {
                     @let width = (percent(to) - percent(from)).max(PERCENT_MIN);
                     rect.(state.class()) x=(format!("{:.2}%", percent(from).min(100.0 - width))) width=(format!("{width:.2}%")) {
-                        title { (state.words()) " from " (from.strftime("%H:%M:%S")) " to " (to.strftime("%H:%M:%S")) }
+                        title { (state.status_text()) " from " (from.strftime("%H:%M:%S")) " to " (to.strftime("%H:%M:%S")) }
                     }
                 }
             }

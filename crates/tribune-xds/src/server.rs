@@ -86,7 +86,7 @@ impl XdsServer {
     }
 
     /// Serves one gRPC call.
-    pub async fn answer(self: Arc<Self>, request: Request<RequestBody>) -> Response<Body> {
+    pub async fn handle(self: Arc<Self>, request: Request<RequestBody>) -> Response<Body> {
         if request.version() != Version::HTTP_2 || request.uri().path() != ADS_PATH {
             return Status::unimplemented("this port serves only StreamAggregatedResources of xDS v3").into_http();
         }

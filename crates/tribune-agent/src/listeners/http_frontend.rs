@@ -316,12 +316,12 @@ impl Backend {
             && let Some(name) = DatacenterName::new(name.to_lowercase()).ok().filter(|name| on_consul.contains(name))
         {
             let forward = async |request| on_consul.forward(&name, request).await;
-            return Box::pin(service.answer_by_forwarding(take(request), forward)).await;
+            return Box::pin(service.handle_by_forwarding(take(request), forward)).await;
         }
         match self {
             Self::Server(datacenters, service, _) if datacenters.is_remote(request) => {
                 let forward = async |request| datacenters.answer(request).await;
-                Box::pin(service.answer_by_forwarding(take(request), forward)).await
+                Box::pin(service.handle_by_forwarding(take(request), forward)).await
             }
             Self::Client(uplink, service, metrics)
                 if !is_answered_by_agent(request.uri().path()) || uplink.is_for_remote(request.uri()) =>
@@ -330,11 +330,11 @@ impl Backend {
                 let uri = request.uri().clone();
                 let begun = Instant::now();
                 let forward = async |request| uplink.answer(request).await.into_response();
-                let response = Box::pin(service.answer_by_forwarding(take(request), forward)).await;
+                let response = Box::pin(service.handle_by_forwarding(take(request), forward)).await;
                 metrics.record_response(&method, uri.path(), response.status(), begun.elapsed());
                 response
             }
-            Self::Server(_, service, _) | Self::Client(_, service, _) => service.answer(request).await,
+            Self::Server(_, service, _) | Self::Client(_, service, _) => service.handle(request).await,
         }
     }
 }

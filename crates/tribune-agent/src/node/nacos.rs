@@ -80,24 +80,24 @@ impl NacosFrontend {
     pub(crate) async fn serve(&self, http: Vec<Acceptor>, grpc: Vec<Acceptor>) {
         let server = self.server.clone();
         let frontend = self.host.frontend.clone();
-        let answer_http = tower::service_fn(move |request: Request<RequestBody>| {
+        let handle_http = tower::service_fn(move |request: Request<RequestBody>| {
             let server = server.clone();
             let refusal = frontend.cross_site_refusal(&request);
             async move {
                 Ok::<_, Infallible>(match refusal {
                     Some(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
-                    None => server.answer_http(request).await.into_response(),
+                    None => server.handle_http(request).await.into_response(),
                 })
             }
         });
         let server = self.server.clone();
-        let answer_grpc = tower::service_fn(move |request: Request<RequestBody>| {
+        let handle_grpc = tower::service_fn(move |request: Request<RequestBody>| {
             let server = server.clone();
-            async move { Ok::<_, Infallible>(server.answer_grpc(request).await) }
+            async move { Ok::<_, Infallible>(server.handle_grpc(request).await) }
         });
         tokio::join!(
-            join_all(http.into_iter().map(|it| it.serve(answer_http.clone(), self.stop.cancelled()))),
-            join_all(grpc.into_iter().map(|it| it.serve(answer_grpc.clone(), self.stop.cancelled()))),
+            join_all(http.into_iter().map(|it| it.serve(handle_http.clone(), self.stop.cancelled()))),
+            join_all(grpc.into_iter().map(|it| it.serve(handle_grpc.clone(), self.stop.cancelled()))),
             self.server.run(),
             self.stop.run_until_cancelled(self.sync_after_rejoining()),
         );

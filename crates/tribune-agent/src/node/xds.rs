@@ -39,7 +39,7 @@ pub(crate) async fn serve_xds(node: Arc<RunningNode>, acceptors: Vec<Acceptor>, 
     *node.xds.lock() = Arc::downgrade(&server);
     let service = tower::service_fn(move |request| {
         let server = server.clone();
-        async move { Ok::<_, Infallible>(server.answer(request).await) }
+        async move { Ok::<_, Infallible>(server.handle(request).await) }
     });
     futures::future::join_all(acceptors.into_iter().map(|it| it.serve(service.clone(), stop.cancelled()))).await;
 }

@@ -15,7 +15,7 @@ pub struct ExplainRequest {
     /// The token to evaluate; defaults to the caller's.
     pub accessor: Option<AclId>,
     /// The permission to explain.
-    pub asked: Permission,
+    pub permission: Permission,
 }
 
 /// JSON representation of an explanation.
@@ -69,17 +69,17 @@ impl ExplainRequest {
         let decode = || -> Result<_, DecodeError> {
             let mut fields = ObjectDecoder::new(parse_body(body)?)?;
             let accessor = fields.take_text(&["AccessorID", "Accessor"])?;
-            let asked = AuthorizationRequest::take_texts(&mut fields)?;
-            fields.finish((accessor, asked))
+            let permission = AuthorizationRequest::take_texts(&mut fields)?;
+            fields.finish((accessor, permission))
         };
         let (accessor, (resource, segment, access)) =
             decode().map_err(|error| ApiError::bad_request(format!("Failed to decode request body: {error}")))?;
-        let asked = AuthorizationRequest::parse(&resource, segment, access)?;
+        let permission = AuthorizationRequest::parse(&resource, segment, access)?;
         let below =
             || ApiError::bad_request("write-prefix cannot be explained: request write access to a single name instead");
         Ok(Self {
             accessor: if accessor.is_empty() { None } else { Some(super::parse_acl_id(&accessor)?) },
-            asked: asked.to_permission().ok_or_else(below)?,
+            permission: permission.to_permission().ok_or_else(below)?,
         })
     }
 }

@@ -143,7 +143,7 @@ impl GrantsBody {
 }
 
 impl GrantOwner {
-    fn place(self) -> &'static str {
+    fn error_suffix(self) -> &'static str {
         match self {
             Self::Token { .. } => "on this token",
             Self::Role => "on this role",
@@ -156,7 +156,7 @@ fn merge_services(services: &[(String, Vec<String>)], owner: GrantOwner) -> Resu
     let mut merged = BTreeMap::<&str, Vec<SmolStr>>::new();
     for (name, datacenters) in services {
         if name.is_empty() {
-            let text = format!("Service identity is missing the service name field {}", owner.place());
+            let text = format!("Service identity is missing the service name field {}", owner.error_suffix());
             return Err(ApiError::server_error(text));
         }
         if !is_identity_name(name) {
@@ -186,8 +186,8 @@ fn merge_nodes(nodes: &[(String, String)], owner: GrantOwner) -> Result<Vec<Node
     let mut merged = BTreeSet::new();
     for (node, datacenter) in nodes {
         let refusal = match (node.as_str(), datacenter.as_str()) {
-            ("", _) => format!("Node identity is missing the node name field {}", owner.place()),
-            (_, "") => format!("Node identity is missing the datacenter field {}", owner.place()),
+            ("", _) => format!("Node identity is missing the node name field {}", owner.error_suffix()),
+            (_, "") => format!("Node identity is missing the datacenter field {}", owner.error_suffix()),
             (node, _) if !is_identity_name(node) => format!("Node identity has an invalid name. {NAME_CHARS}"),
             _ => {
                 merged.insert(NodeIdentity { node: node.into(), datacenter: datacenter.into() });

@@ -12,7 +12,7 @@ use crate::decode::{DecodeError, ObjectDecoder, parse_body};
 use crate::error::ApiError;
 
 /// Placeholder for the name in a template.
-const NAME_PLACE: &str = "{{.Name}}";
+const NAME_PLACEHOLDER: &str = "{{.Name}}";
 
 /// JSON schema of the variables of a template that takes a name.
 const NAME_SCHEMA: &str =
@@ -93,7 +93,7 @@ impl From<PolicyTemplate> for TemplateJson {
         Self {
             template_name: template.as_str(),
             schema: if template.needs_name() { NAME_SCHEMA } else { "" },
-            template: write_rules(&template.rules(NAME_PLACE)),
+            template: write_rules(&template.rules(NAME_PLACEHOLDER)),
             description: match template {
                 PolicyTemplate::Service => {
                     "Allows a service to register itself and its proxy and to discover other services"

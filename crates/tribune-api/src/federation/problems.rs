@@ -15,7 +15,7 @@ use crate::timestamp::format_rfc3339;
 const CERTIFICATE_VALIDITY_MIN: Duration = Duration::from_secs(14 * 24 * 3600);
 
 /// The next step for a caller from whom the cause is withheld.
-const ASK_OPERATOR: &str = "For details, run `tribune federation` with a token that has operator:read.";
+const OPERATOR_HINT: &str = "For details, run `tribune federation` with a token that has operator:read.";
 
 /// Describes how the running servers of reachable datacenters disagree about the primary, and how to fix that. Returns
 /// `None` if they agree.
@@ -114,7 +114,7 @@ fn describe_conflict(conflict: &NameConflict, disclosure: FederationDisclosure) 
     match disclosure {
         FederationDisclosure::Full => format!("Name conflict: {conflict}."),
         FederationDisclosure::Summary => {
-            format!("Name conflict: two datacenters are called '{}'. {ASK_OPERATOR}", conflict.datacenter)
+            format!("Name conflict: two datacenters are called '{}'. {OPERATOR_HINT}", conflict.datacenter)
         }
     }
 }
@@ -147,7 +147,7 @@ fn certificate_subject(datacenter: &str) -> String {
 /// Builds a problem from a statement that anyone may read, its cause, and the next step.
 fn explain(what: &str, cause: &str, next: &str, disclosure: FederationDisclosure) -> String {
     match (disclosure, cause.trim_end_matches('.')) {
-        (FederationDisclosure::Summary, _) => format!("{what}. {ASK_OPERATOR}"),
+        (FederationDisclosure::Summary, _) => format!("{what}. {OPERATOR_HINT}"),
         (FederationDisclosure::Full, "") => format!("{what}. {next}"),
         (FederationDisclosure::Full, cause) => format!("{what}: {cause}. {next}"),
     }

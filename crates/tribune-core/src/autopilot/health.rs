@@ -64,11 +64,11 @@ pub struct ServerHealth {
 pub(super) fn is_healthy(peer: &AutopilotPeer, input: AutopilotInput<'_>) -> bool {
     let alive = input.find_member(&peer.id).is_some_and(|member| member.liveness == Liveness::Alive);
     let behind = input.cluster.last_index.0.saturating_sub(peer.matched.0);
-    alive && answers_leader(peer, input) && !peer.lost_log && behind <= input.config.max_trailing_logs
+    alive && responds_to_leader(peer, input) && !peer.lost_log && behind <= input.config.max_trailing_logs
 }
 
 /// Returns whether a server has responded to the leader recently.
-pub(super) fn answers_leader(peer: &AutopilotPeer, input: AutopilotInput<'_>) -> bool {
+pub(super) fn responds_to_leader(peer: &AutopilotPeer, input: AutopilotInput<'_>) -> bool {
     let least = input.cluster.heartbeat_interval * HEARTBEATS_MISSED;
     let threshold = input.config.last_contact_threshold.max(least);
     peer.last_contact.is_some_and(|contact| contact <= threshold)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use smol_str::SmolStr;
 
-use super::health::{answers_leader, quorum_size};
+use super::health::{quorum_size, responds_to_leader};
 use super::{AutopilotInput, AutopilotPeer, AutopilotStep, RemovalReason, ServerHistory};
 use crate::membership::Liveness;
 use crate::time::Timestamp;
@@ -79,7 +79,7 @@ impl<'a> StepPlanner<'a> {
     fn remove_departed(&self) -> Option<AutopilotStep> {
         self.other_peers().find_map(|peer| {
             let why = match self.input.removal_reason(&peer.id) {
-                Some(RemovalReason::Left) if !answers_leader(peer, self.input) => RemovalReason::Left,
+                Some(RemovalReason::Left) if !responds_to_leader(peer, self.input) => RemovalReason::Left,
                 _ if peer.lost_log => RemovalReason::LostLog,
                 _ => return None,
             };

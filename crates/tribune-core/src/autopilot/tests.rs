@@ -37,7 +37,7 @@ impl Dc {
             dc.join(&id);
             dc.cluster.peers.push(peer(&id, true));
         }
-        dc.look();
+        dc.run_round();
         dc
     }
 
@@ -63,7 +63,7 @@ impl Dc {
         self.members.retain(|member| member.id != id);
     }
 
-    fn look(&mut self) -> AutopilotRound {
+    fn run_round(&mut self) -> AutopilotRound {
         let sight = AutopilotInput {
             members: &self.members,
             cluster: &self.cluster,
@@ -76,7 +76,7 @@ impl Dc {
     /// Advances the clock by this many seconds, runs one round and applies its step.
     fn after(&mut self, seconds: u64) -> Option<AutopilotStep> {
         self.now.0 += seconds * SECOND;
-        let step = self.look().step;
+        let step = self.run_round().step;
         match &step {
             Some(AutopilotStep::AddLearner(id)) => self.cluster.peers.push(peer(id, false)),
             Some(AutopilotStep::Promote(id)) => self.peer(id).voter = true,
@@ -161,7 +161,7 @@ fn contact_threshold_scales_with_heartbeat_interval() {
     let healthy = |dc: &mut Dc, interval, contact| {
         dc.cluster.heartbeat_interval = Duration::from_millis(interval);
         dc.peer("s2").last_contact = Some(Duration::from_millis(contact));
-        dc.look().report.healthy
+        dc.run_round().report.healthy
     };
     assert!(healthy(&mut dc, 350, 700) && !healthy(&mut dc, 350, 1051));
     dc.config.last_contact_threshold = Duration::from_secs(2);
@@ -362,7 +362,7 @@ fn failed_learner_is_removed() {
 #[test]
 fn report_includes_failure_tolerance() {
     let mut dc = Dc::of(5);
-    let report = dc.look().report;
+    let report = dc.run_round().report;
     assert_eq!((report.healthy, report.failure_tolerance), (true, 2));
     assert_eq!(report.servers[0].name, "node-s1");
     assert!(report.servers[0].leader && !report.servers[1].leader);
@@ -370,13 +370,13 @@ fn report_includes_failure_tolerance() {
     dc.now.0 += 5 * SECOND;
     dc.live("s4", Liveness::Failed);
     dc.forget("s5");
-    let report = dc.look().report;
+    let report = dc.run_round().report;
     assert_eq!((report.healthy, report.failure_tolerance), (false, 0));
     assert_eq!(report.servers[3].stable_since, Timestamp(105 * SECOND));
     let unknown = &report.servers[4];
     assert_eq!((unknown.liveness, unknown.name.as_str(), unknown.address.as_str()), (None, "", "10.9.9.9:8300"));
     dc.live("s3", Liveness::Failed);
-    assert_eq!(dc.look().report.failure_tolerance, 0);
+    assert_eq!(dc.run_round().report.failure_tolerance, 0);
 }
 
 #[test]
@@ -389,9 +389,9 @@ fn every_step_keeps_a_healthy_majority() {
             dc.live(&format!("s{}", number + 2), lives[pattern / 3_usize.pow(number) % 3]);
         }
         for _ in 0..120 {
-            let before = dc.look().report;
+            let before = dc.run_round().report;
             let step = dc.after(5);
-            let after = dc.look().report;
+            let after = dc.run_round().report;
             let votes = |report: &AutopilotReport| {
                 let voters: Vec<&ServerHealth> = report.servers.iter().filter(|it| it.voter).collect();
                 (voters.iter().filter(|it| it.healthy).count(), voters.len())

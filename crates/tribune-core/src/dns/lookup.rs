@@ -165,7 +165,7 @@ impl<'a> DnsLookup<'a> {
             "" => self.zone.service_ttl.ttl_of(&query.service.service),
             _ => u32::try_from(query.dns_ttl_span.as_secs()).unwrap_or(u32::MAX),
         };
-        let is_ordered = near.zip(instances.first()).is_some_and(|(near, first)| near.knows_distance(self.view, first));
+        let is_ordered = near.zip(instances.first()).is_some_and(|(near, first)| near.has_distance(self.view, first));
         let draft = self.answer_instances(&instances, None, ttl, depends);
         let is_client_specific = query.service.near == NEAR_CLIENT;
         AnswerDraft { shuffled: draft.shuffled && !is_ordered, is_client_specific, ..draft }

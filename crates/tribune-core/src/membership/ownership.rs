@@ -27,10 +27,10 @@ pub(super) fn has_liveness_check(node: &NodeView<'_>) -> bool {
 pub(super) fn is_node_of_agent(node: &NodeView<'_>, member: &Member) -> bool {
     let record = &node.node().value;
     let runs_agent = is_agent_record(record) || node.instance(SERVER_INSTANCE).is_some();
-    has_liveness_check(node) || (runs_agent && is_at_same_place(record, &member.node))
+    has_liveness_check(node) || (runs_agent && has_same_id_and_address(record, &member.node))
 }
 
-fn is_at_same_place(one: &Node, two: &Node) -> bool {
+fn has_same_id_and_address(one: &Node, two: &Node) -> bool {
     one.id == two.id && one.address == two.address
 }
 
@@ -49,7 +49,7 @@ impl Member {
             return contradicts;
         };
         let record = known.node().value.clone();
-        if is_at_same_place(&record, &self.node) {
+        if has_same_id_and_address(&record, &self.node) {
             self.node = record;
             return false;
         }
@@ -74,7 +74,7 @@ mod tests {
         ServiceInstance, ServiceName, State,
     };
 
-    const LIVES: [Liveness; 3] = [Liveness::Alive, Liveness::Failed, Liveness::Left];
+    const LIVENESS_STATES: [Liveness; 3] = [Liveness::Alive, Liveness::Failed, Liveness::Left];
 
     fn node(name: &str, id: &str, address: &str) -> Node {
         Node { id: id.into(), ..Node::new(NodeName::new(name).unwrap(), address) }
@@ -121,7 +121,7 @@ mod tests {
         let mut state = State::default();
         apply(&mut state, Registration::new(external.clone()));
         for member in [external.clone(), node("DB", "2", "10.6.6.6"), node("thief", "1", "10.6.6.6")] {
-            for (liveness, has_acl) in LIVES.into_iter().flat_map(|life| [(life, false), (life, true)]) {
+            for (liveness, has_acl) in LIVENESS_STATES.into_iter().flat_map(|life| [(life, false), (life, true)]) {
                 reconcile(&mut state, &member, liveness, has_acl);
                 assert_eq!(catalog(&state), [(external.clone(), None)], "{member:?} {liveness:?}");
             }
@@ -144,7 +144,9 @@ mod tests {
         let (mut state, agent) = state_with_agent();
         let impostors =
             [("a", "1", "10.6.6.6"), ("a", "2", "10.6.6.6"), ("a", "2", "10.0.0.1"), ("b", "1", "10.0.0.1")];
-        for ((name, id, address), liveness) in impostors.into_iter().flat_map(|it| LIVES.map(|life| (it, life))) {
+        for ((name, id, address), liveness) in
+            impostors.into_iter().flat_map(|it| LIVENESS_STATES.map(|life| (it, life)))
+        {
             reconcile(&mut state, &node(name, id, address), liveness, true);
             assert_eq!(catalog(&state), [(own_record(agent.clone()), Some(HealthStatus::Critical))]);
         }

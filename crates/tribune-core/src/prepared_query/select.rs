@@ -48,7 +48,7 @@ impl NearNode {
 
     /// Returns whether the distance to this instance is known. If it is unknown for the first selected instance, it is
     /// unknown for all and the order is random.
-    pub(crate) fn knows_distance(&self, view: View<'_>, instance: &InstanceView<'_>) -> bool {
+    pub(crate) fn has_distance(&self, view: View<'_>, instance: &InstanceView<'_>) -> bool {
         let node = instance.node.value.name.folded();
         node == self.node || (self.coordinate.is_some() && view.state().coordinate(node.as_str()).is_some())
     }

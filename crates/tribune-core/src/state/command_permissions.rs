@@ -20,11 +20,11 @@ use crate::reconcile::SERVER_INSTANCE;
 use crate::session::{SessionChange, SessionId, SessionRefusal};
 use crate::txn::{CatalogOp, KvRead, Transaction, TxnOp, TxnResult};
 
-type Judgement = Result<(), PermissionDenied>;
+type PermissionResult = Result<(), PermissionDenied>;
 
 impl Command {
     /// Returns whether authorizing the command requires a state as current as the leader's.
-    pub fn is_judged_by_state(&self) -> bool {
+    pub fn needs_state_to_authorize(&self) -> bool {
         match self {
             Self::Register(_)
             | Self::Degrade(_)
@@ -133,16 +133,16 @@ struct CommandAuthorizer<'a> {
 }
 
 impl CommandAuthorizer<'_> {
-    fn write(&self, resource: Resource, name: &str) -> Judgement {
+    fn write(&self, resource: Resource, name: &str) -> PermissionResult {
         self.authority.require(resource, name, Access::Write)
     }
 
-    fn write_node(&self, node: &NodeName) -> Judgement {
+    fn write_node(&self, node: &NodeName) -> PermissionResult {
         let stored = self.state.nodes.get(&node.folded());
         self.write(Resource::Node, stored.map_or(node.as_str(), |stored| stored.node.value.name.as_str()))
     }
 
-    fn register(&self, registration: &Registration) -> Judgement {
+    fn register(&self, registration: &Registration) -> PermissionResult {
         let Registration { node, skip_node_update, service, checks } = registration;
         let stored = self.state.nodes.get(&node.name.folded()).map(|stored| &**stored);
         if stored.is_none_or(|stored| !skip_node_update && !is_unchanged(node, &stored.node.value)) {
@@ -155,7 +155,7 @@ impl CommandAuthorizer<'_> {
     }
 
     /// Writing a node replaces both the node with its name and the node with its ID.
-    fn put_node(&self, node: &Node) -> Judgement {
+    fn put_node(&self, node: &Node) -> PermissionResult {
         self.write_node(&node.name)?;
         self.write(Resource::Node, node.name.as_str())?;
         match self.state.node_ids.get(&FoldedName::new(&node.id)).and_then(|key| self.state.nodes.get(key)) {
@@ -164,7 +164,7 @@ impl CommandAuthorizer<'_> {
         }
     }
 
-    fn put_service(&self, on: Option<&NodeRow>, service: &ServiceInstance) -> Judgement {
+    fn put_service(&self, on: Option<&NodeRow>, service: &ServiceInstance) -> PermissionResult {
         self.write(Resource::Service, service.name.as_str())?;
         // The leader treats a node with this instance as a server.
         if let Some(on) = on.filter(|_| service.id.folded().as_str() == SERVER_INSTANCE) {
@@ -186,7 +186,7 @@ impl CommandAuthorizer<'_> {
 
     /// Checks write access to a service on a node. Callers that cannot read the service get the same error as if it did
     /// not exist.
-    fn write_on(&self, on: Option<&NodeRow>, service: &str) -> Judgement {
+    fn write_on(&self, on: Option<&NodeRow>, service: &str) -> PermissionResult {
         let refused = self.write(Resource::Service, service);
         let is_hidden = !self.authority.allows(Resource::Service, service, Access::Read);
         match (refused, on) {
@@ -198,7 +198,13 @@ impl CommandAuthorizer<'_> {
     }
 
     /// Checks write access to both the new and the current owner of a check.
-    fn put_check(&self, on: Option<&NodeRow>, node: &str, new: Option<&ServiceInstance>, check: &Check) -> Judgement {
+    fn put_check(
+        &self,
+        on: Option<&NodeRow>,
+        node: &str,
+        new: Option<&ServiceInstance>,
+        check: &Check,
+    ) -> PermissionResult {
         self.put_reserved_check(on, node, check)?;
         let owner = check.service_id.as_ref().map(|id| {
             let new = new.filter(|service| service.id.folded() == id.folded());
@@ -214,7 +220,7 @@ impl CommandAuthorizer<'_> {
 
     /// A reserved id needs `node:write`, except for the maintenance check of an instance on that instance. No token may
     /// give a check of the node to a service.
-    fn put_reserved_check(&self, on: Option<&NodeRow>, node: &str, check: &Check) -> Judgement {
+    fn put_reserved_check(&self, on: Option<&NodeRow>, node: &str, check: &Check) -> PermissionResult {
         let node = on.map_or(node, |on| on.node.value.name.as_str());
         match (ReservedCheck::of(check.id.as_str()), &check.service_id) {
             (None, _) => Ok(()),
@@ -224,7 +230,7 @@ impl CommandAuthorizer<'_> {
         }
     }
 
-    fn replace_check(&self, on: Option<&NodeRow>, id: &FoldedName) -> Judgement {
+    fn replace_check(&self, on: Option<&NodeRow>, id: &FoldedName) -> PermissionResult {
         let Some((on, old)) = on.and_then(|on| Some((on, on.checks.get(id)?))) else { return Ok(()) };
         let owner = old.value.service_id.as_ref().and_then(|id| on.instances.get(&id.folded()));
         let is_of_node =
@@ -236,7 +242,7 @@ impl CommandAuthorizer<'_> {
     }
 
     /// Node write access allows removing anything on the node; service write access allows removing only that service.
-    fn deregister(&self, node: &FoldedName, target: &DeregistrationTarget, name: &str) -> Judgement {
+    fn deregister(&self, node: &FoldedName, target: &DeregistrationTarget, name: &str) -> PermissionResult {
         let on = self.state.nodes.get(node);
         let refused = match self.write(Resource::Node, on.map_or(name, |on| on.node.value.name.as_str())) {
             Ok(()) => return Ok(()),
@@ -256,7 +262,7 @@ impl CommandAuthorizer<'_> {
         }
     }
 
-    fn change_key(&self, change: &KvChange) -> Judgement {
+    fn change_key(&self, change: &KvChange) -> PermissionResult {
         match change {
             KvChange::Put(put) => self.write(Resource::Key, put.key.as_str()),
             KvChange::Delete { key, .. } => self.write(Resource::Key, key.as_str()),
@@ -265,7 +271,7 @@ impl CommandAuthorizer<'_> {
         }
     }
 
-    fn change_session(&self, change: &SessionChange) -> Judgement {
+    fn change_session(&self, change: &SessionChange) -> PermissionResult {
         match change {
             SessionChange::Create(session) => {
                 // The request may spell the node name in a different case.
@@ -286,7 +292,7 @@ impl CommandAuthorizer<'_> {
 
     /// Checks the `query` rule. An unnamed query is protected only by its secret ID. A template is checked by its
     /// prefix, which may be empty.
-    fn write_query(&self, query: &PreparedQueryDefinition) -> Judgement {
+    fn write_query(&self, query: &PreparedQueryDefinition) -> PermissionResult {
         if query.is_unnamed() {
             return Ok(());
         }
@@ -294,7 +300,7 @@ impl CommandAuthorizer<'_> {
     }
 
     /// An unnamed query needs no `query` rule, so it requires write access to the session that it is bound to.
-    fn bind_query(&self, query: &PreparedQueryDefinition) -> Judgement {
+    fn bind_query(&self, query: &PreparedQueryDefinition) -> PermissionResult {
         if !query.is_unnamed() {
             return Ok(());
         }
@@ -307,7 +313,7 @@ impl CommandAuthorizer<'_> {
         operations.filter_map(|(at, operation)| Some((at, self.operation(operation).err()?))).collect()
     }
 
-    fn operation(&self, operation: &TxnOp) -> Judgement {
+    fn operation(&self, operation: &TxnOp) -> PermissionResult {
         let row = |node: &NodeName| self.state.nodes.get(&node.folded()).map(|row| &**row);
         match operation {
             TxnOp::Kv(change) => self.change_key(change),

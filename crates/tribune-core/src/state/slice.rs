@@ -16,7 +16,7 @@ use crate::prepared_query::{NEAR_CLIENT, NearNode, QueryOrigin, ServiceQuery, ma
 use crate::watch::WatchedTopics;
 
 /// A prefix of several node ids is ambiguous; two nodes are enough to show that.
-const ALIKE_MAX: usize = 2;
+const PREFIX_MATCHES_MAX: usize = 2;
 
 /// The name under which a slice holds the node of a client that a prepared query sorts by.
 const CLIENT_PLACEHOLDER: &str = "_client";
@@ -155,7 +155,7 @@ impl State {
     /// Returns the first nodes whose IDs start with `prefix`.
     pub(super) fn nodes_by_id_prefix<'a>(&'a self, prefix: &'a FoldedName) -> impl Iterator<Item = &'a NodeRow> {
         let alike = self.node_ids.range(prefix.clone()..);
-        let alike = alike.take_while(|(id, _)| id.as_str().starts_with(prefix.as_str())).take(ALIKE_MAX);
+        let alike = alike.take_while(|(id, _)| id.as_str().starts_with(prefix.as_str())).take(PREFIX_MATCHES_MAX);
         alike.filter_map(|(_, name)| self.nodes.get(name)).map(|entry| &**entry)
     }
 }

@@ -70,7 +70,7 @@ impl<'a> View<'a> {
     /// Returns a view that sets `omission` when ACLs filter a result. Looking up an unreadable name sets it even if the
     /// name does not exist.
     #[must_use]
-    pub fn noting_omissions(self, omission: &'a AtomicBool) -> Self {
+    pub fn tracking_omissions(self, omission: &'a AtomicBool) -> Self {
         Self { omission: Some(omission), ..self }
     }
 

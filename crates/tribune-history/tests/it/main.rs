@@ -130,7 +130,7 @@ fn instance(on: &str, service: &str, status: HealthStatus) -> Command {
 }
 
 /// Returns commands that flip the status of checks in turn.
-fn turning(count: usize) -> Vec<Command> {
+fn status_flips(count: usize) -> Vec<Command> {
     let status = |round| if round % 2 == 0 { HealthStatus::Passing } else { HealthStatus::Critical };
     (0..count).map(|at| instance(&format!("n{}", at % 3), &format!("s{}", at % 10), status(at / 30))).collect()
 }
@@ -146,7 +146,7 @@ fn segment_files(directory: &Path) -> Vec<PathBuf> {
 #[test]
 fn cursors_are_independent_of_batching() {
     let directory = tempfile::tempdir().unwrap();
-    let commands = turning(400);
+    let commands = status_flips(400);
     let mut one = Server::in_directory(directory.path());
     let mut other = Server::start(HistoryConfig::default());
     one.apply(1, &commands, 1);
@@ -165,7 +165,7 @@ fn cursors_are_independent_of_batching() {
 #[test]
 fn replay_after_restart_records_no_duplicates() {
     let directory = tempfile::tempdir().unwrap();
-    let commands = turning(300);
+    let commands = status_flips(300);
     let mut server = Server::in_directory(directory.path());
     server.apply(1, &commands[..200], 10);
     let before = server.all_after(None, &everything());
@@ -183,7 +183,7 @@ fn replay_after_restart_records_no_duplicates() {
 fn large_replay_creates_no_gap() {
     let directory = tempfile::tempdir().unwrap();
     let mut server = Server::in_directory(directory.path());
-    server.apply(1, &turning(100), 10);
+    server.apply(1, &status_flips(100), 10);
     let before = server.all_after(None, &everything());
     let mut server = server.restart();
     let key = KvKey::new("large").unwrap();
@@ -195,13 +195,13 @@ fn large_replay_creates_no_gap() {
     };
     let batches: Vec<_> = (1..20).map(heavy).collect();
     batches.into_iter().for_each(|batch| server.history.record(batch));
-    server.apply(101, &turning(1), 1);
+    server.apply(101, &status_flips(1), 1);
     assert_same(&server.all_after(None, &everything())[..before.len()], &before);
 }
 
 #[test]
 fn torn_segment_is_recovered_and_completed_from_the_log() {
-    let commands = turning(100);
+    let commands = status_flips(100);
     let mut whole = Server::start(HistoryConfig::default());
     whole.apply(1, &commands, 1);
     for cut in [1, 9, 200, 1000] {
@@ -222,7 +222,7 @@ fn torn_segment_is_recovered_and_completed_from_the_log() {
 #[test]
 fn only_a_foreign_snapshot_creates_a_gap() {
     let directory = tempfile::tempdir().unwrap();
-    let commands = turning(60);
+    let commands = status_flips(60);
     let mut server = Server::in_directory(directory.path());
     server.apply(1, &commands[..20], 10);
     let seen = server.all_after(None, &everything()).pop().unwrap().cursor;
@@ -260,7 +260,7 @@ fn retention_enforces_size_and_age_limits() {
         age_max: Duration::from_secs(3600),
     };
     let mut server = Server::start(config);
-    server.apply(1, &turning(3000), 10);
+    server.apply(1, &status_flips(3000), 10);
     let stored = || segment_files(directory.path()).iter().map(|file| fs::metadata(file).unwrap().len()).sum::<u64>();
     assert!((16 << 10..=64 << 10).contains(&stored()), "{} bytes", stored());
     let gone = server.history.read_after(Some(HistoryCursor::default()), &everything(), 9);
@@ -288,7 +288,7 @@ fn filters_match_across_segments() {
     let config =
         HistoryConfig { directory: Some(directory.path().to_owned()), bytes_max: 4 << 20, ..HistoryConfig::default() };
     let mut server = Server::start(config);
-    let mut commands = turning(1000);
+    let mut commands = status_flips(1000);
     commands.insert(500, instance("rare", "Single", HealthStatus::Critical));
     server.apply(1, &commands, 10);
     assert!(segment_files(directory.path()).len() > 5);
@@ -322,7 +322,7 @@ fn status_time_outlives_history_retention() {
     let mut server = Server::start(config);
     let ill = instance("ill", "web", HealthStatus::Critical);
     server.apply(1, std::slice::from_ref(&ill), 1);
-    server.apply(2, &turning(2000), 10);
+    server.apply(2, &status_flips(2000), 10);
     let Command::Register(ill) = ill else { panic!("a registration") };
     let name = NodeName::new("ill").unwrap();
     let stored = |value: Check| Versioned { value, created: Index(1), modified: Index(1) };
@@ -365,7 +365,7 @@ fn status_times_are_checkpointed_lazily_and_survive_a_crash() {
     };
     apply(std::slice::from_ref(&ill));
     let first = segment_files(directory.path()).remove(0);
-    let mut commands = turning(2000).into_iter();
+    let mut commands = status_flips(2000).into_iter();
     while segment_files(directory.path()).len() < 3 {
         apply(&[commands.next().unwrap()]);
     }
@@ -386,7 +386,7 @@ fn status_times_are_checkpointed_lazily_and_survive_a_crash() {
 fn sixty_thousand_changes_per_second_are_recorded() {
     let directory = tempfile::tempdir().unwrap();
     let mut server = Server::in_directory(directory.path());
-    let commands = turning(30_000);
+    let commands = status_flips(30_000);
     let mut batches = Vec::new();
     for (at, commands) in commands.chunks(300).enumerate() {
         let entries = commands.iter().zip(at as u64 * 300 + 1..).map(|(command, index)| AppliedEntry {

@@ -24,7 +24,7 @@ use crate::read::lookup_counters::LookupLabels;
 use crate::read::options::{EffectiveReadOptions, WaitJitter};
 use crate::read::rendering_pool::{RenderingClient, RenderingPool};
 use crate::read::response_cache::{
-    FilteredJson, RenderedAnswer, RenderedJson, ResponseCache, ResponseCacheEntry, ResponseKey, ResponseLookup,
+    FilteredJson, RenderedJson, RenderedResponse, ResponseCache, ResponseCacheEntry, ResponseKey, ResponseLookup,
 };
 use crate::read::summary_cache::SummaryCache;
 use crate::service_clients::ServiceClients;
@@ -200,27 +200,27 @@ impl DatacenterContext {
 
     /// Executes a query, either immediately or, for a blocking query, once its response changes. Only callers with the
     /// same authority share a response, and permissions are reevaluated after each wait.
-    pub(crate) async fn answer_query(
+    pub(crate) async fn execute_query(
         &self,
         query: &mut CacheableQuery,
         read_options: &EffectiveReadOptions,
         state: Arc<State>,
         render: Renderer,
-    ) -> Result<CachedAnswer, Error> {
+    ) -> Result<CachedRendering, Error> {
         let key = std::mem::take(&mut query.key);
         let entry = self.cache_entry(query, key, read_options.authority.clone(), &state).await?;
-        self.answer_from(entry, query, read_options, state, &render).await
+        self.execute_with_entry(entry, query, read_options, state, &render).await
     }
 
     /// Executes a query whose cache entry is already known.
-    pub(crate) async fn answer_from(
+    pub(crate) async fn execute_with_entry(
         &self,
         entry: Arc<ResponseCacheEntry>,
         query: &CacheableQuery,
         read_options: &EffectiveReadOptions,
         state: Arc<State>,
         render: &Renderer,
-    ) -> Result<CachedAnswer, Error> {
+    ) -> Result<CachedRendering, Error> {
         let mut caller = read_options.authority.clone();
         let known = read_options.index;
         let has_reached = state.has_reached(known);
@@ -229,14 +229,14 @@ impl DatacenterContext {
             query.note_cached_access(&caller);
         }
         if let Some(counters) = &query.counters {
-            counters.record(&shared.answer.json.plain);
+            counters.record(&shared.rendered.json.plain);
         }
-        let has_new_data = shared.answer.index > known && !shared.answer.was_current_at(known);
+        let has_new_data = shared.rendered.index > known && !shared.rendered.was_current_at(known);
         if known == Index(0) || has_new_data || shared.rights_index > known {
             return Ok(shared);
         }
         // A client whose index is ahead of this server's state has not seen this response.
-        let seen = has_reached.then(|| Arc::clone(&shared.answer.json));
+        let seen = has_reached.then(|| Arc::clone(&shared.rendered.json));
         let _waiting = self.count_waiting();
         Box::pin(self.wait_for_change(shared, seen, query, read_options, caller, render)).await
     }
@@ -265,13 +265,13 @@ impl DatacenterContext {
     /// the timeout.
     async fn wait_for_change(
         &self,
-        mut last: CachedAnswer,
+        mut last: CachedRendering,
         seen: Option<Arc<RenderedJson>>,
         query: &CacheableQuery,
         read_options: &EffectiveReadOptions,
         mut caller: Authority,
         render: &Renderer,
-    ) -> Result<CachedAnswer, Error> {
+    ) -> Result<CachedRendering, Error> {
         let until = Instant::now() + self.jitter.add_to(read_options.wait);
         let is_cache_hit = last.is_cache_hit;
         loop {
@@ -282,9 +282,9 @@ impl DatacenterContext {
             caller = authority;
             last = self.find_or_render(last.entry, query, read_options, state, &mut caller, render).await?;
             // The index may advance without changing this response, in which case the client keeps waiting.
-            let is_new = seen.as_ref().is_none_or(|seen| !seen.same_as(&last.answer.json));
+            let is_new = seen.as_ref().is_none_or(|seen| !seen.same_as(&last.rendered.json));
             if !has_changed || is_new || Instant::now() >= until {
-                return Ok(CachedAnswer { is_cache_hit, ..last });
+                return Ok(CachedRendering { is_cache_hit, ..last });
             }
         }
     }
@@ -299,8 +299,8 @@ impl DatacenterContext {
         mut state: Arc<State>,
         caller: &mut Authority,
         render: &Renderer,
-    ) -> Result<CachedAnswer, Error> {
-        let (answer, is_cache_hit) = loop {
+    ) -> Result<CachedRendering, Error> {
+        let (rendered, is_cache_hit) = loop {
             if caller.predates(&state) {
                 *caller = self.authorizer.renew(caller).await?;
             }
@@ -309,7 +309,7 @@ impl DatacenterContext {
             }
             // Never 0, which clients interpret as a non-blocking query.
             match entry.lookup(query.topics.data_index(state.view(caller)).max(Index(1))) {
-                ResponseLookup::Hit(answer) => break (answer, true),
+                ResponseLookup::Hit(rendered) => break (rendered, true),
                 ResponseLookup::Miss(rendering) => {
                     let is_large = query.is_large(&state);
                     let state = Arc::clone(&state);
@@ -317,7 +317,7 @@ impl DatacenterContext {
                     let authority = caller.clone();
                     let render = move || {
                         let omission = AtomicBool::new(false);
-                        let plain = render(state.view(&authority).noting_omissions(&omission))?;
+                        let plain = render(state.view(&authority).tracking_omissions(&omission))?;
                         Ok(FilteredJson { plain, is_filtered: omission.into_inner() })
                     };
                     let made =
@@ -338,9 +338,9 @@ impl DatacenterContext {
             }
         };
         let rights_index = query.topics.rights_index(state.view(caller));
-        let index = answer.index.max(rights_index);
+        let index = rendered.index.max(rights_index);
         let is_behind = index < read_options.index && !state.has_reached(read_options.index);
-        Ok(CachedAnswer { index, rights_index, entry, answer, is_cache_hit, is_behind })
+        Ok(CachedRendering { index, rights_index, entry, rendered, is_cache_hit, is_behind })
     }
 
     /// Returns the response for a version of data that the local indexes do not describe. The caller must set its
@@ -352,14 +352,14 @@ impl DatacenterContext {
         version: u64,
         client: &RenderingClient,
         prepare: impl FnOnce() -> (bool, R),
-    ) -> Result<CachedAnswer, ApiError>
+    ) -> Result<CachedRendering, ApiError>
     where
         R: FnOnce(&AtomicBool) -> Result<Vec<u8>, ApiError> + Send + 'static,
     {
         let entry = Box::pin(self.response_cache.entry(key)).await;
         let rendering = entry.rendering_for_version(version);
-        let (answer, is_cache_hit) = match rendering.completed() {
-            Some(answer) => (answer, true),
+        let (rendered, is_cache_hit) = match rendering.completed() {
+            Some(rendered) => (rendered, true),
             None => {
                 let (is_large, render) = prepare();
                 let render = move || {
@@ -370,17 +370,17 @@ impl DatacenterContext {
                 (Box::pin(self.response_cache.render_once(&entry, rendering, client, is_large, render)).await?, false)
             }
         };
-        Ok(CachedAnswer { entry, answer, index: Index(0), rights_index: Index(0), is_cache_hit, is_behind: false })
+        Ok(CachedRendering { entry, rendered, index: Index(0), rights_index: Index(0), is_cache_hit, is_behind: false })
     }
 
     /// Builds the HTTP response from a cached response and the read headers.
     pub(crate) async fn to_response(
         &self,
-        shared: &CachedAnswer,
+        shared: &CachedRendering,
         read_options: &EffectiveReadOptions,
         takes_gzip: bool,
     ) -> Response {
-        let json = &shared.answer.json;
+        let json = &shared.rendered.json;
         let body = self.response_cache.to_body(&shared.entry, json, &read_options.client, takes_gzip).await;
         let mut response = body.into_response();
         if shared.is_behind && self.required_consistency(read_options) == ReadConsistency::Stale {
@@ -390,7 +390,7 @@ impl DatacenterContext {
         self.insert_read_headers(headers, shared.index, read_options);
         mark_provisional(headers, shared.entry.key().is_provisional);
         // Do not reveal to anonymous callers that results were filtered.
-        if shared.answer.is_filtered && read_options.authority.secret().is_some() {
+        if shared.rendered.is_filtered && read_options.authority.secret().is_some() {
             headers.insert(RESULTS_FILTERED, HeaderValue::from_static("true"));
         }
         if read_options.cached && shared.is_cache_hit {
@@ -451,9 +451,9 @@ impl Drop for WaitingQuery {
 }
 
 /// A response from the cache, shared with other clients.
-pub(crate) struct CachedAnswer {
+pub(crate) struct CachedRendering {
     pub(crate) entry: Arc<ResponseCacheEntry>,
-    pub(crate) answer: Arc<RenderedAnswer>,
+    pub(crate) rendered: Arc<RenderedResponse>,
     /// The index for this client, which also covers the last change to its permissions.
     pub(crate) index: Index,
     rights_index: Index,

@@ -18,7 +18,7 @@ use tribune_core::{Authority, FoldedName, Index, State};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
-use crate::read::blocking::{CachedAnswer, EFFECTIVE_CONSISTENCY, Renderer};
+use crate::read::blocking::{CachedRendering, EFFECTIVE_CONSISTENCY, Renderer};
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::options::EffectiveReadOptions;
 use crate::read::plan::ReadPlan;
@@ -129,7 +129,7 @@ impl DatacenterRead {
     }
 
     async fn respond_at(&self, state: Arc<State>, query: CacheableQuery, render: Renderer) -> Result<Response, Error> {
-        let shared = self.answer(state, query, render).await?;
+        let shared = self.execute(state, query, render).await?;
         Ok(self.dc.to_response(&shared, &self.options, self.takes_gzip).await)
     }
 
@@ -154,7 +154,7 @@ impl DatacenterRead {
             // The URL of a blocking query is rarely repeated, and `_agent` is a different node for each origin.
             let is_repeatable = self.options.index == Index(0) && self.query.get_non_empty("near") != Some(NEAR_AGENT);
             let planned = is_repeatable.then(|| (query.clone(), Arc::clone(&render)));
-            let shared = self.answer(self.read_state().await?, query, render).await?;
+            let shared = self.execute(self.read_state().await?, query, render).await?;
             let mut response = self.dc.to_response(&shared, &self.options, self.takes_gzip).await;
             finish(&mut response);
             if let Some((query, render)) = planned {
@@ -191,8 +191,8 @@ impl DatacenterRead {
         respond: impl FnOnce(Bytes) -> Response,
     ) -> Result<Response, Error> {
         let (query, render) = self.complete(query, render);
-        let shared = self.answer(self.read_state().await?, query, render).await?;
-        let mut response = respond(shared.answer.json.plain.clone());
+        let shared = self.execute(self.read_state().await?, query, render).await?;
+        let mut response = respond(shared.rendered.json.plain.clone());
         self.insert_read_headers(&mut response, shared.index);
         Ok(response)
     }
@@ -219,14 +219,14 @@ impl DatacenterRead {
         (query, Arc::new(render))
     }
 
-    async fn answer(
+    async fn execute(
         &self,
         state: Arc<State>,
         mut query: CacheableQuery,
         render: Renderer,
-    ) -> Result<CachedAnswer, Error> {
+    ) -> Result<CachedRendering, Error> {
         let _waiting = query.service().and_then(|service| self.note_service_client(service));
-        self.dc.answer_query(&mut query, &self.options, state, render).await
+        self.dc.execute_query(&mut query, &self.options, state, render).await
     }
 }
 

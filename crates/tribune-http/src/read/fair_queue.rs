@@ -27,7 +27,7 @@ struct ClientQueue<T> {
 /// An item that can be queued. Equality identifies duplicates.
 pub(crate) trait QueuedWork: PartialEq {
     /// Returns whether a caller is still waiting for this item.
-    fn is_wanted(&self) -> bool;
+    fn has_waiter(&self) -> bool;
 }
 
 /// The client has reached its limit of queued items.
@@ -47,7 +47,7 @@ impl<K: Ord, T: QueuedWork> FairQueue<K, T> {
             return Ok(());
         }
         if queue.waiting.len() >= self.per_client_max {
-            queue.waiting.retain(|(_, waiting)| waiting.is_wanted());
+            queue.waiting.retain(|(_, waiting)| waiting.has_waiter());
         }
         if queue.waiting.len() >= self.per_client_max {
             return Err(ClientQueueFull);
@@ -60,7 +60,7 @@ impl<K: Ord, T: QueuedWork> FairQueue<K, T> {
     /// Returns the next item, dropping those that no caller is waiting for.
     pub(crate) fn pop(&mut self) -> Option<T> {
         for queue in self.client_queues.values_mut() {
-            while queue.waiting.front().is_some_and(|(_, work)| !work.is_wanted()) {
+            while queue.waiting.front().is_some_and(|(_, work)| !work.has_waiter()) {
                 queue.waiting.pop_front();
             }
         }
@@ -85,7 +85,7 @@ mod tests {
 
     /// Work that ends in a dash counts as abandoned.
     impl QueuedWork for &'static str {
-        fn is_wanted(&self) -> bool {
+        fn has_waiter(&self) -> bool {
             !self.ends_with('-')
         }
     }

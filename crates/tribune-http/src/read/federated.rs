@@ -16,7 +16,7 @@ use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecord
 
 use crate::error::Error;
 use crate::limits::RENDERED_INLINE_BYTES_MAX;
-use crate::read::blocking::{AGE, CACHE, CACHE_HIT, CachedAnswer};
+use crate::read::blocking::{AGE, CACHE, CACHE_HIT, CachedRendering};
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::response_cache::ResponseKey;
@@ -36,8 +36,8 @@ pub(crate) enum FederatedScope {
 }
 
 /// A rendering of the data of one or more datacenters.
-pub(crate) struct FederatedAnswer {
-    pub(crate) shared: CachedAnswer,
+pub(crate) struct FederatedResponse {
+    pub(crate) shared: CachedRendering,
     /// The datacenters that could have changed the response but are unreachable.
     pub(crate) unreachable: Vec<DatacenterName>,
     /// The age of the oldest data that could not be confirmed.
@@ -88,7 +88,7 @@ impl FederatedScope {
     }
 }
 
-impl FederatedAnswer {
+impl FederatedResponse {
     /// Renders the records of the service that `query` is about, unless the same versions have been rendered before.
     pub(crate) async fn render(
         read: &DatacenterRead,
@@ -120,7 +120,7 @@ impl FederatedAnswer {
     pub(crate) fn content_hash(&self) -> u64 {
         let mut unreachable: Vec<&str> = self.unreachable.iter().map(DatacenterName::as_str).collect();
         unreachable.sort_unstable();
-        stable_hash((self.shared.answer.json.digest, unreachable))
+        stable_hash((self.shared.rendered.json.digest, unreachable))
     }
 
     /// Builds the response with the rendered body.

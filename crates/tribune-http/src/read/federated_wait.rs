@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::read::blocking::{KNOWN_LEADER, LAST_CONTACT, WaitingQuery};
 use crate::read::content_index::{describes_content, next_content_index};
 use crate::read::datacenter_read::DatacenterRead;
-use crate::read::federated::FederatedAnswer;
+use crate::read::federated::FederatedResponse;
 use crate::read::response_cache::RenderedJson;
 
 /// Maximum wait of a client whose index is ahead of the cache. The cache lags by a second at most, so after this time
@@ -45,7 +45,7 @@ struct RemoteCacheWait {
     known: Index,
     /// The response that the client has, once the cache has been at its index.
     seen: Option<Arc<RenderedJson>>,
-    begun: Instant,
+    started: Instant,
     wait: Duration,
     _counted: WaitingQuery,
 }
@@ -53,12 +53,12 @@ struct RemoteCacheWait {
 impl RemoteCacheWait {
     fn new(read: &DatacenterRead) -> Self {
         let wait = read.dc.jitter.add_to(read.options.wait);
-        Self { known: read.options.index, seen: None, begun: Instant::now(), wait, _counted: read.dc.count_waiting() }
+        Self { known: read.options.index, seen: None, started: Instant::now(), wait, _counted: read.dc.count_waiting() }
     }
 
     /// Returns the end of the wait while the cache is at `index`.
     fn deadline(&self, index: Index) -> Instant {
-        self.begun + if index < self.known { self.wait.min(CACHE_CATCH_UP_MAX) } else { self.wait }
+        self.started + if index < self.known { self.wait.min(CACHE_CATCH_UP_MAX) } else { self.wait }
     }
 
     /// Returns whether the response at `index` is new to the client. The index may advance without changing it.
@@ -155,45 +155,45 @@ pub(crate) async fn respond_from_remote_cache<F>(
     evaluate: impl Fn(Authority) -> F,
 ) -> Result<Response, Error>
 where
-    F: Future<Output = Result<(FederatedAnswer, Index), Error>>,
+    F: Future<Output = Result<(FederatedResponse, Index), Error>>,
 {
     let known = read.options.index;
     let mut caller = read.context.authority.clone();
     let mut waiting = None;
     loop {
         let generation = remote.generation();
-        let (answer, index) = evaluate(caller.clone()).await?;
+        let (federated, index) = evaluate(caller.clone()).await?;
         if read.have_rights_changed(&caller).await? {
             caller = read.dc.authorizer.renew(&caller).await?;
             continue;
         }
-        if answer.age.is_some_and(|age| !read.accepts_stale(age)) {
+        if federated.age.is_some_and(|age| !read.accepts_stale(age)) {
             return Err(ApiError::server_error(REMOTE_DC_UNREACHABLE).into());
         }
-        let index = cached_index(read, &answer, index);
+        let index = cached_index(read, &federated, index);
         if waiting.is_none() && index > known {
-            return Ok(cached_response(read, answer, index).await);
+            return Ok(cached_response(read, federated, index).await);
         }
         let wait = waiting.get_or_insert_with(|| RemoteCacheWait::new(read));
         let until = wait.deadline(index);
-        if wait.is_new(&answer.shared.answer.json, index) || Instant::now() >= until {
-            return Ok(cached_response(read, answer, index).await);
+        if wait.is_new(&federated.shared.rendered.json, index) || Instant::now() >= until {
+            return Ok(cached_response(read, federated, index).await);
         }
-        drop(answer);
+        drop(federated);
         let change = timeout_at(until, remote.wait_for_change(generation));
         caller = Box::pin(reauthorize_after(&*read.dc.authorizer, &caller, change)).await?.1;
     }
 }
 
 /// Returns the index of a response whose data has the index `at_source` in its datacenter.
-fn cached_index(read: &DatacenterRead, answer: &FederatedAnswer, at_source: Index) -> Index {
+fn cached_index(read: &DatacenterRead, federated: &FederatedResponse, at_source: Index) -> Index {
     if read.dc.authorizer.default_policy().is_none() {
         // Never 0, which clients interpret as a non-blocking query.
         return at_source.max(Index(1));
     }
     // A change of permissions changes the response, but not the index at the source.
     let known = read.options.index;
-    let hash = answer.content_hash();
+    let hash = federated.content_hash();
     match describes_content(known, hash) {
         true => known,
         false => next_content_index(known, read.dc.index_clock.tick_at(SystemTime::now()), hash),
@@ -201,9 +201,9 @@ fn cached_index(read: &DatacenterRead, answer: &FederatedAnswer, at_source: Inde
 }
 
 /// Builds the response from another datacenter's cached data. The leader headers describe that datacenter.
-async fn cached_response(read: &DatacenterRead, answer: FederatedAnswer, index: Index) -> Response {
-    let age = answer.age;
-    let mut response = answer.into_response_at(read, index).await;
+async fn cached_response(read: &DatacenterRead, federated: FederatedResponse, index: Index) -> Response {
+    let age = federated.age;
+    let mut response = federated.into_response_at(read, index).await;
     let behind = u64::try_from(age.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
     response.headers_mut().insert(KNOWN_LEADER, HeaderValue::from_static(if age.is_none() { "true" } else { "false" }));
     response.headers_mut().insert(LAST_CONTACT, HeaderValue::from(behind));

@@ -8,7 +8,7 @@ use axum::response::Response;
 use tribune_core::{Authority, Index, ReadConsistency};
 
 use crate::error::Error;
-use crate::read::blocking::{CachedAnswer, DatacenterContext, Renderer};
+use crate::read::blocking::{CachedRendering, DatacenterContext, Renderer};
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::options::EffectiveReadOptions;
 use crate::read::reading_client::ReadingClient;
@@ -42,7 +42,7 @@ impl ReadPlan {
         query: CacheableQuery,
         render: Renderer,
         finish: fn(&mut Response),
-        answer: &CachedAnswer,
+        answer: &CachedRendering,
     ) -> Self {
         Self(Arc::new(ReadPlanInner {
             dc: Arc::clone(dc),
@@ -111,7 +111,7 @@ impl RepeatedRead {
         if let Some(service) = plan.query.service() {
             client.note_request(&plan.dc.service_clients, service);
         }
-        let answer = plan.dc.answer_from(entry, &plan.query, &options, state, &plan.render).await?;
+        let answer = plan.dc.execute_with_entry(entry, &plan.query, &options, state, &plan.render).await?;
         let mut response = plan.dc.to_response(&answer, &options, takes_gzip).await;
         (plan.finish)(&mut response);
         Ok(response)

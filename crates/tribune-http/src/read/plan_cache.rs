@@ -53,7 +53,7 @@ const PLAN_NEUTRAL_HEADERS: [&str; 11] = [
 pub(crate) struct PlanCache {
     hasher: RandomState,
     /// Allocated on first use, because an agent without datacenter routes never has a plan.
-    places: OnceLock<Box<[ArcSwapOption<CachedPlan>]>>,
+    slots: OnceLock<Box<[ArcSwapOption<CachedPlan>]>>,
 }
 
 struct CachedPlan {
@@ -87,15 +87,15 @@ impl PlanCache {
         let Some(route) = response.extensions_mut().remove::<RoutePlan>() else { return };
         let url = uri.path_and_query().map_or("", |url| url.as_str());
         if url.len() <= URL_BYTES_MAX {
-            let places = self.places.get_or_init(|| (0..PLANS_MAX).map(|_| ArcSwapOption::empty()).collect());
-            let place = self.place_of(url, route.plan.authority(), &settings);
-            places[place].store(Some(Arc::new(CachedPlan { url: url.into(), settings, route })));
+            let slots = self.slots.get_or_init(|| (0..PLANS_MAX).map(|_| ArcSwapOption::empty()).collect());
+            let place = self.slot_of(url, route.plan.authority(), &settings);
+            slots[place].store(Some(Arc::new(CachedPlan { url: url.into(), settings, route })));
         }
     }
 
     /// Returns the response future if the request's plan is cached. Boxed to keep the future of other requests small.
-    pub(crate) fn answer(&self, service: &ServiceContext, request: &Request) -> Option<BoxFuture<'static, Response>> {
-        let places = self.places.get()?;
+    pub(crate) fn handle(&self, service: &ServiceContext, request: &Request) -> Option<BoxFuture<'static, Response>> {
+        let slots = self.slots.get()?;
         if request.method() != Method::GET || !request.body().is_end_stream() || !allows_plan(request.headers()) {
             return None;
         }
@@ -103,7 +103,7 @@ impl PlanCache {
         let authority = authorize_cached(service, RouteAccess::ByName, request)?.ok()?;
         let url = request.uri().path_and_query()?.as_str();
         let settings = &service.origin_of(request.extensions()).settings;
-        let cached = places[self.place_of(url, &authority, settings)].load_full()?;
+        let cached = slots[self.slot_of(url, &authority, settings)].load_full()?;
         if *cached.url != *url || cached.settings != *settings || *cached.route.plan.authority() != authority {
             return None;
         }
@@ -115,7 +115,7 @@ impl PlanCache {
         }))
     }
 
-    fn place_of(&self, url: &str, authority: &Authority, settings: &EntrySettings) -> usize {
+    fn slot_of(&self, url: &str, authority: &Authority, settings: &EntrySettings) -> usize {
         self.hasher.hash_one((url, authority, settings)) as usize % PLANS_MAX
     }
 }

@@ -85,7 +85,7 @@ impl PartialEq for QueuedRenderingTask {
 }
 
 impl QueuedWork for QueuedRenderingTask {
-    fn is_wanted(&self) -> bool {
+    fn has_waiter(&self) -> bool {
         self.0.upgrade().is_some_and(|work| work.is_waiting())
     }
 }

@@ -58,13 +58,13 @@ pub(crate) struct ResponseCacheEntry {
 /// A response that has been or is being rendered.
 pub(crate) struct Rendering {
     index: Index,
-    answer: PooledCell<Arc<RenderedAnswer>>,
+    rendered: PooledCell<Arc<RenderedResponse>>,
     /// The previous rendering, retained until this one completes so that unchanged JSON can be reused.
     previous: ArcSwapOption<Rendering>,
 }
 
 /// The response to a query at one index.
-pub(crate) struct RenderedAnswer {
+pub(crate) struct RenderedResponse {
     pub(crate) index: Index,
     pub(crate) json: Arc<RenderedJson>,
     /// Whether ACLs filtered out any results.
@@ -94,7 +94,7 @@ pub(crate) struct RenderedJson {
 /// The result of looking up an index in a cache entry.
 pub(crate) enum ResponseLookup {
     /// The cached response.
-    Hit(Arc<RenderedAnswer>),
+    Hit(Arc<RenderedResponse>),
     /// The response has yet to be rendered by [`ResponseCache::render_once`].
     Miss(Arc<Rendering>),
     /// The entry is already at a newer state. Retry the lookup with the latest state.
@@ -131,15 +131,15 @@ impl ResponseCache {
         client: &RenderingClient,
         is_large: bool,
         render: impl FnOnce() -> Result<FilteredJson, ApiError> + Send + 'static,
-    ) -> Result<Arc<RenderedAnswer>, ApiError> {
+    ) -> Result<Arc<RenderedResponse>, ApiError> {
         let making = Arc::clone(&rendering);
         let make = move || {
             metrics::counter!("tribune.http.renderings").increment(1);
-            Ok(Arc::new(RenderedAnswer::new(making.index, render()?, making.previous.swap(None))))
+            Ok(Arc::new(RenderedResponse::new(making.index, render()?, making.previous.swap(None))))
         };
-        let answer = Arc::clone(rendering.answer.get_or_try_init(client, is_large, make).await?);
+        let rendered = Arc::clone(rendering.rendered.get_or_try_init(client, is_large, make).await?);
         self.refresh_weight(entry).await;
-        Ok(answer)
+        Ok(rendered)
     }
 
     /// Returns the body of an entry's response. It is compressed once, for the first client that accepts gzip.
@@ -197,8 +197,8 @@ impl ResponseCacheEntry {
     /// Looks up the response at `index`.
     pub(crate) fn lookup(&self, index: Index) -> ResponseLookup {
         let Some(rendering) = self.rendering_at(index) else { return ResponseLookup::Outdated };
-        match rendering.answer.get() {
-            Some(answer) => ResponseLookup::Hit(Arc::clone(answer)),
+        match rendering.rendered.get() {
+            Some(rendered) => ResponseLookup::Hit(Arc::clone(rendered)),
             None => ResponseLookup::Miss(rendering),
         }
     }
@@ -231,7 +231,7 @@ impl ResponseCacheEntry {
             return Some(newest);
         }
         // Skip a failed rendering so that failures do not pile up. The entry and this function hold two references.
-        let is_of_use = newest.answer.get().is_some() || Arc::strong_count(&newest) > 2;
+        let is_of_use = newest.rendered.get().is_some() || Arc::strong_count(&newest) > 2;
         let last = if is_of_use { Some(Arc::clone(&newest)) } else { newest.previous.load_full() };
         let next = Arc::new(Rendering::new(index, last));
         let previous = self.newest.compare_and_swap(&newest, Arc::clone(&next));
@@ -240,27 +240,27 @@ impl ResponseCacheEntry {
 
     fn size_bytes(&self) -> usize {
         let newest = self.newest.load();
-        newest.answer.get().map_or(0, |answer| answer.json.size_bytes())
+        newest.rendered.get().map_or(0, |rendered| rendered.json.size_bytes())
     }
 }
 
 impl Rendering {
     fn new(index: Index, previous: Option<Arc<Self>>) -> Self {
-        Self { index, answer: PooledCell::new(), previous: ArcSwapOption::from(previous) }
+        Self { index, rendered: PooledCell::new(), previous: ArcSwapOption::from(previous) }
     }
 
     /// Returns the response if it has been rendered.
-    pub(crate) fn completed(&self) -> Option<Arc<RenderedAnswer>> {
-        self.answer.get().cloned()
+    pub(crate) fn completed(&self) -> Option<Arc<RenderedResponse>> {
+        self.rendered.get().cloned()
     }
 
     /// Returns the latest completed response of this or an earlier rendering, and the incomplete renderings since then.
-    fn last_answer(self: Arc<Self>) -> (Option<Arc<RenderedAnswer>>, Vec<Arc<Self>>) {
+    fn last_response(self: Arc<Self>) -> (Option<Arc<RenderedResponse>>, Vec<Arc<Self>>) {
         let mut late = Vec::new();
         let mut last = Some(self);
         while let Some(rendering) = last {
-            if let Some(answer) = rendering.answer.get() {
-                return (Some(Arc::clone(answer)), late);
+            if let Some(rendered) = rendering.rendered.get() {
+                return (Some(Arc::clone(rendered)), late);
             }
             last = rendering.previous.load_full();
             late.push(rendering);
@@ -270,15 +270,15 @@ impl Rendering {
 
     /// Returns whether a request may still be rendering it.
     fn is_pending(self: &Arc<Self>) -> bool {
-        self.answer.get().is_none() && Arc::strong_count(self) > 1
+        self.rendered.get().is_none() && Arc::strong_count(self) > 1
     }
 }
 
-impl RenderedAnswer {
+impl RenderedResponse {
     fn new(index: Index, rendered: FilteredJson, previous: Option<Arc<Rendering>>) -> Self {
         let FilteredJson { plain, is_filtered } = rendered;
         let digest = hash_bytes(&plain);
-        let (before, mut late) = previous.map(Rendering::last_answer).unwrap_or_default();
+        let (before, mut late) = previous.map(Rendering::last_response).unwrap_or_default();
         late.truncate(EARLIER_INDEXES_MAX);
         let Some(before) = before.filter(|before| before.json.equals_bytes(digest, &plain)) else {
             return Self {
@@ -313,7 +313,7 @@ impl RenderedAnswer {
 
     /// Returns whether a rendering has the same JSON.
     fn equals_rendering(&self, rendering: &Rendering) -> bool {
-        rendering.answer.get().is_some_and(|answer| answer.json.same_as(&self.json))
+        rendering.rendered.get().is_some_and(|rendered| rendered.json.same_as(&self.json))
     }
 }
 
@@ -364,14 +364,14 @@ mod tests {
     }
 
     /// Returns the response and whether it was cached; `None` if there is a newer one.
-    async fn ask(
+    async fn fetch(
         answers: &ResponseCache,
         index: u64,
         render: impl FnOnce() -> Result<Vec<u8>, ApiError> + Send + 'static,
-    ) -> Result<Option<(Arc<RenderedAnswer>, bool)>, ApiError> {
+    ) -> Result<Option<(Arc<RenderedResponse>, bool)>, ApiError> {
         let slot = answers.entry(key("question")).await;
         Ok(match slot.lookup(Index(index)) {
-            ResponseLookup::Hit(answer) => Some((answer, true)),
+            ResponseLookup::Hit(rendered) => Some((rendered, true)),
             ResponseLookup::Miss(rendering) => {
                 let render = || render().map(unfiltered);
                 Some((answers.render_once(&slot, rendering, &RenderingClient::any(), false, render).await?, false))
@@ -380,9 +380,9 @@ mod tests {
         })
     }
 
-    async fn show(answers: &ResponseCache, index: u64, text: &str) -> Option<(Arc<RenderedAnswer>, bool)> {
+    async fn show(answers: &ResponseCache, index: u64, text: &str) -> Option<(Arc<RenderedResponse>, bool)> {
         let text = text.as_bytes().to_vec();
-        ask(answers, index, || Ok(text)).await.unwrap()
+        fetch(answers, index, || Ok(text)).await.unwrap()
     }
 
     #[tokio::test]
@@ -425,7 +425,7 @@ mod tests {
                 Ok(b"b".to_vec())
             }
         };
-        ask(&answers, 5, render).await.unwrap();
+        fetch(&answers, 5, render).await.unwrap();
         let (newer, _) = told.recv().unwrap().unwrap();
         assert!(newer.was_current_at(Index(5)) && !newer.was_current_at(Index(4)));
         let (newest, _) = show(&answers, 7, "b").await.unwrap();
@@ -447,7 +447,7 @@ mod tests {
                     renderings.fetch_add(1, Ordering::Relaxed);
                     Ok(b"text".to_vec())
                 };
-                ask(&answers, 9, render).await.unwrap();
+                fetch(&answers, 9, render).await.unwrap();
             })
         });
         futures::future::try_join_all(tasks).await.unwrap();
@@ -459,7 +459,7 @@ mod tests {
         let answers = ResponseCache::new(1 << 20);
         let slot = answers.entry(key("question")).await;
         for index in 1..=3 {
-            assert!(ask(&answers, index, || Err(ApiError::bad_request("no"))).await.is_err());
+            assert!(fetch(&answers, index, || Err(ApiError::bad_request("no"))).await.is_err());
         }
         assert!(slot.newest.load().previous.load().is_none(), "failed renderings must not accumulate");
         assert!(!show(&answers, 3, "a").await.unwrap().1);
@@ -471,12 +471,12 @@ mod tests {
         let client = RenderingClient::any();
         for length in [GZIP_BYTES_MIN - 1, GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX + 1] {
             let text = "x".repeat(length);
-            let (answer, _) = show(&answers, length as u64, &text).await.unwrap();
+            let (rendered, _) = show(&answers, length as u64, &text).await.unwrap();
             let slot = answers.entry(key("question")).await;
-            let plain = body(answers.to_body(&slot, &answer.json, &client, false).await).await;
+            let plain = body(answers.to_body(&slot, &rendered.json, &client, false).await).await;
             assert_eq!(plain, (None, Bytes::from(text.clone())));
-            let (encoding, first) = body(answers.to_body(&slot, &answer.json, &client, true).await).await;
-            let (_, second) = body(answers.to_body(&slot, &answer.json, &client, true).await).await;
+            let (encoding, first) = body(answers.to_body(&slot, &rendered.json, &client, true).await).await;
+            let (_, second) = body(answers.to_body(&slot, &rendered.json, &client, true).await).await;
             assert_eq!(first.as_ptr(), second.as_ptr(), "{length}");
             if length < GZIP_BYTES_MIN {
                 assert_eq!((encoding, first.len()), (None, length));
@@ -503,7 +503,7 @@ mod tests {
         let answers = ResponseCache::new(100_000);
         for n in 0..1000 {
             let slot = answers.entry(key(&n.to_string())).await;
-            let ResponseLookup::Miss(rendering) = slot.lookup(Index(1)) else { panic!("compression is lazy") };
+            let ResponseLookup::Miss(rendering) = slot.lookup(Index(1)) else { panic!("the entry must be empty") };
             let render = || Ok(unfiltered(vec![b'x'; 10_000]));
             answers.render_once(&slot, rendering, &RenderingClient::any(), false, render).await.unwrap();
         }

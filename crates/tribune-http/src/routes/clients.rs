@@ -71,6 +71,6 @@ fn to_body(client: &ServiceClient, now: Timestamp) -> ServiceClientBody {
         program: client.program.to_string(),
         per_second: client.requests_per_second(now),
         waiting: client.waiting(),
-        last_asked: format_rfc3339(client.last_asked()),
+        last_asked: format_rfc3339(client.last_request()),
     }
 }

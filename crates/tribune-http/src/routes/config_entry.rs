@@ -76,7 +76,7 @@ async fn list_entries(read: &DatacenterRead, kind: ConfigKind) -> Result<Respons
     }
     let query = CacheableQuery::new("/v1/config/", kind_name(kind), Topic::Config);
     let list = move |view: View<'_>, layout| {
-        let may_read = || guarding_resource(kind).is_none_or(|it| view.authority().allows(it, "", Access::Read));
+        let may_read = || required_resource(kind).is_none_or(|it| view.authority().allows(it, "", Access::Read));
         let entries = view.state().config_entries(kind).filter(|_| view.shows(may_read()));
         json::list_to_vec(entries.map(ConfigEntryJson::from), layout)
     };
@@ -88,7 +88,7 @@ async fn get_entry(read: &DatacenterRead, kind: ConfigKind, name: &str) -> Resul
     let mut query = CacheableQuery::new("/v1/config/", kind_name(kind), Topic::Config);
     let folded = FoldedName::new(name);
     query.add_parameter("name", folded.as_str());
-    if let Some(resource) = guarding_resource(kind) {
+    if let Some(resource) = required_resource(kind) {
         query = query.needing(resource, "", Access::Read);
     }
     let render = move |view: View<'_>, layout| {
@@ -111,7 +111,7 @@ async fn list_exports(read: DatacenterRead) -> Result<Response, Error> {
 
 /// Returns the resource that a caller must be able to read to see entries of a kind. As in Consul, anyone may read
 /// sameness groups.
-fn guarding_resource(kind: ConfigKind) -> Option<Resource> {
+fn required_resource(kind: ConfigKind) -> Option<Resource> {
     match kind {
         ConfigKind::SamenessGroup => None,
         ConfigKind::ExportedServices => Some(Resource::Mesh),

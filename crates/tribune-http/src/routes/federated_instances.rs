@@ -19,7 +19,7 @@ use crate::error::Error;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{
-    AddressPolicy, FederatedAnswer, FederatedScope, records_of, remote_read_error, unknown_group_error,
+    AddressPolicy, FederatedResponse, FederatedScope, records_of, remote_read_error, unknown_group_error,
 };
 use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, respond_from_remote_cache, wait_for_content};
 use crate::read::selection::{CompiledFilter, ListSelection};
@@ -88,10 +88,10 @@ impl InstanceListing {
         remote: &dyn RemoteCatalogs,
         datacenter: &DatacenterName,
         caller: Authority,
-    ) -> Result<(FederatedAnswer, Index), Error> {
+    ) -> Result<(FederatedResponse, Index), Error> {
         let found = remote.read_service(datacenter, &self.service, &caller).await.map_err(remote_read_error)?;
         let index = found.state.index_of(self.query.topics.subject());
-        Ok((self.answer(read, records_of(found)).await?, index))
+        Ok((self.render_records(read, records_of(found)).await?, index))
     }
 
     /// Responds for a sameness group, or else for all datacenters.
@@ -122,7 +122,7 @@ impl InstanceListing {
         failover: Option<&GroupFailover>,
         state: Arc<State>,
         caller: Authority,
-    ) -> Result<FederatedEvaluation<FederatedAnswer>, Error> {
+    ) -> Result<FederatedEvaluation<FederatedResponse>, Error> {
         self.query.note_cached_access(&caller);
         let (own, local) = LocalDependency::on_records(read, self.query.topics.clone(), state, caller);
         let records = match (failover, read.server.remote_catalogs()) {
@@ -130,7 +130,7 @@ impl InstanceListing {
             (None, Some(remote)) => remote.union(&own, &self.service).await,
             (None, None) => records_of(own),
         };
-        let output = self.answer(read, records).await?;
+        let output = self.render_records(read, records).await?;
         Ok(FederatedEvaluation { hash: output.content_hash(), output, local })
     }
 
@@ -165,11 +165,11 @@ impl InstanceListing {
         })
     }
 
-    async fn answer(
+    async fn render_records(
         self: &Arc<Self>,
         read: &DatacenterRead,
         records: FederatedRecords,
-    ) -> Result<FederatedAnswer, Error> {
+    ) -> Result<FederatedResponse, Error> {
         let listing = Arc::clone(self);
         let render = move |parts: &[FoundRecords], omission: &AtomicBool| match listing.form {
             InstanceForm::Health => listing.render(parts, omission, |instance, datacenter, addresses| {
@@ -179,7 +179,7 @@ impl InstanceListing {
                 CatalogServiceJson { instance, datacenter, addresses }
             }),
         };
-        FederatedAnswer::render(read, &self.query, records, render).await
+        FederatedResponse::render(read, &self.query, records, render).await
     }
 
     fn render<'a, T: Filterable + Serialize>(
@@ -191,7 +191,7 @@ impl InstanceListing {
         let filter = self.selection.compile_filter::<T>()?;
         let mut entries = Vec::new();
         for part in parts {
-            let view = part.state.view(&part.authority).noting_omissions(omission);
+            let view = part.state.view(&part.authority).tracking_omissions(omission);
             let instances = self.selection.instances_of(view, &self.service);
             // Node names and coordinates have a meaning only within one datacenter.
             let instances = match part.datacenter == self.addresses.own {

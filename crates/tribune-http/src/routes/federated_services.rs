@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::limits::RENDERED_INLINE_BYTES_MAX;
 use crate::read::cacheable_query::{CacheableQuery, is_large};
 use crate::read::datacenter_read::DatacenterRead;
-use crate::read::federated::{FederatedAnswer, FederatedScope, remote_read_error, stable_hash};
+use crate::read::federated::{FederatedResponse, FederatedScope, remote_read_error, stable_hash};
 use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, respond_from_remote_cache, wait_for_content};
 use crate::read::response_cache::ResponseKey;
 
@@ -52,12 +52,12 @@ async fn read_cached(
     remote: &dyn RemoteCatalogs,
     datacenter: &DatacenterName,
     caller: Authority,
-) -> Result<(FederatedAnswer, Index), Error> {
+) -> Result<(FederatedResponse, Index), Error> {
     let list = remote.list_services(datacenter, &caller).await.map_err(remote_read_error)?;
     let index = list.index;
     let mut lists = ServiceLists::default();
     lists.add(datacenter, Ok(list));
-    Ok((lists.into_answer(read, query, caller).await?, index))
+    Ok((lists.into_rendered(read, query, caller).await?, index))
 }
 
 async fn read_all(
@@ -65,7 +65,7 @@ async fn read_all(
     query: &CacheableQuery,
     state: Arc<State>,
     caller: Authority,
-) -> Result<FederatedEvaluation<FederatedAnswer>, Error> {
+) -> Result<FederatedEvaluation<FederatedResponse>, Error> {
     query.note_cached_access(&caller);
     let (own, local) = LocalDependency::on_records(read, query.topics.clone(), state, caller.clone());
     let mut lists = ServiceLists { own: Some(own), ..ServiceLists::default() };
@@ -75,7 +75,7 @@ async fn read_all(
         let results = join_all(calls).await;
         others.iter().zip(results).for_each(|(datacenter, result)| lists.add(datacenter, result));
     }
-    let output = lists.into_answer(read, query, caller).await?;
+    let output = lists.into_rendered(read, query, caller).await?;
     Ok(FederatedEvaluation { hash: output.content_hash(), output, local })
 }
 
@@ -94,12 +94,12 @@ impl ServiceLists {
     }
 
     /// Renders the lists, unless the same ones have been rendered before.
-    async fn into_answer(
+    async fn into_rendered(
         mut self,
         read: &DatacenterRead,
         query: &CacheableQuery,
         authority: Authority,
-    ) -> Result<FederatedAnswer, Error> {
+    ) -> Result<FederatedResponse, Error> {
         let age = self.remote.iter().filter_map(|list| list.age).max();
         let unreachable = std::mem::take(&mut self.unreachable);
         // The index of a remote list does not cover the caller's permissions there, so its content is the version.
@@ -110,7 +110,7 @@ impl ServiceLists {
         let layout = read.query.layout;
         let prepare = move || (self.is_large(), move |omission: &AtomicBool| self.render(omission, layout));
         let shared = read.dc.render_version(key, version, &read.options.client, prepare).await?;
-        Ok(FederatedAnswer { shared, unreachable, age })
+        Ok(FederatedResponse { shared, unreachable, age })
     }
 
     fn is_large(&self) -> bool {
@@ -123,7 +123,8 @@ impl ServiceLists {
     /// Renders each service once, with the tags from all lists and the name as the first list spells it.
     fn render(&self, omission: &AtomicBool, layout: Layout) -> Result<Vec<u8>, ApiError> {
         let mut merged: BTreeMap<FoldedName, (&str, BTreeSet<&str>)> = BTreeMap::new();
-        let own = self.own.iter().flat_map(|own| own.state.view(&own.authority).noting_omissions(omission).services());
+        let own =
+            self.own.iter().flat_map(|own| own.state.view(&own.authority).tracking_omissions(omission).services());
         for service in own {
             let tags = service.tags().map(|tag| tag.as_str()).collect();
             merged.insert(service.name().folded(), (service.name().as_str(), tags));

@@ -31,7 +31,7 @@ const EVENT_STREAM: HeaderValue = HeaderValue::from_static("text/event-stream");
 
 /// Minimum interval between a waiter's polls that find no matching change. On a busy server, thousands of clients may
 /// be waiting for rare changes.
-const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Interval at which an idle stream sends its cursor as a keep-alive.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
@@ -205,7 +205,7 @@ impl HistoryFollower {
                 let dc = &self.context.dc;
                 let wait = dc.replica.read_after_wait(self.consistency, until, history.wait(page.cursor, until));
                 reauthorize_after(&*dc.authorizer, &caller, wait).await?.0.transpose()?;
-                sleep_until((looked + LOOK_INTERVAL_MIN).min(until)).await;
+                sleep_until((looked + POLL_INTERVAL_MIN).min(until)).await;
             }
         }
     }

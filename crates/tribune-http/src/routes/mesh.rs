@@ -37,16 +37,16 @@ pub(crate) fn datacenter_routes() -> Router<Guarded<ServerContext>> {
 }
 
 pub(super) async fn list_nothing(read: DatacenterRead) -> Result<Response, Error> {
-    answer_unchanging(&read, json!([])).await
+    respond_constant(&read, json!([])).await
 }
 
 /// Responds with `null`, as Consul does.
 async fn list_gateway_services(read: DatacenterRead) -> Result<Response, Error> {
-    answer_unchanging(&read, Value::Null).await
+    respond_constant(&read, Value::Null).await
 }
 
 /// Responds with a constant. A blocking query returns when it times out.
-async fn answer_unchanging(read: &DatacenterRead, answer: Value) -> Result<Response, Error> {
+async fn respond_constant(read: &DatacenterRead, answer: Value) -> Result<Response, Error> {
     let query = CacheableQuery::new(&answer.to_string(), "", Topic::Autopilot);
     read.respond(query, move |_, layout| json::to_vec(&answer, layout)).await
 }

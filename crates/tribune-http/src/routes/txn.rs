@@ -34,7 +34,7 @@ async fn run_transaction(
     match convert::decode_transaction(&body, context.origin.settings.value_bytes_max)? {
         Err(invalid) => {
             let state = context.dc.replica.state();
-            let failures = invalid.all_failures(|others| foresee_failures(&state, others, &context.authority));
+            let failures = invalid.all_failures(|others| preview_failures(&state, others, &context.authority));
             Ok(render_failures(&failures, context.dc.name(), None, query.layout)?.into_response())
         }
         Ok(transaction) => {
@@ -94,7 +94,7 @@ fn denied_operations(state: &State, transaction: &Transaction, authority: &Autho
 
 /// Returns the failures that the valid operations of an already rejected transaction would have, as far as the caller
 /// may see them.
-fn foresee_failures(state: &State, transaction: Transaction, authority: &Authority) -> Vec<TxnFailure> {
+fn preview_failures(state: &State, transaction: Transaction, authority: &Authority) -> Vec<TxnFailure> {
     let denied = denied_operations(state, &transaction, authority);
     if !denied.is_empty() {
         return denied;

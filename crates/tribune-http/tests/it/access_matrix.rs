@@ -12,7 +12,7 @@ use tribune_core::acl::{
 };
 use tribune_core::{Authority, Command, Timestamp};
 
-use crate::node::{Answer, TestNode};
+use crate::node::{TestNode, TestResponse};
 
 /// The management token.
 const ROOT: &str = "00000000-aaaa-4000-8000-000000000000";
@@ -272,7 +272,8 @@ const LOCAL_SERVICE: &str = r#"{"ID":"web-1","Name":"web","Check":{"CheckID":"we
 const FAR_SERVICE: &str = r#"{"Node":"far","Address":"10.0.0.8",
     "Service":{"ID":"db-1","Service":"db","Connect":{"Native":true}},
     "Checks":[{"CheckID":"db-check","ServiceID":"db-1","Status":"passing"},{"CheckID":"far-check","Status":"passing"}]}"#;
-const ILL_NODE: &str = r#"{"Node":"ill","Address":"10.0.0.7","Check":{"CheckID":"ill-check","Status":"critical"}}"#;
+const CRITICAL_NODE: &str =
+    r#"{"Node":"ill","Address":"10.0.0.7","Check":{"CheckID":"ill-check","Status":"critical"}}"#;
 
 struct Matrix {
     node: TestNode,
@@ -324,33 +325,33 @@ impl Matrix {
         self.node.replica.propose(&Authority::unrestricted(), command).await.unwrap();
     }
 
-    async fn ask(&self, request: &str, body: &str, token: Option<&str>) -> Answer {
+    async fn request(&self, request: &str, body: &str, token: Option<&str>) -> TestResponse {
         let (method, uri) = request.split_once(' ').unwrap();
         let mut builder = Request::builder().method(method).uri(uri);
         if let Some(token) = token {
             builder = builder.header("X-Consul-Token", token);
         }
-        self.node.ask(builder, Bytes::from(body.to_owned())).await
+        self.node.request(builder, Bytes::from(body.to_owned())).await
     }
 
     /// Recreates the objects that the rows refer to, in case the previous row removed any.
     async fn restore_subjects(&self) {
         let put = async |uri: &str, body: &str| {
-            let answer = self.ask(&format!("PUT {uri}"), body, Some(ROOT)).await;
+            let answer = self.request(&format!("PUT {uri}"), body, Some(ROOT)).await;
             assert_eq!(answer.status, 200, "{uri}: {}", answer.text());
         };
         put("/v1/catalog/register", r#"{"Node":"n1","Address":"127.0.0.1"}"#).await;
         put("/v1/agent/service/register", LOCAL_SERVICE).await;
         put("/v1/agent/check/register", r#"{"ID":"local-check","Name":"local-check","TTL":"1h"}"#).await;
         put("/v1/catalog/register", FAR_SERVICE).await;
-        put("/v1/catalog/register", ILL_NODE).await;
+        put("/v1/catalog/register", CRITICAL_NODE).await;
         put("/v1/coordinate/update", COORDINATE).await;
         put("/v1/kv/a/1", "v").await;
         put("/v1/event/fire/deploy", "").await;
         self.restore_session().await;
         let named = r#"{"Name":"named","Service":{"Service":"db"}}"#;
         // It already exists after the first call.
-        self.ask("POST /v1/query", named, Some(ROOT)).await;
+        self.request("POST /v1/query", named, Some(ROOT)).await;
     }
 
     async fn restore_session(&self) {
@@ -362,7 +363,7 @@ impl Matrix {
     }
 
     async fn query_id(&self) -> String {
-        let all = self.ask("GET /v1/query", "", Some(ROOT)).await.json();
+        let all = self.request("GET /v1/query", "", Some(ROOT)).await.json();
         let named = all.as_array().unwrap().iter().find(|query| query["Name"] == "named").unwrap();
         named["ID"].as_str().unwrap().to_owned()
     }
@@ -370,7 +371,7 @@ impl Matrix {
     /// Sends the request with this token and records any unexpected response.
     async fn check(&mut self, row: Row, who: &str, token: Option<&str>, is_open: bool) {
         let (request, body, _, without) = row;
-        let answer = self.ask(request, body, token).await;
+        let answer = self.request(request, body, token).await;
         let text = String::from_utf8_lossy(&answer.body).into_owned();
         let was_refused = text.contains("Permission denied") && matches!(answer.status, 403 | 409);
         let is_right = match without {
@@ -398,7 +399,7 @@ impl Matrix {
         let deleted = self.put_token(&secret("deleted"), rules.clone(), None).await;
         self.change(AclChange::Remove(vec![tribune_core::acl::AclKey::Token(deleted)])).await;
         for unknown in ["unknown", "expired", "deleted"] {
-            let answer = self.ask(request, body, Some(&secret(unknown))).await;
+            let answer = self.request(request, body, Some(&secret(unknown))).await;
             self.cases += 1;
             if (answer.status == 403 && answer.text() == "ACL not found") == (without == Open) {
                 let _ = writeln!(self.failures, "{request} by an {unknown} token: {} {}", answer.status, answer.text());
@@ -491,7 +492,7 @@ async fn every_route_enforces_its_permissions() {
     }
     for route in routes {
         let path = route.replace(['{', '*', '}'], "");
-        let answer = matrix.ask(&format!("OPTIONS {path}"), "", Some(ROOT)).await;
+        let answer = matrix.request(&format!("OPTIONS {path}"), "", Some(ROOT)).await;
         let allowed = answer.headers.get("allow").map(|allowed| allowed.to_str().unwrap()).unwrap_or_default();
         for method in allowed.split(',').filter(|method| !["OPTIONS", "HEAD", ""].contains(method)) {
             if !covered.get(route).is_some_and(|methods| methods.contains(method)) {

@@ -7,7 +7,7 @@ use tribune_core::acl::{AclChange, AclObject, DefaultPolicy};
 use tribune_core::{Authority, Command, CommonFeatureLevel, FeatureLevel, Index, Timestamp};
 use tribune_raft::RaftRole;
 
-use crate::node::{Answer, TestNode};
+use crate::node::{TestNode, TestResponse};
 
 const MANAGEMENT: &str = "00000000-0000-0000-0000-000000000001";
 const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
@@ -20,18 +20,18 @@ pub(crate) struct Caller<'a> {
 }
 
 impl Caller<'_> {
-    pub(crate) async fn ask(&self, method: &str, path: &str, body: impl ToString) -> Answer {
+    pub(crate) async fn request(&self, method: &str, path: &str, body: impl ToString) -> TestResponse {
         let request =
             Request::builder().method(method).uri(format!("/v1/{path}")).header("x-consul-token", &self.token);
-        self.node.ask(request, body.to_string()).await
+        self.node.request(request, body.to_string()).await
     }
 
-    pub(crate) async fn get(&self, path: &str) -> Answer {
-        self.ask("GET", path, "").await
+    pub(crate) async fn get(&self, path: &str) -> TestResponse {
+        self.request("GET", path, "").await
     }
 
-    pub(crate) async fn put(&self, path: &str, body: Value) -> Answer {
-        self.ask("PUT", path, body).await
+    pub(crate) async fn put(&self, path: &str, body: Value) -> TestResponse {
+        self.request("PUT", path, body).await
     }
 
     /// Returns a caller with a new token.
@@ -74,7 +74,7 @@ pub(crate) async fn bootstrap(node: &TestNode) -> Caller<'_> {
 }
 
 /// Returns the response text with IDs, hashes, times and indexes masked.
-pub(crate) fn shape(answer: &Answer) -> String {
+pub(crate) fn shape(answer: &TestResponse) -> String {
     assert_eq!(answer.status, 200, "{}", answer.text());
     let replace = |text: &str, key: &str, end: char| {
         let key_text = format!("\"{key}\":");
@@ -101,8 +101,8 @@ async fn acl_endpoints_return_401_when_disabled() {
         ("GET", "acl/replication"),
         ("POST", "internal/acl/authorize"),
     ] {
-        let answer = node.ask(Request::builder().method(method).uri(format!("/v1/{path}")), "").await;
-        assert_eq!(answer.said(), (401, "ACL support disabled"), "{path}");
+        let answer = node.request(Request::builder().method(method).uri(format!("/v1/{path}")), "").await;
+        assert_eq!(answer.status_and_text(), (401, "ACL support disabled"), "{path}");
     }
 }
 
@@ -113,9 +113,9 @@ async fn bootstrap_succeeds_once_unless_reset() {
     let early = early.get("kv/a").await;
     assert_eq!((early.status, early.text().starts_with("ACL system must be bootstrapped")), (403, true));
     let refused = node.put("/v1/acl/bootstrap", r#"{"Secret":"x"}"#).await;
-    assert_eq!(refused.said(), (400, "Request decoding failed: json: unknown field \"Secret\""));
+    assert_eq!(refused.status_and_text(), (400, "Request decoding failed: json: unknown field \"Secret\""));
     let refused = node.put("/v1/acl/bootstrap", r#"{"BootstrapSecret":"x"}"#).await;
-    assert_eq!(refused.said(), (500, "Invalid Token: SecretID is not a valid UUID"));
+    assert_eq!(refused.status_and_text(), (500, "Invalid Token: SecretID is not a valid UUID"));
     let first = node.put("/v1/acl/bootstrap", &json!({"BootstrapSecret": UNKNOWN}).to_string()).await;
     assert_eq!(
         shape(&first),
@@ -125,11 +125,11 @@ async fn bootstrap_succeeds_once_unless_reset() {
     assert_eq!((&first["ID"], &first["SecretID"]), (&json!(UNKNOWN), &json!(UNKNOWN)));
     let index = first["CreateIndex"].as_u64().unwrap();
     let again = format!("Permission denied: ACL bootstrap no longer allowed (reset index: {index})");
-    assert_eq!(node.put("/v1/acl/bootstrap", "").await.said(), (403, again.as_str()));
+    assert_eq!(node.put("/v1/acl/bootstrap", "").await.status_and_text(), (403, again.as_str()));
 
     *node.others.bootstrap_reset.lock().unwrap() = Some(Index(index + 1));
     let wrong = format!("Invalid bootstrap reset index (specified {}, reset index: {index})", index + 1);
-    assert_eq!(node.put("/v1/acl/bootstrap", "").await.said(), (500, wrong.as_str()));
+    assert_eq!(node.put("/v1/acl/bootstrap", "").await.status_and_text(), (500, wrong.as_str()));
     *node.others.bootstrap_reset.lock().unwrap() = Some(Index(index));
     let second = bootstrap(&node).await;
     assert_eq!(*node.others.bootstrap_reset.lock().unwrap(), None, "a reset index is valid only once");
@@ -169,10 +169,10 @@ async fn policies_are_written_read_and_removed() {
     assert_eq!((&list[2]["Datacenters"], list[2].get("Rules")), (&Value::Null, None));
 
     for _ in 0..2 {
-        assert_eq!(root.ask("DELETE", &format!("acl/policy/{id}"), "").await.said(), (200, "true"));
+        assert_eq!(root.request("DELETE", &format!("acl/policy/{id}"), "").await.status_and_text(), (200, "true"));
     }
     let gone = root.get(&format!("acl/policy/{id}")).await;
-    assert_eq!(gone.said(), (404, "Requested policy does not exist: ACL not found"));
+    assert_eq!(gone.status_and_text(), (404, "Requested policy does not exist: ACL not found"));
     assert!(gone.index() > 1);
 }
 
@@ -202,11 +202,14 @@ async fn invalid_policies_return_consul_errors() {
             (500, "Changing the Rules for the builtin global-management policy is not permitted"),
         ),
     ] {
-        assert_eq!(root.put(path, body.clone()).await.said(), said, "{path} {body}");
+        assert_eq!(root.put(path, body.clone()).await.status_and_text(), said, "{path} {body}");
     }
-    let refused = root.ask("DELETE", &management, "").await;
-    assert_eq!(refused.said(), (500, "Delete operation not permitted on the builtin global-management policy"));
-    assert_eq!(root.get("acl/policy/").await.said(), (400, "Missing policy ID"));
+    let refused = root.request("DELETE", &management, "").await;
+    assert_eq!(
+        refused.status_and_text(),
+        (500, "Delete operation not permitted on the builtin global-management policy")
+    );
+    assert_eq!(root.get("acl/policy/").await.status_and_text(), (400, "Missing policy ID"));
     assert_eq!(root.get("acl/policy").await.status, 405);
 
     let odd = json!({"Name": "odd", "Rules": "servcie \"web\" { policy = \"read\" }"});
@@ -253,10 +256,14 @@ async fn tokens_are_written_read_and_removed() {
     assert_eq!(changed["ExpirationTime"], made["ExpirationTime"]);
 
     for _ in 0..2 {
-        assert_eq!(root.ask("DELETE", &path, "").await.said(), (200, "true"));
+        assert_eq!(root.request("DELETE", &path, "").await.status_and_text(), (200, "true"));
     }
-    assert_eq!(root.get(&path).await.said(), (403, "token does not exist: ACL not found"));
-    assert_eq!(own.get("acl/token/self").await.said(), (403, "ACL not found"), "the change takes effect immediately");
+    assert_eq!(root.get(&path).await.status_and_text(), (403, "token does not exist: ACL not found"));
+    assert_eq!(
+        own.get("acl/token/self").await.status_and_text(),
+        (403, "ACL not found"),
+        "the change takes effect immediately"
+    );
 }
 
 #[tokio::test]
@@ -276,11 +283,11 @@ async fn lists_of_tokens_are_filtered_and_hide_secrets() {
     assert_eq!(linked, json!([own]));
     assert_eq!(root.get("acl/tokens?policy=x").await.text(), "[]");
     let two = "can only filter by one of policy, role, or methodName at a time";
-    assert_eq!(root.get("acl/tokens?policy=x&role=y").await.said(), (500, two));
+    assert_eq!(root.get("acl/tokens?policy=x&role=y").await.status_and_text(), (500, two));
     let refused = reader.put("acl/token", json!({})).await;
     assert_eq!((refused.status, refused.text().contains("lacks permission 'acl:write'")), (403, true));
     assert_eq!(node.get("/v1/acl/tokens").await.status, 403);
-    assert_eq!(node.get("/v1/acl/token/self").await.said(), (403, "ACL not found"));
+    assert_eq!(node.get("/v1/acl/token/self").await.status_and_text(), (403, "ACL not found"));
 }
 
 #[tokio::test]
@@ -338,9 +345,9 @@ async fn invalid_tokens_return_consul_errors() {
             "Node identity is missing the datacenter field on this token",
         ),
     ] {
-        assert_eq!(root.put(path, body.clone()).await.said(), (status, text), "{path} {body}");
+        assert_eq!(root.put(path, body.clone()).await.status_and_text(), (status, text), "{path} {body}");
     }
-    assert_eq!(root.ask("PUT", "acl/token", "").await.said(), (400, "Token decoding failed: EOF"));
+    assert_eq!(root.request("PUT", "acl/token", "").await.status_and_text(), (400, "Token decoding failed: EOF"));
 }
 
 #[tokio::test]
@@ -360,7 +367,7 @@ async fn immutable_token_fields_cannot_be_updated() {
         (&format!("acl/token/{UNKNOWN}"), json!({}), 500, &format!("Cannot find token {UNKNOWN:?}")),
         (&format!("acl/token/{UNKNOWN}/clone"), json!({}), 403, "ACL not found"),
     ] {
-        assert_eq!(root.put(path, body.clone()).await.said(), (status, text), "{path} {body}");
+        assert_eq!(root.put(path, body.clone()).await.status_and_text(), (status, text), "{path} {body}");
     }
     let own = root.get("acl/token/self").await.json()["AccessorID"].as_str().unwrap().to_owned();
     for (id, text) in [
@@ -368,9 +375,9 @@ async fn immutable_token_fields_cannot_be_updated() {
         (ANONYMOUS, "Delete operation not permitted on the anonymous token"),
         (&own, "Deletion of the request's authorization token is not permitted"),
     ] {
-        assert_eq!(root.ask("DELETE", &format!("acl/token/{id}"), "").await.said(), (500, text));
+        assert_eq!(root.request("DELETE", &format!("acl/token/{id}"), "").await.status_and_text(), (500, text));
     }
-    assert_eq!(root.get("acl/token/").await.said(), (400, "Missing token ID"));
+    assert_eq!(root.get("acl/token/").await.status_and_text(), (400, "Missing token ID"));
 }
 
 #[tokio::test]
@@ -401,13 +408,13 @@ async fn roles_are_written_read_and_removed() {
             "Service identity is missing the service name field on this role",
         ),
     ] {
-        assert_eq!(root.put(path, body.clone()).await.said(), (status, text), "{path} {body}");
+        assert_eq!(root.put(path, body.clone()).await.status_and_text(), (status, text), "{path} {body}");
     }
     // Deleting an object removes the links to it.
-    root.ask("DELETE", &format!("acl/policy/{policy}"), "").await;
+    root.request("DELETE", &format!("acl/policy/{policy}"), "").await;
     assert_eq!(root.get(&path).await.json().get("Policies"), None);
-    assert_eq!(root.ask("DELETE", &path, "").await.said(), (200, "true"));
-    assert_eq!(root.get(&path).await.said(), (404, "Requested role does not exist: ACL not found"));
+    assert_eq!(root.request("DELETE", &path, "").await.status_and_text(), (200, "true"));
+    assert_eq!(root.get(&path).await.status_and_text(), (404, "Requested role does not exist: ACL not found"));
 }
 
 #[tokio::test]
@@ -417,10 +424,11 @@ async fn templated_policies_are_listed_and_previewed() {
     let templates = root.get("acl/templated-policies").await.json();
     assert_eq!(templates.as_object().unwrap().len(), 6);
     assert_eq!(root.get("acl/templated-policy/name/builtin/service").await.json(), templates["builtin/service"]);
-    let preview = root.ask("POST", "acl/templated-policy/preview/builtin/service", json!({"Name": "api"})).await.json();
+    let preview =
+        root.request("POST", "acl/templated-policy/preview/builtin/service", json!({"Name": "api"})).await.json();
     assert!(preview["Rules"].as_str().unwrap().contains("service \"api-sidecar-proxy\" {"));
-    let refused = root.ask("POST", "acl/templated-policy/preview/x", json!({})).await;
-    assert_eq!(refused.said(), (500, "no such ACL templated policy with Name \"x\""));
+    let refused = root.request("POST", "acl/templated-policy/preview/x", json!({})).await;
+    assert_eq!(refused.status_and_text(), (500, "no such ACL templated policy with Name \"x\""));
 
     let on_token = json!([{"TemplateName": "builtin/service", "TemplateVariables": {"Name": "api"}}]);
     let token = root.put("acl/token", json!({"TemplatedPolicies": on_token})).await.json();
@@ -442,7 +450,7 @@ async fn authorize_reports_the_callers_permissions() {
             "key_prefix \"a/\" { policy = \"write\" } key \"a/b\" { policy = \"list\" } operator = \"read\"",
         )
         .await;
-    let ask = async |body: Value| caller.ask("POST", "internal/acl/authorize", body).await;
+    let send = async |body: Value| caller.request("POST", "internal/acl/authorize", body).await;
     let asked = json!([
         {"Resource": "key", "Segment": "a/c", "Access": "WRITE"},
         {"Resource": "key", "Segment": "a/b", "Access": "list"},
@@ -450,19 +458,19 @@ async fn authorize_reports_the_callers_permissions() {
         {"Resource": "acl", "Access": "read"},
         {"Resource": "operator", "Segment": "x", "Access": "read"},
     ]);
-    let answered = ask(asked).await;
+    let answered = send(asked).await;
     let expected = r#"[{"Resource":"key","Segment":"a/c","Access":"WRITE","Allow":true},{"Resource":"key","Segment":"a/b","Access":"list","Allow":true},{"Resource":"key","Segment":"a/","Access":"write-prefix","Allow":false},{"Resource":"acl","Access":"read","Allow":false},{"Resource":"operator","Segment":"x","Access":"read","Allow":true}]"#;
-    assert_eq!(answered.said(), (200, expected));
+    assert_eq!(answered.status_and_text(), (200, expected));
     for (body, text) in [
         (json!([{"Resource": "x", "Access": "read"}]), "Invalid ACL resource requested: \"x\""),
         (json!([{"Resource": "key", "Access": "x"}]), "Invalid access level for key resource: x"),
         (json!([{"Resource": "acl", "Access": "list"}]), "Invalid access level for acl resource: list"),
         (json!(vec![json!({}); 65]), "Refusing to process more than 64 authorizations at once"),
     ] {
-        assert_eq!(ask(body).await.said(), (400, text));
+        assert_eq!(send(body).await.status_and_text(), (400, text));
     }
     for nothing in [json!([]), Value::Null] {
-        assert_eq!(ask(nothing).await.said(), (200, "[]"));
+        assert_eq!(send(nothing).await.status_and_text(), (200, "[]"));
     }
 }
 
@@ -474,16 +482,17 @@ async fn explaining_another_token_requires_acl_access() {
     let own = caller.get("acl/token/self").await.json();
     let asked =
         |accessor: &Value| json!({"Accessor": accessor, "Resource": "key", "Segment": "a/b", "Access": "write"});
-    let explained = caller.ask("POST", "tribune/acl/explain", asked(&Value::Null)).await.json();
+    let explained = caller.request("POST", "tribune/acl/explain", asked(&Value::Null)).await.json();
     let expected = json!({
         "Allowed": false, "Rule": "key_prefix \"a/\" { policy = \"read\" }", "DefaultPolicy": "deny",
         "GrantedBy": [{"Policy": own["Policies"][0]}], "Change": {"Add": "key \"a/b\" { policy = \"write\" }"},
     });
     assert_eq!(explained, expected);
-    assert_eq!(root.ask("POST", "tribune/acl/explain", asked(&own["AccessorID"])).await.json(), expected);
+    assert_eq!(root.request("POST", "tribune/acl/explain", asked(&own["AccessorID"])).await.json(), expected);
     let others = root.get("acl/token/self").await.json()["AccessorID"].clone();
-    assert_eq!(caller.ask("POST", "tribune/acl/explain", asked(&others)).await.status, 403);
-    let anonymous = node.ask(Request::post("/v1/tribune/acl/explain"), asked(&Value::Null).to_string()).await.json();
+    assert_eq!(caller.request("POST", "tribune/acl/explain", asked(&others)).await.status, 403);
+    let anonymous =
+        node.request(Request::post("/v1/tribune/acl/explain"), asked(&Value::Null).to_string()).await.json();
     assert_eq!((&anonymous["Rule"], &anonymous["GrantedBy"]), (&json!(""), &json!([])));
 }
 
@@ -492,7 +501,7 @@ async fn would_be_denials_are_counted_under_default_allow() {
     let node = start_with(DefaultPolicy::Allow).await;
     let root = bootstrap(&node).await;
     let reader = root.with_rules("reader", "key \"b\" { policy = \"read\" }").await;
-    assert_eq!(root.ask("PUT", "kv/b", "1").await.status, 200);
+    assert_eq!(root.request("PUT", "kv/b", "1").await.status, 200);
     let nothing = root.put("acl/token", json!({"Description": "CI"})).await.json();
     let nobody = Caller { node: &node, token: nothing["SecretID"].as_str().unwrap().to_owned() };
     // A full list is rendered once for all callers with equal rights, but is counted for each of them.
@@ -500,7 +509,7 @@ async fn would_be_denials_are_counted_under_default_allow() {
         node.get(&format!("/v1/{list}")).await.json();
         nobody.get(list).await.json();
     }
-    assert_eq!(reader.ask("PUT", "kv/a", "1").await.status, 200);
+    assert_eq!(reader.request("PUT", "kv/a", "1").await.status, 200);
     assert_eq!(reader.get("kv/b?raw").await.text(), "1");
     let refusals = async || root.get("tribune/acl/refusals").await.json();
     let rows = |told: &Value| -> Vec<String> {
@@ -550,12 +559,12 @@ async fn blocking_query_is_reauthorized_with_its_own_token() {
     let path = format!("catalog/nodes?index={}", seen.headers["x-consul-index"].to_str().unwrap());
     let own = second.get("acl/token/self").await.json();
     let change = async {
-        root.ask("DELETE", &format!("acl/token/{}", own["AccessorID"].as_str().unwrap()), "").await;
+        root.request("DELETE", &format!("acl/token/{}", own["AccessorID"].as_str().unwrap()), "").await;
         root.put("catalog/register", json!({"Node": "n2", "Address": "10.0.0.2"})).await;
     };
     let parked = futures::future::join3(first.get(&path), second.get(&path), change);
     let (still_known, removed, ()) = parked.await;
-    assert_eq!((still_known.status, removed.said()), (200, (403, "ACL not found")));
+    assert_eq!((still_known.status, removed.status_and_text()), (200, (403, "ACL not found")));
 }
 
 #[tokio::test]
@@ -564,11 +573,12 @@ async fn token_deletion_ends_the_log_stream() {
     let root = bootstrap(&node).await;
     let caller = root.with_rules("log", "agent \"n1\" { policy = \"read\" }").await;
     let own = caller.get("acl/token/self").await.json();
-    let removed = async { root.ask("DELETE", &format!("acl/token/{}", own["AccessorID"].as_str().unwrap()), "").await };
+    let removed =
+        async { root.request("DELETE", &format!("acl/token/{}", own["AccessorID"].as_str().unwrap()), "").await };
     // The log stream is opened first, and never ends by itself.
     let followed = futures::future::join(caller.get("agent/monitor?loglevel=trace"), removed);
     let (log, removed) = tokio::time::timeout(std::time::Duration::from_secs(30), followed).await.unwrap();
-    assert_eq!((log.said(), removed.status), ((200, "TRACE false\nsecond\n"), 200));
+    assert_eq!((log.status_and_text(), removed.status), ((200, "TRACE false\nsecond\n"), 200));
 }
 
 #[tokio::test]

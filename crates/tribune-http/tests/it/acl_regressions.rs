@@ -54,12 +54,12 @@ async fn redacted_secret_does_not_authenticate() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     let made = manager.put("acl/token", json!({"SecretID": "<hidden>"})).await;
-    assert_eq!(made.said(), (500, "Invalid Token: SecretID is not a valid UUID"));
+    assert_eq!(made.status_and_text(), (500, "Invalid Token: SecretID is not a valid UUID"));
     let query = json!({"Name": "q", "Token": "<hidden>", "Service": {"Service": "web"}});
-    let refused = manager.ask("POST", "query", query).await;
+    let refused = manager.request("POST", "query", query).await;
     assert!(refused.status == 500 && refused.text().contains("Bad Token '<hidden>'"), "{}", refused.text());
     let nobody = Caller { node: &node, token: "<hidden>".to_owned() };
-    assert_eq!(nobody.get("kv/a").await.said(), (403, "ACL not found"));
+    assert_eq!(nobody.get("kv/a").await.status_and_text(), (403, "ACL not found"));
 }
 
 /// CVE-2019-12291: write access under `a/` does not allow deleting the prefix `a` or the whole store.
@@ -73,12 +73,12 @@ async fn recursive_delete_requires_write_on_the_whole_subtree() {
         assert_eq!(manager.put(&format!("kv/{key}"), json!(1)).await.status, 200);
     }
     for tree in ["a", "", "a/", "a/k"] {
-        let refused = writer.ask("DELETE", &format!("kv/{tree}?recurse"), "").await;
+        let refused = writer.request("DELETE", &format!("kv/{tree}?recurse"), "").await;
         assert_eq!(refused.status, 403, "{tree}: {}", refused.text());
         let operation = json!([{"KV": {"Verb": "delete-tree", "Key": tree}}]);
         assert_eq!(writer.put("txn", operation).await.status, 409, "{tree}");
     }
-    assert_eq!(writer.ask("DELETE", "kv/a/b/?recurse", "").await.status, 200);
+    assert_eq!(writer.request("DELETE", "kv/a/b/?recurse", "").await.status, 200);
     assert_eq!(manager.get("kv/?keys").await.json(), json!(["a/1", "a/kept", "apart", "other"]));
 }
 
@@ -89,7 +89,7 @@ async fn ca_configuration_requires_operator_write() {
     let reader = bootstrap(&node).await;
     let reader = reader.with_rules("o", r#"operator = "read""#).await;
     for method in ["GET", "PUT"] {
-        let refused = reader.ask(method, "connect/ca/configuration", "{}").await;
+        let refused = reader.request(method, "connect/ca/configuration", "{}").await;
         assert!(refused.status == 403 && refused.text().contains("'operator:write'"), "{}", refused.text());
     }
 }
@@ -162,9 +162,9 @@ async fn body_limit_applies_to_all_callers() {
     let manager = bootstrap(&node).await;
     let long = "x".repeat(3 << 20);
     for (path, status) in [("kv/a", 413), ("event/fire/a", 413)] {
-        assert_eq!(manager.ask("PUT", path, &long).await.status, status, "{path}");
+        assert_eq!(manager.request("PUT", path, &long).await.status, status, "{path}");
         let nobody = Caller { node: &node, token: "nobody".to_owned() };
-        assert_eq!(nobody.ask("PUT", path, &long).await.said(), (403, "ACL not found"), "{path}");
+        assert_eq!(nobody.request("PUT", path, &long).await.status_and_text(), (403, "ACL not found"), "{path}");
     }
     assert_eq!(manager.get("kv/a").await.status, 404);
 }
@@ -182,7 +182,7 @@ async fn body_is_drained_before_an_error_response() {
             Ok::<_, std::convert::Infallible>(Bytes::from_static(b"part"))
         });
         let mut request = Request::put(path).body(Body::from_stream(chunks)).unwrap();
-        let status = node.http.answer(&mut request).await.status();
+        let status = node.http.handle(&mut request).await.status();
         assert!(!status.is_success(), "{path}");
         assert_eq!(*taken.lock().unwrap(), 5, "{path}: {status}");
     }
@@ -194,19 +194,19 @@ async fn key_is_authorized_after_path_normalization() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     let writer = manager.with_rules("a", r#"key_prefix "a/" { policy = "write" }"#).await;
-    assert_eq!(manager.ask("PUT", "kv/b", "hidden").await.status, 200);
+    assert_eq!(manager.request("PUT", "kv/b", "hidden").await.status, 200);
     for path in ["a/../b", "a/%2e%2e/b", "a%2f..%2fb", "a/%2E%2E%2Fb", "a/..%2fb", "./b", "a/b/../../b"] {
         for method in ["GET", "PUT", "DELETE"] {
-            let answer = writer.ask(method, &format!("kv/{path}?raw"), "taken").await;
+            let answer = writer.request(method, &format!("kv/{path}?raw"), "taken").await;
             assert!(!answer.text().contains("hidden"), "{method} {path}: {}", answer.text());
             // A redirect has no effect, and its target is authorized separately.
             let moved = answer.headers.get("location").map(|to| to.to_str().unwrap().to_owned());
             if let Some(to) = moved.filter(|_| answer.status == 301) {
-                assert_eq!(writer.ask(method, to.strip_prefix("/v1/").unwrap(), "taken").await.status, 403, "{to}");
+                assert_eq!(writer.request(method, to.strip_prefix("/v1/").unwrap(), "taken").await.status, 403, "{to}");
             }
         }
     }
-    assert_eq!(manager.get("kv/b?raw").await.said(), (200, "hidden"));
+    assert_eq!(manager.get("kv/b?raw").await.status_and_text(), (200, "hidden"));
 }
 
 /// CVE-2026-2808: naming local files as keys or CAs does not make a server read them.
@@ -243,7 +243,7 @@ async fn local_management_token_cannot_read_global_secrets() {
     let manager = put_manager(&node, false).await;
     let local = put_manager(&node, true).await;
     let query = json!({"Name": "q", "Token": manager.token, "Service": {"Service": "web"}});
-    let id = manager.ask("POST", "query", query).await.json()["ID"].as_str().unwrap().to_owned();
+    let id = manager.request("POST", "query", query).await.json()["ID"].as_str().unwrap().to_owned();
     let accessor = manager.get("acl/token/self").await.json()["AccessorID"].as_str().unwrap().to_owned();
     let token = format!("acl/token/{accessor}");
     for path in ["acl/tokens", &token, &format!("{token}?expanded"), "query", &format!("query/{id}"), "query/q/explain"]
@@ -299,7 +299,7 @@ async fn secrets_never_appear_in_logs_or_responses() {
                 let by_header = Request::builder().method(method).uri(&path).header("x-consul-token", &caller.token);
                 let by_parameter = Request::builder().method(method).uri(format!("{path}?token={}", caller.token));
                 for request in [by_header, by_parameter] {
-                    let answer = node.ask(request, "{}").await;
+                    let answer = node.request(request, "{}").await;
                     let text = format!("{:?} {}", answer.headers, String::from_utf8_lossy(&answer.body));
                     assert!(!text.contains(&caller.token), "{method} {path}: {text}");
                 }

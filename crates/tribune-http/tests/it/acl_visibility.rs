@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::acl::{Caller, bootstrap, start};
-use crate::node::Answer;
+use crate::node::TestResponse;
 
 /// Registers the service `topsecret`, visible only to managers, under the harmless ID `web`, with a check.
 async fn put_hidden_service(manager: &Caller<'_>) {
@@ -15,7 +15,7 @@ async fn put_hidden_service(manager: &Caller<'_>) {
 }
 
 /// Returns status, headers and body with the variable parts masked.
-fn everything(answer: &Answer, asked: &str) -> String {
+fn masked_response(answer: &TestResponse, asked: &str) -> String {
     let differing = ["x-consul-lastcontact", "content-length"];
     let headers = answer.headers.iter().filter(|(name, _)| !differing.contains(&name.as_str()));
     let mut headers: Vec<_> = headers.map(|(name, value)| format!("{name}: {value:?}")).collect();
@@ -24,11 +24,11 @@ fn everything(answer: &Answer, asked: &str) -> String {
 }
 
 /// Asserts that requests for a hidden object and for an absent one get the same response.
-async fn assert_alike(caller: &Caller<'_>, method: &str, [path, body]: [&str; 2], names: [&str; 2]) {
+async fn assert_indistinguishable(caller: &Caller<'_>, method: &str, [path, body]: [&str; 2], names: [&str; 2]) {
     let mut answers = Vec::new();
     for name in names {
-        let answer = caller.ask(method, &path.replace('*', name), body.replace('*', name)).await;
-        answers.push(everything(&answer, name));
+        let answer = caller.request(method, &path.replace('*', name), body.replace('*', name)).await;
+        answers.push(masked_response(&answer, name));
     }
     assert_eq!(answers[0], answers[1], "{method} {path} {body}");
 }
@@ -62,12 +62,12 @@ async fn filters_do_not_leak_hidden_objects() {
         ["health/node/far", "CheckID == `secret-check`", "CheckID == `none`"],
         ["health/state/any", "CheckID == `secret-check`", "CheckID == `none`"],
     ] {
-        let ask = async |filter: &str| {
+        let send = async |filter: &str| {
             let answer = reader.get(&format!("{path}?filter={}", filter.replace(' ', "%20"))).await;
             assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-            everything(&answer, "*")
+            masked_response(&answer, "*")
         };
-        assert_eq!(ask(right).await, ask(wrong).await, "{path}");
+        assert_eq!(send(right).await, send(wrong).await, "{path}");
     }
 }
 
@@ -94,8 +94,8 @@ async fn an_instance_is_hidden_by_its_name_not_its_id() {
 async fn token_deleted_during_blocking_query_is_denied() {
     let node = start().await;
     let manager = bootstrap(&node).await;
-    assert_eq!(manager.ask("PUT", "kv/a", "1").await.status, 200);
-    assert_eq!(manager.ask("PUT", "event/fire/deploy", "one").await.status, 200);
+    assert_eq!(manager.request("PUT", "kv/a", "1").await.status, 200);
+    assert_eq!(manager.request("PUT", "event/fire/deploy", "one").await.status, 200);
     let rules = r#"key "a" { policy = "read" } event "deploy" { policy = "read" }"#;
     for (name, path, change) in [("k", "kv/a?raw", "kv/a"), ("e", "event/list?name=deploy", "event/fire/deploy")] {
         let reader = manager.with_rules(name, rules).await;
@@ -104,10 +104,10 @@ async fn token_deleted_during_blocking_query_is_denied() {
         let separator = if path.contains('?') { '&' } else { '?' };
         let waiting = format!("{path}{separator}index={index}&wait=60s");
         let (answer, ()) = tokio::join!(reader.get(&waiting), async {
-            assert_eq!(manager.ask("DELETE", &format!("acl/token/{accessor}"), "").await.status, 200);
-            assert_eq!(manager.ask("PUT", change, "news").await.status, 200);
+            assert_eq!(manager.request("DELETE", &format!("acl/token/{accessor}"), "").await.status, 200);
+            assert_eq!(manager.request("PUT", change, "news").await.status, 200);
         });
-        assert_eq!(answer.said(), (403, "ACL not found"), "{path}");
+        assert_eq!(answer.status_and_text(), (403, "ACL not found"), "{path}");
     }
 }
 
@@ -116,14 +116,14 @@ async fn token_deleted_during_blocking_query_is_denied() {
 async fn deleted_token_is_denied_when_the_wait_times_out() {
     let node = start().await;
     let manager = bootstrap(&node).await;
-    assert_eq!(manager.ask("PUT", "event/fire/deploy", "one").await.status, 200);
+    assert_eq!(manager.request("PUT", "event/fire/deploy", "one").await.status, 200);
     let reader = manager.with_rules("e", r#"event "deploy" { policy = "read" }"#).await;
     let accessor = reader.get("acl/token/self").await.json()["AccessorID"].as_str().unwrap().to_owned();
     let index = reader.get("event/list").await.index();
     let waiting = format!("event/list?index={index}&wait=1s");
     let token = format!("acl/token/{accessor}");
-    let (answer, removed) = tokio::join!(reader.get(&waiting), manager.ask("DELETE", &token, ""));
-    assert_eq!((removed.status, answer.said()), (200, (403, "ACL not found")));
+    let (answer, removed) = tokio::join!(reader.get(&waiting), manager.request("DELETE", &token, ""));
+    assert_eq!((removed.status, answer.status_and_text()), (200, (403, "ACL not found")));
 }
 
 /// Callers with equal permissions share responses and indexes, including a caller whose permissions become equal during
@@ -146,7 +146,7 @@ async fn blocking_query_follows_permission_changes() {
     let changed = json!({"Name": "r", "Rules": less});
     let (answer, changed) = tokio::join!(reader.get(&waiting), manager.put(&policy, changed));
     assert_eq!(changed.status, 200, "{}", changed.text());
-    assert_eq!((answer.said(), hidden.text()), ((200, "[]"), "[]"));
+    assert_eq!((answer.status_and_text(), hidden.text()), ((200, "[]"), "[]"));
     assert!(answer.index() > index, "a client ignores a response with the index that it knows");
 }
 
@@ -174,24 +174,24 @@ async fn hidden_objects_are_indistinguishable_from_absent_ones() {
         json!({"Service": {"Verb": "get", "Node": "HIDDEN", "Service": {"ID": "*"}}}),
         json!({"Service": {"Verb": "delete", "Node": "far", "Service": {"ID": "*"}}}),
     ] {
-        assert_alike(&caller, "PUT", ["txn", &transaction(operation)], services).await;
+        assert_indistinguishable(&caller, "PUT", ["txn", &transaction(operation)], services).await;
     }
     let checks = ["secret-check", "none"];
     let get = transaction(json!({"Check": {"Verb": "get", "Check": {"Node": "far", "CheckID": "*"}}}));
-    assert_alike(&caller, "PUT", ["txn", &get], checks).await;
+    assert_indistinguishable(&caller, "PUT", ["txn", &get], checks).await;
     let ids = ["6ba7b810-9dad-11d1-80b4-00c04fd430c8", "6ba7b810-9dad-11d1-80b4-00c04fd430c9"];
     let get = transaction(json!({"Node": {"Verb": "get", "Node": {"ID": "*"}}}));
-    assert_alike(&caller, "PUT", ["txn", &get], ids).await;
+    assert_indistinguishable(&caller, "PUT", ["txn", &get], ids).await;
     let names = ["hidden", "absent"];
     for operation in
         [json!({"Node": {"Verb": "get", "Node": {"Node": "*"}}}), json!({"KV": {"Verb": "get", "Key": "*"}})]
     {
-        assert_alike(&caller, "PUT", ["txn", &transaction(operation)], names).await;
+        assert_indistinguishable(&caller, "PUT", ["txn", &transaction(operation)], names).await;
     }
     // An invalid operation also causes the others to be evaluated.
     let tried = json!([{"KV": {"Verb": "none", "Key": "x"}}, {"KV": {"Verb": "get", "Key": "*"}},
                        {"KV": {"Verb": "check-not-exists", "Key": "*"}}]);
-    assert_alike(&caller, "PUT", ["txn", &tried.to_string()], names).await;
+    assert_indistinguishable(&caller, "PUT", ["txn", &tried.to_string()], names).await;
     for kind in ["Checks", "NodeChecks", "ServiceChecks"] {
         let here = ["here-check", "none"];
         let there = checks;
@@ -199,14 +199,14 @@ async fn hidden_objects_are_indistinguishable_from_absent_ones() {
             "ServiceChecks" => json!({"Node": node, "NodeChecks": [], kind: [{"ID": "*"}]}).to_string(),
             _ => json!({"Node": node, kind: ["*"]}).to_string(),
         };
-        assert_alike(&caller, "PUT", ["session/create", &body("n1")], here).await;
-        assert_alike(&caller, "PUT", ["session/create", &body("far")], there).await;
+        assert_indistinguishable(&caller, "PUT", ["session/create", &body("n1")], here).await;
+        assert_indistinguishable(&caller, "PUT", ["session/create", &body("far")], there).await;
     }
     for path in ["catalog/service/*", "health/service/*", "health/checks/*", "catalog/connect/*"] {
-        assert_alike(&caller, "GET", [path, ""], ["topsecret", "absent"]).await;
+        assert_indistinguishable(&caller, "GET", [path, ""], ["topsecret", "absent"]).await;
     }
     for path in ["catalog/node/*", "catalog/node-services/*", "health/node/*", "session/node/*"] {
-        assert_alike(&caller, "GET", [path, ""], names).await;
+        assert_indistinguishable(&caller, "GET", [path, ""], names).await;
     }
 }
 
@@ -236,8 +236,8 @@ async fn alias_check_requires_read_access_to_its_target() {
     let owner = manager.with_rules("w", r#"service "web" { policy = "write" }"#).await;
     assert_eq!(owner.put("agent/service/register", json!({"Name": "web"})).await.status, 200);
     let alias = r#"{"Name": "alias", "ServiceID": "web", "AliasService": "*"}"#;
-    assert_alike(&owner, "PUT", ["agent/check/register", alias], ["here", "none"]).await;
-    let refused = owner.ask("PUT", "agent/check/register", alias.replace('*', "here")).await;
+    assert_indistinguishable(&owner, "PUT", ["agent/check/register", alias], ["here", "none"]).await;
+    let refused = owner.request("PUT", "agent/check/register", alias.replace('*', "here")).await;
     assert_eq!(refused.status, 403, "{}", refused.text());
     let with_service = json!({"Name": "web", "Check": {"Name": "alias", "AliasService": "here"}});
     assert_eq!(owner.put("agent/service/register", with_service).await.status, 403);

@@ -5,24 +5,24 @@ use std::time::Duration;
 use http::Request;
 use tribune_api::query_parameters::WaitLimits;
 
-use crate::node::{PATIENCE, TestNode};
+use crate::node::{TIMEOUT, TestNode};
 
 #[tokio::test]
 async fn registered_services_and_checks_are_listed() {
     let node = TestNode::start().await;
-    node.done("/v1/agent/service/register", r#"{"Name":"web","Port":80,"Check":{"TTL":"10m"}}"#).await;
+    node.put_ok("/v1/agent/service/register", r#"{"Name":"web","Port":80,"Check":{"TTL":"10m"}}"#).await;
     assert_eq!(node.get("/v1/agent/services").await.json()["web"]["Port"], 80);
     assert_eq!(node.get("/v1/agent/checks").await.json()["service:web"]["Status"], "critical");
     assert_eq!(node.get("/v1/health/service/web").await.json()[0]["Service"]["Port"], 80);
     assert_eq!(node.get("/v1/health/service/web?passing").await.text(), "[]");
-    node.done("/v1/agent/check/pass/service:web?note=fine", "").await;
+    node.put_ok("/v1/agent/check/pass/service:web?note=fine", "").await;
     assert_eq!(node.get("/v1/agent/checks").await.json()["service:web"]["Output"], "fine");
-    node.done("/v1/agent/check/update/service:web", r#"{"Status":"warning","Output":"slow"}"#).await;
+    node.put_ok("/v1/agent/check/update/service:web", r#"{"Status":"warning","Output":"slow"}"#).await;
     assert_eq!(node.get("/v1/agent/checks?filter=Status%3D%3Dwarning").await.json()["service:web"]["Output"], "slow");
     assert_eq!(node.get("/v1/agent/services?filter=Port%3D%3D81").await.text(), "{}");
-    node.done("/v1/agent/check/register", r#"{"Name":"disk","TTL":"10m"}"#).await;
-    node.done("/v1/agent/check/deregister/disk", "").await;
-    node.done("/v1/agent/service/deregister/web", "").await;
+    node.put_ok("/v1/agent/check/register", r#"{"Name":"disk","TTL":"10m"}"#).await;
+    node.put_ok("/v1/agent/check/deregister/disk", "").await;
+    node.put_ok("/v1/agent/service/deregister/web", "").await;
     assert_eq!(node.get("/v1/agent/services").await.text(), "{}");
     assert_eq!(node.get("/v1/agent/checks").await.text(), "{}");
     assert_eq!(node.get("/v1/health/service/web").await.text(), "[]");
@@ -31,7 +31,7 @@ async fn registered_services_and_checks_are_listed() {
 #[tokio::test]
 async fn invalid_agent_requests_return_consul_errors() {
     let node = TestNode::start().await;
-    node.done("/v1/agent/check/register", r#"{"Name":"port","TCP":"127.0.0.1:9","Interval":"1h"}"#).await;
+    node.put_ok("/v1/agent/check/register", r#"{"Name":"port","TCP":"127.0.0.1:9","Interval":"1h"}"#).await;
     for (uri, body, status, text) in [
         ("/v1/agent/service/deregister/x", "", 404, "Unknown service ID \"x\". Ensure that the service ID is passed"),
         ("/v1/agent/check/deregister/x", "", 404, "Unknown check ID \"x\""),
@@ -63,8 +63,8 @@ async fn invalid_agent_requests_return_consul_errors() {
         assert_eq!(answer.status, status, "{uri}: {}", answer.text());
         assert!(answer.text().contains(text), "{uri}: {}", answer.text());
     }
-    assert_eq!(node.get("/v1/agent/service/x").await.said(), (404, "unknown service ID: x"));
-    assert_eq!(node.get("/v1/agent/monitor?loglevel=loud").await.said(), (400, "Unknown log level: loud"));
+    assert_eq!(node.get("/v1/agent/service/x").await.status_and_text(), (404, "unknown service ID: x"));
+    assert_eq!(node.get("/v1/agent/monitor?loglevel=loud").await.status_and_text(), (400, "Unknown log level: loud"));
     assert_eq!(node.get("/v1/agent/metrics?format=prometheus").await.status, 415);
 }
 
@@ -72,12 +72,12 @@ async fn invalid_agent_requests_return_consul_errors() {
 async fn service_health_maps_to_status_code() {
     let node = TestNode::start().await;
     let missing = node.get("/v1/agent/health/service/id/web").await;
-    assert_eq!(missing.said(), (404, r#"{"AggregatedStatus":"critical","Service":null,"Checks":null}"#));
+    assert_eq!(missing.status_and_text(), (404, r#"{"AggregatedStatus":"critical","Service":null,"Checks":null}"#));
     assert_eq!(missing.headers["x-consul-reason"], "ServiceId web not found");
-    assert_eq!(node.get("/v1/agent/health/service/name/web").await.said(), (404, "[]"));
+    assert_eq!(node.get("/v1/agent/health/service/name/web").await.status_and_text(), (404, "[]"));
     let text = node.get("/v1/agent/health/service/id/web?format=text").await;
-    assert_eq!(text.said(), (404, "ServiceId web not found"));
-    node.done(
+    assert_eq!(text.status_and_text(), (404, "ServiceId web not found"));
+    node.put_ok(
         "/v1/agent/service/register",
         r#"{"Name":"web","Checks":[{"CheckID":"c","TTL":"10m","Status":"passing"}]}"#,
     )
@@ -90,7 +90,7 @@ async fn service_health_maps_to_status_code() {
         ("/v1/agent/service/maintenance/web?enable=false", 503, "critical"),
         ("/v1/agent/maintenance?enable=true&reason=disk", 503, "maintenance"),
     ] {
-        node.done(set, "").await;
+        node.put_ok(set, "").await;
         for way in ["id", "name"] {
             let uri = format!("/v1/agent/health/service/{way}/web");
             let answer = node.get(&uri).await;
@@ -100,9 +100,9 @@ async fn service_health_maps_to_status_code() {
                 "{set}"
             );
             assert!(answer.text().contains(&format!("\"AggregatedStatus\":\"{reason}\"")));
-            assert_eq!(node.get(&format!("{uri}?format=text")).await.said(), (status, reason));
-            let text = node.ask(Request::get(&uri).header("accept", "text/plain"), "").await;
-            assert_eq!(text.said(), (status, reason));
+            assert_eq!(node.get(&format!("{uri}?format=text")).await.status_and_text(), (status, reason));
+            let text = node.request(Request::get(&uri).header("accept", "text/plain"), "").await;
+            assert_eq!(text.status_and_text(), (status, reason));
         }
     }
 }
@@ -110,7 +110,7 @@ async fn service_health_maps_to_status_code() {
 #[tokio::test]
 async fn service_read_blocks_on_content_hash() {
     let node = TestNode::start().await;
-    node.done("/v1/agent/service/register", r#"{"Name":"web","Port":80}"#).await;
+    node.put_ok("/v1/agent/service/register", r#"{"Name":"web","Port":80}"#).await;
     let first = node.get("/v1/agent/service/web").await;
     let hash = first.headers["x-consul-contenthash"].to_str().unwrap().to_owned();
     assert_eq!(first.json()["ContentHash"], hash.as_str());
@@ -118,7 +118,7 @@ async fn service_read_blocks_on_content_hash() {
     assert_eq!(same.headers["x-consul-contenthash"], hash.as_str());
     let uri = format!("/v1/agent/service/web?hash={hash}&wait=5m");
     let (changed, ()) =
-        tokio::join!(node.get(&uri), node.done("/v1/agent/service/register", r#"{"Name":"web","Port":81}"#));
+        tokio::join!(node.get(&uri), node.put_ok("/v1/agent/service/register", r#"{"Name":"web","Port":81}"#));
     assert_eq!(changed.json()["Port"], 81);
     assert_ne!(changed.headers["x-consul-contenthash"], hash.as_str());
 }
@@ -129,11 +129,11 @@ async fn hash_blocking_respects_configured_wait_limits() {
     let moment = Duration::from_millis(10);
     let waits = WaitLimits { default: moment, max: moment };
     let node = TestNode::with(Default::default(), |config| config.waits = waits).await;
-    node.done("/v1/agent/service/register", r#"{"Name":"web","Port":80}"#).await;
+    node.put_ok("/v1/agent/service/register", r#"{"Name":"web","Port":80}"#).await;
     let hash = node.get("/v1/agent/service/web").await.json()["ContentHash"].as_str().unwrap().to_owned();
     for wait in ["", "&wait=5m"] {
         let uri = format!("/v1/agent/service/web?hash={hash}{wait}");
-        let answer = tokio::time::timeout(PATIENCE, node.get(&uri)).await.unwrap();
+        let answer = tokio::time::timeout(TIMEOUT, node.get(&uri)).await.unwrap();
         assert_eq!(answer.headers["x-consul-contenthash"], hash.as_str());
     }
 }
@@ -149,24 +149,24 @@ async fn agent_endpoints_describe_the_local_process() {
     assert!(node.get("/v1/agent/metrics").await.json()["Points"].is_array());
     assert_eq!(node.get("/v1/agent/monitor?loglevel=DEBUG&logjson").await.text(), "DEBUG true\nsecond\n");
     for uri in ["/v1/agent/reload", "/v1/agent/leave"] {
-        assert_eq!(node.put(uri, "").await.said(), (200, ""));
+        assert_eq!(node.put(uri, "").await.status_and_text(), (200, ""));
     }
 }
 
 #[tokio::test]
 async fn check_runs_on_demand() {
     let node = TestNode::start().await;
-    node.done("/v1/agent/check/register", r#"{"Name":"port","TCP":"127.0.0.1:9","Interval":"24h"}"#).await;
-    node.done("/v1/agent/check/register", r#"{"Name":"own","TTL":"1h"}"#).await;
+    node.put_ok("/v1/agent/check/register", r#"{"Name":"port","TCP":"127.0.0.1:9","Interval":"24h"}"#).await;
+    node.put_ok("/v1/agent/check/register", r#"{"Name":"own","TTL":"1h"}"#).await;
     assert_eq!(node.get("/v1/agent/checks").await.json()["port"]["Output"], "");
-    node.done("/v1/agent/check/run/port", "").await;
+    node.put_ok("/v1/agent/check/run/port", "").await;
     let has_run = async {
         while node.get("/v1/agent/checks").await.json()["port"]["Output"] == "" {
             // The probe runs on this thread too.
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, has_run).await.unwrap();
+    tokio::time::timeout(TIMEOUT, has_run).await.unwrap();
     for unknown in ["own", "none"] {
         assert_eq!(node.put(&format!("/v1/agent/check/run/{unknown}"), "").await.status, 404, "{unknown}");
     }

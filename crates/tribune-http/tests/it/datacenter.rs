@@ -18,7 +18,7 @@ async fn populated() -> TestNode {
         r#"{"Node":"b","Address":"10.0.0.2","NodeMeta":{"rack":"b"},"Service":{"Service":"web","Tags":["v2"],"Port":82}}"#,
     ] {
         let answer = node.put("/v1/catalog/register", body).await;
-        assert_eq!(answer.said(), (200, "true"));
+        assert_eq!(answer.status_and_text(), (200, "true"));
     }
     node
 }
@@ -69,7 +69,7 @@ async fn nodes_are_found_by_name_and_by_id() {
         let list = node.get(&format!("/v1/catalog/node-services/{asked}")).await.json();
         assert_eq!(list["Services"][0]["ID"], "w1");
     }
-    assert_eq!(node.get("/v1/catalog/node/nobody").await.said(), (200, "null"));
+    assert_eq!(node.get("/v1/catalog/node/nobody").await.status_and_text(), (200, "null"));
     let nobody = node.get("/v1/catalog/node-services/nobody").await;
     assert_eq!(nobody.text(), r#"{"Node":null,"Services":null}"#);
     assert_eq!(node.get("/v1/catalog/node/4").await.text(), "null", "one digit is too short for an ID prefix");
@@ -101,7 +101,7 @@ async fn reads_return_consistency_headers() {
     assert_eq!(node.get("/v1/status/peers").await.text(), r#"["127.0.0.1:8300"]"#);
     let discovery_max_stale = Some(Duration::from_secs(5));
     let stale = TestNode::with(EntrySettings { discovery_max_stale, ..EntrySettings::default() }, |_| {}).await;
-    let mode = |answer: crate::node::Answer| answer.headers["x-consul-effective-consistency"].clone();
+    let mode = |answer: crate::node::TestResponse| answer.headers["x-consul-effective-consistency"].clone();
     assert_eq!(mode(stale.get("/v1/catalog/nodes").await), "stale");
     assert_eq!(mode(stale.get("/v1/catalog/nodes?leader").await), "leader");
 }
@@ -111,7 +111,7 @@ async fn index_does_not_fall_after_deregistration() {
     let node = populated().await;
     let before = node.get("/v1/health/service/web").await.index();
     for name in ["a", "b"] {
-        node.done("/v1/catalog/deregister", &format!("{{\"Node\":\"{name}\"}}")).await;
+        node.put_ok("/v1/catalog/deregister", &format!("{{\"Node\":\"{name}\"}}")).await;
     }
     let after = node.get("/v1/health/service/web").await;
     assert_eq!(after.text(), "[]");
@@ -144,8 +144,8 @@ async fn invalid_catalog_requests_return_consul_errors() {
         ),
     ] {
         let answer = node.put(&format!("/v1/catalog/{uri}"), body).await;
-        assert!(status == 0 || answer.status == status, "{body}: {:?}", answer.said());
-        assert!(answer.text().contains(text), "{body}: {:?}", answer.said());
+        assert!(status == 0 || answer.status == status, "{body}: {:?}", answer.status_and_text());
+        assert!(answer.text().contains(text), "{body}: {:?}", answer.status_and_text());
     }
-    assert_eq!(node.put("/v1/catalog/deregister", r#"{"Node":"nobody"}"#).await.said(), (200, "true"));
+    assert_eq!(node.put("/v1/catalog/deregister", r#"{"Node":"nobody"}"#).await.status_and_text(), (200, "true"));
 }

@@ -40,7 +40,7 @@ async fn events_are_sent_and_listed() {
     let sent = node.put("/v1/event/fire/deploy?node=n.&service=web&tag=a", "hello").await.json();
     assert_eq!(sent["Payload"], json!("aGVsbG8="));
     assert_eq!((&sent["Version"], &sent["LTime"]), (&json!(1), &json!(0)));
-    node.done("/v1/event/fire/other", "").await;
+    node.put_ok("/v1/event/fire/other", "").await;
     let all = node.get("/v1/event/list").await.json();
     assert_eq!((&all[0]["ID"], &all[0]["LTime"]), (&sent["ID"], &json!(2)));
     assert_eq!(
@@ -61,8 +61,8 @@ async fn event_list_supports_blocking() {
     let waiting = async { node.get(&format!("/v1/event/list?name=a&index={first}&wait=60s")).await };
     let sending = async {
         tokio::task::yield_now().await;
-        node.done("/v1/event/fire/b", "").await;
-        node.done("/v1/event/fire/a", "x").await;
+        node.put_ok("/v1/event/fire/b", "").await;
+        node.put_ok("/v1/event/fire/a", "x").await;
     };
     let (answer, ()) = tokio::join!(waiting, sending);
     assert_eq!(answer.json()[0]["Name"], json!("a"));
@@ -75,13 +75,13 @@ async fn event_list_supports_blocking() {
 #[tokio::test]
 async fn invalid_events_are_rejected() {
     let node = TestNode::start().await;
-    assert_eq!(node.put("/v1/event/fire/", "").await.said(), (400, "Missing name"));
+    assert_eq!(node.put("/v1/event/fire/", "").await.status_and_text(), (400, "Missing name"));
     assert_eq!(
-        node.put("/v1/event/fire/x?tag=a", "").await.said(),
+        node.put("/v1/event/fire/x?tag=a", "").await.status_and_text(),
         (500, "Cannot provide tag filter without service filter")
     );
     let bad = node.put("/v1/event/fire/x?node=(", "").await;
     assert!(bad.text().starts_with("Invalid node filter: error parsing regexp"), "{}", bad.text());
     assert_eq!(node.put("/v1/event/fire/x", &"x".repeat(600)).await.status, 500);
-    assert_eq!(node.get("/v1/event/list?index=x").await.said(), (400, "Invalid index"));
+    assert_eq!(node.get("/v1/event/list?index=x").await.status_and_text(), (400, "Invalid index"));
 }

@@ -15,7 +15,7 @@ use tribune_core::{
     ReadConsistency, SmallMap, Topic,
 };
 
-use crate::node::{Answer, TestNode};
+use crate::node::{TestNode, TestResponse};
 
 /// The records of `dc2` and `dc3`. A datacenter without records is unreachable and not cached.
 struct FakeCatalogs {
@@ -120,7 +120,7 @@ async fn register(node: &TestNode, name: &str, status: &str) {
     let body = json!({"Node": name, "Address": "10.0.0.1", "TaggedAddresses": {"wan": "198.51.100.1"},
                       "Service": {"Service": "web", "Tags": [name]},
                       "Check": {"Name": "c", "CheckID": "c", "Status": status, "ServiceID": "web"}});
-    node.done("/v1/catalog/register", &body.to_string()).await;
+    node.put_ok("/v1/catalog/register", &body.to_string()).await;
 }
 
 async fn write_group(node: &TestNode, includes_local: bool) {
@@ -135,19 +135,19 @@ async fn write_group(node: &TestNode, includes_local: bool) {
 }
 
 /// Returns `node@datacenter` for each entry of a health response.
-fn places(entries: &Value) -> String {
+fn locations(entries: &Value) -> String {
     let place = |it: &Value| format!("{}@{}", it["Node"]["Node"], it["Node"]["Datacenter"]).replace('"', "");
     entries.as_array().unwrap().iter().map(place).collect::<Vec<_>>().join(" ")
 }
 
 /// Returns the values of `X-Cache`, `Age` and `X-Tribune-Unreachable`.
-fn marks(answer: &Answer) -> [&str; 3] {
+fn marks(answer: &TestResponse) -> [&str; 3] {
     ["x-cache", "age", "x-tribune-unreachable"]
         .map(|name| answer.headers.get(name).map_or("", |it| it.to_str().unwrap()))
 }
 
 /// Returns the response to a blocking query that is waiting when `change` runs.
-async fn after_change(node: &TestNode, uri: &str, change: impl Future<Output = ()>) -> Answer {
+async fn after_change(node: &TestNode, uri: &str, change: impl Future<Output = ()>) -> TestResponse {
     let index = node.get(uri).await.index();
     assert_eq!(node.get(&format!("{uri}&index={index}&wait=5ms")).await.index(), index, "{uri}");
     let blocking = format!("{uri}&index={index}&wait=60s");
@@ -173,7 +173,11 @@ async fn a_cached_read_equals_the_response_of_its_datacenter() {
         node.get(uri).await;
         for (parameter, expected_marks) in [("dc", ["MISS", "", ""]), ("datacenter", ["HIT", "0", ""])] {
             let answer = node.get(&format!("{uri}&{parameter}=dc2")).await;
-            assert_eq!((answer.said(), answer.index()), (expected.said(), expected.index()), "{uri}");
+            assert_eq!(
+                (answer.status_and_text(), answer.index()),
+                (expected.status_and_text(), expected.index()),
+                "{uri}"
+            );
             assert_eq!(marks(&answer), expected_marks, "{uri}");
         }
     }
@@ -182,7 +186,7 @@ async fn a_cached_read_equals_the_response_of_its_datacenter() {
         catalogs.store("dc2", &far, None);
     };
     let answer = after_change(&node, "/v1/health/service/web?cached&passing&dc=dc2", change).await;
-    assert_eq!(places(&answer.json()), "far@dc2 ill@dc2");
+    assert_eq!(locations(&answer.json()), "far@dc2 ill@dc2");
 }
 
 #[tokio::test]
@@ -200,11 +204,14 @@ async fn a_stale_read_is_marked_and_bounded_by_the_client() {
         ("max-age=10, stale-if-error=60", 200),
         ("stale-if-error=10", 500),
     ] {
-        let answer = node.ask(Request::get(format!("{uri}dc2")).header("cache-control", control), "").await;
+        let answer = node.request(Request::get(format!("{uri}dc2")).header("cache-control", control), "").await;
         assert_eq!(answer.status, status, "{control}");
     }
-    assert_eq!(node.get(&format!("{uri}dc3")).await.said(), (500, "Remote DC has no server currently reachable"));
-    assert_eq!(node.get(&format!("{uri}dc9")).await.said(), (500, "No path to datacenter"));
+    assert_eq!(
+        node.get(&format!("{uri}dc3")).await.status_and_text(),
+        (500, "Remote DC has no server currently reachable")
+    );
+    assert_eq!(node.get(&format!("{uri}dc9")).await.status_and_text(), (500, "No path to datacenter"));
 }
 
 #[tokio::test]
@@ -213,7 +220,7 @@ async fn the_union_covers_all_datacenters_and_names_the_missing() {
     assert_eq!(node.get("/v1/catalog/datacenters").await.json(), json!(["dc1", "dc2", "dc3"]));
     let uri = "/v1/health/service/web?dc=_all";
     let answer = after_change(&node, uri, register(&node, "near", "passing")).await;
-    assert_eq!((places(&answer.json()).as_str(), marks(&answer)), ("near@dc1 far@dc2", ["", "", "dc3"]));
+    assert_eq!((locations(&answer.json()).as_str(), marks(&answer)), ("near@dc1 far@dc2", ["", "", "dc3"]));
     let catalog = node.get("/v1/catalog/service/web?dc=_all").await.json();
     assert_eq!([&catalog[0]["Address"], &catalog[1]["Address"]], ["10.0.0.1", "198.51.100.1"]);
     let answer = after_change(&node, uri, async { catalogs.store("dc2", &far, Some(0)) }).await;
@@ -227,16 +234,16 @@ async fn the_union_covers_all_datacenters_and_names_the_missing() {
 async fn a_group_fails_over_to_the_first_healthy_match() {
     let (node, _far, _) = start(EntrySettings::default()).await;
     let uri = "/v1/health/service/web?sg=eu";
-    assert_eq!(node.get(uri).await.said(), (400, "Sameness group \"eu\" does not exist in datacenter dc1"));
+    assert_eq!(node.get(uri).await.status_and_text(), (400, "Sameness group \"eu\" does not exist in datacenter dc1"));
     write_group(&node, true).await;
     register(&node, "near", "critical").await;
-    assert_eq!(places(&node.get(uri).await.json()), "far@dc2");
-    assert_eq!(places(&node.get(&format!("{uri}&tag=near")).await.json()), "near@dc1");
-    assert_eq!(places(&after_change(&node, uri, register(&node, "near", "warning")).await.json()), "near@dc1");
+    assert_eq!(locations(&node.get(uri).await.json()), "far@dc2");
+    assert_eq!(locations(&node.get(&format!("{uri}&tag=near")).await.json()), "near@dc1");
+    assert_eq!(locations(&after_change(&node, uri, register(&node, "near", "warning")).await.json()), "near@dc1");
     for parameter in ["passing", "tag=far", "filter=Node.Node==far"] {
-        assert_eq!(places(&node.get(&format!("{uri}&{parameter}")).await.json()), "far@dc2", "{parameter}");
+        assert_eq!(locations(&node.get(&format!("{uri}&{parameter}")).await.json()), "far@dc2", "{parameter}");
     }
-    assert_eq!(places(&after_change(&node, uri, write_group(&node, false)).await.json()), "far@dc2");
+    assert_eq!(locations(&after_change(&node, uri, write_group(&node, false)).await.json()), "far@dc2");
     assert_eq!(node.get(&format!("{uri}&tag=near")).await.json(), json!([]));
     for refused in ["catalog/service/web?", "health/connect/web?", "health/service/web?dc=_all&"] {
         assert_eq!(node.get(&format!("/v1/{refused}sameness-group=eu")).await.status, 400, "{refused}");
@@ -248,11 +255,11 @@ async fn a_prepared_query_fails_over_to_cached_instances() {
     let (node, far, catalogs) = start(EntrySettings::default()).await;
     let failover = json!({"Datacenters": ["dc9", "dc3", "dc2"]});
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});
-    node.ask(Request::post("/v1/query"), query.to_string()).await.json();
+    node.request(Request::post("/v1/query"), query.to_string()).await.json();
     let uri = "/v1/query/q/execute?limit=1";
-    let outcome = |answer: &Answer| {
+    let outcome = |answer: &TestResponse| {
         let body = answer.json();
-        json!([places(&body["Nodes"]), body["Datacenter"], body["Failovers"]])
+        json!([locations(&body["Nodes"]), body["Datacenter"], body["Failovers"]])
     };
     catalogs.store("dc2", &far, Some(30));
     let answer = node.get(uri).await;

@@ -12,18 +12,18 @@ use tribune_core::acl::DefaultPolicy;
 use tribune_core::{Index, Timestamp};
 
 use crate::acl::{bootstrap, prepare, start};
-use crate::node::{PATIENCE, TestNode};
+use crate::node::{TIMEOUT, TestNode};
 
 async fn set_check(node: &TestNode, status: &str) {
     let body = format!(
         r#"{{"Node":"far","Address":"10.0.0.8","Service":{{"ID":"web-1","Service":"web","Port":80}},
             "Check":{{"CheckID":"c","Name":"HTTP","ServiceID":"web-1","Status":"{status}","Output":"is {status}"}}}}"#
     );
-    node.done("/v1/catalog/register", &body).await;
+    node.put_ok("/v1/catalog/register", &body).await;
 }
 
 /// Returns the kind and action of each change in a response.
-fn told(answer: &Value) -> Vec<String> {
+fn change_summaries(answer: &Value) -> Vec<String> {
     let changes = answer["Changes"].as_array().unwrap();
     let text = |change: &Value| {
         assert!(change["Time"].as_str().unwrap().ends_with('Z'), "{change}");
@@ -37,11 +37,11 @@ async fn changes_are_listed_in_order() {
     let node = TestNode::start().await;
     set_check(&node, "passing").await;
     set_check(&node, "critical").await;
-    node.done("/v1/kv/a/1", "old").await;
-    node.done("/v1/kv/a/1?flags=7", "new").await;
+    node.put_ok("/v1/kv/a/1", "old").await;
+    node.put_ok("/v1/kv/a/1?flags=7", "new").await;
     assert_eq!(node.delete("/v1/kv/a/1").await.status, 200);
     let of_service = node.get("/v1/tribune/history?service=WEB").await.json();
-    assert_eq!(told(&of_service), ["instance added", "check added", "check changed"]);
+    assert_eq!(change_summaries(&of_service), ["instance added", "check added", "check changed"]);
     let mut turned = of_service["Changes"][2].clone();
     assert_eq!(turned["Author"]["AccessorID"], "");
     for varies in ["Cursor", "Index", "Time", "Author"] {
@@ -54,19 +54,19 @@ async fn changes_are_listed_in_order() {
     assert_eq!(turned, expected);
 
     let keys = node.get("/v1/tribune/history?prefix=a/&kind=key").await.json();
-    assert_eq!(told(&keys), ["key written", "key written", "key removed"]);
+    assert_eq!(change_summaries(&keys), ["key written", "key written", "key removed"]);
     let second = &keys["Changes"][1];
     assert_eq!((&second["Value"], &second["Previous"], &second["Flags"]), (&json!("bmV3"), &json!("b2xk"), &json!(7)));
     assert_eq!(keys["Changes"][2]["PreviousBytes"], 3);
 
     let newest = node.get("/v1/tribune/history?node=far&reverse&limit=2").await.json();
-    assert_eq!(told(&newest), ["check changed", "check added"]);
+    assert_eq!(change_summaries(&newest), ["check changed", "check added"]);
     let older = newest["Older"].as_str().unwrap();
     let older = node.get(&format!("/v1/tribune/history?node=far&reverse&before={older}")).await.json();
-    assert_eq!(told(&older), ["instance added", "node added"]);
+    assert_eq!(change_summaries(&older), ["instance added", "node added"]);
     assert!(older.get("Older").is_none());
     let rest = node.get(&format!("/v1/tribune/history?after={}", newest["Cursor"].as_str().unwrap())).await.json();
-    assert_eq!(told(&rest), [""; 0]);
+    assert_eq!(change_summaries(&rest), [""; 0]);
 }
 
 #[tokio::test]
@@ -77,14 +77,14 @@ async fn blocking_history_query_wakes_only_on_matching_changes() {
     let uri = format!("/v1/tribune/history?service=web&wait=1m&after={}", seen["Cursor"].as_str().unwrap());
     let waits = async { node.get(&uri).await.json() };
     let acts = async {
-        node.done("/v1/kv/other", "x").await;
+        node.put_ok("/v1/kv/other", "x").await;
         set_check(&node, "critical").await;
     };
     let (answer, ()) = tokio::join!(waits, acts);
-    assert_eq!(told(&answer), ["check changed"]);
+    assert_eq!(change_summaries(&answer), ["check changed"]);
     let uri = format!("/v1/tribune/history?service=web&wait=10ms&after={}", answer["Cursor"].as_str().unwrap());
     let nothing = node.get(&uri).await.json();
-    assert_eq!(told(&nothing), [""; 0]);
+    assert_eq!(change_summaries(&nothing), [""; 0]);
 }
 
 #[tokio::test]
@@ -112,7 +112,7 @@ async fn invalid_parameters_and_expired_cursors_are_rejected() {
 /// Returns the next chunk of a stream that is not a keepalive.
 async fn next_event(body: &mut Body) -> String {
     loop {
-        let frame = timeout(PATIENCE, body.frame()).await.unwrap().unwrap().unwrap();
+        let frame = timeout(TIMEOUT, body.frame()).await.unwrap().unwrap().unwrap();
         let text = String::from_utf8(frame.into_data().unwrap().to_vec()).unwrap();
         if text.contains("data: ") {
             return text;
@@ -127,7 +127,7 @@ async fn stream_sends_new_changes_and_resumes_from_a_cursor() {
     let open = async |last: &str| {
         let request = Request::get("/v1/tribune/history?kind=check").header("accept", "text/event-stream");
         let mut request = request.header("last-event-id", last).body(Body::from(Bytes::new())).unwrap();
-        let response = node.http.answer(&mut request).await;
+        let response = node.http.handle(&mut request).await;
         assert_eq!(response.headers()["content-type"], "text/event-stream");
         response.into_body()
     };
@@ -167,8 +167,8 @@ async fn key_history_requires_list_access() {
     for refused in ["tribune/history?prefix=pub/", "tribune/history?kind=key"] {
         assert_eq!(reader.get(refused).await.status, 403, "{refused}");
     }
-    assert_eq!(told(&reader.get("tribune/history").await.json()), [""; 0]);
-    assert_eq!(told(&reader.get("tribune/history?key=pub/a").await.json()), ["key written"]);
+    assert_eq!(change_summaries(&reader.get("tribune/history").await.json()), [""; 0]);
+    assert_eq!(change_summaries(&reader.get("tribune/history?key=pub/a").await.json()), ["key written"]);
 }
 
 #[tokio::test]
@@ -181,11 +181,11 @@ async fn lagging_stream_ends_when_its_token_is_deleted() {
     let reader = root.with_rules("reader", r#"key_prefix "pub/" { policy = "read" }"#).await;
     let request = Request::get("/v1/tribune/history?kind=key&after=0.0").header("accept", "text/event-stream");
     let mut request = request.header("x-consul-token", &reader.token).body(Body::empty()).unwrap();
-    let mut stream = node.http.answer(&mut request).await.into_body();
+    let mut stream = node.http.handle(&mut request).await.into_body();
     let mut seen = next_event(&mut stream).await.matches("data: ").count();
     let own = reader.get("acl/token/self").await.json();
-    root.ask("DELETE", &format!("acl/token/{}", own["AccessorID"].as_str().unwrap()), "").await;
-    while let Some(frame) = timeout(PATIENCE, stream.frame()).await.unwrap() {
+    root.request("DELETE", &format!("acl/token/{}", own["AccessorID"].as_str().unwrap()), "").await;
+    while let Some(frame) = timeout(TIMEOUT, stream.frame()).await.unwrap() {
         let text = String::from_utf8(frame.unwrap().into_data().unwrap().to_vec()).unwrap();
         seen += text.matches("data: ").count();
     }
@@ -195,8 +195,11 @@ async fn lagging_stream_ends_when_its_token_is_deleted() {
 #[tokio::test]
 async fn service_summaries_follow_changes() {
     let node = TestNode::start().await;
-    node.done("/v1/catalog/register", r#"{"Node":"a","Address":"10.0.0.9","Service":{"Service":"db","Tags":["v1"]}}"#)
-        .await;
+    node.put_ok(
+        "/v1/catalog/register",
+        r#"{"Node":"a","Address":"10.0.0.9","Service":{"Service":"db","Tags":["v1"]}}"#,
+    )
+    .await;
     set_check(&node, "passing").await;
     let lines = async || {
         let all = node.get("/v1/tribune/services").await.json();
@@ -209,8 +212,8 @@ async fn service_summaries_follow_changes() {
     assert_eq!(lines().await, ["db [1, 0] false", "web [1, 0] false"]);
     set_check(&node, "critical").await;
     assert_eq!(lines().await, ["db [1, 0] false", "web [0, 1] true"]);
-    node.done("/v1/catalog/register", r#"{"Node":"a","Address":"10.0.0.9","Service":{"Service":"cache"}}"#).await;
-    node.done("/v1/catalog/deregister", r#"{"Node":"far","ServiceID":"web-1"}"#).await;
+    node.put_ok("/v1/catalog/register", r#"{"Node":"a","Address":"10.0.0.9","Service":{"Service":"cache"}}"#).await;
+    node.put_ok("/v1/catalog/deregister", r#"{"Node":"far","ServiceID":"web-1"}"#).await;
     assert_eq!(lines().await, ["cache [1, 0] false", "db [1, 0] false"]);
 }
 
@@ -219,7 +222,8 @@ async fn summaries_count_maintenance_apart_from_failures() {
     let node = TestNode::start().await;
     set_check(&node, "critical").await;
     let check = json!({"CheckID": "_service_maintenance:web-1", "ServiceID": "web-1", "Status": "critical"});
-    node.done("/v1/catalog/register", &json!({"Node": "far", "Address": "10.0.0.8", "Check": check}).to_string()).await;
+    node.put_ok("/v1/catalog/register", &json!({"Node": "far", "Address": "10.0.0.8", "Check": check}).to_string())
+        .await;
     assert_eq!(node.get("/v1/tribune/services?brief").await.json(), json!([{"Name": "web", "Maintenance": 1}]));
     let found = node.get("/v1/tribune/search?matching=far").await.json();
     assert_eq!((&found["Nodes"][0]["Status"], &found["Nodes"][0]["Critical"]), (&json!("maintenance"), &json!(0)));
@@ -230,7 +234,7 @@ async fn search_finds_each_kind_once_and_ignores_case() {
     let node = TestNode::start().await;
     set_check(&node, "passing").await;
     for key in ["config/Web/a", "config/web/b", "other"] {
-        node.done(&format!("/v1/kv/{key}"), "web").await;
+        node.put_ok(&format!("/v1/kv/{key}"), "web").await;
     }
     for (query, expected) in
         [("WEB", [1, 0, 0, 2]), ("web&limit=1", [1, 0, 0, 1]), ("web-1", [0, 0, 1, 0]), ("10.0.0.8", [0, 1, 0, 0])]

@@ -10,25 +10,25 @@ const UUID: &str = "11111111-1111-1111-1111-111111111111";
 #[tokio::test]
 async fn values_are_written_and_read() {
     let node = TestNode::start().await;
-    assert_eq!(node.put("/v1/kv/a/b?flags=42", "hello<").await.said(), (200, "true"));
+    assert_eq!(node.put("/v1/kv/a/b?flags=42", "hello<").await.status_and_text(), (200, "true"));
     let answer = node.get("/v1/kv/a/b").await;
     let index = answer.index();
     let expected = format!(
         r#"[{{"LockIndex":0,"Key":"a/b","Flags":42,"Value":"aGVsbG88","CreateIndex":{index},"ModifyIndex":{index}}}]"#
     );
-    assert_eq!(answer.said(), (200, expected.as_str()));
+    assert_eq!(answer.status_and_text(), (200, expected.as_str()));
     assert_eq!(answer.headers["x-consul-knownleader"], "true");
     assert_eq!(answer.headers["x-consul-lastcontact"], "0");
     assert!(!answer.headers.contains_key("x-consul-effective-consistency"));
 
-    node.done("/v1/kv/a/b?flags=42", "hello<").await;
+    node.put_ok("/v1/kv/a/b?flags=42", "hello<").await;
     assert_eq!(node.get("/v1/kv/a/b").await.index(), index, "an identical write changes nothing");
-    node.done("/v1/kv/empty", "").await;
+    node.put_ok("/v1/kv/empty", "").await;
     assert_eq!(node.get("/v1/kv/empty").await.json()[0]["Value"], json!(null));
-    node.done("/v1/kv/%C3%A4%20b%3F", "x").await;
+    node.put_ok("/v1/kv/%C3%A4%20b%3F", "x").await;
     assert_eq!(node.get("/v1/kv/%C3%A4%20b%3F").await.json()[0]["Key"], "ä b?");
-    assert_eq!(node.delete("/v1/kv/a/b").await.said(), (200, "true"));
-    assert_eq!(node.delete("/v1/kv/a/b").await.said(), (200, "true"));
+    assert_eq!(node.delete("/v1/kv/a/b").await.status_and_text(), (200, "true"));
+    assert_eq!(node.delete("/v1/kv/a/b").await.status_and_text(), (200, "true"));
     assert!(node.get("/v1/kv/a/b").await.index() > index, "the index must not fall when the key is deleted");
 }
 
@@ -37,32 +37,32 @@ async fn missing_key_returns_404_with_an_index() {
     let node = TestNode::start().await;
     for question in ["none", "none?raw", "none?recurse", "none?keys", "?recurse"] {
         let answer = node.get(&format!("/v1/kv/{question}")).await;
-        assert_eq!(answer.said(), (404, ""), "{question}");
+        assert_eq!(answer.status_and_text(), (404, ""), "{question}");
         assert!(answer.index() >= 1 && answer.headers.contains_key("x-consul-lastcontact"), "{question}");
         assert!(!answer.headers.contains_key("content-type"), "{question}");
     }
-    assert_eq!(node.get("/v1/kv/?keys").await.said(), (200, "[]"));
+    assert_eq!(node.get("/v1/kv/?keys").await.status_and_text(), (200, "[]"));
 }
 
 #[tokio::test]
 async fn raw_values_are_served_with_safe_headers() {
     let node = TestNode::start().await;
-    node.done("/v1/kv/script", "<script>").await;
-    node.done("/v1/kv/empty", "").await;
+    node.put_ok("/v1/kv/script", "<script>").await;
+    node.put_ok("/v1/kv/empty", "").await;
     let raw = node.get("/v1/kv/script?raw").await;
-    assert_eq!(raw.said(), (200, "<script>"));
+    assert_eq!(raw.status_and_text(), (200, "<script>"));
     assert_eq!(raw.headers["content-type"], "text/plain");
     assert_eq!(raw.headers["x-content-type-options"], "nosniff");
     assert_eq!(raw.headers["content-security-policy"], "sandbox");
     assert!(raw.index() > 1);
-    assert_eq!(node.get("/v1/kv/empty?raw").await.said(), (200, ""));
+    assert_eq!(node.get("/v1/kv/empty?raw").await.status_and_text(), (200, ""));
 }
 
 #[tokio::test]
 async fn prefixes_list_entries_and_names() {
     let node = TestNode::start().await;
     for key in ["web/b", "web/a/x", "web/a/y", "web", "webs", "other"] {
-        node.done(&format!("/v1/kv/{key}"), key).await;
+        node.put_ok(&format!("/v1/kv/{key}"), key).await;
     }
     let keys = async |question: &str| node.get(&format!("/v1/kv/{question}")).await.json();
     assert_eq!(keys("web?keys").await, json!(["web", "web/a/x", "web/a/y", "web/b", "webs"]));
@@ -72,7 +72,7 @@ async fn prefixes_list_entries_and_names() {
     let tree = keys("web/?recurse&raw").await;
     let names: Vec<_> = tree.as_array().unwrap().iter().map(|entry| entry["Key"].as_str().unwrap()).collect();
     assert_eq!(names, ["web/a/x", "web/a/y", "web/b"]);
-    assert_eq!(node.delete("/v1/kv/web/?recurse").await.said(), (200, "true"));
+    assert_eq!(node.delete("/v1/kv/web/?recurse").await.status_and_text(), (200, "true"));
     assert_eq!(keys("?keys").await, json!(["other", "web", "webs"]));
 }
 
@@ -87,7 +87,7 @@ async fn failed_compare_and_set_returns_false() {
     assert_eq!(node.delete("/v1/kv/none?cas=9").await.text(), "true");
     assert_eq!(node.put(&format!("/v1/kv/k?release={UUID}"), "").await.text(), "false");
     let missing = node.put(&format!("/v1/kv/k?acquire={UUID}"), "").await;
-    assert_eq!(missing.said(), (500, format!("invalid session \"{UUID}\"").as_str()));
+    assert_eq!(missing.status_and_text(), (500, format!("invalid session \"{UUID}\"").as_str()));
 }
 
 #[tokio::test]
@@ -109,18 +109,18 @@ async fn invalid_requests_are_rejected() {
             (413, "Request body(9 bytes) too large, max size: 8 bytes. See limits.kv_max_value_size."),
         ),
     ] {
-        assert_eq!(answer.said(), said);
+        assert_eq!(answer.status_and_text(), said);
     }
-    node.done("/v1/kv/k", "12345678").await;
+    node.put_ok("/v1/kv/k", "12345678").await;
 }
 
 #[tokio::test]
 async fn blocking_query_wakes_only_for_its_key_or_prefix() {
     let node = TestNode::start().await;
-    node.done("/v1/kv/a/1", "x").await;
+    node.put_ok("/v1/kv/a/1", "x").await;
     let tree = node.get("/v1/kv/a/?recurse").await.index();
     let absent = node.get("/v1/kv/b").await.index();
-    node.done("/v1/kv/c", "x").await;
+    node.put_ok("/v1/kv/c", "x").await;
     let unmoved = node.get(&format!("/v1/kv/a/?recurse&index={tree}&wait=10ms")).await;
     assert_eq!(unmoved.index(), tree);
     assert_eq!(node.get(&format!("/v1/kv/b?index={absent}&wait=10ms")).await.status, 404);
@@ -133,6 +133,6 @@ async fn blocking_query_wakes_only_for_its_key_or_prefix() {
     assert_eq!(woken.json(), json!(["a/1", "a/2"]));
     let waiting = format!("/v1/kv/a/?recurse&index={}&wait=1m", woken.index());
     let (woken, _) = tokio::join!(node.get(&waiting), node.delete("/v1/kv/a/?recurse"));
-    assert_eq!(woken.said(), (404, ""));
+    assert_eq!(woken.status_and_text(), (404, ""));
     assert!(woken.index() > tree);
 }

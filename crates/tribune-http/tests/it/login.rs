@@ -10,7 +10,7 @@ use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
 
 use crate::acl::{Caller, bootstrap, shape, start};
-use crate::node::{Answer, TestNode};
+use crate::node::{TestNode, TestResponse};
 
 /// The DER prefix before the point of a P-256 public key.
 const P256_KEY_HEADER: [u8; 26] = [
@@ -52,10 +52,10 @@ impl Issuer {
     }
 }
 
-async fn log_in(node: &TestNode, method: &str, proof: &str) -> Answer {
+async fn log_in(node: &TestNode, method: &str, proof: &str) -> TestResponse {
     let body = json!({"AuthMethod": method, "BearerToken": proof, "Meta": {"b": "1", "a": "<2>"}});
     // The token of a login request is ignored.
-    node.ask(Request::post("/v1/acl/login").header("x-consul-token", "unknown"), body.to_string()).await
+    node.request(Request::post("/v1/acl/login").header("x-consul-token", "unknown"), body.to_string()).await
 }
 
 #[tokio::test]
@@ -65,7 +65,7 @@ async fn login_applies_binding_rules_and_logout_deletes_the_token() {
     let root = bootstrap(&node).await;
     root.put("acl/auth-method", issuer.method("j")).await.json();
     let ann = issuer.sign(json!({"aud": "tribune", "name": "Ann", "groups": ["eng"]}));
-    assert_eq!(log_in(&node, "j", &ann).await.said(), (403, "Permission denied"), "no binding rule matches");
+    assert_eq!(log_in(&node, "j", &ann).await.status_and_text(), (403, "Permission denied"), "no binding rule matches");
     root.put("acl/role", json!({"Name": "Dev"})).await.json();
     for (selector, bind_type, name) in [
         ("\"eng\" in list.groups", "service", "web-${value.user}"),
@@ -84,10 +84,10 @@ async fn login_applies_binding_rules_and_logout_deletes_the_token() {
     let own = Caller { node: &node, token: made["SecretID"].as_str().unwrap().to_owned() };
     assert_eq!(own.get("acl/token/self").await.json(), made);
     assert_eq!(root.get("acl/tokens?authmethod=j").await.json(), json!([made]));
-    assert_eq!(own.ask("POST", "acl/logout", "").await.said(), (200, "true"));
-    assert_eq!(own.ask("POST", "acl/logout", "").await.said(), (403, "ACL not found"));
-    assert_eq!(root.ask("POST", "acl/logout", "").await.said(), (403, "Permission denied"));
-    assert_eq!(node.ask(Request::post("/v1/acl/logout"), "").await.said(), (403, "ACL not found"));
+    assert_eq!(own.request("POST", "acl/logout", "").await.status_and_text(), (200, "true"));
+    assert_eq!(own.request("POST", "acl/logout", "").await.status_and_text(), (403, "ACL not found"));
+    assert_eq!(root.request("POST", "acl/logout", "").await.status_and_text(), (403, "Permission denied"));
+    assert_eq!(node.request(Request::post("/v1/acl/logout"), "").await.status_and_text(), (403, "ACL not found"));
 }
 
 #[tokio::test]
@@ -108,11 +108,11 @@ async fn invalid_login_creates_no_token() {
         ("j", issuer.sign(json!({"aud": "x"})), "error validating claims: aud claim does not match any bound audience"),
         ("j", issuer.sign(claims), "computed \"node\" bind name for bind target is invalid: \"n-al ice\""),
     ] {
-        assert_eq!(log_in(&node, method, &proof).await.said(), (403, text));
+        assert_eq!(log_in(&node, method, &proof).await.status_and_text(), (403, text));
     }
     let request = Request::post("/v1/acl/login");
-    let refused = node.ask(request, r#"{"X":1}"#).await;
-    assert_eq!(refused.said(), (400, "Failed to decode request body: json: unknown field \"X\""));
+    let refused = node.request(request, r#"{"X":1}"#).await;
+    assert_eq!(refused.status_and_text(), (400, "Failed to decode request body: json: unknown field \"X\""));
     assert_eq!(root.get("acl/tokens?authmethod=j").await.text(), "[]");
 }
 
@@ -136,7 +136,7 @@ async fn auth_methods_are_written_read_and_removed_with_their_dependents() {
     let changed = root.put(&path, json!({"BindType": "node", "BindName": "n"})).await.json();
     assert_eq!((&changed["AuthMethod"], &changed["BindType"]), (&json!("j"), &json!("node")));
     let refused = root.put(&path, json!({"AuthMethod": "x", "BindType": "node", "BindName": "n"})).await;
-    assert_eq!(refused.said(), (500, "the AuthMethod field of an Binding Rule is immutable"));
+    assert_eq!(refused.status_and_text(), (500, "the AuthMethod field of an Binding Rule is immutable"));
     assert_eq!(root.get("acl/binding-rules?authmethod=j").await.json(), json!([changed]));
     assert_eq!(root.get("acl/binding-rules?authmethod=x").await.text(), "[]");
 
@@ -144,12 +144,12 @@ async fn auth_methods_are_written_read_and_removed_with_their_dependents() {
     let own = Caller { node: &node, token: token["SecretID"].as_str().unwrap().to_owned() };
     assert_eq!(own.get("acl/token/self").await.status, 200);
     for _ in 0..2 {
-        assert_eq!(root.ask("DELETE", "acl/auth-method/j", "").await.said(), (200, "true"));
+        assert_eq!(root.request("DELETE", "acl/auth-method/j", "").await.status_and_text(), (200, "true"));
     }
-    assert_eq!(own.get("acl/token/self").await.said(), (403, "ACL not found"));
-    assert_eq!(root.get(&path).await.said(), (404, "Requested binding rule does not exist: ACL not found"));
+    assert_eq!(own.get("acl/token/self").await.status_and_text(), (403, "ACL not found"));
+    assert_eq!(root.get(&path).await.status_and_text(), (404, "Requested binding rule does not exist: ACL not found"));
     let gone = root.get("acl/auth-method/j").await;
-    assert_eq!(gone.said(), (404, "Requested auth method does not exist: ACL not found"));
+    assert_eq!(gone.status_and_text(), (404, "Requested auth method does not exist: ACL not found"));
 }
 
 #[tokio::test]
@@ -168,7 +168,7 @@ async fn login_configuration_requires_acl_write() {
         ("PUT", "acl/binding-rule", json!({})),
         ("DELETE", "acl/binding-rule/6ba7b810-9dad-11d1-80b4-00c04fd430c8", json!({})),
     ] {
-        let refused = reader.ask(method, path, body).await;
+        let refused = reader.request(method, path, body).await;
         assert!(refused.status == 403 && refused.text().contains("lacks permission 'acl:write'"), "{refused:?}");
     }
     for list in ["/v1/acl/auth-methods", "/v1/acl/binding-rules"] {

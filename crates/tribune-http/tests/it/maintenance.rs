@@ -14,7 +14,7 @@ async fn start(liveness: Option<&str>) -> TestNode {
     let checks: Vec<Value> = liveness.iter().map(|it| json!({"CheckID": "serfHealth", "Status": it})).collect();
     for service in [json!({"ID": "Web-1", "Service": "web"}), json!({"Service": "consul"})] {
         let body = json!({"Node": "far", "Address": "10.0.0.8", "Service": service, "Checks": checks});
-        node.done("/v1/catalog/register", &body.to_string()).await;
+        node.put_ok("/v1/catalog/register", &body.to_string()).await;
     }
     node
 }
@@ -58,12 +58,15 @@ async fn an_overwritten_request_is_recorded_again() {
     let node = start(Some("passing")).await;
     let agent = async {
         node.others.sync_requested.notified().await;
-        node.done("/v1/catalog/deregister", &json!({"Node": "far", "CheckID": CHECK}).to_string()).await;
+        node.put_ok("/v1/catalog/deregister", &json!({"Node": "far", "CheckID": CHECK}).to_string()).await;
         node.others.sync_requested.notified().await;
         assert_eq!(checks(&node, "web").await[0]["Status"], "critical");
         let check = json!({"CheckID": CHECK, "ServiceID": "Web-1", "Status": "critical"});
-        node.done("/v1/catalog/register", &json!({"Node": "far", "SkipNodeUpdate": true, "Check": check}).to_string())
-            .await;
+        node.put_ok(
+            "/v1/catalog/register",
+            &json!({"Node": "far", "SkipNodeUpdate": true, "Check": check}).to_string(),
+        )
+        .await;
     };
     assert_eq!(tokio::join!(set(&node, "service-id=web-1&enable=true"), agent).0, true);
 }
@@ -93,7 +96,7 @@ async fn invalid_requests_change_nothing() {
         ("node=far&service-id=web&enable=false", 404, "No service registered"),
     ] {
         let answer = node.put(&format!("/v1/tribune/maintenance?{query}"), "").await;
-        assert!(answer.status == status && answer.text().contains(text), "{query}: {:?}", answer.said());
+        assert!(answer.status == status && answer.text().contains(text), "{query}: {:?}", answer.status_and_text());
     }
     assert_eq!(node.get("/v1/health/state/critical").await.json(), json!([]));
 }

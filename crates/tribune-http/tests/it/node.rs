@@ -32,7 +32,7 @@ use crate::event::Post;
 use crate::operator::Others;
 
 /// The time limit for a request or a condition.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node with everything behind its API.
 pub(crate) struct TestNode {
@@ -44,7 +44,7 @@ pub(crate) struct TestNode {
 
 /// An HTTP response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct TestResponse {
     pub(crate) status: u16,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
@@ -216,34 +216,34 @@ impl TestNode {
         Self { http: Arc::new(http), others, replica, _agent: running }
     }
 
-    pub(crate) async fn ask(&self, request: http::request::Builder, body: impl Into<Bytes>) -> Answer {
+    pub(crate) async fn request(&self, request: http::request::Builder, body: impl Into<Bytes>) -> TestResponse {
         let mut request = request.body(Body::from(body.into())).unwrap();
-        let response = tokio::time::timeout(PATIENCE, self.http.answer(&mut request)).await.unwrap();
+        let response = tokio::time::timeout(TIMEOUT, self.http.handle(&mut request)).await.unwrap();
         let (head, body) = response.into_parts();
         let body = body.collect().await.unwrap().to_bytes();
-        Answer { status: head.status.as_u16(), headers: head.headers, body }
+        TestResponse { status: head.status.as_u16(), headers: head.headers, body }
     }
 
-    pub(crate) async fn get(&self, uri: &str) -> Answer {
-        self.ask(Request::get(uri), "").await
+    pub(crate) async fn get(&self, uri: &str) -> TestResponse {
+        self.request(Request::get(uri), "").await
     }
 
-    pub(crate) async fn put(&self, uri: &str, body: &str) -> Answer {
-        self.ask(Request::put(uri), body.to_owned()).await
+    pub(crate) async fn put(&self, uri: &str, body: &str) -> TestResponse {
+        self.request(Request::put(uri), body.to_owned()).await
     }
 
-    pub(crate) async fn delete(&self, uri: &str) -> Answer {
-        self.ask(Request::delete(uri), "").await
+    pub(crate) async fn delete(&self, uri: &str) -> TestResponse {
+        self.request(Request::delete(uri), "").await
     }
 
     /// Sends a PUT request and asserts that it succeeds.
-    pub(crate) async fn done(&self, uri: &str, body: &str) {
+    pub(crate) async fn put_ok(&self, uri: &str, body: &str) {
         let answer = self.put(uri, body).await;
         assert_eq!(answer.status, 200, "{uri}: {}", answer.text());
     }
 }
 
-impl Answer {
+impl TestResponse {
     pub(crate) fn text(&self) -> &str {
         std::str::from_utf8(&self.body).unwrap()
     }
@@ -259,7 +259,7 @@ impl Answer {
     }
 
     /// Returns the status and the body.
-    pub(crate) fn said(&self) -> (u16, &str) {
+    pub(crate) fn status_and_text(&self) -> (u16, &str) {
         (self.status, self.text())
     }
 }

@@ -26,7 +26,7 @@ use crate::node::TestNode;
 #[derive(Default)]
 pub(crate) struct Others {
     pub(crate) follows: AtomicBool,
-    pub(crate) ill: AtomicBool,
+    pub(crate) is_unhealthy: AtomicBool,
     pub(crate) done: Mutex<Vec<String>>,
     /// The name, distance and response of each remote datacenter.
     pub(crate) datacenters: Mutex<Vec<(String, Duration, &'static str)>>,
@@ -43,7 +43,7 @@ impl Others {
     }
 
     /// Returns the calls recorded since the last check.
-    pub(crate) fn noted(&self) -> Vec<String> {
+    pub(crate) fn take_calls(&self) -> Vec<String> {
         std::mem::take(&mut *self.done.lock().unwrap())
     }
 }
@@ -169,13 +169,13 @@ impl ServerOperations for Others {
     }
 
     fn autopilot_report(&self) -> Option<AutopilotReport> {
-        let ill = self.ill.load(Ordering::Relaxed);
+        let is_unhealthy = self.is_unhealthy.load(Ordering::Relaxed);
         let mut second = server("s2", false);
-        if ill {
+        if is_unhealthy {
             second = ServerHealth { healthy: false, liveness: None, last_contact: None, ..second };
         }
         let servers = vec![server("s1", true), second];
-        Some(AutopilotReport { healthy: !ill, failure_tolerance: 0, leader: "s1".into(), servers })
+        Some(AutopilotReport { healthy: !is_unhealthy, failure_tolerance: 0, leader: "s1".into(), servers })
     }
 
     async fn bootstrap_reset(&self) -> Option<Index> {
@@ -226,23 +226,26 @@ async fn raft_configuration_is_listed_and_changed() {
         ], "Index": 7})
     );
     assert!(!answer.headers.contains_key("x-consul-index"));
-    let delete = async |query: &str| node.ask(Request::delete(format!("/v1/operator/raft/peer{query}")), "").await;
+    let delete = async |query: &str| node.request(Request::delete(format!("/v1/operator/raft/peer{query}")), "").await;
     let neither =
         "Bad request: Must specify either ?id with the server's ID or ?address with IP:port of peer to remove";
-    assert_eq!(delete("").await.said(), (400, neither));
-    assert_eq!(delete("?id=a&address=b").await.said(), (400, "Bad request: Must specify only one of ?id or ?address"));
-    assert_eq!(delete("?id=x").await.said(), (500, "id \"x\" was not found in the Raft configuration"));
+    assert_eq!(delete("").await.status_and_text(), (400, neither));
     assert_eq!(
-        delete("?address=1.2.3.4:5").await.said(),
+        delete("?id=a&address=b").await.status_and_text(),
+        (400, "Bad request: Must specify only one of ?id or ?address")
+    );
+    assert_eq!(delete("?id=x").await.status_and_text(), (500, "id \"x\" was not found in the Raft configuration"));
+    assert_eq!(
+        delete("?address=1.2.3.4:5").await.status_and_text(),
         (500, "address \"1.2.3.4:5\" was not found in the Raft configuration")
     );
-    assert_eq!(delete("?address=10.0.0.2:8300").await.said(), (200, ""));
-    assert_eq!(delete("?id=s2").await.said(), (200, ""));
+    assert_eq!(delete("?address=10.0.0.2:8300").await.status_and_text(), (200, ""));
+    assert_eq!(delete("?id=s2").await.status_and_text(), (200, ""));
     let transfer = "/v1/operator/raft/transfer-leader";
-    assert_eq!(node.ask(Request::post(transfer), "").await.said(), (200, "{\"Success\":true}"));
-    assert_eq!(node.ask(Request::post(format!("{transfer}?id=s2")), "").await.status, 200);
-    assert_eq!(node.ask(Request::post(format!("{transfer}?id=s9")), "").await.status, 500);
-    assert_eq!(others.noted(), ["remove s2", "remove s2", "transfer to None", "transfer to Some(\"s2\")"]);
+    assert_eq!(node.request(Request::post(transfer), "").await.status_and_text(), (200, "{\"Success\":true}"));
+    assert_eq!(node.request(Request::post(format!("{transfer}?id=s2")), "").await.status, 200);
+    assert_eq!(node.request(Request::post(format!("{transfer}?id=s9")), "").await.status, 500);
+    assert_eq!(others.take_calls(), ["remove s2", "remove s2", "transfer to None", "transfer to Some(\"s2\")"]);
 }
 
 #[tokio::test]
@@ -250,15 +253,15 @@ async fn follower_forwards_to_the_leader_once() {
     let (node, others) = start().await;
     others.follows.store(true, Ordering::Relaxed);
     let request = Request::get("/v1/operator/autopilot/health?pretty&dc=dc%201").header("x-consul-token", "t");
-    let answer = node.ask(request, "").await;
-    assert_eq!(answer.said(), (429, "[\"from afar\"]"));
+    let answer = node.request(request, "").await;
+    assert_eq!(answer.status_and_text(), (429, "[\"from afar\"]"));
     assert_eq!(answer.headers["content-type"], "application/json");
     assert_eq!(answer.headers["content-length"], "13", "the length is not copied from the leader's response");
-    assert_eq!(others.noted(), ["GET /v1/operator/autopilot/health?pretty=&dc=dc%201 2"]);
+    assert_eq!(others.take_calls(), ["GET /v1/operator/autopilot/health?pretty=&dc=dc%201 2"]);
     let sent_on = Request::delete("/v1/operator/raft/peer?id=s2").header("x-tribune-for-leader", "1");
-    assert_eq!(node.ask(sent_on, "").await.said(), (500, "No cluster leader"));
+    assert_eq!(node.request(sent_on, "").await.status_and_text(), (500, "No cluster leader"));
     assert_eq!(node.get("/v1/operator/raft/configuration?stale").await.status, 200);
-    assert_eq!(others.noted(), Vec::<String>::new());
+    assert_eq!(others.take_calls(), Vec::<String>::new());
 }
 
 #[tokio::test]
@@ -273,7 +276,7 @@ async fn autopilot_health_lists_servers() {
                "Version": "1.8.7", "Leader": false, "LastContact": "35ms", "LastTerm": 4, "LastIndex": 99,
                "Healthy": true, "Voter": true, "StableSince": "2026-11-25T15:01:24Z"})
     );
-    others.ill.store(true, Ordering::Relaxed);
+    others.is_unhealthy.store(true, Ordering::Relaxed);
     let answer = node.get("/v1/operator/autopilot/health").await;
     assert_eq!(answer.status, 429);
     let second = &serde_json::from_slice::<Value>(&answer.body).unwrap()["Servers"][1];
@@ -289,15 +292,15 @@ async fn autopilot_health_lists_servers() {
 async fn autopilot_configuration_is_stored_in_the_log() {
     let (node, _) = start().await;
     let path = "/v1/operator/autopilot/configuration";
-    assert_eq!(node.get(path).await.said(), (500, "autopilot config not initialized yet"));
+    assert_eq!(node.get(path).await.status_and_text(), (500, "autopilot config not initialized yet"));
     let body = r#"{"CleanupDeadServers":true,"LastContactThreshold":"300ms","MaxTrailingLogs":200}"#;
-    assert_eq!(node.put(path, body).await.said(), (200, "true"));
+    assert_eq!(node.put(path, body).await.status_and_text(), (200, "true"));
     let shown = node.get(path).await.json();
     assert_eq!((&shown["LastContactThreshold"], &shown["MaxTrailingLogs"]), (&json!("300ms"), &json!(200)));
     assert_eq!(shown["ServerStabilizationTime"], json!("0s"));
     let index = shown["ModifyIndex"].as_u64().unwrap();
-    assert_eq!(node.put(&format!("{path}?cas={}", index + 1), "{}").await.said(), (200, "false"));
-    assert_eq!(node.put(&format!("{path}?cas={index}"), "{}").await.said(), (200, "true"));
+    assert_eq!(node.put(&format!("{path}?cas={}", index + 1), "{}").await.status_and_text(), (200, "false"));
+    assert_eq!(node.put(&format!("{path}?cas={index}"), "{}").await.status_and_text(), (200, "true"));
     assert_eq!(node.get(path).await.json()["MaxTrailingLogs"], json!(0));
     for (query, body, text) in [
         ("?cas=x", "{}", "Error parsing cas value: strconv.ParseUint: parsing \"x\": invalid syntax"),
@@ -306,7 +309,7 @@ async fn autopilot_configuration_is_stored_in_the_log() {
         ("", r#"{"LastContactThreshold":"x"}"#, "Error parsing autopilot config: time: invalid duration \"x\""),
     ] {
         let answer = node.put(&format!("{path}{query}"), body).await;
-        assert_eq!(answer.said(), (400, format!("Bad request: {text}").as_str()));
+        assert_eq!(answer.status_and_text(), (400, format!("Bad request: {text}").as_str()));
     }
 }
 
@@ -320,21 +323,21 @@ async fn keyring_is_listed_and_changed() {
                "NumNodes": 2})
     );
     let body = r#"{"Key":"a2V5"}"#;
-    assert_eq!(node.ask(Request::post(path), body).await.said(), (200, ""));
-    assert_eq!(node.put(path, body).await.said(), (200, ""));
-    assert_eq!(node.ask(Request::delete(path), body).await.said(), (200, ""));
-    assert_eq!(others.noted(), ["List", "Install(\"a2V5\")", "Use(\"a2V5\")", "Remove(\"a2V5\")"]);
+    assert_eq!(node.request(Request::post(path), body).await.status_and_text(), (200, ""));
+    assert_eq!(node.put(path, body).await.status_and_text(), (200, ""));
+    assert_eq!(node.request(Request::delete(path), body).await.status_and_text(), (200, ""));
+    assert_eq!(others.take_calls(), ["List", "Install(\"a2V5\")", "Use(\"a2V5\")", "Remove(\"a2V5\")"]);
     for (query, text) in [
         ("relay-factor=6", "Invalid relay-factor: Relay factor must be in range: [0, 5]"),
         ("relay-factor=x", "Error parsing relay factor: strconv.Atoi: parsing \"x\": invalid syntax"),
         ("local-only=x", "Error parsing local-only: strconv.ParseBool: parsing \"x\": invalid syntax"),
     ] {
         let answer = node.get(&format!("{path}?{query}")).await;
-        assert_eq!(answer.said(), (400, format!("Bad request: {text}").as_str()));
+        assert_eq!(answer.status_and_text(), (400, format!("Bad request: {text}").as_str()));
     }
     let refused = node.put(&format!("{path}?local-only=true"), body).await;
     assert!(refused.text().ends_with("local-only can only be set for list requests"));
-    assert_eq!(node.put(path, "").await.said(), (400, "Bad request: Request decode failed: EOF"));
+    assert_eq!(node.put(path, "").await.status_and_text(), (400, "Bad request: Request decode failed: EOF"));
 }
 
 #[tokio::test]
@@ -343,7 +346,7 @@ async fn failing_checks_are_listed_with_their_transition_time() {
     for (name, tag, status) in [("a", "x", "passing"), ("b", "y", "critical"), ("c", "x", "warning")] {
         let body = json!({"Node": name, "Address": "10.0.0.1", "Service": {"Service": "web", "Tags": [tag]},
             "Checks": [{"CheckID": "c", "Status": status, "ServiceID": "web"}]});
-        assert_eq!(node.put("/v1/catalog/register", &body.to_string()).await.said(), (200, "true"));
+        assert_eq!(node.put("/v1/catalog/register", &body.to_string()).await.status_and_text(), (200, "true"));
     }
     let failing = node.get("/v1/tribune/since").await.json();
     let names: Vec<_> = failing.as_array().unwrap().iter().map(|it| it["Node"].as_str().unwrap()).collect();

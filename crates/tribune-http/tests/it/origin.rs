@@ -9,13 +9,21 @@ use tribune_api::{EntrySettings, OriginAgent};
 use tribune_core::acl::DefaultPolicy;
 use tribune_core::{DatacenterName, NodeName};
 
-use crate::node::{Answer, TestNode};
+use crate::node::{TestNode, TestResponse};
 
-async fn get_from(node: &TestNode, (agent, datacenter): (&str, &str), settings: EntrySettings, uri: &str) -> Answer {
+async fn get_from(
+    node: &TestNode,
+    (agent, datacenter): (&str, &str),
+    settings: EntrySettings,
+    uri: &str,
+) -> TestResponse {
     let agent = NodeName::new(agent).unwrap();
     let datacenter = DatacenterName::new(datacenter).unwrap();
-    node.ask(Request::get(uri).extension(Arc::new(OriginAgent { node: agent, datacenter, settings, writer: None })), "")
-        .await
+    node.request(
+        Request::get(uri).extension(Arc::new(OriginAgent { node: agent, datacenter, settings, writer: None })),
+        "",
+    )
+    .await
 }
 
 #[tokio::test]
@@ -23,9 +31,9 @@ async fn a_repeated_url_is_sorted_for_each_agent() {
     let node = TestNode::start().await;
     for (name, place) in [("a", 0), ("b", 1)] {
         let instance = json!({"Node": name, "Address": "10.0.0.1", "Service": {"Service": "web"}});
-        node.done("/v1/catalog/register", &instance.to_string()).await;
+        node.put_ok("/v1/catalog/register", &instance.to_string()).await;
         let coordinate = json!({"Vec": [place, 0, 0, 0, 0, 0, 0, 0], "Error": 1, "Adjustment": 0, "Height": 0.001});
-        node.done("/v1/coordinate/update", &json!({"Node": name, "Coord": coordinate}).to_string()).await;
+        node.put_ok("/v1/coordinate/update", &json!({"Node": name, "Coord": coordinate}).to_string()).await;
     }
     // A node of another datacenter is not the node of that name here.
     for (origin, first) in [(("b", "dc1"), "b"), (("a", "dc1"), "a"), (("b", "dc1"), "b"), (("b", "dc2"), "a")] {
@@ -51,8 +59,8 @@ async fn a_write_is_forwarded_to_the_primary_datacenter_only_once() {
     let node = TestNode::with_default_policy("dc2", DefaultPolicy::Allow).await;
     let manager = crate::acl_regressions::put_manager(&node, false).await;
     manager.put("acl/policy", json!({"Name": "p"})).await;
-    assert_eq!(node.others.noted(), ["dc1: PUT /v1/acl/policy?for-primary"]);
+    assert_eq!(node.others.take_calls(), ["dc1: PUT /v1/acl/policy?for-primary"]);
     let returned = manager.put("acl/policy?for-primary", json!({"Name": "p"})).await;
     assert!(returned.text().ends_with("primary_datacenter must be the same everywhere"), "{}", returned.text());
-    assert!(node.others.noted().is_empty());
+    assert!(node.others.take_calls().is_empty());
 }

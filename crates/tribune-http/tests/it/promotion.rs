@@ -17,14 +17,17 @@ async fn a_promoted_datacenter_writes_acls_itself_and_stays_closed_to_bootstrap(
     let node = start_secondary().await;
     let manager = put_manager(&node, false).await;
     let local = put_manager(&node, true).await;
-    assert_eq!(manager.ask("PUT", "tribune/datacenters/dc3/primary", "").await.status, 400);
-    assert_eq!(local.ask("PUT", "tribune/datacenters/dc2/primary", "").await.status, 403);
+    assert_eq!(manager.request("PUT", "tribune/datacenters/dc3/primary", "").await.status, 400);
+    assert_eq!(local.request("PUT", "tribune/datacenters/dc2/primary", "").await.status, 403);
     for _ in 0..2 {
-        assert_eq!(manager.ask("PUT", "tribune/datacenters/dc2/primary", "").await.said(), (200, "true"));
+        assert_eq!(
+            manager.request("PUT", "tribune/datacenters/dc2/primary", "").await.status_and_text(),
+            (200, "true")
+        );
         assert_eq!(node.replica.state().federation().promotion().unwrap().generation, 1);
     }
     assert_eq!(manager.put("acl/policy", json!({"Name": "p"})).await.status, 200);
-    assert!(node.others.noted().is_empty(), "the write was forwarded");
+    assert!(node.others.take_calls().is_empty(), "the write was forwarded");
 
     let refused = node.put("/v1/acl/bootstrap", "").await;
     assert_eq!(refused.status, 403);
@@ -48,7 +51,7 @@ async fn only_a_known_datacenter_that_is_neither_local_nor_primary_is_removed() 
         ("PUT", "dc3/admit", 200),
         ("DELETE", "dc3", 200),
     ] {
-        assert_eq!(manager.ask(method, &format!("tribune/datacenters/{path}"), "").await.status, status, "{path}");
+        assert_eq!(manager.request(method, &format!("tribune/datacenters/{path}"), "").await.status, status, "{path}");
     }
     let state = node.replica.state();
     assert!(state.federation().datacenter(&DatacenterName::new("dc3").unwrap()).unwrap().is_removed);

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::node::TestNode;
 
 async fn create(node: &TestNode, body: Value) -> String {
-    let answer = node.ask(Request::post("/v1/query"), body.to_string()).await;
+    let answer = node.request(Request::post("/v1/query"), body.to_string()).await;
     answer.json()["ID"].as_str().unwrap().to_owned()
 }
 
@@ -14,7 +14,7 @@ async fn register(node: &TestNode, name: &str, service: &str, status: &str, tags
     let body = json!({"Node": name, "Address": "10.0.0.1", "NodeMeta": {"rack": name},
                       "Service": {"Service": service, "Tags": tags, "Meta": {"version": "2"}},
                       "Check": {"Name": "c", "CheckID": "c", "Status": status, "ServiceID": service}});
-    node.done("/v1/catalog/register", &body.to_string()).await;
+    node.put_ok("/v1/catalog/register", &body.to_string()).await;
 }
 
 async fn nodes(node: &TestNode, uri: &str) -> String {
@@ -43,19 +43,19 @@ async fn queries_are_created_updated_and_deleted() {
                 "DNS": {"TTL": ""}, "CreateIndex": index, "ModifyIndex": index}])
     );
     let change = json!({"Name": "q1", "Service": {"Service": "api"}, "DNS": {"TTL": "10s"}}).to_string();
-    assert_eq!(node.put(&format!("/v1/query/{id}"), &change).await.said(), (200, ""));
+    assert_eq!(node.put(&format!("/v1/query/{id}"), &change).await.status_and_text(), (200, ""));
     let list = node.get("/v1/query").await;
     assert_eq!(list.json()[0]["Service"]["Service"], json!("api"));
     assert_eq!(list.json()[0]["CreateIndex"], json!(index));
     assert!(list.index() > index);
-    let delete = async |id: &str| node.ask(Request::delete(format!("/v1/query/{id}")), "").await;
-    assert_eq!(delete(&id).await.said(), (200, ""));
+    let delete = async |id: &str| node.request(Request::delete(format!("/v1/query/{id}")), "").await;
+    assert_eq!(delete(&id).await.status_and_text(), (200, ""));
     let gone = format!("Cannot modify non-existent prepared query: '{id}'");
-    assert_eq!(delete(&id).await.said(), (500, gone.as_str()));
-    assert_eq!(node.put(&format!("/v1/query/{id}"), &change).await.said(), (500, gone.as_str()));
-    assert_eq!(node.get(&format!("/v1/query/{id}")).await.said(), (404, "Query not found"));
+    assert_eq!(delete(&id).await.status_and_text(), (500, gone.as_str()));
+    assert_eq!(node.put(&format!("/v1/query/{id}"), &change).await.status_and_text(), (500, gone.as_str()));
+    assert_eq!(node.get(&format!("/v1/query/{id}")).await.status_and_text(), (404, "Query not found"));
     let no_id = "failed prepared query lookup: index error: UUID must be 36 characters";
-    assert_eq!(node.get("/v1/query/x").await.said(), (500, no_id));
+    assert_eq!(node.get("/v1/query/x").await.status_and_text(), (500, no_id));
 }
 
 #[tokio::test]
@@ -89,8 +89,8 @@ async fn invalid_queries_are_rejected() {
         ),
         (json!({"Foo": 1}), 400, "Request decode failed: json: unknown field \"Foo\""),
     ] {
-        let answer = node.ask(Request::post("/v1/query"), body.to_string()).await;
-        assert_eq!(answer.said(), (status, text));
+        let answer = node.request(Request::post("/v1/query"), body.to_string()).await;
+        assert_eq!(answer.status_and_text(), (status, text));
     }
 }
 
@@ -118,14 +118,14 @@ async fn execute_returns_matching_instances() {
     assert_eq!(nodes(&node, "/v1/query/plain/execute?connect").await, "");
     assert_eq!(node.get("/v1/query/plain/execute?limit=1").await.json()["Nodes"].as_array().unwrap().len(), 1);
     let bad = node.get("/v1/query/plain/execute?limit=x").await;
-    assert_eq!(bad.said(), (500, "Bad limit: strconv.Atoi: parsing \"x\": invalid syntax"));
+    assert_eq!(bad.status_and_text(), (500, "Bad limit: strconv.Atoi: parsing \"x\": invalid syntax"));
     let empty = node.get("/v1/query/of-version/execute").await;
     assert_eq!(
         empty.text(),
         "{\"Service\":\"web\",\"Nodes\":[],\"DNS\":{\"TTL\":\"\"},\"Datacenter\":\"dc1\",\"Failovers\":0,\
          \"Index\":0,\"LastContact\":0,\"KnownLeader\":true,\"ConsistencyLevel\":\"leader\"}"
     );
-    assert_eq!(node.get("/v1/query/unknown/execute").await.said(), (404, "Query not found"));
+    assert_eq!(node.get("/v1/query/unknown/execute").await.status_and_text(), (404, "Query not found"));
 }
 
 #[tokio::test]
@@ -134,7 +134,7 @@ async fn execute_sorts_by_distance() {
     for (name, distance) in [("a", 0.03), ("b", 0.001), ("c", 0.01)] {
         register(&node, name, "web", "passing", &[]).await;
         let coord = json!({"Vec": [distance, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 1e-5});
-        node.done("/v1/coordinate/update", &json!({"Node": name, "Coord": coord}).to_string()).await;
+        node.put_ok("/v1/coordinate/update", &json!({"Node": name, "Coord": coord}).to_string()).await;
     }
     create(&node, json!({"Name": "near", "Service": {"Service": "web", "Near": "b"}})).await;
     let order = async |uri: &str| {
@@ -161,7 +161,7 @@ async fn templates_are_interpolated() {
     assert_eq!((&explained["Query"]["ID"], &explained["Query"]["Name"]), (&json!(id), &json!("geo-")));
     assert_eq!(explained["Query"]["Service"]["Tags"], json!(["red"]));
     assert_eq!(explained["ConsistencyLevel"], json!("leader"));
-    assert_eq!(node.get("/v1/query/xyz/explain").await.said(), (404, "Query not found"));
+    assert_eq!(node.get("/v1/query/xyz/explain").await.status_and_text(), (404, "Query not found"));
 }
 
 #[tokio::test]
@@ -186,7 +186,7 @@ async fn addresses_are_translated_for_remote_clients() {
     let body = json!({"Node": "far", "Address": "10.0.0.1", "TaggedAddresses": {"wan": "198.51.100.1"},
                       "Service": {"Service": "web", "Port": 80, "Address": "10.9.9.9",
                                   "TaggedAddresses": {"wan": {"Address": "203.0.113.1", "Port": 8080}}}});
-    node.done("/v1/catalog/register", &body.to_string()).await;
+    node.put_ok("/v1/catalog/register", &body.to_string()).await;
     create(&node, json!({"Name": "q", "Service": {"Service": "web"}})).await;
     let own = json!(["10.0.0.1", "10.9.9.9", 80]);
     let wan = json!(["198.51.100.1", "203.0.113.1", 8080]);

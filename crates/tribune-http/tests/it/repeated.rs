@@ -18,7 +18,7 @@ async fn each_change_is_seen_by_the_next_request() {
     let node = TestNode::start().await;
     let mut last = node.get(URL).await.index();
     for port in [80, 81, 82] {
-        node.done("/v1/catalog/register", &registration("web", port).to_string()).await;
+        node.put_ok("/v1/catalog/register", &registration("web", port).to_string()).await;
         for _ in 0..3 {
             let answer = node.get(URL).await;
             assert_eq!(answer.json()[0]["Service"]["Port"], port);
@@ -26,18 +26,18 @@ async fn each_change_is_seen_by_the_next_request() {
         }
         last = node.get(URL).await.index();
     }
-    node.done("/v1/catalog/deregister", r#"{"Node": "far"}"#).await;
+    node.put_ok("/v1/catalog/deregister", r#"{"Node": "far"}"#).await;
     assert_eq!(node.get(URL).await.text(), "[]");
 }
 
 #[tokio::test]
 async fn each_client_is_counted_also_for_a_url_that_is_older_than_its_service() {
     let node = TestNode::start().await;
-    let ask_from = |host: u8| node.ask(Request::get(URL).extension(ClientAddress([10, 0, 0, host].into())), "");
+    let ask_from = |host: u8| node.request(Request::get(URL).extension(ClientAddress([10, 0, 0, host].into())), "");
     for host in 1..=2 {
         assert_eq!(ask_from(host).await.text(), "[]");
     }
-    node.done("/v1/catalog/register", &registration("web", 80).to_string()).await;
+    node.put_ok("/v1/catalog/register", &registration("web", 80).to_string()).await;
     for host in 3..=5 {
         assert_eq!(ask_from(host).await.status, 200);
     }
@@ -54,9 +54,9 @@ async fn headers_are_evaluated_on_every_request() {
     for _ in 0..2 {
         assert_eq!(node.get(URL).await.status, 200);
         for (name, value) in [("cache-control", "max-age=x"), ("x-consul-namespace", "other")] {
-            assert_eq!(node.ask(Request::get(URL).header(name, value), "").await.status, 400, "{name}");
+            assert_eq!(node.request(Request::get(URL).header(name, value), "").await.status, 400, "{name}");
         }
-        assert_eq!(node.ask(Request::builder().method("HEAD").uri(URL), "").await.status, 405);
+        assert_eq!(node.request(Request::builder().method("HEAD").uri(URL), "").await.status, 405);
     }
 }
 
@@ -83,6 +83,6 @@ async fn repeated_requests_use_current_permissions() {
     let accessor = manager.get("acl/tokens").await.json();
     let accessor = accessor.as_array().unwrap().iter().find(|token| token["Policies"][0]["Name"] == "stranger");
     let accessor = accessor.unwrap()["AccessorID"].as_str().unwrap().to_owned();
-    assert_eq!(manager.ask("DELETE", &format!("acl/token/{accessor}"), "").await.status, 200);
+    assert_eq!(manager.request("DELETE", &format!("acl/token/{accessor}"), "").await.status, 200);
     assert_eq!(stranger.get(path).await.status, 403);
 }

@@ -17,7 +17,7 @@ async fn health(node: &TestNode, status: &str) {
     let body = format!(
         r#"{{"Node":"n1","Address":"127.0.0.1","Check":{{"CheckID":"serfHealth","Name":"s","Status":"{status}"}}}}"#
     );
-    node.done("/v1/catalog/register", &body).await;
+    node.put_ok("/v1/catalog/register", &body).await;
 }
 
 async fn create(node: &TestNode, body: &str) -> String {
@@ -28,7 +28,7 @@ async fn create(node: &TestNode, body: &str) -> String {
 #[tokio::test]
 async fn sessions_are_created_read_and_destroyed() {
     let node = alive().await;
-    assert_eq!(node.get("/v1/session/list").await.said(), (200, "[]"));
+    assert_eq!(node.get("/v1/session/list").await.status_and_text(), (200, "[]"));
     let id = create(&node, r#"{"Name":"n","TTL":"90s","LockDelay":20,"Behavior":"delete"}"#).await;
     let answer = node.get(&format!("/v1/session/info/{}", id.to_uppercase())).await;
     let index = answer.index();
@@ -41,16 +41,16 @@ async fn sessions_are_created_read_and_destroyed() {
     for list in ["list", "node/n1", "node/N1"] {
         assert_eq!(node.get(&format!("/v1/session/{list}")).await.json(), expected, "{list}");
     }
-    assert_eq!(node.get("/v1/session/node/other").await.said(), (200, "[]"));
+    assert_eq!(node.get("/v1/session/node/other").await.status_and_text(), (200, "[]"));
     assert_eq!(node.put(&format!("/v1/session/renew/{id}"), "").await.json(), expected);
     for _ in 0..2 {
-        assert_eq!(node.put(&format!("/v1/session/destroy/{id}"), "").await.said(), (200, "true"));
+        assert_eq!(node.put(&format!("/v1/session/destroy/{id}"), "").await.status_and_text(), (200, "true"));
     }
     let gone = node.get(&format!("/v1/session/info/{id}")).await;
-    assert_eq!(gone.said(), (200, "[]"));
+    assert_eq!(gone.status_and_text(), (200, "[]"));
     assert!(gone.index() > index);
     let late = node.put(&format!("/v1/session/renew/{id}"), "").await;
-    assert_eq!(late.said(), (404, format!("Session id '{id}' not found").as_str()));
+    assert_eq!(late.status_and_text(), (404, format!("Session id '{id}' not found").as_str()));
 }
 
 #[tokio::test]
@@ -64,7 +64,7 @@ async fn invalid_sessions_return_consul_errors() {
         (r#"{"LockDelay":"x"}"#, 400, "Request decode failed: time: invalid duration \"x\""),
         ("{", 400, "Request decode failed: unexpected EOF"),
     ] {
-        assert_eq!(node.put("/v1/session/create", body).await.said(), (status, text), "{body}");
+        assert_eq!(node.put("/v1/session/create", body).await.status_and_text(), (status, text), "{body}");
     }
     const NO_ID: &str = "failed session lookup: index error: UUID must be 36 characters";
     for (answer, said) in [
@@ -75,9 +75,9 @@ async fn invalid_sessions_return_consul_errors() {
         (node.put("/v1/session/destroy/x", "").await, (500, NO_ID)),
         (node.get("/v1/session/info/x").await, (500, NO_ID)),
     ] {
-        assert_eq!(answer.said(), said);
+        assert_eq!(answer.status_and_text(), said);
     }
-    assert_eq!(node.put(&format!("/v1/session/destroy/{UUID}"), "").await.said(), (200, "true"));
+    assert_eq!(node.put(&format!("/v1/session/destroy/{UUID}"), "").await.status_and_text(), (200, "true"));
     health(&node, "critical").await;
     assert_eq!(node.put("/v1/session/create", "").await.text(), "Check 'serfHealth' is in critical state");
     create(&node, r#"{"Checks":[]}"#).await;
@@ -107,5 +107,5 @@ async fn lock_has_one_holder() {
     health(&node, "passing").await;
     let three = create(&node, "").await;
     let early = node.put(&format!("/v1/kv/lock?acquire={three}"), "3").await;
-    assert_eq!(early.said(), (200, "false"), "the lock delay applies");
+    assert_eq!(early.status_and_text(), (200, "false"), "the lock delay applies");
 }

@@ -17,8 +17,8 @@ const OTHER: &str = r#"{"Node":"web2","Address":"10.0.0.2","Service":{"Service":
 #[tokio::test]
 async fn snapshot_is_saved_and_restored() {
     let node = TestNode::start().await;
-    node.done("/v1/catalog/register", NODE).await;
-    let saved = node.ask(Request::get("/v1/snapshot").header("accept-encoding", "gzip"), "").await;
+    node.put_ok("/v1/catalog/register", NODE).await;
+    let saved = node.request(Request::get("/v1/snapshot").header("accept-encoding", "gzip"), "").await;
     assert_eq!((saved.status, &saved.headers["content-type"]), (200, &"application/x-gzip".parse().unwrap()));
     assert!(!saved.headers.contains_key("content-encoding"));
     let tribune_api::snapshot::ArchiveContents { meta, records, .. } =
@@ -27,16 +27,16 @@ async fn snapshot_is_saved_and_restored() {
     assert_eq!(meta.configuration.servers[0].address, "127.0.0.1:8300");
     assert!(!records.is_empty());
 
-    node.done("/v1/catalog/register", OTHER).await;
+    node.put_ok("/v1/catalog/register", OTHER).await;
     let before = node.get("/v1/catalog/service/web").await;
     assert_eq!(before.json().as_array().unwrap().len(), 2);
     let watcher = format!("/v1/catalog/service/web?index={}&wait=60s", before.index());
     let restore = async {
         tokio::task::yield_now().await;
-        node.ask(Request::put("/v1/snapshot"), saved.body.clone()).await
+        node.request(Request::put("/v1/snapshot"), saved.body.clone()).await
     };
     let (watched, restored) = tokio::join!(node.get(&watcher), restore);
-    assert_eq!(restored.said(), (200, ""));
+    assert_eq!(restored.status_and_text(), (200, ""));
     assert!(watched.index() > before.index());
     let after = node.get("/v1/catalog/service/web").await;
     let names: Vec<_> = after.json().as_array().unwrap().iter().map(|node| node["Node"].clone()).collect();
@@ -49,18 +49,21 @@ async fn snapshot_is_saved_and_restored() {
 #[tokio::test]
 async fn invalid_snapshot_changes_nothing() {
     let node = TestNode::start().await;
-    node.done("/v1/catalog/register", NODE).await;
+    node.put_ok("/v1/catalog/register", NODE).await;
     let before = node.get("/v1/catalog/service/web").await.index();
-    let put = async |body: Vec<u8>| node.ask(Request::put("/v1/snapshot"), body).await;
-    assert_eq!(put(Vec::new()).await.said(), (500, "failed to decompress snapshot: EOF"));
-    assert_eq!(put(b"no archive".to_vec()).await.said(), (500, "failed to decompress snapshot: gzip: invalid header"));
-    let stale = node.ask(Request::put("/v1/snapshot?stale"), "x").await;
-    assert_eq!(stale.said(), (500, "stale not allowed for restore"));
+    let put = async |body: Vec<u8>| node.request(Request::put("/v1/snapshot"), body).await;
+    assert_eq!(put(Vec::new()).await.status_and_text(), (500, "failed to decompress snapshot: EOF"));
+    assert_eq!(
+        put(b"no archive".to_vec()).await.status_and_text(),
+        (500, "failed to decompress snapshot: gzip: invalid header")
+    );
+    let stale = node.request(Request::put("/v1/snapshot?stale"), "x").await;
+    assert_eq!(stale.status_and_text(), (500, "stale not allowed for restore"));
     let mut cut = node.get("/v1/snapshot").await.body.to_vec();
     cut.truncate(cut.len() - 4);
     let expected =
         format!("failed to read snapshot file: unexpected EOF, after reading {} bytes of the archive", cut.len());
-    assert_eq!(put(cut).await.said(), (500, expected.as_str()));
+    assert_eq!(put(cut).await.status_and_text(), (500, expected.as_str()));
     // A body over the general size limit is rejected only because it is not an archive.
     assert_eq!(put(vec![b'x'; 3 << 20]).await.status, 500);
     assert_eq!(node.get("/v1/catalog/service/web").await.index(), before);
@@ -71,9 +74,9 @@ async fn slow_upload_does_not_block_other_restores() {
     let node = TestNode::start().await;
     let silence = Body::from_stream(stream::pending::<Result<Bytes, Infallible>>());
     let mut request = Request::put("/v1/snapshot").body(silence).unwrap();
-    let mut slow = Box::pin(node.http.answer(&mut request));
+    let mut slow = Box::pin(node.http.handle(&mut request));
     assert!(futures::poll!(&mut slow).is_pending());
-    let whole = node.ask(Request::put("/v1/snapshot"), "no archive");
+    let whole = node.request(Request::put("/v1/snapshot"), "no archive");
     let answer = tokio::time::timeout(Duration::from_secs(5), whole).await.unwrap();
-    assert_eq!(answer.said(), (500, "failed to decompress snapshot: gzip: invalid header"));
+    assert_eq!(answer.status_and_text(), (500, "failed to decompress snapshot: gzip: invalid header"));
 }

@@ -42,7 +42,7 @@ async fn methods_paths_and_bodies_are_validated() {
         ("GET", "/v1/connect/ca/roots", "", 200, "ActiveRootID"),
         ("PATCH", "/v1/kv/a", "", 405, "method PATCH not allowed"),
     ] {
-        let answer = node.ask(Request::builder().method(method).uri(uri), body.to_owned()).await;
+        let answer = node.request(Request::builder().method(method).uri(uri), body.to_owned()).await;
         assert_eq!(answer.status, status, "{method} {uri}: {}", answer.text());
         assert!(answer.text().contains(text), "{method} {uri}: {}", answer.text());
         assert_eq!(answer.headers["vary"], "Accept-Encoding");
@@ -55,11 +55,11 @@ async fn large_responses_are_compressed_if_accepted() {
     let node = TestNode::start().await;
     for n in 0..20 {
         let body = format!("{{\"Name\":\"web\",\"ID\":\"web{n}\",\"Port\":{n}}}");
-        node.done("/v1/agent/service/register", &body).await;
+        node.put_ok("/v1/agent/service/register", &body).await;
     }
     for uri in ["/v1/health/service/web", "/v1/agent/services"] {
         let plain = node.get(uri).await;
-        let packed = node.ask(Request::get(uri).header("accept-encoding", "gzip"), "").await;
+        let packed = node.request(Request::get(uri).header("accept-encoding", "gzip"), "").await;
         assert!(plain.headers.get("content-encoding").is_none());
         assert_eq!(packed.headers["content-encoding"], "gzip");
         let mut unpacked = String::new();
@@ -67,7 +67,7 @@ async fn large_responses_are_compressed_if_accepted() {
         assert_eq!(unpacked, plain.text());
         assert!(packed.body.len() * 4 < plain.body.len());
     }
-    let short = node.ask(Request::get("/v1/status/leader").header("accept-encoding", "gzip"), "").await;
+    let short = node.request(Request::get("/v1/status/leader").header("accept-encoding", "gzip"), "").await;
     assert!(short.headers.get("content-encoding").is_none());
 }
 
@@ -97,8 +97,8 @@ async fn a_stopped_replica_reports_no_leader() {
         ("PUT", "/v1/catalog/register", r#"{"Node":"other","Address":"10.0.0.2"}"#),
         ("PUT", "/v1/session/renew/00000000-0000-0000-0000-000000000001", ""),
     ] {
-        let response = node.ask(Request::builder().method(method).uri(uri), body).await;
-        assert_eq!(response.said(), (500, "No cluster leader"), "{method} {uri}");
+        let response = node.request(Request::builder().method(method).uri(uri), body).await;
+        assert_eq!(response.status_and_text(), (500, "No cluster leader"), "{method} {uri}");
     }
     let read = Catalog::read(&node.replica, &Topic::Nodes, ReadConsistency::Default, &Authority::Unrestricted).await;
     assert_eq!(read.err(), Some(CallError::NotSent("No cluster leader".to_owned())));

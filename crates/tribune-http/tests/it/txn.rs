@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 use tribune_api::EntrySettings;
 
-use crate::node::{Answer, TestNode};
+use crate::node::{TestNode, TestResponse};
 
-async fn transact(node: &TestNode, operations: Value) -> Answer {
+async fn transact(node: &TestNode, operations: Value) -> TestResponse {
     node.put("/v1/txn", &operations.to_string()).await
 }
 
@@ -41,7 +41,7 @@ async fn all_operations_are_done_in_order() {
 #[tokio::test]
 async fn failed_operation_rolls_back_the_transaction() {
     let node = TestNode::start().await;
-    node.done("/v1/kv/k", "x").await;
+    node.put_ok("/v1/kv/k", "x").await;
     let answer = transact(
         &node,
         json!([
@@ -72,7 +72,7 @@ async fn failed_operation_rolls_back_the_transaction() {
 #[tokio::test]
 async fn read_only_transaction_returns_query_metadata() {
     let node = TestNode::start().await;
-    node.done("/v1/kv/k", "x").await;
+    node.put_ok("/v1/kv/k", "x").await;
     let answer = transact(&node, json!([{"KV": {"Verb": "get-tree", "Key": ""}}])).await;
     let body = answer.json();
     assert_eq!(body["Results"][0]["KV"]["Value"], "eA==");
@@ -103,7 +103,7 @@ async fn requests_beyond_the_limits_are_refused() {
         (node.put("/v1/txn", "").await, (400, "Failed to parse body: EOF")),
         (node.put("/v1/txn", r#"[{"xx":{}}]"#).await, (400, "Failed to parse body: json: unknown field \"xx\"")),
     ] {
-        assert_eq!(answer.said(), said);
+        assert_eq!(answer.status_and_text(), said);
     }
     assert_eq!(transact(&node, json!(many[..128])).await.status, 409);
     let wrong = transact(&node, json!([{"KV": {"Verb": "get-or-else", "Key": "a"}}, {"KV": {"Verb": "set"}}])).await;

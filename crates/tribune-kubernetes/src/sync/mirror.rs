@@ -91,7 +91,7 @@ impl<'a> ServiceMirror<'a> {
     pub(super) async fn print_services(mut self) -> anyhow::Result<()> {
         self.context.wait_for_login().await;
         self.read_services().await?;
-        for (label, (name, service)) in self.wanted_services() {
+        for (label, (name, service)) in self.desired_services() {
             let endpoints = service.map_or(0, MirroredService::endpoint_count);
             println!("{name} becomes Service {}/{label} with {endpoints} endpoints", self.namespace);
         }
@@ -141,7 +141,7 @@ impl<'a> ServiceMirror<'a> {
 
     /// Returns the service behind each Service name, with `None` if its instances are unknown. Of two names that become
     /// the same, the first wins.
-    fn wanted_services(&self) -> BTreeMap<String, (&str, Option<&MirroredService>)> {
+    fn desired_services(&self) -> BTreeMap<String, (&str, Option<&MirroredService>)> {
         let all = self.services.iter().map(|(name, read)| (name.as_str(), read.as_ref().map(|(_, service)| service)));
         let present = all.filter(|(_, service)| service.is_none_or(|it| it.is_partial() || self.is_usable(it)));
         present.rev().filter_map(|(name, service)| Some((to_label(name)?, (name, service)))).collect()
@@ -160,7 +160,7 @@ impl<'a> ServiceMirror<'a> {
         let mut empty_since = BTreeMap::new();
         let mut retry_at = self.retry_at.clone();
         retry_at.retain(|_, at| Instant::now() < *at);
-        let wanted = self.wanted_services();
+        let wanted = self.desired_services();
         let none = MirroredService::default();
         let unwanted = existing.keys().filter(|label| !self.is_partial && !wanted.contains_key(*label));
         for label in wanted.keys().chain(unwanted) {

@@ -61,7 +61,7 @@ struct UnaryCall<'a> {
 }
 
 /// Handles one call. Always returns a response, which may report an error.
-pub(super) async fn answer(
+pub(super) async fn handle(
     server: &NacosServer,
     address: IpAddr,
     connection: &ClientConnection,

@@ -114,7 +114,7 @@ impl Replica {
         command: &Command,
     ) -> Result<Option<CommandOutcome>, Error> {
         // A token's permission may depend on what the command replaces.
-        let is_permitted_by_state = matches!(authority, Authority::Token(_)) && command.is_judged_by_state();
+        let is_permitted_by_state = matches!(authority, Authority::Token(_)) && command.needs_state_to_authorize();
         let state = if is_permitted_by_state { self.read(ReadConsistency::Default).await? } else { self.state() };
         let outcome = match preview_outcome(&state, authority, command) {
             Ok(None) => return Ok(None),

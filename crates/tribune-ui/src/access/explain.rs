@@ -51,12 +51,12 @@ pub(super) async fn show(visit: PageRequest) -> Response {
         } else {
             html! {}
         };
-        Ok(list_page(&visit, "check", None, html! { (question(&visit, &tokens)) (answer) }).await)
+        Ok(list_page(&visit, "check", None, html! { (explain_form(&visit, &tokens)) (answer) }).await)
     };
     respond(&visit, content.await).await
 }
 
-fn question(visit: &PageRequest, tokens: &[ListedToken]) -> Markup {
+fn explain_form(visit: &PageRequest, tokens: &[ListedToken]) -> Markup {
     let option = |name, value: &str, label: &str| html! { option value=(value) selected[visit.query.get(name) == Some(value)] { (label) } };
     html! {
         form.panel.padded.question {

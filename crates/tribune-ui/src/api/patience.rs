@@ -20,9 +20,9 @@ use tokio::time::timeout;
 use super::{ApiFailure, ApiSession, ApiTarget, age_of};
 
 /// The time that a page waits for a datacenter that it is not about.
-const GLANCE: Duration = Duration::from_millis(80);
+const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_millis(80);
 /// The time that a page waits for its own datacenter before it accepts cached data of any age.
-const PATIENCE: Duration = Duration::from_millis(500);
+const CACHE_FALLBACK_DELAY: Duration = Duration::from_millis(500);
 /// A response older than this came from a cache because the datacenter did not respond. See [`CURRENT`].
 const RESPONSIVE_AGE_MAX: Duration = Duration::from_secs(2);
 /// The time allowed for a lookup in the agent's cache.
@@ -57,9 +57,9 @@ impl ApiSession {
     /// Reads from a remote datacenter that the page is about. Without cached data, it waits for the API's own timeout.
     pub(super) async fn read_or_use_cache(&self, path: ApiTarget) -> Result<Response<Bytes>, ApiFailure> {
         if self.is_silent.load(Ordering::Relaxed) {
-            return self.race_with_cache(path, CURRENT, GLANCE, CACHE_LOOKUP_MAX).await;
+            return self.race_with_cache(path, CURRENT, OPTIONAL_READ_TIMEOUT, CACHE_LOOKUP_MAX).await;
         }
-        let response = self.race_with_cache(path, CURRENT, PATIENCE, Duration::MAX).await;
+        let response = self.race_with_cache(path, CURRENT, CACHE_FALLBACK_DELAY, Duration::MAX).await;
         if response
             .as_ref()
             .map_or_else(|failure| failure.status.is_server_error(), |it| age_of(it) > Some(RESPONSIVE_AGE_MAX))
@@ -69,12 +69,12 @@ impl ApiSession {
         response
     }
 
-    /// Performs a stale read for a page that does not depend on it. A remote datacenter gets [`GLANCE`] to respond;
+    /// Performs a stale read for a page that does not depend on it. A remote datacenter gets [`OPTIONAL_READ_TIMEOUT`] to respond;
     /// without cached data, the read then fails with 504.
-    pub(crate) async fn glance(&self, path: ApiTarget) -> Result<Response<Bytes>, ApiFailure> {
+    pub(crate) async fn read_optional(&self, path: ApiTarget) -> Result<Response<Bytes>, ApiFailure> {
         let path = path.parameter("stale", "");
         match self.is_remote {
-            true => self.race_with_cache(path, RECENT, GLANCE, CACHE_LOOKUP_MAX).await,
+            true => self.race_with_cache(path, RECENT, OPTIONAL_READ_TIMEOUT, CACHE_LOOKUP_MAX).await,
             false => self.call(Method::GET, path, Bytes::new()).await,
         }
     }
@@ -109,7 +109,7 @@ impl ApiSession {
     pub(super) async fn release_permit_if_slow<T>(&self, request: impl Future<Output = T>) -> T {
         let mut request = pin!(request);
         if self.is_remote {
-            match timeout(GLANCE, &mut request).await {
+            match timeout(OPTIONAL_READ_TIMEOUT, &mut request).await {
                 Ok(response) => return response,
                 Err(_) => self.turn.release(),
             }
@@ -123,7 +123,7 @@ impl ApiSession {
         limit: Duration,
         request: impl Future<Output = Result<T, ApiFailure>>,
     ) -> Result<T, ApiFailure> {
-        let limit = if self.is_silent.load(Ordering::Relaxed) { limit.min(GLANCE) } else { limit };
+        let limit = if self.is_silent.load(Ordering::Relaxed) { limit.min(OPTIONAL_READ_TIMEOUT) } else { limit };
         timeout(limit, request).await.unwrap_or_else(|_| Err(self.late_failure()))
     }
 

@@ -28,7 +28,7 @@ const CENTER: MapPoint = MapPoint(50.0, 50.0);
 /// Renders the map. The first datacenter is the agent's own.
 pub(crate) fn render(visit: &PageRequest, datacenters: &[DatacenterHealth<'_>]) -> Markup {
     let links: Vec<_> = datacenters.iter().map(|it| it.link).collect();
-    let points = place(&links);
+    let points = compute_positions(&links);
     let is_detailed = links.len() <= DETAILED_MAX;
     let point_of = |name| links.iter().position(|link| link.name == name).map_or(CENTER, |at| points[at]);
     html! {
@@ -47,7 +47,7 @@ pub(crate) fn render(visit: &PageRequest, datacenters: &[DatacenterHealth<'_>]) 
 }
 
 /// Returns the position of each datacenter.
-fn place(links: &[&DatacenterBody]) -> Vec<MapPoint> {
+fn compute_positions(links: &[&DatacenterBody]) -> Vec<MapPoint> {
     let others = 1..links.len();
     let distance = |at: usize| links[at].round_trip.map_or(f64::INFINITY, |seconds| (seconds * 1000.0).ln_1p());
     let relay = |at: usize| others.clone().find(|other| relay_of(links[at]) == Some(&links[*other].name));
@@ -143,7 +143,7 @@ mod tests {
             link("d", "direct", 200.0),
             link("e", "direct", 20.0),
         ];
-        let points = place(&links.iter().collect::<Vec<_>>());
+        let points = compute_positions(&links.iter().collect::<Vec<_>>());
         let polar = |MapPoint(x, y): MapPoint| ((x - 50.0) / HALF_AXES.0, (y - 50.0) / HALF_AXES.1);
         let radius = |at: usize| polar(points[at]).0.hypot(polar(points[at]).1);
         let angle = |at: usize| polar(points[at]).1.atan2(polar(points[at]).0);

@@ -54,7 +54,7 @@ pub(crate) struct ChangeEntry {
 
 impl ChangeEntry {
     /// Returns whether the change is worth a line on the page of a service that runs on its node.
-    pub(crate) fn concerns_whole_node(&self) -> bool {
+    pub(crate) fn affects_whole_node(&self) -> bool {
         match (self.kind.as_str(), self.what.as_str()) {
             ("node", what) => what == "removed",
             ("check", "added") => self.to != "passing",
@@ -176,7 +176,7 @@ impl ChangeEntry {
             };
         }
         if self.check_id == LIVENESS_CHECK {
-            return html! { "Agent on " (subject) " " (liveness_words(&self.from, &self.to)) };
+            return html! { "Agent on " (subject) " " (liveness_text(&self.from, &self.to)) };
         }
         let to = Condition::of_status(&self.to);
         let cause = FailureCause::of(&self.output);
@@ -232,7 +232,7 @@ fn verb(what: &str) -> &'static str {
 }
 
 /// Describes a transition of the agent liveness check.
-fn liveness_words(from: &str, to: &str) -> &'static str {
+fn liveness_text(from: &str, to: &str) -> &'static str {
     match (from, to) {
         (_, "") => "is no longer monitored",
         ("", "passing") => "is reachable",

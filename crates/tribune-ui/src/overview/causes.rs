@@ -76,7 +76,7 @@ impl Causes {
     }
 
     /// Returns whether an unhealthy service needs its own row: its own checks fail, or no node explains the failure.
-    pub(super) fn is_own_trouble(&self, service: &ServiceSummary) -> bool {
+    pub(super) fn has_own_failure(&self, service: &ServiceSummary) -> bool {
         let explains =
             |it: &UnhealthyNode| it.affected.contains(&service.name) || it.is_server && service.name == SERVERS;
         self.own.contains_key(&service.name) || self.nodes_left_out == 0 && !self.nodes.iter().any(explains)

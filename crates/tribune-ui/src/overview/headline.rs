@@ -12,7 +12,7 @@ use crate::federation::datacenters::link_state;
 use crate::page_request::PageRequest;
 
 /// A problem's severity and its description.
-type Trouble = (Condition, Markup);
+type HeadlineProblem = (Condition, Markup);
 
 /// Renders the headline. `unhealthy` are the services that are not explained by their nodes.
 pub(super) async fn render(visit: &PageRequest, overview: &OverviewData<'_>, unhealthy: &[&ServiceSummary]) -> Markup {
@@ -39,7 +39,7 @@ fn is_failed_server(node: &UnhealthyNode) -> bool {
     node.is_gone() && node.is_server
 }
 
-async fn failed_servers(visit: &PageRequest, causes: &Causes) -> Option<Trouble> {
+async fn failed_servers(visit: &PageRequest, causes: &Causes) -> Option<HeadlineProblem> {
     let names: Vec<_> = causes.nodes.iter().filter(|node| is_failed_server(node)).map(UnhealthyNode::node).collect();
     let (subject, verb) = match names.len() {
         0 => return None,
@@ -55,9 +55,9 @@ async fn failed_servers(visit: &PageRequest, causes: &Causes) -> Option<Trouble>
     Some((condition, html! { (subject) " " (names.join(", ")) " " (verb) " down" (rest) }))
 }
 
-fn services_in(condition: Condition, services: &[&ServiceSummary]) -> Option<Trouble> {
+fn services_in(condition: Condition, services: &[&ServiceSummary]) -> Option<HeadlineProblem> {
     let matching: Vec<_> = services.iter().filter(|it| StatusCounts::of(it).condition() == condition).collect();
-    let words = StatusCounts::of(matching.first()?).words();
+    let words = StatusCounts::of(matching.first()?).status_text();
     Some((
         condition,
         html! {
@@ -67,7 +67,7 @@ fn services_in(condition: Condition, services: &[&ServiceSummary]) -> Option<Tro
     ))
 }
 
-fn failed_nodes(causes: &Causes) -> Option<Trouble> {
+fn failed_nodes(causes: &Causes) -> Option<HeadlineProblem> {
     let nodes: Vec<_> = causes.nodes.iter().filter(|node| !is_failed_server(node)).collect();
     let worst = nodes.iter().map(|node| node.check.condition()).max()?;
     Some((
@@ -80,7 +80,7 @@ fn failed_nodes(causes: &Causes) -> Option<Trouble> {
     ))
 }
 
-fn of_federation(visit: &PageRequest, overview: &OverviewData<'_>) -> Vec<Trouble> {
+fn of_federation(visit: &PageRequest, overview: &OverviewData<'_>) -> Vec<HeadlineProblem> {
     let federation = &overview.signals.federation;
     let mut troubles = Vec::new();
     if !overview.signals.has_leader {

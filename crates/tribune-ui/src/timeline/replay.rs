@@ -21,11 +21,11 @@ pub(super) enum InstanceState {
 }
 
 impl InstanceState {
-    pub(super) fn words(self) -> &'static str {
+    pub(super) fn status_text(self) -> &'static str {
         match self {
             Self::Absent => "not registered",
             Self::Unknown => "not recorded",
-            Self::Known(condition) => condition.words(),
+            Self::Known(condition) => condition.status_text(),
         }
     }
 
@@ -189,7 +189,7 @@ mod tests {
     fn describe(row: &StateRow) -> String {
         row.0
             .iter()
-            .map(|(time, state)| format!("{} {}", time.as_second(), state.words()))
+            .map(|(time, state)| format!("{} {}", time.as_second(), state.status_text()))
             .collect::<Vec<_>>()
             .join(", ")
     }

@@ -6,14 +6,14 @@ const LEADER: (&str, fn() -> Value) = ("/v1/status/leader", || json!("10.0.0.1:8
 
 /// Returns the body of the first request that starts with `wanted`.
 fn body_of(site: &Site, wanted: &str) -> Value {
-    let asked = site.asked.lock().unwrap();
-    let found = asked.iter().find(|(method, path, ..)| format!("{method} {path}").starts_with(wanted));
-    serde_json::from_str(&found.unwrap_or_else(|| panic!("no {wanted} in {asked:?}")).3).unwrap()
+    let requests = site.requests.lock().unwrap();
+    let found = requests.iter().find(|(method, path, ..)| format!("{method} {path}").starts_with(wanted));
+    serde_json::from_str(&found.unwrap_or_else(|| panic!("no {wanted} in {requests:?}")).3).unwrap()
 }
 
 #[tokio::test]
 async fn a_dead_node_is_not_blamed_for_a_service_that_was_already_critical() {
-    const ANSWERS: Answers = &[
+    const RESPONSES: StubResponses = &[
         LEADER,
         ("/v1/tribune/services", || json!([{"Name": "db", "Critical": 1}, {"Name": "web", "Critical": 1}])),
         ("/v1/health/state/critical", || {
@@ -23,14 +23,14 @@ async fn a_dead_node_is_not_blamed_for_a_service_that_was_already_critical() {
         }),
         ("/v1/catalog/node/n7", || json!({"Services": {"db-1": {"Service": "db"}, "web-1": {"Service": "web"}}})),
     ];
-    let text = read_text(&Site::over(ANSWERS).get("/ui/dc1").await);
+    let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
     assert!(text.contains("db down 0 of 1 passing connection refused db:5432"), "{text}");
     assert!(text.contains("n7 unreachable affects web No healthy instances of web History"), "{text}");
 }
 
 #[tokio::test]
 async fn maintenance_is_listed_below_failures_and_explains_its_own() {
-    const ANSWERS: Answers = &[
+    const RESPONSES: StubResponses = &[
         LEADER,
         ("/v1/tribune/services", || json!([{"Name": "api", "Maintenance": 1}, {"Name": "db", "Critical": 1}])),
         ("/v1/health/state/critical", || {
@@ -39,12 +39,12 @@ async fn maintenance_is_listed_below_failures_and_explains_its_own() {
                 {"Node": "n1", "CheckID": "a", "ServiceID": "api-1", "ServiceName": "api", "Status": "critical"}])
         }),
     ];
-    let text = read_text(&Site::over(ANSWERS).get("/ui/dc1").await);
+    let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
     assert!(text.starts_with("db is down 2 services"), "{text}");
     assert!(text.contains("db down 0 of 1 passing In maintenance n1 in maintenance new disk"), "{text}");
 }
 
-const WITH_SILENT: Answers = &[
+const WITH_SILENT: StubResponses = &[
     LEADER,
     ("/v1/tribune/datacenters", || {
         json!({"Datacenters": [{"Name": "dc1", "State": "local"}, {"Name": "dc2", "State": "direct"},
@@ -82,7 +82,7 @@ async fn switching_the_datacenter_keeps_the_page() {
 async fn removing_a_remote_node_never_evicts_a_local_member_of_that_name() {
     let site = Site::over(&[("/v1/agent/members", || json!([{"Name": "n1"}])), ("/v1/catalog/", || json!(true))]);
     site.send(Request::post("/ui/dc2/nodes/n1/remove"), &format!("form_token={}", form_token(&site).await)).await;
-    assert!(site.has_asked("PUT /v1/catalog/deregister?dc=dc2") && !site.has_asked("PUT /v1/agent"));
+    assert!(site.has_requested("PUT /v1/catalog/deregister?dc=dc2") && !site.has_requested("PUT /v1/agent"));
 }
 
 #[tokio::test]
@@ -119,7 +119,7 @@ async fn editing_keeps_every_restriction_and_detects_concurrent_changes() {
     for path in ["/ui/dc1/access/tokens/t", "/ui/dc1/access/policies/p"] {
         assert!(submit(path, "h0").await.text.contains("Someone else changed this"));
     }
-    assert!(!site.has_asked("PUT"));
+    assert!(!site.has_requested("PUT"));
     submit("/ui/dc1/access/tokens/t", "h1").await;
     for field in ["Local", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"] {
         assert_eq!(body_of(&site, "PUT /v1/acl/token/t")[field], token()[field]);
@@ -145,7 +145,7 @@ async fn a_replica_is_never_the_base_of_an_edit() {
         assert_eq!(site.get(&format!("{path}?edit")).await.status, StatusCode::CONFLICT);
         assert_eq!(site.send(Request::post(&path), &body).await.status, StatusCode::CONFLICT);
     }
-    assert!(!site.has_asked("PUT"));
+    assert!(!site.has_requested("PUT"));
     assert_eq!(site.get("/ui/dc1/access/tokens/local?edit").await.status, StatusCode::OK);
 }
 
@@ -165,5 +165,5 @@ async fn a_key_cannot_be_renamed_out_of_reach() {
         let body = format!("form_token={}&do=rename&to={to}", form_token(&site).await);
         assert_eq!(site.send(Request::post("/ui/dc1/kv-copy/a"), &body).await.status, StatusCode::BAD_REQUEST);
     }
-    assert!(!site.has_asked("PUT"));
+    assert!(!site.has_requested("PUT"));
 }

@@ -19,14 +19,14 @@ use tribune_ui::{Api, Config};
 const HOSTILE: &str = r#""'><script>alert(1)</script><img src=x onerror=alert(1)> javascript:alert(1)"#;
 
 /// The agent's responses by path prefix; other paths get 404.
-type Answers = &'static [(&'static str, fn() -> Value)];
+type StubResponses = &'static [(&'static str, fn() -> Value)];
 
 /// The requests that pages sent: method, path, token and body.
-type Asked = Arc<Mutex<Vec<(String, String, String, String)>>>;
+type RequestLog = Arc<Mutex<Vec<(String, String, String, String)>>>;
 
 struct Site {
     pages: Router,
-    asked: Asked,
+    requests: RequestLog,
 }
 
 struct Page {
@@ -36,9 +36,9 @@ struct Page {
 }
 
 impl Site {
-    fn over(answers: Answers) -> Self {
-        let asked = Asked::default();
-        let notes = asked.clone();
+    fn over(answers: StubResponses) -> Self {
+        let requests = RequestLog::default();
+        let notes = requests.clone();
         let api = Api::new(move |request: Request<Bytes>| {
             let token = request.headers().get("x-consul-token").map_or("", |token| token.to_str().unwrap()).to_owned();
             let method = request.method().to_string();
@@ -63,7 +63,7 @@ impl Site {
             sessions: Default::default(),
             session_ttl: std::time::Duration::from_secs(3600),
         };
-        Self { pages: tribune_ui::router(api, config), asked }
+        Self { pages: tribune_ui::router(api, config), requests }
     }
 
     async fn send(&self, request: http::request::Builder, body: &str) -> Page {
@@ -77,8 +77,8 @@ impl Site {
         self.send(Request::get(path), "").await
     }
 
-    fn has_asked(&self, wanted: &str) -> bool {
-        self.asked.lock().unwrap().iter().any(|(method, path, ..)| format!("{method} {path}").starts_with(wanted))
+    fn has_requested(&self, wanted: &str) -> bool {
+        self.requests.lock().unwrap().iter().any(|(method, path, ..)| format!("{method} {path}").starts_with(wanted))
     }
 }
 
@@ -92,7 +92,7 @@ fn instance() -> Value {
         "Service": {"ID": HOSTILE, "Service": HOSTILE, "Address": HOSTILE, "Port": 1, "Tags": [HOSTILE]}}])
 }
 
-const HOSTILE_AGENT: Answers = &[
+const HOSTILE_AGENT: StubResponses = &[
     ("/v1/catalog/datacenters", || json!([HOSTILE])),
     ("/v1/status/leader", || json!("10.0.0.1:8300")),
     ("/v1/tribune/services", || json!([{"Name": HOSTILE, "Tags": [HOSTILE], "Critical": 1}])),
@@ -247,11 +247,11 @@ async fn cross_site_forms_are_rejected() {
             assert_eq!(page.status, StatusCode::CONFLICT, "{path}");
         }
     }
-    assert!(!site.has_asked("PUT") && !site.has_asked("DELETE"));
+    assert!(!site.has_requested("PUT") && !site.has_requested("DELETE"));
     let body = format!("form_token={}&value=new&confirmed=1&index=3", form_token(&site).await);
     let saved = site.send(Request::post("/ui/dc1/kv-save/a/b"), &body).await;
     assert_eq!((saved.status, &saved.headers[LOCATION]), (StatusCode::SEE_OTHER, &"/ui/dc1/kv/a/b".parse().unwrap()));
-    assert!(site.has_asked("PUT /v1/kv/a%2Fb?cas=3&flags=0&dc=dc1"), "{:?}", site.asked);
+    assert!(site.has_requested("PUT /v1/kv/a%2Fb?cas=3&flags=0&dc=dc1"), "{:?}", site.requests);
 }
 
 #[tokio::test]
@@ -265,12 +265,12 @@ async fn login_cookie_authenticates_api_requests() {
     assert!(cookie.ends_with("; Path=/ui/; HttpOnly; SameSite=Strict; Secure") && !cookie.contains("a-secret"));
     let cookie = cookie.split(';').next().unwrap();
     site.send(Request::get("/ui/dc1/services").header(COOKIE, format!("other=1; {cookie}")), "").await;
-    let asked = site.asked.lock().unwrap();
-    let (_, _, token, _) = asked.iter().rfind(|(_, path, ..)| path.starts_with("/v1/tribune/services")).unwrap();
+    let requests = site.requests.lock().unwrap();
+    let (_, _, token, _) = requests.iter().rfind(|(_, path, ..)| path.starts_with("/v1/tribune/services")).unwrap();
     assert_eq!(token, "a-secret");
 }
 
-const WEB: Answers = &[
+const WEB: StubResponses = &[
     ("/v1/tribune/services", || json!([{"Name": "web", "Passing": 7}])),
     ("/v1/tribune/search?matching=web&", || json!({"Services": [{"Name": "web", "Passing": 7}]})),
     ("/v1/tribune/search?matching=10.0.2.1&", || json!({"Nodes": [{"Node": "n7"}]})),
@@ -342,7 +342,7 @@ async fn unchanged_page_is_not_sent_again() {
     assert_eq!(first.headers["x-tribune-version"], "7");
     let again = site.send(Request::get("/ui/dc1/services").header("x-tribune-version", "7"), "").await;
     assert_eq!((again.status, again.text.as_str()), (StatusCode::NO_CONTENT, ""));
-    assert!(site.has_asked("GET /v1/tribune/services?index=7&wait="));
+    assert!(site.has_requested("GET /v1/tribune/services?index=7&wait="));
 }
 
 /// Returns the visible text of the main element.
@@ -354,7 +354,7 @@ fn read_text(page: &Page) -> String {
 
 #[tokio::test]
 async fn unhealthy_node_is_reported_as_one_problem() {
-    const ANSWERS: Answers = &[
+    const RESPONSES: StubResponses = &[
         ("/v1/status/leader", || json!("10.0.0.1:8300")),
         ("/v1/tribune/services", || {
             json!([{"Name": "a", "Passing": 2, "Critical": 1}, {"Name": "b", "Critical": 1},
@@ -370,7 +370,7 @@ async fn unhealthy_node_is_reported_as_one_problem() {
             || json!({"Node": {"Node": "n7"}, "Services": {"a-1": {"Service": "a"}, "b-1": {"Service": "b"}}}),
         ),
     ];
-    let text = read_text(&Site::over(ANSWERS).get("/ui/dc1").await);
+    let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
     assert!(text.starts_with("Node n7 needs attention web is degraded"), "{text}");
     assert_eq!(text.matches("disk full").count(), 1, "{text}");
     assert!(text.find("503 pool exhausted").unwrap() < text.find("disk full").unwrap(), "{text}");
@@ -379,21 +379,21 @@ async fn unhealthy_node_is_reported_as_one_problem() {
 
 #[tokio::test]
 async fn dead_server_is_reported_with_failure_tolerance() {
-    const ANSWERS: Answers = &[
+    const RESPONSES: StubResponses = &[
         ("/v1/status/leader", || json!("10.0.0.1:8300")),
         ("/v1/tribune/services", || json!([{"Name": "consul", "Passing": 2, "Critical": 1}])),
         ("/v1/health/state/critical", || json!([{"Node": "srv-3", "CheckID": "serfHealth", "Status": "critical"}])),
         ("/v1/catalog/node/srv-3", || json!({"Node": {}, "Services": {"consul": {"Service": "consul"}}})),
         ("/v1/operator/autopilot/state", || json!({"FailureTolerance": 0, "Servers": {"x": {"Name": "srv-1"}}})),
     ];
-    let text = read_text(&Site::over(ANSWERS).get("/ui/dc1").await);
+    let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
     assert!(text.starts_with("Server srv-3 is down: the cluster cannot tolerate another failure"), "{text}");
     assert!(!text.contains("consul is"), "{text}");
 }
 
 #[tokio::test]
 async fn unreachable_datacenter_appears_in_the_headline() {
-    const ANSWERS: Answers = &[
+    const RESPONSES: StubResponses = &[
         ("/v1/tribune/services", || json!([{"Name": "web", "Passing": 1}])),
         ("/v1/catalog/datacenters", || json!(["dc1", "dc2"])),
         ("/v1/status/leader", || json!("10.0.0.1:8300")),
@@ -403,7 +403,7 @@ async fn unreachable_datacenter_appears_in_the_headline() {
                  "Primary": "dc1", "Version": "0.1.0", "ClusterID": "x"}]})
         }),
     ];
-    let site = Site::over(ANSWERS);
+    let site = Site::over(RESPONSES);
     let page = site.get("/ui/dc1").await;
     assert!(page.text.contains("Check the network."), "{}", page.text);
     assert!(read_text(&site.get("/ui/dc1/datacenters").await).contains("timed out"));
@@ -413,14 +413,16 @@ async fn unreachable_datacenter_appears_in_the_headline() {
 
 #[tokio::test]
 async fn user_without_access_is_not_shown_a_healthy_status() {
-    const ANONYMOUS: Answers = &[
+    const ANONYMOUS: StubResponses = &[
         ("/v1/tribune/services", || json!([])),
         ("/v1/acl/token/self", || json!({"AccessorID": "00000000-0000-0000-0000-000000000002"})),
     ];
-    const POOR: Answers =
+    const UNPRIVILEGED: StubResponses =
         &[("/v1/tribune/services", || json!([])), ("/v1/acl/token/self", || json!({"AccessorID": "1"}))];
     for path in ["/ui/dc1", "/ui/dc1/services"] {
-        for (answers, title) in [(ANONYMOUS, "You are not logged in"), (POOR, "Your token has no read access here")] {
+        for (answers, title) in
+            [(ANONYMOUS, "You are not logged in"), (UNPRIVILEGED, "Your token has no read access here")]
+        {
             let page = Site::over(answers).get(path).await;
             assert!(read_text(&page).contains(title) && !page.text.contains("are healthy"), "{}", page.text);
             assert!(page.text.contains("href=\"/ui/login?from="), "{}", page.text);
@@ -431,7 +433,7 @@ async fn user_without_access_is_not_shown_a_healthy_status() {
 /// Events on a service's nodes belong to its history, even when no instance is left.
 #[tokio::test]
 async fn a_service_without_instances_still_has_its_history() {
-    const ANSWERS: Answers = &[
+    const RESPONSES: StubResponses = &[
         ("/v1/health/service/", || json!([])),
         ("/v1/tribune/history?reverse&limit=1000&service=orders", || {
             json!({"Changes": [{"Kind": "instance", "What": "added", "Node": "h9", "Service": "orders",
@@ -445,7 +447,7 @@ async fn a_service_without_instances_still_has_its_history() {
                  "From": "passing", "To": "critical", "Time": "2026-12-20T08:30:00Z"}]})
         }),
     ];
-    let page = Site::over(ANSWERS).get("/ui/dc1/services/orders").await;
+    let page = Site::over(RESPONSES).get("/ui/dc1/services/orders").await;
     let text = read_text(&page);
     assert!(page.status == StatusCode::OK && text.contains("No instances"), "{text}");
     let gone = text.find("Agent on h9 is unreachable");
@@ -455,7 +457,7 @@ async fn a_service_without_instances_still_has_its_history() {
 
 #[tokio::test]
 async fn history_distinguishes_maintenance_from_failure() {
-    const ANSWERS: Answers = &[("/v1/tribune/history", || {
+    const RESPONSES: StubResponses = &[("/v1/tribune/history", || {
         let change = |what, id, to| {
             json!({"Kind": "check", "What": what, "Node": "n1", "Service": "web", "ServiceID": "web-1", "CheckID": id,
                 "To": to, "Time": "2026-12-20T08:00:00Z"})
@@ -463,15 +465,16 @@ async fn history_distinguishes_maintenance_from_failure() {
         let id = "_service_maintenance:web-1";
         json!({"Changes": [change("removed", id, ""), change("added", id, "critical")]})
     })];
-    let text = read_text(&Site::over(ANSWERS).get("/ui/dc1/history").await);
+    let text = read_text(&Site::over(RESPONSES).get("/ui/dc1/history").await);
     assert!(text.contains("web-1 left maintenance") && text.contains("web-1 entered maintenance"), "{text}");
     assert!(!text.contains("critical") && text.matches(", UTC").count() == 1, "{text}");
 }
 
 #[tokio::test]
 async fn filtered_list_shows_match_count() {
-    const ANSWERS: Answers = &[("/v1/tribune/services", || json!([{"Name": "web"}, {"Name": "db"}, {"Name": "web2"}]))];
-    let text = read_text(&Site::over(ANSWERS).get("/ui/dc1/services?filter=web").await);
+    const RESPONSES: StubResponses =
+        &[("/v1/tribune/services", || json!([{"Name": "web"}, {"Name": "db"}, {"Name": "web2"}]))];
+    let text = read_text(&Site::over(RESPONSES).get("/ui/dc1/services?filter=web").await);
     assert!(text.contains("2 of 3 services"), "{text}");
 }
 
@@ -479,12 +482,12 @@ async fn filtered_list_shows_match_count() {
 #[tokio::test]
 async fn blocked_pages_do_not_exhaust_the_render_limit() {
     const OPEN_PAGES: usize = 8;
-    const ANSWERS: Answers = &[
+    const RESPONSES: StubResponses = &[
         ("/v1/tribune/services", || json!([{"Name": "web"}])),
         ("/v1/tribune/history", || json!({"Changes": [{"Cursor": "quiet"}]})),
     ];
     for path in ["/ui/dc1", "/ui/dc1/services", "/ui/dc1/history"] {
-        let site = Site::over(ANSWERS);
+        let site = Site::over(RESPONSES);
         let overview = site.get("/ui/dc1").await.headers["x-tribune-version"].clone();
         let known = if path == "/ui/dc1" { overview } else { "quiet".parse().unwrap() };
         let follow = || site.send(Request::get(path).header("x-tribune-version", &known), "");
@@ -500,13 +503,13 @@ async fn blocked_pages_do_not_exhaust_the_render_limit() {
 
 #[tokio::test]
 async fn local_instance_checks_run_on_demand() {
-    const ANSWERS: Answers = &[
+    const RESPONSES: StubResponses = &[
         ("/v1/agent/checks", || json!({"a": {"CheckID": "a", "ServiceID": "web-1"}, "b": {"CheckID": "b"}})),
         ("/v1/agent/check/run/", || json!(null)),
     ];
-    let site = Site::over(ANSWERS);
+    let site = Site::over(RESPONSES);
     let form = form_token(&site).await;
     let done = site.send(Request::post("/ui/dc1/services/web/checks"), &format!("form_token={form}&id=web-1")).await;
     assert_eq!(done.status, StatusCode::SEE_OTHER, "{}", done.text);
-    assert!(site.has_asked("PUT /v1/agent/check/run/a") && !site.has_asked("PUT /v1/agent/check/run/b"));
+    assert!(site.has_requested("PUT /v1/agent/check/run/a") && !site.has_requested("PUT /v1/agent/check/run/b"));
 }

@@ -74,10 +74,10 @@ impl KeyServer {
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 match &tls {
-                    None => serving.answer(stream).await,
+                    None => serving.respond(stream).await,
                     Some(tls) => {
                         if let Ok(stream) = tls.accept(stream).await {
-                            serving.answer(stream).await;
+                            serving.respond(stream).await;
                         }
                     }
                 }
@@ -92,7 +92,7 @@ impl KeyServer {
         documents.push((path.to_owned(), document.to_string()));
     }
 
-    async fn answer(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    async fn respond(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
         let mut request = Vec::new();
         while !request.ends_with(b"\r\n\r\n") {
             let Ok(byte) = stream.read_u8().await else { return };

@@ -170,29 +170,29 @@ fn log() -> impl Strategy<Value = Vec<Command>> {
 }
 
 /// Returns the full result of every KV and session topic in this test, as text.
-fn answers(state: &State) -> BTreeMap<Topic, String> {
+fn topic_results(state: &State) -> BTreeMap<Topic, String> {
     let authority = Authority::unrestricted();
     let view = state.view(&authority);
-    let mut answers = BTreeMap::new();
+    let mut topic_results = BTreeMap::new();
     for key in KEYS.map(|key| KvKey::new(key).expect("a valid name")) {
-        answers.insert(Topic::Key(key.clone()), format!("{:?}", view.kv_entry(&key)));
+        topic_results.insert(Topic::Key(key.clone()), format!("{:?}", view.kv_entry(&key)));
     }
     for prefix in PREFIXES {
         let under: Vec<_> = view.keys_under(prefix).collect();
-        answers.insert(Topic::Prefix(prefix.into()), format!("{under:?}"));
+        topic_results.insert(Topic::Prefix(prefix.into()), format!("{under:?}"));
     }
-    answers.insert(Topic::Sessions, format!("{:?}", view.sessions().collect::<Vec<_>>()));
+    topic_results.insert(Topic::Sessions, format!("{:?}", view.sessions().collect::<Vec<_>>()));
     for number in 0..4 {
         let id = SessionId::new(&format!("00000000-0000-0000-0000-00000000000{number}")).expect("a valid name");
-        answers.insert(Topic::Session(id.clone()), format!("{:?}", view.session(&id)));
+        topic_results.insert(Topic::Session(id.clone()), format!("{:?}", view.session(&id)));
     }
     for name in NODES {
         let on_node: Vec<_> = view.sessions_on(name).collect();
-        answers.insert(Topic::NodeSessions(FoldedName::new(name)), format!("{on_node:?}"));
+        topic_results.insert(Topic::NodeSessions(FoldedName::new(name)), format!("{on_node:?}"));
     }
     let leases: Vec<_> = state.leases().collect();
-    answers.insert(Topic::Leases, format!("{leases:?} {}", state.lease_term()));
-    answers
+    topic_results.insert(Topic::Leases, format!("{leases:?} {}", state.lease_term()));
+    topic_results
 }
 
 /// Checks the invariants that hold after any commands.
@@ -266,11 +266,11 @@ proptest! {
     #[test]
     fn topic_index_rises_exactly_when_its_content_changes(log in log()) {
         let mut state = State::default();
-        let mut before = answers(&state);
+        let mut before = topic_results(&state);
         for (at, command) in log.iter().enumerate() {
             let old = state.clone();
             let effect = state.apply(Index(at as u64 + 1), command);
-            let after = answers(&state);
+            let after = topic_results(&state);
             for (topic, answer) in &after {
                 let changed = *answer != before[topic];
                 let was = old.index_of(topic);

@@ -83,35 +83,35 @@ fn log() -> impl Strategy<Value = Vec<Command>> {
 }
 
 /// Returns the full result of every topic in this test, as text.
-fn answers(state: &State) -> BTreeMap<Topic, String> {
+fn topic_results(state: &State) -> BTreeMap<Topic, String> {
     let authority = Authority::unrestricted();
     let view = state.view(&authority);
-    let mut answers = BTreeMap::new();
+    let mut topic_results = BTreeMap::new();
     let nodes: Vec<_> = view.nodes().map(|node| node.node()).collect();
-    answers.insert(Topic::Nodes, format!("{nodes:?}"));
+    topic_results.insert(Topic::Nodes, format!("{nodes:?}"));
     let services: Vec<_> = view.services().map(|held| (held.name(), held.tags().collect::<Vec<_>>())).collect();
-    answers.insert(Topic::Services, format!("{services:?}"));
+    topic_results.insert(Topic::Services, format!("{services:?}"));
     let label = |service: Option<&ServiceInstance>| service.map(|held| (held.name.clone(), held.tags.clone()));
     let checks: Vec<_> = view.checks().map(|seen| (seen.node, seen.check, label(seen.service))).collect();
-    answers.insert(Topic::Checks, format!("{checks:?}"));
+    topic_results.insert(Topic::Checks, format!("{checks:?}"));
     for name in NODES {
         let node = view.node(name).map(|node| {
             let instances: Vec<_> = node.instances().map(|held| held.service).collect();
             let checks: Vec<_> = node.checks().map(|held| held.check).collect();
             format!("{:?} {instances:?} {checks:?}", node.node())
         });
-        answers.insert(Topic::Node(FoldedName::new(name)), format!("{node:?}"));
+        topic_results.insert(Topic::Node(FoldedName::new(name)), format!("{node:?}"));
     }
     for name in SERVICES {
         let instances: Vec<_> = view
             .instances(name)
             .map(|held| (held.node, held.service, held.checks().map(|seen| seen.check).collect::<Vec<_>>()))
             .collect();
-        answers.insert(Topic::Service(FoldedName::new(name)), format!("{instances:?}"));
+        topic_results.insert(Topic::Service(FoldedName::new(name)), format!("{instances:?}"));
     }
-    let everything = format!("{answers:?}");
-    answers.insert(Topic::Catalog, everything);
-    answers
+    let everything = format!("{topic_results:?}");
+    topic_results.insert(Topic::Catalog, everything);
+    topic_results
 }
 
 proptest! {
@@ -159,9 +159,9 @@ proptest! {
     fn slice_matches_the_full_state_for_its_topic(log in log()) {
         let mut whole = State::default();
         replay::commands(&mut whole, 1, &log);
-        for (topic, answer) in answers(&whole) {
+        for (topic, answer) in topic_results(&whole) {
             let slice = State::from_records(whole.view(&Authority::Unrestricted).slice(&topic).iter().map(replay::through_bytes)).unwrap();
-            prop_assert_eq!(&answers(&slice)[&topic], &answer, "{:?}", &topic);
+            prop_assert_eq!(&topic_results(&slice)[&topic], &answer, "{:?}", &topic);
             prop_assert_eq!(slice.index_of(&topic), whole.index_of(&topic), "{:?}", &topic);
             prop_assert_eq!(slice.index(), whole.index());
         }
@@ -213,11 +213,11 @@ proptest! {
     #[test]
     fn topic_index_rises_exactly_when_its_content_changes(log in log()) {
         let mut state = State::default();
-        let mut before = answers(&state);
+        let mut before = topic_results(&state);
         for (at, command) in log.iter().enumerate() {
             let old = state.clone();
             let effect = state.apply(Index(at as u64 + 1), command);
-            let after = answers(&state);
+            let after = topic_results(&state);
             for (topic, answer) in &after {
                 let changed = *answer != before[topic];
                 let was = old.index_of(topic);

@@ -28,7 +28,7 @@ impl Script for CatalogScript {
             "deregister" => self.apply(&deregister(rest)),
             "restore" => transcript::restore(&mut self.state),
             "index" => self.state.index_of(&topic(rest)).to_string(),
-            question => self.answer(question, rest),
+            question => self.run_query(question, rest),
         }
     }
 }
@@ -46,7 +46,7 @@ impl CatalogScript {
         format!("{} {:?} [{}]", self.next, effect.outcome, topics.join(", "))
     }
 
-    fn answer(&self, question: &str, name: &str) -> String {
+    fn run_query(&self, question: &str, name: &str) -> String {
         let authority = Authority::unrestricted();
         let view = self.state.view(&authority);
         let mut out = String::new();

@@ -62,7 +62,7 @@ impl Script for DnsScript {
             }
             "place" => {
                 self.next += 1;
-                self.state.apply(Index(self.next), &place(rest));
+                self.state.apply(Index(self.next), &coordinate_command(rest));
                 String::new()
             }
             "zone" => {
@@ -217,7 +217,7 @@ fn query(words: &str) -> Command {
     Command::PutQuery { query: Box::new(query), is_new: true }
 }
 
-fn place(words: &str) -> Command {
+fn coordinate_command(words: &str) -> Command {
     let node = NodeName::new(word(words, "node").expect(WELL_FORMED)).expect(WELL_FORMED);
     let mut coordinate = Coordinate::unknown();
     coordinate.vec[0] = word(words, "at").expect(WELL_FORMED).parse().expect(WELL_FORMED);

@@ -78,13 +78,13 @@ impl Script for FilterScript {
             Ok(filter) => filter,
             Err(error) => return error.to_string(),
         };
-        let things = things();
-        let names: Vec<&str> = things.iter().filter(|thing| filter.matches(*thing)).map(|thing| thing.name).collect();
+        let records = records();
+        let names: Vec<&str> = records.iter().filter(|thing| filter.matches(*thing)).map(|thing| thing.name).collect();
         if names.is_empty() { "none".to_owned() } else { names.join(" ") }
     }
 }
 
-fn things() -> [TestRecord; 2] {
+fn records() -> [TestRecord; 2] {
     let pair = |key: &str, value: &str| (SmolStr::from(key), SmolStr::from(value));
     let lan = ServiceAddress { address: "10.0.0.1".into(), port: 1 };
     let one = TestRecord {

@@ -46,7 +46,7 @@ impl Script for KvScript {
             "txn" => self.transact(rest),
             "restore" => transcript::restore(&mut self.state),
             "index" => self.state.index_of(&topic(rest)).to_string(),
-            "key" | "keys" | "sessions" | "leases" => self.answer(verb, rest),
+            "key" | "keys" | "sessions" | "leases" => self.run_query(verb, rest),
             _ => self.apply(&Command::Kv(Box::new(kv(words).expect("a step that exists")))),
         }
     }
@@ -85,7 +85,7 @@ impl KvScript {
         self.apply(&Command::Transaction(Box::new(Transaction(ops))))
     }
 
-    fn answer(&self, question: &str, name: &str) -> String {
+    fn run_query(&self, question: &str, name: &str) -> String {
         let authority = Authority::unrestricted();
         let view = self.state.view(&authority);
         let lines: Vec<String> = match question {

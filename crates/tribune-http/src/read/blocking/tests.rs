@@ -15,7 +15,7 @@ use super::*;
 use crate::read::rendering_pool::RenderingClient;
 
 const SERVICE: &str = "web";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn datacenter() -> Arc<DatacenterContext> {
     datacenter_of(|config| Config { bootstrap: true, ..config }).await
@@ -75,43 +75,43 @@ fn read_options(index: u64, wait: Duration) -> EffectiveReadOptions {
     }
 }
 
-impl CachedAnswer {
+impl CachedRendering {
     fn text(&self) -> String {
-        String::from_utf8(self.answer.json.plain.to_vec()).unwrap()
+        String::from_utf8(self.rendered.json.plain.to_vec()).unwrap()
     }
 }
 
-async fn ask(dc: &DatacenterContext, index: u64, wait: Duration) -> CachedAnswer {
+async fn blocking_read(dc: &DatacenterContext, index: u64, wait: Duration) -> CachedRendering {
     let read_options = read_options(index, wait);
     let state = dc.read_state(&read_options).await.unwrap();
-    dc.answer_query(&mut query(), &read_options, state, Arc::new(ports)).await.unwrap()
+    dc.execute_query(&mut query(), &read_options, state, Arc::new(ports)).await.unwrap()
 }
 
 #[tokio::test]
 async fn query_for_missing_service_blocks_until_registration() {
     let dc = datacenter().await;
-    let nothing = ask(&dc, 0, PATIENCE).await;
-    assert_eq!((nothing.text().as_str(), nothing.answer.index), ("", Index(1)));
-    let (found, ()) = tokio::join!(ask(&dc, 1, PATIENCE), put(&dc, SERVICE, 80, ""));
+    let nothing = blocking_read(&dc, 0, TIMEOUT).await;
+    assert_eq!((nothing.text().as_str(), nothing.rendered.index), ("", Index(1)));
+    let (found, ()) = tokio::join!(blocking_read(&dc, 1, TIMEOUT), put(&dc, SERVICE, 80, ""));
     assert_eq!(found.text(), "80");
-    assert!(found.answer.index > Index(1));
+    assert!(found.rendered.index > Index(1));
 }
 
 #[tokio::test]
 async fn different_authorities_never_share_a_response() {
     let dc = datacenter().await;
     put(&dc, SERVICE, 80, "").await;
-    let ask = async |authority: Authority, index| {
+    let read_as = async |authority: Authority, index| {
         let text = format!("{authority:?}");
         let read_options = EffectiveReadOptions { authority, ..read_options(index, Duration::from_millis(10)) };
         let state = dc.read_state(&read_options).await.unwrap();
         let render = move |_: View<'_>| Ok(text.clone().into_bytes());
-        dc.answer_query(&mut query(), &read_options, state, Arc::new(render)).await.unwrap()
+        dc.execute_query(&mut query(), &read_options, state, Arc::new(render)).await.unwrap()
     };
     let index = dc.replica.state().index().0;
     for index in [0, 0, index] {
         for authority in [Authority::anonymous(), Authority::unrestricted()] {
-            assert_eq!(ask(authority.clone(), index).await.text(), format!("{authority:?}"));
+            assert_eq!(read_as(authority.clone(), index).await.text(), format!("{authority:?}"));
         }
     }
 }
@@ -120,12 +120,12 @@ async fn different_authorities_never_share_a_response() {
 async fn server_without_data_reports_no_leader() {
     let blank = datacenter_of(|config| Config { rpc_hold_timeout: Duration::from_millis(50), ..config }).await;
     for (consistency, cached) in [(ReadConsistency::Stale, false), (ReadConsistency::Default, true)] {
-        let read_options = EffectiveReadOptions { consistency, cached, ..read_options(0, PATIENCE) };
+        let read_options = EffectiveReadOptions { consistency, cached, ..read_options(0, TIMEOUT) };
         let error = ApiError::from(blank.read_state(&read_options).await.unwrap_err());
         assert_eq!((error.status, error.message.as_str()), (500, "No cluster leader"));
     }
     let mut headers = HeaderMap::new();
-    blank.insert_read_headers(&mut headers, Index(1), &read_options(0, PATIENCE));
+    blank.insert_read_headers(&mut headers, Index(1), &read_options(0, TIMEOUT));
     assert_eq!(headers[LAST_CONTACT], "9223372036854", "Consul's value for no contact");
 }
 
@@ -133,24 +133,24 @@ async fn server_without_data_reports_no_leader() {
 async fn timeout_returns_the_current_response() {
     let dc = datacenter().await;
     put(&dc, SERVICE, 80, "").await;
-    let first = ask(&dc, 0, PATIENCE).await;
-    let index = first.answer.index.0;
-    let same = ask(&dc, index, Duration::from_millis(10)).await;
-    assert_eq!((same.text(), same.answer.index.0), (first.text(), index));
-    let beyond = ask(&dc, index + 1000, Duration::from_millis(10)).await;
-    assert_eq!(beyond.answer.index.0, index, "an index beyond the log just waits");
-    let older = ask(&dc, index - 1, PATIENCE).await;
-    assert_eq!(older.answer.index.0, index, "an older index returns immediately");
+    let first = blocking_read(&dc, 0, TIMEOUT).await;
+    let index = first.rendered.index.0;
+    let same = blocking_read(&dc, index, Duration::from_millis(10)).await;
+    assert_eq!((same.text(), same.rendered.index.0), (first.text(), index));
+    let beyond = blocking_read(&dc, index + 1000, Duration::from_millis(10)).await;
+    assert_eq!(beyond.rendered.index.0, index, "an index beyond the log just waits");
+    let older = blocking_read(&dc, index - 1, TIMEOUT).await;
+    assert_eq!(older.rendered.index.0, index, "an older index returns immediately");
 }
 
 #[tokio::test]
 async fn unchanged_response_does_not_wake_watchers() {
     let dc = datacenter().await;
     put(&dc, SERVICE, 80, "").await;
-    let index = ask(&dc, 0, PATIENCE).await.answer.index.0;
+    let index = blocking_read(&dc, 0, TIMEOUT).await.rendered.index.0;
     let mut waiting = tokio::spawn({
         let dc = Arc::clone(&dc);
-        async move { ask(&dc, index, PATIENCE).await }
+        async move { blocking_read(&dc, index, TIMEOUT).await }
     });
     for round in 0..50 {
         put(&dc, SERVICE, 80, &format!("output {round}")).await;
@@ -159,7 +159,7 @@ async fn unchanged_response_does_not_wake_watchers() {
     let early = tokio::time::timeout(Duration::from_millis(100), &mut waiting).await;
     assert!(early.is_err(), "woken although the response is unchanged");
     put(&dc, SERVICE, 81, "").await;
-    let woken = tokio::time::timeout(PATIENCE, waiting).await.unwrap().unwrap();
+    let woken = tokio::time::timeout(TIMEOUT, waiting).await.unwrap().unwrap();
     assert_eq!(woken.text(), "81");
 }
 
@@ -171,14 +171,14 @@ async fn future_index_blocks_until_the_server_catches_up() {
     let ahead = dc.replica.state().index().0 + 1;
     let waiting = tokio::spawn({
         let dc = Arc::clone(&dc);
-        async move { ask(&dc, ahead, PATIENCE).await }
+        async move { blocking_read(&dc, ahead, TIMEOUT).await }
     });
     tokio::task::yield_now().await;
     for round in 0..3 {
         put(&dc, SERVICE, 80, &format!("output {round}")).await;
     }
-    let woken = tokio::time::timeout(PATIENCE, waiting).await.unwrap().unwrap();
-    assert!(woken.answer.index.0 > ahead);
+    let woken = tokio::time::timeout(TIMEOUT, waiting).await.unwrap().unwrap();
+    assert!(woken.rendered.index.0 > ahead);
 }
 
 /// Watches the service until its port is `last`, checking each response.
@@ -187,8 +187,8 @@ async fn follow(dc: Arc<DatacenterContext>, last: u16) -> usize {
     let mut seen = String::new();
     let mut wakes = 0;
     loop {
-        let shown = ask(&dc, index, PATIENCE).await;
-        let now = shown.answer.index.0;
+        let shown = blocking_read(&dc, index, TIMEOUT).await;
+        let now = shown.rendered.index.0;
         let text = shown.text();
         assert!(now > index, "the index did not rise: {index} → {now}");
         assert_ne!(text, seen, "woken without a change");
@@ -217,7 +217,7 @@ async fn watchers_reach_the_last_change_without_duplicates() {
         put(&dc, SERVICE, port, "only the output").await;
         put(&dc, "other", port, "").await;
     }
-    while let Some(ended) = tokio::time::timeout(PATIENCE, followers.join_next()).await.unwrap() {
+    while let Some(ended) = tokio::time::timeout(TIMEOUT, followers.join_next()).await.unwrap() {
         ended.unwrap();
     }
 }
@@ -227,7 +227,7 @@ async fn ten_thousand_watchers_cost_one_rendering() {
     const WATCHERS: usize = 10_000;
     let dc = datacenter().await;
     put(&dc, SERVICE, 80, "").await;
-    let index = ask(&dc, 0, PATIENCE).await.answer.index.0;
+    let index = blocking_read(&dc, 0, TIMEOUT).await.rendered.index.0;
     let renderings = Arc::new(AtomicUsize::new(0));
     let parked = Arc::new(AtomicUsize::new(0));
     let mut watchers = JoinSet::new();
@@ -236,21 +236,21 @@ async fn ten_thousand_watchers_cost_one_rendering() {
         let renderings = Arc::clone(&renderings);
         let parked = Arc::clone(&parked);
         watchers.spawn(async move {
-            let read_options = read_options(index, PATIENCE);
+            let read_options = read_options(index, TIMEOUT);
             let state = dc.read_state(&read_options).await.unwrap();
             parked.fetch_add(1, Ordering::Relaxed);
             let render = move |view: View<'_>| {
                 renderings.fetch_add(1, Ordering::Relaxed);
                 ports(view)
             };
-            dc.answer_query(&mut query(), &read_options, state, Arc::new(render)).await.unwrap().text()
+            dc.execute_query(&mut query(), &read_options, state, Arc::new(render)).await.unwrap().text()
         });
     }
     while parked.load(Ordering::Relaxed) < WATCHERS {
         tokio::task::yield_now().await;
     }
     put(&dc, SERVICE, 81, "").await;
-    while let Some(text) = tokio::time::timeout(PATIENCE, watchers.join_next()).await.unwrap() {
+    while let Some(text) = tokio::time::timeout(TIMEOUT, watchers.join_next()).await.unwrap() {
         assert_eq!(text.unwrap(), "81");
     }
     assert_eq!(renderings.load(Ordering::Relaxed), 1, "each change is rendered once for everyone");

@@ -54,18 +54,18 @@ async fn get_method(name: PathTail, read: DatacenterRead) -> Result<Response, Er
 
 async fn create_method(
     context: Authorized<ServerContext>,
-    desk: Extension<Arc<LoginState>>,
+    login_state: Extension<Arc<LoginState>>,
     query: Query,
     body: Bytes,
 ) -> Result<JsonBody, Error> {
-    put_method(context, PathTail(String::new()), desk, query, body).await
+    put_method(context, PathTail(String::new()), login_state, query, body).await
 }
 
 /// Creates or replaces an auth method. Fetches its keys first, so that a mistyped URL fails now instead of at login.
 async fn put_method(
     context: Authorized<ServerContext>,
     PathTail(name): PathTail,
-    Extension(desk): Extension<Arc<LoginState>>,
+    Extension(login_state): Extension<Arc<LoginState>>,
     query: Query,
     body: Bytes,
 ) -> Result<JsonBody, Error> {
@@ -76,7 +76,7 @@ async fn put_method(
     let (method, config) = body.into_method(&name, state.acl().auth_method(&name))?;
     let checked = match &config {
         AuthMethodConfig::Jwt(jwt) => {
-            Box::pin(desk.verifier.check_source(&jwt.keys)).await.map_err(|it| it.to_string())
+            Box::pin(login_state.verifier.check_source(&jwt.keys)).await.map_err(|it| it.to_string())
         }
         AuthMethodConfig::Kubernetes(review) => Box::pin(check_review_config(review)).await,
     };

@@ -33,6 +33,6 @@ async fn explain(context: Authorized<ServerContext>, query: Query, body: Bytes) 
         return Err(ApiError::new(403, format!("token does not exist: {ACL_NOT_FOUND}")).into());
     }
     let scope = access_scope(&context);
-    let explained = state.acl().explain(token, &scope, &request.asked);
+    let explained = state.acl().explain(token, &scope, &request.permission);
     Ok(json::to_vec(&ExplanationJson::new(&explained, scope.default), query.layout)?.into())
 }

@@ -52,7 +52,7 @@ pub(super) struct LoginState {
 
 /// A guard for a login in progress.
 struct LoginPermit<'a> {
-    desk: &'a LoginState,
+    login_state: &'a LoginState,
     client: IpAddr,
 }
 
@@ -67,13 +67,13 @@ impl LoginState {
             return Err(ApiError::new(429, "too many concurrent logins: try again"));
         }
         under_way.insert(client, own + 1);
-        Ok(LoginPermit { desk: self, client })
+        Ok(LoginPermit { login_state: self, client })
     }
 }
 
 impl Drop for LoginPermit<'_> {
     fn drop(&mut self) {
-        let mut under_way = self.desk.under_way.lock();
+        let mut under_way = self.login_state.under_way.lock();
         if let Some(own) = under_way.get_mut(&self.client) {
             *own -= 1;
         }
@@ -83,21 +83,21 @@ impl Drop for LoginPermit<'_> {
 
 async fn log_in(
     context: Authorized<ServerContext>,
-    Extension(desk): Extension<Arc<LoginState>>,
+    Extension(login_state): Extension<Arc<LoginState>>,
     client: Option<Extension<ClientAddress>>,
     query: Query,
     body: Bytes,
 ) -> Result<JsonBody, Error> {
     query.refuse_unsupported()?;
     let body = LoginBody::decode(&body)?;
-    let _permit = desk.admit(client.map_or(Ipv4Addr::UNSPECIFIED.into(), |Extension(client)| client.0))?;
+    let _permit = login_state.admit(client.map_or(Ipv4Addr::UNSPECIFIED.into(), |Extension(client)| client.0))?;
     let state = context.dc.replica.confirmed_state().await?;
     let method = state.acl().auth_method(&body.auth_method).ok_or_else(unknown)?;
     if method.token_locality == Some(TokenLocality::Global) && !context.is_primary() {
         let text = "creating global tokens via auth methods is only permitted in the primary datacenter";
         return Err(ApiError::server_error(text).into());
     }
-    let claims = verify_proof(&desk.verifier, method, &body.bearer_token, now()).await?;
+    let claims = verify_bearer_token(&login_state.verifier, method, &body.bearer_token, now()).await?;
     let token = make_token(&context, method, body, &claims).await?;
     let key = AclKey::Token(token.accessor.clone());
     let command = Command::Acl(Box::new(AclChange::Put { object: AclObject::Token(token), is_new: true }));
@@ -119,7 +119,7 @@ fn unknown() -> ApiError {
 }
 
 /// Verifies a bearer token against the auth method and returns its claims.
-async fn verify_proof(
+async fn verify_bearer_token(
     verifier: &JwtVerifier,
     method: &AuthMethod,
     proof: &str,
@@ -130,7 +130,7 @@ async fn verify_proof(
     }
     let config = match AuthMethodConfig::of_method(method).map_err(ApiError::server_error)? {
         AuthMethodConfig::Jwt(config) => config,
-        AuthMethodConfig::Kubernetes(config) => return Box::pin(review_proof(&config, proof)).await,
+        AuthMethodConfig::Kubernetes(config) => return Box::pin(review_bearer_token(&config, proof)).await,
     };
     let claims = Box::pin(verifier.verify(proof, &config.keys, &config.algorithms)).await;
     let claims = claims.map_err(|error| match error {
@@ -143,7 +143,7 @@ async fn verify_proof(
     config.read_claims(&claims, now).map_err(|refused| ApiError::new(403, refused.to_string()))
 }
 
-async fn review_proof(config: &TokenReviewConfig, proof: &str) -> Result<LoginClaims, ApiError> {
+async fn review_bearer_token(config: &TokenReviewConfig, proof: &str) -> Result<LoginClaims, ApiError> {
     match review_token(config, proof).await {
         Ok(account) => Ok(LoginClaims { service_account: Some(account), ..LoginClaims::default() }),
         Err(TokenReviewError::Rejected(why)) => Err(ApiError::new(403, why)),
@@ -201,8 +201,8 @@ mod tests {
 
     #[test]
     fn one_client_cannot_keep_others_from_logging_in() {
-        let desk = LoginState::default();
-        let of = |client: &str| desk.admit(client.parse().unwrap());
+        let login_state = LoginState::default();
+        let of = |client: &str| login_state.admit(client.parse().unwrap());
         let mut permits: Vec<_> = (0..CLIENT_LOGINS_MAX).map(|_| of("10.0.0.1").unwrap()).collect();
         assert_eq!(of("10.0.0.1").err().unwrap().status, 429);
         assert!(of("10.0.0.2").is_ok());
@@ -213,6 +213,6 @@ mod tests {
         }
         assert_eq!(of("10.0.0.3").err().unwrap().status, 429);
         drop(permits);
-        assert!(desk.under_way.lock().is_empty());
+        assert!(login_state.under_way.lock().is_empty());
     }
 }

@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::forwarded_call::ForwardedCall;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
-use crate::read::federated::{AddressPolicy, FederatedAnswer, stable_hash, unknown_group_error};
+use crate::read::federated::{AddressPolicy, FederatedResponse, stable_hash, unknown_group_error};
 use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, wait_for_content};
 use crate::response::JsonBody;
 
@@ -24,7 +24,7 @@ struct FailoverOutcome {
     rendering: QueryRendering,
     /// The number of other datacenters that were tried.
     failovers: usize,
-    answer: FederatedAnswer,
+    federated: FederatedResponse,
 }
 
 /// Returns the datacenters that a query tries, in order.
@@ -47,12 +47,12 @@ pub(super) async fn execute_with_failover(
     state: Arc<State>,
 ) -> Result<Response, Error> {
     let evaluate = |state, caller| fail_over(read, call, name, state, caller);
-    let (FailoverOutcome { query, rendering, failovers, answer }, index) =
+    let (FailoverOutcome { query, rendering, failovers, federated }, index) =
         wait_for_content(read, state, evaluate).await?;
     let body = QueryExecuteResponse { failovers: failovers as u64, ..rendering.into_body(read, &query).await? };
     let mut response = JsonBody::from(json::to_vec(&body, read.query.layout)?).into_response();
     read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
-    answer.insert_marks(read, response.headers_mut());
+    federated.insert_marks(read, response.headers_mut());
     Ok(response)
 }
 
@@ -93,7 +93,7 @@ async fn fail_over(
     policy.complete_query(&mut cached);
     let unshuffled = rendering.clone();
     let render = move |_: &[FoundRecords], _: &AtomicBool| unshuffled.render(0, usize::MAX);
-    let answer = FederatedAnswer::render(read, &cached, records, render).await?;
-    let hash = stable_hash((answer.content_hash(), failovers, &query.service.service, query.dns_ttl.as_str()));
-    Ok(FederatedEvaluation { output: FailoverOutcome { query, rendering, failovers, answer }, hash, local })
+    let federated = FederatedResponse::render(read, &cached, records, render).await?;
+    let hash = stable_hash((federated.content_hash(), failovers, &query.service.service, query.dns_ttl.as_str()));
+    Ok(FederatedEvaluation { output: FailoverOutcome { query, rendering, failovers, federated }, hash, local })
 }
