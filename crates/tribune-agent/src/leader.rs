@@ -51,7 +51,6 @@ pub(crate) use datacenter_links::watch_datacenter_links;
 
 use autopilot::AutopilotLoop;
 use certified_servers::CertifiedServers;
-pub(crate) use certified_servers::{IDENTITY_PATH, confirms_identity};
 use gossip_quorum::GossipQuorum;
 use mass_failure_guard::{GuardState, MassFailureGuard};
 use member_restriction::MemberRestriction;

@@ -2,5 +2,6 @@
 
 pub(crate) mod agent_certificate;
 pub(crate) mod certificate_calls;
+pub(crate) mod identity;
 pub(crate) mod security;
 pub(crate) mod verified_servers;

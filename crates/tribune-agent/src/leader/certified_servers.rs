@@ -8,26 +8,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::{StreamExt as _, stream};
-use http::{Request, StatusCode};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 use tribune_core::membership::Liveness;
-use tribune_core::{DatacenterName, LogThrottle, NAME_BYTES_MAX};
+use tribune_core::{DatacenterName, LogThrottle};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
-use tribune_net::{NodeClient, NodeEndpoint, NodeTransport as _, collect_body};
+use tribune_net::{NodeClient, NodeEndpoint};
 use tribune_raft::{Replica, ServerInfo};
 
 use crate::membership;
+use crate::tls::identity::confirms_identity;
 
-/// RPC path that returns this server's ID.
-pub(crate) const IDENTITY_PATH: &str = "/rpc/identity";
-
-/// Timeout for the identity request.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent calls. High enough that many unresponsive members delay the others only briefly.
 const CALLS_MAX: usize = 64;
 /// Delay before retrying members that presented no certificate.
@@ -158,16 +152,4 @@ impl CertifiedServers {
 /// an RPC address is not a server.
 fn call_address(member: &GossipMember) -> SocketAddr {
     membership::rpc_address(member).unwrap_or(member.address)
-}
-
-/// Returns whether the server with `id` responds at `to`.
-pub(crate) async fn confirms_identity(rpc_client: &NodeClient, to: &NodeEndpoint, id: &str) -> bool {
-    let question = Request::post(IDENTITY_PATH).body(Bytes::new()).unwrap_or_default();
-    match rpc_client.send(to, question, Instant::now() + ANSWER_TIMEOUT).await {
-        Ok(response) if response.status() == StatusCode::OK => {
-            let answer = collect_body(response.into_body(), NAME_BYTES_MAX, ANSWER_TIMEOUT).await;
-            answer.is_ok_and(|answer| rmp_serde::from_slice(&answer).is_ok_and(|there: String| there == id))
-        }
-        _ => false,
-    }
 }

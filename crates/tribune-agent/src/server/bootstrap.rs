@@ -19,8 +19,8 @@ use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::{NodeClient, NodeEndpoint};
 use tribune_raft::{Replica, ServerInfo};
 
-use crate::leader::confirms_identity;
 use crate::membership;
+use crate::tls::identity::confirms_identity;
 
 /// RPC path for requesting this server's bootstrap vote.
 pub(crate) const BOOTSTRAP_VOTE_PATH: &str = "/rpc/bootstrap-vote";

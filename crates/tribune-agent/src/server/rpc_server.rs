@@ -52,9 +52,9 @@ use super::agent_ca_store::AGENT_CA_PATH;
 use super::bootstrap::{BOOTSTRAP_VOTE_PATH, BootstrapVoteRequest, BootstrapVoter};
 use super::certificate_issuer::CertificateIssuer;
 use crate::gossip::keyring_servers::KEYRING_PATH;
-use crate::leader::IDENTITY_PATH;
 use crate::runtimes::run_on;
 use crate::tls::certificate_calls::ISSUER_PATHS;
+use crate::tls::identity::IDENTITY_PATH;
 
 /// The RPC path on which servers forward changes of Nacos instances.
 pub(crate) const NACOS_PATH: &str = "/rpc/nacos";

@@ -20,9 +20,9 @@ use tribune_core::DatacenterName;
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::NodeEndpoint;
 
+use super::identity::confirms_identity;
 use super::security::NodeSecurity;
 use crate::data_dir::{GOSSIP_FOLDER, write_atomically};
-use crate::leader::confirms_identity;
 use crate::membership;
 
 /// Maximum number of tracked servers, several times the size of a real datacenter's server set.
