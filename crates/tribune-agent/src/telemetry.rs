@@ -3,6 +3,8 @@
 //!
 //! Other code records through the `metrics` crate, using unprefixed names (`api.http`). The prefix, filter and hostname
 //! are applied during rendering. One recorder serves the whole process.
+//!
+//! metrics-exporter-prometheus is not used, because it lacks the intervals that Consul's JSON format needs.
 
 mod distribution;
 mod process;

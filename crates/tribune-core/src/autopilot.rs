@@ -11,6 +11,9 @@
 //! starts without history and therefore waits the full stabilization time before it promotes or removes a server.
 //! Redundancy zones and upgrade migration are not implemented; their settings are stored so that clients can read them
 //! back.
+//!
+//! A dead voter is removed before its replacement votes, unless `min_quorum` forbids it. With four voters, two healthy
+//! servers would lose quorum if the new one failed too.
 
 mod health;
 mod planner;

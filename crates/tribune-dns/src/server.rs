@@ -1,4 +1,6 @@
 //! The DNS server, which serves its own sockets and TLS connections accepted by the caller.
+//!
+//! hickory-server's socket loop is not used, because it limits neither tasks nor connections.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

@@ -2,6 +2,8 @@
 //!
 //! The caller suspends the sync, imports, waits for the first results and resumes the sync. The catalog therefore never
 //! sees the initial status of a check that passes.
+//!
+//! Statuses are not copied from the catalog, which may be empty or hidden from the agent's token.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

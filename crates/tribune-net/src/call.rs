@@ -9,6 +9,8 @@
 //!                         NodeClient ─── ConnectionPool: HTTP/2 for concurrent requests, and HTTP/1.1 for
 //!                                        sequential requests
 //! ```
+//!
+//! reqwest is not used, because it has no reverse tunnels, which a datacenter that can only dial out needs.
 
 mod connect_error;
 mod discovery;

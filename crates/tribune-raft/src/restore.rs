@@ -4,6 +4,9 @@
 //! stages the chunks as it applies them and replaces its state at the end entry, at the same index. All steps must be
 //! in one term and close together; otherwise every server aborts the restore. No snapshot is built while chunks are
 //! staged, so a restarted server finds them all in its log.
+//!
+//! Clients still hold the indexes of a restored snapshot, so none may be reused. The state's indexes are therefore the
+//! log position plus an offset.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
 //! The openraft type configuration and aliases, private to this crate.
+//!
+//! A log entry carries its author, which the state ignores, so that every server records the same audit trail.
 
 use std::fmt;
 use std::sync::Arc;

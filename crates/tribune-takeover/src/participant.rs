@@ -1,4 +1,7 @@
 //! One agent's part in a migration: it follows the leader's instructions and reports on them.
+//!
+//! An agent that has confirmed a pause holds requests until a leader ends it. On its own it cannot know which registry
+//! is in charge, and guessing would split the writes.
 
 mod handback;
 

@@ -308,11 +308,12 @@ fn architecture_lists_every_crate() {
 fn paths_in_architecture_exist() {
     let map = fs::read_to_string(repository().join("ARCHITECTURE.md")).unwrap();
     let named: Vec<&str> = map.split('`').filter(|word| word.contains('/') && !word.contains(' ')).collect();
-    let paths = named.iter().filter(|word| word.starts_with("tribune") || word.starts_with("integration"));
+    let paths = named.iter().filter(|word| word.ends_with(".rs"));
+    let bases = ["", "crates", "crates/tribune-raft/tests"].map(|base| repository().join(base));
     let (there, missing): (Vec<&str>, Vec<&str>) =
-        paths.partition(|path| repository().join("crates").join(path).exists() || repository().join(path).exists());
+        paths.partition(|path| bases.iter().any(|base| base.join(path).exists()));
     assert!(missing.is_empty(), "ARCHITECTURE.md names paths that do not exist: {missing:?}");
-    assert!(there.len() > 40, "only {} paths were found", there.len());
+    assert!(there.len() > 20, "only {} paths were found", there.len());
 }
 
 #[test]

@@ -2,6 +2,9 @@
 //!
 //! Each server has the last word about itself. What LAN gossip says about the others is recorded only when it changes,
 //! so two servers that disagree cannot keep raising each other's versions.
+//!
+//! A server resolves its own WAN hostname, so that the directory, address filters and connection pools work only with
+//! addresses. The name must resolve alike in all datacenters.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

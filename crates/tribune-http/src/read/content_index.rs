@@ -6,6 +6,8 @@
 //!
 //! The time makes the index increase on every server of the datacenter, without coordination. The hash tells any server
 //! whether a client already has the current content.
+//!
+//! This requires the clocks of those servers to be synchronized.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

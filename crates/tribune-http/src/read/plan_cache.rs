@@ -4,6 +4,9 @@
 //!   first request ─▶ routes ─▶ handler ─▶ response with its ReadPlan ─▶ PlanCache
 //!   next request  ─▶ PlanCache ─▶ ReadPlan ─▶ response
 //! ```
+//!
+//! A plan applies to one URL, authority and set of origin settings. It lasts until another plan takes its slot or its
+//! response is evicted.
 
 use std::hash::BuildHasher;
 use std::sync::{Arc, OnceLock};

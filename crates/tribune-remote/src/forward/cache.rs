@@ -2,6 +2,8 @@
 //!
 //! An entry refreshed by a blocking query is as old as the last contact with its datacenter. Any other entry is as old
 //! as its last fetch.
+//!
+//! The key consists of the datacenter, path, parameters, token hash and version, relevant headers and origin settings.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -1,4 +1,6 @@
 //! `/rpc/endpoints`: a client agent's blocking lookup of the endpoints of a name, for its xDS clients.
+//!
+//! The server computes them, because only it knows the failover order and may use a prepared query's token.
 
 use std::time::Duration;
 

@@ -9,6 +9,9 @@
 //!                                        │ ▲
 //!                              recorder: ▼ │ the local log
 //! ```
+//!
+//! Gossip does not suit this task. It assumes that every member reaches every other, forgets a datacenter after a long
+//! partition, lets any member speak for any other, and probes constantly.
 
 mod dialer;
 mod digest;

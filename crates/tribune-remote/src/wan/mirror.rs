@@ -10,6 +10,8 @@
 //! A datacenter is followed from its first read, or always if it is replicated. The cache holds each service once for
 //! all tokens, and applies the reader's permissions to each read. A source that has no feed for this datacenter is
 //! read through a [`CatalogCache`] instead, per token and in memory only.
+//!
+//! The mirror is outside the log: remote changes must not cost local writes, and it must work without a leader.
 
 mod datacenter;
 mod follower;

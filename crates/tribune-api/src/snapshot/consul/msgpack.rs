@@ -1,4 +1,6 @@
 //! MessagePack as Consul writes it: strings are arbitrary bytes, and use only the markers of the original format.
+//!
+//! rmpv is not used, because it does not limit the number of values: a small record could take hundreds of megabytes.
 
 use rmp::Marker;
 

@@ -1,4 +1,7 @@
 //! One server's directory of datacenters, and the rules for what it accepts from whom. Pure: time is an argument.
+//!
+//! The directory is merged, not agreed on, because no quorum spans datacenters. It works from memory, so it needs no
+//! local leader either; the log only makes it durable.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
