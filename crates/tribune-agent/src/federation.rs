@@ -96,7 +96,7 @@ impl Federation {
         };
         let config = LinksConfig {
             datacenter: own.clone(),
-            primary: settings.primary_datacenter.clone(),
+            acl_primary: settings.acl.enabled.then(|| settings.primary_datacenter.clone()),
             via: settings.federation.via.clone(),
             seed: rand::random(),
             address_filter: Some(Arc::new(WanNetworks(settings.network.wan_networks.clone()))),

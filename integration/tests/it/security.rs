@@ -1,6 +1,7 @@
 //! End-to-end security regression tests. Each attack once succeeded, and its test fails without the fix.
 
 mod acl_replication;
+mod admission;
 mod auto_encrypt;
 mod client_cache;
 mod connections;

@@ -74,7 +74,6 @@ impl AclDuties {
         }
         let RaftRole::Leader { term } = role else { return };
         if primary == self.config.own {
-            self.require_admissions(term).await;
             tokio::join!(self.run_rounds(term), self.record_origin(term));
         } else {
             tokio::join!(self.run_rounds(term), self.hash_global_secrets(term));
@@ -134,19 +133,6 @@ impl AclDuties {
         }
     }
 
-    /// Admits a primary datacenter itself before its first ACL objects are created, so that it never sends tokens to a
-    /// datacenter that it has not admitted. Existing federations have no admissions yet, and are left as they are.
-    async fn require_admissions(&self, term: u64) {
-        while self.replica.state().acl().objects().next().is_none() {
-            let command = Command::Acl(Box::new(self.own_admission()));
-            match self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await {
-                Ok(_) | Err(Error::NotUnderstood { .. }) => return,
-                Err(error) => debug!(%error, "failed to admit the primary datacenter; retrying"),
-            }
-            tokio::time::sleep(ROUND_PAUSE).await;
-        }
-    }
-
     fn own_admission(&self) -> AclChange {
         let own = &self.config.own;
         AclChange::Admit {
@@ -185,7 +171,7 @@ impl AclDuties {
         if is_primary {
             // A promoted datacenter may be admitted only through a replication token, which can be deleted.
             let is_admitted = acl.admission(&self.config.own).is_some_and(|admission| admission.token.is_none());
-            if !is_admitted && acl.admissions().next().is_some() {
+            if !is_admitted {
                 changes.push(self.own_admission());
             }
             changes.extend(builtin_policies().into_iter().filter_map(|policy| restore_policy(policy, acl)));
@@ -345,7 +331,8 @@ mod tests {
         let [own, edge] = ["dc1", "edge"].map(|name| DatacenterName::new(name).unwrap());
         let (replica, stop) = lead(primary()).await;
         wait_until(&replica, |acl| acl.token(&ANONYMOUS_TOKEN).is_some()).await;
-        assert!(replica.state().acl().trusts(&own) && !replica.state().acl().trusts(&edge));
+        assert!(replica.state().acl().admission(&own).is_some());
+        assert!(!replica.state().trusts(&edge, Some(&own)));
         stop.cancel();
     }
 

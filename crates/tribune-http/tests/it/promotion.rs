@@ -57,3 +57,17 @@ async fn only_a_known_datacenter_that_is_neither_local_nor_primary_is_removed() 
     assert!(state.federation().datacenter(&DatacenterName::new("dc3").unwrap()).unwrap().is_removed);
     assert_eq!(state.federation().acl_origin(), None, "a plain admission lets the primary replace a replica");
 }
+
+#[tokio::test]
+async fn secondary_of_consul_primary_keeps_its_own_admissions() {
+    let node = TestNode::with_rules("dc2", DefaultPolicy::Deny, |config| {
+        config.consul_datacenters = vec![config.primary_datacenter.clone()];
+    });
+    let node = prepare(node.await).await;
+    let manager = put_manager(&node, false).await;
+
+    for (method, is_admitted) in [("PUT", true), ("DELETE", false)] {
+        assert_eq!(manager.ask(method, "tribune/acl/datacenters/dc3", "").await.status, 200);
+        assert_eq!(node.replica.state().acl().admissions().any(|it| it.datacenter.as_str() == "dc3"), is_admitted);
+    }
+}

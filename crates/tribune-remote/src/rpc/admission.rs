@@ -76,8 +76,7 @@ impl RpcService {
 
     /// Returns whether a datacenter is the primary or has been admitted by it.
     pub(crate) fn is_admitted(&self, state: &State, datacenter: &DatacenterName) -> bool {
-        state.federation().primary(&self.configured_primary) == datacenter
-            || state.acl().admission(datacenter).is_some()
+        state.trusts(datacenter, Some(&self.configured_primary))
     }
 }
 

@@ -56,7 +56,7 @@ impl Forwarder {
         let transport = Arc::new(FederationTransport {
             balancer: Balancer::for_wan(transport.clone(), request::ping_request(&own), config.seed),
             own,
-            tokens: OutboundTokens::new(catalog.clone()),
+            tokens: OutboundTokens::new(catalog.clone(), topology.acl_primary()),
             catalog,
             nodes: transport,
             topology,
@@ -296,7 +296,7 @@ impl FederationTransport {
         forwarded: ForwardedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         // ACL replication is authenticated by the certificates of both ends, so it takes no relay. Its token goes to
-        // the primary, which this datacenter may not have learned to trust yet.
+        // the primary, even if it is a local one.
         let is_feed = forwarded.target.node_call() == Some(NodeCall::Feed);
         let endpoint = self.topology.stream_endpoint(datacenter, is_feed).await?;
         if endpoint.datacenter != *datacenter && !self.may_relay(&endpoint.datacenter) {

@@ -65,8 +65,8 @@ const VERDICT_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct LinksConfig {
     /// The local datacenter.
     pub datacenter: DatacenterName,
-    /// The configured primary datacenter, which is trusted before any ACLs have been replicated.
-    pub primary: DatacenterName,
+    /// The configured primary datacenter, which needs no admission, or `None` if ACLs are disabled.
+    pub acl_primary: Option<DatacenterName>,
     /// The only datacenters to connect to (`federation.via`). Empty means all.
     pub via: Vec<DatacenterName>,
     /// A random number that identifies this process and spreads its links over the servers of a datacenter.
@@ -241,8 +241,8 @@ impl Links {
             let Some(state) = state.as_ref().filter(|_| !self.is_restricted(name)) else {
                 return (PeerTrust::Restricted, false);
             };
-            let is_admitted = state.acl().trusts(name);
-            let is_chosen = config.via.contains(name) || state.federation().primary(&config.primary) == name;
+            let is_admitted = state.trusts(name, config.acl_primary.as_ref());
+            let is_chosen = config.via.contains(name);
             (if is_admitted || is_chosen { PeerTrust::Full } else { PeerTrust::Limited }, is_admitted)
         };
         let mut table = self.0.table.write();
@@ -295,6 +295,10 @@ impl EndpointDiscovery for Links {
 impl WanTopology for Links {
     fn identity(&self) -> Option<ClusterId> {
         self.0.table.read().directory.identity().cloned()
+    }
+
+    fn acl_primary(&self) -> Option<DatacenterName> {
+        self.0.config.acl_primary.clone()
     }
 
     fn log_id(&self) -> Option<ClusterId> {

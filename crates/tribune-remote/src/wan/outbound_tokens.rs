@@ -14,12 +14,14 @@ use crate::forward::error::ForwardError;
 /// A view of this datacenter's tokens for outbound requests.
 pub(crate) struct OutboundTokens {
     catalog: Arc<dyn Catalog>,
+    /// The configured primary datacenter, or `None` if ACLs are disabled.
+    acl_primary: Option<DatacenterName>,
 }
 
 impl OutboundTokens {
     /// Creates a view of the tokens in this catalog.
-    pub(crate) fn new(catalog: Arc<dyn Catalog>) -> Self {
-        Self { catalog }
+    pub(crate) fn new(catalog: Arc<dyn Catalog>, acl_primary: Option<DatacenterName>) -> Self {
+        Self { catalog, acl_primary }
     }
 
     fn state(&self) -> Option<Arc<State>> {
@@ -27,7 +29,8 @@ impl OutboundTokens {
     }
 
     /// Returns the token to present in `datacenter`: the anonymous one in place of a local token, and in place of any
-    /// token of this federation if the datacenter is not admitted. A token that is unknown here may be known there.
+    /// token if the datacenter is not trusted. A token that is unknown here is no exception: it may not be replicated
+    /// yet, or be missing from a restored snapshot.
     ///
     /// Fails while this server has no state to decide with.
     pub(crate) fn shown_in(
@@ -40,29 +43,32 @@ impl OutboundTokens {
         }
         let no_state = || ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, NO_CLUSTER_LEADER);
         let state = self.state().ok_or_else(no_state)?;
-        Ok(if is_withheld(&state, datacenter, &secret) { TokenSecret::ANONYMOUS } else { secret })
+        Ok(if self.is_withheld(&state, datacenter, &secret) { TokenSecret::ANONYMOUS } else { secret })
     }
 
     /// Returns whether a datacenter may relay requests. A relay sees their tokens and can forge the responses.
     pub(crate) fn may_relay(&self, datacenter: &DatacenterName) -> bool {
-        self.state().is_some_and(|state| state.acl().trusts(datacenter))
+        self.state().is_some_and(|state| state.trusts(datacenter, self.acl_primary.as_ref()))
     }
 
     /// Returns a token version that changes with the token or its permissions in `datacenter`, which invalidates cached
     /// responses.
     pub(crate) fn token_version(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> u64 {
         let Some(state) = self.state().filter(|state| state.acl().objects().next().is_some()) else { return 0 };
-        let secret = if is_withheld(&state, datacenter, secret) { TokenSecret::ANONYMOUS } else { secret.clone() };
+        let secret = if self.is_withheld(&state, datacenter, secret) { TokenSecret::ANONYMOUS } else { secret.clone() };
         let caller = authorize_in(&state, &secret, datacenter, DefaultPolicy::Deny);
         caller.map_or(1, |caller| caller.rights.digest())
     }
-}
 
-/// Returns whether the token must not be sent to `datacenter`.
-fn is_withheld(state: &State, datacenter: &DatacenterName, secret: &TokenSecret) -> bool {
-    let Some(token) = state.acl().token_by_secret(secret) else { return false };
-    let is_valid = || token.expires.is_none_or(|expires| Timestamp::from(SystemTime::now()) < expires);
-    (token.is_local || !state.acl().trusts(datacenter)) && is_valid()
+    /// Returns whether the token must not be sent to `datacenter`.
+    fn is_withheld(&self, state: &State, datacenter: &DatacenterName, secret: &TokenSecret) -> bool {
+        if !state.trusts(datacenter, self.acl_primary.as_ref()) {
+            return true;
+        }
+
+        let Some(token) = state.acl().token_by_secret(secret) else { return false };
+        token.is_local && token.expires.is_none_or(|expires| Timestamp::from(SystemTime::now()) < expires)
+    }
 }
 
 /// Resolves a token's permissions in a datacenter from local ACL data, with `default` as that datacenter's default

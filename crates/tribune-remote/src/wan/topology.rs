@@ -20,6 +20,9 @@ pub trait WanTopology: EndpointDiscovery {
     /// Returns the ID of this datacenter's Raft cluster. Unlike the identity, it changes when the log starts over.
     fn log_id(&self) -> Option<ClusterId>;
 
+    /// Returns the configured primary datacenter, or `None` if ACLs are disabled.
+    fn acl_primary(&self) -> Option<DatacenterName>;
+
     /// Returns the ways to reach another datacenter.
     ///
     /// # Errors

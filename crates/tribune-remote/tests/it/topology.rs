@@ -76,6 +76,10 @@ impl WanTopology for StaticTopology {
         Some(cluster_of(self.own.as_str()))
     }
 
+    fn acl_primary(&self) -> Option<DatacenterName> {
+        None
+    }
+
     fn log_id(&self) -> Option<ClusterId> {
         self.identity()
     }

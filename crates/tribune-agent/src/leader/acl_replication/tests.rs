@@ -101,6 +101,10 @@ impl WanTopology for BothKnown {
         None
     }
 
+    fn acl_primary(&self) -> Option<DatacenterName> {
+        Some(dc("dc1"))
+    }
+
     fn log_id(&self) -> Option<ClusterId> {
         None
     }

@@ -5,8 +5,25 @@ use super::AclTable;
 use crate::acl::{AclId, AclKey, AclObject, AclRefusal, DatacenterAdmission};
 use crate::ids::{DatacenterName, Index};
 use crate::model::Versioned;
+use crate::state::State;
 use crate::state::catalog::StateChange;
 use crate::state::topic::Topic;
+
+impl State {
+    /// Returns whether a datacenter may receive tokens, relay requests and announce promotions. `acl_primary` is the
+    /// configured primary datacenter, or `None` if ACLs are disabled on this server.
+    ///
+    /// With ACLs enabled, only the primary and the admitted datacenters are trusted. The state cannot tell whether they
+    /// are enabled: it has no ACL data before the first replication, or after some restores. With ACLs disabled,
+    /// existing admissions still apply, because other servers may enforce the tokens that pass through this one.
+    pub fn trusts(&self, datacenter: &DatacenterName, acl_primary: Option<&DatacenterName>) -> bool {
+        let needs_no_admission = match acl_primary {
+            Some(configured) => self.federation().primary(configured) == datacenter,
+            None => self.acl.admissions().next().is_none(),
+        };
+        needs_no_admission || self.acl.admission(datacenter).is_some()
+    }
+}
 
 impl AclTable {
     /// Returns the admission of a datacenter.
@@ -17,12 +34,6 @@ impl AclTable {
     /// Returns all admissions, in reverse order of their names.
     pub fn admissions(&self) -> impl Iterator<Item = &DatacenterAdmission> {
         self.objects.values().rev().map_while(|object| as_admission(object))
-    }
-
-    /// Returns whether global tokens may be sent to a datacenter or through it. Until the first admission this holds
-    /// for all datacenters, so that a federation that predates admissions keeps working during its upgrade.
-    pub fn trusts(&self, datacenter: &DatacenterName) -> bool {
-        self.admissions().next().is_none() || self.admission(datacenter).is_some()
     }
 
     /// Returns the index at which the secrets of global tokens were replaced by hashes, unless a plaintext one may have

@@ -34,7 +34,7 @@ async fn admit_datacenter(
     call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
     let admission = DatacenterAdmission { datacenter: parse_datacenter(&name)?, token: None };
-    context.forward_unless_primary(call).await?;
+    forward_to_admitting_datacenter(&context, call).await?;
     let change = AclChange::Admit { primary: context.dc.config.name.clone(), admission };
     context.apply_and_confirm(Command::Acl(Box::new(change)), query.layout).await
 }
@@ -46,7 +46,7 @@ async fn withdraw_admission(
     call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
     let datacenter = parse_datacenter(&name)?;
-    context.forward_unless_primary(call).await?;
+    forward_to_admitting_datacenter(&context, call).await?;
     if datacenter == context.dc.config.name {
         return Err(ApiError::bad_request(format!(
             "{datacenter} is the primary datacenter: its admission cannot be withdrawn"
@@ -54,4 +54,16 @@ async fn withdraw_admission(
         .into());
     }
     context.remove_acl_object(AclKey::Admission(datacenter), query.layout).await
+}
+
+/// Forwards the call to the primary, unless that still runs Consul, which has no admissions. A migrated secondary then
+/// keeps its own until replication replaces them.
+async fn forward_to_admitting_datacenter(
+    context: &Authorized<ServerContext>,
+    call: ForwardedCall,
+) -> Result<(), Error> {
+    if !context.dc.config.consul_datacenters.contains(&context.primary_datacenter()) {
+        context.forward_unless_primary(call).await?;
+    }
+    Ok(())
 }

@@ -150,12 +150,12 @@ impl Links {
         Ok(if update.is_leaderless { PeerQuality::Leaderless } else { PeerQuality::Current })
     }
 
-    /// A promotion hands over all ACLs, so its sender must be admitted, unless there are no tokens. Its subject may
-    /// have been admitted after this datacenter's replica was last updated.
+    /// A promotion hands over all ACLs, so its sender must be trusted. Its subject may have been admitted after
+    /// this datacenter's replica was last updated.
     fn accepts_promotion(&self, sender: &DatacenterName, promotion: &Promotion) -> bool {
         let Some(state) = self.state() else { return false };
-        let is_trusted = |name| !self.is_restricted(name) && (state.acl().trusts(name) || !state.acl().has_tokens());
-        is_trusted(sender)
+        state.trusts(sender, self.0.config.acl_primary.as_ref())
+            && !self.is_restricted(sender)
             && !self.is_restricted(&promotion.datacenter)
             && state.follows_promotion(&self.0.config.datacenter, promotion)
     }

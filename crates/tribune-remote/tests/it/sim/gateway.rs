@@ -78,7 +78,7 @@ impl Plan {
         let links = Links::new(
             LinksConfig {
                 datacenter: own.clone(),
-                primary: own.clone(),
+                acl_primary: None,
                 via: self.via.clone(),
                 seed,
                 address_filter: None,
