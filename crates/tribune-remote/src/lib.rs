@@ -38,7 +38,7 @@ pub use rpc::{
 };
 pub use uplink::Uplink;
 pub use uplink::authorizer::{DownPolicy, UplinkAuthorizerConfig};
-pub use wan::acl_digests::{AclDigests, RedactedTokens};
+pub use wan::acl_digests::AclDigests;
 pub use wan::dc_layer::{DcLayer, remote_datacenter};
 pub use wan::forwarder::Forwarder;
 pub use wan::gateway::Gateway;

@@ -29,8 +29,7 @@ const EXPIRED_TOKENS_MAX: usize = 256;
 /// Maximum time between rounds when nothing changes.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Minimum time between rounds. Doubles while rounds fail, because a new leader must first learn which features all
-/// servers support.
+/// Minimum time between rounds. Doubles while rounds fail.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
 
 /// The file that holds the reset index reported by a rejected bootstrap.
@@ -141,21 +140,16 @@ impl AclDuties {
         }
     }
 
-    /// Removes the plaintext secrets that a secondary datacenter has from an older version, or from a time as promoted
-    /// primary. This does not need the primary to be reachable. A datacenter that was bootstrapped itself may only be
-    /// misconfigured, so it waits until it has replicated once.
+    /// Removes the plaintext secrets that a secondary datacenter has from a time as promoted primary. This does not
+    /// need the primary to be reachable. A datacenter that was bootstrapped itself may only be misconfigured, so it
+    /// waits until it has replicated once.
     async fn hash_global_secrets(&self, term: u64) {
-        let mut is_reported = false;
         loop {
             let is_due = |acl: &AclTable| acl.secrets_hashed().is_none() && acl.bootstrapped() == Index(0);
             if is_due(self.replica.state().acl()) {
                 let command = Command::Acl(Box::new(AclChange::HashGlobalSecrets));
                 match self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await {
                     Ok(_) => info!("replaced the secrets of global tokens by hashes"),
-                    Err(error @ Error::NotUnderstood { .. }) if !is_reported => {
-                        warn!(%error, "global token secrets stay in plaintext until all servers are upgraded");
-                        is_reported = true;
-                    }
                     Err(error) => debug!(%error, "failed to hash the secrets of global tokens; retrying"),
                 }
             }

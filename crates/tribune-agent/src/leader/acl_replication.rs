@@ -19,13 +19,11 @@ use async_trait::async_trait;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use tribune_core::acl::{AclChange, AclKey, AclObject, AclReplicationStatus, AclToken, TokenSecret};
+use tribune_core::acl::{AclChange, AclReplicationStatus, TokenSecret};
 use tribune_core::federation::{ClusterId, FederationChange};
 use tribune_core::state::AclTable;
-use tribune_core::{
-    Authority, Backoff, CallError, Command, CommandOutcome, DatacenterName, FeatureLevel, Index, State, Topic,
-};
-use tribune_raft::{Error, RaftRole, Replica};
+use tribune_core::{Authority, Backoff, CallError, Command, CommandOutcome, DatacenterName, Index, State, Topic};
+use tribune_raft::{RaftRole, Replica};
 use tribune_remote::{AclCopyRequest, AclDigests, AclUpdate, AdmissionWriter, Forwarder, WanTopology};
 
 use super::acl_primary::run_for_each_primary;
@@ -170,9 +168,7 @@ impl ReplicationRun<'_> {
         let mut checked = synced.own_index;
         loop {
             sleep(DIVERGENCE_CHECK_INTERVAL).await;
-            // The feature level allows hashing once the last server has been upgraded.
-            let can_hash = self.replica.state().feature_level() >= FeatureLevel::HASHED_SECRETS;
-            if can_hash && is_former_primary(self.replica.state().acl()) {
+            if is_former_primary(self.replica.state().acl()) {
                 return Ok(());
             }
             if self.replica.state().index_of(&Topic::Acl) != checked {
@@ -190,15 +186,14 @@ impl ReplicationRun<'_> {
         let (_, digests) = self.own_digests(synced).await?;
         // Unless the local ACLs have diverged, a primary that has not changed need not compare anything.
         let known = synced.filter(|point| point.digests == digests).map_or(Index(0), |point| point.index);
-        let mut question = AclCopyRequest { known, first: 0, digests, wait_ms: 0, accepts_hashes: true };
+        let mut question = AclCopyRequest { known, first: 0, digests, wait_ms: 0 };
         let mut update = self.ask_primary(&question).await?;
         // Any change made while the remaining pages are fetched has a higher index.
         let index = update.index;
-        let mut held_back = None;
         loop {
-            let changes = update.changes(self.replica.state().acl(), current_timestamp())?;
+            let changes = update.changes(self.replica.state().acl(), current_timestamp());
             for change in changes {
-                held_back = self.write_change(change).await?.or(held_back);
+                self.write_change(change).await?;
             }
             let Some(next) = update.next else { break };
             question.known = Index(0);
@@ -206,14 +201,7 @@ impl ReplicationRun<'_> {
             update = self.ask_primary(&question).await?;
         }
         if is_former_primary(self.replica.state().acl()) {
-            match self.propose(Command::Acl(Box::new(AclChange::HashGlobalSecrets))).await {
-                // An upgrade that is still incomplete is not an error. Tried again after the next comparison.
-                Err(error) if !awaits_upgrade(&error) => return Err(error),
-                _ => {}
-            }
-        }
-        if let Some(servers) = held_back {
-            bail!("new tokens are not replicated until these servers are upgraded: {servers}");
+            self.propose(Command::Acl(Box::new(AclChange::HashGlobalSecrets))).await?;
         }
         let (own_index, digests) = self.own_digests(synced).await?;
         Ok(SyncPoint { index, own_index, digests })
@@ -224,9 +212,9 @@ impl ReplicationRun<'_> {
         let AclReplicator { forwarder, token, status, .. } = self.replicator;
         let authority = token().map_or(Authority::Unrestricted, Authority::Bearer);
         let response = forwarder.fetch_acl_update(&self.primary, question, &authority).await;
-        status.update(|status| status.source_origin = response.as_ref().ok().and_then(|it| it.origin.clone()));
+        status.update(|status| status.source_origin = response.as_ref().ok().map(|it| it.origin.clone()));
         let update = response.map_err(|error| self.explain_call_error(error))?;
-        self.adopt_origin(update.origin.as_ref()).await?;
+        self.adopt_origin(&update.origin).await?;
         Ok(update)
     }
 
@@ -238,22 +226,16 @@ impl ReplicationRun<'_> {
         error.into()
     }
 
-    async fn adopt_origin(&self, offered: Option<&ClusterId>) -> anyhow::Result<()> {
+    async fn adopt_origin(&self, offered: &ClusterId) -> anyhow::Result<()> {
         let state = self.replica.state();
         if !state.accepts_acl_origin(offered) {
-            let primary = &self.primary;
-            let advice = self.advice(&state);
-            match offered {
-                Some(origin) => bail!("the ACLs of {primary} come from another cluster ({origin}): {advice}"),
-                None => bail!("{primary} does not report where its ACLs come from: upgrade it, then {advice}"),
-            }
+            bail!("the ACLs of {} come from another cluster ({offered}): {}", self.primary, self.advice(&state));
         }
-        let Some(origin) = offered.filter(|_| state.federation().acl_origin() != offered) else { return Ok(()) };
-        match self.propose(Command::Federation(Box::new(FederationChange::SetAclOrigin(origin.clone())))).await {
-            // During a rolling upgrade. Tried again with the next response.
-            Err(error) if awaits_upgrade(&error) => Ok(()),
-            outcome => outcome.map(drop),
+
+        if state.federation().acl_origin() != Some(offered) {
+            self.propose(Command::Federation(Box::new(FederationChange::SetAclOrigin(offered.clone())))).await?;
         }
+        Ok(())
     }
 
     fn advice(&self, state: &State) -> String {
@@ -289,36 +271,8 @@ impl ReplicationRun<'_> {
         Ok((index, tokio::task::spawn_blocking(move || AclDigests::new(state.acl())).await?))
     }
 
-    /// Writes a change with hashed secrets. While some servers cannot store those, it writes as much as they can, and
-    /// returns their names if something was left out.
-    async fn write_change(&self, change: AclChange) -> anyhow::Result<Option<String>> {
-        let AclChange::Copy { put: received, mut removed } = change else { bail!("unexpected change: {change:?}") };
-        let put = received.iter().map(|object| object.with_hashed_secret().into_owned()).collect();
-        let held_back_by = match self.propose_copy(put, removed.clone()).await.map_err(anyhow::Error::downcast) {
-            Ok(()) => return Ok(None),
-            Err(Ok(Error::NotUnderstood { held_back_by, .. })) => held_back_by,
-            Err(Ok(error)) => return Err(error.into()),
-            Err(Err(error)) => return Err(error),
-        };
-        let state = self.replica.state();
-        let mut put = Vec::new();
-        let mut is_complete = true;
-        for object in &received {
-            let storable = for_older_servers(object, state.acl());
-            is_complete &= storable.is_some();
-            // A token that was recreated with another secret must not stay valid with the previous one.
-            if storable.is_none() && state.acl().object(&object.key()).is_some() {
-                removed.push(object.key());
-            }
-            put.extend(storable);
-        }
-        if !put.is_empty() || !removed.is_empty() {
-            self.propose_copy(put, removed).await?;
-        }
-        Ok((!is_complete).then_some(held_back_by))
-    }
-
-    async fn propose_copy(&self, put: Vec<AclObject>, removed: Vec<AclKey>) -> anyhow::Result<()> {
+    async fn write_change(&self, change: AclChange) -> anyhow::Result<()> {
+        let AclChange::Copy { put, removed } = change else { bail!("unexpected change: {change:?}") };
         let counts = (put.len(), removed.len());
         let command = Command::Acl(Box::new(AclChange::Copy { put, removed }));
         if let CommandOutcome::Refused(refusal) = self.propose(command).await? {
@@ -345,25 +299,9 @@ impl ReplicationRun<'_> {
     }
 }
 
-/// Returns whether a proposal failed because some servers run an older version.
-fn awaits_upgrade(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref::<Error>(), Some(Error::NotUnderstood { .. }))
-}
-
 /// Returns whether a datacenter still has the plaintext secrets from its time as a primary.
 fn is_former_primary(acl: &AclTable) -> bool {
     acl.bootstrapped() > Index(0) && acl.secrets_hashed().is_none()
-}
-
-/// Returns a received object in a form that servers of older versions can store, if there is one. A token that is
-/// already stored in plaintext keeps that secret, so that changes of its permissions still apply.
-fn for_older_servers(object: &AclObject, here: &AclTable) -> Option<AclObject> {
-    if object.feature_level() < FeatureLevel::HASHED_SECRETS {
-        return Some(object.clone());
-    }
-    let AclObject::Token(token) = object else { return None };
-    let held = here.token(&token.accessor).filter(|held| held.secret.hash() == token.secret.hash())?;
-    Some(AclObject::Token(AclToken { secret: held.secret.clone(), ..token.clone() }))
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! Stored token secrets: plaintext in the datacenter that created the token, a hash in all others.
 //!
 //! A hash has its own type and is encoded as a map, while a secret is always a string. So no request can present or
-//! create a hash as a secret, and a version that predates hashes fails to decode one instead of accepting it as a
-//! token.
+//! create a hash as a secret.
 
 use std::fmt;
 
@@ -80,7 +79,7 @@ mod tests {
         let plain = StoredSecret::from(secret.clone());
         let hashed = StoredSecret::Hashed(SecretHash::of(&secret));
         let encode = |stored: &StoredSecret| rmp_serde::to_vec_named(stored).unwrap();
-        assert_eq!(rmp_serde::from_slice::<TokenSecret>(&encode(&plain)).unwrap(), secret, "as older versions read it");
+        assert_eq!(rmp_serde::from_slice::<TokenSecret>(&encode(&plain)).unwrap(), secret);
         assert!(rmp_serde::from_slice::<TokenSecret>(&encode(&hashed)).is_err());
         for stored in [plain, hashed] {
             assert_eq!(rmp_serde::from_slice::<StoredSecret>(&encode(&stored)).unwrap(), stored);

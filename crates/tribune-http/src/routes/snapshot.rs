@@ -14,7 +14,7 @@ use tribune_api::snapshot::consul::ConsulOrigin;
 use tribune_api::snapshot::{self, ArchiveContents, ArchiveError, ArchiveMeta, ArchiveServer};
 use tribune_core::acl::{Access, AclChange, Resource, TokenSecret};
 use tribune_core::state::SnapshotRecord;
-use tribune_core::{Authority, Command, CommandOutcome, DatacenterName, FeatureLevel, ReadConsistency, State};
+use tribune_core::{Authority, Command, CommandOutcome, DatacenterName, ReadConsistency, State};
 use tribune_raft::StateBackup;
 
 use crate::error::Error;
@@ -85,7 +85,7 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
         state.complete_import(&mut records);
     }
     if *primary_after_restore(&records, &state, &context.dc.config.primary_datacenter) != context.dc.config.name {
-        hash_global_secrets(&mut records, state.feature_level());
+        hash_global_secrets(&mut records);
     }
     context.dc.replica.admin().restore_state_by(Some(context.author()), records).await?;
     Ok(())
@@ -145,10 +145,9 @@ fn primary_after_restore<'a>(
     later.map_or(federation.primary(configured), |promotion| &promotion.datacenter)
 }
 
-/// Hashes the global secrets in an archive to keep them out of a secondary datacenter's log. While some servers cannot
-/// store hashes, the secrets are restored unchanged and erased after the upgrade.
-fn hash_global_secrets(records: &mut [SnapshotRecord], level: FeatureLevel) {
-    for record in records.iter_mut().filter(|_| level >= FeatureLevel::HASHED_SECRETS) {
+/// Hashes the global secrets in an archive to keep them out of a secondary datacenter's log.
+fn hash_global_secrets(records: &mut [SnapshotRecord]) {
+    for record in records {
         if let SnapshotRecord::Acl(object) = record {
             object.value = object.value.with_hashed_secret().into_owned();
         }

@@ -9,9 +9,7 @@ use serde::{Deserialize, Serialize};
 use tribune_core::acl::{AclChange, GLOBAL_MANAGEMENT};
 use tribune_core::federation::ClusterId;
 use tribune_core::state::AclTable;
-use tribune_core::{
-    Authority, CallError, DatacenterName, FeatureLevel, Index, ReadConsistency, State, Timestamp, Topic,
-};
+use tribune_core::{Authority, CallError, DatacenterName, Index, ReadConsistency, State, Timestamp, Topic};
 
 use super::admission::forbidden;
 use super::server::result_response;
@@ -20,13 +18,13 @@ use crate::forward::error::ForwardError;
 use crate::forward::request::{ForwardedRequest, RequestKind};
 use crate::forward::response_body::RemoteBody;
 use crate::forward::target::NodeCall;
-use crate::wan::acl_digests::{self, AclBucket, AclDigests, RedactedTokens};
+use crate::wan::acl_digests::{self, AclBucket, AclDigests};
 use crate::wan::forwarder::Forwarder;
 
 /// Encoded size after which no further bucket is added to a response. The caller requests the rest immediately.
 const OBJECT_BYTES_MAX: usize = 4 << 20;
 
-/// A first bucket beyond the last one. Primaries of every version compare nothing then, and report only their index.
+/// A first bucket beyond the last one. The primary then compares nothing, and reports only its index.
 const NO_BUCKET: u16 = u16::MAX;
 
 /// A request to the primary datacenter for the objects that differ from a replica.
@@ -41,16 +39,13 @@ pub struct AclCopyRequest {
     pub digests: AclDigests,
     /// Maximum time to wait for a change, in milliseconds.
     pub wait_ms: u64,
-    /// Whether the caller can store hashed secrets. Older versions cannot and omit this field; they are rejected.
-    #[serde(default)]
-    pub accepts_hashes: bool,
 }
 
 impl AclCopyRequest {
     /// Creates a request that waits for an index other than `known`. It carries no digests and returns no objects.
     pub fn index_only(known: Index, wait: Duration) -> Self {
         let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
-        Self { known, first: NO_BUCKET, digests: AclDigests::default(), wait_ms, accepts_hashes: true }
+        Self { known, first: NO_BUCKET, digests: AclDigests::default(), wait_ms }
     }
 
     fn may_wait(&self) -> bool {
@@ -73,15 +68,14 @@ pub struct AclUpdate {
     pub index: Index,
     /// The bucket to continue from, if the update is incomplete.
     pub next: Option<u16>,
-    /// The cluster that first created the objects. Older versions omit it.
-    #[serde(default)]
-    pub origin: Option<ClusterId>,
+    /// The cluster that first created the objects.
+    pub origin: ClusterId,
     differing: Vec<AclBucket>,
 }
 
 impl AclUpdate {
     /// Returns the changes to apply locally, one proposal each, in order.
-    pub fn changes(&self, here: &AclTable, now: Timestamp) -> Result<Vec<AclChange>, RedactedTokens> {
+    pub fn changes(&self, here: &AclTable, now: Timestamp) -> Vec<AclChange> {
         acl_digests::changes_to_copy(&self.differing, here, now)
     }
 }
@@ -125,42 +119,39 @@ impl RpcService {
             tracing::debug!(datacenter = %from, %refusal, "rejected ACL replication request");
         });
         match read? {
-            Ok(state) => {
-                let comparing = tokio::task::spawn_blocking(move || compare(&question, &state));
+            Ok((state, origin)) => {
+                let comparing = tokio::task::spawn_blocking(move || compare(&question, &state, origin));
                 result_response(Ok(comparing.await.map_err(|_| ForwardError::Unreachable)?))
             }
             Err(error) => result_response(Err::<(), _>(error)),
         }
     }
 
-    /// Returns a state as recent as the leader's, because a lagging server would restore deleted objects. The outer
-    /// error is a rejection; the inner one is transient.
+    /// Returns a state as recent as the leader's, because a lagging server would restore deleted objects, and its ACL
+    /// origin. The outer error is a rejection; the inner one is transient.
     async fn read_acl(
         &self,
         from: &DatacenterName,
         forwarded: &ForwardedRequest,
         question: &AclCopyRequest,
-    ) -> Result<Result<Arc<State>, CallError>, ForwardError> {
+    ) -> Result<Result<(Arc<State>, ClusterId), CallError>, ForwardError> {
         let topic = Topic::Acl;
         let everything = Authority::unrestricted();
         let mut read = self.catalog.read(&topic, ReadConsistency::Default, &everything).await;
         let mut may_wait = question.may_wait();
         // Runs twice if the call waits, so that the caller is authorized again afterwards.
         loop {
-            let Ok(state) = read else { return Ok(read) };
-            self.check_serves_replication(&state)?;
+            let state = match read {
+                Ok(state) => state,
+                Err(error) => return Ok(Err(error)),
+            };
+            let origin = self.check_serves_replication(&state)?;
             match self.authorize_replication(from, forwarded, state.acl()).await? {
                 Ok(admission) => self.record_admission(admission, state.acl()).await,
                 Err(error) => return Ok(Err(error)),
             }
-            if !question.accepts_hashes {
-                return Err(forbidden(format!(
-                    "this version stores token secrets in plaintext and receives no more ACL changes, including \
-                     revocations: upgrade the servers of {from}"
-                )));
-            }
             if !std::mem::take(&mut may_wait) || state.index_of(&topic) > question.known {
-                return Ok(Ok(state));
+                return Ok(Ok((state, origin)));
             }
             drop(state);
             let wait = Duration::from_millis(question.wait_ms).min(WAIT_MAX);
@@ -168,7 +159,8 @@ impl RpcService {
         }
     }
 
-    fn check_serves_replication(&self, state: &State) -> Result<(), ForwardError> {
+    /// Returns the origin of the ACLs, or the reason why this datacenter does not serve them.
+    fn check_serves_replication(&self, state: &State) -> Result<ClusterId, ForwardError> {
         let own = &self.own;
         let primary = state.federation().primary(&self.configured_primary);
         if primary != own {
@@ -177,20 +169,17 @@ impl RpcService {
             return Err(forbidden(text));
         }
         // An empty replica would lock out all clients, and one without an origin could be erased by a rebuilt primary.
-        let lacks_origin =
-            state.feature_level() >= FeatureLevel::FEDERATION && state.federation().acl_origin().is_none();
-        if lacks_origin || state.acl().policy(&GLOBAL_MANAGEMENT).is_none() {
+        let origin = state.federation().acl_origin().filter(|_| state.acl().policy(&GLOBAL_MANAGEMENT).is_some());
+        origin.cloned().ok_or_else(|| {
             let text = format!("datacenter {own} is still initializing its ACLs");
-            return Err(ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, text));
-        }
-        Ok(())
+            ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, text)
+        })
     }
 }
 
-fn compare(question: &AclCopyRequest, state: &State) -> AclUpdate {
+fn compare(question: &AclCopyRequest, state: &State, origin: ClusterId) -> AclUpdate {
     let index = state.index_of(&Topic::Acl);
     let acl = state.acl();
-    let origin = state.federation().acl_origin().cloned();
     if index == question.known || question.first == NO_BUCKET {
         return AclUpdate { index, next: None, origin, differing: Vec::new() };
     }

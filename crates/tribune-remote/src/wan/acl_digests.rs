@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tribune_core::Timestamp;
-use tribune_core::acl::{AclChange, AclKey, AclObject, StoredSecret, TokenSecret};
+use tribune_core::acl::{AclChange, AclKey, AclObject};
 use tribune_core::state::AclTable;
 
 /// Number of buckets per object kind. With 100,000 tokens, one change sends a few hundred.
@@ -22,8 +22,6 @@ const KINDS: u16 = 3;
 /// Maximum encoded size of one proposal, unless a single object is larger. It is far below the proposal limit, so that
 /// other writes are not delayed.
 const CHANGE_BYTES_MAX: usize = 1 << 20;
-/// The placeholder for a redacted secret in Consul's responses to read-only callers.
-const REDACTED: &str = "<hidden>";
 
 /// A digest of every bucket.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,27 +76,11 @@ impl AclDigests {
     }
 }
 
-/// The primary datacenter sent a token with a redacted secret.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the primary datacenter sent tokens without their secrets: the replication token lacks permission 'acl:write' there"
-)]
-pub struct RedactedTokens;
-
 /// Returns the changes that make these buckets match the primary datacenter. Each change fits in one proposal. Expired
-/// tokens are not copied; their removal is left to expiry cleanup. Secrets are stored as received, and an older primary
-/// sends them in plaintext.
-pub(crate) fn changes_to_copy(
-    there: &[AclBucket],
-    here: &AclTable,
-    now: Timestamp,
-) -> Result<Vec<AclChange>, RedactedTokens> {
+/// tokens are not copied; their removal is left to expiry cleanup.
+pub(crate) fn changes_to_copy(there: &[AclBucket], here: &AclTable, now: Timestamp) -> Vec<AclChange> {
     let numbers: BTreeSet<u16> = there.iter().map(|bucket| bucket.number).collect();
     let objects = || there.iter().flat_map(|bucket| &bucket.objects).filter(|object| object.is_global());
-    let redacted = StoredSecret::Plain(TokenSecret::new(REDACTED));
-    if objects().any(|it| matches!(it, AclObject::Token(token) if token.secret == redacted)) {
-        return Err(RedactedTokens);
-    }
     let kept: BTreeSet<AclKey> = objects().map(AclObject::key).collect();
     let here_only = global_objects(here).map(AclObject::key);
     let removed = here_only.filter(|key| numbers.contains(&bucket_of(key)) && !kept.contains(key));
@@ -111,7 +93,7 @@ pub(crate) fn changes_to_copy(
     // A policy may restrict a token, so write policies before tokens and remove them after.
     let steps = tokens.into_iter().map(CopyStep::Remove);
     let steps = steps.chain(objects().filter(is_new).map(|object| CopyStep::Put(Box::new(object.clone()))));
-    Ok(pack_changes(steps.chain(others.into_iter().map(CopyStep::Remove))))
+    pack_changes(steps.chain(others.into_iter().map(CopyStep::Remove)))
 }
 
 enum CopyStep {

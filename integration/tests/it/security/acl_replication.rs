@@ -3,8 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use nix::sys::signal::Signal;
-use serde_json::{Value, json};
+use serde_json::json;
 use tribune_integration::{
     Federation, FederationSettings, LinkCondition, Member, Program, Request, Response, TestCluster, eventually, skip,
 };
@@ -82,17 +81,6 @@ fn tribune(cluster: &TestCluster, agent: usize, words: &[&str]) -> String {
     let Output { stdout, stderr, .. } = command.output().unwrap();
     // Long lines are wrapped.
     String::from_utf8_lossy(&[stdout, stderr].concat()).split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
-/// Restarts a server with the binary under test and these configuration changes.
-fn restart(cluster: &mut TestCluster, server: usize, configuration: &Value) {
-    let node = cluster.node_mut(server);
-    node.signal(Signal::SIGTERM).unwrap();
-    node.wait_end().unwrap();
-    node.change_program(Program::Tribune);
-    node.configure(configuration).unwrap();
-    cluster.restart(server).unwrap();
-    cluster.wait_formed().unwrap();
 }
 
 #[test]
@@ -183,75 +171,26 @@ fn a_secondary_stores_only_hashes_and_verifies_them_offline_and_after_a_promotio
 }
 
 #[test]
-fn an_upgrade_erases_the_secrets_that_a_secondary_has_replicated() {
-    let Some(older) = Program::older() else {
-        return skip("TRIBUNE_TEST_OLDER names no older build to upgrade from");
-    };
-    let mut settings = FederationSettings { program: older, ..settings(Member::new("dc2", 3, 0)) };
-    settings.configuration["raft_snapshot_threshold"] = json!(8);
-    let mut federation = Federation::launch(settings).unwrap();
-    federation.dc_mut(0).wait_formed().unwrap();
-    // A build that has admissions needs one.
-    tribune(federation.dc(0), 0, &["acl", "datacenter", "admit", "dc2"]);
-    federation.dc_mut(1).wait_formed().unwrap();
-    create_reader(federation.dc(0));
-    wait_for_token(federation.dc(1), READER, true);
-    let archive = federation.dc(1).send_until_ok(0, &Request::new("GET", "/v1/snapshot")).unwrap().body;
-    let secrets = [MANAGEMENT, READER];
-
-    // The secondary is upgraded first, while it cannot reach the primary.
-    federation.set_all(LinkCondition::Silent).unwrap();
-    (0..3).for_each(|server| restart(federation.dc_mut(1), server, &json!({})));
-    wait_until_erased(federation.dc(1), &secrets);
-    wait_for_token(federation.dc(1), READER, true);
-
-    // A follower that is down does not delay the others, and catches up from a snapshot.
-    let secondary = federation.dc_mut(1);
-    let (leader, followers) = secondary.roles().unwrap();
-    secondary.kill(followers[0]).unwrap();
-    let erasures = |cluster: &TestCluster| cluster.node(leader).log().matches("erased global token secrets").count();
-    eventually("the first erasure is logged", LIMIT, || Ok(erasures(secondary) == 1)).unwrap();
-    secondary.send_until_ok(leader, &Request::new("PUT", "/v1/snapshot").body(archive)).unwrap();
-    assert_eq!(stored_in(secondary, &secrets), [] as [PathBuf; 0]);
-    eventually("the log is rewritten after the restore", LIMIT, || Ok(erasures(secondary) >= 2)).unwrap();
-    secondary.restart(followers[0]).unwrap();
-    secondary.wait_formed().unwrap();
-
-    // What the older primary still sends in plaintext is hashed before it is written.
-    federation.set_all(LinkCondition::Open).unwrap();
-    let late = federation.dc(0).node(0).token("late", "").unwrap();
-    wait_for_token(federation.dc(1), &late, true);
-    assert_eq!(stored_in(federation.dc(1), &[MANAGEMENT, READER, &late]), [] as [PathBuf; 0]);
-
-    restart(federation.dc_mut(0), 0, &json!({}));
-    let primary = federation.dc(0);
-    let secondary = federation.dc(1);
-    tribune(primary, 0, &["acl", "datacenter", "withdraw", "dc2"]);
-    wait_for_replication_error(secondary, "tribune acl datacenter admit dc2");
-    wait_for_token(secondary, READER, true);
-    primary.send_until_ok(0, &Request::new("DELETE", READER_PATH)).unwrap();
-    tribune(primary, 0, &["acl", "datacenter", "admit", "dc2"]);
-    wait_for_token(secondary, READER, false);
-}
-
-#[test]
-fn an_upgraded_primary_sends_no_secret_to_an_older_secondary() {
-    let Some(older) = Program::older() else {
-        return skip("TRIBUNE_TEST_OLDER names no older build to upgrade from");
-    };
-    let mut settings = FederationSettings { program: older, ..settings(Member::new("dc2", 1, 0)) };
+fn restore_in_secondary_hashes_secrets_and_erases_log_while_follower_is_down() {
+    if Program::under_test().is_consul() {
+        return skip("Consul replicates secrets");
+    }
+    let mut settings = settings(Member::new("dc2", 3, 0));
     settings.configuration["acl"]["tokens"]["replication"] = json!(MANAGEMENT);
     let mut federation = Federation::start_with(settings).unwrap();
-    if stored_in(federation.dc(1), &[MANAGEMENT]).is_empty() {
-        return skip("the older build already stores hashes");
-    }
-    restart(federation.dc_mut(0), 0, &json!({}));
     create_reader(federation.dc(0));
-    wait_for_replication_error(federation.dc(1), "upgrade the servers of dc2");
-    wait_for_token(federation.dc(1), MANAGEMENT, true);
-    assert_eq!(stored_in(federation.dc(1), &[READER]), [] as [PathBuf; 0]);
+    let archive = federation.dc(0).send_until_ok(0, &Request::new("GET", "/v1/snapshot")).unwrap().body;
 
-    restart(federation.dc_mut(1), 0, &json!({}));
-    wait_for_token(federation.dc(1), READER, true);
-    wait_until_erased(federation.dc(1), &[MANAGEMENT, READER]);
+    let secondary = federation.dc_mut(1);
+    let (leader, followers) = secondary.roles().unwrap();
+    let erasures = |cluster: &TestCluster| cluster.node(leader).log().matches("erased global token secrets").count();
+    let erasures_before = erasures(secondary);
+    secondary.kill(followers[0]).unwrap();
+    secondary.send_until_ok(leader, &Request::new("PUT", "/v1/snapshot").body(archive)).unwrap();
+    assert_eq!(stored_in(secondary, &[MANAGEMENT, READER]), [] as [PathBuf; 0]);
+    eventually("the log is rewritten after the restore", LIMIT, || Ok(erasures(secondary) > erasures_before)).unwrap();
+
+    secondary.restart(followers[0]).unwrap();
+    secondary.send_until_ok(followers[0], &Request::new("GET", "/v1/catalog/nodes?consistent")).unwrap();
+    assert_eq!(stored_in(secondary, &[MANAGEMENT, READER]), [] as [PathBuf; 0]);
 }

@@ -19,7 +19,7 @@ use tribune_core::acl::{
 };
 use tribune_core::federation::Promotion;
 use tribune_core::state::AccessScope;
-use tribune_core::{AuthorizeError, Authorizer as _, CommonFeatureLevel, FeatureLevel, NodeName, Timestamp};
+use tribune_core::{AuthorizeError, Authorizer as _, NodeName, Timestamp};
 use tribune_net::{
     DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint, NodeTransport, PeerIdentity, PeerRole, RemoteBody, remote_body,
 };
@@ -153,7 +153,7 @@ struct Datacenter {
 }
 
 impl Datacenter {
-    async fn start(name: &str, level: FeatureLevel) -> Self {
+    async fn start(name: &str) -> Self {
         let info = ServerInfo {
             id: name.to_owned(),
             name: NodeName::new("server").unwrap(),
@@ -162,13 +162,7 @@ impl Datacenter {
         let config = Config { bootstrap: true, ..Config::new(ReplicaStorage::Memory, info) };
         let replica = Replica::start(config).await.unwrap();
         let mut leadership = replica.watch_leadership();
-        loop {
-            if let RaftRole::Leader { term } = leadership.next_role().await.unwrap() {
-                let features = CommonFeatureLevel { level, held_back_by: vec!["old".into()] };
-                replica.set_common_features(term, features);
-                break;
-            }
-        }
+        while leadership.next_role().await.unwrap() == RaftRole::Other {}
         let scope = AccessScope { datacenter: dc(name), default: DefaultPolicy::Deny };
         let authorizer = Arc::new(CatalogAuthorizer::new(Arc::new(replica.clone()), scope));
         let link = Arc::new(Link { gateway: Mutex::new(None), is_cut: AtomicBool::new(false) });
@@ -216,11 +210,11 @@ struct Federation {
 }
 
 impl Federation {
-    /// `level` is the feature level that all servers of the secondary support.
-    async fn start(level: FeatureLevel) -> Self {
-        let primary = Datacenter::start("dc1", FeatureLevel::CURRENT).await;
-        let copy = Datacenter::start("dc2", level).await;
+    async fn start() -> Self {
+        let primary = Datacenter::start("dc1").await;
+        let copy = Datacenter::start("dc2").await;
         primary.change(vec![policy(GLOBAL_MANAGEMENT, "global-management", Vec::new())], Vec::new()).await;
+        primary.set_origin("first").await;
         let catalog = Arc::new(primary.replica.clone());
         let rpc = RpcService::new(primary.authorizer.clone(), dc("dc1"), catalog, None)
             .with_admission_writer(Arc::new(ReplicaAdmissionWriter(primary.replica.clone())));
@@ -277,7 +271,7 @@ fn reads_keys() -> Vec<Rule> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replicated_acl_changes_apply_and_survive_a_partition() {
-    let federation = Federation::start(FeatureLevel::CURRENT).await;
+    let federation = Federation::start().await;
     federation.admit_by_name().await;
     let Federation { primary, copy, status, .. } = &federation;
     let own = AclToken { is_local: true, ..token(8, "own", &id(1)) };
@@ -311,7 +305,7 @@ async fn replicated_acl_changes_apply_and_survive_a_partition() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replication_requires_a_valid_token_with_acl_read() {
-    let federation = Federation::start(FeatureLevel::CURRENT).await;
+    let federation = Federation::start().await;
     let Federation { primary, copy, token: shown, .. } = &federation;
     let may_read = policy(id(1), "acl-reader", vec![Rule::exact(Resource::Acl, "", AccessLevel::Read)]);
     let anonymous = AclToken { accessor: ANONYMOUS_TOKEN, ..token(0, "anonymous", &id(1)) };
@@ -336,40 +330,10 @@ async fn replication_requires_a_valid_token_with_acl_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_admitted_caller_that_claims_an_older_version_gets_nothing() {
-    let federation = Federation::start(FeatureLevel::CURRENT).await;
-    federation.admit_by_name().await;
-    let digests = AclDigests::default();
-    let question = AclCopyRequest { known: Index(0), first: 0, digests, wait_ms: 0, accepts_hashes: false };
-    let refused = federation.copy.forwarder.fetch_acl_update(&dc("dc1"), &question, &Authority::Unrestricted).await;
-    assert!(refused.unwrap_err().reason().contains("upgrade the servers of dc2"));
-    let replicating = federation.replicate();
-    federation.stop(replicating).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_partly_upgraded_secondary_follows_revocations() {
-    let federation = Federation::start(FeatureLevel::DATACENTER_LINKS).await;
-    federation.admit_by_name().await;
-    let Federation { primary, copy, .. } = &federation;
-    let reader = || policy(id(1), "reader", reads_keys());
-    let held = [token(2, "narrowed", &id(1)), token(3, "deleted", &id(1)), token(4, "replaced", &id(1))];
-    copy.change([reader()].into_iter().chain(held.map(AclObject::Token)).collect(), Vec::new()).await;
-    let current = [token(2, "narrowed", &id(9)), token(4, "new", &id(1))];
-    primary.change([reader()].into_iter().chain(current.map(AclObject::Token)).collect(), Vec::new()).await;
-    let replicating = federation.replicate();
-    federation.wait_for_error("until these servers are upgraded: old").await;
-    assert_eq!(copy.accessors(), BTreeSet::from([id(2)]));
-    assert_eq!(copy.may_read_keys("narrowed").await, Ok(false));
-    federation.stop(replicating).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_replica_accepts_nothing_from_another_origin_until_it_is_discarded() {
-    let federation = Federation::start(FeatureLevel::CURRENT).await;
+    let federation = Federation::start().await;
     federation.admit_by_name().await;
     let Federation { primary, copy, status, .. } = &federation;
-    primary.set_origin("first").await;
     primary.change(vec![AclObject::Token(token(2, "two", &id(1)))], Vec::new()).await;
     let replicating = federation.replicate();
     eventually("the token is copied", async || copy.accessors().contains(&id(2))).await;
@@ -389,9 +353,8 @@ async fn a_replica_accepts_nothing_from_another_origin_until_it_is_discarded() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_datacenter_that_joins_keeps_its_own_tokens() {
-    let federation = Federation::start(FeatureLevel::CURRENT).await;
+    let federation = Federation::start().await;
     federation.admit_by_name().await;
-    federation.primary.set_origin("first").await;
     let bootstrap = AclChange::Bootstrap { token: token(7, "own", &id(1)), reset: None };
     federation.copy.replica.propose(&Authority::unrestricted(), Command::Acl(Box::new(bootstrap))).await.unwrap();
     let replicating = federation.replicate();
@@ -403,10 +366,9 @@ async fn a_datacenter_that_joins_keeps_its_own_tokens() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_can_be_read_after_a_sync_and_a_promotion_ends_replication() {
-    let federation = Federation::start(FeatureLevel::CURRENT).await;
+    let federation = Federation::start().await;
     federation.admit_by_name().await;
     let Federation { primary, copy, status, .. } = &federation;
-    primary.set_origin("first").await;
     let replicating = federation.replicate();
     eventually("replication runs", async || status.load().last_success.is_some()).await;
     for number in 2..12 {

@@ -15,12 +15,11 @@ use crate::state::State;
 use crate::time::Timestamp;
 
 impl State {
-    /// Returns whether ACL data of the origin `offered` may overwrite the local data. A primary that runs an older
-    /// version offers none, and so cannot be the cluster that a recorded origin came from.
-    pub fn accepts_acl_origin(&self, offered: Option<&ClusterId>) -> bool {
+    /// Returns whether ACL data of the origin `offered` may overwrite the local data.
+    pub fn accepts_acl_origin(&self, offered: &ClusterId) -> bool {
         let is_same = match self.federation().acl_origin() {
-            Some(recorded) => Some(recorded) == offered,
-            // Older versions replicated without recording an origin.
+            Some(recorded) => recorded == offered,
+            // A replica that was imported from Consul has no origin.
             None => !self.acl.is_bootstrapped_original(),
         };
         is_same || !self.acl.has_global_data()

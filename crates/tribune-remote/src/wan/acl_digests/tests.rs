@@ -61,7 +61,7 @@ impl Datacenter {
         while let Some(from) = first {
             let there = primary.0.acl();
             let (buckets, next) = AclDigests::new(there).differing_buckets(&known, from, there, bytes_max);
-            for change in changes_to_copy(&buckets, self.0.acl(), NOW).unwrap() {
+            for change in changes_to_copy(&buckets, self.0.acl(), NOW) {
                 self.change(change);
                 written += 1;
             }
@@ -120,7 +120,7 @@ fn policies_are_added_before_tokens_and_removed_after() {
     let here = Datacenter::with([AclObject::Token(token(3, "s3")), policy(4, "")]);
     let known = AclDigests::new(here.0.acl());
     let (buckets, _) = AclDigests::new(there.0.acl()).differing_buckets(&known, 0, there.0.acl(), usize::MAX);
-    let changes = changes_to_copy(&buckets, here.0.acl(), NOW).unwrap();
+    let changes = changes_to_copy(&buckets, here.0.acl(), NOW);
     let steps = changes.into_iter().map(|change| match change {
         AclChange::Copy { put, removed } => (put.iter().map(AclObject::key).collect::<Vec<_>>(), removed),
         other => panic!("{other:?}"),
@@ -137,11 +137,4 @@ fn expired_tokens_are_not_replicated() {
     let primary = Datacenter::with([AclObject::Token(expired)]);
     let mut copy = Datacenter::default();
     assert_eq!(copy.copy_from(&primary, usize::MAX), (1, 0));
-}
-
-#[test]
-fn redacted_secret_is_rejected() {
-    let there = vec![AclBucket { number: 0, objects: vec![policy(1, ""), AclObject::Token(token(2, "<hidden>"))] }];
-    let refused = changes_to_copy(&there, Datacenter::default().0.acl(), NOW).unwrap_err();
-    assert!(refused.to_string().contains("'acl:write'"), "{refused}");
 }
