@@ -101,7 +101,7 @@ impl Federation {
             seed: rand::random(),
             address_filter: Some(Arc::new(WanNetworks(settings.network.wan_networks.clone()))),
         };
-        let log = Arc::new(ReplicaFederationLog { replica: replica.clone(), lan: lan.clone() });
+        let log = Arc::new(ReplicaFederationLog { replica: replica.clone() });
         let links = Links::new(config, catalog.clone(), log, transports);
         links.set_restricted(settings.federation.restricted.clone());
         let describer = Arc::new(ServerDescriber::new(context, links.clone(), lan.clone(), replica.clone()));

@@ -31,9 +31,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::config_entry::ConfigEntry;
 use tribune_core::membership::{Member, UnknownNodes, reconcile_members};
-use tribune_core::{
-    Authority, Command, CommandOutcome, Deregistration, DeregistrationTarget, FeatureLevel, Index, Node, State, Topic,
-};
+use tribune_core::{Authority, Command, CommandOutcome, Index, Node, State, Topic};
 use tribune_gossip::{GossipMember, GossipPool};
 use tribune_net::NodeClient;
 use tribune_raft::{RaftRole, Replica};
@@ -239,7 +237,6 @@ impl LeaderLoop {
         let seen = state.index();
         match reconcile_members(members, unknown_nodes, state.view(&self.authority)) {
             Ok(commands) => {
-                self.remember_departures(term, &commands, state).await;
                 for command in commands {
                     self.propose_command(term, command).await;
                 }
@@ -248,21 +245,6 @@ impl LeaderLoop {
         }
         metrics::histogram!("leader.reconcile").record(begun.elapsed().as_secs_f64() * 1e3);
         seen
-    }
-
-    /// With ACLs enabled, makes the catalog record the addresses of removed nodes, starting with the first removal
-    /// after all servers support it.
-    async fn remember_departures(&self, term: u64, commands: &[Command], state: &State) {
-        let removes_node = |command: &Command| {
-            matches!(command, Command::Deregister(Deregistration { target: DeregistrationTarget::Node, .. }))
-        };
-        let level = FeatureLevel::DEPARTED_NODES;
-        if self.has_access_control && state.feature_level() < level && commands.iter().any(removes_node) {
-            let raised = self.replica.propose_as_leader(term, &self.authority, Command::RaiseFeatureLevel(level)).await;
-            if let Err(error) = raised {
-                debug!(%error, "cannot record the addresses of removed nodes yet");
-            }
-        }
     }
 
     /// Proposes a command. On failure, the next round proposes it again if it is still needed.

@@ -271,7 +271,7 @@ mod tests {
         let mut timers = LeaseTimers::default();
         timers.follow_state(&old, Duration::ZERO);
         let mut restored = State::from_records(old.records().map(|record| record.rebased_to(Index(9)))).unwrap();
-        restored.take_over_from(&old, Index(9), Some(crate::state::RestoreMark { at: Index(9), ..Default::default() }));
+        restored.take_over_from(&old, crate::state::RestoreMark { at: Index(9), ..Default::default() });
         timers.follow_state(&restored, SECOND * 15);
         assert_eq!(timers.next_deadline(), Some(SECOND * 35));
     }

@@ -85,7 +85,7 @@ mod tests {
         let running = first.paused();
         for (old, expected) in [(with(running), running), (State::default(), archived)] {
             let mut restored = with(archived);
-            restored.take_over_from(&old, Index(2), None);
+            restored.take_over_from(&old, crate::state::RestoreMark { at: Index(2), ..Default::default() });
             assert_eq!(restored.takeover(), expected);
         }
     }

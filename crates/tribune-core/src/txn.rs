@@ -38,14 +38,6 @@ impl Transaction {
         })
     }
 
-    /// Returns the instances that the transaction writes.
-    pub(crate) fn written_services(&self) -> impl Iterator<Item = &ServiceInstance> {
-        self.0.iter().filter_map(|op| match op {
-            TxnOp::Service(_, CatalogOp::Set(service) | CatalogOp::SetAt(service, _)) => Some(&**service),
-            TxnOp::Service(..) | TxnOp::Kv(_) | TxnOp::KvRead(_) | TxnOp::Node(_) | TxnOp::Check(..) => None,
-        })
-    }
-
     /// Returns whether the transaction contains only reads.
     pub fn is_read_only(&self) -> bool {
         self.0.iter().all(|op| match op {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tribune_api::{ApiError, Layout, json};
 use tribune_core::acl::ANONYMOUS_TOKEN;
-use tribune_core::{Authority, ChangeAuthor, Command, CommandOutcome, DatacenterName, FeatureLevel, State};
+use tribune_core::{Authority, ChangeAuthor, Command, CommandOutcome, DatacenterName, State};
 
 use crate::error::Error;
 use crate::extract::Authorized;
@@ -83,17 +83,5 @@ impl Authorized<ServerContext> {
     pub(crate) async fn apply_and_confirm(&self, command: Command, layout: Layout) -> Result<JsonBody, Error> {
         self.apply(command).await?;
         Ok(json::to_vec(&true, layout)?.into())
-    }
-
-    /// Raises the feature level to enable the newer rule for nodes that register under a different ID, if this
-    /// registration needs it and all servers support it. Otherwise the older rule rejects the registration.
-    pub(crate) async fn allow_new_node_id(&self, command: &Command) {
-        let Command::Register(registration) = command else { return };
-        let state = self.dc.replica.state();
-        if state.feature_level() < FeatureLevel::MESH_ROLES && state.validate_node_name(registration).is_err() {
-            // The result is ignored: a failure surfaces when the registration is proposed.
-            let raise = Command::RaiseFeatureLevel(FeatureLevel::MESH_ROLES);
-            let _ = self.dc.replica.propose(&Authority::Unrestricted, raise).await;
-        }
     }
 }

@@ -62,7 +62,6 @@ pub(crate) use start::{ENTRIES_PER_PAYLOAD, SNAPSHOT_TRANSFER_TIMEOUT};
 
 pub use discovery::DiscoveryCatalog;
 pub use leader_rpc::LeaderService;
-pub use provisional::GossipView;
 pub use serve::ServeError;
 
 /// One server's copy of its datacenter's state, replicated by Raft. Cheap to clone; all clones refer to the same

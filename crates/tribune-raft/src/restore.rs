@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tribune_core::state::RestoreMark;
-use tribune_core::{FeatureLevel, Index, State};
+use tribune_core::{Index, State};
 
 use crate::snapshot::file::{self, SnapshotReadError};
 
@@ -37,20 +37,9 @@ pub(crate) enum RestoreStep {
     End {
         id: String,
         length: u64,
-        /// The mark to store, except for its index. `None` if some servers do not support marks.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        mark: Option<RestoreMark>,
+        /// The mark to store, except for its index.
+        mark: RestoreMark,
     },
-}
-
-impl RestoreStep {
-    /// Returns the feature level that a server needs to apply this step consistently with the others.
-    pub(crate) fn feature_level(&self) -> FeatureLevel {
-        match self {
-            Self::End { mark: Some(_), .. } => FeatureLevel::RESTORE_MARK,
-            Self::Begin { .. } | Self::Piece { .. } | Self::End { mark: None, .. } => FeatureLevel::FIRST,
-        }
-    }
 }
 
 /// The staged part of a restore, if one is under way.
@@ -81,20 +70,18 @@ pub(crate) enum StagingOutcome {
 #[derive(Debug)]
 pub(crate) struct CompleteRestore {
     pieces: Vec<Bytes>,
-    mark: Option<RestoreMark>,
+    mark: RestoreMark,
 }
 
 impl CompleteRestore {
     /// Builds the state that replaces `old` at this log position. Blocks the thread.
     pub(crate) fn replace_state(self, old: &State, position: u64) -> Result<State, SnapshotReadError> {
-        let mark = self.mark.map(|mark| {
-            // The shift must never decrease, or indexes would go backward.
-            let index_shift = mark.index_shift.max(old.restored().index_shift);
-            RestoreMark { at: Index(position.saturating_add(index_shift)), index_shift, ..mark }
-        });
-        let index = mark.map_or_else(|| old.index_at(position), |mark| mark.at);
-        let mut state = file::decode_rebased_chunks(self.pieces, index)?;
-        state.take_over_from(old, index, mark);
+        // The shift must never decrease, or indexes would go backward.
+        let index_shift = self.mark.index_shift.max(old.restored().index_shift);
+        let mark = RestoreMark { at: Index(position.saturating_add(index_shift)), index_shift, ..self.mark };
+
+        let mut state = file::decode_rebased_chunks(self.pieces, mark.at)?;
+        state.take_over_from(old, mark);
         Ok(state)
     }
 }

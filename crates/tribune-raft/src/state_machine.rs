@@ -322,7 +322,7 @@ mod tests {
         let gauge = Arc::new(AtomicU64::new(0));
         machine.metrics.batch_entries = metrics::Gauge::from_arc(gauge.clone());
         let mark = RestoreMark { at: Index(1001), index_shift: 1000, seconds: 0 };
-        machine.state.take_over_from(&State::default(), mark.at, Some(mark));
+        machine.state.take_over_from(&State::default(), mark);
         machine.state.advance_index(mark.at);
 
         let blank = |index| Entry { log_id: log_id(1, index), payload: EntryPayload::Blank };

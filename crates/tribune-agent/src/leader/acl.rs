@@ -252,7 +252,7 @@ mod tests {
     use tribune_core::acl::{DefaultPolicy, GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY};
     use tribune_core::federation::{ClusterId, DatacenterIdentity, Promotion};
     use tribune_core::state::AccessScope;
-    use tribune_core::{AuthorizeError, Authorizer, CommonFeatureLevel, DatacenterName, FeatureLevel, NodeName};
+    use tribune_core::{AuthorizeError, Authorizer, DatacenterName, NodeName};
     use tribune_raft::{Config, ReplicaStorage, ServerInfo};
 
     use super::*;
@@ -284,12 +284,7 @@ mod tests {
         let started = Replica::start(Config { bootstrap: true, ..Config::new(ReplicaStorage::Memory, server) });
         let replica = started.await.unwrap();
         let mut roles = replica.watch_leadership();
-        let term = loop {
-            if let RaftRole::Leader { term } = roles.next_role().await.unwrap() {
-                break term;
-            }
-        };
-        replica.set_common_features(term, CommonFeatureLevel::of([("n1".into(), FeatureLevel::CURRENT)]));
+        while roles.next_role().await.unwrap() == RaftRole::Other {}
         replica
     }
 

@@ -92,7 +92,7 @@ mod tests {
             saved.apply(Index(1 + at as u64), &Command::from(registration));
         }
         let mark = RestoreMark { at: Index(50), index_shift: 0, seconds: RESTORED };
-        saved.take_over_from(&State::default(), Index(50), Some(mark));
+        saved.take_over_from(&State::default(), mark);
         saved
     }
 

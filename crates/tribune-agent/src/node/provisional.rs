@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
+use tribune_core::membership::Member;
 use tribune_core::state::{ProvisionalRange, ProvisionalStatus};
 use tribune_core::{Index, SyncTarget};
 use tribune_gossip::{GossipMember, MemberStatus};
 use tribune_local::ProvisionalTargets;
 use tribune_net::{NodeEndpoint, NodeTransport};
-use tribune_raft::GossipView;
 use tribune_remote::RemoteProvisionalCatalog;
 
 use super::RunningNode;
@@ -48,19 +48,15 @@ impl RunningNode {
         let RunningRole::Server(server, _) = &self.parts.role else { return self.update_targets().await };
         tokio::join!(
             self.update_targets(),
-            server.replica.maintain_provisional(|| self.gossip_view()),
+            server.replica.maintain_provisional(|| self.catalog_members()),
             announce_status(server),
             self.shift_for_other_servers(server),
         );
     }
 
-    fn gossip_view(&self) -> GossipView {
+    fn catalog_members(&self) -> Vec<Member> {
         let members = self.parts.lan_pool.members();
-        let servers = members.iter().filter(|it| membership::is_server(it) && it.status != MemberStatus::Left);
-        GossipView {
-            feature_level: servers.map(membership::feature_level).min().unwrap_or_default(),
-            members: members.iter().filter_map(|it| membership::catalog_member(it, &self.record).ok()).collect(),
-        }
+        members.iter().filter_map(|it| membership::catalog_member(it, &self.record).ok()).collect()
     }
 
     /// Tells the local agent which provisional catalogs to sync with.

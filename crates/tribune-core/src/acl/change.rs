@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::object::{AclKey, AclObject, AclToken, DatacenterAdmission};
-use crate::feature_level::FeatureLevel;
 use crate::ids::{DatacenterName, Index};
 
 /// A change to the ACL objects.
@@ -45,23 +44,6 @@ pub enum AclChange {
     /// Replaces the secrets of all global tokens by their hashes. Each server then erases the log entries and snapshots
     /// that precede this change.
     HashGlobalSecrets,
-}
-
-impl AclChange {
-    /// Returns the feature level that a server needs to apply it.
-    pub fn feature_level(&self) -> FeatureLevel {
-        let base = FeatureLevel::ACCESS_CONTROL;
-        let is_admission = |key: &AclKey| matches!(key, AclKey::Admission(_));
-        match self {
-            Self::Admit { .. } | Self::HashGlobalSecrets => FeatureLevel::HASHED_SECRETS,
-            Self::Remove(removed) | Self::Copy { removed, .. } if removed.iter().any(is_admission) => {
-                FeatureLevel::HASHED_SECRETS
-            }
-            Self::Put { object, .. } => object.feature_level(),
-            Self::Copy { put, .. } => put.iter().map(AclObject::feature_level).fold(base, Ord::max),
-            Self::Remove(_) | Self::Bootstrap { .. } => base,
-        }
-    }
 }
 
 /// The reason an ACL change was rejected.

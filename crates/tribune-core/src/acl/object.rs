@@ -10,7 +10,6 @@ use super::auth_method::{AuthMethod, BindingRule};
 use super::grants::{Grants, counts_in};
 use super::rule::Rule;
 use super::stored_secret::StoredSecret;
-use crate::feature_level::FeatureLevel;
 use crate::ids::{DatacenterName, FoldedName};
 use crate::secret::MASK;
 use crate::time::Timestamp;
@@ -271,15 +270,5 @@ impl AclObject {
     pub fn has_global_secret(&self) -> bool {
         let Self::Token(token) = self else { return false };
         !token.is_local && token.secret.plaintext().is_some_and(|secret| *secret != TokenSecret::ANONYMOUS)
-    }
-
-    /// Returns the feature level that a server needs to decode it.
-    pub fn feature_level(&self) -> FeatureLevel {
-        match self {
-            Self::Token(AclToken { secret: StoredSecret::Hashed(_), .. }) | Self::Admission(_) => {
-                FeatureLevel::HASHED_SECRETS
-            }
-            _ => FeatureLevel::ACCESS_CONTROL,
-        }
     }
 }

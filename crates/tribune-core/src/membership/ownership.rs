@@ -70,8 +70,8 @@ mod tests {
     use super::*;
     use crate::membership::reconcile_members;
     use crate::{
-        Authority, Check, CheckId, Command, FeatureLevel, HealthStatus, Index, InstanceId, NodeName, Registration,
-        ServiceInstance, ServiceName, State,
+        Authority, Check, CheckId, Command, HealthStatus, Index, InstanceId, NodeName, Registration, ServiceInstance,
+        ServiceName, State,
     };
 
     const LIVENESS_STATES: [Liveness; 3] = [Liveness::Alive, Liveness::Failed, Liveness::Left];
@@ -108,7 +108,6 @@ mod tests {
     fn state_with_agent() -> (State, Node) {
         let mut state = State::default();
         let agent = node("a", "1", "10.0.0.1");
-        apply(&mut state, Command::RaiseFeatureLevel(FeatureLevel::DEPARTED_NODES));
         apply(&mut state, Registration::new(own_record(agent.clone())));
         reconcile(&mut state, &agent, Liveness::Alive, true);
         assert_eq!(catalog(&state), [(own_record(agent.clone()), Some(HealthStatus::Passing))]);
@@ -166,6 +165,20 @@ mod tests {
             assert_eq!(catalog(&state), []);
             reconcile(&mut state, &agent, Liveness::Alive, true);
             assert_eq!(catalog(&state), [(agent.clone(), Some(HealthStatus::Passing))]);
+        }
+    }
+
+    /// External monitors register a host again after it is reprovisioned.
+    #[test]
+    fn node_id_can_change_unless_the_node_is_known_to_be_alive() {
+        for (status, id) in [(None, "2"), (Some(HealthStatus::Warning), "1"), (Some(HealthStatus::Critical), "2")] {
+            let mut state = State::default();
+            let liveness = status.map(|status| Check::new(CheckId::new(LIVENESS_CHECK).unwrap(), "alive", status));
+            let first = Registration::new(node("db", "1", "10.0.0.1"));
+            apply(&mut state, Registration { checks: Vec::from_iter(liveness), ..first });
+
+            apply(&mut state, Registration::new(node("db", "2", "10.0.0.1")));
+            assert_eq!(catalog(&state)[0].0.id, id, "{status:?}");
         }
     }
 }

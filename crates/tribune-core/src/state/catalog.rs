@@ -13,7 +13,6 @@ use super::topic::Topic;
 use crate::authority::Authority;
 use crate::change::{Change, RecordChange};
 use crate::command::{CommandRefusal, DeregistrationTarget, Registration};
-use crate::feature_level::FeatureLevel;
 use crate::ids::{FoldedName, Index, InstanceId, NodeName};
 use crate::kv::KvKey;
 use crate::model::{Check, HealthStatus, Node, ServiceInstance, Versioned};
@@ -457,14 +456,16 @@ impl State {
 
 impl State {
     /// A name may move to a node with another id only when its holder has no id or is not known to be alive.
-    pub fn validate_node_name(&self, registration: &Registration) -> Result<(), CommandRefusal> {
+    fn validate_node_name(&self, registration: &Registration) -> Result<(), CommandRefusal> {
         let Registration { node, skip_node_update, .. } = registration;
         if *skip_node_update || node.id.is_empty() {
             return Ok(());
         }
         let Some(holder) = self.nodes.get(&node.name.folded()) else { return Ok(()) };
         let held = &holder.node.value;
-        if held.id.is_empty() || held.id == node.id || !self.is_alive(holder) {
+        let liveness = holder.own_checks.get(FoldedName::new(LIVENESS_CHECK).as_str());
+        let is_alive = liveness.is_some_and(|check| check.value.status != HealthStatus::Critical);
+        if held.id.is_empty() || held.id == node.id || !is_alive {
             return Ok(());
         }
         Err(CommandRefusal::NodeNameTaken {
@@ -473,14 +474,6 @@ impl State {
             holder_address: held.address.clone(),
             id: node.id.clone(),
         })
-    }
-
-    /// Whether a node counts as alive. Before [`FeatureLevel::MESH_ROLES`] a node without a liveness check did, too.
-    fn is_alive(&self, node: &NodeRow) -> bool {
-        match node.own_checks.get(FoldedName::new(LIVENESS_CHECK).as_str()) {
-            Some(check) => check.value.status != HealthStatus::Critical,
-            None => self.feature_level < FeatureLevel::MESH_ROLES,
-        }
     }
 
     /// Whether the node has this instance.

@@ -7,7 +7,6 @@ use smol_str::SmolStr;
 use super::State;
 use super::catalog::StateChange;
 use super::tables::NodeRow;
-use crate::feature_level::FeatureLevel;
 use crate::ids::{FoldedName, Index};
 use crate::membership::is_agent_record;
 
@@ -37,7 +36,7 @@ impl StateChange<'_> {
     /// been based on gossip alone.
     pub(super) fn remember_departure(&mut self, key: &FoldedName, row: &NodeRow) {
         let node = &row.node.value;
-        if self.state.feature_level < FeatureLevel::DEPARTED_NODES || !is_agent_record(node) {
+        if !is_agent_record(node) {
             return;
         }
         let departed = &mut self.state.departed_nodes;

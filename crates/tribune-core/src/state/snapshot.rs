@@ -174,14 +174,13 @@ fn mark_modified<T>(stored: Versioned<T>, index: Index) -> Versioned<T> {
 }
 
 impl State {
-    /// Completes a restore that replaces `old` at log `index`. This state must have been built from records
+    /// Completes a restore that replaces `old` at `mark.at`. This state must have been built from records
     /// [rebased](SnapshotRecord::rebased_to) to that index. The current leader keeps running the lease timers
     /// regardless of the snapshot's term, and no key or session index decreases, even if the snapshot has none.
-    ///
-    /// `mark` is `None` if some servers do not support [`RestoreMark`].
-    pub fn take_over_from(&mut self, old: &Self, index: Index, mark: Option<RestoreMark>) {
+    pub fn take_over_from(&mut self, old: &Self, mark: RestoreMark) {
+        let index = mark.at;
         self.feature_level = self.feature_level.max(old.feature_level);
-        self.restored = mark.unwrap_or(old.restored);
+        self.restored = mark;
         self.cut_links = old.cut_links.clone();
         if old.takeover.version > 0 {
             self.takeover = old.takeover;

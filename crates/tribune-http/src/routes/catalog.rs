@@ -48,7 +48,6 @@ async fn register_entity(
     let body = RegistrationBody::from_body(&call.body)?;
     context.forward_unless_local(&body.datacenter, call).await?;
     let command = Command::try_from(body)?;
-    context.allow_new_node_id(&command).await;
     context.apply_and_confirm(command, query.layout).await
 }
 

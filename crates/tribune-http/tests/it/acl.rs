@@ -4,7 +4,7 @@ use http::Request;
 use serde_json::{Value, json};
 use tribune_api::acl::{anonymous_token, builtin_policies};
 use tribune_core::acl::{AclChange, AclObject, DefaultPolicy};
-use tribune_core::{Authority, Command, CommonFeatureLevel, FeatureLevel, Index, Timestamp};
+use tribune_core::{Authority, Command, Index, Timestamp};
 use tribune_raft::RaftRole;
 
 use crate::node::{TestNode, TestResponse};
@@ -54,12 +54,7 @@ async fn start_with(default: DefaultPolicy) -> TestNode {
 /// Creates the ACL objects that a leader would create.
 pub(crate) async fn prepare(node: TestNode) -> TestNode {
     let mut roles = node.replica.watch_leadership();
-    let term = loop {
-        if let RaftRole::Leader { term } = roles.next_role().await.unwrap() {
-            break term;
-        }
-    };
-    node.replica.set_common_features(term, CommonFeatureLevel::of([("n1".into(), FeatureLevel::CURRENT)]));
+    while roles.next_role().await.unwrap() == RaftRole::Other {}
     let policies = builtin_policies().into_iter().map(AclObject::Policy);
     for object in policies.chain([AclObject::Token(anonymous_token(Timestamp(0)))]) {
         let change = Command::Acl(Box::new(AclChange::Put { object, is_new: true }));

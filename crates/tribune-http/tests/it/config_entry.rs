@@ -17,7 +17,7 @@ async fn register(node: &TestNode, service: &str) {
 
 #[tokio::test]
 async fn writes_and_deletes_compare_the_index() {
-    let node = TestNode::start().await.with_all_features().await;
+    let node = TestNode::start().await;
     assert_eq!(node.put("/v1/config?cas=0", &group("europe", "fra")).await.status_and_text(), (200, "true"));
     assert_eq!(node.put("/v1/config?cas=0", &group("europe", "ams")).await.status_and_text(), (200, "false"));
     assert_eq!(node.put("/v1/config?cas=x", &group("europe", "ams")).await.status, 400);
@@ -35,7 +35,7 @@ async fn writes_and_deletes_compare_the_index() {
 
 #[tokio::test]
 async fn a_blocking_query_waits_for_an_entry_to_appear() {
-    let node = TestNode::start().await.with_all_features().await;
+    let node = TestNode::start().await;
     register(&node, "web").await;
     let absent = node.get(EUROPE).await;
     assert_eq!(absent.status_and_text(), (404, r#"Config entry not found for "sameness-group" / "europe""#));
@@ -47,7 +47,7 @@ async fn a_blocking_query_waits_for_an_entry_to_appear() {
 
 #[tokio::test]
 async fn the_wildcard_exports_the_registered_services_except_the_servers() {
-    let node = TestNode::start().await.with_all_features().await;
+    let node = TestNode::start().await;
     register(&node, "consul").await;
     let exports = json!({"Kind": "exported-services", "Name": "default", "Services": [
         {"Name": "billing", "Consumers": [{"Peer": "shop-*"}]},

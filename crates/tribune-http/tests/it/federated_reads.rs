@@ -11,8 +11,7 @@ use tribune_api::EntrySettings;
 use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, SamenessGroup};
 use tribune_core::federation::{FederatedRecords, RemoteCatalogs, RemoteServiceList};
 use tribune_core::{
-    Authority, CallError, Command, CommonFeatureLevel, DatacenterName, FeatureLevel, FoldedName, FoundRecords,
-    ReadConsistency, SmallMap, Topic,
+    Authority, CallError, Command, DatacenterName, FoldedName, FoundRecords, ReadConsistency, SmallMap, Topic,
 };
 
 use crate::node::{TestNode, TestResponse};
@@ -125,8 +124,6 @@ async fn register(node: &TestNode, name: &str, status: &str) {
 
 async fn write_group(node: &TestNode, includes_local: bool) {
     node.replica.read(ReadConsistency::Default).await.unwrap();
-    let features = CommonFeatureLevel { level: FeatureLevel::CURRENT, held_back_by: Vec::new() };
-    node.replica.set_common_features(node.replica.cluster().term, features);
     let group = SamenessGroup { includes_local, members: vec!["dc2".into()], ..SamenessGroup::default() };
     let entry =
         ConfigEntry { name: "eu".into(), meta: SmallMap::default(), content: ConfigContent::SamenessGroup(group) };

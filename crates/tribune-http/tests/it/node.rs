@@ -17,10 +17,7 @@ use tribune_auth::CatalogAuthorizer;
 use tribune_core::acl::{DefaultPolicy, TokenSecret};
 use tribune_core::lease::SessionRenewal;
 use tribune_core::state::AccessScope;
-use tribune_core::{
-    Authorizer, CommonFeatureLevel, DatacenterName, FeatureLevel, NoAccessControl, Node, NodeName, ReadConsistency,
-    SmallMap,
-};
+use tribune_core::{Authorizer, DatacenterName, NoAccessControl, Node, NodeName, SmallMap};
 use tribune_http::{
     AgentApiConfig, AgentOperations, DatacenterApiConfig, HttpService, OperationError, agent_router, datacenter_router,
     event_router,
@@ -166,15 +163,7 @@ impl TestNode {
             config.name = datacenter;
             change(config);
         };
-        Self::build(EntrySettings::default(), change, authorizer).await.with_all_features().await
-    }
-
-    /// Allows the commands of all feature levels, as an agent does once its servers support them.
-    pub(crate) async fn with_all_features(self) -> Self {
-        self.replica.read(ReadConsistency::Default).await.unwrap();
-        let features = CommonFeatureLevel { level: FeatureLevel::CURRENT, held_back_by: Vec::new() };
-        self.replica.set_common_features(self.replica.cluster().term, features);
-        self
+        Self::build(EntrySettings::default(), change, authorizer).await
     }
 
     async fn build(

@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use tribune_core::state::{ProvisionalRange, RestoreMark, SnapshotRecord};
-use tribune_core::{Authority, ChangeAuthor, Command, FeatureLevel, Index, ReadConsistency, State};
+use tribune_core::{Authority, ChangeAuthor, Command, Index, ReadConsistency, State};
 
 use super::{ClusterAdmin, ClusterAdminError};
 use crate::cluster::ClusterServer;
@@ -110,9 +110,8 @@ impl ClusterAdmin {
         Ok(())
     }
 
-    /// Builds the mark that restoring these records leaves in the state. Returns `None` if some servers are too old to
-    /// store it and no index shift is needed.
-    async fn prepare_mark(&self, records: &[SnapshotRecord]) -> Result<Option<RestoreMark>, ClusterAdminError> {
+    /// Builds the mark that restoring these records leaves in the state.
+    async fn prepare_mark(&self, records: &[SnapshotRecord]) -> Result<RestoreMark, ClusterAdminError> {
         let state = self.0.confirmed_state().await?;
         let present = state.restored().index_shift;
         let index_shift = match records.first() {
@@ -128,12 +127,7 @@ impl ClusterAdmin {
             _ => present,
         };
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        let raise = Command::RaiseFeatureLevel(FeatureLevel::RESTORE_MARK);
-        match self.0.propose(&Authority::unrestricted(), raise).await {
-            Ok(_) => Ok(Some(RestoreMark { index_shift, seconds, ..RestoreMark::default() })),
-            Err(Error::NotUnderstood { .. } | Error::NoLeader(_)) if index_shift == present => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+        Ok(RestoreMark { index_shift, seconds, ..RestoreMark::default() })
     }
 
     async fn propose_step(

@@ -463,7 +463,7 @@ mod tests {
     #[test]
     fn a_newer_feature_level_is_noticed_anywhere_in_the_log() {
         let raise = |level: u32| json!({"Command": {"RaiseFeatureLevel": level}});
-        assert_eq!(recover_behind(encoded(0, &raise(2))).unwrap().entries.len(), 1);
+        assert_eq!(recover_behind(encoded(0, &raise(1))).unwrap().entries.len(), 1);
         assert!(matches!(recover_behind(encoded(0, &raise(u32::MAX))), Err(LogDatabaseError::Version(_))));
     }
 

@@ -7,14 +7,12 @@ use async_trait::async_trait;
 use tokio::time::Instant;
 use tribune_core::acl::{Access, Resource};
 use tribune_core::check::is_maintenance_check;
-use tribune_core::state::TokenReference;
 use tribune_core::{
-    AgentCommand, Authority, CallError, Catalog, ChangeAuthor, Check, Command, CommandOutcome, FeatureLevel, Index,
-    ReadConsistency, Registration, State, Topic,
+    AgentCommand, Authority, CallError, Catalog, ChangeAuthor, Check, Command, CommandOutcome, Index, ReadConsistency,
+    Registration, State, Topic,
 };
 
 use super::Replica;
-use super::propose::revoked_error;
 use crate::error::Error;
 
 /// Returns the entire state regardless of the topic. ACL filtering happens when the state is viewed.
@@ -70,30 +68,9 @@ impl Catalog for Replica {
         };
         match (self.propose_by(registration_author(&command, authority), authority, command.into()).await, failing) {
             (Err(Error::Denied(_)), Some(failing)) if may_degrade(&self.state(), authority, &failing) => {
-                Ok(self.degrade(authority, failing).await?)
+                Ok(self.propose(authority, Command::Degrade(failing)).await?)
             }
             (outcome, _) => Ok(outcome?),
-        }
-    }
-}
-
-impl Replica {
-    /// Proposes a degradation. If some servers are too old for that command, falls back to an ordinary registration,
-    /// which is not rechecked when it is applied.
-    async fn degrade(&self, agent: &Authority, failing: Box<Registration>) -> Result<CommandOutcome, Error> {
-        let degradation = Command::Degrade(failing.clone());
-        match self.propose(agent, degradation.clone()).await {
-            // A leader that cannot decode the command is reported as no leader.
-            Err(Error::NotUnderstood { .. } | Error::NoLeader(_))
-                if self.state().feature_level() < FeatureLevel::DEGRADATIONS
-                    && may_degrade(&self.state(), agent, &failing) =>
-            {
-                if let Some(caller) = TokenReference::of(agent) {
-                    self.state().permit_again(&caller, &degradation).map_err(revoked_error)?;
-                }
-                self.propose(&Authority::Unrestricted, Command::Register(failing)).await
-            }
-            outcome => outcome,
         }
     }
 }

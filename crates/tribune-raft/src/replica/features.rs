@@ -27,10 +27,9 @@ impl Replica {
         &self,
         proposal: &LogProposal,
     ) -> Result<Option<(LogProposal, WritePermit)>, ProposeAttempt> {
-        let needed = match proposal {
-            LogProposal::Command(command, _) => command.feature_level(),
-            LogProposal::Restore(step, _) => step.feature_level(),
-        };
+        // A restore raises the level to that of its state before its first step.
+        let LogProposal::Command(command, _) = proposal else { return Ok(None) };
+        let needed = command.feature_level();
         if needed == FeatureLevel::FIRST || needed <= self.state().feature_level() {
             return Ok(None);
         }
@@ -40,9 +39,7 @@ impl Replica {
             let held_back_by = common.held_back_by.join(", ");
             return Err(ProposeAttempt::Failed(Error::NotUnderstood { needed, held_back_by }));
         }
-        if let LogProposal::Command(command, _) = proposal
-            && matches!(**command, Command::RaiseFeatureLevel(_))
-        {
+        if matches!(**command, Command::RaiseFeatureLevel(_)) {
             return Ok(None);
         }
         let raise = LogProposal::Command(Arc::new(Command::RaiseFeatureLevel(needed)), None);

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 use tribune_core::membership::Member;
 use tribune_core::state::{ProvisionalCatalog, ProvisionalRange, ProvisionalStatus};
-use tribune_core::{Authority, CallError, Command, FeatureLevel, Index, ReadConsistency, State, Topic};
+use tribune_core::{Authority, CallError, Command, Index, ReadConsistency, State, Topic};
 
 use super::Replica;
 use crate::cluster::LeaderStatus;
@@ -37,15 +37,6 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(14);
 
 /// Interval between attempts at a shift that was left undone.
 const SHIFT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-
-/// What a server's gossip knows.
-#[derive(Debug, Clone)]
-pub struct GossipView {
-    /// The members of the datacenter.
-    pub members: Vec<Member>,
-    /// The lowest feature level of the servers among them.
-    pub feature_level: FeatureLevel,
-}
 
 /// A replica's provisional catalog, if it has one.
 pub(super) struct ProvisionalSlot {
@@ -82,12 +73,12 @@ impl ProvisionalSlot {
 }
 
 impl Replica {
-    /// Starts and ends this server's provisional catalogs. Never returns.
-    pub async fn maintain_provisional(&self, gossip: impl Fn() -> GossipView) {
+    /// Starts and ends this server's provisional catalogs. `gossip` returns the current members. Never returns.
+    pub async fn maintain_provisional(&self, gossip: impl Fn() -> Vec<Member>) {
         let lifecycle = async {
             loop {
                 if self.provisional_state().is_none() {
-                    self.wait_for_outage(&gossip).await;
+                    self.wait_for_outage().await;
                     self.start_provisional().await;
                     continue;
                 }
@@ -97,7 +88,7 @@ impl Replica {
                 }
             }
         };
-        tokio::join!(lifecycle, self.complete_shifts(&gossip));
+        tokio::join!(lifecycle, self.complete_shifts());
     }
 
     /// Returns the status of this server's provisional catalog, if it has one.
@@ -163,13 +154,7 @@ impl Replica {
         self.0.config.provisional_catalog && self.stale_state().is_some() && !self.has_stopped()
     }
 
-    /// Returns whether no known server is too old for the index shift. The feature level is raised only by the first
-    /// shift, so that an upgrade can be rolled back until then.
-    fn can_shift(&self, gossip: &GossipView) -> bool {
-        self.state().feature_level().max(gossip.feature_level) >= FeatureLevel::INDEX_SHIFT
-    }
-
-    async fn wait_for_outage(&self, gossip: &impl Fn() -> GossipView) {
+    async fn wait_for_outage(&self) {
         let timeout = self.0.config.election_timeout_max * ELECTION_TIMEOUTS;
         // Counts intervals instead of reading the clock. A server that was paused has had no chance to find a leader.
         let mut leaderless = Duration::ZERO;
@@ -180,7 +165,7 @@ impl Replica {
                 true => status.staleness().min(self.0.config.contact_timeout()),
                 false => leaderless + CHECK_INTERVAL,
             };
-            if leaderless >= timeout && self.may_have_provisional() && self.can_shift(&gossip()) {
+            if leaderless >= timeout && self.may_have_provisional() {
                 return;
             }
         }
@@ -220,9 +205,9 @@ impl Replica {
         Ok(())
     }
 
-    async fn follow_members(&self, gossip: &impl Fn() -> GossipView) {
+    async fn follow_members(&self, gossip: &impl Fn() -> Vec<Member>) {
         loop {
-            let members = gossip().members;
+            let members = gossip();
             if let Err(error) = self.edit_provisional(|catalog| Ok(((), catalog.observe_members(&members)))).await {
                 debug!(error = error.reason(), "failed to apply gossip to the provisional catalog");
             }
@@ -231,7 +216,7 @@ impl Replica {
     }
 
     /// Returns once the log has replaced the provisional catalog.
-    async fn hand_over_to_log(&self, gossip: &impl Fn() -> GossipView) {
+    async fn hand_over_to_log(&self, gossip: &impl Fn() -> Vec<Member>) {
         let mut leader_since = None;
         loop {
             sleep(CHECK_INTERVAL).await;
@@ -248,26 +233,21 @@ impl Replica {
     }
 
     /// Drops the provisional catalog if the log has caught up with it or `is_overdue`, and returns whether it did.
-    async fn end_provisional(&self, gossip: &impl Fn() -> GossipView, is_overdue: bool) -> bool {
+    async fn end_provisional(&self, gossip: &impl Fn() -> Vec<Member>, is_overdue: bool) -> bool {
         let slot = &self.0.provisional;
-        let is_ready = |it: &PublishedCatalog, view: &GossipView| {
-            is_overdue || it.catalog.is_matched_by(&self.state(), &view.members)
-        };
-        let view = gossip();
-        let Some(published) = slot.published.load_full().filter(|it| is_ready(it, &view)) else { return false };
-        // If a server turns out to be too old, the index decreases. Otherwise the catalog would never end.
-        let mut can_shift = self.can_shift(&view);
-        if let Some(ceiling) = published.state.provisional_ceiling().filter(|_| can_shift) {
-            match self.shift_index(ceiling).await {
-                Ok(()) => {}
-                Err(Error::NotUnderstood { .. }) => can_shift = false,
-                Err(error) => debug!(%error, "failed to shift the index past the provisional catalog"),
-            }
+        let is_ready = |it: &Arc<PublishedCatalog>| is_overdue || it.catalog.is_matched_by(&self.state(), &gossip());
+        let Some(published) = slot.published.load_full().filter(is_ready) else { return false };
+
+        if let Some(ceiling) = published.state.provisional_ceiling()
+            && let Err(error) = self.shift_index(ceiling).await
+        {
+            debug!(%error, "failed to shift the index past the provisional catalog");
         }
+
         // Agents may have written during the shift.
         let _writers = slot.saved_ceiling.lock().await;
-        let Some(published) = slot.published.load_full().filter(|it| is_ready(it, &gossip())) else { return false };
-        if can_shift && published.state.provisional_ceiling().is_some_and(|it| it > self.state().index()) {
+        let Some(published) = slot.published.load_full().filter(is_ready) else { return false };
+        if published.state.provisional_ceiling().is_some_and(|it| it > self.state().index()) {
             return false;
         }
         slot.published.store(None);
@@ -276,15 +256,14 @@ impl Replica {
     }
 
     /// Shifts the index past provisional catalogs that ended without a shift: the server was restarted with the feature
-    /// disabled or with an incomplete log, or another server was too old.
-    async fn complete_shifts(&self, gossip: &impl Fn() -> GossipView) {
+    /// disabled or with an incomplete log.
+    async fn complete_shifts(&self) {
         loop {
             sleep(SHIFT_RETRY_INTERVAL).await;
             let ceiling = *self.0.provisional.saved_ceiling.lock().await;
             let is_due = ceiling > self.state().index() && self.provisional_state().is_none();
             if is_due
                 && self.leader_status().known_leader
-                && self.can_shift(&gossip())
                 && let Err(error) = self.shift_index(ceiling).await
             {
                 debug!(%error, "failed to shift the index past an earlier provisional catalog");

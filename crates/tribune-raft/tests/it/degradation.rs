@@ -9,8 +9,8 @@ use tribune_core::acl::{
 };
 use tribune_core::state::AccessScope;
 use tribune_core::{
-    AgentCommand, Authority, Catalog, Check, CheckId, Command, CommandOutcome, CommonFeatureLevel, DatacenterName,
-    FeatureLevel, Registration, Timestamp, TokenAuthority,
+    AgentCommand, Authority, Catalog, Check, CheckId, Command, CommandOutcome, DatacenterName, Registration, Timestamp,
+    TokenAuthority,
 };
 use tribune_raft::ReplicaStorage;
 
@@ -28,12 +28,6 @@ fn check(id: &str, status: HealthStatus) -> Check {
 
 fn registration(check: Check) -> Registration {
     Registration { skip_node_update: true, checks: vec![check], ..Registration::new(node(1)) }
-}
-
-#[tokio::test]
-async fn a_node_token_may_only_make_the_checks_on_its_node_worse() {
-    check_degradations(FeatureLevel::DATACENTER_LINKS).await;
-    check_degradations(FeatureLevel::DEGRADATIONS).await;
 }
 
 #[test]
@@ -73,10 +67,8 @@ fn put_token(rules: &[Rule]) -> Command {
 }
 
 #[tokio::test]
-async fn a_token_that_has_lost_node_write_cannot_degrade_a_check_during_an_upgrade() {
+async fn a_token_that_has_lost_node_write_cannot_degrade_a_check() {
     let replica = start(&ReplicaStorage::Memory).await;
-    let level = CommonFeatureLevel::of([("n1".into(), FeatureLevel::DATACENTER_LINKS)]);
-    replica.set_common_features(replica.cluster().term, level);
     let passing = Registration { service: Some(instance("web")), ..registration(check("alive", Passing)) };
     propose(&replica, passing.into()).await;
     propose(&replica, put_token(&[Rule::exact(Resource::Node, "node-1", AccessLevel::Write)])).await;
@@ -94,11 +86,11 @@ async fn a_token_that_has_lost_node_write_cannot_degrade_a_check_during_an_upgra
     replica.shutdown().await;
 }
 
-async fn check_degradations(level: FeatureLevel) {
+#[tokio::test]
+async fn node_token_may_only_degrade_checks_on_its_node() {
     let replica = start(&ReplicaStorage::Memory).await;
     let with_service = |check| Registration { service: Some(instance("web")), ..registration(check) };
     propose(&replica, with_service(check("alive", Passing)).into()).await;
-    replica.set_common_features(replica.cluster().term, CommonFeatureLevel::of([("n1".into(), level)]));
     let own = token_for("node-1");
     let other = token_for("node-2");
     let through_catalog_api = replica.propose(&own, registration(check("alive", Critical)).into()).await;

@@ -1,45 +1,51 @@
 //! Tests that commands which older servers cannot decode are not written until all servers are upgraded.
+//!
+//! No server can decode [`FeatureLevel::UNRELEASED`], so it is proposed on the leader and never replicated.
 
-use crate::harness::cluster::{Cluster, until};
-use crate::harness::{propose, register};
+use tribune_core::state::SnapshotRecord;
 use tribune_core::{Authority, Command, CommandOutcome, CommonFeatureLevel, FeatureLevel};
-use tribune_raft::{Error, Replica};
+use tribune_raft::{Error, Replica, ReplicaStorage};
 
-const NEW: Command = Command::RaiseFeatureLevel(FeatureLevel::CURRENT);
+use crate::harness::cluster::Cluster;
+use crate::harness::{propose, register, start};
 
-async fn use_something_new(server: &Replica) -> Result<CommandOutcome, Error> {
-    server.propose(&Authority::unrestricted(), NEW).await
-}
-
-/// Reports the servers' feature level to the leader.
-pub(crate) async fn tell(cluster: &Cluster, common: CommonFeatureLevel) {
-    let leader = cluster.get(cluster.leader().await);
-    leader.set_common_features(leader.cluster().term, common);
+async fn propose_new_command(leader: &Replica) -> Result<CommandOutcome, Error> {
+    leader.propose(&Authority::unrestricted(), Command::RaiseFeatureLevel(FeatureLevel::UNRELEASED)).await
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_feature_requires_support_on_all_servers() {
+async fn older_server_holds_back_new_commands_and_restores() {
     let cluster = Cluster::bootstrap(3).await;
-    let follower = cluster.get(cluster.follower().await);
-    let unknown = use_something_new(follower).await;
-    assert!(matches!(unknown, Err(Error::NoLeader(_))), "the common level is still unknown: {unknown:?}");
+    let leader = cluster.get(cluster.leader().await);
+    let unknown = propose_new_command(leader).await;
+    assert!(matches!(unknown, Err(Error::NoLeader(_))), "the leader does not know the levels yet: {unknown:?}");
 
-    tell(&cluster, CommonFeatureLevel { level: FeatureLevel::FIRST, held_back_by: vec!["old".into()] }).await;
-    let refused = use_something_new(follower).await.unwrap_err().to_string();
-    let expected = format!(
-        "the change needs feature level {}, which these servers do not support yet: old; nothing was written, upgrade \
-         them first",
-        FeatureLevel::CURRENT
-    );
-    assert_eq!(refused, expected);
-    propose(follower, register(1, "web")).await;
+    let common = CommonFeatureLevel { level: FeatureLevel::CURRENT, held_back_by: vec!["old".into()] };
+    leader.set_common_features(leader.cluster().term, common);
+    let expected =
+        format!("needs feature level {}, which these servers do not support yet: old", FeatureLevel::UNRELEASED);
+    let error = propose_new_command(leader).await.unwrap_err().to_string();
+    assert!(error.contains(&expected), "{error}");
 
-    tell(&cluster, CommonFeatureLevel { level: FeatureLevel::CURRENT, held_back_by: vec![] }).await;
-    assert_eq!(use_something_new(follower).await, Ok(CommandOutcome::Applied));
-    assert_eq!(use_something_new(follower).await, Ok(CommandOutcome::Unchanged));
-    for number in cluster.numbers() {
-        let server = cluster.get(number);
-        until("that the level is known", || server.state().feature_level() == FeatureLevel::CURRENT).await;
-    }
+    let mut records: Vec<_> = leader.state().records().collect();
+    records.insert(1, SnapshotRecord::FeatureLevel(FeatureLevel::UNRELEASED));
+    let error = leader.admin().restore_state(records).await.unwrap_err().to_string();
+    assert!(error.contains(&expected), "{error}");
+
+    propose(leader, register(1, "web")).await;
+    assert_eq!(leader.state().feature_level(), FeatureLevel::FIRST);
     cluster.end().await;
+}
+
+#[tokio::test]
+async fn new_command_is_applied_once_all_servers_support_it() {
+    let leader = start(&ReplicaStorage::Memory).await;
+    propose(&leader, register(1, "web")).await;
+    let common = CommonFeatureLevel::of([("n1".into(), FeatureLevel::UNRELEASED)]);
+    leader.set_common_features(leader.cluster().term, common);
+
+    assert_eq!(propose_new_command(&leader).await, Ok(CommandOutcome::Applied));
+    assert_eq!(propose_new_command(&leader).await, Ok(CommandOutcome::Unchanged));
+    assert_eq!(leader.state().feature_level(), FeatureLevel::UNRELEASED);
+    leader.shutdown().await;
 }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use crate::features::tell;
 use crate::harness;
 use crate::harness::cluster::{Cluster, id, server, try_propose, until};
 use crate::harness::{holds, propose, register};
@@ -13,10 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tribune_core::state::SnapshotRecord;
-use tribune_core::{
-    CallError, CommandOutcome, CommonFeatureLevel, FeatureLevel, FoldedName, Index, KvKey, NodeName, ReadConsistency,
-    Topic,
-};
+use tribune_core::{CallError, CommandOutcome, FoldedName, Index, KvKey, NodeName, ReadConsistency, Topic};
 use tribune_raft::simulation::SimulatedDisk;
 use tribune_raft::{
     ClusterAdminError, ClusterView, Config, LeaderService, RaftMethod, RaftTransport, Replica, ReplicaStorage,
@@ -337,11 +333,6 @@ async fn new_cluster_restores_snapshot_with_higher_index() {
     let new = Cluster::bootstrap_with(3, |config| tribune_raft::Config { provisional_catalog: true, ..config }).await;
     let Some(SnapshotRecord::Header { index: saved, .. }) = records.first() else { panic!("no header") };
     assert!(*saved > new.get(1).state().index());
-    let held_back = CommonFeatureLevel { level: FeatureLevel::FIRST, held_back_by: vec!["old".into()] };
-    tell(&new, held_back).await;
-    let refused = new.get(1).admin().restore_state(records.clone()).await.unwrap_err().to_string();
-    assert!(refused.contains("these servers do not support yet: old"), "{refused}");
-    tell(&new, CommonFeatureLevel { level: FeatureLevel::CURRENT, held_back_by: vec![] }).await;
     new.get(1).admin().restore_state(records.clone()).await.unwrap();
     let state = new.get(1).read(ReadConsistency::Default).await.unwrap();
     assert!(holds(&state, 49));

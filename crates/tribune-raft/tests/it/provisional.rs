@@ -6,23 +6,18 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tribune_core::acl::{DefaultPolicy, Rights, TokenSecret};
-use tribune_core::{
-    AgentCommand, Authority, CallError, CommandOutcome, CommonFeatureLevel, FeatureLevel, Registration, SyncTarget,
-    TokenAuthority,
-};
-use tribune_raft::{Config, GossipView, Replica};
+use tribune_core::{AgentCommand, Authority, CallError, CommandOutcome, Registration, SyncTarget, TokenAuthority};
+use tribune_raft::{Config, Replica};
 
-use crate::features::tell;
 use crate::harness::cluster::{Cluster, id, until};
 use crate::harness::{holds, instance, node};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Starts servers whose gossip reports `feature_level`.
-async fn start(count: usize, provisional_catalog: bool, feature_level: FeatureLevel) -> (Cluster, JoinSet<()>) {
+async fn start(count: usize, provisional_catalog: bool) -> (Cluster, JoinSet<()>) {
     let cluster = Cluster::bootstrap_with(count, move |config| Config { provisional_catalog, ..config }).await;
     let maintain = |replica: Replica| async move {
-        replica.maintain_provisional(|| GossipView { members: Vec::new(), feature_level }).await;
+        replica.maintain_provisional(Vec::new).await;
     };
     let tasks = cluster.running.values().cloned().map(maintain).collect();
     (cluster, tasks)
@@ -41,7 +36,7 @@ async fn register(replica: &Replica, authority: &Authority) -> Result<CommandOut
 
 #[tokio::test(start_paused = true)]
 async fn the_follower_of_a_leader_without_a_quorum_has_no_leader() {
-    let (cluster, _tasks) = start(5, true, FeatureLevel::CURRENT).await;
+    let (cluster, _tasks) = start(5, true).await;
     let side = [cluster.leader().await, cluster.follower().await];
     cut_off(&cluster, &side);
     until("both catalogs", || side.iter().all(|it| cluster.get(*it).provisional_status().is_some())).await;
@@ -54,7 +49,7 @@ async fn the_follower_of_a_leader_without_a_quorum_has_no_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn none_starts_because_the_servers_were_paused() {
-    let (cluster, _tasks) = start(3, true, FeatureLevel::CURRENT).await;
+    let (cluster, _tasks) = start(3, true).await;
     sleep(MINUTE).await;
     cut_off(&cluster, &[cluster.leader().await]);
     tokio::time::advance(MINUTE).await;
@@ -64,20 +59,18 @@ async fn none_starts_because_the_servers_were_paused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn none_starts_if_it_is_disabled_or_a_server_is_too_old() {
-    for (is_enabled, level) in [(false, FeatureLevel::CURRENT), (true, FeatureLevel::FEDERATION)] {
-        let (cluster, _tasks) = start(3, is_enabled, level).await;
-        cut_off(&cluster, &[1]);
-        sleep(MINUTE).await;
-        assert_eq!(cluster.get(1).provisional_status(), None);
-        assert!(register(cluster.get(1), &Authority::Unrestricted).await.is_err());
-        cluster.end().await;
-    }
+async fn disabled_provisional_catalog_does_not_start() {
+    let (cluster, _tasks) = start(3, false).await;
+    cut_off(&cluster, &[1]);
+    sleep(MINUTE).await;
+    assert_eq!(cluster.get(1).provisional_status(), None);
+    assert!(register(cluster.get(1), &Authority::Unrestricted).await.is_err());
+    cluster.end().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_change_needs_permission_and_expires_unless_its_agent_writes_it_to_the_log() {
-    let (cluster, _tasks) = start(3, true, FeatureLevel::CURRENT).await;
+    let (cluster, _tasks) = start(3, true).await;
     let number = cluster.follower().await;
     let server = cluster.get(number);
     cut_off(&cluster, &[number]);
@@ -91,7 +84,6 @@ async fn a_change_needs_permission_and_expires_unless_its_agent_writes_it_to_the
     assert!(holds(&provisional, 1) && !holds(&server.state(), 1));
 
     (1..=3).for_each(|other| cluster.network.restore_link(&id(number), &id(other)));
-    tell(&cluster, CommonFeatureLevel { level: FeatureLevel::CURRENT, held_back_by: Vec::new() }).await;
     sleep(Duration::from_secs(10)).await;
     assert_eq!(server.provisional_status().map(|status| status.differing_nodes), Some(1));
     // `max_stale` must see that discovery does not follow the log yet, although the leader is back.

@@ -8,10 +8,9 @@ use tribune_core::acl::{
     TokenSecret,
 };
 use tribune_core::state::AccessScope;
-use tribune_core::{Authorizer, Command, CommandOutcome, CommonFeatureLevel, DatacenterName, FeatureLevel, Timestamp};
+use tribune_core::{Authorizer, Command, CommandOutcome, DatacenterName, Timestamp};
 use tribune_raft::Error;
 
-use crate::features::tell;
 use crate::harness::cluster::Cluster;
 use crate::harness::{propose, put_key};
 
@@ -46,7 +45,6 @@ fn token() -> AclObject {
 #[tokio::test(start_paused = true)]
 async fn a_write_that_was_authorized_before_a_revocation_is_rejected() {
     let cluster = Cluster::bootstrap(3).await;
-    tell(&cluster, CommonFeatureLevel { level: FeatureLevel::CURRENT, held_back_by: vec![] }).await;
     let servers = [cluster.get(cluster.leader().await), cluster.get(cluster.follower().await)];
     propose(servers[1], put(policy_for(""), true)).await;
     propose(servers[1], put(token(), true)).await;

@@ -12,8 +12,8 @@ use tribune_core::prepared_query::PreparedQueryDefinition;
 use tribune_core::reconcile::SERVER_INSTANCE;
 use tribune_core::state::{LIVENESS_CHECK, SnapshotRecord};
 use tribune_core::{
-    Check, FeatureLevel, FoldedName, Index, KvEntry, KvKey, Node, NodeName, ServiceInstance, Session, SessionId, State,
-    Topic, Versioned, autopilot,
+    Check, FoldedName, Index, KvEntry, KvKey, Node, NodeName, ServiceInstance, Session, SessionId, State, Topic,
+    Versioned, autopilot,
 };
 
 use super::ConversionOutcome::{Converted, Rejected, Skipped};
@@ -356,11 +356,7 @@ impl ConsulImport {
         use Topic::{Acl, Autopilot, Catalog, Checks, Coordinates, Leases, Nodes, Queries, Services, Sessions};
         let mut topics =
             BTreeSet::from([Catalog, Nodes, Services, Checks, Autopilot, Coordinates, Queries, Acl, Sessions, Leases]);
-        let mut records = vec![
-            SnapshotRecord::Header { index, node_floor: index, service_floor: index },
-            // The highest level that any imported record can need.
-            SnapshotRecord::FeatureLevel(FeatureLevel::FEDERATION),
-        ];
+        let mut records = vec![SnapshotRecord::Header { index, node_floor: index, service_floor: index }];
         for (key, ImportedNode { node, instances, checks, .. }) in self.nodes {
             topics.insert(Topic::Node(key));
             topics.extend(instances.values().map(|instance| Topic::Service(instance.value.name.folded())));

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tribune_core::membership::{Liveness, Member, REACHABLE_PREFIX};
 use tribune_core::state::InstanceView;
-use tribune_core::{Authority, Catalog, CommonFeatureLevel, FeatureLevel, FoldedName, Index, State, Topic};
-use tribune_raft::{GossipView, RaftRole, Replica};
+use tribune_core::{Authority, Catalog, FoldedName, Index, State, Topic};
+use tribune_raft::Replica;
 
 use crate::sim::agents::{AGENTS, SERVICE, node_record};
 use crate::sim::oracle::Violation;
@@ -81,20 +81,13 @@ pub(crate) async fn run_server(simulation: Rc<Simulation>, server: usize) {
         let liveness = if has_failed { Liveness::Failed } else { Liveness::Alive };
         Member { node: node_record(agent), liveness, server: None }
     };
-    let gossip = || GossipView { members: (0..AGENTS).map(member).collect(), feature_level: FeatureLevel::CURRENT };
+    let gossip = || (0..AGENTS).map(member).collect::<Vec<_>>();
     loop {
         if let Some(replica) = simulation.server(server) {
             let mut leadership = replica.watch_leadership();
-            let announce_features = async {
-                while let Some(role) = leadership.next_role().await {
-                    if let RaftRole::Leader { term } = role {
-                        let level = FeatureLevel::CURRENT;
-                        replica.set_common_features(term, CommonFeatureLevel { level, held_back_by: Vec::new() });
-                    }
-                }
-            };
+            let stopped = async { while leadership.next_role().await.is_some() {} };
             tokio::select! {
-                () = announce_features => {}
+                () = stopped => {}
                 () = replica.maintain_provisional(gossip) => {}
                 () = watch(&simulation, server, &replica) => {}
             }
