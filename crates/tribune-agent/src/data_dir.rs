@@ -13,6 +13,7 @@
 
 mod consul;
 
+use std::cmp::Ordering;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -27,7 +28,7 @@ use tribune_fs::DEFAULT_MODE;
 pub(crate) use consul::locate;
 
 /// The data directory format that this version reads and writes.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 
 /// The subdirectory that holds the Raft log and snapshots.
 pub const RAFT_FOLDER: &str = "raft";
@@ -97,6 +98,7 @@ impl DataDir {
         wanted_id: Option<&str>,
         drawn_id: &str,
     ) -> anyhow::Result<Self> {
+        check_format(path)?;
         create_directory(path)?;
         let lock = lock_directory(path)?;
         check_marker(path, datacenter, consul)?;
@@ -135,6 +137,28 @@ impl DataDir {
     }
 }
 
+/// Rejects a directory whose marker names another format. It only reads, and must precede every write to the directory.
+/// A marker that is missing or damaged is reported when the directory is opened.
+pub fn check_format(path: &Path) -> Result<(), RejectedDataDir> {
+    let text = fs::read_to_string(path.join(MARKER_FILE)).unwrap_or_default();
+    let Ok(DataDirMarker { format, .. }) = serde_json::from_str(&text) else { return Ok(()) };
+
+    let advice = match format.cmp(&FORMAT) {
+        Ordering::Equal => return Ok(()),
+        Ordering::Greater => "Run the version that wrote it",
+        Ordering::Less => {
+            "It was written by a development build and cannot be upgraded: use an empty data_dir. To keep the \
+             datacenter's data, first run `tribune snapshot save -format=consul` with that build, and restore the file \
+             with this one"
+        }
+    };
+    Err(RejectedDataDir(format!(
+        "data_dir {}: has format {format} according to {MARKER_FILE}, but this version supports {FORMAT}; nothing was \
+         changed. {advice}",
+        path.display()
+    )))
+}
+
 /// Creates the directory with owner-only permissions. An existing directory keeps its permissions.
 pub fn create_directory(path: &Path) -> anyhow::Result<()> {
     let usable = "check that the path is correct and the user has write access";
@@ -164,23 +188,16 @@ fn lock_directory(path: &Path) -> anyhow::Result<Flock<File>> {
     })
 }
 
-/// Rejects a directory that has another format or belongs to another datacenter. Initializes it if it is unused.
+/// Rejects a directory that belongs to another datacenter. Initializes it if it is unused.
 fn check_marker(path: &Path, datacenter: &DatacenterName, consul: Option<&Path>) -> anyhow::Result<()> {
     let shown = path.display();
     let Some(marker) = read_marker(path, datacenter.as_str(), "check that the user has read access")? else {
         consul.map(|consul| consul::copy_identity(consul, path)).transpose()?;
         return write_atomically(&path.join(MARKER_FILE), DataDirMarker::json_for(datacenter.as_str()), DEFAULT_MODE);
     };
-    let format = marker.format;
     let found = marker.datacenter;
     let expected = datacenter.as_str();
-    ensure!(
-        format == FORMAT,
-        RejectedDataDir(format!(
-            "data_dir {shown}: has format {format} according to {MARKER_FILE}, but this version supports {FORMAT}; \
-             run the version that wrote it"
-        ))
-    );
+
     ensure!(
         found == expected,
         RejectedDataDir(format!(
@@ -322,7 +339,7 @@ mod tests {
             assert!(error.is::<RejectedDataDir>() && error.to_string().contains(expected), "{error}");
             assert_eq!(fs::read_to_string(&file).unwrap(), text);
         };
-        check("tribune.json", "{\"format\":1,\"datacenter\":\"dc2\"}", "belongs to datacenter \"dc2\"");
+        check("tribune.json", "{\"format\":2,\"datacenter\":\"dc2\"}", "belongs to datacenter \"dc2\"");
         check("tribune.json", "{\"format\":9,\"datacenter\":\"dc1\"}", "has format 9");
         check("tribune.json", "{\"form", "is damaged");
         check("node-id", "not an id", "is not a UUID");

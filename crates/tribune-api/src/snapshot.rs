@@ -26,7 +26,7 @@ pub const STATE_BYTES_MAX: u64 = 1 << 30;
 pub const ARCHIVE_VERSION: u64 = 1;
 
 /// Magic bytes at the start of `state.bin`; the last one is the version of the format.
-const STATE_MAGIC: &[u8] = b"tribune state\x01";
+const STATE_MAGIC: &[u8] = b"tribune state\x02";
 
 /// Maximum size of one record, in bytes. The largest legitimate record, a KV entry, is far smaller.
 const RECORD_BYTES_MAX: usize = 16 << 20;

@@ -101,7 +101,7 @@ pub(crate) struct PushPullAnswer {
     #[serde(deserialize_with = "at_most::<_, _, MEMBERS_MAX>")]
     pub(crate) records: Vec<PeerRecord>,
     /// Facts that were older in the request.
-    #[serde(rename = "told", deserialize_with = "at_most::<_, _, MEMBERS_MAX>")]
+    #[serde(deserialize_with = "at_most::<_, _, MEMBERS_MAX>")]
     pub(crate) newer_facts: Vec<MemberMetadata>,
     /// Members whose facts were newer in the request.
     #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
@@ -171,7 +171,6 @@ pub(crate) enum GossipBroadcast {
     /// A user event.
     Event(UserEvent),
     /// A failed member was forced to leave.
-    #[serde(rename = "Dismissed")]
     ForceLeave { peer: GossipPeer, prune: bool },
 }
 
@@ -196,7 +195,6 @@ mod tests {
 
     use super::*;
 
-    /// Nodes of the version before write and read plain numbers and maps.
     #[test]
     fn metadata_encoding_is_stable() {
         let tags = BTreeMap::from([("role".to_owned(), "consul".to_owned()), ("vsn".to_owned(), "2".to_owned())]);

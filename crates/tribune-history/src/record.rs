@@ -42,7 +42,7 @@ pub(crate) struct EntryChanges {
     /// When the entry was applied here.
     pub(crate) time: Timestamp,
     pub(crate) changes: Vec<Change>,
-    /// The client that requested the entry. Earlier versions do not record it.
+    /// The client that requested the entry, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) author: Option<Arc<ChangeAuthor>>,
 }

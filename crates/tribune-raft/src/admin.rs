@@ -98,7 +98,6 @@ pub struct ReplicationProgress {
     /// The term of that entry.
     pub last_term: u64,
     /// Whether it has lost entries that it had acknowledged. If so, it must be removed and added again.
-    #[serde(rename = "forgetful")]
     pub lost_log: bool,
 }
 

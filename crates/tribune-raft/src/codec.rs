@@ -21,7 +21,7 @@ use crate::types::{Entry, LogId, LogProposal, Membership, ProposalAuthor, Server
 pub(crate) use positional::Positional;
 
 /// The current format version.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 /// Version byte and checksum.
 const HEADER_BYTES: usize = 5;

@@ -28,7 +28,7 @@ const LOG: &str = "log.redb";
 const UNFINISHED_LOG: &str = "log.unfinished";
 const SNAPSHOTS: &str = "snapshots";
 const TITLE: &str = "tribune raft directory";
-const FORM: &str = "1";
+const FORM: &str = "2";
 
 /// A data directory that has been opened.
 #[derive(Debug)]
@@ -50,9 +50,9 @@ pub(crate) struct OpenedDataDirectory {
 struct DirectoryIdentity {
     server: String,
     used: bool,
-    /// The cluster id. Absent in the first format of this file.
+    /// The cluster id, once the server has joined a cluster.
     cluster: Option<String>,
-    /// The ceiling of the last provisional catalog that issued an index, or zero. Earlier versions ignore it.
+    /// The ceiling of the last provisional catalog that issued an index, or zero.
     provisional_ceiling: Index,
 }
 

@@ -83,11 +83,7 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// The payload of a log entry, and the client that requested it. Shared, because log, tail and state machine all hold
 /// it.
-///
-/// The author is not serialized with it. Records and calls carry the author in an optional field, which earlier versions
-/// skip, so it needs no feature level.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(from = "ProposalRecord", into = "ProposalRecord")]
 pub(crate) enum LogProposal {
     /// A change to the state.
     Command(Arc<Command>, ProposalAuthor),
@@ -98,42 +94,10 @@ pub(crate) enum LogProposal {
 /// `None` for the proposals that servers make by themselves.
 pub(crate) type ProposalAuthor = Option<Arc<ChangeAuthor>>;
 
-/// The wire format of a [`LogProposal`].
-#[derive(Serialize, Deserialize)]
-enum ProposalRecord {
-    Command(Arc<Command>),
-    Restore(Arc<RestoreStep>),
-}
-
-impl From<LogProposal> for ProposalRecord {
-    fn from(proposal: LogProposal) -> Self {
-        match proposal {
-            LogProposal::Command(command, _) => Self::Command(command),
-            LogProposal::Restore(step, _) => Self::Restore(step),
-        }
-    }
-}
-
-impl From<ProposalRecord> for LogProposal {
-    fn from(record: ProposalRecord) -> Self {
-        match record {
-            ProposalRecord::Command(command) => Self::Command(command, None),
-            ProposalRecord::Restore(step) => Self::Restore(step, None),
-        }
-    }
-}
-
 impl LogProposal {
     pub(crate) fn author(&self) -> &ProposalAuthor {
         let (Self::Command(_, author) | Self::Restore(_, author)) = self;
         author
-    }
-
-    pub(crate) fn with_author(self, author: ProposalAuthor) -> Self {
-        match self {
-            Self::Command(command, _) => Self::Command(command, author),
-            Self::Restore(step, _) => Self::Restore(step, author),
-        }
     }
 }
 

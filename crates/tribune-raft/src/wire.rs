@@ -12,7 +12,7 @@ use crate::admin::{ClusterAdminError, ReplicationProgress};
 use crate::codec::{self, CodecError, EntryRecord, LogIdRecord, VoteRecord};
 use crate::config::ServerInfo;
 use crate::transport::BODY_BYTES_MAX;
-use crate::types::{ApplyResult, LogProposal, ProposalAuthor, Vote};
+use crate::types::{ApplyResult, LogProposal, Vote};
 
 /// A call with its sender and receiver.
 #[derive(Debug, Serialize, Deserialize)]
@@ -158,9 +158,6 @@ pub(crate) struct ProposeCall {
     /// The token that the proposer has authorized the write with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) caller: Option<TokenReference>,
-    /// The client that requested the write.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) author: ProposalAuthor,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

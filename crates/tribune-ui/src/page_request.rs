@@ -208,7 +208,6 @@ impl PageRequest {
         let around = LayoutContext { federation, has_leader, provisional, reader };
         let text = Bytes::from(layout::document(self, &content, &around).into_string());
         let mut response = compress(status.into_response(), text, &self.headers);
-        session::remove_token_cookie(&self.site, &self.headers, &mut response);
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

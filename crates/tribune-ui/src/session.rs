@@ -21,8 +21,6 @@ use crate::login_sessions::LoginSession;
 use crate::page_request::{PageRequest, see_other};
 use crate::{Config, Site};
 
-/// The cookie in which earlier versions stored the token itself.
-const TOKEN_COOKIE: &str = "tribune_token";
 /// Name of the hidden field that carries the CSRF token.
 const FORM_FIELD: &str = "form_token";
 
@@ -79,14 +77,6 @@ pub(crate) fn cookie_name(config: &Config) -> String {
 /// Returns the active session of a request and its token.
 pub(crate) fn find_login(site: &Site, headers: &HeaderMap, client: IpAddr) -> Option<(LoginSession, HeaderValue)> {
     cookie_values(headers, &site.cookie_name).find_map(|cookie| site.config.sessions.open(cookie, client))
-}
-
-/// Makes a browser delete the token that an earlier version stored in it.
-pub(crate) fn remove_token_cookie(site: &Site, headers: &HeaderMap, response: &mut Response) {
-    if cookie_values(headers, TOKEN_COOKIE).next().is_some() {
-        let cookie = HeaderValue::try_from(format!("{TOKEN_COOKIE}=; Path={}; Max-Age=0", site.config.content_path));
-        response.headers_mut().extend(cookie.map(|cookie| (SET_COOKIE, cookie)));
-    }
 }
 
 fn cookie_values<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {

@@ -18,7 +18,7 @@ use crate::data_dir::write_atomically;
 /// The persisted token file. It has Consul's name and format: a map from token names to secrets.
 const FILE_NAME: &str = "acl-tokens.json";
 
-/// The key in that file that holds the checksum of the others. Older versions ignore it.
+/// The key in that file that holds the checksum of the others. Consul ignores it.
 const CHECKSUM_KEY: &str = "checksum";
 
 /// Accessible only to the agent's user.
@@ -197,7 +197,7 @@ fn read_file(file: &Path) -> anyhow::Result<BTreeMap<AgentTokenPurpose, Option<T
     // Omit the parse error, which may quote a secret.
     let mut written: BTreeMap<String, String> =
         serde_json::from_str(&text).map_err(|_| anyhow::anyhow!("{} is not a JSON map of strings", file.display()))?;
-    // Files of older versions have no checksum.
+    // A file that was copied from Consul has no checksum.
     if written.remove(CHECKSUM_KEY).is_some_and(|stored| stored != checksum(&written)) {
         anyhow::bail!("{} is damaged: its checksum does not match", file.display());
     }
@@ -249,8 +249,8 @@ mod tests {
         assert!(written.contains(r#""default":"set""#), "{written}");
         std::fs::write(&file, written.replace("set", "sat")).unwrap();
         assert!(format!("{:#}", try_open().err().unwrap()).contains("checksum"));
-        std::fs::write(&file, r#"{"agent_master":"of an older version"}"#).unwrap();
-        assert_eq!(in_use(&open(), AgentRecovery), "of an older version");
+        std::fs::write(&file, r#"{"agent_master":"from Consul"}"#).unwrap();
+        assert_eq!(in_use(&open(), AgentRecovery), "from Consul");
         std::fs::write(&file, "{\"default\":\"s3cret").unwrap();
         let error = format!("{:#}", try_open().err().unwrap());
         assert!(error.contains(FILE_NAME) && error.contains("remove the file") && !error.contains("s3cret"), "{error}");

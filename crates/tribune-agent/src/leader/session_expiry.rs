@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::future::{join, join_all};
+use futures::future::join;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -122,7 +122,7 @@ impl SessionLeases {
             if expired.is_empty() {
                 self.wait_for_deadline(state.index()).await;
             } else {
-                self.end_expired(term, &state, expired).await;
+                self.end_expired(term, expired).await;
                 // Expire again any lease still in the state by then: the write failed, or a restore brought it back.
                 let again = self.elapsed_time() + RETRY_PAUSE;
                 self.with_leases(|leases| leases.retry_expired(again));
@@ -153,22 +153,14 @@ impl SessionLeases {
     }
 
     /// Proposes the expirations.
-    ///
-    /// State written by an old version may record a lease term that no leader has reached, and then rejects every
-    /// leader's expirations. In that case each session is destroyed individually, which every version applies. This is
-    /// equally safe, because a leader's proposal enters the log in its own term or not at all.
-    async fn end_expired(&self, term: u64, state: &State, expired: ExpiredLeases) {
+    async fn end_expired(&self, term: u64, expired: ExpiredLeases) {
         let ExpiredLeases { sessions, lock_delays: delays } = expired;
         if !sessions.is_empty() {
             let count = sessions.len();
             let begun = Instant::now();
             debug!(sessions = count, "session TTLs expired");
-            if state.lease_term() > term {
-                let ends = sessions.into_iter().map(|id| self.propose_change(term, SessionChange::Destroy(id)));
-                join_all(ends).await;
-            } else {
-                self.propose_change(term, SessionChange::Expire { term, sessions }).await;
-            }
+
+            self.propose_change(term, SessionChange::Expire { term, sessions }).await;
             metrics::histogram!("session_ttl.invalidate").record_many(begun.elapsed().as_secs_f64() * 1e3, count);
         }
         if !delays.is_empty() {

@@ -38,25 +38,20 @@ const CALLS_MAX: usize = 64;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct BootstrapVoteRequest {
     /// Id of the server that wants to bootstrap the datacenter.
-    #[serde(rename = "founder")]
     pub(crate) bootstrapper: String,
 }
 
-/// The response to a vote request. The serialized names are kept for compatibility with earlier versions.
+/// The response to a vote request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum BootstrapVote {
     /// Granted. While the vote is binding, the server rejects other bootstrappers.
-    #[serde(rename = "Given")]
     Granted,
     /// Rejected because the server has voted for another bootstrapper.
-    #[serde(rename = "Bound")]
     GrantedToOther {
         /// ID of that bootstrapper.
-        #[serde(rename = "founder")]
         bootstrapper: String,
     },
     /// Rejected because the server already belongs to a datacenter.
-    #[serde(rename = "Settled")]
     AlreadyBootstrapped,
 }
 

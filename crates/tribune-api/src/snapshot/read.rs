@@ -235,7 +235,9 @@ fn read_records(file: &mut dyn Read, take: &mut dyn FnMut(SnapshotRecord, usize)
         let (name, version) = STATE_MAGIC.split_at(STATE_MAGIC.len() - 1);
         return Err(invalid_archive(match mark.strip_prefix(name) {
             Some(other) if other != version => {
-                "the state was written by another version of Tribune: use that version to restore it".to_owned()
+                "the state was written by another version of Tribune: restore it with that version, and convert \
+                 it there with `tribune snapshot save -format=consul`"
+                    .to_owned()
             }
             _ => "the state was written by neither Tribune nor Consul".to_owned(),
         }));

@@ -121,10 +121,10 @@ fn foreign_state_formats_are_detected() {
         refused(&packed(&summed(files)))
     };
     assert!(with_state(b"").contains("neither Tribune nor Consul"));
-    assert!(with_state(b"tribune state\x02").contains("another version of Tribune"));
-    assert!(with_state(b"tribune state\x01\x03\x00\x00\x00abc").contains("a record is corrupt"));
-    assert!(with_state(b"tribune state\x01\xff\xff\xff\xff").contains("is larger than"));
-    assert!(with_state(b"tribune state\x01\x03\x00").contains("unexpected EOF"));
+    assert!(with_state(b"tribune state\x01").contains("another version of Tribune"));
+    assert!(with_state(b"tribune state\x02\x03\x00\x00\x00abc").contains("a record is corrupt"));
+    assert!(with_state(b"tribune state\x02\xff\xff\xff\xff").contains("is larger than"));
+    assert!(with_state(b"tribune state\x02\x03\x00").contains("unexpected EOF"));
     let mut files = unpacked(&archive());
     files[0].1 = br#"{"Version":2,"Index":1}"#.to_vec();
     assert!(refused(&packed(&summed(files))).contains("has version 2"));

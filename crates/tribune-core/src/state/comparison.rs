@@ -46,7 +46,6 @@ impl State {
                 DiffItem::Remove(_, old) => recorder.record_session(&old.value, Some(SessionEnd::Restored)),
             }
         }
-        // These come last, so that the other changes have the same cursors on servers of earlier versions.
         for object in old.acl.objects.diff(&self.acl.objects) {
             match object {
                 DiffItem::Add(_, new) => recorder.record_acl(&self.acl, None, Some(&new.value)),

@@ -24,9 +24,9 @@ const META: StoreTable = TableDefinition::new("meta");
 const SERVICES: StoreTable = TableDefinition::new("services");
 const CHECKS: StoreTable = TableDefinition::new("checks");
 const STATES: StoreTable = TableDefinition::new("check_states");
-/// Registration tokens, by table and key. Absent in files from older versions.
+/// Registration tokens, by table and key. Created by the first write.
 const TOKENS: StoreTable = TableDefinition::new("tokens");
-/// The number of the last commit, for [`CommitWitness`]. Files of older versions have no such table.
+/// The number of the last commit, for [`CommitWitness`]. Created by the first write.
 const LAST_COMMIT: TableDefinition<'static, (), u64> = TableDefinition::new("last_commit");
 
 /// Owner-only permissions, because the file may contain tokens.
@@ -74,7 +74,7 @@ impl StoreFile {
         }
         let database = builder().open(&path).map_err(|error| unusable(&error))?;
         let witness = CommitWitness::create(directory, last_commit).map_err(|error| unusable(&error))?;
-        // Older versions may have created the file with wider permissions.
+        // redb creates the file with the default permissions.
         if let Err(error) = std::fs::set_permissions(&path, Permissions::from_mode(FILE_MODE)) {
             tracing::warn!(path = %path.display(), %error, "failed to restrict access to a file with tokens");
         }

@@ -1,7 +1,7 @@
 //! The log's tables in redb.
 //!
 //! `entries` maps an index to an entry. `marks` holds the vote, the last committed and the last purged log id, the
-//! log's status, the stamp of the last commit, and the version of the tables' format. All values are encoded by
+//! log's status, the stamp of the last commit, and whether the journal is in use. All values are encoded by
 //! [`crate::codec`]. The newest entries and the newest vote may be only in the [`super::journal`].
 
 mod open;
@@ -41,20 +41,13 @@ const PURGED: &str = "purged";
 const STATUS: &str = "status";
 const STAMP: &str = "stamp";
 
-/// The version of the tables' format.
-const TABLES_FORM: u32 = 1;
-
-/// The format of the tables. A version that cannot read the journal fails to decode this, and so does not start without
-/// it.
+/// Where the log is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(untagged)]
 enum TablesForm {
     /// All of the log is in the tables.
-    Whole(u32),
-    /// This generation of a journal in the first format is part of the log.
-    LegacyJournaled(u32, u64),
+    Whole,
     /// The journal's records that follow the stamp are part of the log.
-    Journaled { form: u32 },
+    Journaled,
 }
 
 /// Maximum number of entries purged per commit. Writers wait for the purge, and 70,000 entries took over 100 ms.
@@ -304,7 +297,7 @@ fn last_vote(jobs: &[LogWriteJob]) -> Option<VoteRecord> {
 /// Marks the journal as checkpointed. `closes` indicates that no more records will be appended.
 fn store_journal_marks(write: &WriteTransaction, journal: &Journal, closes: bool) -> Result<(), LogDatabaseError> {
     store_record_marks(write, journal.unstored())?;
-    let form = if closes { TablesForm::Whole(TABLES_FORM) } else { TablesForm::Journaled { form: TABLES_FORM } };
+    let form = if closes { TablesForm::Whole } else { TablesForm::Journaled };
     store_mark(write, FORM, &form)?;
     store_mark(write, STAMP, &journal.next_stamp())
 }

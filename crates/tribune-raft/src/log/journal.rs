@@ -14,7 +14,6 @@
 //! when the last one is damaged; the header is how a start detects that. [`sector`] explains how damage to the journal
 //! is detected.
 
-pub(super) mod legacy;
 mod sector;
 
 use std::io;

@@ -299,7 +299,7 @@ impl Replica {
             };
         let hold = self.0.config.rpc_hold_timeout;
         let hold_ms = u64::try_from(hold.as_millis()).unwrap_or(u64::MAX);
-        let question = ProposeCall { author: proposal.author().clone(), proposal, hold_ms, caller };
+        let question = ProposeCall { proposal, hold_ms, caller };
         // The leader responds within the hold timeout; the margin lets its response arrive.
         let deadline = Instant::now() + hold + ANSWER_TIMEOUT_MARGIN;
         match self.0.client.call(leader, RaftMethod::Propose, question, deadline).await {
@@ -361,7 +361,7 @@ fn preview_outcome(state: &State, authority: &Authority, command: &Command) -> R
     Ok(Some(state.preview(command)).filter(|outcome| !outcome.is_change()))
 }
 
-pub(super) fn revoked_error(revoked: TokenRevoked) -> Error {
+fn revoked_error(revoked: TokenRevoked) -> Error {
     match revoked {
         TokenRevoked::Deleted => Error::TokenDeleted,
         TokenRevoked::Denied(denied) => Error::Denied(denied),

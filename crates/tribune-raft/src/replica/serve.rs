@@ -304,9 +304,9 @@ impl Replica {
     }
 
     async fn serve_propose(&self, body: &[u8]) -> Result<ProposeReply, ServeError> {
-        let ProposeCall { proposal, hold_ms, caller, author } = self.open_envelope::<ProposeCall>(body)?.payload;
+        let ProposeCall { proposal, hold_ms, caller } = self.open_envelope::<ProposeCall>(body)?.payload;
         let timeout = Duration::from_millis(hold_ms).min(self.0.config.rpc_hold_timeout);
-        Ok(match self.propose_for(caller.as_ref(), proposal.with_author(author), None, timeout).await {
+        Ok(match self.propose_for(caller.as_ref(), proposal, None, timeout).await {
             ProposeAttempt::Done { index, reply } => ProposeReply::Done { index, reply },
             ProposeAttempt::NotLeader => ProposeReply::NotLeader,
             ProposeAttempt::Failed(Error::Busy) => ProposeReply::Busy,

@@ -157,8 +157,8 @@ impl Replica {
         let initialized = raft.is_initialized().await.map_err(consensus_error)?;
         let creates = !initialized && self.0.config.bootstrap;
         if (initialized || creates) && self.0.identity.cluster().is_empty() {
-            // A directory that predates cluster ids belongs to a single server. The id is random, so that a server that
-            // lost its disk and bootstraps again cannot mix its new log with that of its former cluster.
+            // The id is random, so that a server that lost its disk and bootstraps again cannot mix its new log with
+            // that of its former cluster.
             let config = &self.0.config;
             let alone =
                 cluster_id(config.datacenter.as_str(), &[config.server.id.clone(), random_number().to_string()]);

@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use tracing::{error, info, warn};
 use tribune_agent::config::ConfigSources;
 use tribune_agent::config::settings::Settings;
-use tribune_agent::data_dir::{RejectedDataDir, create_directory};
+use tribune_agent::data_dir::{RejectedDataDir, check_format, create_directory};
 use tribune_agent::logging::{LogHandle, LoggingThread};
 use tribune_agent::runtimes::Runtimes;
 use tribune_agent::telemetry;
@@ -67,6 +67,11 @@ struct PreparedAgent {
 fn prepare(sources: &ConfigSources) -> anyhow::Result<PreparedAgent> {
     // Configuration errors use Consul's format.
     let (settings, warnings) = Settings::read(sources).map_err(|refused| anyhow!("==> {refused}"))?;
+    // The log and the PID file may be inside the data directory.
+    if let Some(data_dir) = &settings.data_dir {
+        check_format(data_dir).map_err(|rejected| anyhow!("==> {rejected}"))?;
+    }
+
     println!("==> Starting Tribune agent...");
     let open_files = raise_open_files();
     let (log, thread) = LogHandle::start(&settings.logging).context("failed to open the log; check log_file")?;

@@ -10,14 +10,6 @@ const ENTRYPOINT_NAME: &str = "docker-entrypoint.sh";
 /// The data directory unless `CONSUL_DATA_DIR` is set. It is a volume of the image.
 const DATA_DIR: &str = "/consul/data";
 
-/// The data volume of earlier images.
-const EARLIER_DATA_DIR: &str = "/var/lib/tribune";
-
-/// Returns `earlier` if an agent has used it, so that an upgraded container does not start empty.
-fn default_data_dir(earlier: &Path) -> OsString {
-    if earlier.join("node-id").exists() { earlier.into() } else { DATA_DIR.into() }
-}
-
 /// Returns the arguments to run, given those of the binary `program`.
 pub(super) fn apply_entrypoint(program: &OsStr, mut words: Vec<OsString>) -> Vec<OsString> {
     if !Path::new(program).ends_with(ENTRYPOINT_NAME) {
@@ -29,24 +21,11 @@ pub(super) fn apply_entrypoint(program: &OsStr, mut words: Vec<OsString>) -> Vec
         Some(first) if first == Path::new("agent") => {
             let mut flag = OsString::from("-data-dir=");
             let configured = std::env::var_os("CONSUL_DATA_DIR").filter(|it| !it.is_empty());
-            flag.push(configured.unwrap_or_else(|| default_data_dir(EARLIER_DATA_DIR.as_ref())));
+            flag.push(configured.unwrap_or_else(|| DATA_DIR.into()));
             // A later flag overrides it.
             words.insert(1, flag);
         }
         _ => {}
     }
     words
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_volume_of_an_earlier_image_is_kept() {
-        let earlier = tempfile::tempdir().unwrap();
-        assert_eq!(default_data_dir(earlier.path()), DATA_DIR);
-        std::fs::write(earlier.path().join("node-id"), "").unwrap();
-        assert_eq!(default_data_dir(earlier.path()), earlier.path());
-    }
 }

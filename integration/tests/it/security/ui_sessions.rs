@@ -79,9 +79,6 @@ fn the_cookie_is_no_token_and_no_page_shows_one() {
     for page in pages.split(' ') {
         assert!(!get(&node, &format!("/ui/{page}"), &cookie).text().contains(SECRET), "{page}");
     }
-    let earlier = get(&node, "/ui/dc1/kv/private", &format!("tribune_token={SECRET}"));
-    assert!(!earlier.text().contains("classified"));
-    assert_eq!(earlier.header("set-cookie"), Some("tribune_token=; Path=/ui/; Max-Age=0"));
 }
 
 #[test]

@@ -142,37 +142,6 @@ impl SimulatedDatacenter {
     }
 }
 
-/// A state in which the leases are claimed for the highest possible term, which no leader reaches.
-#[test]
-fn invalid_lease_term_scenario_passes() {
-    if std::env::var(FAULT).is_err() {
-        let (passed, text) = run_scenario("sessions_expire_despite_an_invalid_lease_term", Some(Fault::TermNotChecked));
-        assert!(passed, "{text}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn sessions_expire_despite_an_invalid_lease_term() {
-    let Ok(name) = std::env::var(FAULT) else { return };
-    Fault::from_name(&name).unwrap().plant();
-    let datacenter = SimulatedDatacenter::bootstrap().await;
-    datacenter.make_leader(0).await;
-    let poison = SessionChange::KeepLeases { term: u64::MAX };
-    assert!(datacenter.propose(Command::Session(Box::new(poison))).await);
-    for (number, leader) in [(1, 0), (2, 1)] {
-        datacenter.make_leader(leader).await;
-        let id = datacenter.create_session(number, Some(TTL)).await;
-        datacenter.renew_session(&id, TTL * 3).await;
-        let begun = Instant::now();
-        while datacenter.replicas[0].state().view(&Authority::unrestricted()).session(&id).is_some() {
-            assert!(begun.elapsed() < TTL * 3, "the session never ends");
-            sleep(RENEWAL_PAUSE).await;
-        }
-        assert_eq!(datacenter.replicas[0].state().lease_term(), u64::MAX);
-    }
-    datacenter.stop_servers().await;
-}
-
 /// The leases that a server kept when it led before are out of date: another leader has renewed sessions since.
 #[tokio::test(start_paused = true)]
 async fn sessions_survive_reelection_of_a_former_leader() {

@@ -9,8 +9,8 @@ use redb::backends::{FileBackend, InMemoryBackend};
 use redb::{Builder, Database, ReadableDatabase, StorageBackend};
 
 use super::{
-    ENTRIES, FORM, LogDatabase, LogDatabaseError, MARKS, STAMP, TABLES_FORM, TablesForm, read_mark, store_entries,
-    store_mark, store_record_marks,
+    ENTRIES, FORM, LogDatabase, LogDatabaseError, MARKS, STAMP, TablesForm, read_mark, store_entries, store_mark,
+    store_record_marks,
 };
 use crate::faults::Fault;
 use crate::log::guarded_file::GuardedFile;
@@ -85,7 +85,7 @@ impl LogDatabase {
             store_entries(&write, &record.entries)?;
             store_record_marks(&write, &record)?;
         }
-        store_mark(&write, FORM, &TablesForm::Whole(TABLES_FORM))?;
+        store_mark(&write, FORM, &TablesForm::Whole)?;
         store_mark(&write, STAMP, &stamp)?;
         write.commit()?;
 
@@ -126,9 +126,8 @@ fn inspect(
         return Err(LogDatabaseError::Damaged(detail));
     }
     let JournalContent { records, damage } = match form {
-        TablesForm::Whole(_) => JournalContent::default(),
-        TablesForm::LegacyJournaled(_, generation) => journal::legacy::read_records(&file, generation),
-        TablesForm::Journaled { .. } => journal::read_records(&file, &stamp),
+        TablesForm::Whole => JournalContent::default(),
+        TablesForm::Journaled => journal::read_records(&file, &stamp),
     };
     match damage {
         Some(damage) if !options.salvages_journal && !Fault::RollbackAccepted.is_planted() => {
@@ -138,7 +137,7 @@ fn inspect(
     }
 }
 
-/// Tables that are new or were written by an older version have no stamp, and count as generation 0.
+/// New tables have no stamp, and count as generation 0.
 fn read_form_and_stamp(database: &Database, server: &str) -> Result<(TablesForm, LogStamp), LogDatabaseError> {
     let marks = match database.begin_read()?.open_table(MARKS) {
         Err(redb::TableError::TableDoesNotExist(_)) => return Err(LogDatabaseError::NoLog),
@@ -155,7 +154,7 @@ fn read_form_and_stamp(database: &Database, server: &str) -> Result<(TablesForm,
 fn create_tables(database: &Database) -> Result<(), LogDatabaseError> {
     let write = database.begin_write()?;
     write.open_table(ENTRIES)?;
-    store_mark(&write, FORM, &TablesForm::Whole(TABLES_FORM))?;
+    store_mark(&write, FORM, &TablesForm::Whole)?;
     Ok(write.commit()?)
 }
 
