@@ -1,4 +1,4 @@
-//! Enabling ACLs in a datacenter: `tribune acl setup`, and `tribune acl import` from a real Consul.
+//! Enabling ACLs in a datacenter with `tribune acl setup`.
 
 use std::io::Read as _;
 use std::process::{Command, Stdio};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use nix::sys::signal::Signal;
-use serde_json::{Value, json};
+use serde_json::json;
 use tribune_integration::{Client, DnsProbe, NodeSettings, Program, Ready, TestNode, eventually};
 
 use super::LIMIT;
@@ -18,7 +18,7 @@ const ROOT: &str = "b1c5a6f0-0000-4000-8000-00000000000a";
 
 #[test]
 fn setup_assigns_working_agent_and_dns_tokens() {
-    let Some(node) = start_with_access_control(&json!({})) else { return };
+    let Some(node) = start_with_access_control() else { return };
     let dns = DnsProbe::new(node.dns());
     let is_known = |name| dns.query(name, RecordType::A).unwrap().metadata.response_code == ResponseCode::NoError;
     assert!(!is_known("scenario.node.consul"), "without a token nothing is seen");
@@ -31,28 +31,6 @@ fn setup_assigns_working_agent_and_dns_tokens() {
     let tokens = run(&node, root, &["acl", "token", "list"]);
     run(&node, root, &["acl", "setup"]);
     assert_eq!(run(&node, root, &["acl", "token", "list"]), tokens, "existing objects are reused");
-}
-
-#[test]
-fn import_keeps_every_secret_working() {
-    let tokens = json!({"master": ROOT});
-    let (Some(old), Some(new)) = (start_with_access_control(&tokens), start_with_access_control(&tokens)) else {
-        return;
-    };
-    let create = |words: &[&str]| run(&old, ROOT, &[&["acl"], words].concat());
-    create(&["policy", "create", "-name=ops", "-rules=key_prefix \"ops/\" { policy = \"write\" }"]);
-    create(&["role", "create", "-name=dev", "-policy-name=ops", "-service-identity=web"]);
-    create(&["token", "create", "-role-name=dev", "-policy-name=ops", "-description=CI"]);
-    let token = create(&["token", "create", "-policy-name=ops", "-expires-ttl=1h"]);
-    let secret = token.lines().find_map(|line| line.strip_prefix("SecretID:")).unwrap().trim();
-
-    let from = format!("-from={}", old.http());
-    let import = ["acl", "import", &from, &format!("-from-token={ROOT}")];
-    let said = run(&new, ROOT, &import);
-    assert!(said.starts_with("Imported 4 of 4 objects: 1 policies, 1 roles and 2 tokens are new"), "{said}");
-    run(&new, secret, &["kv", "put", "ops/a", "1"]);
-    let again = run(&new, ROOT, &import);
-    assert!(again.starts_with("Imported 0 of 0 objects"), "{again}");
 }
 
 #[test]
@@ -110,12 +88,12 @@ fn denied_registrations_are_reported_without_blocking_setup() {
 }
 
 /// Starts Consul with a default-deny policy, or returns `None` if it is not installed.
-fn start_with_access_control(tokens: &Value) -> Option<TestNode> {
+fn start_with_access_control() -> Option<TestNode> {
     let program = match Program::under_test() {
         Program::Tribune | Program::Build(_) => Program::Consul(Client::find("consul")?),
         consul => consul,
     };
-    let configuration = json!({"acl": {"enabled": true, "default_policy": "deny", "tokens": tokens}});
+    let configuration = json!({"acl": {"enabled": true, "default_policy": "deny"}});
     let settings = NodeSettings { program, configuration, ready: Ready::Answers, ..NodeSettings::default() };
     let node = TestNode::start_with(settings).unwrap();
     eventually("access control is ready", LIMIT, || {

@@ -6,7 +6,6 @@ mod binding_rule;
 mod bootstrap;
 mod datacenter;
 mod grants;
-mod import;
 mod lint;
 mod object;
 mod object_arguments;
@@ -34,7 +33,6 @@ pub(super) enum AclCommand {
     Bootstrap(bootstrap::AclBootstrapArguments),
     #[command(subcommand)]
     Datacenter(datacenter::AclDatacenterCommand),
-    Import(import::AclImportArguments),
     Lint(lint::AclLintArguments),
     #[command(subcommand)]
     Policy(policy::AclPolicyCommand),
@@ -56,7 +54,6 @@ pub(super) fn run(command: &AclCommand) -> CommandResult {
         AclCommand::BindingRule(command) => binding_rule::run(command),
         AclCommand::Bootstrap(arguments) => bootstrap::run(arguments),
         AclCommand::Datacenter(command) => datacenter::run(command),
-        AclCommand::Import(arguments) => import::run(arguments),
         AclCommand::Lint(arguments) => lint::run(arguments),
         AclCommand::Policy(command) => policy::run(command),
         AclCommand::Role(command) => role::run(command),
