@@ -334,7 +334,7 @@ fn write_configuration(settings: &NodeSettings, folder: &Path) -> Result<()> {
 /// Tribune picks its own ports and reports them. Consul cannot, so it gets ports that are currently free.
 fn ports(program: &Program) -> Result<Value> {
     if !program.is_consul() {
-        let any = program.any_port()?;
+        let any = "auto";
         return Ok(
             json!({"http": any, "dns": any, "server": any, "serf_lan": any, "serf_wan": -1, "https": -1, "grpc": -1}),
         );

@@ -1,15 +1,12 @@
 //! Selection and shutdown of the binary under test.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
-use std::sync::{Mutex, PoisonError};
+use std::process::Child;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::{Value, json};
 
 use crate::wait::eventually;
 
@@ -50,20 +47,6 @@ impl Program {
     /// Returns whether this is Consul.
     pub fn is_consul(&self) -> bool {
         matches!(self, Self::Consul(_))
-    }
-
-    /// Returns the port value that makes this build choose a free port: `"auto"`, or 0 in builds that predate it.
-    pub(crate) fn any_port(&self) -> Result<Value> {
-        static KNOWN: Mutex<BTreeMap<PathBuf, Value>> = Mutex::new(BTreeMap::new());
-        let path = self.path()?;
-        let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-        if !known.contains_key(&path) {
-            let keys = Command::new(&path).args(["validate", "-keys"]).output();
-            let keys = keys.with_context(|| format!("failed to start {}", path.display()))?;
-            let knows_auto = String::from_utf8_lossy(&keys.stdout).contains("\"auto\"");
-            known.insert(path.clone(), if knows_auto { json!("auto") } else { json!(0) });
-        }
-        Ok(known[&path].clone())
     }
 
     /// Returns the path of the executable.

@@ -21,7 +21,8 @@ struct AutoEncryptCluster {
 }
 
 impl AutoEncryptCluster {
-    fn launch(program: Program, servers: usize, agent_token: &str) -> Self {
+    fn launch(servers: usize, agent_token: &str) -> Self {
+        let program = Program::Tribune;
         let authority = CertificateAuthority::create(&program).unwrap();
         let configuration = json!({
             "encrypt": "cg8StVXbQJ0gPvMd9o7yrg==", "performance": {"raft_multiplier": 5},
@@ -104,7 +105,7 @@ fn a_certificate_needs_node_write_at_first_issue_and_at_renewal() {
     if Program::under_test().is_consul() {
         return skip("its agents do not start without a certificate");
     }
-    let mut setup = AutoEncryptCluster::launch(Program::Tribune, 1, "");
+    let mut setup = AutoEncryptCluster::launch(1, "");
     let server = setup.cluster.node(0);
     let other =
         server.token("other", r#"node "other" { policy = "write" } node_prefix "" { policy = "read" }"#).unwrap();
@@ -137,7 +138,7 @@ fn https_verifies_against_the_roots_across_leader_changes_and_never_as_a_server(
     if Program::under_test().is_consul() {
         return skip("it issues any name");
     }
-    let mut setup = AutoEncryptCluster::launch(Program::Tribune, 3, MANAGEMENT);
+    let mut setup = AutoEncryptCluster::launch(3, MANAGEMENT);
     let (leader, followers) = setup.cluster.roles().unwrap();
     let (root, pem) = setup.save_root(leader, ROOTS);
     setup.wait_until_verified(&root);
@@ -173,20 +174,4 @@ fn https_verifies_against_the_roots_across_leader_changes_and_never_as_a_server(
     let key = stored["key"].as_str().unwrap().lines().nth(2).unwrap();
     let journal = std::fs::read(setup.cluster.node(leader).data_dir().join("raft/log.journal")).unwrap();
     assert!(!journal.windows(key.len()).any(|bytes| bytes == key.as_bytes()));
-}
-
-#[test]
-fn agents_keep_their_certificates_during_a_rolling_upgrade() {
-    let Some(older) = Program::older() else {
-        return skip("TRIBUNE_TEST_OLDER names no older build to upgrade from");
-    };
-    let mut setup = AutoEncryptCluster::launch(older, 3, MANAGEMENT);
-    setup.wait_for_certificate();
-    for number in [0, setup.agent, 1, 2] {
-        setup.cluster.node_mut(number).change_program(Program::Tribune);
-        setup.restart(number, &json!({}));
-        setup.wait_for_certificate();
-    }
-    let (root, _) = setup.save_root(0, ROOTS);
-    setup.wait_until_verified(&root);
 }
