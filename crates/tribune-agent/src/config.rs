@@ -1,6 +1,6 @@
-//! Raw configuration from files and flags: Consul's keys, in HCL or JSON.
+//! Configuration from files and flags: Consul's keys, in HCL or JSON.
 //!
-//! Each key is declared once, where it is interpreted ([`crate::config::settings`]). That call reads the key over its default
+//! Each key is declared once, where it is interpreted ([`settings`]). That call reads the key over its default
 //! and gives its user-facing description:
 //!
 //! ```text

@@ -1,7 +1,7 @@
 //! Resolved settings: defaults applied, addresses resolved and values cross-checked. Every configuration key is read
 //! here and nowhere else.
 //!
-//! Startup and running components read only these settings, never [`crate::config`].
+//! Startup and running components read only these settings, never the raw configuration.
 
 mod acl;
 mod address;

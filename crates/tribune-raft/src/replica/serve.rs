@@ -212,7 +212,8 @@ impl Replica {
         })
     }
 
-    /// Returns whether this server has enough persistent state to consider a candidate. See [`crate::recovery::log_recovery`].
+    /// Returns whether this server has enough persistent state to consider a candidate. See
+    /// [`crate::recovery::log_recovery`].
     fn may_vote(&self, candidate: &VoteCall) -> bool {
         if !self.0.recovery.is_complete() {
             self.0.client.report_throttled(&self.0.config.server.id, || {
