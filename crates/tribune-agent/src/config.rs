@@ -278,7 +278,9 @@ mod tests {
         let second = "node_name = \"b\" recursors = [\"8.8.8.8\"] ports { http = 3 } node_meta { y = \"2\" }";
         let mut sources = fragments(&[first, second]);
         let value = ConfigValue::Number(9.into());
-        sources.flags.push(("ports.dns".to_owned(), ConfigNode { place: SourceLocation::of_flag("dns-port"), value }));
+        sources
+            .flags
+            .push(("ports.dns".to_owned(), ConfigNode { location: SourceLocation::of_flag("dns-port"), value }));
         assert_eq!(read::<String>(&sources, "node_name"), "b");
         assert_eq!(read::<Vec<String>>(&sources, "recursors"), ["1.1.1.1", "8.8.8.8"]);
         assert_eq!(["ports.http", "ports.dns"].map(|key| read::<u64>(&sources, key)), [3, 9]);

@@ -67,7 +67,7 @@ impl ClientsBody {
         for other in services {
             match all.entry(other.service.clone()) {
                 Entry::Occupied(mut known) => known.get_mut().add(other),
-                Entry::Vacant(place) => drop(place.insert(other)),
+                Entry::Vacant(entry) => drop(entry.insert(other)),
             }
         }
         self.services = all.into_values().collect();
@@ -115,12 +115,12 @@ mod tests {
             per_second: 0.5,
             ..ServiceClientBody::default()
         };
-        let asked =
+        let report =
             |clients| RequestedServiceBody { service: "web".to_owned(), clients, ..RequestedServiceBody::default() };
         let mut body = ClientsBody::default();
-        body.add(vec![asked(vec![client("10.0.0.1", 1, "2026-01-01T00:00:05Z")])]);
+        body.add(vec![report(vec![client("10.0.0.1", 1, "2026-01-01T00:00:05Z")])]);
         let others = vec![client("10.0.0.2", 3, "2026-01-01T00:00:01Z"), client("10.0.0.1", 1, "2026-01-01T00:00:02Z")];
-        body.add(vec![asked(others)]);
+        body.add(vec![report(others)]);
         let shown: Vec<_> =
             body.services[0].clients.iter().map(|it| (&*it.address, it.waiting, it.per_second)).collect();
         assert_eq!(shown, [("10.0.0.2", 3, 0.5), ("10.0.0.1", 2, 1.0)]);

@@ -67,12 +67,12 @@ impl ServiceSpec {
         if body.name.is_empty() {
             return Err(ApiError::bad_request("Missing service name"));
         }
-        let weights =
-            convert_weights(body.weights).map_err(|why| ApiError::bad_request(format!("Invalid Weights: {why}")))?;
-        validate_meta(&body.meta).map_err(|why| ApiError::bad_request(format!("Invalid Service Meta: {why}")))?;
-        let name = ServiceName::new(&body.name).map_err(|why| invalid_name("service name", &body.name, why))?;
+        let weights = convert_weights(body.weights)
+            .map_err(|reason| ApiError::bad_request(format!("Invalid Weights: {reason}")))?;
+        validate_meta(&body.meta).map_err(|reason| ApiError::bad_request(format!("Invalid Service Meta: {reason}")))?;
+        let name = ServiceName::new(&body.name).map_err(|reason| invalid_name("service name", &body.name, reason))?;
         let id = if body.id.is_empty() { &body.name } else { &body.id };
-        let id = InstanceId::new(id).map_err(|why| invalid_name("service ID", id, why))?;
+        let id = InstanceId::new(id).map_err(|reason| invalid_name("service ID", id, reason))?;
         let sidecar = body.sidecar.take().map(|sidecar| sidecar::sidecar_spec(*sidecar, &body, &id));
         let sidecar = sidecar.transpose()?.map(Box::new);
         let checks = service_checks(body.checks, &id, &name)?;
@@ -111,7 +111,7 @@ impl TryFrom<AgentCheckDefinition> for CheckSpec {
         let id = if body.id.is_empty() { body.name.clone() } else { body.id.clone() };
         let service = match body.service_id.as_str() {
             "" => None,
-            id => Some(InstanceId::new(id).map_err(|why| invalid_name("service ID", id, why))?),
+            id => Some(InstanceId::new(id).map_err(|reason| invalid_name("service ID", id, reason))?),
         };
         check_spec(body, id, service)
     }
@@ -141,7 +141,7 @@ fn service_checks(
 }
 
 fn check_spec(body: AgentCheckDefinition, id: String, service: Option<InstanceId>) -> Result<CheckSpec, ApiError> {
-    let id = CheckId::new(&id).map_err(|why| invalid_name("check ID", &id, why))?;
+    let id = CheckId::new(&id).map_err(|reason| invalid_name("check ID", &id, reason))?;
     validate_check_owner(id.as_str(), service.as_ref())?;
     let spec = CheckSpec {
         notes: shared_text(&body.notes),
@@ -156,7 +156,7 @@ fn check_spec(body: AgentCheckDefinition, id: String, service: Option<InstanceId
         fault: Some(body.fault.into()).filter(|fault: &SmolStr| !fault.is_empty()),
         ..CheckSpec::new(id, body.name, body.probe)
     };
-    spec.kind().map_err(|why| ApiError::bad_request(format!("Invalid check: {why}")))?;
+    spec.kind().map_err(|reason| ApiError::bad_request(format!("Invalid check: {reason}")))?;
     Ok(spec)
 }
 
@@ -188,10 +188,12 @@ impl TryFrom<catalog::DeregistrationBody> for Command {
     fn try_from(body: catalog::DeregistrationBody) -> Result<Self, ApiError> {
         let target = match (body.service_id.as_str(), body.check_id.as_str()) {
             ("", "") => DeregistrationTarget::Node,
-            ("", id) => DeregistrationTarget::Check(CheckId::new(id).map_err(|why| invalid_name("check ID", id, why))?),
-            (id, _) => {
-                DeregistrationTarget::Instance(InstanceId::new(id).map_err(|why| invalid_name("service ID", id, why))?)
+            ("", id) => {
+                DeregistrationTarget::Check(CheckId::new(id).map_err(|reason| invalid_name("check ID", id, reason))?)
             }
+            (id, _) => DeregistrationTarget::Instance(
+                InstanceId::new(id).map_err(|reason| invalid_name("service ID", id, reason))?,
+            ),
         };
         Ok(Self::Deregister(Deregistration { node: node_name(&body.node)?, target }))
     }
@@ -201,7 +203,7 @@ fn node_name(name: &str) -> Result<NodeName, ApiError> {
     if name.is_empty() {
         return Err(ApiError::bad_request("Must provide node"));
     }
-    NodeName::new(name).map_err(|why| invalid_name("node name", name, why))
+    NodeName::new(name).map_err(|reason| invalid_name("node name", name, reason))
 }
 
 fn catalog_node(body: &catalog::RegistrationBody) -> Result<Node, ApiError> {
@@ -209,7 +211,7 @@ fn catalog_node(body: &catalog::RegistrationBody) -> Result<Node, ApiError> {
     if body.address.is_empty() && !body.skip_node_update {
         return Err(ApiError::bad_request("Must provide address if SkipNodeUpdate is not set"));
     }
-    validate_uuid(&body.id).map_err(|why| ApiError::bad_request(format!("Bad node ID: {why}")))?;
+    validate_uuid(&body.id).map_err(|reason| ApiError::bad_request(format!("Bad node ID: {reason}")))?;
     Ok(Node {
         name,
         id: body.id.to_ascii_lowercase().into(),
@@ -225,8 +227,8 @@ fn catalog_service(body: catalog::NodeService, node: &NodeName) -> Result<Servic
         return Err(ApiError::bad_request(text));
     }
     let id = if body.id.is_empty() { &body.service } else { &body.id };
-    validate_meta(&body.meta).map_err(|why| {
-        ApiError::bad_request(format!("Invalid Service Meta for node {node} and serviceID {id}: {why}"))
+    validate_meta(&body.meta).map_err(|reason| {
+        ApiError::bad_request(format!("Invalid Service Meta for node {node} and serviceID {id}: {reason}"))
     })?;
     // Clients that do not support weights send zeros.
     let given = Some(body.weights).filter(|weights| (weights.passing, weights.warning) != (0, 0));
@@ -234,8 +236,8 @@ fn catalog_service(body: catalog::NodeService, node: &NodeName) -> Result<Servic
     validate_role(&body.kind, body.proxy.as_ref(), has_port)?;
     let (port, named_ports) = convert_ports(body.port, body.ports)?;
     Ok(ServiceInstance {
-        id: InstanceId::new(id).map_err(|why| invalid_name("service ID", id, why))?,
-        name: ServiceName::new(&body.service).map_err(|why| invalid_name("service name", &body.service, why))?,
+        id: InstanceId::new(id).map_err(|reason| invalid_name("service ID", id, reason))?,
+        name: ServiceName::new(&body.service).map_err(|reason| invalid_name("service name", &body.service, reason))?,
         tags: body.tags.into_iter().map(SmolStr::from).collect(),
         address: service_address(&body.address)?,
         tagged_addresses: convert_addresses(body.tagged_addresses),
@@ -244,7 +246,8 @@ fn catalog_service(body: catalog::NodeService, node: &NodeName) -> Result<Servic
         named_ports,
         mesh: ProxyBody::to_role(body.proxy.as_ref(), &body.kind).map(Arc::new),
         socket_path: body.socket_path.into(),
-        weights: convert_weights(given).map_err(|why| ApiError::bad_request(format!("Invalid Weights: {why}")))?,
+        weights: convert_weights(given)
+            .map_err(|reason| ApiError::bad_request(format!("Invalid Weights: {reason}")))?,
         enable_tag_override: body.enable_tag_override,
         connect_native: body.connect_native,
     })
@@ -258,7 +261,7 @@ fn catalog_check(body: HealthCheck, node: &NodeName) -> Result<Check, ApiError> 
     let id = if body.check_id.is_empty() { &body.name } else { &body.check_id };
     let service_id = match body.service_id.as_str() {
         "" => None,
-        id => Some(InstanceId::new(id).map_err(|why| invalid_name("service ID", id, why))?),
+        id => Some(InstanceId::new(id).map_err(|reason| invalid_name("service ID", id, reason))?),
     };
     validate_check_owner(id, service_id.as_ref())?;
     let status = match body.status.as_str() {
@@ -271,7 +274,7 @@ fn catalog_check(body: HealthCheck, node: &NodeName) -> Result<Check, ApiError> 
         (_, kind) => kind.into(),
     };
     Ok(Check {
-        id: CheckId::new(id).map_err(|why| invalid_name("check ID", id, why))?,
+        id: CheckId::new(id).map_err(|reason| invalid_name("check ID", id, reason))?,
         interval: GoDuration::text_of(definition.as_ref().and_then(|definition| definition.interval)),
         timeout: GoDuration::text_of(definition.as_ref().and_then(|definition| definition.timeout)),
         name: body.name.into(),
@@ -338,7 +341,7 @@ pub fn validate_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
     }
     for (key, value) in meta {
         validate_meta_pair(key, value)
-            .map_err(|why| format!("Couldn't load metadata pair ('{key}', '{value}'): {why}"))?;
+            .map_err(|reason| format!("Couldn't load metadata pair ('{key}', '{value}'): {reason}"))?;
     }
     Ok(())
 }
@@ -407,7 +410,7 @@ pub(crate) fn to_pairs(map: BTreeMap<String, String>) -> SmallMap {
     map.into_iter().map(|(key, value)| (SmolStr::from(key), SmolStr::from(value))).collect()
 }
 
-fn invalid_name(what: &str, name: &str, why: InvalidName) -> ApiError {
+fn invalid_name(subject: &str, name: &str, reason: InvalidName) -> ApiError {
     let shown: String = name.chars().take(64).collect();
-    ApiError::bad_request(format!("Invalid {what} {shown:?}: {why}"))
+    ApiError::bad_request(format!("Invalid {subject} {shown:?}: {reason}"))
 }

@@ -70,21 +70,26 @@ fn decode_coordinate(value: Value) -> Result<CoordinateBody, DecodeError> {
 }
 
 impl From<&coordinate::Coordinate> for CoordinateBody {
-    fn from(place: &coordinate::Coordinate) -> Self {
-        Self { vec: place.vec.to_vec(), error: place.error, adjustment: place.adjustment, height: place.height }
+    fn from(coordinate: &coordinate::Coordinate) -> Self {
+        Self {
+            vec: coordinate.vec.to_vec(),
+            error: coordinate.error,
+            adjustment: coordinate.adjustment,
+            height: coordinate.height,
+        }
     }
 }
 
 impl TryFrom<&CoordinateBody> for coordinate::Coordinate {
     type Error = ApiError;
 
-    fn try_from(place: &CoordinateBody) -> Result<Self, ApiError> {
+    fn try_from(coordinate: &CoordinateBody) -> Result<Self, ApiError> {
         let vec: [f64; DIMENSIONS] =
-            place.vec.as_slice().try_into().map_err(|_| ApiError::server_error("incompatible coordinate"))?;
-        let error = place.error;
-        let adjustment = place.adjustment;
-        let height = place.height;
-        let place = Self { vec, error, adjustment, height };
-        if place.is_valid() { Ok(place) } else { Err(ApiError::bad_request("invalid coordinate")) }
+            coordinate.vec.as_slice().try_into().map_err(|_| ApiError::server_error("incompatible coordinate"))?;
+        let error = coordinate.error;
+        let adjustment = coordinate.adjustment;
+        let height = coordinate.height;
+        let coordinate = Self { vec, error, adjustment, height };
+        if coordinate.is_valid() { Ok(coordinate) } else { Err(ApiError::bad_request("invalid coordinate")) }
     }
 }

@@ -80,7 +80,7 @@ impl fmt::Display for DecodeError {
         match &self.reason {
             DecodeReason::Empty => f.write_str("EOF"),
             DecodeReason::Truncated => f.write_str("unexpected EOF"),
-            DecodeReason::Malformed(why) => write!(f, "json: {why}"),
+            DecodeReason::Malformed(cause) => write!(f, "json: {cause}"),
             DecodeReason::UnknownField { name, .. } => write!(f, "json: unknown field {name:?}"),
             DecodeReason::Ambiguous { name } => {
                 write!(f, "json: {name} is specified more than once with different capitalization")
@@ -92,7 +92,7 @@ impl fmt::Display for DecodeError {
                 write!(f, "json: {value} is out of range for {path}: it must be between {min} and {max}")
             }
             DecodeReason::Duration(reason) => reason.fmt(f),
-            DecodeReason::Unsupported(what) => write!(f, "{path} cannot be used: {what}"),
+            DecodeReason::Unsupported(subject) => write!(f, "{path} cannot be used: {subject}"),
             DecodeReason::Invalid(rule) => f.write_str(rule),
         }
     }
@@ -335,10 +335,10 @@ impl ObjectDecoder {
     }
 
     /// Rejects a field of a Consul feature that Tribune does not support. Empty and zero values are accepted.
-    pub fn refuse_unsupported(&mut self, keys: &[&'static str], instead: &'static str) -> Result<(), DecodeError> {
+    pub fn refuse_unsupported(&mut self, keys: &[&'static str], hint: &'static str) -> Result<(), DecodeError> {
         match self.take_value(keys)? {
             Some(value) if !is_zero(&value) => {
-                Err(DecodeError::from_reason(DecodeReason::Unsupported(instead)).with_parent_key(keys[0]))
+                Err(DecodeError::from_reason(DecodeReason::Unsupported(hint)).with_parent_key(keys[0]))
             }
             _ => Ok(()),
         }
@@ -346,13 +346,13 @@ impl ObjectDecoder {
 
     /// Rejects any `Namespace` or `Partition` other than the default.
     pub fn refuse_enterprise(&mut self) -> Result<(), DecodeError> {
-        for (key, instead) in [
+        for (key, hint) in [
             ("Namespace", "unknown field \"Namespace\" - Namespaces are a Consul Enterprise feature"),
             ("Partition", "unknown field \"Partition\" - Partitions are a Consul Enterprise feature"),
         ] {
             let value = self.take_value(&[key])?;
             if value.is_some_and(|value| !is_zero(&value) && value != "default") {
-                return Err(DecodeError::from_reason(DecodeReason::Malformed(instead.to_owned())));
+                return Err(DecodeError::from_reason(DecodeReason::Malformed(hint.to_owned())));
             }
         }
         Ok(())

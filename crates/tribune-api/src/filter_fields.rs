@@ -16,7 +16,7 @@ use crate::render::{AgentServiceJson, CatalogServiceJson, CheckJson, HealthEntry
 /// Compiles the `?filter` of a request for a list of `T`. An invalid filter yields 500, as in the reference version.
 pub fn compile_filter<T: Filterable>(text: &str) -> Result<Filter, ApiError> {
     Filter::compile::<T>(text)
-        .map_err(|why| ApiError::server_error(format!("Failed to create boolean expression evaluator: {why}")))
+        .map_err(|reason| ApiError::server_error(format!("Failed to create boolean expression evaluator: {reason}")))
 }
 
 const fn field(name: &'static str, kind: FilterFieldType) -> FilterField {

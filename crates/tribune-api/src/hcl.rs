@@ -37,7 +37,7 @@ pub fn parse(text: &str, source: &str, format: ConfigFormat) -> Result<ConfigNod
     }
     let mut reader = ConfigParser { rest: text, source, line: 1, column: 1, format };
     reader.skip_blank()?;
-    let place = reader.current_location();
+    let location = reader.current_location();
     let is_block = reader.take_char('{');
     if format == ConfigFormat::Json && !is_block {
         return Err(reader.error_here("expected a JSON object starting with '{'"));
@@ -45,7 +45,7 @@ pub fn parse(text: &str, source: &str, format: ConfigFormat) -> Result<ConfigNod
     let entries = reader.parse_entries(is_block, 1)?;
     reader.skip_blank()?;
     match reader.rest.chars().next() {
-        None => Ok(ConfigNode { place, value: ConfigValue::Map(entries) }),
+        None => Ok(ConfigNode { location, value: ConfigValue::Map(entries) }),
         Some(found) => Err(reader.error_here(format!("unexpected {found:?} after the end of the block"))),
     }
 }
@@ -89,7 +89,7 @@ impl ConfigParser<'_> {
         if depth > DEPTH_MAX {
             return Err(self.error_here(format!("blocks are nested more than {DEPTH_MAX} levels deep")));
         }
-        let place = self.current_location();
+        let location = self.current_location();
         let key = self.parse_key()?;
         self.skip_blank()?;
         let value = if self.take_char('=') || self.take_char(':') {
@@ -102,7 +102,7 @@ impl ConfigParser<'_> {
         } else {
             return Err(self.error_here(format!("expected '=' or '{{' after the key {key:?}")));
         };
-        Ok((key, ConfigNode { place, value }))
+        Ok((key, ConfigNode { location, value }))
     }
 
     /// Returns whether the input is at an unquoted label followed by a block, as in `key web { … }`.
@@ -127,7 +127,7 @@ impl ConfigParser<'_> {
         if depth > DEPTH_MAX {
             return Err(self.error_here(format!("lists are nested more than {DEPTH_MAX} levels deep")));
         }
-        let place = self.current_location();
+        let location = self.current_location();
         let value = match self.rest.chars().next() {
             Some('"') => ConfigValue::Text(self.parse_string()?),
             Some('[') => ConfigValue::List(self.parse_list(depth)?),
@@ -140,7 +140,7 @@ impl ConfigParser<'_> {
             Some(_) => self.parse_bare_word()?,
             None => return Err(self.error_here("unexpected end of input: expected a value")),
         };
-        Ok(ConfigNode { place, value })
+        Ok(ConfigNode { location, value })
     }
 
     fn parse_list(&mut self, depth: usize) -> Result<Vec<ConfigNode>, Diagnostic> {
@@ -228,7 +228,7 @@ impl ConfigParser<'_> {
     }
 
     fn parse_escape(&mut self) -> Result<char, Diagnostic> {
-        let place = self.current_location();
+        let location = self.current_location();
         let code = match self.next_char() {
             Some('n') => return Ok('\n'),
             Some('t') => return Ok('\t'),
@@ -244,7 +244,7 @@ impl ConfigParser<'_> {
             _ => None,
         };
         code.and_then(char::from_u32)
-            .ok_or_else(|| place.diagnostic("unknown escape sequence; write \\\\ for a literal backslash"))
+            .ok_or_else(|| location.diagnostic("unknown escape sequence; write \\\\ for a literal backslash"))
     }
 
     /// Parses four hex digits, or a surrogate pair (JSON's encoding of characters beyond U+FFFF).

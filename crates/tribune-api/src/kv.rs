@@ -97,7 +97,7 @@ pub fn parse_key(text: &str) -> Result<KvKey, ApiError> {
     if text.is_empty() {
         return Err(ApiError::bad_request(MISSING_KEY));
     }
-    KvKey::new(text).map_err(|why| ApiError::bad_request(format!("Invalid key: {why}")))
+    KvKey::new(text).map_err(|reason| ApiError::bad_request(format!("Invalid key: {reason}")))
 }
 
 /// Parses a PUT request.

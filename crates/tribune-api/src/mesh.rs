@@ -193,7 +193,7 @@ fn decode_expose(value: Value) -> Result<Map<String, Value>, DecodeError> {
 
 /// Validates Consul's requirements for proxies and gateways.
 pub(crate) fn validate_role(kind: &str, proxy: Option<&ProxyBody>, has_port: bool) -> Result<(), DecodeError> {
-    let why = match kind {
+    let reason = match kind {
         CONNECT_PROXY if proxy.is_none_or(|proxy| proxy.destination_service_name.is_empty()) => {
             "Proxy.DestinationServiceName must be non-empty for Connect proxy services".to_owned()
         }
@@ -203,7 +203,7 @@ pub(crate) fn validate_role(kind: &str, proxy: Option<&ProxyBody>, has_port: boo
         }
         _ => return Ok(()),
     };
-    Err(DecodeError::from_reason(DecodeReason::Invalid(why)))
+    Err(DecodeError::from_reason(DecodeReason::Invalid(reason)))
 }
 
 /// Passes the proxy's values at a field path to a filter predicate. A path through a list matches if any element does,

@@ -123,8 +123,8 @@ impl QueryParameters {
         let Some(text) = self.get(name) else { return Ok(None) };
         let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         text.parse().map(Some).map_err(|_| {
-            let why = if is_number { "value out of range" } else { "invalid syntax" };
-            ApiError::server_error(format!("strconv.ParseUint: parsing {text:?}: {why}"))
+            let reason = if is_number { "value out of range" } else { "invalid syntax" };
+            ApiError::server_error(format!("strconv.ParseUint: parsing {text:?}: {reason}"))
         })
     }
 

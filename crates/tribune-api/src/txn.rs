@@ -93,8 +93,8 @@ impl Serialize for TxnResultJson<'_> {
 }
 
 /// Returns the error text for a rejected operation, in Consul's wording.
-fn refusal_text(why: &TxnRefusal) -> String {
-    match why {
+fn refusal_text(reason: &TxnRefusal) -> String {
+    match reason {
         TxnRefusal::NoKey(key) => format!("key \"{key}\" doesn't exist"),
         TxnRefusal::KeyExists(key) => format!("key \"{key}\" exists"),
         TxnRefusal::NoKeyToCheckIndex(key) => {
@@ -138,8 +138,8 @@ fn item_text(item: &CatalogItem) -> String {
 }
 
 /// Returns the error text for a rejected KV write. Outside transactions, all but the last case respond with `false`.
-pub(crate) fn refused_key_text(key: &str, why: &KvRefusal) -> String {
-    match why {
+pub(crate) fn refused_key_text(key: &str, reason: &KvRefusal) -> String {
+    match reason {
         KvRefusal::StaleIndex => format!("failed to set key \"{key}\", index is stale"),
         KvRefusal::Held => format!("failed to lock key \"{key}\", lock is already held"),
         KvRefusal::Delayed => format!("failed to lock key \"{key}\" due to lock delay"),

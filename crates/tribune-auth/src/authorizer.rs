@@ -100,9 +100,9 @@ impl CatalogAuthorizer {
     }
 
     fn look_up(&self, state: &State, secret: &TokenSecret) -> Option<Authority> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let authority = self.find_or_compute(state, secret);
-        self.resolve_time.record(begun.elapsed().as_secs_f64() * 1e3);
+        self.resolve_time.record(started.elapsed().as_secs_f64() * 1e3);
         authority
     }
 

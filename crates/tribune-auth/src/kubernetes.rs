@@ -92,7 +92,7 @@ pub async fn review_token(config: &TokenReviewConfig, token: &str) -> Result<Ser
 async fn review_cluster(config: &TokenReviewConfig) -> Result<KubernetesCluster, String> {
     match &config.cluster {
         Some(cluster) => Ok(cluster.clone()),
-        None => pod_cluster().await.map_err(|why| format!("Config.Host is required: {why}")),
+        None => pod_cluster().await.map_err(|reason| format!("Config.Host is required: {reason}")),
     }
 }
 
@@ -103,7 +103,7 @@ fn read_review(status: &Value, audiences: &[String]) -> Result<ServiceAccountCla
     }
     // An authenticator that knows nothing of audiences returns none.
     let mut confirmed = status["audiences"].as_array().into_iter().flatten();
-    if !audiences.is_empty() && !confirmed.any(|confirmed| audiences.iter().any(|wanted| confirmed == wanted)) {
+    if !audiences.is_empty() && !confirmed.any(|confirmed| audiences.iter().any(|expected| confirmed == expected)) {
         return Err("the bearer token was issued for another audience");
     }
     let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
@@ -153,10 +153,10 @@ mod tests {
 
     #[test]
     fn a_review_must_confirm_a_service_account_and_the_audience() {
-        let read = |is_valid: bool, user: &str, confirmed: &[&str], wanted: &[&str]| {
+        let read = |is_valid: bool, user: &str, confirmed: &[&str], expected: &[&str]| {
             let status = json!({"authenticated": is_valid, "user": {"username": user}, "audiences": confirmed});
-            let wanted: Vec<String> = wanted.iter().map(ToString::to_string).collect();
-            read_review(&status, &wanted).map(|it| format!("{}/{}", it.namespace, it.name)).ok()
+            let expected: Vec<String> = expected.iter().map(ToString::to_string).collect();
+            read_review(&status, &expected).map(|it| format!("{}/{}", it.namespace, it.name)).ok()
         };
         let account = "system:serviceaccount:shop:web";
         assert_eq!(read(true, account, &["api"], &[]).unwrap(), "shop/web");

@@ -76,12 +76,12 @@ pub fn pod_address(pod: &Value, uses_host_network: bool) -> Option<String> {
     let (ip_key, port_key) = if uses_host_network { ("hostIP", "hostPort") } else { ("podIP", "containerPort") };
     let status = Some(&pod["status"]).filter(|status| status["phase"] == "Running")?;
     let ip: IpAddr = status[ip_key].as_str()?.parse().ok()?;
-    let Some(wanted) = pod["metadata"]["annotations"][PORT_ANNOTATION].as_str() else { return Some(ip.to_string()) };
+    let Some(annotated) = pod["metadata"]["annotations"][PORT_ANNOTATION].as_str() else { return Some(ip.to_string()) };
     let containers = pod["spec"]["containers"].as_array().into_iter().flatten();
     let mut ports = containers.flat_map(|container| container["ports"].as_array().into_iter().flatten());
-    let port = match ports.find(|port| port["name"] == wanted) {
+    let port = match ports.find(|port| port["name"] == annotated) {
         Some(port) => port[port_key].as_u64().or(port["containerPort"].as_u64())?.try_into().ok()?,
-        None => wanted.parse().ok()?,
+        None => annotated.parse().ok()?,
     };
     Some(SocketAddr::new(ip, port).to_string())
 }

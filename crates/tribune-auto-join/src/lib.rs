@@ -68,7 +68,7 @@ impl JoinSource {
             DiscoveryProvider::Srv(it) => ("provider=srv", within_timeout(Box::pin(it.discover())).await),
             DiscoveryProvider::Program(command) => ("exec", within_timeout(Box::pin(program::run(command))).await),
         };
-        let mut addresses = found.map_err(|why| format!("{name}: {why}"))?;
+        let mut addresses = found.map_err(|reason| format!("{name}: {reason}"))?;
         addresses.truncate(ADDRESSES_MAX);
         if addresses.is_empty() { Err(format!("{name}: found no addresses")) } else { Ok(addresses) }
     }

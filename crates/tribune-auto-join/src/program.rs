@@ -38,7 +38,7 @@ pub(crate) async fn run(command: &[String]) -> Result<Vec<String>, String> {
     let mut group = ProgramGroup(builder.spawn().map_err(|error| format!("failed to run {program}: {error}"))?);
     let child = &mut group.0;
     let outputs = tokio::try_join!(read_output(child.stdout.take()), read_output(child.stderr.take()));
-    let (output, errors) = outputs.map_err(|why| format!("{program}: {why}"))?;
+    let (output, errors) = outputs.map_err(|reason| format!("{program}: {reason}"))?;
     let status = child.wait().await.map_err(|error| format!("{program}: {error}"))?;
     if !status.success() {
         // The arguments may be secrets, and programs tend to repeat them in their errors.

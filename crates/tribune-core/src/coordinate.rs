@@ -99,14 +99,14 @@ impl Coordinate {
 
     /// Moves the coordinate away from another, or towards it when the force is negative.
     fn apply_force(&mut self, force: f64, from: &Self, seed: u64) {
-        let away = difference(&self.vec, &from.vec);
-        let length = magnitude(&away);
+        let offset = difference(&self.vec, &from.vec);
+        let length = magnitude(&offset);
         let direction = match length > ZERO_THRESHOLD {
-            true => away.map(|part| part / length),
+            true => offset.map(|part| part / length),
             false => random_direction(seed),
         };
-        for (part, along) in self.vec.iter_mut().zip(direction) {
-            *part += along * force;
+        for (part, component) in self.vec.iter_mut().zip(direction) {
+            *part += component * force;
         }
         if length > ZERO_THRESHOLD {
             self.height = ((self.height + from.height) * force / length + self.height).max(HEIGHT_MIN);
@@ -123,11 +123,11 @@ impl PartialEq for Coordinate {
 impl Eq for Coordinate {}
 
 /// Sorts by distance, nearest first and items without a coordinate last. Computes each distance once.
-pub fn sort_by_distance<'a, T>(from: &Coordinate, things: &mut Vec<T>, place: impl Fn(&T) -> Option<&'a Coordinate>) {
-    let seconds = |thing: &T| place(thing).map_or(f64::INFINITY, |place| from.seconds_to(place));
-    let mut placed: Vec<(f64, T)> = things.drain(..).map(|thing| (seconds(&thing), thing)).collect();
-    placed.sort_by(|(a, _), (b, _)| a.total_cmp(b));
-    things.extend(placed.into_iter().map(|(_, thing)| thing));
+pub fn sort_by_distance<'a, T>(from: &Coordinate, items: &mut Vec<T>, locate: impl Fn(&T) -> Option<&'a Coordinate>) {
+    let seconds = |item: &T| locate(item).map_or(f64::INFINITY, |coordinate| from.seconds_to(coordinate));
+    let mut by_distance: Vec<(f64, T)> = items.drain(..).map(|item| (seconds(&item), item)).collect();
+    by_distance.sort_by(|(a, _), (b, _)| a.total_cmp(b));
+    items.extend(by_distance.into_iter().map(|(_, item)| item));
 }
 
 /// Estimates a node's own coordinate from its measurements.
@@ -147,13 +147,8 @@ impl Default for CoordinateEstimator {
 
 impl CoordinateEstimator {
     /// Continues from an earlier coordinate.
-    pub fn starting_at(place: Coordinate) -> Self {
-        Self {
-            coordinate: place,
-            adjustments: [0.0; ADJUSTMENT_SAMPLES],
-            next_adjustment: 0,
-            latencies: BTreeMap::new(),
-        }
+    pub fn starting_at(coordinate: Coordinate) -> Self {
+        Self { coordinate, adjustments: [0.0; ADJUSTMENT_SAMPLES], next_adjustment: 0, latencies: BTreeMap::new() }
     }
 
     /// The node's coordinate.
@@ -166,14 +161,14 @@ impl CoordinateEstimator {
     pub fn record_round_trip(
         &mut self,
         peer: &str,
-        peer_place: &Coordinate,
+        peer_coordinate: &Coordinate,
         round_trip: Duration,
         seed: u64,
     ) -> Coordinate {
-        if peer_place.is_valid() && round_trip <= ROUND_TRIP_MAX {
+        if peer_coordinate.is_valid() && round_trip <= ROUND_TRIP_MAX {
             let seconds = self.filter_latency(peer, round_trip.as_secs_f64());
-            self.update_position(peer_place, seconds, seed);
-            self.update_adjustment(peer_place, seconds);
+            self.update_position(peer_coordinate, seconds, seed);
+            self.update_adjustment(peer_coordinate, seconds);
             self.update_gravity(seed);
             if !self.coordinate.is_valid() {
                 *self = Self::default();
@@ -183,8 +178,8 @@ impl CoordinateEstimator {
     }
 
     /// Drops the measurements of peers that are gone.
-    pub fn retain_peers(&mut self, keeps: impl Fn(&str) -> bool) {
-        self.latencies.retain(|peer, _| keeps(peer));
+    pub fn retain_peers(&mut self, keep: impl Fn(&str) -> bool) {
+        self.latencies.retain(|peer, _| keep(peer));
     }
 
     /// The median of the last measurements of this peer.
@@ -205,10 +200,10 @@ impl CoordinateEstimator {
     fn update_position(&mut self, peer: &Coordinate, seconds: f64, seed: u64) {
         let distance = self.coordinate.seconds_to(peer);
         let seconds = seconds.max(ZERO_THRESHOLD);
-        let wrongness = (distance - seconds).abs() / seconds;
+        let relative_error = (distance - seconds).abs() / seconds;
         let weight = self.coordinate.error / (self.coordinate.error + peer.error).max(ZERO_THRESHOLD);
         let share = ERROR_SHARE * weight;
-        self.coordinate.error = (share * wrongness + self.coordinate.error * (1.0 - share)).min(ERROR_MAX);
+        self.coordinate.error = (share * relative_error + self.coordinate.error * (1.0 - share)).min(ERROR_MAX);
         self.coordinate.apply_force(POSITION_SHARE * weight * (seconds - distance), peer, seed);
     }
 
@@ -251,9 +246,9 @@ mod tests {
     use super::*;
 
     fn coordinate_at(first: f64, height: f64, adjustment: f64) -> Coordinate {
-        let mut place = Coordinate { height, adjustment, ..Coordinate::unknown() };
-        place.vec[0] = first;
-        place
+        let mut coordinate = Coordinate { height, adjustment, ..Coordinate::unknown() };
+        coordinate.vec[0] = first;
+        coordinate
     }
 
     #[test]
@@ -276,10 +271,9 @@ mod tests {
     /// Nodes on a line, in two groups. Each repeatedly measures its round trip to all others.
     #[test]
     fn coordinates_converge_to_measured_round_trips() {
-        let true_place = [0.0, 0.001, 0.002, 0.050, 0.051];
-        let round_trip =
-            |a: usize, b: usize| Duration::from_secs_f64(f64::abs(true_place[a] - true_place[b]) + 0.000_5);
-        let mut nodes: Vec<CoordinateEstimator> = true_place.iter().map(|_| CoordinateEstimator::default()).collect();
+        let positions = [0.0, 0.001, 0.002, 0.050, 0.051];
+        let round_trip = |a: usize, b: usize| Duration::from_secs_f64(f64::abs(positions[a] - positions[b]) + 0.000_5);
+        let mut nodes: Vec<CoordinateEstimator> = positions.iter().map(|_| CoordinateEstimator::default()).collect();
         for round in 0..400 {
             for a in 0..nodes.len() {
                 for b in (0..nodes.len()).filter(|&b| b != a) {
@@ -300,7 +294,7 @@ mod tests {
         let near = nodes[1].coordinate();
         let far = nodes[3].coordinate();
         let mut sorted = vec![None, Some(&far), Some(&near)];
-        sort_by_distance(&from, &mut sorted, |place| *place);
+        sort_by_distance(&from, &mut sorted, |coordinate| *coordinate);
         assert_eq!(sorted, [Some(&near), Some(&far), None]);
     }
 

@@ -103,8 +103,8 @@ pub fn resolve_from_slice(question: &DnsQuestion, view: View<'_>, zone: &Zone) -
 /// Returns the address of a reverse lookup.
 pub fn reverse_address(question: &DnsQuestion) -> Option<IpAddr> {
     let arpa = DomainName::from_labels([&b"arpa"[..]])?;
-    let asks_for_name = matches!(question.record_type, RecordType::PTR | RecordType::ANY);
-    subject::parse_reverse_labels(&question.name.labels_within(&arpa)?).filter(|_| asks_for_name)
+    let is_name_query = matches!(question.record_type, RecordType::PTR | RecordType::ANY);
+    subject::parse_reverse_labels(&question.name.labels_within(&arpa)?).filter(|_| is_name_query)
 }
 
 /// Returns the topic that a client agent, which has no catalog, needs to answer `question` for the local datacenter.
@@ -139,8 +139,8 @@ pub fn resolve_prepared_query(question: &DnsQuestion, zone: &Zone) -> Option<Dns
         SubjectLocation::Search(_) => return None,
     };
     let nothing = State::default();
-    let everyone = Authority::unrestricted();
-    let lookup = DnsLookup { question, domain, zone, view: nothing.view(&everyone), depth: 0, budget: None };
+    let unrestricted = Authority::unrestricted();
+    let lookup = DnsLookup { question, domain, zone, view: nothing.view(&unrestricted), depth: 0, budget: None };
     let unknown = lookup.nx_domain(DraftDependencies::Topics(Vec::new()));
     let target = RemoteDnsTarget::Datacenter { datacenter, subject: target.subject };
     Some(DnsResolution::AskRemote { target, unknown })

@@ -96,13 +96,13 @@ impl Event {
     }
 }
 
-/// Parses the node, service or tag pattern that `which` names. Returns `None` for the empty pattern, which matches
+/// Parses the node, service or tag pattern that `field` names. Returns `None` for the empty pattern, which matches
 /// everything.
-pub fn parse_filter(which: &'static str, text: &str) -> Result<Option<NamePattern>, InvalidEvent> {
+pub fn parse_filter(field: &'static str, text: &str) -> Result<Option<NamePattern>, InvalidEvent> {
     if text.is_empty() {
         return Ok(None);
     }
-    let refused = |why| InvalidEvent::Pattern(which, why);
+    let refused = |reason| InvalidEvent::Pattern(field, reason);
     if text.len() > PATTERN_BYTES_MAX {
         return Err(refused(format!("pattern is longer than {PATTERN_BYTES_MAX} bytes")));
     }
@@ -146,13 +146,13 @@ mod tests {
     #[test]
     fn event_filters_select_nodes() {
         let services = || [("web", vec!["v1", "blue"]), ("db", vec![])];
-        let concerns = |event: &Event| event.is_for_node("node7", services());
-        assert!(concerns(&event("", "", "")));
-        assert!(concerns(&event("^node", "", "")) && !concerns(&event("^x", "", "")));
-        assert!(concerns(&event("", "w.b", "")) && !concerns(&event("", "cache", "")));
-        assert!(concerns(&event("", "web", "^v")) && !concerns(&event("", "db", "^v")));
-        assert!(!concerns(&event("", "web", "green")));
-        assert!(!concerns(&event("(", "", "")));
+        let applies = |event: &Event| event.is_for_node("node7", services());
+        assert!(applies(&event("", "", "")));
+        assert!(applies(&event("^node", "", "")) && !applies(&event("^x", "", "")));
+        assert!(applies(&event("", "w.b", "")) && !applies(&event("", "cache", "")));
+        assert!(applies(&event("", "web", "^v")) && !applies(&event("", "db", "^v")));
+        assert!(!applies(&event("", "web", "green")));
+        assert!(!applies(&event("(", "", "")));
     }
 
     #[test]

@@ -279,8 +279,8 @@ impl Filter {
     }
 
     /// Whether the expression holds for a value of the type it was compiled for.
-    pub fn matches<T: Filterable>(&self, thing: &T) -> bool {
-        self.0.evaluate(thing)
+    pub fn matches<T: Filterable>(&self, record: &T) -> bool {
+        self.0.evaluate(record)
     }
 }
 
@@ -295,8 +295,8 @@ fn compile_expression(
         FilterExpression::All(terms) => CompiledExpression::All(all(terms)?),
         FilterExpression::Not(term) => CompiledExpression::Not(Box::new(check(term)?)),
         FilterExpression::Match(found) => {
-            let question = compile_operator(found, fields)?;
-            CompiledExpression::Match { path: found.selector.0.clone(), operator: question, negated: found.negated }
+            let compiled = compile_operator(found, fields)?;
+            CompiledExpression::Match { path: found.selector.0.clone(), operator: compiled, negated: found.negated }
         }
     })
 }
@@ -361,13 +361,13 @@ fn compile_regex(pattern: &str) -> Result<Regex, FilterError> {
 }
 
 impl CompiledExpression {
-    fn evaluate<T: Filterable>(&self, thing: &T) -> bool {
+    fn evaluate<T: Filterable>(&self, record: &T) -> bool {
         match self {
-            Self::Any(terms) => terms.iter().any(|term| term.evaluate(thing)),
-            Self::All(terms) => terms.iter().all(|term| term.evaluate(thing)),
-            Self::Not(term) => !term.evaluate(thing),
-            Self::Match { path, operator: question, negated } => {
-                thing.any_value(path, &mut |value| question.accepts(value) != *negated)
+            Self::Any(terms) => terms.iter().any(|term| term.evaluate(record)),
+            Self::All(terms) => terms.iter().all(|term| term.evaluate(record)),
+            Self::Not(term) => !term.evaluate(record),
+            Self::Match { path, operator: compiled, negated } => {
+                record.any_value(path, &mut |value| compiled.accepts(value) != *negated)
             }
         }
     }

@@ -204,8 +204,8 @@ impl SessionRenewal {
     }
 
     /// The session to renew, if this is a request for a renewal.
-    pub fn decode_request(question: &[u8]) -> Option<SessionId> {
-        SessionId::new(std::str::from_utf8(question).ok()?.strip_prefix(RENEW)?).ok()
+    pub fn decode_request(request: &[u8]) -> Option<SessionId> {
+        SessionId::new(std::str::from_utf8(request).ok()?.strip_prefix(RENEW)?).ok()
     }
 
     /// Returns the response in wire format.

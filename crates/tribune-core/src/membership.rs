@@ -80,13 +80,13 @@ pub enum UnknownNodes {
 /// Returns the commands that reconcile the catalog with the members.
 pub fn reconcile_members(
     members: &[Member],
-    strangers: UnknownNodes,
+    unknown_nodes: UnknownNodes,
     view: View<'_>,
 ) -> Result<Vec<Command>, InvalidName> {
     let mut commands = Vec::new();
-    let living = LazyCell::new(|| {
-        let living = members.iter().filter(|member| member.liveness == Liveness::Alive);
-        living.map(|member| (member.node.name.folded(), member)).collect::<BTreeMap<_, _>>()
+    let alive_members = LazyCell::new(|| {
+        let alive_members = members.iter().filter(|member| member.liveness == Liveness::Alive);
+        alive_members.map(|member| (member.node.name.folded(), member)).collect::<BTreeMap<_, _>>()
     });
     for member in members {
         let known = view.node(member.node.name.as_str());
@@ -98,11 +98,12 @@ pub fn reconcile_members(
             // live or external node.
             Liveness::Alive
                 if other_holder(member, view).is_some_and(|holder| {
-                    let lives = living.get(&holder.name().folded()).is_some_and(|it| it.node.id == member.node.id);
-                    lives || !has_liveness_check(&holder)
+                    let is_alive =
+                        alive_members.get(&holder.name().folded()).is_some_and(|it| it.node.id == member.node.id);
+                    is_alive || !has_liveness_check(&holder)
                 }) => {}
             Liveness::Alive => {
-                commands.extend(release_name(member, known, members, strangers)?);
+                commands.extend(release_name(member, known, members, unknown_nodes)?);
                 // The mass-failure guard adds checks only to nodes that are not simply alive.
                 if let Some(known) = known.filter(|known| !is_marked_alive(known)) {
                     commands.extend(mass_failure::remove_marks(known, known.checks().map(|it| &it.check.value)));
@@ -113,17 +114,17 @@ pub fn reconcile_members(
                 // Another node may have its name by now.
                 let same = known.filter(|known| known.node().value.id == member.node.id);
                 commands.extend(mark_failed(member, same)?);
-                commands.extend(release_name(member, known, members, strangers)?);
+                commands.extend(release_name(member, known, members, unknown_nodes)?);
             }
             Liveness::Left => {
                 let is_it = |known: &NodeView<'_>| has_liveness_check(known) && known.node().value.id == member.node.id;
                 commands.extend(known.filter(is_it).map(|_| deregister_node(&member.node.name)));
-                commands.extend(release_name(member, known, members, strangers)?);
+                commands.extend(release_name(member, known, members, unknown_nodes)?);
             }
             Liveness::Unconfirmed => {}
         }
     }
-    if strangers != UnknownNodes::Remove {
+    if unknown_nodes != UnknownNodes::Remove {
         return Ok(commands);
     }
     let present: BTreeSet<FoldedName> = members.iter().map(|member| member.node.name.folded()).collect();
@@ -147,17 +148,17 @@ fn release_name(
     member: &Member,
     known: Option<NodeView<'_>>,
     members: &[Member],
-    strangers: UnknownNodes,
+    unknown_nodes: UnknownNodes,
 ) -> Result<Option<Command>, InvalidName> {
     let Some(known) = known else { return Ok(None) };
     let holder = &known.node().value;
     let is_other = !holder.id.is_empty() && !member.node.id.is_empty() && holder.id != member.node.id;
-    let is_lively = |other: &Member| matches!(other.liveness, Liveness::Alive | Liveness::Unconfirmed);
-    let lives = || members.iter().any(|other| other.node.id == holder.id && is_lively(other));
+    let is_active = |other: &Member| matches!(other.liveness, Liveness::Alive | Liveness::Unconfirmed);
+    let is_alive = || members.iter().any(|other| other.node.id == holder.id && is_active(other));
     // While not all members may be known yet, only the same address proves that the old holder is gone.
-    let is_certain = strangers != UnknownNodes::Keep || holder.address == member.node.address;
+    let is_certain = unknown_nodes != UnknownNodes::Keep || holder.address == member.node.address;
     // Searching all members comes last: it is hardly ever needed, and this function runs for each of them.
-    if !is_other || !is_certain || !has_liveness_check(&known) || lives() {
+    if !is_other || !is_certain || !has_liveness_check(&known) || is_alive() {
         return Ok(None);
     }
     mark_failed(&Member { node: holder.clone(), ..member.clone() }, Some(known))
@@ -210,8 +211,8 @@ fn deregister_node(node: &NodeName) -> Command {
     Command::Deregister(Deregistration { node: node.clone(), target: DeregistrationTarget::Node })
 }
 
-fn is_same_node(known: &Node, wanted: &Node) -> bool {
-    known.name == wanted.name && known.id == wanted.id && known.address == wanted.address
+fn is_same_node(known: &Node, desired: &Node) -> bool {
+    known.name == desired.name && known.id == desired.id && known.address == desired.address
 }
 
 fn server_instance(server: &ServerRegistration) -> Result<ServiceInstance, InvalidName> {
@@ -233,9 +234,9 @@ mod tests {
     use crate::ids::Index;
     use crate::state::State;
 
-    fn member(name: &str, life: Liveness) -> Member {
+    fn member(name: &str, liveness: Liveness) -> Member {
         let server = Some(ServerRegistration { port: 8300, meta: SmallMap::default() });
-        Member { node: node(name), liveness: life, server }
+        Member { node: node(name), liveness, server }
     }
 
     fn node(name: &str) -> Node {
@@ -272,11 +273,11 @@ mod tests {
     fn member_cannot_take_the_id_of_an_alive_node() {
         let mut state = State::default();
         settle(&mut state, &[member("a", Liveness::Alive)]);
-        let thief = Member { node: Node { id: node("a").id, ..node("x") }, ..member("x", Liveness::Alive) };
-        assert_eq!(settle(&mut state, &[thief.clone(), member("a", Liveness::Alive)]), 0);
+        let duplicate_id = Member { node: Node { id: node("a").id, ..node("x") }, ..member("x", Liveness::Alive) };
+        assert_eq!(settle(&mut state, &[duplicate_id.clone(), member("a", Liveness::Alive)]), 0);
         assert_eq!((status(&state, "a"), status(&state, "x")), (Some(HealthStatus::Passing), None));
         // A renamed node keeps its ID.
-        settle(&mut state, &[thief, member("a", Liveness::Left)]);
+        settle(&mut state, &[duplicate_id, member("a", Liveness::Left)]);
         assert_eq!((status(&state, "a"), status(&state, "x")), (None, Some(HealthStatus::Passing)));
     }
 
@@ -339,21 +340,21 @@ mod tests {
     fn node_reclaims_its_name_after_data_loss() {
         let mut state = State::default();
         settle(&mut state, &[member("a", Liveness::Alive)]);
-        let mut reborn = member("a", Liveness::Alive);
-        reborn.node.id = "another".into();
+        let mut replacement = member("a", Liveness::Alive);
+        replacement.node.id = "another".into();
         // While the holder is a member too, it keeps the name.
         let all = Authority::unrestricted();
-        let both = [member("a", Liveness::Alive), reborn.clone()];
+        let both = [member("a", Liveness::Alive), replacement.clone()];
         for command in reconcile_members(&both, UnknownNodes::Remove, state.view(&all)).unwrap() {
             state.apply(Index(state.index().0 + 1), &command);
         }
         assert_eq!(state.view(&all).node("a").unwrap().node().value.id, "id-of-a");
         // A node at another address must wait until all members are known.
-        let mut elsewhere = reborn.clone();
+        let mut elsewhere = replacement.clone();
         elsewhere.node.address = "10.0.0.2".into();
         let commands = reconcile_members(&[elsewhere], UnknownNodes::Keep, state.view(&all)).unwrap();
         assert_eq!(commands.len(), 1, "{commands:?}");
-        assert_eq!(settle(&mut state, &[reborn]), 2);
+        assert_eq!(settle(&mut state, &[replacement]), 2);
         assert_eq!(state.view(&all).node("a").unwrap().node().value.id, "another");
         assert_eq!(status(&state, "a"), Some(HealthStatus::Passing));
     }
@@ -362,9 +363,9 @@ mod tests {
     fn leave_applies_only_to_the_matching_node_id() {
         let mut state = State::default();
         settle(&mut state, &[member("a", Liveness::Alive)]);
-        let mut namesake = member("a", Liveness::Left);
-        namesake.node.id = "another".into();
-        assert_eq!(settle(&mut state, &[member("a", Liveness::Alive), namesake]), 0);
+        let mut same_name = member("a", Liveness::Left);
+        same_name.node.id = "another".into();
+        assert_eq!(settle(&mut state, &[member("a", Liveness::Alive), same_name]), 0);
         assert_eq!(status(&state, "a"), Some(HealthStatus::Passing));
     }
 

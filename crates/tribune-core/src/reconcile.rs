@@ -53,31 +53,31 @@ pub struct ReconcilePlan {
 }
 
 /// Compares the agent's services and checks with the catalog.
-pub fn reconcile_node(mine: &DesiredNode<'_>, view: View<'_>) -> ReconcilePlan {
-    let remote = view.node(mine.node.name.as_str());
+pub fn reconcile_node(desired: &DesiredNode<'_>, view: View<'_>) -> ReconcilePlan {
+    let remote = view.node(desired.node.name.as_str());
     let mut plan = ReconcilePlan::default();
-    if !remote.is_some_and(|remote| is_same_node(mine.node, &remote.node().value)) {
-        plan.commands.push(registration_command(mine.node, false, None, Vec::new()));
+    if !remote.is_some_and(|remote| is_same_node(desired.node, &remote.node().value)) {
+        plan.commands.push(registration_command(desired.node, false, None, Vec::new()));
     }
-    let mut changed = changed_checks(mine, remote);
-    for service in &mine.services {
+    let mut changed = changed_checks(desired, remote);
+    for service in &desired.services {
         let known = remote.and_then(|remote| remote.instance(service.id.as_str()));
         let known = known.map(|known| &known.service.value);
-        let wanted = with_catalog_tags(service, known);
-        if wanted.tags != service.tags {
-            plan.retagged.push(wanted.clone());
+        let expected = with_catalog_tags(service, known);
+        if expected.tags != service.tags {
+            plan.retagged.push(expected.clone());
         }
-        if known != Some(&wanted) {
+        if known != Some(&expected) {
             let checks = changed.remove(&Some(service.id.folded())).unwrap_or_default();
-            plan.commands.push(registration_command(mine.node, true, Some(wanted), checks));
+            plan.commands.push(registration_command(desired.node, true, Some(expected), checks));
         }
     }
     let rest: Vec<Check> = changed.into_values().flatten().collect();
     for chunk in rest.chunks(CHECKS_PER_COMMAND) {
-        plan.commands.push(registration_command(mine.node, true, None, chunk.to_vec()));
+        plan.commands.push(registration_command(desired.node, true, None, chunk.to_vec()));
     }
     if let Some(remote) = remote {
-        plan.commands.extend(removal_commands(mine, remote));
+        plan.commands.extend(removal_commands(desired, remote));
     }
     plan
 }
@@ -93,15 +93,15 @@ pub fn registration_command(
 }
 
 /// For a node without an id the catalog keeps the one it has.
-fn is_same_node(mine: &Node, remote: &Node) -> bool {
-    let same_id = mine.id.is_empty() || mine.id == remote.id;
-    same_id && Node { id: mine.id.clone(), ..remote.clone() } == *mine
+fn is_same_node(desired: &Node, remote: &Node) -> bool {
+    let same_id = desired.id.is_empty() || desired.id == remote.id;
+    same_id && Node { id: desired.id.clone(), ..remote.clone() } == *desired
 }
 
 /// The checks that are missing or different, by the instance they belong to.
-fn changed_checks(mine: &DesiredNode<'_>, remote: Option<NodeView<'_>>) -> BTreeMap<Option<FoldedName>, Vec<Check>> {
+fn changed_checks(desired: &DesiredNode<'_>, remote: Option<NodeView<'_>>) -> BTreeMap<Option<FoldedName>, Vec<Check>> {
     let mut changed: BTreeMap<Option<FoldedName>, Vec<Check>> = BTreeMap::new();
-    for DesiredCheck { check, send_output } in &mine.checks {
+    for DesiredCheck { check, send_output } in &desired.checks {
         let known = remote.and_then(|remote| remote.check(check.id.as_str()));
         let known = known.map(|known| &known.check.value);
         if !known.is_some_and(|known| is_same_check(check, known, *send_output) || awaits_adoption(known)) {
@@ -116,41 +116,41 @@ fn awaits_adoption(check: &Check) -> bool {
     MaintenanceRequest::recorded_in(check).is_some()
 }
 
-fn is_same_check(mine: &Check, remote: &Check, send_output: bool) -> bool {
+fn is_same_check(desired: &Check, remote: &Check, send_output: bool) -> bool {
     if send_output {
-        return mine == remote;
+        return desired == remote;
     }
-    *mine == Check { output: mine.output.clone(), ..remote.clone() }
+    *desired == Check { output: desired.output.clone(), ..remote.clone() }
 }
 
 /// Returns the desired instance, with the catalog's tags if tag override is enabled.
-fn with_catalog_tags(mine: &ServiceInstance, known: Option<&ServiceInstance>) -> ServiceInstance {
+fn with_catalog_tags(desired: &ServiceInstance, known: Option<&ServiceInstance>) -> ServiceInstance {
     match known {
-        Some(known) if mine.enable_tag_override => ServiceInstance { tags: known.tags.clone(), ..mine.clone() },
-        _ => mine.clone(),
+        Some(known) if desired.enable_tag_override => ServiceInstance { tags: known.tags.clone(), ..desired.clone() },
+        _ => desired.clone(),
     }
 }
 
 /// Deregisters instances and checks that the agent does not have. Removing an instance also removes its checks.
 fn removal_commands<'a>(
-    mine: &'a DesiredNode<'_>,
+    desired: &'a DesiredNode<'_>,
     remote: NodeView<'a>,
 ) -> impl Iterator<Item = AgentCommand> + use<'a> {
-    let services: BTreeSet<FoldedName> = mine.services.iter().map(|service| service.id.folded()).collect();
-    let checks: BTreeSet<FoldedName> = mine.checks.iter().map(|check| check.check.id.folded()).collect();
+    let services: BTreeSet<FoldedName> = desired.services.iter().map(|service| service.id.folded()).collect();
+    let checks: BTreeSet<FoldedName> = desired.checks.iter().map(|check| check.check.id.folded()).collect();
     let node = remote.name();
     let gone: Vec<_> = remote
         .instances()
         .map(|instance| &instance.service.value.id)
         .filter(|id| id.as_str() != SERVER_INSTANCE && !services.contains(&id.folded()))
         .collect();
-    let goes_along: BTreeSet<FoldedName> = gone.iter().map(|id| id.folded()).collect();
+    let removed_instances: BTreeSet<FoldedName> = gone.iter().map(|id| id.folded()).collect();
     let stray = remote.checks().map(|check| &check.check.value).filter(move |check| {
         let owner = check.service_id.as_ref().map(|id| id.folded());
         let leaders = check.id.as_str() == LIVENESS_CHECK
             || check.service_id.as_ref().is_some_and(|id| id.as_str() == SERVER_INSTANCE);
         let is_kept = leaders || awaits_adoption(check) || checks.contains(&check.id.folded());
-        !is_kept && !owner.is_some_and(|owner| goes_along.contains(&owner))
+        !is_kept && !owner.is_some_and(|owner| removed_instances.contains(&owner))
     });
     let targets = gone.into_iter().map(|id| AgentDeregistrationTarget::Instance(id.clone()));
     let targets = targets.chain(stray.map(|check| AgentDeregistrationTarget::Check(check.id.clone())));

@@ -66,7 +66,7 @@ impl HistoryFilter {
             && (self.nodes.is_empty() || change.node().is_some_and(|on| self.nodes.contains(&on.folded())))
             && !(self.omits_services && change.service().is_some())
             && self.service.as_ref().is_none_or(|service| change.service().is_some_and(|of| of.folded() == *service))
-            && self.key.as_ref().is_none_or(|wanted| change.key().is_some_and(|key| wanted.contains(key)))
+            && self.key.as_ref().is_none_or(|expected| change.key().is_some_and(|key| expected.contains(key)))
             && change.is_visible_to(&self.authority)
     }
 
@@ -77,9 +77,9 @@ impl HistoryFilter {
 
     /// Returns whether the author of a change matches.
     pub(crate) fn matches_author(&self, author: Option<&ChangeAuthor>) -> bool {
-        let Some(wanted) = &self.author else { return true };
+        let Some(expected) = &self.author else { return true };
         self.shows_authors()
-            && author.is_some_and(|author| match wanted {
+            && author.is_some_and(|author| match expected {
                 AuthorSelection::Any => true,
                 AuthorSelection::Token(accessor) => author.accessor.as_ref() == Some(accessor),
             })

@@ -197,9 +197,9 @@ impl<'a> PageBuilder<'a> {
                 }
                 _ => continue,
             };
-            for place in 0..entry.changes.len() {
-                let cursor = entry.position_behind(place + 1);
-                if cursor > after && self.add_change(entry, place) && self.is_full() {
+            for change_index in 0..entry.changes.len() {
+                let cursor = entry.position_behind(change_index + 1);
+                if cursor > after && self.add_change(entry, change_index) && self.is_full() {
                     return Ok(Some(cursor));
                 }
             }
@@ -225,9 +225,9 @@ impl<'a> PageBuilder<'a> {
                 }
                 _ => continue,
             };
-            for place in (0..entry.changes.len()).rev() {
-                let position = entry.position_behind(place);
-                if position < before && self.add_change(entry, place) && self.is_full() {
+            for change_index in (0..entry.changes.len()).rev() {
+                let position = entry.position_behind(change_index);
+                if position < before && self.add_change(entry, change_index) && self.is_full() {
                     return Some(position);
                 }
             }
@@ -236,14 +236,14 @@ impl<'a> PageBuilder<'a> {
     }
 
     /// Adds a change if it matches the filter.
-    fn add_change(&mut self, entry: &EntryChanges, place: usize) -> bool {
-        let change = &entry.changes[place];
+    fn add_change(&mut self, entry: &EntryChanges, change_index: usize) -> bool {
+        let change = &entry.changes[change_index];
         if !self.filter.matches_author(entry.author.as_deref()) || !self.filter.matches(change) {
             return false;
         }
         self.bytes += change_weight(change);
         self.changes.push(PastChange {
-            cursor: entry.position_behind(place + 1),
+            cursor: entry.position_behind(change_index + 1),
             index: entry.from.index,
             time: entry.time,
             event: PastEvent::Change(change.clone()),

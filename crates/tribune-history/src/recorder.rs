@@ -354,7 +354,7 @@ impl Recorder {
     fn publish(&self) {
         self.published.store(Arc::new(self.timeline.clone()));
         let end = self.timeline.end;
-        self.progress.send_if_modified(|told| std::mem::replace(told, end) != end);
+        self.progress.send_if_modified(|published| std::mem::replace(published, end) != end);
     }
 
     /// Writes the data needed for a restart.

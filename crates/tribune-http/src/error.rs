@@ -65,7 +65,7 @@ impl From<Error> for ApiError {
             Error::Operation(OperationError::BadRequest(text)) => Self::bad_request(text),
             Error::Operation(OperationError::NotFound(text)) => Self::not_found(text),
             Error::Operation(OperationError::Failed(text)) => Self::server_error(text),
-            Error::Forwarded(answer) => Self::new(answer.status().as_u16(), ""),
+            Error::Forwarded(response) => Self::new(response.status().as_u16(), ""),
         }
     }
 }
@@ -118,7 +118,7 @@ impl IntoResponse for Error {
     /// Attaches the error to the response as an extension, for the log.
     fn into_response(self) -> Response {
         let error = match self {
-            Self::Forwarded(answer) => return forwarded_response(*answer),
+            Self::Forwarded(result) => return forwarded_response(*result),
             error => ApiError::from(error),
         };
         let mut response = error_response(error.clone());

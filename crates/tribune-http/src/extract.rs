@@ -54,8 +54,9 @@ impl<T: ?Sized + Send + Sync> FromRequestParts<Guarded<T>> for Authorized<T> {
         let service = ServiceContext::of(&parts.extensions);
         let client = service.rendering_client(&parts.extensions);
         let origin = service.origin_with_writer(&parts.method, &parts.extensions);
-        let nobody = || ApiError::server_error("internal error: the request reached its handler without authorization");
-        let authority = parts.extensions.get().cloned().ok_or_else(nobody)?;
+        let missing_authority =
+            || ApiError::server_error("internal error: the request reached its handler without authorization");
+        let authority = parts.extensions.get().cloned().ok_or_else(missing_authority)?;
         Ok(Self { state: Arc::clone(state), authority, origin, client })
     }
 }

@@ -104,11 +104,13 @@ impl Authorized<ServerContext> {
         }
         call.path_and_query = format!("{}?{LOCAL_ONLY}&{}", call.path_and_query, **query);
         call.show_token(&self.authority);
-        let read = |answer: Response<Bytes>| {
-            serde_json::from_slice(answer.body()).map_err(|_| format!("server responded with {}", answer.status()))
+        let read = |response: Response<Bytes>| {
+            serde_json::from_slice(response.body()).map_err(|_| format!("server responded with {}", response.status()))
         };
-        let answers = self.server.query_other_servers(call, timeout).await.into_iter();
-        answers.map(|(server, answer)| (server, answer.map_err(|error| error.to_string()).and_then(read))).collect()
+        let responses = self.server.query_other_servers(call, timeout).await.into_iter();
+        responses
+            .map(|(server, response)| (server, response.map_err(|error| error.to_string()).and_then(read)))
+            .collect()
     }
 }
 
@@ -124,8 +126,8 @@ impl ServerContext {
         if call.received_query.is_pretty() {
             call.add_flag("pretty");
         }
-        let answer = self.server.forward_to_datacenter(&datacenter, call).await?;
-        Err(Error::Forwarded(Box::new(name_forwarded_error(answer))))
+        let response = self.server.forward_to_datacenter(&datacenter, call).await?;
+        Err(Error::Forwarded(Box::new(name_forwarded_error(response))))
     }
 
     /// Forwards a call to the leader, unless this server is the leader. The leader's response ends the request as
@@ -146,10 +148,10 @@ impl ServerContext {
 }
 
 /// Prefixes an error to show that it comes from another datacenter.
-fn name_forwarded_error(answer: Response<Bytes>) -> Response<Bytes> {
-    let is_error = answer.status().is_client_error() || answer.status().is_server_error();
-    if !is_error || answer.body().starts_with(CALL_FAILED.as_bytes()) {
-        return answer;
+fn name_forwarded_error(response: Response<Bytes>) -> Response<Bytes> {
+    let is_error = response.status().is_client_error() || response.status().is_server_error();
+    if !is_error || response.body().starts_with(CALL_FAILED.as_bytes()) {
+        return response;
     }
-    answer.map(|body| [CALL_FAILED.as_bytes(), &body].concat().into())
+    response.map(|body| [CALL_FAILED.as_bytes(), &body].concat().into())
 }

@@ -67,8 +67,8 @@ impl HttpService {
         let entered_here = has_entered_here(request);
         let gzip_for = takes_gzip(request.headers()).then(|| self.context.rendering_client(request.extensions()));
         let mut response = match self.plans.handle(&self.context, request) {
-            Some(answer) => {
-                let response = answer.await;
+            Some(result) => {
+                let response = result.await;
                 log_error(&response, request.method(), request.uri());
                 response
             }
@@ -310,7 +310,7 @@ mod tests {
 
     #[tokio::test]
     async fn longest_matching_route_wins() {
-        for (uri, answer) in [
+        for (uri, response) in [
             ("/v1/node", "node()"),
             ("/v1/kv/", "kv()"),
             ("/v1/kv/x", "kv(x)"),
@@ -321,7 +321,7 @@ mod tests {
             ("/v1/kv/a/b/c", "deep(c)"),
         ] {
             let (status, _, body) = send("GET", uri).await;
-            assert_eq!((status, body.as_str()), (200, answer), "{uri}");
+            assert_eq!((status, body.as_str()), (200, response), "{uri}");
         }
     }
 

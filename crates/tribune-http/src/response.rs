@@ -94,11 +94,11 @@ const OMITTED_HEADERS: [&str; 9] = [
 ];
 
 /// Converts another server's response into the response for the client.
-pub(crate) fn forwarded_response(mut answer: Response<Bytes>) -> Response<Body> {
+pub(crate) fn forwarded_response(mut response: Response<Bytes>) -> Response<Body> {
     for name in OMITTED_HEADERS {
-        answer.headers_mut().remove(name);
+        response.headers_mut().remove(name);
     }
-    answer.map(Body::from)
+    response.map(Body::from)
 }
 
 #[cfg(test)]

@@ -141,7 +141,7 @@ impl ServiceClients {
 
     /// Returns the clients of a service.
     pub(crate) fn of(&self, service: &FoldedName) -> Vec<Arc<ServiceClient>> {
-        self.services.get(service).map(|asked| asked.clients.load().to_vec()).unwrap_or_default()
+        self.services.get(service).map(|entry| entry.clients.load().to_vec()).unwrap_or_default()
     }
 
     /// Returns all services that have been queried.

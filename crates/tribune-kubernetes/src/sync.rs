@@ -148,7 +148,7 @@ impl SyncContext<'_> {
         self.wait_for_login().await;
         loop {
             let error = match self.node.claim().await {
-                Err(ClaimError::Rejected(why)) => return anyhow::anyhow!(why),
+                Err(ClaimError::Rejected(reason)) => return anyhow::anyhow!(reason),
                 Err(ClaimError::Failed(error)) => error,
                 Ok(()) => self.hold_lock(session).await.map_or_else(|error| error, |never| match never {}),
             };
@@ -187,7 +187,7 @@ impl SyncContext<'_> {
             }
         };
         tokio::select! {
-            why = lock.wait_until_lost() => anyhow::bail!("lost the lock: {why}"),
+            reason = lock.wait_until_lost() => anyhow::bail!("lost the lock: {reason}"),
             error = Box::pin(ServiceRegistrar::new(self).run(format!("{prefix}/.lock"), session)) => Err(error),
             never = Box::pin(mirror) => Ok(never),
         }

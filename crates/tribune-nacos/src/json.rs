@@ -8,16 +8,16 @@ use crate::error::Error;
 /// memory, so the size of a request does not limit that well. This allows 128 per instance in a full batch.
 const COMMAS_MAX: usize = 128 * 1024;
 
-/// Decodes a value that has lists or maps. `what` names it in errors.
-pub(crate) fn decode_bounded<T: DeserializeOwned>(what: &str, json: &[u8]) -> Result<T, Error> {
+/// Decodes a value that has lists or maps. `subject` names it in errors.
+pub(crate) fn decode_bounded<T: DeserializeOwned>(subject: &str, json: &[u8]) -> Result<T, Error> {
     if json.len() > COMMAS_MAX && json.iter().filter(|byte| **byte == b',').count() > COMMAS_MAX {
-        return Err(Error::Invalid(format!("{what} has more than {COMMAS_MAX} values")));
+        return Err(Error::Invalid(format!("{subject} has more than {COMMAS_MAX} values")));
     }
-    decode_flat(what, json)
+    decode_flat(subject, json)
 }
 
 /// Decodes a value that has neither lists nor maps. Any in the input are skipped.
-pub(crate) fn decode_flat<T: DeserializeOwned>(what: &str, json: &[u8]) -> Result<T, Error> {
+pub(crate) fn decode_flat<T: DeserializeOwned>(subject: &str, json: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(json)
-        .map_err(|error| Error::Invalid(format!("{what} is not valid: {:.200}", error.to_string())))
+        .map_err(|error| Error::Invalid(format!("{subject} is not valid: {:.200}", error.to_string())))
 }

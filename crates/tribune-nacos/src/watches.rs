@@ -202,7 +202,7 @@ impl<S: FollowedSubject> WatchTask<S> {
         let mut backoff = Backoff::new(POLL_INTERVAL, POLL_INTERVAL_MAX);
         let mut _memory = self.payer.reserve(WATCH_BYTES);
         loop {
-            let begun = Instant::now();
+            let started = Instant::now();
             let after = position.take();
             match (subject.read(&self.api, token.as_ref(), after).await, after) {
                 // The server that responded is behind, or has failed. The leader decides what clients see.
@@ -222,7 +222,7 @@ impl<S: FollowedSubject> WatchTask<S> {
                     sleep(backoff.next_delay()).await;
                 }
             }
-            sleep_until(begun + POLL_INTERVAL).await;
+            sleep_until(started + POLL_INTERVAL).await;
         }
     }
 

@@ -100,8 +100,8 @@ mod tests {
         let ended = self_signed(over);
         let refused = verify(ended.der(), ended.der(), "web.test").unwrap_err();
         assert!(refused.contains("expired"), "{refused}");
-        let stranger = self_signed(marked_params("web.test"));
-        assert!(verify(own.der(), stranger.der(), "web.test").unwrap_err().contains("CaUsedAsEndEntity"));
+        let untrusted = self_signed(marked_params("web.test"));
+        assert!(verify(own.der(), untrusted.der(), "web.test").unwrap_err().contains("CaUsedAsEndEntity"));
     }
 
     #[test]
@@ -111,7 +111,7 @@ mod tests {
         let issued = marked_params("web.test").signed_by(&key, &ca).unwrap();
         assert_eq!(verify(ca.der(), issued.der(), "web.test"), Ok(()));
         // Another CA of the same name has not signed it.
-        let namesake = self_signed(marked_params("ca.test"));
-        assert!(verify(namesake.der(), issued.der(), "web.test").is_err());
+        let same_name_ca = self_signed(marked_params("ca.test"));
+        assert!(verify(same_name_ca.der(), issued.der(), "web.test").is_err());
     }
 }

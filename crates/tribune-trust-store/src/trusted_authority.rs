@@ -28,8 +28,8 @@ pub fn is_trusted_authority<'a>(
     shown_by: CertificateUse,
     trusted: impl IntoIterator<Item = &'a CertificateDer<'static>>,
 ) -> bool {
-    let Error::InvalidCertificate(CertificateError::Other(why)) = refused else { return false };
-    if why.to_string() != REFUSED_AS_AUTHORITY {
+    let Error::InvalidCertificate(CertificateError::Other(reason)) = refused else { return false };
+    if reason.to_string() != REFUSED_AS_AUTHORITY {
         return false;
     }
     let Ok((_, parsed)) = parse_x509_certificate(certificate) else { return false };

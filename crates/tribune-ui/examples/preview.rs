@@ -37,16 +37,16 @@ fn forward(client: reqwest::Client, agent: String, request: Request<Bytes>) -> B
     Box::pin(async move {
         let (head, body) = request.into_parts();
         let sent = client.request(head.method, format!("{agent}{}", head.uri)).headers(head.headers).body(body);
-        let answer = async {
-            let answer = sent.send().await?;
-            let status = answer.status();
-            let headers = answer.headers().clone();
-            let mut response = Response::new(answer.bytes().await?);
+        let upstream = async {
+            let upstream = sent.send().await?;
+            let status = upstream.status();
+            let headers = upstream.headers().clone();
+            let mut response = Response::new(upstream.bytes().await?);
             *response.status_mut() = status;
             *response.headers_mut() = headers;
             Ok::<_, reqwest::Error>(response)
         };
-        answer.await.unwrap_or_else(|error| {
+        upstream.await.unwrap_or_else(|error| {
             let mut response = Response::new(Bytes::from(error.to_string()));
             *response.status_mut() = StatusCode::BAD_GATEWAY;
             response

@@ -36,47 +36,47 @@ pub(crate) fn routes() -> Router<Arc<Site>> {
         .route("/{dc}/access", get(tokens::list))
         .route("/{dc}/access/tokens", get(tokens::list))
         .route("/{dc}/access/tokens/{id}", get(tokens::show).post(tokens::save))
-        .route("/{dc}/access/tokens/{id}/delete", post(|visit, body| delete(visit, body, "token", "tokens")))
+        .route("/{dc}/access/tokens/{id}/delete", post(|request, body| delete(request, body, "token", "tokens")))
         .route("/{dc}/access/policies", get(policies::list))
         .route("/{dc}/access/policies/{id}", get(policies::show).post(policies::save))
-        .route("/{dc}/access/policies/{id}/delete", post(|visit, body| delete(visit, body, "policy", "policies")))
+        .route("/{dc}/access/policies/{id}/delete", post(|request, body| delete(request, body, "policy", "policies")))
         .route("/{dc}/access/roles", get(roles::list))
         .route("/{dc}/access/roles/{id}", get(roles::show).post(roles::save))
-        .route("/{dc}/access/roles/{id}/delete", post(|visit, body| delete(visit, body, "role", "roles")))
+        .route("/{dc}/access/roles/{id}/delete", post(|request, body| delete(request, body, "role", "roles")))
         .route("/{dc}/access/check", get(explain::show))
 }
 
 /// Reads ACL objects, including the user's latest change. Never waits for secrets from the primary datacenter.
-async fn read<T: DeserializeOwned>(visit: &PageRequest, path: ApiTarget) -> Result<T, ApiFailure> {
-    Ok(visit.api.get_latest(path.parameter("no-wait", "")).await?.value)
+async fn read<T: DeserializeOwned>(request: &PageRequest, path: ApiTarget) -> Result<T, ApiFailure> {
+    Ok(request.api.get_latest(path.parameter("no-wait", "")).await?.value)
 }
 
 /// Returns the datacenter in which the page's object is edited. A secondary's replica of a global object may be out of
 /// date, and saving it would undo the changes that it lacks.
-async fn home_datacenter(visit: &PageRequest, is_global: bool) -> Result<String, ApiFailure> {
+async fn home_datacenter(request: &PageRequest, is_global: bool) -> Result<String, ApiFailure> {
     let mut primary = String::new();
     if is_global {
-        primary = read::<AclReplicationBody>(visit, ApiTarget::new("/v1/acl/replication")).await?.source_datacenter;
+        primary = read::<AclReplicationBody>(request, ApiTarget::new("/v1/acl/replication")).await?.source_datacenter;
     }
-    Ok(if primary.is_empty() { visit.api.datacenter.clone() } else { primary })
+    Ok(if primary.is_empty() { request.api.datacenter.clone() } else { primary })
 }
 
 /// Reads the page's object. Fails if the request is to edit it, and this datacenter has only a replica.
 async fn read_object<T: DeserializeOwned>(
-    visit: &PageRequest,
+    request: &PageRequest,
     path: ApiTarget,
     is_global: fn(&T) -> bool,
 ) -> Result<T, ApiFailure> {
-    let object = read(visit, path).await?;
-    let is_edited = visit.is_submission || visit.query.has_flag("edit");
-    match home_datacenter(visit, is_edited && is_global(&object)).await? {
-        home if home == visit.api.datacenter => Ok(object),
+    let object = read(request, path).await?;
+    let is_edited = request.is_submission || request.query.has_flag("edit");
+    match home_datacenter(request, is_edited && is_global(&object)).await? {
+        home if home == request.api.datacenter => Ok(object),
         home => Err(ApiFailure::new(StatusCode::CONFLICT, format!("this is a replica: edit the original in {home}"))),
     }
 }
 
 /// Responds with a page, or explains how to enable ACLs.
-async fn respond(visit: &PageRequest, content: Result<Content, ApiFailure>) -> Response {
+async fn respond(request: &PageRequest, content: Result<Content, ApiFailure>) -> Response {
     let disabled = html! {
         section.empty {
             h1 { "ACLs are disabled" }
@@ -88,26 +88,26 @@ async fn respond(visit: &PageRequest, content: Result<Content, ApiFailure>) -> R
     };
     match content {
         Err(failure) if failure.status == StatusCode::UNAUTHORIZED => {
-            visit.respond(Ok(Content::new(Tab::Access, "Access", disabled))).await
+            request.respond(Ok(Content::new(Tab::Access, "Access", disabled))).await
         }
-        content => visit.respond(content).await,
+        content => request.respond(content).await,
     }
 }
 
 /// Renders a list page below the links to its siblings. `create` labels the button that adds an object.
-async fn list_page(visit: &PageRequest, section: &str, create: Option<&str>, body: Markup) -> Content {
+async fn list_page(request: &PageRequest, section: &str, create: Option<&str>, body: Markup) -> Content {
     const SECTIONS: [(&str, &str); 4] =
         [("tokens", "Tokens"), ("policies", "Policies"), ("roles", "Roles"), ("check", "Check a permission")];
-    let may_write = create.is_some() && visit.api.may_write("acl", "").await;
+    let may_write = create.is_some() && request.api.may_write("acl", "").await;
     let body = html! {
         div.heading {
             h1 { "Access" }
             @if let Some(label) = create.filter(|_| may_write) {
-                div.buttons { a.button.primary href=(visit.link(&["access", section, NEW])) { (label) } }
+                div.buttons { a.button.primary href=(request.link(&["access", section, NEW])) { (label) } }
             }
         }
         nav.filters aria-label="Access" { div.choice { @for (path, label) in SECTIONS {
-            a href=(visit.link(&["access", path])) aria-current=[(path == section).then_some("page")] { (label) }
+            a href=(request.link(&["access", path])) aria-current=[(path == section).then_some("page")] { (label) }
         } } }
         (body)
     };
@@ -115,9 +115,9 @@ async fn list_page(visit: &PageRequest, section: &str, create: Option<&str>, bod
 }
 
 /// Renders a page about one object. `section` is the path of its list.
-fn object_page(visit: &PageRequest, section: &str, title: &str, actions: Markup, body: Markup) -> Content {
+fn object_page(request: &PageRequest, section: &str, title: &str, actions: Markup, body: Markup) -> Content {
     let body = html! {
-        nav.path aria-label="Breadcrumb" { a rel="up" href=(visit.link(&["access", section])) { "Access / " (section) } }
+        nav.path aria-label="Breadcrumb" { a rel="up" href=(request.link(&["access", section])) { "Access / " (section) } }
         div.heading { h1 { (title) } div.buttons { (actions) } }
         (body)
     };
@@ -125,39 +125,39 @@ fn object_page(visit: &PageRequest, section: &str, title: &str, actions: Markup,
 }
 
 /// Renders the Edit and Delete buttons of the page's object, if the user may use them.
-async fn object_actions(visit: &PageRequest, section: &str, is_global: bool, consequence: &str) -> Markup {
-    let home = home_datacenter(visit, is_global).await.unwrap_or_else(|_| visit.api.datacenter.clone());
+async fn object_actions(request: &PageRequest, section: &str, is_global: bool, consequence: &str) -> Markup {
+    let home = home_datacenter(request, is_global).await.unwrap_or_else(|_| request.api.datacenter.clone());
     let form = html! {
-        form method="post" action=(visit.link(&["access", section, visit.name(), "delete"])) {
-            (visit.form_token.field())
+        form method="post" action=(request.link(&["access", section, request.name(), "delete"])) {
+            (request.form_token.field())
             p { (consequence) " This cannot be undone." }
             div.buttons { button.danger { "Delete permanently" } (cancel_button("delete")) }
         }
     };
     html! {
-        @if visit.api.may_write("acl", "").await {
-            a.button.primary href={ (visit.link_in(&home, &["access", section, visit.name()])) "?edit" } {
-                "Edit" @if home != visit.api.datacenter { " in " (home) }
+        @if request.api.may_write("acl", "").await {
+            a.button.primary href={ (request.link_in(&home, &["access", section, request.name()])) "?edit" } {
+                "Edit" @if home != request.api.datacenter { " in " (home) }
             }
-            @if !visit.name().starts_with(BUILT_IN) { (dialog("Delete", "delete", form)) }
+            @if !request.name().starts_with(BUILT_IN) { (dialog("Delete", "delete", form)) }
         }
     }
 }
 
 /// Returns whether the request is for the form of an object. Fails if the user may not submit it.
-async fn wants_form(visit: &PageRequest) -> Result<bool, ApiFailure> {
-    if visit.name() != NEW && !visit.query.has_flag("edit") {
+async fn wants_form(request: &PageRequest) -> Result<bool, ApiFailure> {
+    if request.name() != NEW && !request.query.has_flag("edit") {
         return Ok(false);
     }
-    visit.api.require_write("acl", "").await.map(|()| true)
+    request.api.require_write("acl", "").await.map(|()| true)
 }
 
 /// Renders the form of the page's object. `hash` identifies the version that the user is editing.
-fn object_form(visit: &PageRequest, section: &str, hash: &str, error: Option<&ApiFailure>, fields: Markup) -> Markup {
+fn object_form(request: &PageRequest, section: &str, hash: &str, error: Option<&ApiFailure>, fields: Markup) -> Markup {
     html! {
         @if let Some(error) = error { p.notice.bad role="alert" { (Condition::Critical.sign()) (error.text) } }
-        form.panel.form method="post" action=(visit.link(&["access", section, visit.name()])) {
-            (visit.form_token.field())
+        form.panel.form method="post" action=(request.link(&["access", section, request.name()])) {
+            (request.form_token.field())
             input type="hidden" name="hash" value=(hash);
             (fields)
         }
@@ -165,19 +165,19 @@ fn object_form(visit: &PageRequest, section: &str, hash: &str, error: Option<&Ap
 }
 
 /// Renders the submit and Cancel buttons of an object's form.
-fn form_buttons(visit: &PageRequest, section: &str, label: &str) -> Markup {
-    let back = if visit.name() == NEW {
-        visit.link(&["access", section])
+fn form_buttons(request: &PageRequest, section: &str, label: &str) -> Markup {
+    let back = if request.name() == NEW {
+        request.link(&["access", section])
     } else {
-        visit.link(&["access", section, visit.name()])
+        request.link(&["access", section, request.name()])
     };
     html! { div.buttons { button.primary { (label) } a.button href=(back) { "Cancel" } } }
 }
 
 /// Returns the API path that creates or updates the page's object.
-fn object_path(visit: &PageRequest, kind: &str) -> ApiTarget {
+fn object_path(request: &PageRequest, kind: &str) -> ApiTarget {
     let path = ApiTarget::new("/v1/acl").segment(kind);
-    if visit.name() == NEW { path } else { path.segment(visit.name()) }
+    if request.name() == NEW { path } else { path.segment(request.name()) }
 }
 
 /// Returns a submitted field with its line breaks normalized.
@@ -187,8 +187,8 @@ fn field(fields: &QueryParameters, name: &str) -> String {
 
 /// Returns the submitted description, or the current one if the field has only lost its line breaks.
 fn description_field(fields: &QueryParameters, current: &str) -> String {
-    let typed = field(fields, "description");
-    if typed == current.replace(['\r', '\n'], "") { current.to_owned() } else { typed }
+    let input = field(fields, "description");
+    if input == current.replace(['\r', '\n'], "") { current.to_owned() } else { input }
 }
 
 /// Fails if the object has changed since its form was loaded. The API has no check-and-set, so a very short race remains.
@@ -200,11 +200,11 @@ fn require_unchanged(fields: &QueryParameters, current_hash: &str) -> Result<(),
     Err(ApiFailure::new(StatusCode::CONFLICT, text))
 }
 
-async fn delete(visit: PageRequest, body: Bytes, kind: &str, section: &str) -> Response {
+async fn delete(request: PageRequest, body: Bytes, kind: &str, section: &str) -> Response {
     let done = async {
-        visit.form_token.accept(&body)?;
-        visit.api.call(Method::DELETE, object_path(&visit, kind), Bytes::new()).await?;
-        Ok(visit.link(&["access", section]))
+        request.form_token.accept(&body)?;
+        request.api.call(Method::DELETE, object_path(&request, kind), Bytes::new()).await?;
+        Ok(request.link(&["access", section]))
     };
-    visit.redirect(done.await).await
+    request.redirect(done.await).await
 }

@@ -39,9 +39,11 @@ pub struct Api {
 }
 
 impl Api {
-    /// Creates an API that handles requests by calling `answer`. Request URIs have a path but no host.
-    pub fn new(answer: impl Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync + 'static) -> Self {
-        Self { answer: Arc::new(answer), late: Arc::default() }
+    /// Creates an API that handles requests by calling `response`. Request URIs have a path but no host.
+    pub fn new(
+        response: impl Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync + 'static,
+    ) -> Self {
+        Self { answer: Arc::new(response), late: Arc::default() }
     }
 }
 
@@ -172,8 +174,8 @@ impl ApiSession {
     ) -> Result<DecodedResponse<T>, ApiFailure> {
         if let Some(index) = known.and_then(|version| version.split('/').next()) {
             let blocking = path.clone().parameter("index", index).parameter("wait", wait).parameter("stale", "");
-            if let Some(answer) = self.wait_for(blocking).await? {
-                return Ok(answer);
+            if let Some(response) = self.wait_for(blocking).await? {
+                return Ok(response);
             }
         }
         self.get(path).await
@@ -191,7 +193,7 @@ impl ApiSession {
                     tokio::time::sleep(RETRY_PAUSE).await;
                     Ok(None)
                 }
-                answer => answer.map(Some),
+                response => response.map(Some),
             }
         };
         self.turn.pause(waiting).await
@@ -200,7 +202,7 @@ impl ApiSession {
     /// Returns the result, or the default value if the request fails. Only for details whose absence claims nothing.
     pub(crate) async fn get_or_default<T: DeserializeOwned + Default>(&self, path: ApiTarget) -> T {
         match self.get(path).await {
-            Ok(answer) => answer.value,
+            Ok(response) => response.value,
             Err(failure) => {
                 tracing::debug!(%failure, "failed to load part of a UI page");
                 T::default()
@@ -210,8 +212,8 @@ impl ApiSession {
 
     /// Returns whether the datacenter has a leader.
     pub(crate) async fn fetch_has_leader(&self) -> bool {
-        let answer = self.get::<String>(ApiTarget::new("/v1/status/leader")).await;
-        answer.is_ok_and(|answer| !answer.value.is_empty())
+        let response = self.get::<String>(ApiTarget::new("/v1/status/leader")).await;
+        response.is_ok_and(|response| !response.value.is_empty())
     }
 
     /// Sends a `PUT` request and returns the response body.

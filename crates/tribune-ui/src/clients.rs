@@ -20,19 +20,19 @@ pub(crate) async fn rates(api: &ApiSession) -> HashMap<String, f64> {
 }
 
 /// Renders the clients that query a service.
-pub(crate) async fn section(visit: &PageRequest, name: &str) -> Markup {
-    let answer = visit.api.get::<ClientsBody>(ApiTarget::new(ROUTE).parameter("service", name)).await;
-    let body = answer.map_or_else(|failure| unavailable(&failure), |answer| list(visit, &answer.value));
+pub(crate) async fn section(request: &PageRequest, name: &str) -> Markup {
+    let response = request.api.get::<ClientsBody>(ApiTarget::new(ROUTE).parameter("service", name)).await;
+    let body = response.map_or_else(|failure| unavailable(&failure), |response| list(request, &response.value));
     panel("Clients", html! {}, body)
 }
 
-fn list(visit: &PageRequest, body: &ClientsBody) -> Markup {
+fn list(request: &PageRequest, body: &ClientsBody) -> Markup {
     let clients: Vec<_> = body.services.iter().flat_map(|service| &service.clients).collect();
     html! {
         @if clients.is_empty() { p.note { "The servers have recorded no queries since they started." } } @else {
             table.list {
                 thead { tr { th { "Client" } th.number { "Queries" } } }
-                tbody { @for client in clients.iter().take(SHOWN_MAX) { (line(visit, client)) } }
+                tbody { @for client in clients.iter().take(SHOWN_MAX) { (line(request, client)) } }
             }
             @if clients.len() > SHOWN_MAX { p.note { (clients.len() - SHOWN_MAX) " more" } }
         }
@@ -40,7 +40,7 @@ fn list(visit: &PageRequest, body: &ClientsBody) -> Markup {
     }
 }
 
-fn line(visit: &PageRequest, client: &ServiceClientBody) -> Markup {
+fn line(request: &PageRequest, client: &ServiceClientBody) -> Markup {
     let rate = rate_text(client.per_second);
     html! {
         tr {
@@ -51,7 +51,7 @@ fn line(visit: &PageRequest, client: &ServiceClientBody) -> Markup {
             td.number {
                 @if client.waiting > 0 { (counted(client.waiting as usize, "watcher", "watchers")) }
                 @else if !rate.is_empty() { (rate) }
-                @else if let Ok(last) = client.last_asked.parse() { span.muted { (lasting(last, visit.now)) " ago" } }
+                @else if let Ok(last) = client.last_asked.parse() { span.muted { (lasting(last, request.now)) " ago" } }
             }
         }
     }
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn rate_precision_and_unit_depend_on_magnitude() {
-        let told = [1234.4, 2.25, 0.5, 0.001].map(rate_text);
-        assert_eq!(told, ["1234/s", "2.2/s", "30/min", ""]);
+        let formatted = [1234.4, 2.25, 0.5, 0.001].map(rate_text);
+        assert_eq!(formatted, ["1234/s", "2.2/s", "30/min", ""]);
     }
 }

@@ -86,8 +86,8 @@ impl Condition {
     }
 
     /// Renders the status in words, with the time for which it has lasted.
-    pub(crate) fn since(self, words: &str, since: Option<Timestamp>, now: Timestamp) -> Markup {
-        html! { span.state.(self.class()) { (words) @if let Some(since) = since { " for " (lasting(since, now)) } } }
+    pub(crate) fn since(self, label: &str, since: Option<Timestamp>, now: Timestamp) -> Markup {
+        html! { span.state.(self.class()) { (label) @if let Some(since) = since { " for " (lasting(since, now)) } } }
     }
 }
 
@@ -177,22 +177,22 @@ pub(crate) fn cancel_button(id: &str) -> Markup {
 }
 
 /// Renders links that select one value of a query parameter.
-pub(crate) fn choice(visit: &PageRequest, label: &str, name: &str, chosen: &str, options: &[(&str, &str)]) -> Markup {
+pub(crate) fn choice(request: &PageRequest, label: &str, name: &str, chosen: &str, options: &[(&str, &str)]) -> Markup {
     html! {
         div.choice role="group" aria-label=(label) {
             @for (value, text) in options {
-                a href=(visit.link_with(name, value)) aria-current=[(*value == chosen).then_some("true")] { (text) }
+                a href=(request.link_with(name, value)) aria-current=[(*value == chosen).then_some("true")] { (text) }
             }
         }
     }
 }
 
 /// Renders a text field that filters the page's list as the user types, keeping the parameters in `kept`.
-pub(crate) fn filter_field(visit: &PageRequest, label: &str, kept: &[&str]) -> Markup {
+pub(crate) fn filter_field(request: &PageRequest, label: &str, kept: &[&str]) -> Markup {
     html! {
-        input type="search" name="filter" value=[visit.query.get("filter")] placeholder=(label) aria-label=(label)
+        input type="search" name="filter" value=[request.query.get("filter")] placeholder=(label) aria-label=(label)
             spellcheck="false" data-live;
-        @for name in kept { @if let Some(value) = visit.query.get_non_empty(name) { input type="hidden" name=(name) value=(value); } }
+        @for name in kept { @if let Some(value) = request.query.get_non_empty(name) { input type="hidden" name=(name) value=(value); } }
     }
 }
 
@@ -254,9 +254,9 @@ pub(crate) struct Pages {
 
 impl Pages {
     /// Returns the requested page of a list with `all` rows.
-    pub(crate) fn of(visit: &PageRequest, all: usize, lines: usize) -> Self {
+    pub(crate) fn of(request: &PageRequest, all: usize, lines: usize) -> Self {
         let last = all.saturating_sub(1) / lines;
-        let page = visit.query.get("page").and_then(|page| page.parse::<usize>().ok()).unwrap_or(1);
+        let page = request.query.get("page").and_then(|page| page.parse::<usize>().ok()).unwrap_or(1);
         Self { page: page.saturating_sub(1).min(last), lines, all }
     }
 
@@ -266,9 +266,9 @@ impl Pages {
     }
 
     /// Renders links to the previous and next pages, if there are any.
-    pub(crate) fn links(&self, visit: &PageRequest) -> Markup {
+    pub(crate) fn links(&self, request: &PageRequest) -> Markup {
         let range = self.range();
-        let link = |page: usize| visit.link_with("page", &page.to_string());
+        let link = |page: usize| request.link_with("page", &page.to_string());
         html! {
             @if self.all > self.lines {
                 nav.pages aria-label="Pages" {

@@ -39,13 +39,13 @@ pub(crate) struct FederationState {
 
 impl FederationState {
     /// Returns the state without waiting for link probes.
-    pub(crate) async fn load(visit: &PageRequest) -> Self {
-        let own = visit.own_api();
+    pub(crate) async fn load(request: &PageRequest) -> Self {
+        let own = request.own_api();
         let failure = match own.get(ApiTarget::new("/v1/tribune/datacenters").parameter("no-wait", "")).await {
-            Ok(answer) if answer.age > Some(CURRENT_AGE_MAX) => {
+            Ok(response) if response.age > Some(CURRENT_AGE_MAX) => {
                 ApiFailure::new(StatusCode::SERVICE_UNAVAILABLE, "the servers of this datacenter are not responding")
             }
-            Ok(answer) => return Self { body: answer.value, failure: None },
+            Ok(response) => return Self { body: response.value, failure: None },
             Err(failure) => failure,
         };
         let mut names: Vec<String> = own.get_or_default(ApiTarget::new("/v1/catalog/datacenters")).await;
@@ -70,9 +70,9 @@ impl FederationState {
     }
 
     /// Reads the services of all members at once. A datacenter that is slow to respond delays this by a glance at most.
-    pub(crate) async fn count_services(&self, visit: &PageRequest) -> Vec<DatacenterHealth<'_>> {
+    pub(crate) async fn count_services(&self, request: &PageRequest) -> Vec<DatacenterHealth<'_>> {
         join_all(self.members().map(async |link| {
-            let services = count_services_in(&visit.api_in(&link.name)).await;
+            let services = count_services_in(&request.api_in(&link.name)).await;
             DatacenterHealth { link, services }
         }))
         .await
@@ -107,7 +107,7 @@ pub(crate) struct DatacenterHealth<'a> {
 impl DatacenterHealth<'_> {
     /// Returns the services that are known, which may be cached.
     pub(crate) fn services(&self) -> &[(String, StatusCounts)] {
-        self.services.as_ref().map_or(&[], |answer| &answer.value)
+        self.services.as_ref().map_or(&[], |response| &response.value)
     }
 
     /// Returns the age of the services, if they are too old to pass as current.
@@ -119,7 +119,7 @@ impl DatacenterHealth<'_> {
     /// Returns why nothing is known about the services, if that is so. Every datacenter has at least one.
     pub(crate) fn missing_reason(&self) -> Option<&str> {
         match &self.services {
-            Ok(answer) if !answer.value.is_empty() => None,
+            Ok(response) if !response.value.is_empty() => None,
             Err(_) if self.link.is_cut_off() => Some(&self.link.state),
             Err(failure) if failure.is_late() => Some("loading"),
             Err(failure) if failure.status != StatusCode::FORBIDDEN => Some("unavailable"),

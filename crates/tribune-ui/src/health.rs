@@ -132,8 +132,8 @@ impl CheckEntry {
     /// Renders the status with the time for which it has lasted.
     pub(crate) fn state(&self, since: &FailingSince, now: Timestamp) -> Markup {
         let condition = self.condition();
-        let words = if self.is_liveness() && condition.is_failure() { "unreachable" } else { condition.status_text() };
-        condition.since(words, since.of(self), now)
+        let label = if self.is_liveness() && condition.is_failure() { "unreachable" } else { condition.status_text() };
+        condition.since(label, since.of(self), now)
     }
 
     /// Returns whether this is the agent liveness check.
@@ -164,7 +164,7 @@ pub(crate) fn group_causes<'a>(checks: impl Iterator<Item = &'a CheckEntry>) -> 
 
 /// Counts instances by their condition.
 pub(crate) fn count_instances(instances: &[InstanceEntry]) -> StatusCounts {
-    let count = |wanted| instances.iter().filter(|instance| instance.condition() == wanted).count();
+    let count = |expected| instances.iter().filter(|instance| instance.condition() == expected).count();
     StatusCounts {
         passing: count(Condition::Passing),
         warning: count(Condition::Warning),

@@ -41,43 +41,43 @@ impl PastChanges {
     }
 }
 
-pub(crate) async fn show(visit: PageRequest) -> Response {
-    let content = content(&visit).await;
-    visit.respond(content).await
+pub(crate) async fn show(request: PageRequest) -> Response {
+    let content = content(&request).await;
+    request.respond(content).await
 }
 
-async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
+async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     const FILTERS: [&str; 7] = ["service", "node", "key", "prefix", "kind", "since", "author"];
-    let chosen: Vec<_> = FILTERS.iter().filter_map(|name| Some((*name, visit.query.get_non_empty(name)?))).collect();
-    let older = visit.query.get_non_empty("before");
-    if let Some(known) = visit.known.as_deref().filter(|_| older.is_none()) {
-        wait_for_change(&visit.api, known, &chosen, FOLLOW_WAIT).await?;
+    let chosen: Vec<_> = FILTERS.iter().filter_map(|name| Some((*name, request.query.get_non_empty(name)?))).collect();
+    let older = request.query.get_non_empty("before");
+    if let Some(known) = request.known.as_deref().filter(|_| older.is_none()) {
+        wait_for_change(&request.api, known, &chosen, FOLLOW_WAIT).await?;
     }
     let path = older.into_iter().fold(newest(PAGE_CHANGES, &chosen), |path, cursor| path.parameter("before", cursor));
-    let answer = visit.api.get::<PastChanges>(path).await?;
-    let page = answer.value;
-    let sees_authors = visit.api.may_read_acls().await;
+    let response = request.api.get::<PastChanges>(path).await?;
+    let page = response.value;
+    let shows_authors = request.api.may_read_acls().await;
     let body = html! {
         div.heading {
             h1 { "History" }
             p.muted {
-                "What changed in " (visit.api.datacenter)
-                @if sees_authors { ", and who changed it" } @else { ". Authors are shown to tokens with acl:read." }
+                "What changed in " (request.api.datacenter)
+                @if shows_authors { ", and who changed it" } @else { ". Authors are shown to tokens with acl:read." }
             }
         }
-        (filters(visit, sees_authors))
+        (filters(request, shows_authors))
         @if page.changes.is_empty() && page.older.is_none() {
             section.empty { h2 { "No changes" } p.muted { "The retained history has no matching changes." } }
         } @else {
-            section.panel.full-history { (change_list(visit, &page.changes, PAGE_CHANGES)) }
+            section.panel.full-history { (change_list(request, &page.changes, PAGE_CHANGES)) }
         }
         nav.pages aria-label="Pages" {
-            @if older.is_some() { a.button href=(visit.link_with("before", "")) { "Newest" } }
-            @if let Some(older) = &page.older { a.button rel="next" href=(visit.link_with("before", older)) { "Older" } }
+            @if older.is_some() { a.button href=(request.link_with("before", "")) { "Newest" } }
+            @if let Some(older) = &page.older { a.button rel="next" href=(request.link_with("before", older)) { "Older" } }
         }
     };
     let content = Content::new(Tab::History, "History", body);
-    Ok(if older.is_some() { content } else { content.following(page.cursor, answer.age) })
+    Ok(if older.is_some() { content } else { content.following(page.cursor, response.age) })
 }
 
 /// Blocks until there is a change after the cursor `known`, or until `wait` elapses.
@@ -117,13 +117,17 @@ pub(crate) async fn recent(api: &ApiSession, chosen: &[(&str, &str)]) -> Result<
 }
 
 /// Renders the history section of a page, with a link to the full history.
-pub(crate) fn section(visit: &PageRequest, page: &Result<PastChanges, ApiFailure>, chosen: &[(&str, &str)]) -> Markup {
-    titled_section(visit, "History", page, chosen)
+pub(crate) fn section(
+    request: &PageRequest,
+    page: &Result<PastChanges, ApiFailure>,
+    chosen: &[(&str, &str)],
+) -> Markup {
+    titled_section(request, "History", page, chosen)
 }
 
 /// Like [`section`], with another title.
 pub(crate) fn titled_section(
-    visit: &PageRequest,
+    request: &PageRequest,
     title: &str,
     page: &Result<PastChanges, ApiFailure>,
     chosen: &[(&str, &str)],
@@ -131,17 +135,17 @@ pub(crate) fn titled_section(
     let body = match page {
         Err(failure) => unavailable(failure),
         Ok(page) if page.changes.is_empty() => html! { p.note { "No changes in the retained history." } },
-        Ok(page) => change_list(visit, &page.changes, RECENT_LINES),
+        Ok(page) => change_list(request, &page.changes, RECENT_LINES),
     };
-    panel(title, view_all(visit, chosen), body)
+    panel(title, view_all(request, chosen), body)
 }
 
 /// Renders a link to the history page with these filters.
-pub(crate) fn view_all(visit: &PageRequest, chosen: &[(&str, &str)]) -> Markup {
-    html! { a href=(with_parameters(&visit.link(&["history"]), chosen)) { "View all" } }
+pub(crate) fn view_all(request: &PageRequest, chosen: &[(&str, &str)]) -> Markup {
+    html! { a href=(with_parameters(&request.link(&["history"]), chosen)) { "View all" } }
 }
 
-fn filters(visit: &PageRequest, sees_authors: bool) -> Markup {
+fn filters(request: &PageRequest, shows_authors: bool) -> Markup {
     const KINDS: [(&str, &str); 8] = [
         ("", "All"),
         ("check", "Checks"),
@@ -152,7 +156,7 @@ fn filters(visit: &PageRequest, sees_authors: bool) -> Markup {
         ("leader,datacenter", "Cluster"),
         ("acl", "Access"),
     ];
-    let get = |name| visit.query.get(name).unwrap_or_default();
+    let get = |name| request.query.get(name).unwrap_or_default();
     // Key pages link here with `key`. Otherwise, filtering by prefix is more useful.
     let key = if get("key").is_empty() { ("prefix", "Key prefix") } else { ("key", "Key") };
     let mut authors = vec![("", "All changes"), ("any", "Audit trail")];
@@ -164,16 +168,16 @@ fn filters(visit: &PageRequest, sees_authors: bool) -> Markup {
             }
             @for name in ["kind", "author"] { @if !get(name).is_empty() { input type="hidden" name=(name) value=(get(name)); } }
             button { "Filter" }
-            (choice(visit, "Kind", "kind", get("kind"), &KINDS[..KINDS.len() - usize::from(!sees_authors)]))
-            @if sees_authors { (choice(visit, "Author", "author", get("author"), &authors)) }
+            (choice(request, "Kind", "kind", get("kind"), &KINDS[..KINDS.len() - usize::from(!shows_authors)]))
+            @if shows_authors { (choice(request, "Author", "author", get("author"), &authors)) }
         }
     }
 }
 
 /// Renders changes with their times and authors, grouped by day, in at most `lines_max` lines.
-pub(crate) fn change_list(visit: &PageRequest, changes: &[ChangeEntry], lines_max: usize) -> Markup {
+pub(crate) fn change_list(request: &PageRequest, changes: &[ChangeEntry], lines_max: usize) -> Markup {
     let day_of = |line: &HistoryLine<'_>| line.newest().time.map(|time| time.strftime("%A, %-d %B").to_string());
-    let today = visit.now.strftime("%A, %-d %B").to_string();
+    let today = request.now.strftime("%A, %-d %B").to_string();
     let mut lines = rollout::fold(changes);
     lines.truncate(lines_max);
     html! {
@@ -182,7 +186,7 @@ pub(crate) fn change_list(visit: &PageRequest, changes: &[ChangeEntry], lines_ma
                 @if let Some(day) = lines.first().and_then(day_of) {
                     li.day { @if day == today { "Today" } @else { (day) } ", UTC" }
                 }
-                @for line in lines { (line.render(visit)) }
+                @for line in lines { (line.render(request)) }
             }
         }
     }

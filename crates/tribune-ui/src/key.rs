@@ -44,33 +44,33 @@ fn decode(value: Option<&str>) -> Vec<u8> {
 }
 
 /// Renders the page for a key, which may not exist yet.
-pub(crate) async fn content(visit: &PageRequest, name: &str) -> Result<Content, ApiFailure> {
-    if visit.query.has_flag("edit") {
-        return edit::content(visit, name).await;
+pub(crate) async fn content(request: &PageRequest, name: &str) -> Result<Content, ApiFailure> {
+    if request.query.has_flag("edit") {
+        return edit::content(request, name).await;
     }
     let about = [("key", name)];
-    if let Some(known) = &visit.known {
-        history::wait_for_change(&visit.api, known, &about, FOLLOW_WAIT).await?;
+    if let Some(known) = &request.known {
+        history::wait_for_change(&request.api, known, &about, FOLLOW_WAIT).await?;
     }
     // The history is read first, so that a later write wakes the next request.
     let (page, may_write) =
-        tokio::join!(history::read(&visit.api, CHANGES_MAX, &about), visit.api.may_write("key", name));
-    let found = find(visit, name).await?;
+        tokio::join!(history::read(&request.api, CHANGES_MAX, &about), request.api.may_write("key", name));
+    let found = find(request, name).await?;
     let changes = page.as_ref().map_or(&[][..], |page| &page.changes);
     let body = html! {
-        (path(visit, name))
+        (path(request, name))
         div.heading {
             h1 { (last_part(name)) }
             @if may_write { div.buttons {
-                @if let Some(entry) = &found { (actions(visit, entry)) } @else { a.button.primary href="?edit" { "Create key" } }
+                @if let Some(entry) = &found { (actions(request, entry)) } @else { a.button.primary href="?edit" { "Create key" } }
             } }
         }
         @match &found {
-            Some(entry) => { (holder(visit, entry, changes).await) (value_view(visit, entry)) },
+            Some(entry) => { (holder(request, entry, changes).await) (value_view(request, entry)) },
             None => section.panel { p.note { "This key does not exist." } },
         }
-        (panel("Changes", history::view_all(visit, &about), match &page {
-            Ok(_) => change_list(visit, changes, may_write),
+        (panel("Changes", history::view_all(request, &about), match &page {
+            Ok(_) => change_list(request, changes, may_write),
             Err(failure) => unavailable(failure),
         }))
     };
@@ -81,23 +81,23 @@ pub(crate) async fn content(visit: &PageRequest, name: &str) -> Result<Content, 
     })
 }
 
-async fn find(visit: &PageRequest, name: &str) -> Result<Option<KeyEntry>, ApiFailure> {
-    match visit.api.get_latest::<Vec<KeyEntry>>(ApiTarget::new("/v1/kv").segment(name)).await {
-        Ok(answer) => Ok(answer.value.into_iter().next()),
+async fn find(request: &PageRequest, name: &str) -> Result<Option<KeyEntry>, ApiFailure> {
+    match request.api.get_latest::<Vec<KeyEntry>>(ApiTarget::new("/v1/kv").segment(name)).await {
+        Ok(response) => Ok(response.value.into_iter().next()),
         Err(failure) if failure.status == StatusCode::NOT_FOUND => Ok(None),
         Err(failure) => Err(failure),
     }
 }
 
 /// Renders breadcrumb links to the key's parent folders.
-pub(crate) fn path(visit: &PageRequest, name: &str) -> Markup {
+pub(crate) fn path(request: &PageRequest, name: &str) -> Markup {
     let above = name.trim_end_matches('/');
     let folders: Vec<&str> = above.match_indices('/').map(|(at, _)| &above[..=at]).collect();
     html! {
         nav.path aria-label="Breadcrumb" {
-            @if !name.is_empty() { a rel=[folders.is_empty().then_some("up")] href=(visit.link(&["kv"])) { "Keys" } }
+            @if !name.is_empty() { a rel=[folders.is_empty().then_some("up")] href=(request.link(&["kv"])) { "Keys" } }
             @for folder in &folders {
-                " / " a rel=[(Some(folder) == folders.last()).then_some("up")] href=(visit.link_below("kv", folder)) { (last_part(folder)) }
+                " / " a rel=[(Some(folder) == folders.last()).then_some("up")] href=(request.link_below("kv", folder)) { (last_part(folder)) }
             }
         }
     }
@@ -110,14 +110,14 @@ pub(crate) fn last_part(name: &str) -> &str {
 }
 
 /// Renders the value as text, pretty-printed JSON or a hex dump.
-fn value_view(visit: &PageRequest, entry: &KeyEntry) -> Markup {
+fn value_view(request: &PageRequest, entry: &KeyEntry) -> Markup {
     let bytes = entry.bytes();
     let text = str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0'));
     let structure = text.filter(|text| text.trim_start().starts_with(['{', '['])).and_then(json_in_lines);
-    let is_raw = visit.query.get("as") == Some("text");
+    let is_raw = request.query.get("as") == Some("text");
     let flags = if entry.flags == 0 { String::new() } else { format!(", flags {}", entry.flags) };
     let format = html! {
-        @if structure.is_some() { (choice(visit, "Format", "as", if is_raw { "text" } else { "" }, &[("", "Formatted"), ("text", "Raw")])) }
+        @if structure.is_some() { (choice(request, "Format", "as", if is_raw { "text" } else { "" }, &[("", "Formatted"), ("text", "Raw")])) }
     };
     let value = html! {
         @match (structure, text) {
@@ -161,26 +161,26 @@ struct Holder {
     node: String,
 }
 
-async fn holder(visit: &PageRequest, entry: &KeyEntry, changes: &[ChangeEntry]) -> Markup {
+async fn holder(request: &PageRequest, entry: &KeyEntry, changes: &[ChangeEntry]) -> Markup {
     let Some(session) = entry.session.as_deref().filter(|session| !session.is_empty()) else { return html! {} };
     let path = ApiTarget::new("/v1/session/info").segment(session);
-    let holder = visit.api.get_or_default::<Vec<Holder>>(path).await.into_iter().next().unwrap_or_default();
+    let holder = request.api.get_or_default::<Vec<Holder>>(path).await.into_iter().next().unwrap_or_default();
     let since = changes.iter().find(|change| change.what == "locked").and_then(|change| change.time);
     html! {
         p.notice role="note" {
             strong { "Locked" }
-            @if let Some(since) = since { " for " (lasting(since, visit.now)) }
-            @if !holder.node.is_empty() { " by " a href=(visit.link(&["nodes", &holder.node])) { (holder.node) } }
+            @if let Some(since) = since { " for " (lasting(since, request.now)) }
+            @if !holder.node.is_empty() { " by " a href=(request.link(&["nodes", &holder.node])) { (holder.node) } }
             @if !holder.name.is_empty() { " as " (holder.name) }
             ", session " code { (session) }
         }
     }
 }
 
-fn actions(visit: &PageRequest, entry: &KeyEntry) -> Markup {
+fn actions(request: &PageRequest, entry: &KeyEntry) -> Markup {
     let copy = html! {
-        form method="post" action=(visit.link_below("kv-copy", &entry.key)) {
-            (visit.form_token.field())
+        form method="post" action=(request.link_below("kv-copy", &entry.key)) {
+            (request.form_token.field())
             label { "New name" input name="to" value=(entry.key) required spellcheck="false"; }
             div.buttons {
                 button.primary name="do" value="copy" { "Copy" } button name="do" value="rename" { "Rename" } (cancel_button("copy"))
@@ -188,10 +188,10 @@ fn actions(visit: &PageRequest, entry: &KeyEntry) -> Markup {
         }
     };
     let delete = html! {
-        form method="post" action=(visit.link_below("kv-delete", &entry.key)) {
-            (visit.form_token.field())
+        form method="post" action=(request.link_below("kv-delete", &entry.key)) {
+            (request.form_token.field())
             input type="hidden" name="index" value=(entry.modify_index);
-            p { "Delete " code { (entry.key) } " in " (visit.api.datacenter) "?" }
+            p { "Delete " code { (entry.key) } " in " (request.api.datacenter) "?" }
             div.buttons { button.danger { "Delete key" } (cancel_button("delete")) }
         }
     };
@@ -199,19 +199,19 @@ fn actions(visit: &PageRequest, entry: &KeyEntry) -> Markup {
 }
 
 /// Renders each change with its author and diff, and a button that restores the value before it.
-fn change_list(visit: &PageRequest, changes: &[ChangeEntry], may_write: bool) -> Markup {
+fn change_list(request: &PageRequest, changes: &[ChangeEntry], may_write: bool) -> Markup {
     let line = |change: &ChangeEntry| {
         html! {
             li data-key={ "change " (change.cursor) } {
                 header {
                     div {
                         strong { @if change.kind == "gap" { "Earlier changes are missing" } @else { (change.action()) } }
-                        @if let Some(time) = change.time { " " (lasting(time, visit.now)) " ago" }
-                        @if let Some(author) = &change.author { " " (history::author(visit, author)) }
+                        @if let Some(time) = change.time { " " (lasting(time, request.now)) " ago" }
+                        @if let Some(author) = &change.author { " " (history::author(request, author)) }
                     }
                     @if let Some(previous) = change.previous.as_ref().filter(|_| may_write && change.has_difference()) {
-                        form method="post" action=(visit.link_below("kv-save", &change.key)) {
-                            (visit.form_token.field())
+                        form method="post" action=(request.link_below("kv-save", &change.key)) {
+                            (request.form_token.field())
                             input type="hidden" name="encoded" value=(previous);
                             input type="hidden" name="flags" value=(change.flags);
                             button title="Review a change back to the value before this one" { "Restore earlier value" }

@@ -33,48 +33,48 @@ struct KeyFileEntry {
 }
 
 /// Shows a folder if the path is empty or ends in a slash, and a key otherwise.
-pub(crate) async fn show(visit: PageRequest) -> Response {
-    let content = match visit.name() {
-        name if name.is_empty() || name.ends_with('/') => prefix_listing(&visit, name).await,
-        name => key::content(&visit, name).await,
+pub(crate) async fn show(request: PageRequest) -> Response {
+    let content = match request.name() {
+        name if name.is_empty() || name.ends_with('/') => prefix_listing(&request, name).await,
+        name => key::content(&request, name).await,
     };
-    visit.respond(content).await
+    request.respond(content).await
 }
 
-async fn prefix_listing(visit: &PageRequest, prefix: &str) -> Result<Content, ApiFailure> {
-    let searched = visit.query.get_non_empty("search");
+async fn prefix_listing(request: &PageRequest, prefix: &str) -> Result<Content, ApiFailure> {
+    let searched = request.query.get_non_empty("search");
     let path = ApiTarget::new("/v1/kv").segment(prefix).parameter("keys", "");
     let path = if searched.is_some() { path } else { path.parameter("separator", "/") };
-    let answer = match visit.known.as_deref() {
-        None => visit.api.get_latest::<Vec<String>>(path).await,
-        known => visit.api.follow(path, known, FOLLOW_WAIT).await,
+    let response = match request.known.as_deref() {
+        None => request.api.get_latest::<Vec<String>>(path).await,
+        known => request.api.follow(path, known, FOLLOW_WAIT).await,
     };
     // The API returns 404 for an empty prefix.
-    let (names, version) = match answer {
-        Ok(answer) => (answer.value, Some((answer.index, answer.age))),
+    let (names, version) = match response {
+        Ok(response) => (response.value, Some((response.index, response.age))),
         Err(failure) if failure.status == StatusCode::NOT_FOUND => (Vec::new(), None),
         Err(failure) => return Err(failure),
     };
     let names = match searched {
-        Some(text) => search(visit, prefix, names, text).await?,
+        Some(text) => search(request, prefix, names, text).await?,
         None => names,
     };
-    let pages = Pages::of(visit, names.len(), PAGE_LINES);
+    let pages = Pages::of(request, names.len(), PAGE_LINES);
     let body = html! {
-        (key::path(visit, prefix))
+        (key::path(request, prefix))
         div.heading {
             h1 { @if prefix.is_empty() { "Keys" } @else { (key::last_part(prefix)) } }
             p.muted { (counted(names.len(), "entry", "entries")) @if searched.is_some() { " found" } }
-            div.buttons { (actions(visit, prefix, &names).await) }
+            div.buttons { (actions(request, prefix, &names).await) }
         }
-        (search_form(visit))
-        @if names.is_empty() { (nothing(visit, prefix, searched).await) }
+        (search_form(request))
+        @if names.is_empty() { (nothing(request, prefix, searched).await) }
         @else {
             section.panel { table.list {
                 thead { tr { th { "Name" } } }
-                tbody { @for name in &names[pages.range()] { (line(visit, prefix, name)) } }
+                tbody { @for name in &names[pages.range()] { (line(request, prefix, name)) } }
             } }
-            (pages.links(visit))
+            (pages.links(request))
         }
     };
     let content = Content::new(Tab::Keys, if prefix.is_empty() { "Keys" } else { prefix }, body);
@@ -85,15 +85,15 @@ async fn prefix_listing(visit: &PageRequest, prefix: &str) -> Result<Content, Ap
 }
 
 /// Renders the empty state: no search results, no keys, or no permission to read them.
-async fn nothing(visit: &PageRequest, prefix: &str, searched: Option<&str>) -> Markup {
-    let is_open = matches!(Reader::find(&visit.own_api()).await, Reader::Everybody);
+async fn nothing(request: &PageRequest, prefix: &str, searched: Option<&str>) -> Markup {
+    let is_open = matches!(Reader::find(&request.own_api()).await, Reader::Everybody);
     html! {
         section.empty {
             @if let Some(text) = searched {
                 h2 { "No results" }
-                @if visit.query.has_flag("values") { p { "No key here has “" (text) "” in its name or value." } }
+                @if request.query.has_flag("values") { p { "No key here has “" (text) "” in its name or value." } }
                 @else {
-                    p { "No key here has “" (text) "” in its name. " a href=(visit.link_with("values", "on")) { "Search values too" } }
+                    p { "No key here has “" (text) "” in its name. " a href=(request.link_with("values", "on")) { "Search values too" } }
                 }
             } @else {
                 h2 { "No keys yet" }
@@ -106,49 +106,54 @@ async fn nothing(visit: &PageRequest, prefix: &str, searched: Option<&str>) -> M
 }
 
 /// Returns the keys whose name, or optionally value, contains `text`, ignoring case.
-async fn search(visit: &PageRequest, prefix: &str, names: Vec<String>, text: &str) -> Result<Vec<String>, ApiFailure> {
-    let wanted = text.to_lowercase();
-    let is_named = |name: &str| name.to_lowercase().contains(&wanted);
-    if !visit.query.has_flag("values") {
+async fn search(
+    request: &PageRequest,
+    prefix: &str,
+    names: Vec<String>,
+    text: &str,
+) -> Result<Vec<String>, ApiFailure> {
+    let search_term = text.to_lowercase();
+    let is_named = |name: &str| name.to_lowercase().contains(&search_term);
+    if !request.query.has_flag("values") {
         return Ok(names.into_iter().filter(|name| is_named(name)).collect());
     }
     let path = ApiTarget::new("/v1/kv").segment(prefix).parameter("recurse", "");
-    let entries = visit.api.get_current::<Vec<KeyEntry>>(path).await?.value;
-    let holds = |entry: &KeyEntry| String::from_utf8_lossy(&entry.bytes()).to_lowercase().contains(&wanted);
+    let entries = request.api.get_current::<Vec<KeyEntry>>(path).await?.value;
+    let holds = |entry: &KeyEntry| String::from_utf8_lossy(&entry.bytes()).to_lowercase().contains(&search_term);
     Ok(entries.into_iter().filter(|entry| is_named(&entry.key) || holds(entry)).map(|entry| entry.key).collect())
 }
 
-fn search_form(visit: &PageRequest) -> Markup {
+fn search_form(request: &PageRequest) -> Markup {
     html! {
         form.filters {
-            input type="search" name="search" value=[visit.query.get("search")] placeholder="Search this folder"
+            input type="search" name="search" value=[request.query.get("search")] placeholder="Search this folder"
                 aria-label="Search this folder" spellcheck="false";
-            label { input type="checkbox" name="values" checked[visit.query.has_flag("values")]; "Include values" }
+            label { input type="checkbox" name="values" checked[request.query.has_flag("values")]; "Include values" }
             button { "Search" }
         }
     }
 }
 
-fn line(visit: &PageRequest, prefix: &str, name: &str) -> Markup {
+fn line(request: &PageRequest, prefix: &str, name: &str) -> Markup {
     let shown = name.strip_prefix(prefix).unwrap_or(name);
     html! {
         tr data-key={ "key " (name) } {
             td.name {
                 @if name.ends_with('/') { span.sign.folder role="img" aria-label="Folder" {} } @else { span.sign aria-hidden="true" {} }
-                a.row-link href=(visit.link_below("kv", name)) { (shown) }
+                a.row-link href=(request.link_below("kv", name)) { (shown) }
             }
         }
     }
 }
 
 /// Renders the export link, and the dialogs that write if the user may write the folder or one of its first entries.
-async fn actions(visit: &PageRequest, prefix: &str, names: &[String]) -> Markup {
+async fn actions(request: &PageRequest, prefix: &str, names: &[String]) -> Markup {
     const ENTRIES_CHECKED: usize = 32;
     let checked: Vec<_> = [prefix].into_iter().chain(names.iter().take(ENTRIES_CHECKED).map(String::as_str)).collect();
-    let may_write = !visit.api.may_write_each("key", &checked).await.is_empty();
+    let may_write = !request.api.may_write_each("key", &checked).await.is_empty();
     let create = html! {
-        form method="post" action=(visit.link(&["kv-open"])) {
-            (visit.form_token.field())
+        form method="post" action=(request.link(&["kv-open"])) {
+            (request.form_token.field())
             input type="hidden" name="prefix" value=(prefix);
             label {
                 "Name, relative to " code { @if prefix.is_empty() { "/" } @else { (prefix) } }
@@ -158,37 +163,37 @@ async fn actions(visit: &PageRequest, prefix: &str, names: &[String]) -> Markup 
         }
     };
     let import = html! {
-        form method="post" action=(visit.link(&["kv-import"])) {
-            (visit.form_token.field())
+        form method="post" action=(request.link(&["kv-import"])) {
+            (request.form_token.field())
             label { "JSON from Export or from consul kv export" textarea name="keys" rows="8" required spellcheck="false" {} }
             div.buttons { button.danger { "Import and overwrite" } (cancel_button("import")) }
         }
     };
     html! {
         @if may_write { (dialog("New key", "create", create)) (dialog("Import", "import", import)) }
-        a.button download href={ (visit.link(&["kv-export"])) "?prefix=" (PercentEncoded(prefix)) } { "Export" }
+        a.button download href={ (request.link(&["kv-export"])) "?prefix=" (PercentEncoded(prefix)) } { "Export" }
     }
 }
 
 /// Redirects to the edit page for a new key.
-pub(crate) async fn open(visit: PageRequest, body: Bytes) -> Response {
-    match visit.form_token.accept(&body) {
+pub(crate) async fn open(request: PageRequest, body: Bytes) -> Response {
+    match request.form_token.accept(&body) {
         Ok(fields) => {
             let name = format!("{}{}", fields.get("prefix").unwrap_or(""), fields.get("name").unwrap_or("").trim());
-            see_other(&format!("{}?edit", visit.link_below("kv", name.trim_start_matches('/'))))
+            see_other(&format!("{}?edit", request.link_below("kv", name.trim_start_matches('/'))))
         }
-        Err(failure) => visit.respond(Err(failure)).await,
+        Err(failure) => request.respond(Err(failure)).await,
     }
 }
 
 /// Exports all keys under a prefix as a JSON file.
-pub(crate) async fn export(visit: PageRequest) -> Response {
-    let prefix = visit.query.get("prefix").unwrap_or_default();
+pub(crate) async fn export(request: PageRequest) -> Response {
+    let prefix = request.query.get("prefix").unwrap_or_default();
     let path = ApiTarget::new("/v1/kv").segment(prefix).parameter("recurse", "");
-    let entries = match visit.api.get_current::<Vec<KeyEntry>>(path).await {
-        Ok(answer) => answer.value,
+    let entries = match request.api.get_current::<Vec<KeyEntry>>(path).await {
+        Ok(result) => result.value,
         Err(failure) if failure.status == StatusCode::NOT_FOUND => Vec::new(),
-        Err(failure) => return visit.respond(Err(failure)).await,
+        Err(failure) => return request.respond(Err(failure)).await,
     };
     let keys: Vec<_> = entries
         .into_iter()
@@ -202,9 +207,9 @@ pub(crate) async fn export(visit: PageRequest) -> Response {
 }
 
 /// Imports previously exported keys.
-pub(crate) async fn import(visit: PageRequest, body: Bytes) -> Response {
+pub(crate) async fn import(request: PageRequest, body: Bytes) -> Response {
     let done = async {
-        let fields = visit.form_token.accept(&body)?;
+        let fields = request.form_token.accept(&body)?;
         let text = fields.get("keys").unwrap_or_default();
         let keys: Vec<KeyFileEntry> = serde_json::from_str(text).map_err(|error| ApiFailure {
             status: StatusCode::BAD_REQUEST,
@@ -214,9 +219,9 @@ pub(crate) async fn import(visit: PageRequest, body: Bytes) -> Response {
             let write =
                 |it: &KeyFileEntry| json!({"KV": {"Verb": "set", "Key": it.key, "Value": it.value, "Flags": it.flags}});
             let operations: Vec<_> = part.iter().map(write).collect();
-            visit.api.put(ApiTarget::new("/v1/txn"), json!(operations).to_string()).await?;
+            request.api.put(ApiTarget::new("/v1/txn"), json!(operations).to_string()).await?;
         }
-        Ok(visit.link(&["kv"]))
+        Ok(request.link(&["kv"]))
     };
-    visit.redirect(done.await).await
+    request.redirect(done.await).await
 }

@@ -121,8 +121,8 @@ pub(crate) const FEDERATION_SECTIONS: [NavigationEntry; 2] = [
 ];
 
 /// Renders the complete HTML document.
-pub(crate) fn document(visit: &PageRequest, content: &Content, around: &LayoutContext) -> Markup {
-    let base = &visit.site.config.content_path;
+pub(crate) fn document(request: &PageRequest, content: &Content, context: &LayoutContext) -> Markup {
+    let base = &request.site.config.content_path;
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -130,17 +130,17 @@ pub(crate) fn document(visit: &PageRequest, content: &Content, around: &LayoutCo
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 meta name="color-scheme" content="light dark";
-                title { (content.title) " · " (visit.api.datacenter) " · Tribune" }
+                title { (content.title) " · " (request.api.datacenter) " · Tribune" }
                 link rel="icon" href={ (base) (asset_path("icon.svg")) };
                 link rel="stylesheet" href={ (base) (asset_path("style.css")) };
                 script src={ (base) (asset_path("live.js")) } defer {}
             }
             body data-now=(Timestamp::now()) data-version=[&content.version] data-polled=[content.is_polled.then_some("")] {
                 a.skip href="#main" { "Skip to content" }
-                (header(visit, around))
-                (navigation(visit, content.tab, around))
+                (header(request, context))
+                (navigation(request, content.tab, context))
                 main #main {
-                    (notices(visit, content, around))
+                    (notices(request, content, context))
                     (content.body)
                 }
                 (key_help())
@@ -149,14 +149,14 @@ pub(crate) fn document(visit: &PageRequest, content: &Content, around: &LayoutCo
     }
 }
 
-fn header(visit: &PageRequest, around: &LayoutContext) -> Markup {
+fn header(request: &PageRequest, context: &LayoutContext) -> Markup {
     html! {
         header.top {
-            a.brand href=(visit.link(&[])) aria-label="Tribune" { (mark()) span { "Tribune" } }
-            (datacenter_menu(visit, &around.federation))
-            form.search role="search" action=(visit.link(&["search"])) {
+            a.brand href=(request.link(&[])) aria-label="Tribune" { (mark()) span { "Tribune" } }
+            (datacenter_menu(request, &context.federation))
+            form.search role="search" action=(request.link(&["search"])) {
                 input type="search" name="q" placeholder="Search" aria-label="Search all datacenters"
-                    value=[visit.query.get("q")] autocomplete="off" spellcheck="false";
+                    value=[request.query.get("q")] autocomplete="off" spellcheck="false";
                 kbd aria-hidden="true" { "/" }
             }
             button.open-navigation popovertarget="navigation" aria-label="Menu" { (icon("M2 4h12M2 8h12M2 12h12")) }
@@ -165,20 +165,20 @@ fn header(visit: &PageRequest, around: &LayoutContext) -> Markup {
 }
 
 /// Renders the sidebar. On small screens it is a popover, which needs no script.
-fn navigation(visit: &PageRequest, open: Tab, around: &LayoutContext) -> Markup {
+fn navigation(request: &PageRequest, open: Tab, context: &LayoutContext) -> Markup {
     let links = |entries: &[NavigationEntry]| {
         html! {
             @for (tab, name, path, outline) in entries {
-                a href=(visit.link(path)) aria-current=[(*tab == open).then_some("page")] { (icon(outline)) (name) }
+                a href=(request.link(path)) aria-current=[(*tab == open).then_some("page")] { (icon(outline)) (name) }
             }
         }
     };
     html! {
         nav #navigation popover aria-label="Sections" {
-            @if around.federation.is_federated() { p { "Federation" } (links(&FEDERATION_SECTIONS)) }
-            p { "Datacenter " (visit.api.datacenter) }
+            @if context.federation.is_federated() { p { "Federation" } (links(&FEDERATION_SECTIONS)) }
+            p { "Datacenter " (request.api.datacenter) }
             div.sections { (links(&SECTIONS)) }
-            (reader_link(visit, &around.reader))
+            (reader_link(request, &context.reader))
         }
     }
 }
@@ -188,14 +188,14 @@ fn icon(outline: &str) -> Markup {
 }
 
 /// Renders the current user as a link to the login page. Renders nothing if ACLs are disabled.
-fn reader_link(visit: &PageRequest, reader: &Reader) -> Markup {
-    let login = visit.login_link();
-    let person = icon("M11 5a3 3 0 1 1-6 0 3 3 0 0 1 6 0M2.5 14c1-5 10-5 11 0");
+fn reader_link(request: &PageRequest, reader: &Reader) -> Markup {
+    let login = request.login_link();
+    let user_icon = icon("M11 5a3 3 0 1 1-6 0 3 3 0 0 1 6 0M2.5 14c1-5 10-5 11 0");
     html! {
         @match reader {
             Reader::Everybody => "",
-            Reader::Anonymous => a.reader href=(login) { (person) "Log in" },
-            Reader::Named(name) => a.reader href=(login) title="Your token" { (person) span { (name) } },
+            Reader::Anonymous => a.reader href=(login) { (user_icon) "Log in" },
+            Reader::Named(name) => a.reader href=(login) title="Your token" { (user_icon) span { (name) } },
         }
     }
 }
@@ -212,8 +212,8 @@ fn mark() -> Markup {
 }
 
 /// Renders the datacenter switcher, whose links lead to the same page.
-fn datacenter_menu(visit: &PageRequest, federation: &FederationState) -> Markup {
-    let current = &visit.api.datacenter;
+fn datacenter_menu(request: &PageRequest, federation: &FederationState) -> Markup {
+    let current = &request.api.datacenter;
     html! {
         details.menu {
             summary.button aria-label={ "Datacenter " (current) } { (current) }
@@ -221,7 +221,7 @@ fn datacenter_menu(visit: &PageRequest, federation: &FederationState) -> Markup 
                 @for datacenter in federation.members() {
                     @let name = &datacenter.name;
                     li {
-                        a href=(visit.link_elsewhere(name)) aria-current=[(name == current).then_some("true")] {
+                        a href=(request.link_elsewhere(name)) aria-current=[(name == current).then_some("true")] {
                             (name) @if datacenter.is_cut_off() { " " span.bad { (datacenter.state) } }
                         }
                     }
@@ -232,9 +232,9 @@ fn datacenter_menu(visit: &PageRequest, federation: &FederationState) -> Markup 
 }
 
 /// Renders a warning if the page's data may be stale.
-fn notices(visit: &PageRequest, content: &Content, around: &LayoutContext) -> Markup {
-    let name = &visit.api.datacenter;
-    let cut_off = around.federation.datacenter(name).filter(|it| it.is_cut_off());
+fn notices(request: &PageRequest, content: &Content, context: &LayoutContext) -> Markup {
+    let name = &request.api.datacenter;
+    let cut_off = context.federation.datacenter(name).filter(|it| it.is_cut_off());
     let is_about_all = matches!(content.tab, Tab::Matrix | Tab::Datacenters);
     html! {
         @if (cut_off.is_some() && !is_about_all) || content.is_cached() {
@@ -243,20 +243,20 @@ fn notices(visit: &PageRequest, content: &Content, around: &LayoutContext) -> Ma
                 strong {
                     (name) " "
                     @match cut_off.and_then(|it| Some((it, it.since.parse().ok()?))) {
-                        Some((it, since)) => { "has been " (it.state) " for " (lasting(since, visit.now)) ". " },
+                        Some((it, since)) => { "has been " (it.state) " for " (lasting(since, request.now)) ". " },
                         None => "is not responding. ",
                     }
                 }
                 @if let Some(age) = content.age { "Showing cached data from " (duration_text(age)) " ago." }
             }
-        } @else if !around.has_leader && !visit.api.is_remote {
+        } @else if !context.has_leader && !request.api.is_remote {
             p.notice.bad role="status" {
                 (Condition::Critical.sign())
                 strong { "No leader. " }
                 "Reads may be stale, and writes fail until a quorum of servers is available."
-                @for (server, catalog) in &around.provisional {
+                @for (server, catalog) in &context.provisional {
                     " " (server) " has kept discovery current in a provisional catalog for "
-                    (duration_text(elapsed(catalog.since, visit.now)))
+                    (duration_text(elapsed(catalog.since, request.now)))
                     " (nodes that differ: " (catalog.differing_nodes) ")."
                 }
             }
@@ -289,24 +289,24 @@ fn key_help() -> Markup {
 
 /// Renders a login prompt in place of an empty service list. Every datacenter has services, so an empty list means that
 /// the user cannot read them. Returns `None` if ACLs are disabled.
-pub(crate) async fn unreadable(visit: &PageRequest) -> Option<Markup> {
-    let (title, advice) = match Reader::find(&visit.own_api()).await {
+pub(crate) async fn unreadable(request: &PageRequest) -> Option<Markup> {
+    let (title, advice) = match Reader::find(&request.own_api()).await {
         Reader::Everybody => return None,
         Reader::Anonymous => (NOT_LOGGED_IN, "Anonymous users have no read access here. Log in with an ACL token."),
         Reader::Named(_) => ("Your token has no read access here", "Log in with a token whose policies grant it."),
     };
-    Some(html! { section.empty { h1 { (title) } p { (advice) } (login_button(visit)) } })
+    Some(html! { section.empty { h1 { (title) } p { (advice) } (login_button(request)) } })
 }
 
-fn login_button(visit: &PageRequest) -> Markup {
-    html! { p { a.button.primary href=(visit.login_link()) { "Log in" } } }
+fn login_button(request: &PageRequest) -> Markup {
+    html! { p { a.button.primary href=(request.login_link()) { "Log in" } } }
 }
 
 /// Renders an error page that states the problem and the next step.
-pub(crate) fn failure(visit: &PageRequest, failure: &ApiFailure, is_cut_off: bool) -> Content {
-    let is_transient = failure.status.is_server_error() && !visit.is_submission;
+pub(crate) fn failure(request: &PageRequest, failure: &ApiFailure, is_cut_off: bool) -> Content {
+    let is_transient = failure.status.is_server_error() && !request.is_submission;
     let (title, advice) = match failure.status {
-        StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED if visit.api.token.is_none() => {
+        StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED if request.api.token.is_none() => {
             (NOT_LOGGED_IN, "This page requires an ACL token with read access.")
         }
         StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED => {
@@ -326,12 +326,12 @@ pub(crate) fn failure(visit: &PageRequest, failure: &ApiFailure, is_cut_off: boo
             h1 { (title) }
             p { (advice) }
             p.muted { code { (failure.text) } }
-            @if is_refused { (login_button(visit)) }
+            @if is_refused { (login_button(request)) }
         }
     };
     Content::new(Tab::None, title, body)
 }
 
-pub(crate) async fn not_found(visit: PageRequest) -> Response {
-    visit.respond(Err(ApiFailure::new(StatusCode::NOT_FOUND, "page not found"))).await
+pub(crate) async fn not_found(request: PageRequest) -> Response {
+    request.respond(Err(ApiFailure::new(StatusCode::NOT_FOUND, "page not found"))).await
 }

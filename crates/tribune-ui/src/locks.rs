@@ -33,46 +33,46 @@ struct ListedSession {
     behavior: String,
 }
 
-pub(crate) async fn show(visit: PageRequest) -> Response {
-    let content = content(&visit).await;
-    visit.respond(content).await
+pub(crate) async fn show(request: PageRequest) -> Response {
+    let content = content(&request).await;
+    request.respond(content).await
 }
 
-async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
+async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let (sessions, locks) = tokio::join!(
-        visit.api.get::<Vec<ListedSession>>(ApiTarget::new("/v1/session/list")),
-        visit.api.get::<Vec<LockSummary>>(ApiTarget::new("/v1/tribune/locks")),
+        request.api.get::<Vec<ListedSession>>(ApiTarget::new("/v1/session/list")),
+        request.api.get::<Vec<LockSummary>>(ApiTarget::new("/v1/tribune/locks")),
     );
     let mut held: HashMap<&str, Vec<&str>> = HashMap::new();
-    for lock in locks.iter().flat_map(|answer| &answer.value) {
+    for lock in locks.iter().flat_map(|response| &response.value) {
         held.entry(&lock.session).or_default().push(&lock.key);
     }
     let mut sessions = sessions?.value;
     sessions.sort_by_cached_key(|it| (!held.contains_key(it.id.as_str()), it.name.clone(), it.node.clone()));
-    let pages = Pages::of(visit, sessions.len(), PAGE_LINES);
+    let pages = Pages::of(request, sessions.len(), PAGE_LINES);
     let body = html! {
         div.heading { h1 { "Sessions" } p.muted { (counted(sessions.len(), "session", "sessions")) " visible to your token" } }
         section.panel {
             @if sessions.is_empty() { p.note { "Applications create sessions to hold locks, for example with " code { "tribune lock" } "." } } @else {
                 table.list.stacked {
                     thead { tr { th { "Session" } th { "Node" } th { "Locks" } th.wide { "TTL" } th.wide { "Lock delay" } th.wide { "When it ends" } } }
-                    tbody { @for session in &sessions[pages.range()] { (line(visit, session, held.get(session.id.as_str()).map_or(&[], Vec::as_slice))) } }
+                    tbody { @for session in &sessions[pages.range()] { (line(request, session, held.get(session.id.as_str()).map_or(&[], Vec::as_slice))) } }
                 }
             }
             @if let Err(failure) = &locks { (unavailable(&ApiFailure::new(failure.status, format!("the locks ({failure})")))) }
         }
-        (pages.links(visit))
+        (pages.links(request))
     };
     Ok(Content::new(Tab::Sessions, "Sessions", body).polled())
 }
 
-fn line(visit: &PageRequest, session: &ListedSession, keys: &[&str]) -> Markup {
+fn line(request: &PageRequest, session: &ListedSession, keys: &[&str]) -> Markup {
     html! {
         tr data-key={ "session " (session.id) } {
             td { strong { (session.name) } div { code.muted { (session.id) } } }
-            td.one-piece { a href=(visit.link(&["nodes", &session.node])) { (session.node) } }
+            td.one-piece { a href=(request.link(&["nodes", &session.node])) { (session.node) } }
             td.fill {
-                @for key in keys.iter().take(LOCKS_MAX) { div { a.row-link href=(visit.link_below("kv", key)) { (key) } } }
+                @for key in keys.iter().take(LOCKS_MAX) { div { a.row-link href=(request.link_below("kv", key)) { (key) } } }
                 @if keys.len() > LOCKS_MAX { span.muted { (keys.len() - LOCKS_MAX) " more" } }
             }
             td.wide { (session.ttl) }

@@ -35,16 +35,16 @@ impl<'a> MaintenanceTarget<'a> {
         Self { node: get("node"), id: get("id"), service: get("service") }
     }
 
-    fn link(&self, visit: &PageRequest) -> String {
+    fn link(&self, request: &PageRequest) -> String {
         with_parameters(
-            &visit.link(&["maintenance"]),
+            &request.link(&["maintenance"]),
             &[("node", self.node), ("id", self.id), ("service", self.service)],
         )
     }
 
     /// Returns the page that shows the target.
-    fn page(&self, visit: &PageRequest) -> String {
-        visit.link(&if self.id.is_empty() { ["nodes", self.node] } else { ["services", self.service] })
+    fn page(&self, request: &PageRequest) -> String {
+        request.link(&if self.id.is_empty() { ["nodes", self.node] } else { ["services", self.service] })
     }
 
     fn name(&self) -> String {
@@ -55,32 +55,32 @@ impl<'a> MaintenanceTarget<'a> {
         checks.iter().any(|check| check.is_maintenance() && check.service_id == self.id)
     }
 
-    fn button(&self, visit: &PageRequest, checks: &[CheckEntry]) -> Markup {
+    fn button(&self, request: &PageRequest, checks: &[CheckEntry]) -> Markup {
         let label = if self.is_in_maintenance(checks) { "End maintenance" } else { "Start maintenance" };
-        html! { a.button href=(self.link(visit)) aria-label={ (label) " of " (self.name()) } { (label) } }
+        html! { a.button href=(self.link(request)) aria-label={ (label) " of " (self.name()) } { (label) } }
     }
 }
 
 /// Renders the button that starts or ends the maintenance of an instance.
-pub(crate) fn instance_button(visit: &PageRequest, instance: &InstanceEntry) -> Markup {
+pub(crate) fn instance_button(request: &PageRequest, instance: &InstanceEntry) -> Markup {
     let node = &instance.node.node;
     let service = &instance.service;
-    MaintenanceTarget { node, id: &service.id, service: &service.service }.button(visit, &instance.checks)
+    MaintenanceTarget { node, id: &service.id, service: &service.service }.button(request, &instance.checks)
 }
 
 /// Renders the button that starts or ends the maintenance of a node.
-pub(crate) fn node_button(visit: &PageRequest, node: &str, checks: &[CheckEntry]) -> Markup {
-    MaintenanceTarget { node, id: "", service: "" }.button(visit, checks)
+pub(crate) fn node_button(request: &PageRequest, node: &str, checks: &[CheckEntry]) -> Markup {
+    MaintenanceTarget { node, id: "", service: "" }.button(request, checks)
 }
 
-pub(crate) async fn show(visit: PageRequest) -> Response {
-    let content = content(&visit).await;
-    visit.respond(content).await
+pub(crate) async fn show(request: PageRequest) -> Response {
+    let content = content(&request).await;
+    request.respond(content).await
 }
 
-async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
-    let target = MaintenanceTarget::of(&visit.query);
-    let node = NodeDetails::load(visit, target.node, None).await?.value;
+async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
+    let target = MaintenanceTarget::of(&request.query);
+    let node = NodeDetails::load(request, target.node, None).await?.value;
     let affected: Vec<_> =
         node.instances.iter().filter(|it| target.id.is_empty() || it.service.id == target.id).collect();
     let (resource, name) = match affected.first() {
@@ -88,32 +88,32 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
         Some(instance) => ("service", instance.service.service.as_str()),
         None => return Err(ApiFailure::new(StatusCode::NOT_FOUND, format!("there is no instance {}", target.name()))),
     };
-    visit.api.require_write(resource, name).await?;
+    request.api.require_write(resource, name).await?;
     let is_on = target.is_in_maintenance(&node.checks);
     let label = if is_on { "End maintenance" } else { "Start maintenance" };
     let body = html! {
         div.heading { h1 { (label) " of " (target.name()) "?" } }
-        form.panel.form method="post" action=(target.link(visit)) {
-            (visit.form_token.field())
+        form.panel.form method="post" action=(target.link(request)) {
+            (request.form_token.field())
             input type="hidden" name="enable" value=(!is_on);
             @if is_on {
                 p {
-                    "Instances return to DNS and to health queries in " (visit.api.datacenter)
+                    "Instances return to DNS and to health queries in " (request.api.datacenter)
                     " if their checks pass, and neither they nor their node remain in maintenance."
                 }
             } @else {
-                (consequences(visit, &affected, target.id.is_empty()).await)
+                (consequences(request, &affected, target.id.is_empty()).await)
                 label { "Reason" input name="reason" required maxlength="200" autofocus placeholder="Shown to everyone who can see it"; }
             }
-            div.buttons { button.primary { (label) } a.button href=(target.page(visit)) { "Cancel" } }
+            div.buttons { button.primary { (label) } a.button href=(target.page(request)) { "Cancel" } }
         }
     };
     Ok(Content::new(if target.id.is_empty() { Tab::Nodes } else { Tab::Services }, label, body))
 }
 
 /// Says how many instances leave discovery, and which services would have none left.
-async fn consequences(visit: &PageRequest, affected: &[&InstanceEntry], is_node: bool) -> Markup {
-    let services = visit.api.get::<Vec<ServiceSummary>>(ApiTarget::new("/v1/tribune/services")).await;
+async fn consequences(request: &PageRequest, affected: &[&InstanceEntry], is_node: bool) -> Markup {
+    let services = request.api.get::<Vec<ServiceSummary>>(ApiTarget::new("/v1/tribune/services")).await;
     let is_usable = |it: &&&InstanceEntry| matches!(it.condition(), Condition::Passing | Condition::Warning);
     let is_lost = |service: &&ServiceSummary| {
         let leaving = affected.iter().filter(is_usable).filter(|it| it.service.service == service.name).count();
@@ -123,7 +123,7 @@ async fn consequences(visit: &PageRequest, affected: &[&InstanceEntry], is_node:
     html! {
         p {
             "This removes " @if is_node { "all instances on the node" } @else { "the instance" }
-            " from DNS and from health queries in " (visit.api.datacenter) " until the maintenance is ended, also across restarts."
+            " from DNS and from health queries in " (request.api.datacenter) " until the maintenance is ended, also across restarts."
             @if is_node { " Your token can see " (counted(affected.len(), "instance", "instances")) " there." }
         }
         @if let Err(failure) = &services { p.notice.warn { "It is unknown whether other instances remain: " (failure.text) } }
@@ -134,25 +134,25 @@ async fn consequences(visit: &PageRequest, affected: &[&InstanceEntry], is_node:
 }
 
 /// Starts or ends maintenance. The servers pass the change on to the agent that owns the target.
-pub(crate) async fn submit(visit: PageRequest, body: Bytes) -> Response {
-    let target = MaintenanceTarget::of(&visit.query);
+pub(crate) async fn submit(request: PageRequest, body: Bytes) -> Response {
+    let target = MaintenanceTarget::of(&request.query);
     let receipt = async {
-        let fields = visit.form_token.accept(&body)?;
+        let fields = request.form_token.accept(&body)?;
         let get = |name| fields.get(name).unwrap_or_default();
         let pairs =
             [("node", target.node), ("service-id", target.id), ("enable", get("enable")), ("reason", get("reason"))];
         let path = ApiTarget::new(&with_parameters("/v1/tribune/maintenance", &pairs));
-        Ok(decode::<MaintenanceReceipt>(&visit.api.call(Method::PUT, path, Bytes::new()).await?)?.value)
+        Ok(decode::<MaintenanceReceipt>(&request.api.call(Method::PUT, path, Bytes::new()).await?)?.value)
     };
     let body = html! {
         section.empty {
             h1 { "Saved, but not confirmed by the agent" }
             p { "Discovery already reflects the change. The agent on " (target.node) " has not responded, and adopts it when it is back." }
-            p { a.button.primary href=(target.page(&visit)) { "Continue" } }
+            p { a.button.primary href=(target.page(&request)) { "Continue" } }
         }
     };
     match receipt.await {
-        Ok(MaintenanceReceipt { confirmed: true }) => see_other(&target.page(&visit)),
-        unconfirmed => visit.respond(unconfirmed.map(|_| Content::new(Tab::None, "Maintenance", body))).await,
+        Ok(MaintenanceReceipt { confirmed: true }) => see_other(&target.page(&request)),
+        unconfirmed => request.respond(unconfirmed.map(|_| Content::new(Tab::None, "Maintenance", body))).await,
     }
 }

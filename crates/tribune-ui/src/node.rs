@@ -41,15 +41,15 @@ pub(crate) struct NodeDetails {
 impl NodeDetails {
     /// Reads a node, after waiting for a change if the page version is `known`.
     pub(crate) async fn load(
-        visit: &PageRequest,
+        request: &PageRequest,
         name: &str,
         known: Option<&str>,
     ) -> Result<DecodedResponse<Self>, ApiFailure> {
         let path = ApiTarget::new("/v1/health/node").segment(name);
-        let checks = visit.api.follow::<Vec<CheckEntry>>(path, known, REFRESH_WAIT).await?;
-        let found = visit.api.get::<Option<NodeContent>>(ApiTarget::new("/v1/catalog/node").segment(name)).await?;
+        let checks = request.api.follow::<Vec<CheckEntry>>(path, known, REFRESH_WAIT).await?;
+        let found = request.api.get::<Option<NodeContent>>(ApiTarget::new("/v1/catalog/node").segment(name)).await?;
         let Some(NodeContent { node, services }) = found.value else {
-            let text = format!("datacenter {} has no node {name} visible to your token", visit.api.datacenter);
+            let text = format!("datacenter {} has no node {name} visible to your token", request.api.datacenter);
             return Err(ApiFailure::new(StatusCode::NOT_FOUND, text));
         };
         Ok(checks.map(|mut checks| {
@@ -59,46 +59,46 @@ impl NodeDetails {
     }
 }
 
-pub(crate) async fn show(visit: PageRequest) -> Response {
-    let content = content(&visit).await;
-    visit.respond(content).await
+pub(crate) async fn show(request: PageRequest) -> Response {
+    let content = content(&request).await;
+    request.respond(content).await
 }
 
-async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
-    let name = visit.name();
-    let DecodedResponse { value, index, age } = NodeDetails::load(visit, name, visit.known.as_deref()).await?;
-    let visit = &visit.after_wait();
+async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
+    let name = request.name();
+    let DecodedResponse { value, index, age } = NodeDetails::load(request, name, request.known.as_deref()).await?;
+    let request = &request.after_wait();
     let NodeDetails { node, checks, instances } = value;
-    let since = FailingSince::load(&visit.api).await;
+    let since = FailingSince::load(&request.api).await;
     let own: Vec<_> = checks.iter().filter(|check| check.service_id.is_empty()).cloned().collect();
     let mut services: Vec<_> = instances.iter().map(|instance| instance.service.service.as_str()).collect();
     services.sort_unstable();
     services.dedup();
     let (timeline, may_write, writable, removal) = tokio::join!(
-        StateTimeline::of_node(visit, checks.iter().filter_map(|check| since.of(check)).min()),
-        visit.api.may_write("node", name),
-        visit.api.may_write_each("service", &services),
-        removal(visit, &own, instances.len()),
+        StateTimeline::of_node(request, checks.iter().filter_map(|check| since.of(check)).min()),
+        request.api.may_write("node", name),
+        request.api.may_write_each("service", &services),
+        removal(request, &own, instances.len()),
     );
     let of_node = combined_condition(own.iter().map(CheckEntry::condition));
     let body = html! {
-        nav.path aria-label="Breadcrumb" { a rel="up" href=(visit.link(&["nodes"])) { "Nodes" } }
+        nav.path aria-label="Breadcrumb" { a rel="up" href=(request.link(&["nodes"])) { "Nodes" } }
         div.heading {
             h1 { (instances.iter().map(InstanceEntry::condition).fold(of_node, Ord::max).sign()) (node.node) }
             p.muted { code { (node.address) } " · " (counted(instances.len(), "instance", "instances")) }
-            div.buttons { @if may_write { (maintenance::node_button(visit, name, &own)) } (removal) }
+            div.buttons { @if may_write { (maintenance::node_button(request, name, &own)) } (removal) }
         }
         @if Removable::of(&own) == Some(Removable::AgentIsGone) && of_node != Condition::Maintenance {
             p.notice.bad { (Condition::Critical.sign()) strong { "This node's agent is not responding." } }
         }
         div.columns {
-            div { (instance_table(visit, &instances, &since, &writable)) (timeline.section(visit, &instances)) }
+            div { (instance_table(request, &instances, &since, &writable)) (timeline.section(request, &instances)) }
             aside {
                 (panel("Node checks", html! {}, html! {
-                    @if own.is_empty() { p.note { "None. This node has no agent." } } @else { div.padded { (check_list(&own, &since, visit)) } }
+                    @if own.is_empty() { p.note { "None. This node has no agent." } } @else { div.padded { (check_list(&own, &since, request)) } }
                 }))
                 @if node.meta.values().any(|value| !value.is_empty()) { (panel("Metadata", html! {}, html! { div.padded { (pairs(&node.meta)) } })) }
-                (history::section(visit, &timeline.page, &[("node", name)]))
+                (history::section(request, &timeline.page, &[("node", name)]))
             }
         }
     };
@@ -120,19 +120,24 @@ fn instances(node: &NodeEntry, services: BTreeMap<String, ServiceEntry>, checks:
 }
 
 /// Renders the instances. `writable` names the services whose maintenance the user may change.
-fn instance_table(visit: &PageRequest, instances: &[InstanceEntry], since: &FailingSince, writable: &[&str]) -> Markup {
+fn instance_table(
+    request: &PageRequest,
+    instances: &[InstanceEntry],
+    since: &FailingSince,
+    writable: &[&str],
+) -> Markup {
     let line = |instance: &InstanceEntry| {
         let service = &instance.service;
         let own: Vec<_> = instance.checks.iter().filter(|check| !check.service_id.is_empty()).cloned().collect();
         html! {
             tr data-key={ "instance " (service.id) } {
                 td.name {
-                    (instance.condition().sign()) a.row-link href=(visit.link(&["services", &service.service])) { (service.id) }
+                    (instance.condition().sign()) a.row-link href=(request.link(&["services", &service.service])) { (service.id) }
                     div { (tag_list(&service.tags)) }
                 }
                 td.one-piece { code.muted { (instance.address()) } }
-                td.fill { details { summary { (instance_state(visit, instance, since)) } (check_list(&own, since, visit)) (pairs(&service.meta)) } }
-                td.action { @if writable.contains(&service.service.as_str()) { (maintenance::instance_button(visit, instance)) } }
+                td.fill { details { summary { (instance_state(request, instance, since)) } (check_list(&own, since, request)) (pairs(&service.meta)) } }
+                td.action { @if writable.contains(&service.service.as_str()) { (maintenance::instance_button(request, instance)) } }
             }
         }
     };
@@ -166,18 +171,18 @@ impl Removable {
 }
 
 /// Renders the dialog that removes the node, if that is possible and allowed.
-async fn removal(visit: &PageRequest, node_checks: &[CheckEntry], instances: usize) -> Markup {
+async fn removal(request: &PageRequest, node_checks: &[CheckEntry], instances: usize) -> Markup {
     let is_offered = match Removable::of(node_checks) {
-        Some(Removable::HasNoAgent) => visit.api.may_write("node", visit.name()).await,
+        Some(Removable::HasNoAgent) => request.api.may_write("node", request.name()).await,
         // Only a member of the node's own gossip pool can remove it from there.
-        Some(Removable::AgentIsGone) => !visit.api.is_remote && visit.api.may_write("operator", "").await,
+        Some(Removable::AgentIsGone) => !request.api.is_remote && request.api.may_write("operator", "").await,
         None => false,
     };
     let form = html! {
-        form method="post" action=(visit.link(&["nodes", visit.name(), "remove"])) {
-            (visit.form_token.field())
+        form method="post" action=(request.link(&["nodes", request.name(), "remove"])) {
+            (request.form_token.field())
             p {
-                "Remove " strong { (visit.name()) } " only if it is permanently gone. This deregisters "
+                "Remove " strong { (request.name()) } " only if it is permanently gone. This deregisters "
                 (counted(instances, "instance", "instances")) " and releases the locks that the node holds."
             }
             div.buttons { button.danger { "Remove node" } (cancel_button("remove")) }
@@ -187,31 +192,31 @@ async fn removal(visit: &PageRequest, node_checks: &[CheckEntry], instances: usi
 }
 
 /// Removes a failed node from the gossip pool, which also removes it from the catalog.
-pub(crate) async fn remove(visit: PageRequest, body: Bytes) -> Response {
-    let name = visit.name();
+pub(crate) async fn remove(request: PageRequest, body: Bytes) -> Response {
+    let name = request.name();
     let done = async {
-        visit.form_token.accept(&body)?;
+        request.form_token.accept(&body)?;
         // The agent's members are those of its own datacenter, where the same name is another host.
-        let members: Vec<MemberBody> = if visit.api.is_remote {
+        let members: Vec<MemberBody> = if request.api.is_remote {
             Vec::new()
         } else {
-            visit.api.get(ApiTarget::new("/v1/agent/members")).await?.value
+            request.api.get(ApiTarget::new("/v1/agent/members")).await?.value
         };
         // A node without an agent exists only in the catalog.
         if members.iter().any(|member| member.name == name) {
-            visit
+            request
                 .api
                 .put(ApiTarget::new("/v1/agent/force-leave").segment(name).parameter("prune", ""), Bytes::new())
                 .await?;
         } else {
-            visit
+            request
                 .api
                 .put(ApiTarget::new("/v1/catalog/deregister"), serde_json::json!({"Node": name}).to_string())
                 .await?;
         }
-        Ok(visit.link(&["nodes"]))
+        Ok(request.link(&["nodes"]))
     };
-    visit.redirect(done.await).await
+    request.redirect(done.await).await
 }
 
 #[cfg(test)]

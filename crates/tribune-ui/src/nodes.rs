@@ -20,26 +20,26 @@ const LINES_MAX: usize = 60;
 /// Maximum number of cells labeled with node names. Larger grids show names on hover.
 const NAMED_MAX: usize = 400;
 
-pub(crate) async fn show(visit: PageRequest) -> Response {
-    let content = content(&visit).await;
-    visit.respond(content).await
+pub(crate) async fn show(request: PageRequest) -> Response {
+    let content = content(&request).await;
+    request.respond(content).await
 }
 
-async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
+async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let path = ApiTarget::new("/v1/tribune/nodes");
-    let answer = visit.api.follow::<Vec<NodeSummary>>(path, visit.known.as_deref(), FOLLOW_WAIT).await?;
-    let troubles = NodeProblems::load(&visit.api).await;
-    let all = answer.value.len();
-    let mut nodes = answer.value;
-    let wanted = visit.query.get("filter").unwrap_or_default().to_lowercase();
-    nodes.retain(|node| node.node.to_lowercase().contains(&wanted) || node.address.contains(&wanted));
+    let response = request.api.follow::<Vec<NodeSummary>>(path, request.known.as_deref(), FOLLOW_WAIT).await?;
+    let problems = NodeProblems::load(&request.api).await;
+    let all = response.value.len();
+    let mut nodes = response.value;
+    let search_term = request.query.get("filter").unwrap_or_default().to_lowercase();
+    nodes.retain(|node| node.node.to_lowercase().contains(&search_term) || node.address.contains(&search_term));
     let mut lines: Vec<&NodeSummary> = nodes.iter().collect();
-    lines.sort_by_key(|node| std::cmp::Reverse((condition_of(node), troubles.worst(node).map(weight))));
+    lines.sort_by_key(|node| std::cmp::Reverse((condition_of(node), problems.worst(node).map(weight))));
     let unhealthy = lines.iter().take_while(|node| condition_of(node) != Condition::Passing).count();
     let failing = lines.iter().take_while(|node| condition_of(node).is_failure()).count();
     let has_cells = nodes.len() > LINES_MAX;
     lines.truncate(if has_cells { unhealthy.min(LINES_MAX) } else { LINES_MAX });
-    let pages = Pages::of(visit, nodes.len(), PAGE_CELLS);
+    let pages = Pages::of(request, nodes.len(), PAGE_CELLS);
     let body = html! {
         div.heading {
             h1 { "Nodes" }
@@ -48,46 +48,46 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
                 @if failing > 0 { ", of which " (counted(failing, "needs attention", "need attention")) }
             }
         }
-        form.filters { (filter_field(visit, "Filter by name or address", &[])) }
-        @if nodes.is_empty() { (nothing(visit, all)) }
-        @if !lines.is_empty() { (table(visit, &lines, &troubles)) }
+        form.filters { (filter_field(request, "Filter by name or address", &[])) }
+        @if nodes.is_empty() { (nothing(request, all)) }
+        @if !lines.is_empty() { (table(request, &lines, &problems)) }
         @if unhealthy > LINES_MAX && has_cells { p.muted { (unhealthy - LINES_MAX) " more are highlighted below." } }
-        @if has_cells { (cells(visit, &nodes[pages.range()])) (pages.links(visit)) }
+        @if has_cells { (cells(request, &nodes[pages.range()])) (pages.links(request)) }
     };
-    Ok(Content::new(Tab::Nodes, "Nodes", body).following(answer.index, answer.age))
+    Ok(Content::new(Tab::Nodes, "Nodes", body).following(response.index, response.age))
 }
 
 fn condition_of(node: &NodeSummary) -> Condition {
     Condition::of_status(&node.status)
 }
 
-fn nothing(visit: &PageRequest, all: usize) -> Markup {
+fn nothing(request: &PageRequest, all: usize) -> Markup {
     html! {
         section.empty {
             @if all == 0 { h2 { "No nodes" } p.muted { "No nodes are visible to your token." } }
-            @else { h2 { "No matching nodes" } p { a.button href=(visit.link(&["nodes"])) { "View all" } } }
+            @else { h2 { "No matching nodes" } p { a.button href=(request.link(&["nodes"])) { "View all" } } }
         }
     }
 }
 
-fn table(visit: &PageRequest, nodes: &[&NodeSummary], troubles: &NodeProblems) -> Markup {
+fn table(request: &PageRequest, nodes: &[&NodeSummary], problems: &NodeProblems) -> Markup {
     html! {
         section.panel { table.list.stacked {
             thead { tr { th { "Node" } th { "Address" } th.wide.number { "Instances" } th { "Status" } } }
             tbody { @for node in nodes {
                 tr data-key={ "node " (node.node) } {
-                    td.name { (condition_of(node).sign()) a.row-link href=(visit.link(&["nodes", &node.node])) { (node.node) } }
+                    td.name { (condition_of(node).sign()) a.row-link href=(request.link(&["nodes", &node.node])) { (node.node) } }
                     td.one-piece { code.muted { (node.address) } }
                     td.wide.number { (node.instances) }
-                    td.fill { (troubles.of(visit, node)) }
+                    td.fill { (problems.of(request, node)) }
                 }
             } }
         } }
     }
 }
 
-fn cells(visit: &PageRequest, nodes: &[NodeSummary]) -> Markup {
-    let base = visit.link(&["nodes"]);
+fn cells(request: &PageRequest, nodes: &[NodeSummary]) -> Markup {
+    let base = request.link(&["nodes"]);
     let grid = html! {
         div.padded.cells.dense[nodes.len() > NAMED_MAX] {
             @for node in nodes {
@@ -125,12 +125,12 @@ impl NodeProblems {
         causes.max_by_key(|check| weight(check))
     }
 
-    fn of(&self, visit: &PageRequest, node: &NodeSummary) -> Markup {
+    fn of(&self, request: &PageRequest, node: &NodeSummary) -> Markup {
         let Some(worst) = self.worst(node) else { return html! {} };
         let subject = if worst.service_id.is_empty() { &worst.name } else { &worst.service_id };
         let others = self.checks.get(&node.node).map_or(0, Vec::len) - 1;
         html! {
-            (worst.state(&self.since, visit.now))
+            (worst.state(&self.since, request.now))
             // The output of the liveness check adds no information.
             @if !worst.is_liveness() {
                 " " span.muted { (subject) @if others > 0 { ", and " (others) " more" } }

@@ -35,15 +35,15 @@ pub(crate) async fn redirect_home(State(site): State<Arc<Site>>) -> Response {
     see_other(&format!("{}{}", site.config.content_path, PercentEncoded(&site.config.datacenter)))
 }
 
-pub(crate) async fn show(visit: PageRequest) -> Response {
+pub(crate) async fn show(request: PageRequest) -> Response {
     // A hand-typed URL may omit the datacenter.
-    let named = visit.api.datacenter.as_str();
+    let named = request.api.datacenter.as_str();
     let is_section = SECTIONS.iter().chain(&FEDERATION_SECTIONS).any(|(_, _, path, _)| *path == [named]);
-    if is_section && FederationState::load(&visit).await.datacenter(named).is_none() {
-        return see_other(&visit.link_in(&visit.site.config.datacenter, &[named]));
+    if is_section && FederationState::load(&request).await.datacenter(named).is_none() {
+        return see_other(&request.link_in(&request.site.config.datacenter, &[named]));
     }
-    let content = content(&visit).await;
-    visit.respond(content).await
+    let content = content(&request).await;
+    request.respond(content).await
 }
 
 /// The data used to detect changes. It is small, so that an open page costs almost nothing.
@@ -56,10 +56,10 @@ struct ChangeSignals {
 }
 
 impl ChangeSignals {
-    async fn read(visit: &PageRequest) -> Self {
-        let own = visit.own_api();
+    async fn read(request: &PageRequest) -> Self {
+        let own = request.own_api();
         let (federation, has_leader, newest) =
-            tokio::join!(FederationState::load(visit), own.fetch_has_leader(), history::read(&visit.api, 1, &[]));
+            tokio::join!(FederationState::load(request), own.fetch_has_leader(), history::read(&request.api, 1, &[]));
         let cursor =
             newest.ok().and_then(|mut page| page.changes.pop()).map(|change| change.cursor).unwrap_or_default();
         let state = |it: &DatacenterBody| format!("{}{}", it.state.replace(' ', "-"), it.servers_alive);
@@ -70,39 +70,39 @@ impl ChangeSignals {
     }
 }
 
-async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
-    let is_known = |signals: &ChangeSignals| visit.known.as_ref() == Some(&signals.version);
-    let mut signals = ChangeSignals::read(visit).await;
+async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
+    let is_known = |signals: &ChangeSignals| request.known.as_ref() == Some(&signals.version);
+    let mut signals = ChangeSignals::read(request).await;
     // A network partition does not change the catalog, so poll.
     for _ in 0..POLLS_MAX {
         if !is_known(&signals) {
             break;
         }
-        history::wait_for_change(&visit.api, &signals.cursor, &[], "1s").await?;
-        signals = ChangeSignals::read(visit).await;
+        history::wait_for_change(&request.api, &signals.cursor, &[], "1s").await?;
+        signals = ChangeSignals::read(request).await;
     }
     let live = |body, age| Content::new(Tab::Overview, "Overview", body).following(&signals.version, age);
     if is_known(&signals) {
         return Ok(live(html! {}, None));
     }
     let count_others = async {
-        if signals.federation.is_federated() { signals.federation.count_services(visit).await } else { Vec::new() }
+        if signals.federation.is_federated() { signals.federation.count_services(request).await } else { Vec::new() }
     };
     let (services, causes, changes, datacenters) = tokio::join!(
-        services::load(visit, None),
-        Causes::load(&visit.api),
-        history::recent(&visit.api, &[]),
+        services::load(request, None),
+        Causes::load(&request.api),
+        history::recent(&request.api, &[]),
         count_others
     );
     let services = services?;
     if services.value.is_empty()
-        && let Some(body) = layout::unreadable(visit).await
+        && let Some(body) = layout::unreadable(request).await
     {
         return Ok(live(body, services.age));
     }
     let overview = OverviewData { services: services.value, causes, changes, datacenters, signals: &signals };
     let is_loading = overview.datacenters.iter().any(DatacenterHealth::is_loading);
-    Ok(live(overview.render(visit).await, services.age).polled_if(is_loading))
+    Ok(live(overview.render(request).await, services.age).polled_if(is_loading))
 }
 
 /// Everything that the page shows.
@@ -116,54 +116,54 @@ struct OverviewData<'a> {
 }
 
 impl OverviewData<'_> {
-    async fn render(mut self, visit: &PageRequest) -> Markup {
+    async fn render(mut self, request: &PageRequest) -> Markup {
         services::sort(&mut self.services, "");
         let is_listed =
             |it: &&ServiceSummary| StatusCounts::of(it).condition().is_failure() && self.causes.has_own_failure(it);
         let unhealthy: Vec<_> = self.services.iter().filter(is_listed).collect();
         let instances: usize = self.services.iter().map(ServiceSummary::instances).sum();
-        let all_unhealthy = html! { a href={ (visit.link(&["services"])) "?status=unhealthy" } { "View all" } };
+        let all_unhealthy = html! { a href={ (request.link(&["services"])) "?status=unhealthy" } { "View all" } };
         html! {
             div.heading {
-                (headline::render(visit, &self, &unhealthy).await)
+                (headline::render(request, &self, &unhealthy).await)
                 p.muted {
-                    a href=(visit.link(&["services"])) { (counted(self.services.len(), "service", "services")) }
-                    @if instances > 0 { " with " (counted(instances, "instance", "instances")) } " in " (visit.api.datacenter)
+                    a href=(request.link(&["services"])) { (counted(self.services.len(), "service", "services")) }
+                    @if instances > 0 { " with " (counted(instances, "instance", "instances")) } " in " (request.api.datacenter)
                 }
             }
             div.columns {
                 div {
                     @if !unhealthy.is_empty() || !self.causes.nodes.is_empty() {
-                        (panel("Problems", all_unhealthy, self.problems(visit, &unhealthy)))
+                        (panel("Problems", all_unhealthy, self.problems(request, &unhealthy)))
                     }
-                    @if !self.causes.planned.is_empty() { (panel("In maintenance", html! {}, self.planned(visit))) }
-                    @if self.services.is_empty() { (services::nothing(visit, 0)) }
+                    @if !self.causes.planned.is_empty() { (panel("In maintenance", html! {}, self.planned(request))) }
+                    @if self.services.is_empty() { (services::nothing(request, 0)) }
                     @if !self.datacenters.is_empty() {
-                        @let details = html! { a href=(visit.link(&["datacenters"])) { "Details" } };
-                        (panel("Federation", details, map::render(visit, &self.datacenters)))
+                        @let details = html! { a href=(request.link(&["datacenters"])) { "Details" } };
+                        (panel("Federation", details, map::render(request, &self.datacenters)))
                     }
                     @if self.signals.federation.failure.is_none() { (datacenters::problems(&self.signals.federation)) }
                 }
-                aside { (history::section(visit, &self.changes, &[])) }
+                aside { (history::section(request, &self.changes, &[])) }
             }
         }
     }
 
     /// Renders the services with failing checks of their own, then the unhealthy nodes and the services they affect.
-    fn problems(&self, visit: &PageRequest, unhealthy: &[&ServiceSummary]) -> Markup {
+    fn problems(&self, request: &PageRequest, unhealthy: &[&ServiceSummary]) -> Markup {
         html! {
             ul.problems {
-                @for service in unhealthy.iter().take(LISTED_MAX) { (self.unhealthy_service(visit, service)) }
-                @for node in &self.causes.nodes { (self.unhealthy_node(visit, node)) }
+                @for service in unhealthy.iter().take(LISTED_MAX) { (self.unhealthy_service(request, service)) }
+                @for node in &self.causes.nodes { (self.unhealthy_node(request, node)) }
             }
             @if unhealthy.len() > LISTED_MAX { p.note { (counted(unhealthy.len() - LISTED_MAX, "more service", "more services")) } }
             @if self.causes.nodes_left_out > 0 {
-                p.note { a href=(visit.link(&["nodes"])) { (grouped(self.causes.nodes_left_out)) " more nodes" } }
+                p.note { a href=(request.link(&["nodes"])) { (grouped(self.causes.nodes_left_out)) " more nodes" } }
             }
         }
     }
 
-    fn unhealthy_service(&self, visit: &PageRequest, service: &ServiceSummary) -> Markup {
+    fn unhealthy_service(&self, request: &PageRequest, service: &ServiceSummary) -> Markup {
         let counts = StatusCounts::of(service);
         let since = service.since.as_deref().and_then(|since| since.parse().ok());
         let causes = group_causes(self.causes.own.get(&service.name).into_iter().flatten());
@@ -171,8 +171,8 @@ impl OverviewData<'_> {
             li data-key={ "service " (service.name) } {
                 (counts.condition().sign())
                 div {
-                    a.row-link href=(visit.link(&["services", &service.name])) { (service.name) }
-                    " " (counts.condition().since(counts.status_text(), since, visit.now))
+                    a.row-link href=(request.link(&["services", &service.name])) { (service.name) }
+                    " " (counts.condition().since(counts.status_text(), since, request.now))
                     " " span.muted { (service.passing) " of " (service.instances()) " passing" }
                     @for (cause, count) in causes.iter().take(CAUSES_MAX) {
                         div.one-line { @if *count > 1 { span.times { (count) "×" } " " } (cause_line(cause)) }
@@ -183,7 +183,7 @@ impl OverviewData<'_> {
     }
 
     /// Renders an unhealthy node, the services it affects, and those left without a healthy instance.
-    fn unhealthy_node(&self, visit: &PageRequest, node: &UnhealthyNode) -> Markup {
+    fn unhealthy_node(&self, request: &PageRequest, node: &UnhealthyNode) -> Markup {
         const NAMED_MAX: usize = 5;
         let is_lost = |it: &&ServiceSummary| it.passing + it.warning == 0 && node.affected.contains(&it.name);
         let lost: Vec<_> = self.services.iter().filter(is_lost).collect();
@@ -191,8 +191,8 @@ impl OverviewData<'_> {
             li data-key={ "node " (node.node()) } {
                 (node.check.condition().sign())
                 div {
-                    a.row-link href=(visit.link(&["nodes", node.node()])) { (node.node()) }
-                    " " (node.check.state(&self.causes.since, visit.now)) " "
+                    a.row-link href=(request.link(&["nodes", node.node()])) { (node.node()) }
+                    " " (node.check.state(&self.causes.since, request.now)) " "
                     span.muted { @match (node.affected.first(), node.affected.len()) {
                         (None, _) => "",
                         (Some(service), 1) => { "affects " (service) },
@@ -204,7 +204,7 @@ impl OverviewData<'_> {
                             "No healthy instances of "
                             @for (at, service) in lost.iter().take(NAMED_MAX).enumerate() {
                                 @if at > 0 { ", " }
-                                a href=(visit.link(&["services", &service.name])) { (service.name) }
+                                a href=(request.link(&["services", &service.name])) { (service.name) }
                             }
                             @if lost.len() > NAMED_MAX { " and " (lost.len() - NAMED_MAX) " more" }
                         }
@@ -214,16 +214,16 @@ impl OverviewData<'_> {
         }
     }
 
-    fn planned(&self, visit: &PageRequest) -> Markup {
+    fn planned(&self, request: &PageRequest) -> Markup {
         let planned = &self.causes.planned;
         html! {
             ul.problems { @for check in planned.iter().take(LISTED_MAX) {
                 li data-key={ (check.node) " " (check.check_id) } {
                     (Condition::Maintenance.sign())
                     div {
-                        @if check.service_id.is_empty() { a.row-link href=(visit.link(&["nodes", &check.node])) { (check.node) } }
-                        @else { a.row-link href=(visit.link(&["services", &check.service_name])) { (check.service_id) } }
-                        " " (check.state(&self.causes.since, visit.now)) " " span.muted { (check.cause().cause) }
+                        @if check.service_id.is_empty() { a.row-link href=(request.link(&["nodes", &check.node])) { (check.node) } }
+                        @else { a.row-link href=(request.link(&["services", &check.service_name])) { (check.service_id) } }
+                        " " (check.state(&self.causes.since, request.now)) " " span.muted { (check.cause().cause) }
                     }
                 }
             } }

@@ -205,8 +205,8 @@ impl PageRequest {
         let own = self.own_api();
         let (has_leader, reader) = tokio::join!(own.fetch_has_leader(), Reader::find(&own));
         let provisional = if has_leader { Vec::new() } else { self.provisional_catalogs().await };
-        let around = LayoutContext { federation, has_leader, provisional, reader };
-        let text = Bytes::from(layout::document(self, &content, &around).into_string());
+        let context = LayoutContext { federation, has_leader, provisional, reader };
+        let text = Bytes::from(layout::document(self, &content, &context).into_string());
         let mut response = compress(status.into_response(), text, &self.headers);
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
@@ -254,9 +254,11 @@ pub(crate) fn secure(mut response: Response) -> Response {
 }
 
 /// Sets the response body, compressed with gzip if the browser accepts it.
-pub(crate) fn compress(mut response: Response, body: Bytes, asked: &HeaderMap) -> Response {
-    let takes_gzip =
-        asked.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok()).is_some_and(|it| it.contains("gzip"));
+pub(crate) fn compress(mut response: Response, body: Bytes, request_headers: &HeaderMap) -> Response {
+    let takes_gzip = request_headers
+        .get(ACCEPT_ENCODING)
+        .and_then(|value| value.to_str().ok())
+        .is_some_and(|it| it.contains("gzip"));
     response.headers_mut().insert(VARY, HeaderValue::from_static("accept-encoding"));
     response.headers_mut().remove(CONTENT_LENGTH);
     if takes_gzip && body.len() >= COMPRESSED_BYTES_MIN {

@@ -56,42 +56,42 @@ struct ListedTarget {
     datacenter: String,
 }
 
-pub(crate) async fn show(visit: PageRequest) -> Response {
-    let content = content(&visit).await;
-    visit.respond(content).await
+pub(crate) async fn show(request: PageRequest) -> Response {
+    let content = content(&request).await;
+    request.respond(content).await
 }
 
-async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
-    let answer = visit
+async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
+    let response = request
         .api
-        .follow::<Vec<PreparedQueryRow>>(ApiTarget::new("/v1/query"), visit.known.as_deref(), FOLLOW_WAIT)
+        .follow::<Vec<PreparedQueryRow>>(ApiTarget::new("/v1/query"), request.known.as_deref(), FOLLOW_WAIT)
         .await?;
-    let mut queries = answer.value;
+    let mut queries = response.value;
     queries.sort_by(|a, b| a.name.cmp(&b.name));
-    let pages = Pages::of(visit, queries.len(), PAGE_LINES);
+    let pages = Pages::of(request, queries.len(), PAGE_LINES);
     let body = html! {
         div.heading { h1 { "Prepared queries" } p.muted { (counted(queries.len(), "query", "queries")) " visible to your token" } }
         section.panel {
             @if queries.is_empty() { p.note { "A prepared query gives a DNS name to a filtered lookup with failover. Create one with " code { "POST /v1/query" } "." } } @else {
                 table.list.stacked {
                     thead { tr { th { "DNS name" } th { "Service" } th { "Instances" } th { "Fails over to" } } }
-                    tbody { @for query in &queries[pages.range()] { (line(visit, query)) } }
+                    tbody { @for query in &queries[pages.range()] { (line(request, query)) } }
                 }
             }
         }
-        (pages.links(visit))
+        (pages.links(request))
     };
-    Ok(Content::new(Tab::Queries, "Prepared queries", body).following(answer.index, answer.age))
+    Ok(Content::new(Tab::Queries, "Prepared queries", body).following(response.index, response.age))
 }
 
-fn line(visit: &PageRequest, query: &PreparedQueryRow) -> Markup {
+fn line(request: &PageRequest, query: &PreparedQueryRow) -> Markup {
     let selection = &query.service;
     let is_template = !query.template.r#type.is_empty();
     let name = if query.name.is_empty() && !is_template { &query.id } else { &query.name };
     html! {
         tr data-key={ "query " (query.id) } {
-            td { code { strong { (name) @if is_template { "*" } } span.muted { ".query." (visit.site.config.dns_domain) } } }
-            td { @if is_template { code { (selection.service) } } @else { a.row-link href=(visit.link(&["services", &selection.service])) { (selection.service) } } }
+            td { code { strong { (name) @if is_template { "*" } } span.muted { ".query." (request.site.config.dns_domain) } } }
+            td { @if is_template { code { (selection.service) } } @else { a.row-link href=(request.link(&["services", &selection.service])) { (selection.service) } } }
             td { @if selection.only_passing { "passing" } @else { "passing or warning" } " " (tag_list(&selection.tags)) }
             td.fill { (failover_text(selection)) }
         }

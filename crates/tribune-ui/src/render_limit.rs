@@ -45,9 +45,9 @@ impl RenderLimiter {
             }
             readers.entry(address).or_insert_with(|| Arc::new(Semaphore::new(PAGES_PER_READER))).clone()
         };
-        let turn = Arc::new(PagePermit { reader, held: Mutex::default() });
-        turn.resume().await;
-        turn
+        let permit = Arc::new(PagePermit { reader, held: Mutex::default() });
+        permit.resume().await;
+        permit
     }
 }
 
@@ -80,17 +80,17 @@ mod tests {
 
     #[tokio::test]
     async fn render_limit_is_per_client() {
-        let turns = RenderLimiter::default();
+        let limiter = RenderLimiter::default();
         let reader = |last| ReaderAddress(Ipv4Addr::new(10, 0, 0, last).into());
         let mut held = Vec::new();
         for _ in 0..PAGES_PER_READER {
-            held.push(turns.begin(reader(1)).await);
+            held.push(limiter.begin(reader(1)).await);
         }
-        assert!(turns.begin(reader(1)).now_or_never().is_none());
-        assert!(turns.begin(reader(2)).now_or_never().is_some());
-        let waiting = held[0].pause(async { turns.begin(reader(1)).now_or_never().is_some() });
+        assert!(limiter.begin(reader(1)).now_or_never().is_none());
+        assert!(limiter.begin(reader(2)).now_or_never().is_some());
+        let waiting = held[0].pause(async { limiter.begin(reader(1)).now_or_never().is_some() });
         assert!(waiting.await, "a blocked page holds no permit");
         held.pop();
-        assert!(turns.begin(reader(1)).now_or_never().is_some());
+        assert!(limiter.begin(reader(1)).now_or_never().is_some());
     }
 }

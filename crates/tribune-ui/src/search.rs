@@ -29,33 +29,40 @@ struct SearchResults<'a> {
 }
 
 /// Redirects to the only match if every datacenter was searched, or lists all matches.
-pub(crate) async fn show(visit: PageRequest) -> Response {
-    let wanted = visit.query.get("q").unwrap_or_default().trim();
-    let federation = FederationState::load(&visit).await;
+pub(crate) async fn show(request: PageRequest) -> Response {
+    let search_term = request.query.get("q").unwrap_or_default().trim();
+    let federation = FederationState::load(&request).await;
     let mut members: Vec<_> = federation.members().collect();
-    members.sort_by_key(|member| member.name != visit.api.datacenter);
+    members.sort_by_key(|member| member.name != request.api.datacenter);
     let mut results = SearchResults { found: Vec::new(), failed: Vec::new() };
-    for (member, result) in members.iter().zip(join_all(members.iter().map(|it| search(&visit, it, wanted))).await) {
+    for (member, result) in
+        members.iter().zip(join_all(members.iter().map(|it| search(&request, it, search_term))).await)
+    {
         match result {
             Ok(body) => results.found.push((&member.name, body)),
             Err(failure) => results.failed.push((&member.name, failure)),
         }
     }
-    match results.only_link(&visit).filter(|_| !wanted.is_empty() && results.failed.is_empty()) {
+    match results.only_link(&request).filter(|_| !search_term.is_empty() && results.failed.is_empty()) {
         Some(link) => see_other(&link),
-        None => visit.respond(Ok(Content::new(Tab::None, "Search", results.render(&visit, wanted)))).await,
+        None => request.respond(Ok(Content::new(Tab::None, "Search", results.render(&request, search_term)))).await,
     }
 }
 
-async fn search(visit: &PageRequest, datacenter: &DatacenterBody, wanted: &str) -> Result<SearchBody, ApiFailure> {
-    let api = visit.api_in(&datacenter.name);
+async fn search(
+    request: &PageRequest,
+    datacenter: &DatacenterBody,
+    search_term: &str,
+) -> Result<SearchBody, ApiFailure> {
+    let api = request.api_in(&datacenter.name);
     let limit = (LINES_MAX + 1).to_string();
-    let request =
-        api.get_current(ApiTarget::new("/v1/tribune/search").parameter("matching", wanted).parameter("limit", &limit));
+    let fetch = api.get_current(
+        ApiTarget::new("/v1/tribune/search").parameter("matching", search_term).parameter("limit", &limit),
+    );
     let round_trip =
         datacenter.round_trip.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).unwrap_or_default();
     let limit = SEARCH_TIME.saturating_add(round_trip.saturating_mul(2)).min(SEARCH_TIME_MAX);
-    Ok(if api.is_remote { api.within(limit, request).await } else { request.await }?.value)
+    Ok(if api.is_remote { api.within(limit, fetch).await } else { fetch.await }?.value)
 }
 
 impl SearchResults<'_> {
@@ -66,7 +73,7 @@ impl SearchResults<'_> {
 
     /// Returns the page of the only match. A service counts once, because its page lists its datacenters. Instances have
     /// no page of their own.
-    fn only_link(&self, visit: &PageRequest) -> Option<String> {
+    fn only_link(&self, request: &PageRequest) -> Option<String> {
         let services = self.all(|it| &it.services);
         let nodes = self.all(|it| &it.nodes);
         let keys = self.all(|it| &it.keys);
@@ -74,12 +81,12 @@ impl SearchResults<'_> {
         if names.len() + nodes.len() + keys.len() != 1 || !self.all(|it| &it.instances).is_empty() {
             return None;
         }
-        let service = services.first().map(|(datacenter, it)| visit.link_in(datacenter, &["services", &it.name]));
-        let node = nodes.first().map(|(datacenter, it)| visit.link_in(datacenter, &["nodes", &it.node]));
-        service.or(node).or_else(|| keys.first().map(|(datacenter, key)| visit.link_below_in(datacenter, "kv", key)))
+        let service = services.first().map(|(datacenter, it)| request.link_in(datacenter, &["services", &it.name]));
+        let node = nodes.first().map(|(datacenter, it)| request.link_in(datacenter, &["nodes", &it.node]));
+        service.or(node).or_else(|| keys.first().map(|(datacenter, key)| request.link_below_in(datacenter, "kv", key)))
     }
 
-    fn render(&self, visit: &PageRequest, wanted: &str) -> Markup {
+    fn render(&self, request: &PageRequest, search_term: &str) -> Markup {
         let mut services: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (datacenter, service) in self.all(|it| &it.services) {
             services.entry(&service.name).or_default().push((datacenter, service));
@@ -89,17 +96,17 @@ impl SearchResults<'_> {
         let instances = self.all(|it| &it.instances);
         let keys = self.all(|it| &it.keys);
         html! {
-            div.heading { h1 { "Results for “" (wanted) "”" } }
+            div.heading { h1 { "Results for “" (search_term) "”" } }
             @for (datacenter, failure) in &self.failed {
                 p.notice.warn { (Condition::Warning.sign()) strong { (datacenter) " was not searched: " } (failure.text) }
             }
-            (section("Services", &["Service", "Datacenters"], &services, |places| service_line(visit, places)))
-            (section("Nodes", &["Node", "Datacenter", "Address"], &nodes, |(datacenter, it)| node_line(visit, datacenter, it)))
+            (section("Services", &["Service", "Datacenters"], &services, |locations| service_line(request, locations)))
+            (section("Nodes", &["Node", "Datacenter", "Address"], &nodes, |(datacenter, it)| node_line(request, datacenter, it)))
             (section("Instances", &["Instance", "Datacenter", "Address", "Node"], &instances, |(datacenter, it)| {
-                instance_line(visit, datacenter, it)
+                instance_line(request, datacenter, it)
             }))
             (section("Keys", &["Key", "Datacenter"], &keys, |(datacenter, key)| html! {
-                td { a.row-link href=(visit.link_below_in(datacenter, "kv", key)) { (key) } } td.fill { (datacenter) }
+                td { a.row-link href=(request.link_below_in(datacenter, "kv", key)) { (key) } } td.fill { (datacenter) }
             }))
             @if services.len() + nodes.len() + instances.len() + keys.len() == 0 {
                 section.empty { h2 { "No results" } p.muted { "No name, tag or address that your token can read matches." } }
@@ -120,35 +127,35 @@ fn section<T>(title: &str, columns: &[&str], found: &[T], cells: impl Fn(&T) -> 
     html! { @if !found.is_empty() { (panel(title, html! {}, table)) } }
 }
 
-fn service_line(visit: &PageRequest, places: &[(&str, &ServiceSummary)]) -> Markup {
+fn service_line(request: &PageRequest, locations: &[(&str, &ServiceSummary)]) -> Markup {
     let link =
-        |(datacenter, service): &(&str, &ServiceSummary)| visit.link_in(datacenter, &["services", &service.name]);
+        |(datacenter, service): &(&str, &ServiceSummary)| request.link_in(datacenter, &["services", &service.name]);
     html! {
-        td { @if let Some(first) = places.first() { a.row-link href=(link(first)) { (first.1.name) } } }
-        td.fill { span.tags { @for place @ (datacenter, service) in places {
-            a.tag href=(link(place)) {
+        td { @if let Some(first) = locations.first() { a.row-link href=(link(first)) { (first.1.name) } } }
+        td.fill { span.tags { @for location @ (datacenter, service) in locations {
+            a.tag href=(link(location)) {
                 (StatusCounts::of(service).condition().sign()) (datacenter) " " (service.passing) "/" (service.instances())
             }
         } } }
     }
 }
 
-fn node_line(visit: &PageRequest, datacenter: &str, node: &NodeSummary) -> Markup {
+fn node_line(request: &PageRequest, datacenter: &str, node: &NodeSummary) -> Markup {
     html! {
-        td.name { (Condition::of_status(&node.status).sign()) a.row-link href=(visit.link_in(datacenter, &["nodes", &node.node])) { (node.node) } }
+        td.name { (Condition::of_status(&node.status).sign()) a.row-link href=(request.link_in(datacenter, &["nodes", &node.node])) { (node.node) } }
         td { (datacenter) }
         td.fill { code { (node.address) } }
     }
 }
 
-fn instance_line(visit: &PageRequest, datacenter: &str, instance: &InstanceSummary) -> Markup {
+fn instance_line(request: &PageRequest, datacenter: &str, instance: &InstanceSummary) -> Markup {
     html! {
         td.name {
             (Condition::of_status(&instance.status).sign())
-            a.row-link href=(visit.link_in(datacenter, &["services", &instance.service])) { (instance.service_id) }
+            a.row-link href=(request.link_in(datacenter, &["services", &instance.service])) { (instance.service_id) }
         }
         td { (datacenter) }
         td.one-piece { code { (host_and_port(&instance.address, instance.port)) } }
-        td.fill { a href=(visit.link_in(datacenter, &["nodes", &instance.node])) { (instance.node) } }
+        td.fill { a href=(request.link_in(datacenter, &["nodes", &instance.node])) { (instance.node) } }
     }
 }

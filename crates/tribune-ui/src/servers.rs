@@ -35,23 +35,23 @@ struct LogSettings {
     log_level: String,
 }
 
-pub(crate) async fn show(visit: PageRequest) -> Response {
-    let content = content(&visit).await;
-    visit.respond(content).await
+pub(crate) async fn show(request: PageRequest) -> Response {
+    let content = content(&request).await;
+    request.respond(content).await
 }
 
-async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
-    let api = &visit.api;
-    let (answer, state, pools, since, log) = tokio::join!(
+async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
+    let api = &request.api;
+    let (response, state, pools, since, log) = tokio::join!(
         api.get::<ServersBody>(ApiTarget::new("/v1/tribune/servers")),
         api.within(DETAIL_WAIT_MAX, api.get::<AutopilotState>(ApiTarget::new("/v1/operator/autopilot/state"))),
         api.within(DETAIL_WAIT_MAX, api.get::<Vec<KeyringPool>>(ApiTarget::new("/v1/operator/keyring"))),
         FailingSince::load(api),
-        log(visit),
+        log(request),
     );
-    let answer = answer?;
-    let pools = pools.map(|answer| answer.value).unwrap_or_default();
-    let ServersBody { servers, versions } = &answer.value;
+    let response = response?;
+    let pools = pools.map(|response| response.value).unwrap_or_default();
+    let ServersBody { servers, versions } = &response.value;
     let autopilot = state.as_ref().ok().map(|it| &it.value);
     let backup =
         format!("tribune snapshot save {} backup.snap", shell_word(&format!("-datacenter={}", api.datacenter)));
@@ -63,7 +63,7 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
                     th { "Server" } th { "Address" } th { "Role" } th.wide { "Lag" } th { "Disk" } th.wide { "Version" }
                     th.wide { "Certificate expires" }
                 } }
-                tbody { @for server in servers { (line(visit, server, autopilot, &since)) } }
+                tbody { @for server in servers { (line(request, server, autopilot, &since)) } }
             }
             // The autopilot state requires a leader and read access.
             @if let Err(failure) = &state { p.note { "Roles are unavailable: " (failure.text) } }
@@ -73,7 +73,7 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
             div { (panel("Backup", html! {}, html! { div.padded { p { "To save the servers' entire state to a file:" } (copyable(&backup)) } })) }
         }
     };
-    Ok(Content::new(Tab::Servers, "Servers", body).following("", answer.age).polled())
+    Ok(Content::new(Tab::Servers, "Servers", body).following("", response.age).polled())
 }
 
 fn tolerance(state: Option<&AutopilotState>, servers: usize) -> String {
@@ -87,7 +87,7 @@ fn tolerance(state: Option<&AutopilotState>, servers: usize) -> String {
     }
 }
 
-fn line(visit: &PageRequest, server: &ServerBody, state: Option<&AutopilotState>, since: &FailingSince) -> Markup {
+fn line(request: &PageRequest, server: &ServerBody, state: Option<&AutopilotState>, since: &FailingSince) -> Markup {
     let reports = || state.into_iter().flat_map(|state| state.servers.values());
     let report = reports().find(|it| it.name == server.name);
     let lag = report
@@ -102,11 +102,11 @@ fn line(visit: &PageRequest, server: &ServerBody, state: Option<&AutopilotState>
         CheckEntry { node: server.name.clone(), check_id: LIVENESS_CHECK.to_owned(), ..CheckEntry::default() };
     html! {
         tr data-key={ "server " (server.name) } {
-            td.name { (condition.sign()) a.row-link href=(visit.link(&["nodes", &server.name])) { (server.name) } }
+            td.name { (condition.sign()) a.row-link href=(request.link(&["nodes", &server.name])) { (server.name) } }
             td.one-piece { code.muted { (server.address) } }
             td.one-piece {
                 @match report.map(|report| report.status.as_str()) {
-                    _ if !server.alive => (condition.since("Down", since.of(&liveness), visit.now)),
+                    _ if !server.alive => (condition.since("Down", since.of(&liveness), request.now)),
                     Some("leader") => strong { "Leader" },
                     Some("voter") => "Follower",
                     Some(_) => "Non-voter",
@@ -118,7 +118,7 @@ fn line(visit: &PageRequest, server: &ServerBody, state: Option<&AutopilotState>
             td.wide { (server.version) }
             td.wide.one-piece {
                 @match server.certificate_expires.as_deref().and_then(|end| end.parse().ok()) {
-                    Some(end) => (expiry(end, visit.now)),
+                    Some(end) => (expiry(end, request.now)),
                     None => span.muted { "no TLS" },
                 }
             }
@@ -153,11 +153,11 @@ fn version_counts(versions: &BTreeMap<String, usize>) -> Markup {
 
 /// Renders the serving agent's log level and the command for streaming more detail. That agent has no part in another
 /// datacenter.
-async fn log(visit: &PageRequest) -> Markup {
-    let own: OwnAgent = if visit.api.is_remote {
+async fn log(request: &PageRequest) -> Markup {
+    let own: OwnAgent = if request.api.is_remote {
         OwnAgent::default()
     } else {
-        visit.api.get_or_default(ApiTarget::new("/v1/agent/self")).await
+        request.api.get_or_default(ApiTarget::new("/v1/agent/self")).await
     };
     let LogSettings { node_name, log_level } = &own.debug_config;
     let body = html! {

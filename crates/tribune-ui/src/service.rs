@@ -30,59 +30,59 @@ const CAUSES_MAX: usize = 3;
 const LOOKBACK: SignedDuration = SignedDuration::from_mins(15);
 const SUSPECTS_MAX: usize = 6;
 
-pub(crate) async fn show(visit: PageRequest) -> Response {
-    let content = content(&visit).await;
-    visit.respond(content).await
+pub(crate) async fn show(request: PageRequest) -> Response {
+    let content = content(&request).await;
+    request.respond(content).await
 }
 
-async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
-    let name = visit.name();
+async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
+    let name = request.name();
     let path = ApiTarget::new("/v1/health/service").segment(name);
-    let answer = visit.api.follow::<Vec<InstanceEntry>>(path, visit.known.as_deref(), REFRESH_WAIT).await?;
-    let visit = &visit.after_wait();
-    let mut instances = answer.value;
+    let response = request.api.follow::<Vec<InstanceEntry>>(path, request.known.as_deref(), REFRESH_WAIT).await?;
+    let request = &request.after_wait();
+    let mut instances = response.value;
     instances.sort_by(|a, b| b.condition().cmp(&a.condition()).then_with(|| a.service.id.cmp(&b.service.id)));
-    let (since, federation) = tokio::join!(FailingSince::load(&visit.api), FederationState::load(visit));
+    let (since, federation) = tokio::join!(FailingSince::load(&request.api), FederationState::load(request));
     let failing = instances.iter().filter(|it| it.condition().is_failure()).filter_map(|it| it.worst_check(&since));
     let first_failure = failing.filter_map(|check| Some((since.of(check)?, check))).min_by_key(|(time, _)| *time);
     let (timeline, others, (discovery, is_discovery_late), clients, may_write) = tokio::join!(
-        StateTimeline::of_service(visit, &instances, first_failure.map(|(time, _)| time)),
-        OtherDatacenters::load(visit, &federation),
-        discovery::section(visit, &instances),
-        clients::section(visit, name),
-        visit.api.may_write("service", name),
+        StateTimeline::of_service(request, &instances, first_failure.map(|(time, _)| time)),
+        OtherDatacenters::load(request, &federation),
+        discovery::section(request, &instances),
+        clients::section(request, name),
+        request.api.may_write("service", name),
     );
     let changes = timeline.page.as_ref().map_or(&[][..], |page| &page.changes);
     // A service without instances is shown if it has a past or runs elsewhere: that is when users look for it.
-    if instances.is_empty() && changes.is_empty() && !others.may_have_instances() && visit.known.is_none() {
-        let text = format!("datacenter {} has no instance of {name} visible to your token", visit.api.datacenter);
+    if instances.is_empty() && changes.is_empty() && !others.may_have_instances() && request.known.is_none() {
+        let text = format!("datacenter {} has no instance of {name} visible to your token", request.api.datacenter);
         return Err(ApiFailure::new(StatusCode::NOT_FOUND, text));
     }
     let suspects = match first_failure {
-        Some((time, check)) => before_failure(visit, changes, time, check).await,
+        Some((time, check)) => before_failure(request, changes, time, check).await,
         None => html! {},
     };
-    let is_incomplete = timeline.lags_behind(answer.index) || others.is_loading() || is_discovery_late;
-    let pages = Pages::of(visit, instances.len(), PAGE_LINES);
+    let is_incomplete = timeline.lags_behind(response.index) || others.is_loading() || is_discovery_late;
+    let pages = Pages::of(request, instances.len(), PAGE_LINES);
     let body = html! {
-        nav.path aria-label="Breadcrumb" { a rel="up" href=(visit.link(&["services"])) { "Services" } }
-        (heading(visit, &instances, &since, &others))
+        nav.path aria-label="Breadcrumb" { a rel="up" href=(request.link(&["services"])) { "Services" } }
+        (heading(request, &instances, &since, &others))
         div.columns {
             div {
-                @if !instances.is_empty() { (instance_table(visit, &instances[pages.range()], &since, may_write)) (pages.links(visit)) }
-                (timeline.section(visit, &instances))
+                @if !instances.is_empty() { (instance_table(request, &instances[pages.range()], &since, may_write)) (pages.links(request)) }
+                (timeline.section(request, &instances))
                 (suspects)
-                (history::section(visit, &timeline.into_service_history(), &[("service", name)]))
+                (history::section(request, &timeline.into_service_history(), &[("service", name)]))
             }
-            aside { (others.section(visit)) (discovery) (clients) }
+            aside { (others.section(request)) (discovery) (clients) }
         }
     };
-    let version = format!("{}/{}", answer.index, federation::refresh_period());
-    Ok(Content::new(Tab::Services, name, body).following(version, answer.age).polled_if(is_incomplete))
+    let version = format!("{}/{}", response.index, federation::refresh_period());
+    Ok(Content::new(Tab::Services, name, body).following(version, response.age).polled_if(is_incomplete))
 }
 
 fn heading(
-    visit: &PageRequest,
+    request: &PageRequest,
     instances: &[InstanceEntry],
     since: &FailingSince,
     others: &OtherDatacenters<'_>,
@@ -91,7 +91,7 @@ fn heading(
     let failing = instances.iter().filter(|it| it.condition().is_failure()).filter_map(|it| it.worst_check(since));
     html! {
         div.heading {
-            h1 { (Condition::optional_sign((counts.total() > 0).then(|| counts.condition()))) (visit.name()) }
+            h1 { (Condition::optional_sign((counts.total() > 0).then(|| counts.condition()))) (request.name()) }
             p.muted {
                 @match (counts.passing, counts.total()) {
                     (_, 0) => "No instances visible",
@@ -99,9 +99,9 @@ fn heading(
                     (passing, all) if all == passing => { (counted(all, "instance", "instances")) ", all passing" },
                     (passing, all) => { (passing) " of " (all) " passing" },
                 }
-                " in " (visit.api.datacenter)
+                " in " (request.api.datacenter)
                 @if counts.maintenance > 0 { ", " (counts.maintenance) " in maintenance" }
-                @if counts.passing < counts.total().max(1) { (others.best_alternative(visit)) }
+                @if counts.passing < counts.total().max(1) { (others.best_alternative(request)) }
             }
             @for (cause, count) in group_causes(failing).iter().take(CAUSES_MAX) {
                 p.cause { span.times { (count) "×" } " " (cause_line(cause)) }
@@ -111,23 +111,23 @@ fn heading(
 }
 
 /// Renders one row per instance, which expands to its checks and metadata.
-fn instance_table(visit: &PageRequest, instances: &[InstanceEntry], since: &FailingSince, may_write: bool) -> Markup {
+fn instance_table(request: &PageRequest, instances: &[InstanceEntry], since: &FailingSince, may_write: bool) -> Markup {
     let line = |instance: &InstanceEntry| {
         let service = &instance.service;
         let node = &instance.node.node;
         html! {
             tr data-key={ "instance " (node) " " (service.id) } {
                 td.name { (instance.condition().sign()) strong { (service.id) } div { (tag_list(&service.tags)) } }
-                td.one-piece { a href=(visit.link(&["nodes", node])) { (node) } div { code.muted { (instance.address()) } } }
+                td.one-piece { a href=(request.link(&["nodes", node])) { (node) } div { code.muted { (instance.address()) } } }
                 td.fill {
                     details {
-                        summary { (instance_state(visit, instance, since)) }
-                        (check_list(&instance.checks, since, visit))
+                        summary { (instance_state(request, instance, since)) }
+                        (check_list(&instance.checks, since, request))
                         (pairs(&service.meta))
-                        @if may_write && is_own(visit, instance) { (run_checks(visit, instance)) }
+                        @if may_write && is_own(request, instance) { (run_checks(request, instance)) }
                     }
                 }
-                @if may_write { td.action { (maintenance::instance_button(visit, instance)) } }
+                @if may_write { td.action { (maintenance::instance_button(request, instance)) } }
             }
         }
     };
@@ -142,12 +142,12 @@ fn instance_table(visit: &PageRequest, instances: &[InstanceEntry], since: &Fail
 }
 
 /// Renders an instance's status and, on a line of its own, the cause.
-pub(crate) fn instance_state(visit: &PageRequest, instance: &InstanceEntry, since: &FailingSince) -> Markup {
+pub(crate) fn instance_state(request: &PageRequest, instance: &InstanceEntry, since: &FailingSince) -> Markup {
     html! {
         @match instance.worst_check(since) {
             None => span.muted { (counted(instance.checks.len(), "check passing", "checks passing")) },
             Some(check) => {
-                (check.state(since, visit.now))
+                (check.state(since, request.now))
                 @if check.service_id.is_empty() { " " span.muted { "(whole node)" } }
                 @if !check.is_liveness() { span.one-line { (cause_line(&check.cause())) } }
             },
@@ -156,13 +156,13 @@ pub(crate) fn instance_state(visit: &PageRequest, instance: &InstanceEntry, sinc
 }
 
 /// Renders checks with their full output.
-pub(crate) fn check_list(checks: &[CheckEntry], since: &FailingSince, visit: &PageRequest) -> Markup {
+pub(crate) fn check_list(checks: &[CheckEntry], since: &FailingSince, request: &PageRequest) -> Markup {
     html! {
         ul.checks {
             @for check in checks {
                 li {
                     (check.condition().sign()) strong { (check.title()) }
-                    @if check.condition().is_failure() { " " (check.state(since, visit.now)) }
+                    @if check.condition().is_failure() { " " (check.state(since, request.now)) }
                     @if !check.details().is_empty() { pre { (check.details()) } }
                 }
             }
@@ -171,33 +171,33 @@ pub(crate) fn check_list(checks: &[CheckEntry], since: &FailingSince, visit: &Pa
 }
 
 /// Renders what changed anywhere in the datacenter shortly before `check` began to fail at `time`.
-async fn before_failure(visit: &PageRequest, changes: &[ChangeEntry], time: Timestamp, check: &CheckEntry) -> Markup {
+async fn before_failure(request: &PageRequest, changes: &[ChangeEntry], time: Timestamp, check: &CheckEntry) -> Markup {
     let is_failure =
         |it: &&ChangeEntry| it.node == check.node && it.check_id == check.check_id && it.to == check.status;
     let Some(failure) = changes.iter().find(is_failure) else { return html! {} };
     let since = (time - LOOKBACK).to_string();
     let filters = [("kind", "key,instance,node,acl,leader,datacenter"), ("before", &failure.cursor), ("since", &since)];
-    let body = match history::recent(&visit.api, &filters).await {
+    let body = match history::recent(&request.api, &filters).await {
         Err(failure) => unavailable(&failure),
         Ok(page) if page.changes.is_empty() => {
             html! { p.note { "No keys, registrations or ACLs changed in the 15 minutes before." } }
         }
-        Ok(page) => history::change_list(visit, &page.changes, SUSPECTS_MAX),
+        Ok(page) => history::change_list(request, &page.changes, SUSPECTS_MAX),
     };
     let title = format!("Changes before the failure at {}", time.strftime("%H:%M:%S"));
-    panel(&title, history::view_all(visit, &filters[1..2]), body)
+    panel(&title, history::view_all(request, &filters[1..2]), body)
 }
 
 /// Returns whether the instance belongs to the agent that serves this page.
-fn is_own(visit: &PageRequest, instance: &InstanceEntry) -> bool {
-    visit.site.config.node == instance.node.node && !visit.api.is_remote
+fn is_own(request: &PageRequest, instance: &InstanceEntry) -> bool {
+    request.site.config.node == instance.node.node && !request.api.is_remote
 }
 
 /// Renders a button that runs the checks immediately, to confirm a fix without waiting for the next interval.
-fn run_checks(visit: &PageRequest, instance: &InstanceEntry) -> Markup {
+fn run_checks(request: &PageRequest, instance: &InstanceEntry) -> Markup {
     html! {
-        form method="post" action=(visit.link(&["services", &instance.service.service, "checks"])) {
-            (visit.form_token.field())
+        form method="post" action=(request.link(&["services", &instance.service.service, "checks"])) {
+            (request.form_token.field())
             input type="hidden" name="id" value=(instance.service.id);
             button { "Check now" }
         }
@@ -205,20 +205,20 @@ fn run_checks(visit: &PageRequest, instance: &InstanceEntry) -> Markup {
 }
 
 /// Runs the checks of one of this agent's instances immediately.
-pub(crate) async fn run_checks_now(visit: PageRequest, body: Bytes) -> Response {
+pub(crate) async fn run_checks_now(request: PageRequest, body: Bytes) -> Response {
     let done = async {
-        let fields = visit.form_token.accept(&body)?;
+        let fields = request.form_token.accept(&body)?;
         let id = fields.get("id").unwrap_or_default();
-        let checks = visit.api.get::<HashMap<String, CheckEntry>>(ApiTarget::new("/v1/agent/checks")).await?.value;
+        let checks = request.api.get::<HashMap<String, CheckEntry>>(ApiTarget::new("/v1/agent/checks")).await?.value;
         for check in checks.values().filter(|check| check.service_id == id) {
             let path = ApiTarget::new("/v1/agent/check/run").segment(&check.check_id);
-            match visit.api.put(path, Bytes::new()).await {
+            match request.api.put(path, Bytes::new()).await {
                 // A TTL check cannot be run, because the application reports its status.
                 Err(failure) if failure.status == StatusCode::NOT_FOUND => {}
                 ran => drop(ran?),
             }
         }
-        Ok(visit.link(&["services", visit.name()]))
+        Ok(request.link(&["services", request.name()]))
     };
-    visit.redirect(done.await).await
+    request.redirect(done.await).await
 }

@@ -16,20 +16,20 @@ use crate::page_request::PageRequest;
 /// Number of rows per page, small enough to scan and to load quickly.
 const PAGE_LINES: usize = 100;
 
-pub(crate) async fn show(visit: PageRequest) -> Response {
-    let content = content(&visit).await;
-    visit.respond(content).await
+pub(crate) async fn show(request: PageRequest) -> Response {
+    let content = content(&request).await;
+    request.respond(content).await
 }
 
 /// Returns the services of the page's datacenter. If that is unreachable, returns whatever the agent has cached, which
 /// may be only names without instances.
 pub(crate) async fn load(
-    visit: &PageRequest,
+    request: &PageRequest,
     known: Option<&str>,
 ) -> Result<DecodedResponse<Vec<ServiceSummary>>, ApiFailure> {
-    let failure = match visit.api.follow(ApiTarget::new("/v1/tribune/services"), known, FOLLOW_WAIT).await {
-        Err(failure) if visit.api.is_remote && failure.status.is_server_error() => failure,
-        answer => return answer,
+    let failure = match request.api.follow(ApiTarget::new("/v1/tribune/services"), known, FOLLOW_WAIT).await {
+        Err(failure) if request.api.is_remote && failure.status.is_server_error() => failure,
+        response => return response,
     };
     let summary = |(name, StatusCounts { passing, warning, critical, maintenance })| ServiceSummary {
         name,
@@ -39,23 +39,23 @@ pub(crate) async fn load(
         maintenance,
         ..ServiceSummary::default()
     };
-    Ok(count_services_in(&visit.api).await.map_err(|_| failure)?.map(|all| all.into_iter().map(summary).collect()))
+    Ok(count_services_in(&request.api).await.map_err(|_| failure)?.map(|all| all.into_iter().map(summary).collect()))
 }
 
-async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
-    let answer = load(visit, visit.known.as_deref()).await?;
-    let rates = clients::rates(&visit.api).await;
-    let all = answer.value.len();
+async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
+    let response = load(request, request.known.as_deref()).await?;
+    let rates = clients::rates(&request.api).await;
+    let all = response.value.len();
     if all == 0
-        && let Some(body) = layout::unreadable(visit).await
+        && let Some(body) = layout::unreadable(request).await
     {
-        return Ok(Content::new(Tab::Services, "Services", body).following(answer.index, answer.age));
+        return Ok(Content::new(Tab::Services, "Services", body).following(response.index, response.age));
     }
-    let mut services = answer.value;
-    let wanted = visit.query.get("filter").unwrap_or_default().to_lowercase();
-    services.retain(|service| is_selected(service, &wanted, visit.query.get("status").unwrap_or_default()));
-    sort(&mut services, visit.query.get("sort").unwrap_or_default());
-    let pages = Pages::of(visit, services.len(), PAGE_LINES);
+    let mut services = response.value;
+    let search_term = request.query.get("filter").unwrap_or_default().to_lowercase();
+    services.retain(|service| is_selected(service, &search_term, request.query.get("status").unwrap_or_default()));
+    sort(&mut services, request.query.get("sort").unwrap_or_default());
+    let pages = Pages::of(request, services.len(), PAGE_LINES);
     let body = html! {
         div.heading {
             h1 { "Services" }
@@ -64,24 +64,26 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
                 (counted(all, "service", "services"))
             }
         }
-        (filters(visit))
+        (filters(request))
         @if services.is_empty() {
-            (nothing(visit, all))
+            (nothing(request, all))
         } @else {
-            section.panel { (table(visit, &services[pages.range()], &rates)) }
-            (pages.links(visit))
+            section.panel { (table(request, &services[pages.range()], &rates)) }
+            (pages.links(request))
         }
     };
     // The cached short form has no index to wait on.
-    Ok(Content::new(Tab::Services, "Services", body).following(answer.index, answer.age).polled_if(answer.index == 0))
+    Ok(Content::new(Tab::Services, "Services", body)
+        .following(response.index, response.age)
+        .polled_if(response.index == 0))
 }
 
 fn condition_of(service: &ServiceSummary) -> Condition {
     StatusCounts::of(service).condition()
 }
 
-fn is_selected(service: &ServiceSummary, wanted: &str, status: &str) -> bool {
-    let is_named = |text: &str| text.to_lowercase().contains(wanted);
+fn is_selected(service: &ServiceSummary, search_term: &str, status: &str) -> bool {
+    let is_named = |text: &str| text.to_lowercase().contains(search_term);
     let has_status = match status {
         "" => true,
         "unhealthy" => condition_of(service).is_failure(),
@@ -103,18 +105,18 @@ pub(crate) fn sort(services: &mut [ServiceSummary], order: &str) {
     }
 }
 
-fn filters(visit: &PageRequest) -> Markup {
+fn filters(request: &PageRequest) -> Markup {
     const STATUSES: [(&str, &str); 4] =
         [("", "All"), ("unhealthy", "Down or degraded"), ("maintenance", "In maintenance"), ("passing", "Passing")];
     html! {
         form.filters {
-            (filter_field(visit, "Filter by name or tag", &["status", "sort"]))
-            (choice(visit, "Status", "status", visit.query.get("status").unwrap_or_default(), &STATUSES))
+            (filter_field(request, "Filter by name or tag", &["status", "sort"]))
+            (choice(request, "Status", "status", request.query.get("status").unwrap_or_default(), &STATUSES))
         }
     }
 }
 
-pub(crate) fn nothing(visit: &PageRequest, all: usize) -> Markup {
+pub(crate) fn nothing(request: &PageRequest, all: usize) -> Markup {
     html! {
         section.empty {
             @if all == 0 {
@@ -123,16 +125,16 @@ pub(crate) fn nothing(visit: &PageRequest, all: usize) -> Markup {
                 (copyable("tribune services register -name=web -port=8080"))
             } @else {
                 h2 { "No matching services" }
-                p { a.button href=(visit.link(&["services"])) { "View all" } }
+                p { a.button href=(request.link(&["services"])) { "View all" } }
             }
         }
     }
 }
 
-fn table(visit: &PageRequest, services: &[ServiceSummary], rates: &HashMap<String, f64>) -> Markup {
+fn table(request: &PageRequest, services: &[ServiceSummary], rates: &HashMap<String, f64>) -> Markup {
     let heading = |order: &str, name: &str| {
-        let chosen = visit.query.get("sort").unwrap_or_default() == order;
-        html! { a href=(visit.link_with("sort", order)) aria-current=[chosen.then_some("true")] { (name) } }
+        let chosen = request.query.get("sort").unwrap_or_default() == order;
+        html! { a href=(request.link_with("sort", order)) aria-current=[chosen.then_some("true")] { (name) } }
     };
     html! {
         table.list {
@@ -145,25 +147,25 @@ fn table(visit: &PageRequest, services: &[ServiceSummary], rates: &HashMap<Strin
             } }
             tbody {
                 @for service in services {
-                    (line(visit, service, rates.get(&service.name.to_lowercase()).copied().unwrap_or_default()))
+                    (line(request, service, rates.get(&service.name.to_lowercase()).copied().unwrap_or_default()))
                 }
             }
         }
     }
 }
 
-fn line(visit: &PageRequest, service: &ServiceSummary, rate: f64) -> Markup {
+fn line(request: &PageRequest, service: &ServiceSummary, rate: f64) -> Markup {
     let counts = StatusCounts::of(service);
     let since = service.since.as_deref().and_then(|since| since.parse().ok());
     let condition = (counts.total() > 0).then(|| counts.condition());
     html! {
         tr data-key={ "service " (service.name) } {
-            td.name { (Condition::optional_sign(condition)) a.row-link href=(visit.link(&["services", &service.name])) { (service.name) } }
+            td.name { (Condition::optional_sign(condition)) a.row-link href=(request.link(&["services", &service.name])) { (service.name) } }
             td.one-piece {
                 @if condition.is_some() { (counts.bar()) (counts.passing) " of " (counts.total()) } @else { span.muted { "unknown" } }
             }
             td.wide.one-piece {
-                @if let Some(condition) = condition.filter(|it| *it != Condition::Passing) { (condition.since(counts.status_text(), since, visit.now)) }
+                @if let Some(condition) = condition.filter(|it| *it != Condition::Passing) { (condition.since(counts.status_text(), since, request.now)) }
             }
             td.wide.number { (rate_text(rate)) }
             td.wide.fill { (tag_list(&service.tags)) }

@@ -120,32 +120,32 @@ impl Reader {
     }
 }
 
-pub(crate) async fn show_login(visit: PageRequest) -> Response {
-    let own = if visit.api.token.is_some() {
-        visit.api.get::<OwnToken>(ApiTarget::new("/v1/acl/token/self")).await.ok()
+pub(crate) async fn show_login(request: PageRequest) -> Response {
+    let own = if request.api.token.is_some() {
+        request.api.get::<OwnToken>(ApiTarget::new("/v1/acl/token/self")).await.ok()
     } else {
         None
     };
-    visit.respond(Ok(Content::new(Tab::None, "Log in", login_form(&visit, own.map(|it| it.value), None)))).await
+    request.respond(Ok(Content::new(Tab::None, "Log in", login_form(&request, own.map(|it| it.value), None)))).await
 }
 
-fn login_form(visit: &PageRequest, own: Option<OwnToken>, error: Option<&str>) -> Markup {
-    let base = &visit.site.config.content_path;
+fn login_form(request: &PageRequest, own: Option<OwnToken>, error: Option<&str>) -> Markup {
+    let base = &request.site.config.content_path;
     html! {
         section.empty.panel.form {
             @if let Some(own) = own {
                 h1 { "Logged in" }
                 p { strong { (own.description) } " " code { (own.accessor_id) } }
                 form method="post" action={ (base) "logout" } {
-                    (visit.form_token.field())
+                    (request.form_token.field())
                     div.buttons { button { "Log out" } }
                 }
             } @else {
                 h1 { "Log in" }
-                p { "You will see what the token can read. The session expires after " (duration_text(visit.site.config.session_ttl)) ", or when you close the browser." }
+                p { "You will see what the token can read. The session expires after " (duration_text(request.site.config.session_ttl)) ", or when you close the browser." }
                 form method="post" action={ (base) "login" } {
-                    (visit.form_token.field())
-                    input type="hidden" name="from" value=[visit.query.get("from")];
+                    (request.form_token.field())
+                    input type="hidden" name="from" value=[request.query.get("from")];
                     label { "Token secret ID"
                         input type="password" name="token" autocomplete="off" required autofocus;
                     }
@@ -157,39 +157,39 @@ fn login_form(visit: &PageRequest, own: Option<OwnToken>, error: Option<&str>) -
     }
 }
 
-pub(crate) async fn log_in(visit: PageRequest, headers: HeaderMap, body: Bytes) -> Response {
-    let fields = match visit.form_token.accept(&body) {
+pub(crate) async fn log_in(request: PageRequest, headers: HeaderMap, body: Bytes) -> Response {
+    let fields = match request.form_token.accept(&body) {
         Ok(fields) => fields,
-        Err(failure) => return visit.respond(Err(failure)).await,
+        Err(failure) => return request.respond(Err(failure)).await,
     };
     let secret = fields.get("token").unwrap_or_default().trim();
-    let cookie = match start_session(&visit, &headers, secret).await {
+    let cookie = match start_session(&request, &headers, secret).await {
         Ok(cookie) => cookie,
         Err(failure) => {
             metrics::counter!("tribune.ui.logins_refused").increment(1);
-            let form = login_form(&visit, None, Some(&failure.text));
-            return visit.respond(Ok(Content::new(Tab::None, "Log in", form))).await;
+            let form = login_form(&request, None, Some(&failure.text));
+            return request.respond(Ok(Content::new(Tab::None, "Log in", form))).await;
         }
     };
     metrics::counter!("tribune.ui.logins").increment(1);
-    if let Some(previous) = &visit.api.login {
+    if let Some(previous) = &request.api.login {
         previous.end();
     }
-    let base = &visit.site.config.content_path;
+    let base = &request.site.config.content_path;
     let from = fields.get("from").filter(|from| from.starts_with(base.as_str()) && !from.contains(['\\', '\n']));
-    redirect_with_cookie(&visit.site, from.unwrap_or(base), &headers, &cookie, "")
+    redirect_with_cookie(&request.site, from.unwrap_or(base), &headers, &cookie, "")
 }
 
 /// Starts a session if there is a token with this secret, and returns the value of its cookie.
-async fn start_session(visit: &PageRequest, headers: &HeaderMap, secret: &str) -> Result<String, ApiFailure> {
+async fn start_session(request: &PageRequest, headers: &HeaderMap, secret: &str) -> Result<String, ApiFailure> {
     let Some(token) = HeaderValue::from_str(secret).ok().filter(|token| !token.is_empty()) else {
         return Err(ApiFailure { status: StatusCode::FORBIDDEN, text: "invalid token secret ID".to_owned() });
     };
-    let api = ApiSession { token: Some(token), login: None, ..visit.api.clone() };
+    let api = ApiSession { token: Some(token), login: None, ..request.api.clone() };
     let own = api.get::<OwnToken>(ApiTarget::new("/v1/acl/token/self")).await?.value;
     // The next request may come through another instance of the proxy.
     let is_proxied = headers.contains_key(FORWARDED_FOR) || headers.contains_key(FORWARDED);
-    let config = &visit.site.config;
+    let config = &request.site.config;
     let browser = (!is_proxied).then_some(api.reader.0);
     config.sessions.start(secret, &own.accessor_id, browser, config.session_ttl).ok_or_else(|| ApiFailure {
         status: StatusCode::INTERNAL_SERVER_ERROR,
@@ -197,14 +197,14 @@ async fn start_session(visit: &PageRequest, headers: &HeaderMap, secret: &str) -
     })
 }
 
-pub(crate) async fn log_out(visit: PageRequest, headers: HeaderMap, body: Bytes) -> Response {
-    let base = &visit.site.config.content_path;
-    let Some(login) = &visit.api.login else { return see_other(base) };
-    if let Err(failure) = visit.form_token.accept(&body) {
+pub(crate) async fn log_out(request: PageRequest, headers: HeaderMap, body: Bytes) -> Response {
+    let base = &request.site.config.content_path;
+    let Some(login) = &request.api.login else { return see_other(base) };
+    if let Err(failure) = request.form_token.accept(&body) {
         return (failure.status, failure.text).into_response();
     }
     login.end();
-    redirect_with_cookie(&visit.site, base, &headers, "", "; Max-Age=0")
+    redirect_with_cookie(&request.site, base, &headers, "", "; Max-Age=0")
 }
 
 fn redirect_with_cookie(site: &Site, to: &str, headers: &HeaderMap, value: &str, more: &str) -> Response {

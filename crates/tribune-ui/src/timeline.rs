@@ -35,12 +35,12 @@ pub(crate) struct StateTimeline {
 impl StateTimeline {
     /// Loads the changes of a service, and the node-level changes of its current and former nodes.
     pub(crate) async fn of_service(
-        visit: &PageRequest,
+        request: &PageRequest,
         instances: &[InstanceEntry],
         failing_since: Option<Timestamp>,
     ) -> Self {
         let load = async {
-            let mut page = history::read(&visit.api, CHANGES_MAX, &[("service", visit.name())]).await?;
+            let mut page = history::read(&request.api, CHANGES_MAX, &[("service", request.name())]).await?;
             let mut nodes: BTreeSet<_> = instances.iter().take(ROWS_MAX).map(|it| it.node.node.as_str()).collect();
             for change in page.changes.iter().filter(|change| !change.node.is_empty()) {
                 if nodes.len() < 2 * ROWS_MAX {
@@ -52,7 +52,7 @@ impl StateTimeline {
             }
             let mut filters = vec![("kind", "check,node"), ("node-level", "")];
             filters.extend(nodes.into_iter().map(|node| ("node", node)));
-            let of_nodes = history::read(&visit.api, CHANGES_MAX, &filters).await?;
+            let of_nodes = history::read(&request.api, CHANGES_MAX, &filters).await?;
             page.retained_since = complete_since(&page).max(complete_since(&of_nodes));
             page.older = None;
             let is_relevant = |change: &ChangeEntry| change.service.is_empty() && !change.node.is_empty();
@@ -60,18 +60,18 @@ impl StateTimeline {
             page.changes.sort_by_key(|change| std::cmp::Reverse((change.time, change.index)));
             Ok(page)
         };
-        Self::new(visit, load.await, failing_since)
+        Self::new(request, load.await, failing_since)
     }
 
     /// Loads the changes on a node.
-    pub(crate) async fn of_node(visit: &PageRequest, failing_since: Option<Timestamp>) -> Self {
-        Self::new(visit, history::read(&visit.api, CHANGES_MAX, &[("node", visit.name())]).await, failing_since)
+    pub(crate) async fn of_node(request: &PageRequest, failing_since: Option<Timestamp>) -> Self {
+        Self::new(request, history::read(&request.api, CHANGES_MAX, &[("node", request.name())]).await, failing_since)
     }
 
     /// Uses the requested range, or else the shortest one that shows the start of the current failure.
-    fn new(visit: &PageRequest, page: Result<PastChanges, ApiFailure>, failing_since: Option<Timestamp>) -> Self {
-        let start_of = |minutes| visit.now - SignedDuration::from_mins(minutes);
-        let requested = RANGES.iter().find(|(name, ..)| visit.query.get("range") == Some(name));
+    fn new(request: &PageRequest, page: Result<PastChanges, ApiFailure>, failing_since: Option<Timestamp>) -> Self {
+        let start_of = |minutes| request.now - SignedDuration::from_mins(minutes);
+        let requested = RANGES.iter().find(|(name, ..)| request.query.get("range") == Some(name));
         let fitting = RANGES.iter().find(|(.., minutes)| failing_since.is_none_or(|since| start_of(*minutes) < since));
         let (range, _, minutes) = requested.or(fitting).unwrap_or(&RANGES[RANGES.len() - 1]);
         Self { page, range, start: start_of(*minutes) }
@@ -89,13 +89,13 @@ impl StateTimeline {
         self.page.as_ref().is_ok_and(|page| !page.has_reached(index))
     }
 
-    pub(crate) fn section(&self, visit: &PageRequest, instances: &[InstanceEntry]) -> Markup {
-        let ranges = choice(visit, "Time range", "range", self.range, &RANGES.map(|(name, label, _)| (name, label)));
-        let body = self.page.as_ref().map_or_else(unavailable, |page| self.chart(visit, page, instances));
+    pub(crate) fn section(&self, request: &PageRequest, instances: &[InstanceEntry]) -> Markup {
+        let ranges = choice(request, "Time range", "range", self.range, &RANGES.map(|(name, label, _)| (name, label)));
+        let body = self.page.as_ref().map_or_else(unavailable, |page| self.chart(request, page, instances));
         panel("Timeline", ranges, body)
     }
 
-    fn chart(&self, visit: &PageRequest, page: &PastChanges, instances: &[InstanceEntry]) -> Markup {
+    fn chart(&self, request: &PageRequest, page: &PastChanges, instances: &[InstanceEntry]) -> Markup {
         let known_since = complete_since(page).unwrap_or(self.start).max(self.start);
         let changes: Vec<_> = page.changes.iter().rev().collect();
         let row = |node, id, current| StateRow::replay(node, id, current, &changes).clipped(self.start, known_since);
@@ -110,36 +110,36 @@ impl StateTimeline {
                 @for instance in shown {
                     @let id = &instance.service.id;
                     div.row title={ (id) " on " (instance.node.node) } {
-                        span { (id) } (self.bar(visit, &row(&instance.node.node, id, Some(instance))))
+                        span { (id) } (self.bar(request, &row(&instance.node.node, id, Some(instance))))
                     }
                 }
                 @if !rows.is_empty() {
                     details {
                         summary.row {
                             span { (counted(former.len(), "former instance", "former instances")) }
-                            (self.bar(visit, &StateRow::merge(rows.iter().map(|(_, row)| row))))
+                            (self.bar(request, &StateRow::merge(rows.iter().map(|(_, row)| row))))
                         }
-                        @for (id, row) in &rows { div.row { span.muted { (id) } (self.bar(visit, row)) } }
+                        @for (id, row) in &rows { div.row { span.muted { (id) } (self.bar(request, row)) } }
                     }
                 }
-                div.row.axis { span { "UTC" } div { @for tick in 0..TICKS { span { (self.tick_label(visit, tick)) } } } }
+                div.row.axis { span { "UTC" } div { @for tick in 0..TICKS { span { (self.tick_label(request, tick)) } } } }
             }
             @if instances.len() > ROWS_MAX { p.note { (instances.len() - ROWS_MAX) " more instances are not shown." } }
         }
     }
 
-    fn tick_label(&self, visit: &PageRequest, tick: i32) -> String {
-        let length = visit.now.duration_since(self.start);
+    fn tick_label(&self, request: &PageRequest, tick: i32) -> String {
+        let length = request.now.duration_since(self.start);
         let format = if length > SignedDuration::from_hours(24) { "%a %H:%M" } else { "%H:%M" };
         (self.start + length * tick / (TICKS - 1)).strftime(format).to_string()
     }
 
     /// Draws the worst states last and with a minimum width, so that a short failure stays visible.
-    fn bar(&self, visit: &PageRequest, row: &StateRow) -> Markup {
+    fn bar(&self, request: &PageRequest, row: &StateRow) -> Markup {
         const PERCENT_MIN: f64 = 0.4;
-        let length = visit.now.duration_since(self.start);
+        let length = request.now.duration_since(self.start);
         let percent = |time: Timestamp| (time.duration_since(self.start).div_duration_f64(length) * 100.0).min(100.0);
-        let mut spans: Vec<_> = row.spans(visit.now).filter(|(.., state)| *state != InstanceState::Absent).collect();
+        let mut spans: Vec<_> = row.spans(request.now).filter(|(.., state)| *state != InstanceState::Absent).collect();
         let summary = spans
             .iter()
             .rev()

@@ -134,9 +134,15 @@ mod tests {
         let datacenters = datacenters.iter().enumerate().map(datacenter).collect();
         let encoded = assignment("web", &EndpointSet { datacenters, ..EndpointSet::default() }, zone);
         let line = |it: endpoint::LocalityLbEndpoints| {
-            let place = it.locality.unwrap();
+            let locality = it.locality.unwrap();
             let weight = it.load_balancing_weight.unwrap().value;
-            format!("{} {}/{} weight {weight} of {}", it.priority, place.region, place.zone, it.lb_endpoints.len())
+            format!(
+                "{} {}/{} weight {weight} of {}",
+                it.priority,
+                locality.region,
+                locality.zone,
+                it.lb_endpoints.len()
+            )
         };
         endpoint::ClusterLoadAssignment::decode(&*encoded.value).unwrap().endpoints.into_iter().map(line).collect()
     }

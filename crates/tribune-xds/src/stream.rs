@@ -291,7 +291,7 @@ impl AdsSubscription {
     }
 }
 
-fn check_length(what: &str, text: &str) -> Result<(), Status> {
-    let too_long = || Status::invalid_argument(format!("{what} is longer than {NAME_BYTES_MAX} bytes"));
+fn check_length(subject: &str, text: &str) -> Result<(), Status> {
+    let too_long = || Status::invalid_argument(format!("{subject} is longer than {NAME_BYTES_MAX} bytes"));
     if text.len() > NAME_BYTES_MAX { Err(too_long()) } else { Ok(()) }
 }

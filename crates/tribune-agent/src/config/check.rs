@@ -8,8 +8,8 @@ use super::{Config, ConfigError, KeyEffect};
 impl Config {
     /// Records an error for a key. `why` is appended to the key's name.
     pub(crate) fn refuse(&mut self, key: &str, why: &str) {
-        let place = self.place_of(key);
-        self.refusals.push(Diagnostic { place, text: format!("{key} {why}") });
+        let location = self.place_of(key);
+        self.refusals.push(Diagnostic { location, text: format!("{key} {why}") });
     }
 
     /// Records an error at the location of `node`.
@@ -35,8 +35,8 @@ impl Config {
 
     /// Records a warning for a key. `why` is appended to the key's name.
     pub(crate) fn warn(&mut self, key: &str, why: &str) {
-        let place = self.place_of(key);
-        self.warnings.push(Diagnostic { place, text: format!("{key} {why}") });
+        let location = self.place_of(key);
+        self.warnings.push(Diagnostic { location, text: format!("{key} {why}") });
     }
 
     /// Records a warning at the location of `node`.
@@ -52,7 +52,7 @@ impl Config {
             _ => None,
         });
         match first_item.or(written.last().copied()) {
-            Some(node) => node.place.clone(),
+            Some(node) => node.location.clone(),
             None => SourceLocation { source: "configuration".into(), line: 0, column: 0 },
         }
     }

@@ -98,7 +98,7 @@ fn rename_fields(kind: DefinitionKind, path: &[&str], node: &ConfigNode, mistake
             renamed.push((field.clone(), inner));
         }
     }
-    ConfigNode { place: node.place.clone(), value: ConfigValue::Map(renamed) }
+    ConfigNode { location: node.location.clone(), value: ConfigValue::Map(renamed) }
 }
 
 /// Appends items, so that checks in repeated blocks accumulate.
@@ -106,8 +106,8 @@ fn add_items(entries: &mut Entries, name: &str, written: &ConfigNode, mut items:
     match entries.iter_mut().find(|(other, _)| other == name) {
         Some((_, ConfigNode { value: ConfigValue::List(present), .. })) => present.append(&mut items),
         _ => {
-            let place = written.place.clone();
-            entries.push((name.to_owned(), ConfigNode { place, value: ConfigValue::List(items) }));
+            let location = written.location.clone();
+            entries.push((name.to_owned(), ConfigNode { location, value: ConfigValue::List(items) }));
         }
     }
 }

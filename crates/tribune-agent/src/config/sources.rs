@@ -82,8 +82,8 @@ impl ConfigSources {
 /// Returns a configuration that contains only `node`, at `path`.
 pub(super) fn nest_at_path(path: &str, node: ConfigNode) -> ConfigNode {
     path.rsplit('.').fold(node, |node, name| {
-        let place = node.place.clone();
-        ConfigNode { place, value: ConfigValue::Map(vec![(name.to_owned(), node)]) }
+        let location = node.location.clone();
+        ConfigNode { location, value: ConfigValue::Map(vec![(name.to_owned(), node)]) }
     })
 }
 
@@ -149,6 +149,6 @@ fn format_of(path: &Path, forced: Option<ConfigFormat>) -> Option<ConfigFormat> 
 }
 
 fn refuse_file(path: &Path, text: &str) -> ParsedSource {
-    let place = SourceLocation { source: path.display().to_string().into(), line: 0, column: 0 };
-    Err(Diagnostic { place, text: text.to_owned() })
+    let location = SourceLocation { source: path.display().to_string().into(), line: 0, column: 0 };
+    Err(Diagnostic { location, text: text.to_owned() })
 }

@@ -117,7 +117,7 @@ fn pool_section(name: &str, members: &[GossipMember], has_keyring: bool) -> (Str
 
 /// Lists the definitions that were skipped as invalid, by location or ID, with the reason.
 fn left_out_definitions(node: &RunningNode, settings: &Settings) -> StatsSection {
-    let written = settings.left_out.iter().map(|fault| (fault.place.to_string(), fault.text.clone()));
+    let written = settings.left_out.iter().map(|fault| (fault.location.to_string(), fault.text.clone()));
     written.chain(node.parts.local_agent.orphaned_checks()).collect()
 }
 

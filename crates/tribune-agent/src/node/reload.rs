@@ -24,7 +24,7 @@ impl RunningNode {
             .context(STOPPING)?
             .map_err(|error| anyhow!("failed to reload the configuration, keeping the previous one:\n{error}"))?;
         for warning in &warnings {
-            warn!(place = %warning.place, "{}", warning.text);
+            warn!(place = %warning.location, "{}", warning.text);
         }
         let old = self.settings.load_full();
         let mut new = Settings::clone(&old);

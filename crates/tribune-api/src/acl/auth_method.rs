@@ -109,8 +109,8 @@ impl AuthMethodBody {
             let least = GoDuration::from(TOKEN_TTL_MIN);
             return Err(ApiError::server_error(format!("MaxTokenTTL {ttl} cannot be less than {least}")));
         }
-        restore_redacted(&mut self.config, old).map_err(|why| invalid(&why))?;
-        let config = AuthMethodConfig::decode(kind, &self.config).map_err(|why| invalid(&why))?;
+        restore_redacted(&mut self.config, old).map_err(|reason| invalid(&reason))?;
+        let config = AuthMethodConfig::decode(kind, &self.config).map_err(|reason| invalid(&reason))?;
         let method = AuthMethod {
             name: name.into(),
             kind: kind.into(),
@@ -125,8 +125,8 @@ impl AuthMethodBody {
 }
 
 /// Returns the error for an invalid auth method.
-fn invalid(why: &str) -> ApiError {
-    ApiError::server_error(format!("Invalid Auth Method: {why}"))
+fn invalid(reason: &str) -> ApiError {
+    ApiError::server_error(format!("Invalid Auth Method: {reason}"))
 }
 
 impl<'a> AuthMethodJson<'a> {

@@ -46,17 +46,17 @@ pub fn decode_authorizations(body: &[u8]) -> Result<Vec<AuthorizationRequest>, A
             fields.finish(texts)
         })
     };
-    let asked = read().map_err(|error| match error.reason {
+    let requested = read().map_err(|error| match error.reason {
         DecodeReason::WrongType { found, .. } if error.path == "list" => {
             ApiError::bad_request(format!("Failed to decode request body: json: cannot unmarshal {found} into a list"))
         }
         _ => ApiError::bad_request(format!("Failed to decode request body: {error}")),
     })?;
-    if asked.len() > AUTHORIZATIONS_MAX {
+    if requested.len() > AUTHORIZATIONS_MAX {
         let text = format!("Refusing to process more than {AUTHORIZATIONS_MAX} authorizations at once");
         return Err(ApiError::bad_request(text));
     }
-    asked
+    requested
         .into_iter()
         .map(|(resource, segment, access)| AuthorizationRequest::parse(&resource, segment, access))
         .collect()
@@ -106,12 +106,12 @@ impl AuthorizationRequest {
 
 impl<'a> AuthorizedJson<'a> {
     /// Evaluates the check for `caller`.
-    pub fn new(asked: &'a AuthorizationRequest, caller: &Authority) -> Self {
+    pub fn new(requested: &'a AuthorizationRequest, caller: &Authority) -> Self {
         Self {
-            resource: asked.resource.as_str(),
-            segment: &asked.segment,
-            access: &asked.access_text,
-            allow: asked.is_allowed_to(caller),
+            resource: requested.resource.as_str(),
+            segment: &requested.segment,
+            access: &requested.access_text,
+            allow: requested.is_allowed_to(caller),
         }
     }
 }

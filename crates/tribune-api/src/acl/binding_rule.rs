@@ -101,7 +101,7 @@ impl BindingRuleBody {
         if self.bind_name.is_empty() {
             return Err(invalid("no BindName is set"));
         }
-        let config = AuthMethodConfig::of_method(method).map_err(|why| invalid(&why))?;
+        let config = AuthMethodConfig::of_method(method).map_err(|reason| invalid(&reason))?;
         if !self.selector.is_empty() {
             config.validate_selector(&self.selector).map_err(|error| {
                 ApiError::server_error(format!("invalid Binding Rule: Selector is invalid: {error}"))
@@ -109,7 +109,7 @@ impl BindingRuleBody {
         }
         let check = |kind, text: &str| {
             let valid = BindName { kind, text }.validate(|value| config.has_variable(value));
-            valid.map_err(|why| invalid(&why.to_string()))
+            valid.map_err(|reason| invalid(&reason.to_string()))
         };
         check(bind_type, &self.bind_name)?;
         let template = PolicyTemplate::parse(&self.bind_name).filter(|_| bind_type == BindType::TemplatedPolicy);
@@ -133,8 +133,8 @@ impl BindingRuleBody {
     }
 }
 
-fn invalid(why: &str) -> ApiError {
-    ApiError::server_error(format!("Invalid Binding Rule: {why}"))
+fn invalid(reason: &str) -> ApiError {
+    ApiError::server_error(format!("Invalid Binding Rule: {reason}"))
 }
 
 impl<'a> BindingRuleJson<'a> {

@@ -42,11 +42,11 @@ impl JwtConfig {
     /// Decodes a configuration. Errors use Consul's wording.
     pub fn decode(config: &Value) -> Result<Self, String> {
         let fields = ConfigFields::decode(config.clone()).map_err(|error| {
-            let why = match &error.reason {
+            let reason = match &error.reason {
                 DecodeReason::UnknownField { name, .. } => format!("'' has invalid keys: {name}"),
                 _ => error.to_string(),
             };
-            format!("error decoding config: {why}")
+            format!("error decoding config: {reason}")
         })?;
         let keys = fields.key_source()?;
         let algorithms = match fields.algorithms.as_slice() {
@@ -76,7 +76,7 @@ impl JwtConfig {
     /// Validates a token's times, issuer and audience at `now`, and returns its mapped claims.
     pub fn read_claims(&self, claims: &Value, now: Timestamp) -> Result<LoginClaims, InvalidClaims> {
         self.check_times(claims, i64::try_from(now.0 / 1000).unwrap_or(i64::MAX))?;
-        let refuse = |why: &str| Err(InvalidClaims(format!("error validating claims: {why}")));
+        let refuse = |reason: &str| Err(InvalidClaims(format!("error validating claims: {reason}")));
         let issuer = claims.get("iss").and_then(Value::as_str).unwrap_or_default();
         let is_of_provider = match &self.keys {
             JwtKeySource::Discovery { issuer: provider, .. } => issuer == provider,
@@ -105,7 +105,7 @@ impl JwtConfig {
         let refusal = || InvalidClaims("no issue time, notbefore, or expiration time encoded in token".to_owned());
         let end = expires.or(begin.map(|begin| begin.saturating_add(self.expiration_leeway))).ok_or_else(refusal)?;
         let begin = not_before.or(issued).unwrap_or(end.saturating_sub(self.not_before_leeway));
-        let refuse = |why: &str| Err(InvalidClaims(format!("error validating claims: {why}")));
+        let refuse = |reason: &str| Err(InvalidClaims(format!("error validating claims: {reason}")));
         if now.saturating_add(self.clock_skew) < begin {
             return refuse("token not valid yet (nbf)");
         }

@@ -110,8 +110,8 @@ impl PolicyBody {
             check_name(&self.name)?;
         }
         if is_builtin(&id) {
-            let refuse = |what: &str| {
-                let text = format!("Changing the {what} the builtin {} policy is not permitted", old.name);
+            let refuse = |subject: &str| {
+                let text = format!("Changing the {subject} the builtin {} policy is not permitted", old.name);
                 Err(ApiError::server_error(text))
             };
             if self.rules != old.text {
@@ -167,7 +167,7 @@ fn check_name(name: &str) -> Result<(), ApiError> {
     let is_word =
         |part: &str| !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_');
     let is_valid = match name.split_once('/') {
-        Some((folder, rest)) => is_word(folder) && is_word(rest) && !name.starts_with(BUILTIN_PREFIX),
+        Some((prefix, rest)) => is_word(prefix) && is_word(rest) && !name.starts_with(BUILTIN_PREFIX),
         None => is_word(name),
     };
     if is_valid && name.len() <= POLICY_NAME_CHARS_MAX {
@@ -176,8 +176,8 @@ fn check_name(name: &str) -> Result<(), ApiError> {
     Err(invalid(&format!("invalid Name. {NAME_CHARS}")))
 }
 
-fn invalid(why: &str) -> ApiError {
-    ApiError::server_error(format!("Invalid Policy: {why}"))
+fn invalid(reason: &str) -> ApiError {
+    ApiError::server_error(format!("Invalid Policy: {reason}"))
 }
 
 impl<'a> PolicyJson<'a> {

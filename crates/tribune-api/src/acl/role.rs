@@ -88,8 +88,8 @@ impl RoleBody {
     }
 }
 
-fn invalid(why: &str) -> ApiError {
-    ApiError::server_error(format!("Invalid Role: {why}"))
+fn invalid(reason: &str) -> ApiError {
+    ApiError::server_error(format!("Invalid Role: {reason}"))
 }
 
 impl<'a> RoleJson<'a> {

@@ -53,10 +53,10 @@ pub fn lint_rules(text: &str, source: &str) -> Result<Vec<Diagnostic>, InvalidRu
     reader.check_prefixes();
     reader.check_repeated_rules();
     if reader.rules.is_empty() && reader.warnings.is_empty() {
-        let place = SourceLocation { source: source.into(), line: 1, column: 1 };
-        reader.warnings.push(place.diagnostic("this policy has no rules, so it neither allows nor denies anything"));
+        let location = SourceLocation { source: source.into(), line: 1, column: 1 };
+        reader.warnings.push(location.diagnostic("this policy has no rules, so it neither allows nor denies anything"));
     }
-    reader.warnings.sort_by_key(|warning| (warning.place.line, warning.place.column));
+    reader.warnings.sort_by_key(|warning| (warning.location.line, warning.location.column));
     Ok(reader.warnings)
 }
 
@@ -70,7 +70,7 @@ struct RuleReader {
 impl RuleReader {
     fn read(text: &str, source: &str) -> Result<Self, InvalidRules> {
         let format = if text.trim_start().starts_with('{') { ConfigFormat::Json } else { ConfigFormat::Hcl };
-        let parsed = hcl::parse(text, source, format).map_err(|error| broken_text(&error.place, &error.text))?;
+        let parsed = hcl::parse(text, source, format).map_err(|error| broken_text(&error.location, &error.text))?;
         let mut reader = Self::default();
         let mut values = BTreeMap::new();
         for (name, node) in parsed.value.block_entries().unwrap_or_default() {
@@ -90,7 +90,7 @@ impl RuleReader {
     }
 
     fn warn(&mut self, node: &ConfigNode, text: impl Into<String>) {
-        self.warnings.push(node.place.clone().diagnostic(text));
+        self.warnings.push(node.location.clone().diagnostic(text));
     }
 
     fn warn_of_kind(&mut self, kind: &str, node: &ConfigNode) {
@@ -114,7 +114,7 @@ impl RuleReader {
         // Consul ignores "READ" here, although it honors it in blocks.
         let level = parse_level(&text, false).filter(|level| level.as_str() == text);
         let level = level.ok_or_else(|| InvalidRules(format!("Invalid {resource} policy: {text:?}")))?;
-        self.rules.push((Rule::exact(resource, "", level), node.place.clone()));
+        self.rules.push((Rule::exact(resource, "", level), node.location.clone()));
         Ok(())
     }
 
@@ -128,7 +128,7 @@ impl RuleReader {
     ) -> Result<(), InvalidRules> {
         let Some(names) = node.value.block_entries() else {
             let found = node.value.kind_name();
-            return Err(broken_text(&node.place, &format!("{kind} requires a name and a block, not {found}")));
+            return Err(broken_text(&node.location, &format!("{kind} requires a name and a block, not {found}")));
         };
         for (name, node) in names {
             match &node.value {
@@ -165,7 +165,8 @@ impl RuleReader {
             }
         }
         let text = fields.get("policy").map_or(Ok(String::new()), |node| level_text("policy", node))?;
-        let refusal = |what: &str, text: &str| InvalidRules(format!("Invalid {what} policy: {text:?} for {name:?}"));
+        let refusal =
+            |subject: &str, text: &str| InvalidRules(format!("Invalid {subject} policy: {text:?} for {name:?}"));
         let level = parse_level(&text, resource == Resource::Key).ok_or_else(|| refusal(kind, &text))?;
         self.push_rule(resource, name, is_prefix, level, block);
         if let Some(node) = fields.get("intentions") {
@@ -180,7 +181,7 @@ impl RuleReader {
 
     fn push_rule(&mut self, resource: Resource, name: &str, is_prefix: bool, level: AccessLevel, node: &ConfigNode) {
         let rule = Rule { resource, name: SmolStr::new(name), is_prefix, level };
-        self.rules.push((rule, node.place.clone()));
+        self.rules.push((rule, node.location.clone()));
     }
 
     /// Warns about key prefixes without a trailing slash: `key_prefix "app"` also matches `apple`.
@@ -188,9 +189,11 @@ impl RuleReader {
         let open = self.rules.iter().filter(|(rule, _)| {
             rule.resource == Resource::Key && rule.is_prefix && !rule.name.is_empty() && !rule.name.ends_with('/')
         });
-        let warnings = open.map(|(rule, place)| {
+        let warnings = open.map(|(rule, location)| {
             let name = &rule.name;
-            place.clone().diagnostic(format!("the prefix {name:?} also matches \"{name}x\"; did you mean \"{name}/\"?"))
+            location
+                .clone()
+                .diagnostic(format!("the prefix {name:?} also matches \"{name}x\"; did you mean \"{name}/\"?"))
         });
         self.warnings.extend(warnings.collect::<Vec<_>>());
     }
@@ -203,12 +206,12 @@ impl RuleReader {
             let level = strongest.entry(about(rule)).or_insert(rule.level);
             *level = rule.level.max(*level);
         }
-        for (rule, place) in &self.rules {
+        for (rule, location) in &self.rules {
             let counts = strongest[&about(rule)];
             if rule.level != counts {
                 let text =
                     format!("this has no effect: another rule for the same name specifies {:?}", counts.as_str());
-                self.warnings.push(place.clone().diagnostic(text));
+                self.warnings.push(location.clone().diagnostic(text));
             }
         }
     }
@@ -228,10 +231,10 @@ fn refuse_repeated<'a>(
     node: &'a ConfigNode,
 ) -> Result<(), InvalidRules> {
     let Some(first) = values.insert(name.to_owned(), node) else { return Ok(()) };
-    let SourceLocation { line, column, .. } = first.place;
+    let SourceLocation { line, column, .. } = first.location;
     let text =
         format!("The argument {name:?} at {line}:{column} was already set. Each argument can only be defined once");
-    Err(broken_text(&node.place, &text))
+    Err(broken_text(&node.location, &text))
 }
 
 /// Returns an access level as text. Consul converts numbers to strings and then rejects them as invalid levels.
@@ -239,7 +242,7 @@ fn level_text(name: &str, node: &ConfigNode) -> Result<String, InvalidRules> {
     match &node.value {
         ConfigValue::Text(text) => Ok(text.clone()),
         ConfigValue::Number(number) => Ok(number.to_string()),
-        other => Err(broken_text(&node.place, &format!("{name} must be a string, not {}", other.kind_name()))),
+        other => Err(broken_text(&node.location, &format!("{name} must be a string, not {}", other.kind_name()))),
     }
 }
 
@@ -259,8 +262,8 @@ fn unknown_field(field: &str, resource: Resource) -> String {
     }
 }
 
-fn broken_text(place: &SourceLocation, why: &str) -> InvalidRules {
-    InvalidRules(format!("Failed to parse ACL rules: At {}:{}: {why}", place.line, place.column))
+fn broken_text(location: &SourceLocation, reason: &str) -> InvalidRules {
+    InvalidRules(format!("Failed to parse ACL rules: At {}:{}: {reason}", location.line, location.column))
 }
 
 #[cfg(test)]

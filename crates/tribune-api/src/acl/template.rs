@@ -167,8 +167,8 @@ fn decode_variables(value: Value) -> Result<String, DecodeError> {
 }
 
 fn check_name(template: PolicyTemplate, name: &str) -> Result<SmolStr, ApiError> {
-    let refuse = |why: &str| {
-        let text = format!("validation error for templated policy {:?}: {why}", template.as_str());
+    let refuse = |reason: &str| {
+        let text = format!("validation error for templated policy {:?}: {reason}", template.as_str());
         Err(ApiError::server_error(text))
     };
     match (template.needs_name(), name.is_empty()) {

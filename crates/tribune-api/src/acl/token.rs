@@ -255,8 +255,8 @@ pub fn refuse_token_delete(accessor: &AclId, own: Option<&AclId>) -> Result<(), 
     Ok(())
 }
 
-fn invalid(why: &str) -> ApiError {
-    ApiError::server_error(format!("Invalid Token: {why}"))
+fn invalid(reason: &str) -> ApiError {
+    ApiError::server_error(format!("Invalid Token: {reason}"))
 }
 
 /// Takes an optional timestamp. Go encodes an unset time as year 1.

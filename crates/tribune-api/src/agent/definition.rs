@@ -248,8 +248,8 @@ fn decode_host(value: Value) -> Result<HostCheck, DecodeError> {
         "disk" if path.is_empty() => HostResource::Disk("/".into()),
         "disk" => HostResource::Disk(path.as_str().into()),
         _ => {
-            let why = format!("Invalid check: unknown host resource {name:?}; use \"cpu\", \"memory\" or \"disk\"");
-            return Err(DecodeError::from_reason(DecodeReason::Invalid(why)));
+            let reason = format!("Invalid check: unknown host resource {name:?}; use \"cpu\", \"memory\" or \"disk\"");
+            return Err(DecodeError::from_reason(DecodeReason::Invalid(reason)));
         }
     };
     Ok(HostCheck { resource, warning_percent, critical_percent })

@@ -61,7 +61,7 @@ fn take_meta(object: &mut ObjectDecoder) -> Result<SmallMap, DecodeError> {
     };
     let meta: BTreeMap<_, _> = object.take_blocks(&["Meta"], true, decode_pairs)?.into_iter().flatten().collect();
     check_count("Meta", meta.len(), META_PAIRS_MAX)?;
-    validate_meta(&meta).map_err(|why| invalid(format!("Invalid Meta: {why}")))?;
+    validate_meta(&meta).map_err(|reason| invalid(format!("Invalid Meta: {reason}")))?;
     Ok(to_pairs(meta))
 }
 
@@ -118,7 +118,7 @@ fn decode_export(value: Value) -> Result<ServiceExport, DecodeError> {
     let service = object.take_text(&["Name"])?;
     let consumers = object.take_blocks(&["Consumers"], true, decode_consumer)?;
     object.finish(())?;
-    ServiceName::new(service.as_str()).map_err(|why| invalid(format!("Services: invalid Name: {why}")))?;
+    ServiceName::new(service.as_str()).map_err(|reason| invalid(format!("Services: invalid Name: {reason}")))?;
     if service != WILDCARD && service.contains(WILDCARD) {
         return Err(invalid(format!("Services: Name must be one service or \"*\", not the pattern {service:?}")));
     }
@@ -132,8 +132,8 @@ fn decode_export(value: Value) -> Result<ServiceExport, DecodeError> {
 fn decode_consumer(value: Value) -> Result<SmolStr, DecodeError> {
     let mut object = ObjectDecoder::new(value)?;
     object.refuse_enterprise()?;
-    let instead = "services cannot be exported to a sameness group; list its datacenters as Peer consumers";
-    object.refuse_unsupported(&["SamenessGroup", "sameness_group"], instead)?;
+    let hint = "services cannot be exported to a sameness group; list its datacenters as Peer consumers";
+    object.refuse_unsupported(&["SamenessGroup", "sameness_group"], hint)?;
     let peer = object.take_text(&["Peer", "PeerName", "peer_name"])?;
     object.finish(())?;
     if !is_label(&peer.replace(WILDCARD, "-"), PEER_BYTES_MAX) {

@@ -20,7 +20,7 @@ impl SessionCreateRequest {
         };
         let node = match self.node.as_str() {
             "" => node.clone(),
-            name => NodeName::new(name).map_err(|why| invalid_name("node name", name, why))?,
+            name => NodeName::new(name).map_err(|reason| invalid_name("node name", name, reason))?,
         };
         let ttl = parse_ttl(&self.ttl, ttl_min)?;
         let (node_checks, service_checks) = select_checks(self.node_checks, self.service_checks, self.checks);
@@ -43,7 +43,7 @@ fn parse_ttl(text: &str, min: Duration) -> Result<Option<Duration>, ApiError> {
         return Ok(None);
     }
     let span: GoDuration =
-        text.parse().map_err(|why| ApiError::server_error(format!("Session TTL '{text}' invalid: {why}")))?;
+        text.parse().map_err(|reason| ApiError::server_error(format!("Session TTL '{text}' invalid: {reason}")))?;
     if span.0 == 0 {
         return Ok(None);
     }
@@ -75,7 +75,7 @@ fn select_checks(
 }
 
 fn parse_check_ids(texts: Vec<String>) -> Result<Box<[CheckId]>, ApiError> {
-    let id = |text: String| CheckId::new(text.as_str()).map_err(|why| invalid_name("check ID", &text, why));
+    let id = |text: String| CheckId::new(text.as_str()).map_err(|reason| invalid_name("check ID", &text, reason));
     texts.into_iter().map(id).collect()
 }
 

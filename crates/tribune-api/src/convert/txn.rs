@@ -168,7 +168,7 @@ impl KvOperationFields {
         if self.key.is_empty() {
             return Err(ApiError::server_error("Must provide key"));
         }
-        KvKey::new(self.key.as_str()).map_err(|why| ApiError::server_error(format!("Invalid key: {why}")))
+        KvKey::new(self.key.as_str()).map_err(|reason| ApiError::server_error(format!("Invalid key: {reason}")))
     }
 }
 
@@ -194,7 +194,7 @@ fn decode_node_op(value: Value) -> Result<Result<TxnOp, ApiError>, DecodeError> 
         if is_identified { Ok(named.clone()) } else { node_name(&name).map(|_| named.clone()) }
     };
     let node = || {
-        validate_uuid(&id).map_err(|why| ApiError::server_error(format!("Bad node ID: {why}")))?;
+        validate_uuid(&id).map_err(|reason| ApiError::server_error(format!("Bad node ID: {reason}")))?;
         Ok(Node {
             name: node_name(&name)?,
             id: named.id.clone(),
@@ -221,7 +221,7 @@ fn decode_service_op(value: Value) -> Result<Result<TxnOp, ApiError>, DecodeErro
 fn service_op(verb: &str, node: &str, service: NodeService, index: Index) -> Result<TxnOp, ApiError> {
     let node = node_name(node)?;
     let id = if service.id.is_empty() { service.service.clone() } else { service.id.clone() };
-    let id = || InstanceId::new(id.as_str()).map_err(|why| invalid_name("service ID", &id, why));
+    let id = || InstanceId::new(id.as_str()).map_err(|reason| invalid_name("service ID", &id, reason));
     let op = catalog_op("Service", verb, index, id, || catalog_service(service, &node))?;
     Ok(TxnOp::Service(node, op))
 }
@@ -240,14 +240,14 @@ fn decode_check_op(value: Value) -> Result<Result<TxnOp, ApiError>, DecodeError>
 fn check_op(verb: &str, check: HealthCheck, index: Index) -> Result<TxnOp, ApiError> {
     let node: NodeName = node_name(&check.node)?;
     let id = if check.check_id.is_empty() { check.name.clone() } else { check.check_id.clone() };
-    let id = || CheckId::new(id.as_str()).map_err(|why| invalid_name("check ID", &id, why));
+    let id = || CheckId::new(id.as_str()).map_err(|reason| invalid_name("check ID", &id, reason));
     let op = catalog_op("Check", verb, index, id, || catalog_check(check, &node))?;
     Ok(TxnOp::Check(node, op))
 }
 
 /// Builds the catalog operation for `verb`. `key` identifies the record and `record` supplies its content.
 fn catalog_op<K, T>(
-    what: &str,
+    subject: &str,
     verb: &str,
     index: Index,
     key: impl FnOnce() -> Result<K, ApiError>,
@@ -259,7 +259,7 @@ fn catalog_op<K, T>(
         "cas" => CatalogOp::SetAt(Box::new(record()?), index),
         "delete" => CatalogOp::Delete(key()?),
         "delete-cas" => CatalogOp::DeleteAt(key()?, index),
-        other => return Err(found_late(ApiError::server_error(format!("unknown {what} verb \"{other}\"")))),
+        other => return Err(found_late(ApiError::server_error(format!("unknown {subject} verb \"{other}\"")))),
     })
 }
 
@@ -277,8 +277,8 @@ fn decode_number(value: Value) -> Result<u64, DecodeError> {
 }
 
 fn decode_base64(value: Value) -> Result<KvValue, DecodeError> {
-    let refused = |why: String| DecodeError::from_reason(DecodeReason::Invalid(why));
+    let refused = |reason: String| DecodeError::from_reason(DecodeReason::Invalid(reason));
     let Value::String(text) = value else { return Err(refused("json: a value must be a string".to_owned())) };
-    let bytes = STANDARD.decode(text).map_err(|why| refused(format!("illegal base64 data: {why}")))?;
+    let bytes = STANDARD.decode(text).map_err(|reason| refused(format!("illegal base64 data: {reason}")))?;
     Ok(bytes.into())
 }

@@ -32,17 +32,17 @@ pub fn primary_disagreement(status: &FederationStatus) -> Option<String> {
     if followers.len() < 2 {
         return None;
     }
-    let beliefs = followers.into_iter().map(|(primary, names)| format!("{primary} for {}", list_distinct(names)));
-    let beliefs = beliefs.collect::<Vec<_>>().join("; ");
+    let primaries = followers.into_iter().map(|(primary, names)| format!("{primary} for {}", list_distinct(names)));
+    let primaries = primaries.collect::<Vec<_>>().join("; ");
     if !unconfigured.is_empty() {
         return Some(format!(
             "ACLs are enabled but primary_datacenter is not set in {}, so tokens do not work across datacenters: the \
-             primary is {beliefs}. Set primary_datacenter to the same name on all servers, and restart them.",
+             primary is {primaries}. Set primary_datacenter to the same name on all servers, and restart them.",
             list_distinct(unconfigured)
         ));
     }
     Some(format!(
-        "Datacenters disagree about the primary: it is {beliefs}. Set the same primary_datacenter everywhere, or run \
+        "Datacenters disagree about the primary: it is {primaries}. Set the same primary_datacenter everywhere, or run \
          `tribune federation primary NAME` in the right one; a datacenter that does not follow that promotion needs \
          `tribune acl datacenter admit NAME`."
     ))
@@ -73,10 +73,10 @@ pub(super) fn find(status: &FederationStatus, now: Timestamp, disclosure: Federa
 /// Returns whether there are several datacenters, and all are unreachable or all are rejected for the same reason.
 fn has_common_cause(cut_off: &[&DatacenterStatus]) -> bool {
     let [first, _, ..] = cut_off else { return false };
-    let is_alike = |other: &&DatacenterStatus| {
+    let is_similar = |other: &&DatacenterStatus| {
         other.state == first.state && (other.state == LinkState::Unreachable || other.reason == first.reason)
     };
-    cut_off.iter().all(is_alike)
+    cut_off.iter().all(is_similar)
 }
 
 /// Describes the loss of all other datacenters. The reason is that of the one that was lost last.
@@ -85,16 +85,16 @@ fn describe_isolation(cut_off: &[&DatacenterStatus], disclosure: FederationDiscl
     let count = cut_off.len();
     let state = &last.state;
     let since = format_rfc3339(last.since);
-    let what = format!("All {count} other datacenters have been {state} since {since}");
+    let summary = format!("All {count} other datacenters have been {state} since {since}");
     let next = "Check the network, port 8302 and the certificates of this datacenter; `tribune federation` lists each \
                 reason.";
-    explain(&what, &last.reason, next, disclosure)
+    explain(&summary, &last.reason, next, disclosure)
 }
 
 fn describe_cut_off(datacenter: &DatacenterStatus, disclosure: FederationDisclosure) -> String {
     let DatacenterStatus { entry, state, reason, .. } = datacenter;
     let name = &entry.name;
-    let what = format!("Datacenter {name} has been {state} since {}", format_rfc3339(datacenter.since));
+    let summary = format!("Datacenter {name} has been {state} since {}", format_rfc3339(datacenter.since));
     let next = match state {
         LinkState::Rejected => "Fix the cause on either side; the servers then reconnect by themselves.".to_owned(),
         _ => format!(
@@ -102,7 +102,7 @@ fn describe_cut_off(datacenter: &DatacenterStatus, disclosure: FederationDisclos
              remove {name}`."
         ),
     };
-    explain(&what, reason, &next, disclosure)
+    explain(&summary, reason, &next, disclosure)
 }
 
 fn is_reason_of(conflict: &NameConflict, datacenter: &DatacenterStatus) -> bool {
@@ -134,10 +134,10 @@ fn describe_old_certificate(
         return None;
     }
     let when = if end <= now { "has expired" } else { "expires soon" };
-    let what = format!("{}{when}", certificate_subject(datacenter.entry.name.as_str()));
+    let summary = format!("{}{when}", certificate_subject(datacenter.entry.name.as_str()));
     let next = "Create a new one with `tribune tls cert create -server`, replace the old one, and run `tribune reload` \
                 there.";
-    Some(explain(&what, &format!("that of {server}, at {}", format_rfc3339(end)), next, disclosure))
+    Some(explain(&summary, &format!("that of {server}, at {}", format_rfc3339(end)), next, disclosure))
 }
 
 fn certificate_subject(datacenter: &str) -> String {
@@ -145,10 +145,10 @@ fn certificate_subject(datacenter: &str) -> String {
 }
 
 /// Builds a problem from a statement that anyone may read, its cause, and the next step.
-fn explain(what: &str, cause: &str, next: &str, disclosure: FederationDisclosure) -> String {
+fn explain(summary: &str, cause: &str, next: &str, disclosure: FederationDisclosure) -> String {
     match (disclosure, cause.trim_end_matches('.')) {
-        (FederationDisclosure::Summary, _) => format!("{what}. {OPERATOR_HINT}"),
-        (FederationDisclosure::Full, "") => format!("{what}. {next}"),
-        (FederationDisclosure::Full, cause) => format!("{what}: {cause}. {next}"),
+        (FederationDisclosure::Summary, _) => format!("{summary}. {OPERATOR_HINT}"),
+        (FederationDisclosure::Full, "") => format!("{summary}. {next}"),
+        (FederationDisclosure::Full, cause) => format!("{summary}: {cause}. {next}"),
     }
 }

@@ -22,8 +22,8 @@ fn fuzz_hcl() {
                 true
             }
             Err(error) => {
-                let line = text.split('\n').nth(error.place.line as usize - 1).unwrap();
-                assert!(error.place.column as usize <= line.chars().count() + 1, "{error}");
+                let line = text.split('\n').nth(error.location.line as usize - 1).unwrap();
+                assert!(error.location.column as usize <= line.chars().count() + 1, "{error}");
                 false
             }
         }

@@ -22,7 +22,7 @@ impl SourceLocation {
 
     /// Creates a diagnostic at this location.
     pub fn diagnostic(self, text: impl Into<String>) -> Diagnostic {
-        Diagnostic { place: self, text: text.into() }
+        Diagnostic { location: self, text: text.into() }
     }
 }
 
@@ -37,10 +37,10 @@ impl fmt::Display for SourceLocation {
 
 /// An error or warning about a configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{place}: {text}")]
+#[error("{location}: {text}")]
 pub struct Diagnostic {
     /// The source location that the diagnostic refers to.
-    pub place: SourceLocation,
+    pub location: SourceLocation,
     /// The problem and how to fix it.
     pub text: String,
 }
@@ -49,7 +49,7 @@ pub struct Diagnostic {
 #[derive(Debug, Clone, PartialEq)]
 pub struct ConfigNode {
     /// Start of the value or, for the value of a key, of the key.
-    pub place: SourceLocation,
+    pub location: SourceLocation,
     /// The value.
     pub value: ConfigValue,
 }
@@ -127,12 +127,12 @@ impl ConfigNode {
 
     /// Wraps this value in a single-element list.
     pub fn into_list(self) -> Self {
-        Self { place: self.place.clone(), value: ConfigValue::List(vec![self]) }
+        Self { location: self.location.clone(), value: ConfigValue::List(vec![self]) }
     }
 
     /// Creates a diagnostic about this value.
     pub fn diagnostic(&self, text: String) -> Diagnostic {
-        Diagnostic { place: self.place.clone(), text }
+        Diagnostic { location: self.location.clone(), text }
     }
 
     /// Converts the value to JSON, dropping locations. The last of duplicate keys wins.

@@ -152,8 +152,8 @@ impl From<&ServerHealth> for ServerHealthBody {
     }
 }
 
-fn serf_status_text(life: Option<Liveness>) -> &'static str {
-    match life {
+fn serf_status_text(liveness: Option<Liveness>) -> &'static str {
+    match liveness {
         Some(Liveness::Alive) => "alive",
         Some(Liveness::Failed | Liveness::Unconfirmed) => "failed",
         Some(Liveness::Left) => "left",
@@ -229,8 +229,8 @@ impl AutopilotState {
             let meta = instance.service.value.meta.iter();
             Some(meta.map(|(key, value)| (key.to_string(), value.to_string())).collect())
         };
-        let ids = |wanted: fn(&ServerHealth) -> bool| {
-            report.servers.iter().filter(|it| wanted(it)).map(|it| it.id.to_string()).collect()
+        let ids = |predicate: fn(&ServerHealth) -> bool| {
+            report.servers.iter().filter(|it| predicate(it)).map(|it| it.id.to_string()).collect()
         };
         let server =
             |it: &ServerHealth| (it.id.to_string(), AutopilotServer::new(it, meta(&it.name).unwrap_or_default()));

@@ -21,7 +21,7 @@ struct DecodedQuery {
 /// Decodes and validates the prepared query in a request body.
 pub fn decode_prepared_query(body: &[u8]) -> Result<PreparedQueryDefinition, ApiError> {
     let DecodedQuery { mut query, template_type, nearest_n } = decode_body(body)?;
-    let invalid = |why: String| ApiError::server_error(format!("Invalid prepared query: {why}"));
+    let invalid = |reason: String| ApiError::server_error(format!("Invalid prepared query: {reason}"));
     if query.name.is_empty() && template_type.is_empty() && query.session.is_empty() {
         return Err(invalid("Must be bound to a session".to_owned()));
     }
@@ -35,7 +35,7 @@ pub fn decode_prepared_query(body: &[u8]) -> Result<PreparedQueryDefinition, Api
     }
     query.service.nearest_n =
         u64::try_from(nearest_n).map_err(|_| invalid(format!("Bad NearestN '{nearest_n}', must be >= 0")))?;
-    validate_failover(&query.service).map_err(|why| invalid(why.to_owned()))?;
+    validate_failover(&query.service).map_err(|reason| invalid(reason.to_owned()))?;
     let ttl = match query.dns_ttl.as_str() {
         "" => GoDuration::default(),
         text => text.parse().map_err(|error| invalid(format!("Bad DNS TTL '{text}': {error}")))?,

@@ -71,8 +71,8 @@ enum RecordError {
 }
 
 impl RecordError {
-    fn rejected(why: impl std::fmt::Display) -> Self {
-        Self::Rejected(why.to_string())
+    fn rejected(reason: impl std::fmt::Display) -> Self {
+        Self::Rejected(reason.to_string())
     }
 }
 

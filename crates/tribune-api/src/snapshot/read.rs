@@ -196,7 +196,7 @@ impl ArchiveFiles {
     }
 
     fn verify_checksums(self) -> Result<ArchiveMeta, ArchiveError> {
-        let unsound = |what: String| invalid_archive(format!("failed checking integrity of snapshot: {what}"));
+        let unsound = |detail: String| invalid_archive(format!("failed checking integrity of snapshot: {detail}"));
         let Some(sums) = self.sums else { return Err(unsound(format!("{SUMS_FILE} is missing"))) };
         for name in [META_FILE, STATE_FILE] {
             let Some(sum) = self.found.get(name) else {
@@ -280,8 +280,8 @@ impl Read for HashingReader<'_> {
     }
 }
 
-pub(super) fn invalid_archive(what: String) -> ArchiveError {
-    ArchiveError(format!("failed to read snapshot file: {what}"))
+pub(super) fn invalid_archive(detail: String) -> ArchiveError {
+    ArchiveError(format!("failed to read snapshot file: {detail}"))
 }
 
 fn convert_read_error(error: io::Error) -> ArchiveError {

@@ -19,8 +19,8 @@ const DC: &str = "dc1";
 const EVERYTHING: &Authority = &Authority::Unrestricted;
 
 fn golden(name: &str) -> String {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/consul-1.8.7");
-    fs::read_to_string(folder.join(name)).expect("a golden file")
+    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/consul-1.8.7");
+    fs::read_to_string(directory.join(name)).expect("a golden file")
 }
 
 /// Index and body of each request to a path.

@@ -48,11 +48,11 @@ impl KeyFetcher {
             JwtKeySource::Given(keys) => parse_given(keys),
             JwtKeySource::KeySet { url, authorities } => {
                 let fetched = self.within_limits(fetch_key_set(url, authorities)).await;
-                fetched.map_err(|why| KeysUnavailable(format!("error checking JWKSURL: {why}")))
+                fetched.map_err(|reason| KeysUnavailable(format!("error checking JWKSURL: {reason}")))
             }
             JwtKeySource::Discovery { issuer, authorities } => {
                 let fetched = self.within_limits(discover(issuer, authorities)).await;
-                fetched.map_err(|why| KeysUnavailable(format!("error checking OIDCDiscoveryURL: {why}")))
+                fetched.map_err(|reason| KeysUnavailable(format!("error checking OIDCDiscoveryURL: {reason}")))
             }
         }
     }

@@ -41,7 +41,7 @@ struct TokenHeader {
 impl<'a> SignedToken<'a> {
     /// Parses a token.
     pub(crate) fn parse(token: &'a str) -> Result<Self, Error> {
-        let malformed = |why: &'static str| Error::Malformed(why);
+        let malformed = |reason: &'static str| Error::Malformed(reason);
         let parts: Vec<&str> = token.splitn(4, '.').collect();
         let [header, claims, signature] = parts[..] else { return Err(malformed("expected three parts")) };
         let decode = |part: &str| BASE64_URL_SAFE_NO_PAD.decode(part).map_err(|_| malformed("invalid base64"));
@@ -60,10 +60,10 @@ impl<'a> SignedToken<'a> {
         let Some(algorithm) = allowed.iter().copied().find(|allowed| allowed.as_str() == self.algorithm) else {
             return SignatureVerdict::Forged;
         };
-        let is_meant = |key: &&VerificationKey| key.id.is_none() || self.key_id.is_none() || key.id == self.key_id;
-        let mut meant = keys.iter().filter(is_meant).peekable();
-        let names_key = self.key_id.is_some() && meant.peek().is_some();
-        if meant.any(|key| key.verifies(algorithm, self.message.as_bytes(), &self.signature)) {
+        let is_candidate = |key: &&VerificationKey| key.id.is_none() || self.key_id.is_none() || key.id == self.key_id;
+        let mut candidates = keys.iter().filter(is_candidate).peekable();
+        let names_key = self.key_id.is_some() && candidates.peek().is_some();
+        if candidates.any(|key| key.verifies(algorithm, self.message.as_bytes(), &self.signature)) {
             let claims = BASE64_URL_SAFE_NO_PAD.decode(self.claims).ok();
             let claims = claims.and_then(|json| serde_json::from_slice(&json).ok());
             return claims.map_or(SignatureVerdict::Forged, SignatureVerdict::Genuine);

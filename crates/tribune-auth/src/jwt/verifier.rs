@@ -103,20 +103,20 @@ impl JwtVerifier {
         self.sources.get_with_by_ref(source, Arc::default)
     }
 
-    /// Returns keys newer than those fetched at `than` if the rate limit allows a fetch, and otherwise the latest
+    /// Returns keys newer than those fetched at `newer_than` if the rate limit allows a fetch, and otherwise the latest
     /// cached keys.
     async fn fetch_newer(
         &self,
         source: &JwtKeySource,
         known: &SourceKeys,
-        than: Option<Instant>,
+        newer_than: Option<Instant>,
     ) -> Result<Arc<FetchedKeys>, KeysUnavailable> {
         let mut last_fetch = known.last_fetch.lock().await;
         let newest = known.newest.load_full();
-        if let Some(newest) = newest.as_ref().filter(|newest| Some(newest.fetched) != than) {
+        if let Some(newest) = newest.as_ref().filter(|newest| Some(newest.fetched) != newer_than) {
             return Ok(Arc::clone(newest));
         }
-        if last_fetch.as_ref().is_none_or(|(asked, _)| asked.elapsed() >= FETCH_INTERVAL_MIN) {
+        if last_fetch.as_ref().is_none_or(|(fetched_at, _)| fetched_at.elapsed() >= FETCH_INTERVAL_MIN) {
             // Record the attempt first, so that a canceled fetch still counts toward the rate limit.
             let given_up = KeysUnavailable("the key fetch was canceled".to_owned());
             *last_fetch = Some((Instant::now(), Some(given_up)));

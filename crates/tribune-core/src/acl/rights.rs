@@ -257,8 +257,8 @@ fn fold_rule(rule: &Rule) -> Rule {
 
 /// Returns the longest common prefix of two strings.
 fn common_beginning<'a>(text: &'a str, other: &str) -> &'a str {
-    let alike = text.bytes().zip(other.bytes()).take_while(|(a, b)| a == b).count();
-    let end = (0..=alike).rev().find(|&end| text.is_char_boundary(end)).unwrap_or_default();
+    let common_len = text.bytes().zip(other.bytes()).take_while(|(a, b)| a == b).count();
+    let end = (0..=common_len).rev().find(|&end| text.is_char_boundary(end)).unwrap_or_default();
     &text[..end]
 }
 

@@ -47,16 +47,17 @@ pub(super) fn next_step(
 ) -> Option<AutopilotStep> {
     let voters = || input.cluster.peers.iter().filter(|peer| peer.voter);
     let healthy = voters().filter(|peer| is_healthy(histories, peer)).count();
-    let look = StepPlanner { histories, now, input, votes: VoterCounts { all: voters().count(), healthy } };
+    let planner = StepPlanner { histories, now, input, votes: VoterCounts { all: voters().count(), healthy } };
     // A membership change is a log entry: without a quorum none can be committed.
-    if look.votes.healthy < quorum_size(look.votes.all) {
+    if planner.votes.healthy < quorum_size(planner.votes.all) {
         return None;
     }
-    look.remove_departed()
-        .or_else(|| look.add_learner())
-        .or_else(|| look.remove_dead())
-        .or_else(|| look.promote_learner().filter(|_| !look.awaits_removal()))
-        .or_else(|| look.demote_read_replica())
+    planner
+        .remove_departed()
+        .or_else(|| planner.add_learner())
+        .or_else(|| planner.remove_dead())
+        .or_else(|| planner.promote_learner().filter(|_| !planner.awaits_removal()))
+        .or_else(|| planner.demote_read_replica())
 }
 
 fn is_healthy(histories: &BTreeMap<SmolStr, ServerHistory>, peer: &AutopilotPeer) -> bool {
@@ -78,31 +79,31 @@ impl<'a> StepPlanner<'a> {
     /// have been forged.
     fn remove_departed(&self) -> Option<AutopilotStep> {
         self.other_peers().find_map(|peer| {
-            let why = match self.input.removal_reason(&peer.id) {
+            let reason = match self.input.removal_reason(&peer.id) {
                 Some(RemovalReason::Left) if !responds_to_leader(peer, self.input) => RemovalReason::Left,
                 _ if peer.lost_log => RemovalReason::LostLog,
                 _ => return None,
             };
             let after = self.votes.without_voter(is_healthy(self.histories, peer));
-            (!peer.voter || self.votes.keeps_quorum_with(after)).then(|| AutopilotStep::Remove(peer.id.clone(), why))
+            (!peer.voter || self.votes.keeps_quorum_with(after)).then(|| AutopilotStep::Remove(peer.id.clone(), reason))
         })
     }
 
     /// Adds a live member that is not yet a Raft peer as a learner.
     fn add_learner(&self) -> Option<AutopilotStep> {
-        let knows = |id: &SmolStr| self.peers().any(|peer| peer.id == *id);
+        let is_peer = |id: &SmolStr| self.peers().any(|peer| peer.id == *id);
         let mut new = self.input.members.iter().filter(|member| member.liveness == Liveness::Alive);
-        new.find(|member| !knows(&member.id)).map(|member| AutopilotStep::AddLearner(member.id.clone()))
+        new.find(|member| !is_peer(&member.id)).map(|member| AutopilotStep::AddLearner(member.id.clone()))
     }
 
     /// Promotes a learner that has been healthy long enough, or immediately while there are fewer voters than expected.
     fn promote_learner(&self) -> Option<AutopilotStep> {
-        let wanted = self.votes.all < self.input.bootstrap_expect;
+        let needs_voters = self.votes.all < self.input.bootstrap_expect;
         let ready = |peer: &&AutopilotPeer| {
             let reads_only = self.input.find_member(&peer.id).is_none_or(|member| member.read_replica);
             let seen = self.histories.get(&peer.id).filter(|seen| seen.healthy);
             let time = self.input.config.server_stabilization_time;
-            let stable = seen.is_some_and(|seen| wanted || self.now.duration_since(seen.since) >= time);
+            let stable = seen.is_some_and(|seen| needs_voters || self.now.duration_since(seen.since) >= time);
             !peer.voter && !reads_only && stable
         };
         let after = VoterCounts { all: self.votes.all + 1, healthy: self.votes.healthy + 1 };
@@ -146,8 +147,8 @@ impl<'a> StepPlanner<'a> {
     }
 
     fn removal_step(&self, peer: &AutopilotPeer) -> AutopilotStep {
-        let why = self.input.removal_reason(&peer.id).unwrap_or(RemovalReason::NotAMember);
-        AutopilotStep::Remove(peer.id.clone(), why)
+        let reason = self.input.removal_reason(&peer.id).unwrap_or(RemovalReason::NotAMember);
+        AutopilotStep::Remove(peer.id.clone(), reason)
     }
 
     /// Demotes a voter that has become a read replica.

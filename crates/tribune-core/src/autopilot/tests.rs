@@ -54,9 +54,9 @@ impl Dc {
         });
     }
 
-    fn live(&mut self, id: &str, life: Liveness) {
+    fn live(&mut self, id: &str, liveness: Liveness) {
         let member = self.members.iter_mut().find(|member| member.id == id).unwrap();
-        member.liveness = life;
+        member.liveness = liveness;
     }
 
     fn forget(&mut self, id: &str) {
@@ -64,13 +64,13 @@ impl Dc {
     }
 
     fn run_round(&mut self) -> AutopilotRound {
-        let sight = AutopilotInput {
+        let input = AutopilotInput {
             members: &self.members,
             cluster: &self.cluster,
             config: &self.config,
             bootstrap_expect: self.expected,
         };
-        self.autopilot.run_round(self.now, sight)
+        self.autopilot.run_round(self.now, input)
     }
 
     /// Advances the clock by this many seconds, runs one round and applies its step.
@@ -104,8 +104,8 @@ fn peer(id: &str, voter: bool) -> AutopilotPeer {
     }
 }
 
-fn removed(id: &str, why: RemovalReason) -> Option<AutopilotStep> {
-    Some(AutopilotStep::Remove(id.into(), why))
+fn removed(id: &str, reason: RemovalReason) -> Option<AutopilotStep> {
+    Some(AutopilotStep::Remove(id.into(), reason))
 }
 
 #[test]
@@ -384,9 +384,9 @@ fn every_step_keeps_a_healthy_majority() {
     // Runs every combination of liveness states of five voters for ten minutes.
     for pattern in 0..3_usize.pow(4) {
         let mut dc = Dc::of(5);
-        let lives = [Liveness::Alive, Liveness::Failed, Liveness::Left];
+        let states = [Liveness::Alive, Liveness::Failed, Liveness::Left];
         for number in 0..4_u32 {
-            dc.live(&format!("s{}", number + 2), lives[pattern / 3_usize.pow(number) % 3]);
+            dc.live(&format!("s{}", number + 2), states[pattern / 3_usize.pow(number) % 3]);
         }
         for _ in 0..120 {
             let before = dc.run_round().report;

@@ -43,7 +43,7 @@ pub enum MaintenanceProgress {
 impl MaintenanceRequest {
     /// Creates a request for an instance, or for the node. Fails if the instance's ID is too long for a check ID.
     pub fn new(instance: Option<&InstanceId>, enable: bool, reason: &str) -> Result<Self, InvalidName> {
-        let (id, name, what) = match instance {
+        let (id, name, subject) = match instance {
             Some(id) => (format!("{SERVICE_MAINTENANCE_PREFIX}{id}"), "Service Maintenance Mode", "service"),
             None => (NODE_MAINTENANCE.to_owned(), "Node Maintenance Mode", "node"),
         };
@@ -51,7 +51,7 @@ impl MaintenanceRequest {
         spec.service_id = instance.cloned();
         spec.notes = match reason {
             "" => format!(
-                "Maintenance mode is enabled for this {what}, but no reason was provided. This is a default message."
+                "Maintenance mode is enabled for this {subject}, but no reason was provided. This is a default message."
             )
             .into(),
             reason => reason.into(),
@@ -108,8 +108,8 @@ mod tests {
             let marked = request.to_marked_check();
             let check = |check: Check, expected| assert_eq!(MaintenanceRequest::recorded_in(&check).as_ref(), expected);
             check(marked.clone(), Some(&request));
-            let shouted = CheckId::new(marked.id.as_str().to_uppercase()).unwrap();
-            check(Check { id: shouted, ..marked.clone() }, Some(&request));
+            let uppercase_id = CheckId::new(marked.id.as_str().to_uppercase()).unwrap();
+            check(Check { id: uppercase_id, ..marked.clone() }, Some(&request));
             check(request.to_plain_check(), None);
             check(Check { status: HealthStatus::Warning, ..marked.clone() }, None);
             check(Check { service_id: InstanceId::new("db").ok(), ..marked }, None);

@@ -184,7 +184,7 @@ impl CheckDefinition {
     /// Returns the kinds that the fields select, in the order of [`CheckKind`]. The first takes precedence.
     fn kinds(&self) -> impl Iterator<Item = CheckKind> {
         let script = !self.script_args.is_empty();
-        let asked = [
+        let kinds = [
             (CheckKind::Grpc, !self.grpc.is_empty()),
             (CheckKind::Http, !self.http.is_empty()),
             (CheckKind::Ttl, self.ttl.is_some()),
@@ -196,7 +196,7 @@ impl CheckDefinition {
             (CheckKind::H2ping, !self.h2ping.is_empty()),
             (CheckKind::OsService, !self.os_service.is_empty()),
         ];
-        asked.into_iter().filter_map(|(kind, is_asked)| is_asked.then_some(kind))
+        kinds.into_iter().filter_map(|(kind, is_configured)| is_configured.then_some(kind))
     }
 }
 
@@ -274,8 +274,8 @@ impl CheckSpec {
     /// Returns how long the check may be critical before its service is deregistered, or `None` for no limit.
     pub fn removal_after(&self) -> Option<Duration> {
         let after = self.definition.deregister_critical_service_after?;
-        let wanted = self.service_id.is_some() && !after.is_zero();
-        wanted.then_some(after.max(REMOVAL_MIN))
+        let is_enabled = self.service_id.is_some() && !after.is_zero();
+        is_enabled.then_some(after.max(REMOVAL_MIN))
     }
 
     /// Returns whether this is an alias check that names a target node.

@@ -235,12 +235,12 @@ impl CheckMachine {
 
     fn set_status(&mut self, status: HealthStatus, output: Arc<str>, now: Timestamp) -> Option<CheckChange> {
         let from = std::mem::replace(&mut self.status, status);
-        let said = std::mem::replace(&mut self.output, output);
+        let previous_output = std::mem::replace(&mut self.output, output);
         if from != status {
             self.schedule_removal(now);
             return Some(CheckChange::Status { from, to: status });
         }
-        (said != self.output).then_some(CheckChange::Output)
+        (previous_output != self.output).then_some(CheckChange::Output)
     }
 
     fn schedule_removal(&mut self, now: Timestamp) {
@@ -284,8 +284,8 @@ impl CheckThresholds {
 
 /// Returns the first removal time at or after `at`.
 fn next_removal_check(at: Timestamp) -> Timestamp {
-    let looks = at.0.div_ceil(REMOVAL_GRANULARITY_MS);
-    Timestamp(looks.saturating_mul(REMOVAL_GRANULARITY_MS))
+    let intervals = at.0.div_ceil(REMOVAL_GRANULARITY_MS);
+    Timestamp(intervals.saturating_mul(REMOVAL_GRANULARITY_MS))
 }
 
 fn expired_output(last: &str) -> Arc<str> {

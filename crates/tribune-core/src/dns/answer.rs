@@ -231,27 +231,27 @@ impl DnsAnswer<'_> {
             self.compression = naming;
             let measured = if cut_by_count { NameCompression::Full } else { naming };
             let reach = if naming == NameCompression::Pointers { POINTER_REACH_BYTES } else { usize::MAX };
-            let room = limits.bytes.min(reach);
+            let bytes_max = limits.bytes.min(reach);
             self.additional = AdditionalSelection::All;
-            if !cut_by_count && self.count_fitting(room, measured) == Some(self.chosen.len()) {
+            if !cut_by_count && self.count_fitting(bytes_max, measured) == Some(self.chosen.len()) {
                 return;
             }
             self.additional = AdditionalSelection::Essential;
-            let fitting = self.count_fitting(room, measured);
-            if fitting == Some(self.chosen.len()) || room == limits.bytes {
-                return self.truncate_to(fitting, room);
+            let fitting = self.count_fitting(bytes_max, measured);
+            if fitting == Some(self.chosen.len()) || bytes_max == limits.bytes {
+                return self.truncate_to(fitting, bytes_max);
             }
         }
     }
 
-    /// Returns the number of chosen records that fit into `room`, or `None` if even the fixed ones do not.
-    fn count_fitting(&self, room: usize, naming: NameCompression) -> Option<usize> {
+    /// Returns the number of chosen records that fit into `bytes_max`, or `None` if even the fixed ones do not.
+    fn count_fitting(&self, bytes_max: usize, naming: NameCompression) -> Option<usize> {
         let name = self.question_name_bytes();
         let fixed = self.draft.answer.iter().chain(&self.draft.authority);
         let optional = self.draft.additional.iter().filter(|_| self.additional == AdditionalSelection::All);
         let fixed: usize = fixed.chain(optional).map(|fragment| fragment.encoded_len(naming, name)).sum();
         let mut used = HEADER_BYTES + self.request.question.len() + fixed;
-        if used > room {
+        if used > bytes_max {
             return None;
         }
         let mut seen = WrittenRecords::new(self.draft.repeats_additional);
@@ -260,7 +260,7 @@ impl DnsAnswer<'_> {
             let extras = extras.filter(|extra| seen.mark_written(extra.identity));
             used += extras.map(|extra| extra.record.encoded_len(naming, name)).sum::<usize>();
             used += unit.answer.encoded_len(naming, name);
-            if used > room {
+            if used > bytes_max {
                 return Some(count);
             }
         }
@@ -268,13 +268,13 @@ impl DnsAnswer<'_> {
     }
 
     /// Keeps `fitting` records. If none fit, tries one record without its additional records.
-    fn truncate_to(&mut self, fitting: Option<usize>, room: usize) {
+    fn truncate_to(&mut self, fitting: Option<usize>, bytes_max: usize) {
         let before = self.chosen.len();
         match fitting {
             Some(0) if before > 0 => {
                 self.additional = AdditionalSelection::None;
                 self.chosen.truncate(1);
-                let alone = self.count_fitting(room, self.compression).unwrap_or(0);
+                let alone = self.count_fitting(bytes_max, self.compression).unwrap_or(0);
                 self.chosen.truncate(alone);
             }
             Some(count) => self.chosen.truncate(count),
@@ -310,7 +310,7 @@ impl DnsAnswer<'_> {
     }
 
     fn write_sections(&self, now: u32, counts: &mut [u16; 4], out: &mut Vec<u8>) {
-        let mut pen = DnsMessageWriter { out, compression: self.compression, question: self.question_name(), now };
+        let mut writer = DnsMessageWriter { out, compression: self.compression, question: self.question_name(), now };
         let set_at = match self.draft.set_section {
             MessageSection::Answer => 1,
             MessageSection::Authority => 2,
@@ -318,11 +318,11 @@ impl DnsAnswer<'_> {
         let mut targets = Vec::with_capacity(self.chosen.len());
         for (section, fixed) in [(1, &self.draft.answer), (2, &self.draft.authority)] {
             for fragment in fixed {
-                pen.write_record(fragment, 0);
+                writer.write_record(fragment, 0);
                 counts[section] += 1;
             }
             if section == set_at {
-                targets.extend(self.chosen_bundles().map(|unit| pen.write_record(&unit.answer, 0)));
+                targets.extend(self.chosen_bundles().map(|unit| writer.write_record(&unit.answer, 0)));
                 counts[section] += targets.len() as u16;
             }
         }
@@ -330,14 +330,14 @@ impl DnsAnswer<'_> {
         for (unit, target) in self.chosen_bundles().zip(targets) {
             for extra in unit.additional.iter().filter(|extra| self.additional.includes(extra)) {
                 if seen.mark_written(extra.identity) {
-                    pen.write_record(&extra.record, target);
+                    writer.write_record(&extra.record, target);
                     counts[3] += 1;
                 }
             }
         }
         if self.additional == AdditionalSelection::All {
             for fragment in &self.draft.additional {
-                pen.write_record(fragment, 0);
+                writer.write_record(fragment, 0);
                 counts[3] += 1;
             }
         }
@@ -403,9 +403,9 @@ impl DnsMessageWriter<'_> {
         at + fragment.target_at.unwrap_or(0)
     }
 
-    fn point_to(&mut self, place: usize) {
-        debug_assert!(place <= POINTER_REACH_BYTES, "offset {place} is out of range for a compression pointer");
-        self.out.extend_from_slice(&(0xc000 | place as u16).to_be_bytes());
+    fn point_to(&mut self, offset: usize) {
+        debug_assert!(offset <= POINTER_REACH_BYTES, "offset {offset} is out of range for a compression pointer");
+        self.out.extend_from_slice(&(0xc000 | offset as u16).to_be_bytes());
     }
 }
 

@@ -95,13 +95,13 @@ impl DraftDependencies {
     /// The union of both.
     pub(super) fn merge(self, other: Self) -> Self {
         match (self, other) {
-            (Self::Topics(mut mine), Self::Topics(theirs)) => {
-                for topic in theirs {
-                    if !mine.contains(&topic) {
-                        mine.push(topic);
+            (Self::Topics(mut topics), Self::Topics(other_topics)) => {
+                for topic in other_topics {
+                    if !topics.contains(&topic) {
+                        topics.push(topic);
                     }
                 }
-                Self::Topics(mine)
+                Self::Topics(topics)
             }
             (Self::Everything, _) | (_, Self::Everything) => Self::Everything,
         }

@@ -138,16 +138,17 @@ fn encode_additional<'r>(
     extras: &'r [DnsRecord],
     identities: &mut BTreeMap<&'r DnsRecord, usize>,
 ) -> Vec<AdditionalRecord> {
-    let mut wanted = answer.data.target().cloned();
+    let mut target_name = answer.data.target().cloned();
     let mut prepared = Vec::with_capacity(extras.len());
     for record in extras {
         let owner = match &record.owner {
             RecordOwner::Question => None,
             RecordOwner::Name(name) => Some(name),
         };
-        let essential = owner.zip(wanted.as_ref()).is_some_and(|(owner, wanted)| owner.eq_ignore_case(wanted));
+        let essential =
+            owner.zip(target_name.as_ref()).is_some_and(|(owner, target_name)| owner.eq_ignore_case(target_name));
         if essential {
-            wanted = match &record.data {
+            target_name = match &record.data {
                 RecordData::Cname(next) => Some(next.clone()),
                 _ => None,
             };

@@ -191,8 +191,8 @@ impl<'a> DnsLookup<'a> {
     fn healthy_instances(self, service: &str) -> impl Iterator<Item = InstanceView<'a>> {
         let worst = if self.zone.only_passing { HealthStatus::Passing } else { HealthStatus::Warning };
         let instances = self.view.instances(service);
-        let looked_at = instances.take_while(move |_| self.may_read(1));
-        looked_at.filter(move |instance| instance.status() <= worst)
+        let examined = instances.take_while(move |_| self.may_read(1));
+        examined.filter(move |instance| instance.status() <= worst)
     }
 
     /// Address records, each address once. Aliases only when no instance has an address.
@@ -265,7 +265,7 @@ impl<'a> DnsLookup<'a> {
         let own = self.parse_address(self.service_address_for_client(&instance.service.value).0);
         let (node_address, is_translated) = self.node_address_for_client(node);
         // A node's name resolves to its own address, so another address of it needs a name of its own.
-        let named_by_itself = |place: &IpOrHost| is_translated || matches!(place, IpOrHost::Host(_));
+        let named_by_itself = |address: &IpOrHost| is_translated || matches!(address, IpOrHost::Host(_));
         let (name, ip) = match own.or_else(|| self.parse_address(node_address).filter(named_by_itself)) {
             Some(IpOrHost::Ip(ip)) => (self.address_name(ip)?, ip),
             Some(IpOrHost::Host(host)) => {

@@ -120,7 +120,10 @@ mod tests {
         let mut state = State::default();
         apply(&mut state, Registration::new(external.clone()));
         for member in [external.clone(), node("DB", "2", "10.6.6.6"), node("thief", "1", "10.6.6.6")] {
-            for (liveness, has_acl) in LIVENESS_STATES.into_iter().flat_map(|life| [(life, false), (life, true)]) {
+            for (liveness, has_acl) in LIVENESS_STATES
+                .into_iter()
+                .flat_map(|member_liveness| [(member_liveness, false), (member_liveness, true)])
+            {
                 reconcile(&mut state, &member, liveness, has_acl);
                 assert_eq!(catalog(&state), [(external.clone(), None)], "{member:?} {liveness:?}");
             }
@@ -144,7 +147,7 @@ mod tests {
         let impostors =
             [("a", "1", "10.6.6.6"), ("a", "2", "10.6.6.6"), ("a", "2", "10.0.0.1"), ("b", "1", "10.0.0.1")];
         for ((name, id, address), liveness) in
-            impostors.into_iter().flat_map(|it| LIVENESS_STATES.map(|life| (it, life)))
+            impostors.into_iter().flat_map(|it| LIVENESS_STATES.map(|member_liveness| (it, member_liveness)))
         {
             reconcile(&mut state, &node(name, id, address), liveness, true);
             assert_eq!(catalog(&state), [(own_record(agent.clone()), Some(HealthStatus::Critical))]);

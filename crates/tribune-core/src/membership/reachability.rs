@@ -47,8 +47,8 @@ pub(crate) fn mark_instances(service: &FoldedName, unreachable: &BTreeSet<Folded
     let has_alternative = view.instances(service.as_str()).any(|it| !is_unreachable(&it) && is_passing(&it));
     let update = |instance: InstanceView<'_>| {
         let node = &instance.node.value;
-        let is_wanted = has_alternative && is_unreachable(&instance) && !instance.node_checks().any(is_failed_host);
-        match (instance.own_checks().find(|check| is_mark(&check.value)), is_wanted) {
+        let should_mark = has_alternative && is_unreachable(&instance) && !instance.node_checks().any(is_failed_host);
+        match (instance.own_checks().find(|check| is_mark(&check.value)), should_mark) {
             (None, true) => Some(put_check(node, new_mark(&instance)?)),
             (Some(mark), false) => {
                 let target = DeregistrationTarget::Check(mark.value.id.clone());

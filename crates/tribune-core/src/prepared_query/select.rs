@@ -66,8 +66,8 @@ pub fn select_instances<'a>(
     let Some(near) = near else { return found };
     if let Some(from) = &near.coordinate {
         let state = view.state();
-        let place = |it: &InstanceView<'_>| state.coordinate(it.node.value.name.folded().as_str());
-        sort_by_distance(from, &mut found, place);
+        let coordinate_of = |it: &InstanceView<'_>| state.coordinate(it.node.value.name.folded().as_str());
+        sort_by_distance(from, &mut found, coordinate_of);
     }
     let own = found.iter().take(SELF_AMONG).position(|it| it.node.value.name.folded() == near.node);
     if let Some(own) = own {
@@ -88,8 +88,8 @@ pub fn has_match_with_port(view: View<'_>, query: &ServiceQuery, port: &str) -> 
 
 /// The instances that a query returns, ordered by node and instance id.
 pub(crate) fn matching_instances<'a>(view: View<'a>, query: &ServiceQuery) -> impl Iterator<Item = InstanceView<'a>> {
-    let wanted = InstanceCriteria::new(query);
-    view.instances(&query.service).filter(move |instance| wanted.is_met_by(instance))
+    let criteria = InstanceCriteria::new(query);
+    view.instances(&query.service).filter(move |instance| criteria.is_met_by(instance))
 }
 
 /// Returns the datacenters that a query tries, in order and without duplicates: the members of its sameness group, or
@@ -138,13 +138,13 @@ impl<'q> InstanceCriteria<'q> {
         let node = &instance.node.value;
         let service = &instance.service.value;
         let worst = if self.query.only_passing { HealthStatus::Passing } else { HealthStatus::Warning };
-        let holds = |held: &crate::model::SmallMap, wanted: &crate::model::SmallMap| {
-            wanted.iter().all(|(key, value)| held.get(key) == Some(value))
+        let contains_all = |actual: &crate::model::SmallMap, criteria: &crate::model::SmallMap| {
+            criteria.iter().all(|(key, value)| actual.get(key) == Some(value))
         };
         self.status_of_counted(instance) <= worst
             && (!self.query.connect || service.connect_native)
-            && holds(&node.meta, &self.query.node_meta)
-            && holds(&service.meta, &self.query.service_meta)
+            && contains_all(&node.meta, &self.query.node_meta)
+            && contains_all(&service.meta, &self.query.service_meta)
             && self.has_fitting_tags(&service.tags)
     }
 
@@ -166,10 +166,10 @@ impl<'q> InstanceCriteria<'q> {
 }
 
 /// The Fisher-Yates shuffle.
-fn shuffle<T>(things: &mut [T], seed: u64) {
+fn shuffle<T>(items: &mut [T], seed: u64) {
     let mut random = SplitMix64(seed);
-    for last in (1..things.len()).rev() {
-        things.swap(last, random.next_below(last + 1));
+    for last in (1..items.len()).rev() {
+        items.swap(last, random.next_below(last + 1));
     }
 }
 
@@ -203,9 +203,9 @@ mod tests {
     fn shuffle_produces_every_permutation() {
         let orders: BTreeSet<Vec<u8>> = (0..200)
             .map(|seed| {
-                let mut things = vec![1, 2, 3];
-                shuffle(&mut things, seed);
-                things
+                let mut items = vec![1, 2, 3];
+                shuffle(&mut items, seed);
+                items
             })
             .collect();
         assert_eq!(orders.len(), 6);

@@ -36,8 +36,8 @@ impl QueryTemplate {
                 Some(compiled.map_err(|error| format!("Bad Regexp: error parsing regexp: {error}"))?)
             }
         };
-        for (place, text) in template_texts(&query.service) {
-            parse_parts(text).map_err(|trouble| trouble.message(text, &place))?;
+        for (field, text) in template_texts(&query.service) {
+            parse_parts(text).map_err(|parse_error| parse_error.message(text, &field))?;
         }
         let prefix = query.name.to_string();
         Ok(Self { regexp, prefix, remove_empty_tags: spec.remove_empty_tags })
@@ -134,11 +134,11 @@ enum TemplateError {
 }
 
 impl TemplateError {
-    fn message(&self, text: &str, place: &str) -> String {
+    fn message(&self, text: &str, field: &str) -> String {
         match self {
-            Self::Syntax => format!("Bad format '{text}' in {place}: parse error: syntax error"),
+            Self::Syntax => format!("Bad format '{text}' in {field}: parse error: syntax error"),
             Self::Variable(name) => {
-                format!("Bad evaluation for '{text}' in {place}: 1:3: unknown variable accessed: {name}")
+                format!("Bad evaluation for '{text}' in {field}: 1:3: unknown variable accessed: {name}")
             }
         }
     }

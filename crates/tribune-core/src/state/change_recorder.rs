@@ -96,11 +96,11 @@ impl ChangeRecorder {
     /// Records a written check. A move to another instance is recorded as a removal and an addition.
     pub(super) fn record_put_check(&mut self, node: &NodeRow, old: Option<&Check>, new: &Check) {
         let owner = |check: &Check| check.service_id.as_ref().map(InstanceId::folded);
-        let stays = old.is_some_and(|old| owner(old) == owner(new));
-        if let Some(old) = old.filter(|_| !stays) {
+        let has_same_owner = old.is_some_and(|old| owner(old) == owner(new));
+        if let Some(old) = old.filter(|_| !has_same_owner) {
             self.record_check(node, old, Some(old.status), None);
         }
-        let from = old.filter(|_| stays).map(|old| old.status);
+        let from = old.filter(|_| has_same_owner).map(|old| old.status);
         if from != Some(new.status) {
             self.record_check(node, new, from, Some(new.status));
         }

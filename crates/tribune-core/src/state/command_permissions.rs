@@ -50,37 +50,37 @@ impl Command {
 impl State {
     /// Checks that the caller has the permissions that `command` requires.
     pub fn permit(&self, authority: &Authority, command: &Command) -> Result<(), PermissionDenied> {
-        let judge = match authority {
+        let checker = match authority {
             Authority::Unrestricted | Authority::Anonymous => return Ok(()),
             // An unresolved token cannot be authorized.
             Authority::Bearer(_) => return Err(authority.denial(Resource::Operator, "", Access::Write)),
             Authority::Token(_) => CommandAuthorizer { state: self, authority },
         };
         match command {
-            Command::Register(registration) => judge.register(registration),
-            Command::Degrade(registration) => judge.write_node(&registration.node.name),
+            Command::Register(registration) => checker.register(registration),
+            Command::Degrade(registration) => checker.write_node(&registration.node.name),
             Command::Deregister(Deregistration { node, target }) => {
-                judge.deregister(&node.folded(), target, node.as_str())
+                checker.deregister(&node.folded(), target, node.as_str())
             }
-            Command::Kv(change) => judge.change_key(change),
-            Command::Session(change) => judge.change_session(change),
+            Command::Kv(change) => checker.change_key(change),
+            Command::Session(change) => checker.change_session(change),
             Command::Transaction(transaction) => {
-                judge.transaction(transaction).into_iter().next().map_or(Ok(()), |(_, denied)| Err(denied))
+                checker.transaction(transaction).into_iter().next().map_or(Ok(()), |(_, denied)| Err(denied))
             }
             Command::PutQuery { query, .. } => {
-                judge.write_query(query)?;
-                judge.bind_query(query)?;
-                self.prepared_query(&query.id).map_or(Ok(()), |old| judge.write_query(&old.value))
+                checker.write_query(query)?;
+                checker.bind_query(query)?;
+                self.prepared_query(&query.id).map_or(Ok(()), |old| checker.write_query(&old.value))
             }
-            Command::DeleteQuery(id) => self.prepared_query(id).map_or(Ok(()), |old| judge.write_query(&old.value)),
-            Command::PutCoordinates(placed) => placed.iter().try_for_each(|placed| judge.write_node(&placed.node)),
+            Command::DeleteQuery(id) => self.prepared_query(id).map_or(Ok(()), |old| checker.write_query(&old.value)),
+            Command::PutCoordinates(placed) => placed.iter().try_for_each(|placed| checker.write_node(&placed.node)),
             Command::SetAutopilot { .. }
             | Command::RaiseFeatureLevel(_)
             | Command::SetDatacenterLink { .. }
             | Command::Federation(_)
             | Command::ShiftIndex(_)
-            | Command::Config(_) => judge.write(Resource::Operator, ""),
-            Command::Acl(_) | Command::SetTakeover(_) => judge.write(Resource::Acl, ""),
+            | Command::Config(_) => checker.write(Resource::Operator, ""),
+            Command::Acl(_) | Command::SetTakeover(_) => checker.write(Resource::Acl, ""),
         }
     }
 
@@ -193,7 +193,7 @@ impl CommandAuthorizer<'_> {
             (Err(_), Some(on)) if is_hidden => {
                 Err(self.authority.denial(Resource::Node, on.node.value.name.as_str(), Access::Write))
             }
-            (judged, _) => judged,
+            (result, _) => result,
         }
     }
 
@@ -376,8 +376,8 @@ impl Transaction {
             }
             _ => true,
         });
-        let (places, operations) = kept.unzip();
-        (Self(operations), places)
+        let (positions, operations) = kept.unzip();
+        (Self(operations), positions)
     }
 }
 
@@ -403,23 +403,23 @@ pub(super) fn retain_visible(records: &mut Vec<SnapshotRecord>, authority: &Auth
     if !matches!(authority, Authority::Token(_)) {
         return;
     }
-    let mut sees_node = true;
+    let mut can_read_node = true;
     let mut hidden = BTreeSet::new();
     records.retain(|record| match record {
         SnapshotRecord::Node(node) => {
             hidden.clear();
-            sees_node = authority.may_read_node(&node.value.name);
-            sees_node
+            can_read_node = authority.may_read_node(&node.value.name);
+            can_read_node
         }
         SnapshotRecord::Instance(service) => {
-            let is_visible = sees_node && authority.may_read_service(&service.value.name);
+            let is_visible = can_read_node && authority.may_read_service(&service.value.name);
             if !is_visible {
                 hidden.insert(service.value.id.folded());
             }
             is_visible
         }
         SnapshotRecord::Check(check) => {
-            sees_node && check.value.service_id.as_ref().is_none_or(|id| !hidden.contains(&id.folded()))
+            can_read_node && check.value.service_id.as_ref().is_none_or(|id| !hidden.contains(&id.folded()))
         }
         SnapshotRecord::Coordinate(placed) => authority.may_read_node(&placed.node),
         _ => true,

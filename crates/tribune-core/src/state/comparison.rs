@@ -75,17 +75,17 @@ fn compare_contents(recorder: &mut ChangeRecorder, old: &NodeRow, new: &NodeRow)
             }
         }
     }
-    let goes_with_its_instance = |check: &Arc<Versioned<Check>>| {
+    let is_removed_with_instance = |check: &Arc<Versioned<Check>>| {
         check.value.service_id.as_ref().is_some_and(|id| !new.instances.contains_key(&id.folded()))
     };
     for check in old.checks.diff(&new.checks) {
         match check {
             DiffItem::Add(_, check) => recorder.record_put_check(new, None, &check.value),
             DiffItem::Update { old: (_, old_check), new: (_, check) } => {
-                let before = (!goes_with_its_instance(old_check)).then_some(&old_check.value);
+                let before = (!is_removed_with_instance(old_check)).then_some(&old_check.value);
                 recorder.record_put_check(new, before, &check.value);
             }
-            DiffItem::Remove(_, check) if goes_with_its_instance(check) => {}
+            DiffItem::Remove(_, check) if is_removed_with_instance(check) => {}
             DiffItem::Remove(_, check) => recorder.record_check(new, &check.value, Some(check.value.status), None),
         }
     }

@@ -210,11 +210,11 @@ impl StateChange<'_> {
         Ok(())
     }
 
-    fn end_session(&mut self, id: &SessionId, why: SessionEnd) {
+    fn end_session(&mut self, id: &SessionId, reason: SessionEnd) {
         let Some(session) = self.state.sessions.remove_session(id) else { return };
         let session = &session.value;
         self.touch_session(session);
-        self.recorder.record_session(session, Some(why));
+        self.recorder.record_session(session, Some(reason));
         self.end_bound_queries(id);
         let length = session.lock_delay.min(LOCK_DELAY_MAX);
         for key in self.state.sessions.keys_held_by(id) {
@@ -267,8 +267,8 @@ impl StateChange<'_> {
             .cloned()
             .collect();
         for node in &nodes {
-            for (id, why) in self.invalidated_sessions(node) {
-                self.end_session(&id, why);
+            for (id, reason) in self.invalidated_sessions(node) {
+                self.end_session(&id, reason);
             }
         }
     }
@@ -279,13 +279,13 @@ impl StateChange<'_> {
             let ids = sessions.by_node.get(node).into_iter().flat_map(|on| on.ids.iter().cloned());
             return ids.map(|id| (id, SessionEnd::NodeRemoved)).collect();
         };
-        let vouches = |check: &FoldedName| {
+        let is_valid_check = |check: &FoldedName| {
             entry.checks.get(check).is_some_and(|check| check.value.status != HealthStatus::Critical)
         };
-        let checks = sessions.bound_checks(node).into_iter().filter(|check| !vouches(check));
+        let checks = sessions.bound_checks(node).into_iter().filter(|check| !is_valid_check(check));
         let failed = |check: FoldedName| {
-            let why = SessionEnd::CheckFailed(check.as_str().into());
-            sessions.bound_to(node, &check).into_iter().map(move |id| (id, why.clone()))
+            let reason = SessionEnd::CheckFailed(check.as_str().into());
+            sessions.bound_to(node, &check).into_iter().map(move |id| (id, reason.clone()))
         };
         checks.flat_map(failed).collect()
     }

@@ -154,9 +154,10 @@ impl State {
 
     /// Returns the first nodes whose IDs start with `prefix`.
     pub(super) fn nodes_by_id_prefix<'a>(&'a self, prefix: &'a FoldedName) -> impl Iterator<Item = &'a NodeRow> {
-        let alike = self.node_ids.range(prefix.clone()..);
-        let alike = alike.take_while(|(id, _)| id.as_str().starts_with(prefix.as_str())).take(PREFIX_MATCHES_MAX);
-        alike.filter_map(|(_, name)| self.nodes.get(name)).map(|entry| &**entry)
+        let candidates = self.node_ids.range(prefix.clone()..);
+        let candidates =
+            candidates.take_while(|(id, _)| id.as_str().starts_with(prefix.as_str())).take(PREFIX_MATCHES_MAX);
+        candidates.filter_map(|(_, name)| self.nodes.get(name)).map(|entry| &**entry)
     }
 }
 

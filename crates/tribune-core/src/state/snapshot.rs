@@ -246,10 +246,10 @@ impl State {
     }
 
     fn settings_records(&self) -> impl Iterator<Item = SnapshotRecord> + '_ {
-        let places = self.coordinates.keys().filter_map(|key| self.coordinate_record(key));
+        let coordinates = self.coordinates.keys().filter_map(|key| self.coordinate_record(key));
         let queries = self.prepared_queries().map(|stored| SnapshotRecord::Query(Box::new(stored.clone())));
         let cut_links = self.cut_links.iter().cloned().map(SnapshotRecord::CutLink);
-        self.autopilot.iter().cloned().map(SnapshotRecord::Autopilot).chain(places).chain(queries).chain(cut_links)
+        self.autopilot.iter().cloned().map(SnapshotRecord::Autopilot).chain(coordinates).chain(queries).chain(cut_links)
     }
 
     /// The coordinate of a node, if it has one.

@@ -32,7 +32,7 @@ impl State {
         let mut errors = Vec::new();
         for (at, op) in transaction.0.iter().enumerate() {
             match change.apply_operation(op, results.bytes_left()) {
-                Ok(gave) => results.push_results(gave),
+                Ok(op_results) => results.push_results(op_results),
                 Err(why) => errors.push(TxnError { op: at, why }),
             }
         }
@@ -61,8 +61,8 @@ impl State {
 pub(super) fn refuse_oversized_results(outcome: CommandOutcome) -> CommandOutcome {
     match &outcome {
         CommandOutcome::Transacted { results, .. } if results.last() == Some(&TxnResult::LeftOut) => {
-            let why = TxnError { op: results.len() - 1, why: TxnRefusal::TooMuch };
-            CommandOutcome::Refused(CommandRefusal::Transaction(vec![why]))
+            let reason = TxnError { op: results.len() - 1, why: TxnRefusal::TooMuch };
+            CommandOutcome::Refused(CommandRefusal::Transaction(vec![reason]))
         }
         _ => outcome,
     }
@@ -80,8 +80,8 @@ impl TxnResults {
         TXN_RESULTS_BYTES_MAX.saturating_sub(self.bytes)
     }
 
-    fn push_results(&mut self, gave: Vec<TxnResult>) {
-        for result in gave {
+    fn push_results(&mut self, op_results: Vec<TxnResult>) {
+        for result in op_results {
             if self.bytes > TXN_RESULTS_BYTES_MAX {
                 return;
             }
@@ -198,7 +198,7 @@ impl StateChange<'_> {
         by_record: impl Fn(&T) -> CatalogItem,
         registration: impl Fn(&Self, &T) -> Result<Registration, TxnRefusal>,
     ) -> OperationResult {
-        let (item, record, wanted) = match op {
+        let (item, record, expected) = match op {
             CatalogOp::Get(key) => {
                 let item = by_key(key);
                 let found = self.visible_item(&item).ok_or(TxnRefusal::Missing(item))?;
@@ -209,10 +209,10 @@ impl StateChange<'_> {
             CatalogOp::Delete(key) => (by_key(key), None, None),
             CatalogOp::DeleteAt(key, index) => (by_key(key), None, Some(*index)),
         };
-        if let Some(wanted) = wanted {
+        if let Some(expected) = expected {
             // A write at index 0 requires that the record does not exist.
             let absent = record.map(|_| Index(0));
-            if self.stored_item(&item).map(|(modified, _)| modified).or(absent) != Some(wanted) {
+            if self.stored_item(&item).map(|(modified, _)| modified).or(absent) != Some(expected) {
                 return Err(TxnRefusal::Stale { item, deletes: record.is_none() });
             }
         }
@@ -255,8 +255,8 @@ impl StateChange<'_> {
             CatalogItem::Node(name) => FoldedName::new(name),
             CatalogItem::Service(node, _) | CatalogItem::Check(node, _) => node.folded(),
         };
-        let sees_node = self.reader.may_read_node(&self.state.nodes.get(&node)?.node.value.name);
-        let (_, found) = self.stored_item(item).filter(|_| sees_node)?;
+        let can_read_node = self.reader.may_read_node(&self.state.nodes.get(&node)?.node.value.name);
+        let (_, found) = self.stored_item(item).filter(|_| can_read_node)?;
         found.is_visible_to(self.reader).then_some(found)
     }
 

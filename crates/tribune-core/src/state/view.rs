@@ -128,8 +128,8 @@ impl<'a> View<'a> {
     /// The only node whose id starts with `prefix`; `None` when none or several do.
     pub fn node_by_id_prefix(self, prefix: &str) -> Option<NodeView<'a>> {
         let prefix = FoldedName::new(prefix);
-        let mut alike = self.state.nodes_by_id_prefix(&prefix);
-        let only = alike.next().filter(|_| alike.next().is_none())?;
+        let mut candidates = self.state.nodes_by_id_prefix(&prefix);
+        let only = candidates.next().filter(|_| candidates.next().is_none())?;
         self.node(only.node.value.name.as_str())
     }
 

@@ -102,9 +102,9 @@ impl Server {
 
 /// Asserts that two servers report the same changes, except for the time at which each applied them.
 fn assert_same(seen: &[PastChange], expected: &[PastChange]) {
-    let told = |past: &PastChange| (past.cursor, past.index, past.event.clone());
+    let without_time = |past: &PastChange| (past.cursor, past.index, past.event.clone());
     for (at, (seen, expected)) in seen.iter().zip(expected).enumerate() {
-        assert_eq!(told(seen), told(expected), "change {at}");
+        assert_eq!(without_time(seen), without_time(expected), "change {at}");
     }
     assert_eq!(seen.len(), expected.len(), "the numbers of changes differ");
 }
@@ -298,8 +298,8 @@ fn filters_match_across_segments() {
         let mut backwards = server.all_before(filter);
         backwards.reverse();
         assert_same(&found, &backwards);
-        let is_wanted = |past: &&PastChange| matches!(&past.event, PastEvent::Change(change) if filter.matches(change));
-        let expected: Vec<_> = everywhere.iter().filter(is_wanted).cloned().collect();
+        let is_match = |past: &&PastChange| matches!(&past.event, PastEvent::Change(change) if filter.matches(change));
+        let expected: Vec<_> = everywhere.iter().filter(is_match).cloned().collect();
         assert_same(&found, &expected);
         found.len()
     };
@@ -320,22 +320,22 @@ fn status_time_outlives_history_retention() {
     let config =
         HistoryConfig { directory: Some(directory.path().to_owned()), bytes_max: 32 << 10, ..HistoryConfig::default() };
     let mut server = Server::start(config);
-    let ill = instance("ill", "web", HealthStatus::Critical);
-    server.apply(1, std::slice::from_ref(&ill), 1);
+    let critical = instance("ill", "web", HealthStatus::Critical);
+    server.apply(1, std::slice::from_ref(&critical), 1);
     server.apply(2, &status_flips(2000), 10);
-    let Command::Register(ill) = ill else { panic!("a registration") };
+    let Command::Register(critical) = critical else { panic!("a registration") };
     let name = NodeName::new("ill").unwrap();
     let stored = |value: Check| Versioned { value, created: Index(1), modified: Index(1) };
-    let check = stored(ill.checks[0].clone());
+    let check = stored(critical.checks[0].clone());
     let since = |server: &Server| server.history.since(&name, &check, Timestamp(0));
     assert_eq!(since(&server), StatusSince::At(Timestamp(HOUR + 1)));
-    let is_told =
+    let is_recorded =
         |past: &PastChange| matches!(&past.event, PastEvent::Change(Change::Check { node, .. }) if *node == name);
-    assert!(!server.all_after(None, &everything()).iter().any(is_told));
+    assert!(!server.all_after(None, &everything()).iter().any(is_recorded));
     let mut server = server.restart();
     assert_eq!(since(&server), StatusSince::At(Timestamp(HOUR + 1)));
 
-    let other = Check { status: HealthStatus::Passing, ..ill.checks[0].clone() };
+    let other = Check { status: HealthStatus::Passing, ..critical.checks[0].clone() };
     assert!(matches!(server.history.since(&name, &stored(other.clone()), Timestamp(0)), StatusSince::Before(_)));
     // A status change that is not recorded yet.
     let new = Versioned { modified: Index(9000), ..stored(other) };
@@ -353,17 +353,17 @@ fn status_times_are_checkpointed_lazily_and_survive_a_crash() {
     let config =
         HistoryConfig { directory: Some(directory.path().to_owned()), bytes_max: 32 << 10, ..HistoryConfig::default() };
     let mut server = Server::start(config.clone());
-    let ill = instance("ill", "web", HealthStatus::Critical);
-    let Command::Register(registration) = &ill else { panic!("a registration") };
+    let critical = instance("ill", "web", HealthStatus::Critical);
+    let Command::Register(registration) = &critical else { panic!("a registration") };
     let check = Versioned { value: registration.checks[0].clone(), created: Index(1), modified: Index(1) };
     let mut next = 1;
     let mut apply = |commands: &[Command]| {
         server.apply(next, commands, 10);
         // Once a later no-op entry is recorded, all file writes have finished.
-        server.apply(next + commands.len() as u64, std::slice::from_ref(&ill), 1);
+        server.apply(next + commands.len() as u64, std::slice::from_ref(&critical), 1);
         next += commands.len() as u64 + 1;
     };
-    apply(std::slice::from_ref(&ill));
+    apply(std::slice::from_ref(&critical));
     let first = segment_files(directory.path()).remove(0);
     let mut commands = status_flips(2000).into_iter();
     while segment_files(directory.path()).len() < 3 {
@@ -398,10 +398,10 @@ fn sixty_thousand_changes_per_second_are_recorded() {
         batches.push(AppliedChanges { through: entries.last().unwrap().index, time: Timestamp(HOUR), entries });
     }
     let count: usize = batches.iter().flat_map(|batch| &batch.entries).map(|entry| entry.changes.len()).sum();
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     batches.into_iter().for_each(|batch| server.history.record(batch));
-    let handed_over = begun.elapsed();
+    let submit_duration = started.elapsed();
     server.wait_for(30_000);
-    println!("{count} changes: handed over in {handed_over:?}, recorded in {:?}", begun.elapsed());
+    println!("{count} changes: handed over in {submit_duration:?}, recorded in {:?}", started.elapsed());
     assert!(server.history.read_after(None, &everything(), 1).is_ok(), "nothing was dropped");
 }

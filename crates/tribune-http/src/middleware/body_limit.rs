@@ -146,10 +146,10 @@ mod tests {
 
     #[tokio::test]
     async fn oversized_body_is_drained() {
-        let (taken, taking) = std::sync::mpsc::channel();
-        let chunks = stream::iter(1..=5).inspect(move |turn| taken.send(*turn).unwrap());
+        let (taken, receiver) = std::sync::mpsc::channel();
+        let chunks = stream::iter(1..=5).inspect(move |number| taken.send(*number).unwrap());
         let refused = read_body(body(chunks.map(|_| "ab")), LIMIT).await;
-        assert_eq!((refused.unwrap_err().status, taking.iter().last()), (TOO_LARGE, Some(5)));
+        assert_eq!((refused.unwrap_err().status, receiver.iter().last()), (TOO_LARGE, Some(5)));
     }
 
     #[tokio::test]

@@ -48,12 +48,12 @@ impl CrossSiteGuard {
     /// Returns the reason to reject a request, if any. `client` is the peer address of a plaintext connection. Over TLS
     /// it is `None`, because the certificate that the browser verified already proves the name.
     pub fn refusal_reason<B>(&self, request: &Request<B>, client: Option<IpAddr>) -> Option<String> {
-        let asked = || requested_authority(request.uri(), request.headers());
+        let host = || requested_authority(request.uri(), request.headers());
         let is_local = client.is_some_and(|client| client.to_canonical().is_loopback());
         if is_local
             && !names_ipv4_address(request)
-            && let Some(asked) = asked()
-            && let name = asked.host()
+            && let Some(host) = host()
+            && let name = host.host()
             && !self.is_own_host(name)
         {
             return Some(format!(
@@ -70,7 +70,7 @@ impl CrossSiteGuard {
             });
         }
         let origin = request.headers().get(ORIGIN)?;
-        (!self.may_write(origin, asked().as_ref())).then(|| {
+        (!self.may_write(origin, host().as_ref())).then(|| {
             format!(
                 "origin {origin:?} may not write to this agent: to allow it, add its host to \
                  http_config.allowed_hosts"
@@ -86,9 +86,9 @@ impl CrossSiteGuard {
         is_ip_address(&host) || self.names.contains(&host) || self.domains.iter().any(is_below)
     }
 
-    /// Returns whether a page of `origin` may write to an agent that it addresses as `asked`. A configured `*` allows
+    /// Returns whether a page of `origin` may write to an agent that it addresses as `host`. A configured `*` allows
     /// all origins to read, but not to write.
-    fn may_write(&self, origin: &HeaderValue, asked: Option<&Authority>) -> bool {
+    fn may_write(&self, origin: &HeaderValue, host: Option<&Authority>) -> bool {
         if self.allowed_origin.as_ref().is_some_and(|readers| readers == origin) {
             return true;
         }
@@ -96,11 +96,11 @@ impl CrossSiteGuard {
             return false;
         };
         let Some(page) = origin.authority() else { return false };
-        let usual = if origin.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 };
-        let port = |authority: &Authority| authority.port_u16().unwrap_or(usual);
-        let is_same = |asked: &Authority| page.host().eq_ignore_ascii_case(asked.host()) && port(page) == port(asked);
+        let default_port = if origin.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 };
+        let port = |authority: &Authority| authority.port_u16().unwrap_or(default_port);
+        let is_same = |host: &Authority| page.host().eq_ignore_ascii_case(host.host()) && port(page) == port(host);
         // With DNS rebinding, the page's own name may temporarily point here.
-        asked.is_some_and(|asked| is_same(asked) && self.is_own_host(asked.host()))
+        host.is_some_and(|host| is_same(host) && self.is_own_host(host.host()))
             || self.writers.iter().any(|name| page.host().eq_ignore_ascii_case(name))
     }
 }
@@ -119,7 +119,7 @@ fn names_ipv4_address<B>(request: &Request<B>) -> bool {
 
 /// Whether a request is addressed to an IP address rather than to a name.
 pub fn is_addressed_by_ip(uri: &Uri, headers: &HeaderMap) -> bool {
-    requested_authority(uri, headers).is_some_and(|asked| is_ip_address(asked.host()))
+    requested_authority(uri, headers).is_some_and(|host| is_ip_address(host.host()))
 }
 
 fn is_ip_address(host: &str) -> bool {

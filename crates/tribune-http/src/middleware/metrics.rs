@@ -127,8 +127,8 @@ mod tests {
 
     /// Returns the prefixes of the wildcard routes in these files.
     fn routes_with_rest(files: &[&str]) -> BTreeSet<String> {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/routes");
-        let read = |file: &&str| fs::read_to_string(folder.join(file)).unwrap();
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/routes");
+        let read = |file: &&str| fs::read_to_string(directory.join(file)).unwrap();
         let text: String = files.iter().map(read).collect();
         let quoted = text.split('"').filter_map(|quoted| quoted.strip_suffix('}')?.split_once("{*"));
         quoted.map(|(route, _)| route.to_owned()).filter(|route| route.starts_with("/v1/")).collect()

@@ -37,9 +37,9 @@ fn is_plain(raw: &str) -> bool {
     let mut last = b' ';
     raw.starts_with('/')
         && raw.bytes().all(|byte| {
-            let harmless = byte.is_ascii_graphic() && byte != b'%' && !(last == b'/' && matches!(byte, b'/' | b'.'));
+            let is_plain = byte.is_ascii_graphic() && byte != b'%' && !(last == b'/' && matches!(byte, b'/' | b'.'));
             last = byte;
-            harmless
+            is_plain
         })
 }
 

@@ -26,11 +26,11 @@ pub fn move_token_to_header(request: &mut Request, default: Option<&TokenSecret>
     let query = moved.as_deref().and_then(|parameter| QueryParameters::parse(parameter).ok()).unwrap_or(none);
     let shown = headers::find_token(&query, text(&TOKEN), text(&AUTHORIZATION));
     // A token that is already in a header stays there.
-    let wanted = if query.get_non_empty(PARAMETER).is_some() { shown } else { None };
-    let wanted = wanted.or_else(|| default.filter(|_| shown.is_none()).map(TokenSecret::expose_secret));
-    if let Some(wanted) = wanted {
+    let effective = if query.get_non_empty(PARAMETER).is_some() { shown } else { None };
+    let effective = effective.or_else(|| default.filter(|_| shown.is_none()).map(TokenSecret::expose_secret));
+    if let Some(effective) = effective {
         // A value that is invalid in a header cannot be a token and is rejected as unknown.
-        let mut value = HeaderValue::from_str(wanted).unwrap_or(HeaderValue::from_static(NO_TOKEN));
+        let mut value = HeaderValue::from_str(effective).unwrap_or(HeaderValue::from_static(NO_TOKEN));
         value.set_sensitive(true);
         request.headers_mut().insert(TOKEN, value);
     }

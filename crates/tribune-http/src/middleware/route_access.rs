@@ -238,16 +238,16 @@ mod tests {
 
     use super::*;
 
-    fn sources(folder: &Path) -> Vec<PathBuf> {
-        let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    fn sources(directory: &Path) -> Vec<PathBuf> {
+        let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
         entries.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] }).collect()
     }
 
     /// Everything in the sources that looks like a route.
     fn routes_in_sources() -> BTreeSet<String> {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
         let mut routes = BTreeSet::new();
-        for file in sources(&folder) {
+        for file in sources(&directory) {
             let text = fs::read_to_string(&file).unwrap();
             let text = text.split("#[cfg(test)]").next().unwrap_or_default();
             let after = text.split(".route(\"").skip(1).chain(text.split("        (\"/v1").skip(1));

@@ -109,13 +109,13 @@ impl GuardedRoute {
 
     fn handle(&mut self, request: Request) -> BoxFuture<'static, Result<Response, Infallible>> {
         let profile = Arc::clone(&self.profile);
-        let begun = Instant::now();
+        let started = Instant::now();
         let record = move |mut response: Response| {
             // Clients can send arbitrary methods, so unhandled ones are not recorded.
             if response.status() != StatusCode::METHOD_NOT_ALLOWED
                 && let Some(RouteProfile { access, metrics }) = profile.get()
             {
-                metrics.record_response(response.status(), begun.elapsed());
+                metrics.record_response(response.status(), started.elapsed());
                 RoutePlan::complete(&mut response, *access, metrics);
             }
             response

@@ -118,7 +118,7 @@ impl DatacenterContext {
         service_clients: Arc<ServiceClients>,
         config: DatacenterApiConfig,
     ) -> Self {
-        let answers = ResponseCache::new(config.rendered_bytes_max);
+        let cache = ResponseCache::new(config.rendered_bytes_max);
         let jitter = WaitJitter::new(config.seed);
         Self {
             config,
@@ -129,7 +129,7 @@ impl DatacenterContext {
             archive_pool: Arc::new(RenderingPool::new(1)),
             restore_permit: Semaphore::new(1),
             session_query_permit: Semaphore::new(1),
-            response_cache: answers,
+            response_cache: cache,
             summary_cache: SummaryCache::default(),
             jitter,
             index_clock: IndexClock::default(),
@@ -194,7 +194,7 @@ impl DatacenterContext {
         match read_options.consistency {
             ReadConsistency::Default if read_options.cached => ReadConsistency::Stale,
             ReadConsistency::Stale if read_options.max_stale.is_some_and(is_too_stale) => ReadConsistency::Default,
-            asked => asked,
+            requested => requested,
         }
     }
 
@@ -320,9 +320,9 @@ impl DatacenterContext {
                         let plain = render(state.view(&authority).tracking_omissions(&omission))?;
                         Ok(FilteredJson { plain, is_filtered: omission.into_inner() })
                     };
-                    let made =
+                    let result =
                         self.response_cache.render_once(&entry, rendering, &read_options.client, is_large, render);
-                    break (Box::pin(made).await?, false);
+                    break (Box::pin(result).await?, false);
                 }
                 ResponseLookup::Outdated => {
                     let newest = if state.is_provisional() { self.discovery.state() } else { self.replica.state() };

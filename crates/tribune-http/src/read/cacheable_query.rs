@@ -101,11 +101,11 @@ mod tests {
     #[test]
     fn distinct_parameters_produce_distinct_keys() {
         let key = |parts: &[(&str, &str)]| {
-            let mut question = CacheableQuery::new("/v1/x", "web", Topic::Nodes);
+            let mut query = CacheableQuery::new("/v1/x", "web", Topic::Nodes);
             for (name, value) in parts {
-                question.add_parameter(name, value);
+                query.add_parameter(name, value);
             }
-            question.key
+            query.key
         };
         assert_ne!(key(&[("tag", "a"), ("tag", "b")]), key(&[("tag", "a\ntag 1 b")]));
         assert_ne!(key(&[("passing", "")]), key(&[]));

@@ -52,7 +52,7 @@ impl EffectiveReadOptions {
         let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
         let default_bound = settings.discovery_max_stale.filter(|_| is_below(&DISCOVERY_PATHS));
         let (consistency, max_stale) = match (options.consistency, default_bound) {
-            (Some(asked), _) => (asked, options.max_stale),
+            (Some(requested), _) => (requested, options.max_stale),
             (None, Some(bound)) => (ReadConsistency::Stale, Some(bound)),
             (None, None) => (ReadConsistency::Default, None),
         };

@@ -35,14 +35,14 @@ struct ReadPlanInner {
 }
 
 impl ReadPlan {
-    /// Creates the plan of a read that produced `answer`.
+    /// Creates the plan of a read that produced `cached`.
     pub(crate) fn new(
         dc: &Arc<DatacenterContext>,
         options: &EffectiveReadOptions,
         query: CacheableQuery,
         render: Renderer,
         finish: fn(&mut Response),
-        answer: &CachedRendering,
+        cached: &CachedRendering,
     ) -> Self {
         Self(Arc::new(ReadPlanInner {
             dc: Arc::clone(dc),
@@ -51,7 +51,7 @@ impl ReadPlan {
             query: CacheableQuery { key: String::new(), ..query },
             render,
             finish,
-            entry: Arc::downgrade(&answer.entry),
+            entry: Arc::downgrade(&cached.entry),
             consistency: options.consistency,
             max_stale: options.max_stale,
             cached: options.cached,
@@ -111,8 +111,8 @@ impl RepeatedRead {
         if let Some(service) = plan.query.service() {
             client.note_request(&plan.dc.service_clients, service);
         }
-        let answer = plan.dc.execute_with_entry(entry, &plan.query, &options, state, &plan.render).await?;
-        let mut response = plan.dc.to_response(&answer, &options, takes_gzip).await;
+        let cached = plan.dc.execute_with_entry(entry, &plan.query, &options, state, &plan.render).await?;
+        let mut response = plan.dc.to_response(&cached, &options, takes_gzip).await;
         (plan.finish)(&mut response);
         Ok(response)
     }

@@ -91,8 +91,8 @@ impl PlanCache {
         let url = uri.path_and_query().map_or("", |url| url.as_str());
         if url.len() <= URL_BYTES_MAX {
             let slots = self.slots.get_or_init(|| (0..PLANS_MAX).map(|_| ArcSwapOption::empty()).collect());
-            let place = self.slot_of(url, route.plan.authority(), &settings);
-            slots[place].store(Some(Arc::new(CachedPlan { url: url.into(), settings, route })));
+            let slot = self.slot_of(url, route.plan.authority(), &settings);
+            slots[slot].store(Some(Arc::new(CachedPlan { url: url.into(), settings, route })));
         }
     }
 
@@ -102,7 +102,7 @@ impl PlanCache {
         if request.method() != Method::GET || !request.body().is_end_stream() || !allows_plan(request.headers()) {
             return None;
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let authority = authorize_cached(service, RouteAccess::ByName, request)?.ok()?;
         let url = request.uri().path_and_query()?.as_str();
         let settings = &service.origin_of(request.extensions()).settings;
@@ -113,7 +113,7 @@ impl PlanCache {
         let read = cached.route.plan.repeat(service, authority, request)?;
         Some(Box::pin(async move {
             let response = read.respond().await.into_response();
-            cached.route.metrics.record_response(response.status(), begun.elapsed());
+            cached.route.metrics.record_response(response.status(), started.elapsed());
             response
         }))
     }

@@ -234,7 +234,7 @@ impl<T: Clone + Send + Sync + 'static> PooledCell<T> {
                 task
             })
         };
-        let made = client.wait_for_task(task).await??;
-        Ok(self.value.get_or_init(async || made).await)
+        let output = client.wait_for_task(task).await??;
+        Ok(self.value.get_or_init(async || output).await)
     }
 }

@@ -132,10 +132,10 @@ impl ResponseCache {
         is_large: bool,
         render: impl FnOnce() -> Result<FilteredJson, ApiError> + Send + 'static,
     ) -> Result<Arc<RenderedResponse>, ApiError> {
-        let making = Arc::clone(&rendering);
+        let pending = Arc::clone(&rendering);
         let make = move || {
             metrics::counter!("tribune.http.renderings").increment(1);
-            Ok(Arc::new(RenderedResponse::new(making.index, render()?, making.previous.swap(None))))
+            Ok(Arc::new(RenderedResponse::new(pending.index, render()?, pending.previous.swap(None))))
         };
         let rendered = Arc::clone(rendering.rendered.get_or_try_init(client, is_large, make).await?);
         self.refresh_weight(entry).await;
@@ -231,8 +231,8 @@ impl ResponseCacheEntry {
             return Some(newest);
         }
         // Skip a failed rendering so that failures do not pile up. The entry and this function hold two references.
-        let is_of_use = newest.rendered.get().is_some() || Arc::strong_count(&newest) > 2;
-        let last = if is_of_use { Some(Arc::clone(&newest)) } else { newest.previous.load_full() };
+        let is_in_use = newest.rendered.get().is_some() || Arc::strong_count(&newest) > 2;
+        let last = if is_in_use { Some(Arc::clone(&newest)) } else { newest.previous.load_full() };
         let next = Arc::new(Rendering::new(index, last));
         let previous = self.newest.compare_and_swap(&newest, Arc::clone(&next));
         Arc::ptr_eq(&previous, &newest).then_some(next)
@@ -365,89 +365,89 @@ mod tests {
 
     /// Returns the response and whether it was cached; `None` if there is a newer one.
     async fn fetch(
-        answers: &ResponseCache,
+        cache: &ResponseCache,
         index: u64,
         render: impl FnOnce() -> Result<Vec<u8>, ApiError> + Send + 'static,
     ) -> Result<Option<(Arc<RenderedResponse>, bool)>, ApiError> {
-        let slot = answers.entry(key("question")).await;
+        let slot = cache.entry(key("question")).await;
         Ok(match slot.lookup(Index(index)) {
             ResponseLookup::Hit(rendered) => Some((rendered, true)),
             ResponseLookup::Miss(rendering) => {
                 let render = || render().map(unfiltered);
-                Some((answers.render_once(&slot, rendering, &RenderingClient::any(), false, render).await?, false))
+                Some((cache.render_once(&slot, rendering, &RenderingClient::any(), false, render).await?, false))
             }
             ResponseLookup::Outdated => None,
         })
     }
 
-    async fn show(answers: &ResponseCache, index: u64, text: &str) -> Option<(Arc<RenderedResponse>, bool)> {
+    async fn show(cache: &ResponseCache, index: u64, text: &str) -> Option<(Arc<RenderedResponse>, bool)> {
         let text = text.as_bytes().to_vec();
-        fetch(answers, index, || Ok(text)).await.unwrap()
+        fetch(cache, index, || Ok(text)).await.unwrap()
     }
 
     #[tokio::test]
     async fn an_index_is_rendered_once() {
-        let answers = ResponseCache::new(1 << 20);
-        let (first, was_there) = show(&answers, 5, "a").await.unwrap();
-        assert!(!was_there);
-        let (second, was_there) = show(&answers, 5, "never rendered").await.unwrap();
-        assert!(was_there);
+        let cache = ResponseCache::new(1 << 20);
+        let (first, was_cached) = show(&cache, 5, "a").await.unwrap();
+        assert!(!was_cached);
+        let (second, was_cached) = show(&cache, 5, "never rendered").await.unwrap();
+        assert!(was_cached);
         assert!(Arc::ptr_eq(&first, &second));
-        let (third, _) = show(&answers, 6, "b").await.unwrap();
+        let (third, _) = show(&cache, 6, "b").await.unwrap();
         assert_eq!((third.index, &third.json.plain[..]), (Index(6), &b"b"[..]));
-        assert!(show(&answers, 5, "old").await.is_none(), "an older state must not replace the response");
+        assert!(show(&cache, 5, "old").await.is_none(), "an older state must not replace the response");
     }
 
     #[tokio::test]
     async fn identical_body_is_shared_across_indexes() {
-        let answers = ResponseCache::new(1 << 20);
-        let (first, _) = show(&answers, 5, "a").await.unwrap();
-        let (second, _) = show(&answers, 6, "a").await.unwrap();
+        let cache = ResponseCache::new(1 << 20);
+        let (first, _) = show(&cache, 5, "a").await.unwrap();
+        let (second, _) = show(&cache, 6, "a").await.unwrap();
         assert!(Arc::ptr_eq(&first.json, &second.json));
         assert!(second.was_current_at(Index(5)));
         assert!(!second.was_current_at(Index(4)) && !second.was_current_at(Index(0)));
-        let (third, _) = show(&answers, 7, "b").await.unwrap();
+        let (third, _) = show(&cache, 7, "b").await.unwrap();
         assert!(!first.json.same_as(&third.json) && !third.was_current_at(Index(6)));
-        let (fourth, _) = show(&answers, 8, "a").await.unwrap();
+        let (fourth, _) = show(&cache, 8, "a").await.unwrap();
         assert!(first.json.same_as(&fourth.json) && !Arc::ptr_eq(&first.json, &fourth.json));
     }
 
     #[tokio::test]
     async fn identical_body_is_detected_when_rendered_late() {
-        let answers = Arc::new(ResponseCache::new(1 << 20));
-        show(&answers, 4, "a").await.unwrap();
-        let (tell, told) = std::sync::mpsc::channel();
+        let cache = Arc::new(ResponseCache::new(1 << 20));
+        show(&cache, 4, "a").await.unwrap();
+        let (sender, receiver) = std::sync::mpsc::channel();
         // A concurrent rendering of a newer state finishes first.
         let render = {
-            let answers = Arc::clone(&answers);
+            let cache = Arc::clone(&cache);
             move || {
-                tell.send(show(&answers, 6, "b").now_or_never().unwrap()).unwrap();
+                sender.send(show(&cache, 6, "b").now_or_never().unwrap()).unwrap();
                 Ok(b"b".to_vec())
             }
         };
-        fetch(&answers, 5, render).await.unwrap();
-        let (newer, _) = told.recv().unwrap().unwrap();
+        fetch(&cache, 5, render).await.unwrap();
+        let (newer, _) = receiver.recv().unwrap().unwrap();
         assert!(newer.was_current_at(Index(5)) && !newer.was_current_at(Index(4)));
-        let (newest, _) = show(&answers, 7, "b").await.unwrap();
+        let (newest, _) = show(&cache, 7, "b").await.unwrap();
         assert!(newest.was_current_at(Index(5)) && newest.was_current_at(Index(6)));
         assert!(newest.late_renderings.is_empty());
-        let (changed, _) = show(&answers, 8, "c").await.unwrap();
+        let (changed, _) = show(&cache, 8, "c").await.unwrap();
         assert!(!changed.was_current_at(Index(5)) && !changed.was_current_at(Index(7)));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn concurrent_requests_render_once() {
-        let answers = Arc::new(ResponseCache::new(1 << 20));
+        let cache = Arc::new(ResponseCache::new(1 << 20));
         let renderings = Arc::new(AtomicUsize::new(0));
         let tasks = (0..200).map(|_| {
-            let answers = Arc::clone(&answers);
+            let cache = Arc::clone(&cache);
             let renderings = Arc::clone(&renderings);
             tokio::spawn(async move {
                 let render = move || {
                     renderings.fetch_add(1, Ordering::Relaxed);
                     Ok(b"text".to_vec())
                 };
-                fetch(&answers, 9, render).await.unwrap();
+                fetch(&cache, 9, render).await.unwrap();
             })
         });
         futures::future::try_join_all(tasks).await.unwrap();
@@ -456,27 +456,27 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_rendering_is_not_kept() {
-        let answers = ResponseCache::new(1 << 20);
-        let slot = answers.entry(key("question")).await;
+        let cache = ResponseCache::new(1 << 20);
+        let slot = cache.entry(key("question")).await;
         for index in 1..=3 {
-            assert!(fetch(&answers, index, || Err(ApiError::bad_request("no"))).await.is_err());
+            assert!(fetch(&cache, index, || Err(ApiError::bad_request("no"))).await.is_err());
         }
         assert!(slot.newest.load().previous.load().is_none(), "failed renderings must not accumulate");
-        assert!(!show(&answers, 3, "a").await.unwrap().1);
+        assert!(!show(&cache, 3, "a").await.unwrap().1);
     }
 
     #[tokio::test]
     async fn body_is_compressed_once_and_counted() {
-        let answers = ResponseCache::new(1 << 20);
+        let cache = ResponseCache::new(1 << 20);
         let client = RenderingClient::any();
         for length in [GZIP_BYTES_MIN - 1, GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX + 1] {
             let text = "x".repeat(length);
-            let (rendered, _) = show(&answers, length as u64, &text).await.unwrap();
-            let slot = answers.entry(key("question")).await;
-            let plain = body(answers.to_body(&slot, &rendered.json, &client, false).await).await;
+            let (rendered, _) = show(&cache, length as u64, &text).await.unwrap();
+            let slot = cache.entry(key("question")).await;
+            let plain = body(cache.to_body(&slot, &rendered.json, &client, false).await).await;
             assert_eq!(plain, (None, Bytes::from(text.clone())));
-            let (encoding, first) = body(answers.to_body(&slot, &rendered.json, &client, true).await).await;
-            let (_, second) = body(answers.to_body(&slot, &rendered.json, &client, true).await).await;
+            let (encoding, first) = body(cache.to_body(&slot, &rendered.json, &client, true).await).await;
+            let (_, second) = body(cache.to_body(&slot, &rendered.json, &client, true).await).await;
             assert_eq!(first.as_ptr(), second.as_ptr(), "{length}");
             if length < GZIP_BYTES_MIN {
                 assert_eq!((encoding, first.len()), (None, length));
@@ -486,8 +486,8 @@ mod tests {
             let mut unpacked = String::new();
             GzDecoder::new(&first[..]).read_to_string(&mut unpacked).unwrap();
             assert!(unpacked == text, "{length}");
-            answers.entries.run_pending_tasks().await;
-            assert!(answers.entries.weighted_size() as usize >= ENTRY_OVERHEAD_BYTES + length + first.len());
+            cache.entries.run_pending_tasks().await;
+            assert!(cache.entries.weighted_size() as usize >= ENTRY_OVERHEAD_BYTES + length + first.len());
         }
     }
 
@@ -500,14 +500,14 @@ mod tests {
 
     #[tokio::test]
     async fn memory_is_bounded() {
-        let answers = ResponseCache::new(100_000);
+        let cache = ResponseCache::new(100_000);
         for n in 0..1000 {
-            let slot = answers.entry(key(&n.to_string())).await;
+            let slot = cache.entry(key(&n.to_string())).await;
             let ResponseLookup::Miss(rendering) = slot.lookup(Index(1)) else { panic!("the entry must be empty") };
             let render = || Ok(unfiltered(vec![b'x'; 10_000]));
-            answers.render_once(&slot, rendering, &RenderingClient::any(), false, render).await.unwrap();
+            cache.render_once(&slot, rendering, &RenderingClient::any(), false, render).await.unwrap();
         }
-        answers.entries.run_pending_tasks().await;
-        assert!(answers.entries.weighted_size() <= 100_000, "{}", answers.entries.weighted_size());
+        cache.entries.run_pending_tasks().await;
+        assert!(cache.entries.weighted_size() <= 100_000, "{}", cache.entries.weighted_size());
     }
 }

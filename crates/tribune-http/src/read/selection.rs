@@ -128,16 +128,16 @@ impl ListSelection {
     pub(crate) fn sort_nearest_first<T>(
         &self,
         view: View<'_>,
-        things: impl Iterator<Item = T>,
+        items: impl Iterator<Item = T>,
         node: impl Fn(&T) -> FoldedName,
     ) -> Vec<T> {
         let state = view.state();
         let Some(from) = self.near.as_ref().and_then(|near| state.coordinate(near.as_str())) else {
-            return things.collect();
+            return items.collect();
         };
-        let mut things = things.collect();
-        sort_by_distance(from, &mut things, |thing| state.coordinate(node(thing).as_str()));
-        things
+        let mut items = items.collect();
+        sort_by_distance(from, &mut items, |item| state.coordinate(node(item).as_str()));
+        items
     }
 
     /// Returns whether an instance is selected.
@@ -163,8 +163,8 @@ impl CompiledFilter {
         Ok(Self(expression.map(compile_filter::<T>).transpose()?))
     }
 
-    pub(crate) fn matches<T: Filterable>(&self, thing: &T) -> bool {
-        self.0.as_ref().is_none_or(|filter| filter.matches(thing))
+    pub(crate) fn matches<T: Filterable>(&self, item: &T) -> bool {
+        self.0.as_ref().is_none_or(|filter| filter.matches(item))
     }
 }
 

@@ -172,10 +172,10 @@ async fn node_with_services(
     route: &str,
     write: impl Fn(Option<NodeServicesJson<'_>>, Layout) -> Result<Vec<u8>, ApiError> + Send + Sync + 'static,
 ) -> Result<Response, Error> {
-    let asked = name.require("Missing node name")?;
+    let name_or_id = name.require("Missing node name")?;
     let selection = ListSelection::new(&read);
     let state = read.read_state().await?;
-    let name = resolve_node_name(state.view(&read.context.authority), asked);
+    let name = resolve_node_name(state.view(&read.context.authority), name_or_id);
     let addresses = read.query.addresses();
     let query = selection.to_query(route, name.as_str(), Topic::Node(name.clone()));
     let datacenter = read.dc.config.name.clone();
@@ -203,8 +203,8 @@ fn services_on<'a>(
 }
 
 /// Resolves a node given by name or ID prefix to its name.
-fn resolve_node_name(view: View<'_>, asked: &str) -> FoldedName {
-    let by_id = || view.node_by_id_prefix(asked).filter(|_| asked.len() >= ID_PREFIX_MIN);
-    let found = view.node(asked).or_else(by_id);
-    found.map_or_else(|| FoldedName::new(asked), |node| node.name().folded())
+fn resolve_node_name(view: View<'_>, name_or_id: &str) -> FoldedName {
+    let by_id = || view.node_by_id_prefix(name_or_id).filter(|_| name_or_id.len() >= ID_PREFIX_MIN);
+    let found = view.node(name_or_id).or_else(by_id);
+    found.map_or_else(|| FoldedName::new(name_or_id), |node| node.name().folded())
 }

@@ -41,10 +41,10 @@ async fn list_clients(
     let own = readable.map(|name| describe(&name, &clients.of(&name), named.is_some(), now)).collect();
     let mut body = ClientsBody::default();
     body.add(own);
-    for (server, told) in context.query_other_servers::<ClientsBody>(&query, call, INTERACTIVE_QUERY_TIMEOUT).await {
-        match told {
-            Ok(told) => body.add(told.services),
-            Err(why) => body.unanswered.push(format!("{server}: {why}")),
+    for (server, report) in context.query_other_servers::<ClientsBody>(&query, call, INTERACTIVE_QUERY_TIMEOUT).await {
+        match report {
+            Ok(report) => body.add(report.services),
+            Err(reason) => body.unanswered.push(format!("{server}: {reason}")),
         }
     }
     Ok(json::to_vec(&body, query.layout)?.into())

@@ -52,8 +52,8 @@ async fn list_node_coordinates(read: DatacenterRead) -> Result<Response, Error> 
         query.add_parameter("segment", "");
     }
     read.respond(query, move |view, layout| {
-        let wanted = view.nodes().filter(|node| !segment && selection.matches_node(&node.node().value));
-        json::list_to_vec(wanted.filter_map(|node| coordinate_entry(view, &node)), layout)
+        let selected = view.nodes().filter(|node| !segment && selection.matches_node(&node.node().value));
+        json::list_to_vec(selected.filter_map(|node| coordinate_entry(view, &node)), layout)
     })
     .await
 }

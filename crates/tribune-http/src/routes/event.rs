@@ -101,24 +101,24 @@ async fn list_received_events(
     events: Authorized<dyn UserEvents>,
     query: Query,
 ) -> Result<Response, Error> {
-    let asked = query.read_options(EVENT_WAIT_LIMITS)?;
+    let options = query.read_options(EVENT_WAIT_LIMITS)?;
     // Filter by name only: list requests may carry `node`, `service` and `tag`, but those apply only to firing.
     let name = query.get_non_empty("name");
-    let until = Instant::now() + asked.wait;
+    let until = Instant::now() + options.wait;
     let received = events.received_events();
     let mut authority = events.authority.clone();
     let mut log = received.log.subscribe();
     let mut is_closed = received.is_closed.subscribe();
     let mut is_over = false;
     loop {
-        let is_wanted = |event: &&Arc<Event>| {
+        let is_match = |event: &&Arc<Event>| {
             name.is_none_or(|name| name == event.name.as_str())
                 && authority.allows(Resource::Event, &event.name, Access::Read)
         };
-        let events: Vec<_> = log.borrow_and_update().iter().filter(is_wanted).cloned().collect();
+        let events: Vec<_> = log.borrow_and_update().iter().filter(is_match).cloned().collect();
         // The index is nonzero even without events, because clients interpret zero as a non-blocking query.
         let index = events.last().map_or(1, |event| event.index()).max(1);
-        if is_over || asked.index != index {
+        if is_over || options.index != index {
             let shown = events.iter().map(|event| Shown::from(event.as_ref()));
             let body = JsonBody::from(json::list_to_vec(shown, query.layout)?);
             return Ok(([(INDEX, HeaderValue::from(index))], body).into_response());

@@ -106,8 +106,8 @@ impl InstanceListing {
         };
         let _waiting = read.note_service_client(&self.service);
         let evaluate = |state, caller| self.evaluate(read, failover.as_ref(), state, caller);
-        let (answer, index) = wait_for_content(read, read.read_state().await?, evaluate).await?;
-        Ok(answer.into_response_at(read, index).await)
+        let (response, index) = wait_for_content(read, read.read_state().await?, evaluate).await?;
+        Ok(response.into_response_at(read, index).await)
     }
 
     async fn compile_health_filter(self: &Arc<Self>, read: &DatacenterRead) -> Result<Arc<CompiledFilter>, ApiError> {

@@ -41,8 +41,8 @@ pub(super) fn list_federated_services(
             return respond_from_remote_cache(read, &*remote, evaluate).await;
         }
         let evaluate = |state, caller| read_all(read, &query, state, caller);
-        let (answer, index) = wait_for_content(read, read.read_state().await?, evaluate).await?;
-        Ok(answer.into_response_at(read, index).await)
+        let (response, index) = wait_for_content(read, read.read_state().await?, evaluate).await?;
+        Ok(response.into_response_at(read, index).await)
     })
 }
 

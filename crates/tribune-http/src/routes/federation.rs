@@ -41,7 +41,7 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 
 /// Parses the datacenter name in a path.
 pub(super) fn parse_datacenter(PathTail(name): &PathTail) -> Result<DatacenterName, ApiError> {
-    let invalid = |why: &str| ApiError::bad_request(format!("invalid datacenter name {name:?}: {why}"));
+    let invalid = |reason: &str| ApiError::bad_request(format!("invalid datacenter name {name:?}: {reason}"));
     match name.to_lowercase() {
         name if name == ALL_DATACENTERS => Err(invalid("it is reserved")),
         name => DatacenterName::new(name).map_err(|error| invalid(&error.to_string())),
@@ -164,7 +164,7 @@ impl Authorized<ServerContext> {
     /// Returns the ACL origin that the primary reports now. Its link may need a moment after the admission.
     async fn fetch_acl_origin(&self, primary: &DatacenterName) -> Result<ClusterId, ApiError> {
         let status = || self.server.acl_replication().filter(|status| status.source == *primary);
-        let asking = async {
+        let fetch = async {
             loop {
                 if self.server.sync_acl_replica().await
                     && let Some(origin) = status().and_then(|status| status.source_origin)
@@ -174,12 +174,12 @@ impl Authorized<ServerContext> {
                 tokio::time::sleep(PRIMARY_RETRY_PAUSE).await;
             }
         };
-        tokio::time::timeout(PRIMARY_WAIT_MAX, asking).await.map_err(|_| {
+        tokio::time::timeout(PRIMARY_WAIT_MAX, fetch).await.map_err(|_| {
             let status = status();
-            let why = status.as_ref().and_then(|it| it.current_error()).unwrap_or("it reported no ACL origin");
+            let reason = status.as_ref().and_then(|it| it.current_error()).unwrap_or("it reported no ACL origin");
             ApiError::server_error(format!(
                 "{primary} is admitted, but the local ACL data is unchanged; repeat this command once {primary} is \
-                 reachable, runs this version and has admitted {}: {why}",
+                 reachable, runs this version and has admitted {}: {reason}",
                 self.dc.name()
             ))
         })

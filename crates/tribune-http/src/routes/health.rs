@@ -95,11 +95,12 @@ async fn list_checks_by_status(status: PathTail, read: DatacenterRead) -> Result
     }
     read.respond_with_plan(query, move |view, layout| {
         let filter = selection.compile_filter::<CheckJson<'_>>()?;
-        let wanted = |check: &CheckView<'_>| {
+        let is_selected = |check: &CheckView<'_>| {
             let named = status == "any" || check.check.value.status.as_str() == status;
             named && selection.matches_node(&check.node.value) && filter.matches(&CheckJson::from(*check))
         };
-        let checks = selection.sort_nearest_first(view, view.checks().filter(wanted), |it| it.node.value.name.folded());
+        let checks =
+            selection.sort_nearest_first(view, view.checks().filter(is_selected), |it| it.node.value.name.folded());
         json::list_to_vec(checks.into_iter().map(CheckJson::from), layout)
     })
     .await

@@ -190,7 +190,7 @@ impl HistoryFollower {
             let caller = self.context.dc.authorizer.renew(&self.filter.authority).await?;
             let not_before = self.filter.not_before;
             self.filter = HistoryFilter { not_before, ..parse_filter(&self.context, &caller, &self.query)? };
-            let looked = Instant::now();
+            let last_poll = Instant::now();
             let page = match self.read_page().await? {
                 Ok(page) => page,
                 Err(error) => return Ok(Err(error)),
@@ -205,7 +205,7 @@ impl HistoryFollower {
                 let dc = &self.context.dc;
                 let wait = dc.replica.read_after_wait(self.consistency, until, history.wait(page.cursor, until));
                 reauthorize_after(&*dc.authorizer, &caller, wait).await?.0.transpose()?;
-                sleep_until((looked + POLL_INTERVAL_MIN).min(until)).await;
+                sleep_until((last_poll + POLL_INTERVAL_MIN).min(until)).await;
             }
         }
     }
@@ -229,7 +229,7 @@ fn stream_events(mut follower: HistoryFollower) -> Response {
     let events = stream::unfold(Some(follower), async |follower| {
         let mut follower = follower?;
         let page = Box::pin(follower.next_page(Instant::now() + KEEP_ALIVE)).await;
-        let (text, goes_on) = match page {
+        let (text, should_continue) = match page {
             Ok(Ok(page)) => (render_events(&page), !follower.context.dc.replica.history().is_closing()),
             Ok(Err(HistoryReadError::Gone { oldest })) => {
                 (format!("event: gone\ndata: {{\"Oldest\":\"{oldest}\"}}\n\n"), false)
@@ -237,7 +237,7 @@ fn stream_events(mut follower: HistoryFollower) -> Response {
             // End the stream. The client gets the error when it reconnects.
             Ok(Err(HistoryReadError::Io(_))) | Err(_) => return None,
         };
-        Some((Ok::<_, Infallible>(text), goes_on.then_some(follower)))
+        Some((Ok::<_, Infallible>(text), should_continue.then_some(follower)))
     });
     let headers = [(CONTENT_TYPE, EVENT_STREAM), (CACHE_CONTROL, HeaderValue::from_static("no-store"))];
     (headers, Body::from_stream(events)).into_response()

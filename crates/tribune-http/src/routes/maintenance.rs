@@ -48,15 +48,15 @@ async fn set_maintenance(mut context: Authorized<ServerContext>, query: Query) -
 /// Records the request, again if a concurrent sync of the agent overwrites it. Returns whether it is confirmed.
 async fn change_and_wait(
     context: &mut Authorized<ServerContext>,
-    wanted: MaintenanceParameters<'_>,
+    parameters: MaintenanceParameters<'_>,
 ) -> Result<bool, Error> {
     let mut state = context.dc.replica.confirmed_state().await?;
-    let topic = Topic::Node(FoldedName::new(wanted.node));
+    let topic = Topic::Node(FoldedName::new(parameters.node));
     let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
     let mut was_recorded = false;
     loop {
         context.authority = context.dc.current_authority(&state, &context.authority).await?;
-        let target = PermittedMaintenance::find(&state, &context.authority, wanted)?;
+        let target = PermittedMaintenance::find(&state, &context.authority, parameters)?;
         match target.request.progress(target.node) {
             MaintenanceProgress::Done => return Ok(true),
             MaintenanceProgress::Pending if was_recorded => {}
@@ -64,10 +64,10 @@ async fn change_and_wait(
                 return Err(ApiError::new(409, "A concurrent request has reversed this change").into());
             }
             _ if !target.needs_adoption(context) => {
-                return write(context, target.direct_command(), wanted).await.map(|()| true);
+                return write(context, target.direct_command(), parameters).await.map(|()| true);
             }
             _ => {
-                write(context, target.marker_command(), wanted).await?;
+                write(context, target.marker_command(), parameters).await?;
                 was_recorded = true;
                 if target.liveness() == Some(HealthStatus::Critical) {
                     return Ok(false);
@@ -90,30 +90,31 @@ async fn change_and_wait(
 async fn write(
     context: &Authorized<ServerContext>,
     command: Command,
-    wanted: MaintenanceParameters<'_>,
+    parameters: MaintenanceParameters<'_>,
 ) -> Result<(), Error> {
     match context.propose(command).await? {
         // The node or instance was removed in the meantime.
-        CommandOutcome::Refused(_) => Err(not_found(wanted).into()),
+        CommandOutcome::Refused(_) => Err(not_found(parameters).into()),
         _ => Ok(()),
     }
 }
 
 impl<'a> PermittedMaintenance<'a> {
     /// Looks up and authorizes the target. One that the caller may neither change nor read is treated as missing.
-    fn find(state: &'a State, caller: &Authority, wanted: MaintenanceParameters<'_>) -> Result<Self, Error> {
-        let refuse_unseen = || match caller.allows(Resource::Node, wanted.node, Access::Read) {
-            true => Error::from(not_found(wanted)),
-            false => caller.denial(Resource::Node, wanted.node, Access::Write).into(),
+    fn find(state: &'a State, caller: &Authority, parameters: MaintenanceParameters<'_>) -> Result<Self, Error> {
+        let refuse_unseen = || match caller.allows(Resource::Node, parameters.node, Access::Read) {
+            true => Error::from(not_found(parameters)),
+            false => caller.denial(Resource::Node, parameters.node, Access::Write).into(),
         };
-        let node = state.view(&Authority::Unrestricted).node(wanted.node).ok_or_else(refuse_unseen)?;
-        let instance = wanted.service_id.map(|id| node.instance(id).ok_or_else(refuse_unseen)).transpose()?;
-        let request = MaintenanceRequest::new(instance.map(|it| &it.service.value.id), wanted.enable, wanted.reason);
+        let node = state.view(&Authority::Unrestricted).node(parameters.node).ok_or_else(refuse_unseen)?;
+        let instance = parameters.service_id.map(|id| node.instance(id).ok_or_else(refuse_unseen)).transpose()?;
+        let request =
+            MaintenanceRequest::new(instance.map(|it| &it.service.value.id), parameters.enable, parameters.reason);
         let request = request.map_err(|_| refuse_unseen())?;
         let target = Self { node, request };
         let Err(denied) = state.permit(caller, &target.marker_command()) else { return Ok(target) };
-        let seen = state.view(caller).node(wanted.node);
-        match seen.is_some_and(|node| wanted.service_id.is_none_or(|id| node.instance(id).is_some())) {
+        let seen = state.view(caller).node(parameters.node);
+        match seen.is_some_and(|node| parameters.service_id.is_none_or(|id| node.instance(id).is_some())) {
             true => Err(denied.into()),
             false => Err(refuse_unseen()),
         }
@@ -150,9 +151,9 @@ impl<'a> PermittedMaintenance<'a> {
     }
 }
 
-fn not_found(wanted: MaintenanceParameters<'_>) -> ApiError {
-    let node = wanted.node;
-    ApiError::not_found(match wanted.service_id {
+fn not_found(parameters: MaintenanceParameters<'_>) -> ApiError {
+    let node = parameters.node;
+    ApiError::not_found(match parameters.service_id {
         Some(id) => format!("No service registered with ID {id:?} on node {node:?}"),
         None => format!("No node registered with name {node:?}"),
     })

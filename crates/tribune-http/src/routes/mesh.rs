@@ -46,9 +46,9 @@ async fn list_gateway_services(read: DatacenterRead) -> Result<Response, Error> 
 }
 
 /// Responds with a constant. A blocking query returns when it times out.
-async fn respond_constant(read: &DatacenterRead, answer: Value) -> Result<Response, Error> {
-    let query = CacheableQuery::new(&answer.to_string(), "", Topic::Autopilot);
-    read.respond(query, move |_, layout| json::to_vec(&answer, layout)).await
+async fn respond_constant(read: &DatacenterRead, body: Value) -> Result<Response, Error> {
+    let query = CacheableQuery::new(&body.to_string(), "", Topic::Autopilot);
+    read.respond(query, move |_, layout| json::to_vec(&body, layout)).await
 }
 
 async fn refuse_intention() -> Error {

@@ -146,15 +146,15 @@ async fn get_or_run_query(
     read: DatacenterRead,
     call: ForwardedCall,
 ) -> Result<Response, Error> {
-    let begun = Instant::now();
+    let started = Instant::now();
     if let Some(name) = path.strip_suffix("/execute") {
         let response = execute::execute_query(&read, call, name).await;
-        metrics::histogram!("prepared-query.execute").record(begun.elapsed().as_secs_f64() * 1e3);
+        metrics::histogram!("prepared-query.execute").record(started.elapsed().as_secs_f64() * 1e3);
         return response;
     }
     if let Some(name) = path.strip_suffix("/explain") {
         let response = explain_query(&read, name).await;
-        metrics::histogram!("prepared-query.explain").record(begun.elapsed().as_secs_f64() * 1e3);
+        metrics::histogram!("prepared-query.explain").record(started.elapsed().as_secs_f64() * 1e3);
         return response;
     }
     get_query(&read, path).await

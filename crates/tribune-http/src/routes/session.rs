@@ -37,7 +37,7 @@ async fn create_session(context: Authorized<ServerContext>, query: Query, body: 
     query.refuse_unsupported()?;
     let request = SessionCreateRequest::from_body(&body)?;
     let id = Uuid::new_v4().to_string();
-    let id = SessionId::new(&id).map_err(|why| ApiError::server_error(why.to_string()))?;
+    let id = SessionId::new(&id).map_err(|reason| ApiError::server_error(reason.to_string()))?;
     let created = SessionCreateResponse { id: id.as_str().to_owned() };
     let session = request.into_session(id, &context.origin.node, context.dc.config.session_ttl_min)?;
     context.apply(Command::Session(Box::new(SessionChange::Create(session)))).await?;
@@ -60,8 +60,8 @@ async fn renew_session(context: Authorized<ServerContext>, id: PathTail, query: 
     let caller = context.dc.current_authority(&state, &context.authority).await?;
     caller.require(Resource::Session, session.value.node.as_str(), Access::Write)?;
     if session.value.ttl.is_some() {
-        let answer = context.dc.replica.ask_leader(SessionRenewal::encode_request(&id).into()).await?;
-        match SessionRenewal::from_bytes(&answer) {
+        let response = context.dc.replica.ask_leader(SessionRenewal::encode_request(&id).into()).await?;
+        match SessionRenewal::from_bytes(&response) {
             Some(SessionRenewal::Renewed) => {}
             Some(SessionRenewal::TooLate | SessionRenewal::Unknown) => return Err(gone().into()),
             None => {

@@ -114,7 +114,8 @@ async fn bootstrap_from_archive(
     secret: &TokenSecret,
     records: &[SnapshotRecord],
 ) -> Result<(), Error> {
-    let denied = |why: &str| ApiError::new(403, format!("Permission denied: ACLs are not bootstrapped, and {why}"));
+    let denied =
+        |reason: &str| ApiError::new(403, format!("Permission denied: ACLs are not bootstrapped, and {reason}"));
     let primary = context.primary_datacenter();
     if !context.is_primary() && !context.dc.config.consul_datacenters.contains(&primary) {
         return Err(denied("a secondary datacenter gets its first tokens from the primary").into());

@@ -73,8 +73,8 @@ async fn list_nodes(read: DatacenterRead) -> Result<Response, Error> {
 
 /// Finds instances by a substring of their ID or a prefix of their address, with or without the port.
 async fn find_instances(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
-    respond_with_matches(&context, &query, |view, wanted, limit, layout| {
-        json::list_to_vec(matching_instances(view, wanted).take(limit), layout)
+    respond_with_matches(&context, &query, |view, search_term, limit, layout| {
+        json::list_to_vec(matching_instances(view, search_term).take(limit), layout)
     })
     .await
 }
@@ -83,15 +83,16 @@ async fn find_instances(context: Authorized<ServerContext>, query: Query) -> Res
 async fn search(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
     let history = context.dc.replica.history().clone();
     let lists_keys = !context.dc.config.requires_key_list || context.authority.allows(Resource::Key, "", Access::List);
-    respond_with_matches(&context, &query, move |view, wanted, limit, layout| {
-        let holds = |text: &str| text.to_lowercase().contains(wanted);
-        let services = view.services().filter(|it| holds(it.name().as_str()) || it.tags().any(|tag| holds(tag)));
-        let nodes =
-            view.nodes().filter(|it| holds(it.name().as_str()) || has_address(&it.node().value.address, wanted));
-        let is_at = |node: NodeView<'_>| node.node().value.address.starts_with(wanted);
-        let instances = matching_instances(view, wanted)
-            .filter(|it| !holds(&it.service) && !view.node(&it.node).is_some_and(is_at));
-        let keys = view.keys_under("").map(|entry| entry.value.key.as_str()).filter(|key| holds(key));
+    respond_with_matches(&context, &query, move |view, search_term, limit, layout| {
+        let is_match = |text: &str| text.to_lowercase().contains(search_term);
+        let services = view.services().filter(|it| is_match(it.name().as_str()) || it.tags().any(|tag| is_match(tag)));
+        let nodes = view
+            .nodes()
+            .filter(|it| is_match(it.name().as_str()) || has_address(&it.node().value.address, search_term));
+        let is_at = |node: NodeView<'_>| node.node().value.address.starts_with(search_term);
+        let instances = matching_instances(view, search_term)
+            .filter(|it| !is_match(&it.service) && !view.node(&it.node).is_some_and(is_at));
+        let keys = view.keys_under("").map(|entry| entry.value.key.as_str()).filter(|key| is_match(key));
         let body = SearchBody {
             services: services.take(limit).map(|service| summarize_service(view, &service, &history)).collect(),
             nodes: nodes.take(limit).map(|node| summarize_node(&node, &history)).collect(),
@@ -110,29 +111,29 @@ async fn respond_with_matches(
     find: impl FnOnce(View<'_>, &str, usize, Layout) -> Result<Vec<u8>, ApiError> + Send + 'static,
 ) -> Result<Response, Error> {
     query.refuse_unsupported()?;
-    let wanted = query.get_non_empty("matching").unwrap_or_default().to_lowercase();
+    let search_term = query.get_non_empty("matching").unwrap_or_default().to_lowercase();
     let limit = query.parse_change_limit()?;
     let layout = query.layout;
     let state = context.dc.discovery.read_state(ReadConsistency::Stale).await?;
     let authority = context.authority.clone();
     let is_provisional = state.is_provisional();
-    let found = context.client.run_in_pool(move || find(state.view(&authority), &wanted, limit, layout));
+    let found = context.client.run_in_pool(move || find(state.view(&authority), &search_term, limit, layout));
     let mut response = JsonBody::from(found.await??).into_response();
     mark_provisional(response.headers_mut(), is_provisional);
     Ok(response)
 }
 
-fn matching_instances<'a>(view: View<'a>, wanted: &'a str) -> impl Iterator<Item = InstanceSummary> + 'a {
+fn matching_instances<'a>(view: View<'a>, search_term: &'a str) -> impl Iterator<Item = InstanceSummary> + 'a {
     view.nodes().flat_map(|node| node.instances()).map(|it| summarize_instance(&it)).filter(move |it| {
         let address = || format!("{}:{}", it.address, it.port).to_lowercase();
-        it.service_id.to_lowercase().contains(wanted) || address().starts_with(wanted)
+        it.service_id.to_lowercase().contains(search_term) || address().starts_with(search_term)
     })
 }
 
-/// Returns whether `typed` is a prefix of `address`. Input with a port must match the whole host.
-fn has_address(address: &str, typed: &str) -> bool {
+/// Returns whether `search_term` is a prefix of `address`. Input with a port must match the whole host.
+fn has_address(address: &str, search_term: &str) -> bool {
     let is_host = |(host, _): (&str, &str)| host.trim_matches(['[', ']']) == address;
-    address.starts_with(typed) || typed.rsplit_once(':').is_some_and(is_host)
+    address.starts_with(search_term) || search_term.rsplit_once(':').is_some_and(is_host)
 }
 
 fn summarize_instance(instance: &InstanceView<'_>) -> InstanceSummary {
@@ -176,11 +177,11 @@ mod tests {
 
     #[test]
     fn an_address_matches_by_prefix_or_with_any_port() {
-        for typed in ["10.0.2", "10.0.2.7", "10.0.2.7:8000"] {
-            assert!(has_address("10.0.2.7", typed), "{typed}");
+        for search_term in ["10.0.2", "10.0.2.7", "10.0.2.7:8000"] {
+            assert!(has_address("10.0.2.7", search_term), "{search_term}");
         }
-        for typed in ["0.2.7", "10.0.2.70", "10.0.2:8000"] {
-            assert!(!has_address("10.0.2.7", typed), "{typed}");
+        for search_term in ["0.2.7", "10.0.2.70", "10.0.2:8000"] {
+            assert!(!has_address("10.0.2.7", search_term), "{search_term}");
         }
         assert!(has_address("fd00::7", "fd00:") && has_address("fd00::7", "[fd00::7]:8000"));
     }

@@ -46,9 +46,9 @@ async fn run_transaction(
                 return read_transaction(read?, transaction).await;
             }
             let is_large = transaction.reads_trees();
-            let (transaction, places) = transaction.readable_part(&context.authority);
+            let (transaction, positions) = transaction.readable_part(&context.authority);
             let outcome = context.propose(Command::Transaction(Box::new(transaction))).await?;
-            let outcome = show_outcome(outcome, &places, &context.authority);
+            let outcome = show_outcome(outcome, &positions, &context.authority);
             let datacenter = context.dc.config.name.clone();
             let layout = query.layout;
             let write = move || render_outcome(outcome, datacenter.as_str(), None, layout);
@@ -99,8 +99,8 @@ fn preview_failures(state: &State, transaction: Transaction, authority: &Authori
     if !denied.is_empty() {
         return denied;
     }
-    let (transaction, places) = transaction.readable_part(authority);
-    match show_outcome(state.read_transaction(&transaction, authority), &places, authority) {
+    let (transaction, positions) = transaction.readable_part(authority);
+    match show_outcome(state.read_transaction(&transaction, authority), &positions, authority) {
         CommandOutcome::Refused(refusal) => transaction_failures(&refusal).unwrap_or_default(),
         _ => Vec::new(),
     }
@@ -108,7 +108,7 @@ fn preview_failures(state: &State, transaction: Transaction, authority: &Authori
 
 /// Executes a read-only transaction against the state, at the requested consistency.
 async fn read_transaction(read: DatacenterRead, transaction: Transaction) -> Result<Response, Error> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let (state, authority) = read.read_authorized().await?;
     let contact = read.dc.leader_contact(&read.options);
     let behind = contact.staleness().as_millis();
@@ -118,12 +118,12 @@ async fn read_transaction(read: DatacenterRead, transaction: Transaction) -> Res
     let datacenter = read.dc.config.name.clone();
     let layout = read.query.layout;
     let write = move || {
-        let (transaction, places) = transaction.readable_part(&authority);
-        let outcome = show_outcome(state.read_transaction(&transaction, &authority), &places, &authority);
+        let (transaction, positions) = transaction.readable_part(&authority);
+        let outcome = show_outcome(state.read_transaction(&transaction, &authority), &positions, &authority);
         render_outcome(outcome, datacenter.as_str(), Some(meta), layout)
     };
     let written = if is_large { read.options.client.run_in_pool(write).await? } else { write() };
-    metrics::histogram!("txn.read").record(begun.elapsed().as_secs_f64() * 1e3);
+    metrics::histogram!("txn.read").record(started.elapsed().as_secs_f64() * 1e3);
     let mut response = written?.into_response();
     read.insert_read_headers(&mut response, Index(0));
     // Several reads have no common index to block on.
@@ -131,16 +131,17 @@ async fn read_transaction(read: DatacenterRead, transaction: Transaction) -> Res
     Ok(response)
 }
 
-/// Filters the outcome by the caller's permissions. `places` maps operations to their indexes in the request.
-fn show_outcome(outcome: CommandOutcome, places: &[usize], authority: &Authority) -> CommandOutcome {
+/// Filters the outcome by the caller's permissions. `positions` maps operations to their indexes in the request.
+fn show_outcome(outcome: CommandOutcome, positions: &[usize], authority: &Authority) -> CommandOutcome {
     match outcome {
         CommandOutcome::Transacted { changed, mut results } => {
             results.retain(|result| result.is_visible_to(authority));
             CommandOutcome::Transacted { changed, results }
         }
         CommandOutcome::Refused(CommandRefusal::Transaction(errors)) => {
-            let place = |error: TxnError| TxnError { op: places.get(error.op).copied().unwrap_or(error.op), ..error };
-            CommandOutcome::Refused(CommandRefusal::Transaction(errors.into_iter().map(place).collect()))
+            let with_original_index =
+                |error: TxnError| TxnError { op: positions.get(error.op).copied().unwrap_or(error.op), ..error };
+            CommandOutcome::Refused(CommandRefusal::Transaction(errors.into_iter().map(with_original_index).collect()))
         }
         other => other,
     }

@@ -57,8 +57,8 @@ fn routes<S: Clone + Send + Sync + 'static>(table: &[(&str, MethodFilter, Unsupp
 impl UnsupportedReason {
     fn to_api_error(&self) -> ApiError {
         match self {
-            Self::NotImplemented(what) => {
-                ApiError::new(501, format!("{what}: not supported by this version of Tribune"))
+            Self::NotImplemented(feature) => {
+                ApiError::new(501, format!("{feature}: not supported by this version of Tribune"))
             }
             Self::NoTakeover => ApiError::new(404, "this agent has no takeover.http in its configuration"),
             Self::ConnectDisabled => ApiError::server_error("Connect must be enabled in order to use this endpoint"),

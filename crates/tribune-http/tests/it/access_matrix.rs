@@ -337,8 +337,8 @@ impl Matrix {
     /// Recreates the objects that the rows refer to, in case the previous row removed any.
     async fn restore_subjects(&self) {
         let put = async |uri: &str, body: &str| {
-            let answer = self.request(&format!("PUT {uri}"), body, Some(ROOT)).await;
-            assert_eq!(answer.status, 200, "{uri}: {}", answer.text());
+            let response = self.request(&format!("PUT {uri}"), body, Some(ROOT)).await;
+            assert_eq!(response.status, 200, "{uri}: {}", response.text());
         };
         put("/v1/catalog/register", r#"{"Node":"n1","Address":"127.0.0.1"}"#).await;
         put("/v1/agent/service/register", LOCAL_SERVICE).await;
@@ -369,20 +369,20 @@ impl Matrix {
     }
 
     /// Sends the request with this token and records any unexpected response.
-    async fn check(&mut self, row: Row, who: &str, token: Option<&str>, is_open: bool) {
+    async fn check(&mut self, row: Row, caller: &str, token: Option<&str>, is_open: bool) {
         let (request, body, _, without) = row;
-        let answer = self.request(request, body, token).await;
-        let text = String::from_utf8_lossy(&answer.body).into_owned();
-        let was_refused = text.contains("Permission denied") && matches!(answer.status, 403 | 409);
+        let response = self.request(request, body, token).await;
+        let text = String::from_utf8_lossy(&response.body).into_owned();
+        let was_refused = text.contains("Permission denied") && matches!(response.status, 403 | 409);
         let is_right = match without {
-            Open | Same => answer.status != 403,
+            Open | Same => response.status != 403,
             Refused => was_refused != is_open,
             Hidden(marker) => !was_refused && text.contains(marker) == is_open,
         };
         self.cases += 1;
         if !is_right {
             let shown: String = text.chars().take(160).collect();
-            let _ = writeln!(self.failures, "{request} by {who}: {} {shown}", answer.status);
+            let _ = writeln!(self.failures, "{request} by {caller}: {} {shown}", response.status);
         }
     }
 
@@ -399,26 +399,36 @@ impl Matrix {
         let deleted = self.put_token(&secret("deleted"), rules.clone(), None).await;
         self.change(AclChange::Remove(vec![tribune_core::acl::AclKey::Token(deleted)])).await;
         for unknown in ["unknown", "expired", "deleted"] {
-            let answer = self.request(request, body, Some(&secret(unknown))).await;
+            let response = self.request(request, body, Some(&secret(unknown))).await;
             self.cases += 1;
-            if (answer.status == 403 && answer.text() == "ACL not found") == (without == Open) {
-                let _ = writeln!(self.failures, "{request} by an {unknown} token: {} {}", answer.status, answer.text());
+            if (response.status == 403 && response.text() == "ACL not found") == (without == Open) {
+                let _ =
+                    writeln!(self.failures, "{request} by an {unknown} token: {} {}", response.status, response.text());
             }
         }
         for at in 0..rules.len() {
             let mut without_one = rules.clone();
-            let gone = without_one.remove(at);
+            let missing = without_one.remove(at);
             self.put_token(&secret(&format!("lacks-{at}")), without_one.clone(), None).await;
-            self.check(row, &format!("somebody without {gone}"), Some(&secret(&format!("lacks-{at}"))), false).await;
-            if gone.level == AccessLevel::Write {
-                without_one.push(Rule { level: AccessLevel::Read, ..gone.clone() });
+            self.check(row, &format!("somebody without {missing}"), Some(&secret(&format!("lacks-{at}"))), false).await;
+            if missing.level == AccessLevel::Write {
+                without_one.push(Rule { level: AccessLevel::Read, ..missing.clone() });
                 self.put_token(&secret(&format!("reads-{at}")), without_one.clone(), None).await;
-                self.check(row, &format!("a reader in place of {gone}"), Some(&secret(&format!("reads-{at}"))), false)
-                    .await;
+                self.check(
+                    row,
+                    &format!("a reader in place of {missing}"),
+                    Some(&secret(&format!("reads-{at}"))),
+                    false,
+                )
+                .await;
                 without_one.pop();
             }
-            if gone.resource.has_names() {
-                without_one.push(Rule { name: format!("{}x", gone.name).into(), level: AccessLevel::Write, ..gone });
+            if missing.resource.has_names() {
+                without_one.push(Rule {
+                    name: format!("{}x", missing.name).into(),
+                    level: AccessLevel::Write,
+                    ..missing
+                });
                 self.put_token(&secret(&format!("other-{at}")), without_one, None).await;
                 self.check(row, "the owner of another name", Some(&secret(&format!("other-{at}"))), false).await;
             }
@@ -492,8 +502,8 @@ async fn every_route_enforces_its_permissions() {
     }
     for route in routes {
         let path = route.replace(['{', '*', '}'], "");
-        let answer = matrix.request(&format!("OPTIONS {path}"), "", Some(ROOT)).await;
-        let allowed = answer.headers.get("allow").map(|allowed| allowed.to_str().unwrap()).unwrap_or_default();
+        let response = matrix.request(&format!("OPTIONS {path}"), "", Some(ROOT)).await;
+        let allowed = response.headers.get("allow").map(|allowed| allowed.to_str().unwrap()).unwrap_or_default();
         for method in allowed.split(',').filter(|method| !["OPTIONS", "HEAD", ""].contains(method)) {
             if !covered.get(route).is_some_and(|methods| methods.contains(method)) {
                 let _ = writeln!(matrix.failures, "no row for {method} {route}");

@@ -69,8 +69,8 @@ pub(crate) async fn bootstrap(node: &TestNode) -> Caller<'_> {
 }
 
 /// Returns the response text with IDs, hashes, times and indexes masked.
-pub(crate) fn shape(answer: &TestResponse) -> String {
-    assert_eq!(answer.status, 200, "{}", answer.text());
+pub(crate) fn shape(response: &TestResponse) -> String {
+    assert_eq!(response.status, 200, "{}", response.text());
     let replace = |text: &str, key: &str, end: char| {
         let key_text = format!("\"{key}\":");
         let mut parts = text.split(&key_text);
@@ -81,7 +81,7 @@ pub(crate) fn shape(answer: &TestResponse) -> String {
         })
     };
     let keys = ["ID", "AccessorID", "SecretID", "Hash", "CreateTime", "ExpirationTime", "CreateIndex", "ModifyIndex"];
-    keys.iter().fold(answer.text().to_owned(), |text, key| replace(&text, key, ','))
+    keys.iter().fold(response.text().to_owned(), |text, key| replace(&text, key, ','))
 }
 
 #[tokio::test]
@@ -96,8 +96,8 @@ async fn acl_endpoints_return_401_when_disabled() {
         ("GET", "acl/replication"),
         ("POST", "internal/acl/authorize"),
     ] {
-        let answer = node.request(Request::builder().method(method).uri(format!("/v1/{path}")), "").await;
-        assert_eq!(answer.status_and_text(), (401, "ACL support disabled"), "{path}");
+        let response = node.request(Request::builder().method(method).uri(format!("/v1/{path}")), "").await;
+        assert_eq!(response.status_and_text(), (401, "ACL support disabled"), "{path}");
     }
 }
 
@@ -141,20 +141,20 @@ async fn policies_are_written_read_and_removed() {
     let root = bootstrap(&node).await;
     let body =
         json!({"Name": "ops", "Description": "d", "Rules": "key \"a\" { policy = \"read\" }", "Datacenters": ["dc1"]});
-    let made = root.put("acl/policy", body.clone()).await;
+    let created = root.put("acl/policy", body.clone()).await;
     assert_eq!(
-        shape(&made),
+        shape(&created),
         r#"{"ID":*,"Name":"ops","Description":"d","Rules":"key \"a\" { policy = \"read\" }","Datacenters":["dc1"],"Hash":*,"CreateIndex":*,"ModifyIndex":*}"#
     );
-    let made = made.json();
-    let id = made["ID"].as_str().unwrap();
+    let created = created.json();
+    let id = created["ID"].as_str().unwrap();
     for path in [format!("acl/policy/{id}"), "acl/policy/name/OPS".to_owned()] {
         let read = root.get(&path).await;
-        assert_eq!(read.json(), made);
-        assert!(read.index() >= made["ModifyIndex"].as_u64().unwrap());
+        assert_eq!(read.json(), created);
+        assert!(read.index() >= created["ModifyIndex"].as_u64().unwrap());
     }
     // A response is accepted as an update, and omitted fields are cleared.
-    assert_eq!(root.put(&format!("acl/policy/{id}"), made.clone()).await.json(), made);
+    assert_eq!(root.put(&format!("acl/policy/{id}"), created.clone()).await.json(), created);
     let emptied = root.put(&format!("acl/policy/{id}"), json!({"name": "team/ops"})).await.json();
     assert_eq!((&emptied["Rules"], emptied.get("Datacenters")), (&json!(""), None));
     assert_eq!(root.get("acl/policy/name/team/ops").await.json(), emptied);
@@ -166,9 +166,9 @@ async fn policies_are_written_read_and_removed() {
     for _ in 0..2 {
         assert_eq!(root.request("DELETE", &format!("acl/policy/{id}"), "").await.status_and_text(), (200, "true"));
     }
-    let gone = root.get(&format!("acl/policy/{id}")).await;
-    assert_eq!(gone.status_and_text(), (404, "Requested policy does not exist: ACL not found"));
-    assert!(gone.index() > 1);
+    let missing = root.get(&format!("acl/policy/{id}")).await;
+    assert_eq!(missing.status_and_text(), (404, "Requested policy does not exist: ACL not found"));
+    assert!(missing.index() > 1);
 }
 
 #[tokio::test]
@@ -180,7 +180,7 @@ async fn invalid_policies_return_consul_errors() {
     let api = format!("acl/policy/{}", api["ID"].as_str().unwrap());
     let name = "Invalid Policy: invalid Name. Only alphanumeric characters, '-' and '_' are allowed";
     let management = format!("acl/policy/{MANAGEMENT}");
-    for (path, body, said) in [
+    for (path, body, expected) in [
         ("acl/policy", json!({}), (500, "Invalid Policy: no Name is set")),
         ("acl/policy", json!({"Name": "a b"}), (500, name)),
         ("acl/policy", json!({"Name": "builtin/x"}), (500, name)),
@@ -197,7 +197,7 @@ async fn invalid_policies_return_consul_errors() {
             (500, "Changing the Rules for the builtin global-management policy is not permitted"),
         ),
     ] {
-        assert_eq!(root.put(path, body.clone()).await.status_and_text(), said, "{path} {body}");
+        assert_eq!(root.put(path, body.clone()).await.status_and_text(), expected, "{path} {body}");
     }
     let refused = root.request("DELETE", &management, "").await;
     assert_eq!(
@@ -228,27 +228,27 @@ async fn tokens_are_written_read_and_removed() {
         "NodeIdentities": [{"NodeName": "n", "Datacenter": "dc1"}],
         "TemplatedPolicies": [{"TemplateName": "builtin/dns"}],
     });
-    let made = root.put("acl/token", body).await;
+    let created = root.put("acl/token", body).await;
     let expected = r#"{"AccessorID":*,"SecretID":*,"Description":"x","Policies":[{"ID":*,"Name":"ops"}],"Roles":[{"ID":*,"Name":"r"}],"ServiceIdentities":[{"ServiceName":"api","Datacenters":["dc2","dc1"]},{"ServiceName":"web"}],"NodeIdentities":[{"NodeName":"n","Datacenter":"dc1"}],"TemplatedPolicies":[{"TemplateID":"00000000-0000-0000-0000-000000000005","TemplateName":"builtin/dns"}],"Local":false,"ExpirationTime":*,"CreateTime":*,"Hash":*,"CreateIndex":*,"ModifyIndex":*}"#;
-    assert_eq!(shape(&made), expected);
-    let made = made.json();
-    let path = format!("acl/token/{}", made["AccessorID"].as_str().unwrap());
-    assert_eq!(root.get(&path).await.json(), made);
+    assert_eq!(shape(&created), expected);
+    let created = created.json();
+    let path = format!("acl/token/{}", created["AccessorID"].as_str().unwrap());
+    assert_eq!(root.get(&path).await.json(), created);
     // A response is accepted as an update.
-    assert_eq!(root.put(&path, made.clone()).await.json(), made);
-    let own = Caller { node: &node, token: made["SecretID"].as_str().unwrap().to_owned() };
-    assert_eq!(own.get("acl/token/self").await.json(), made);
+    assert_eq!(root.put(&path, created.clone()).await.json(), created);
+    let own = Caller { node: &node, token: created["SecretID"].as_str().unwrap().to_owned() };
+    assert_eq!(own.get("acl/token/self").await.json(), created);
     assert_eq!(own.get(&path).await.status, 403);
 
     let clone = root.put(&format!("{path}/clone"), json!({})).await.json();
-    assert_ne!(clone["AccessorID"], made["AccessorID"]);
-    assert_ne!(clone["SecretID"], made["SecretID"]);
+    assert_ne!(clone["AccessorID"], created["AccessorID"]);
+    assert_ne!(clone["SecretID"], created["SecretID"]);
     for same in ["Description", "Policies", "Roles", "ExpirationTime", "Hash"] {
-        assert_eq!(clone[same], made[same], "{same}");
+        assert_eq!(clone[same], created[same], "{same}");
     }
     let changed = root.put(&path, json!({"Description": "y"})).await.json();
-    assert_eq!((&changed["SecretID"], changed.get("Policies")), (&made["SecretID"], None));
-    assert_eq!(changed["ExpirationTime"], made["ExpirationTime"]);
+    assert_eq!((&changed["SecretID"], changed.get("Policies")), (&created["SecretID"], None));
+    assert_eq!(changed["ExpirationTime"], created["ExpirationTime"]);
 
     for _ in 0..2 {
         assert_eq!(root.request("DELETE", &path, "").await.status_and_text(), (200, "true"));
@@ -289,9 +289,9 @@ async fn lists_of_tokens_are_filtered_and_hide_secrets() {
 async fn invalid_tokens_return_consul_errors() {
     let node = start().await;
     let root = bootstrap(&node).await;
-    let made = root.put("acl/token", json!({"ExpirationTTL": "2h"})).await.json();
-    let accessor = made["AccessorID"].as_str().unwrap();
-    let secret = made["SecretID"].as_str().unwrap();
+    let created = root.put("acl/token", json!({"ExpirationTTL": "2h"})).await.json();
+    let accessor = created["AccessorID"].as_str().unwrap();
+    let secret = created["SecretID"].as_str().unwrap();
     let reserved = "Invalid Token: UUIDs with the prefix \"00000000-0000-0000-0000-0000000000\" are reserved";
     for (path, body, status, text) in [
         ("acl/token", json!({"Policies": [{"Name": "x"}]}), 500, "No such ACL policy with name \"x\""),
@@ -349,16 +349,16 @@ async fn invalid_tokens_return_consul_errors() {
 async fn immutable_token_fields_cannot_be_updated() {
     let node = start().await;
     let root = bootstrap(&node).await;
-    let made = root.put("acl/token", json!({"ExpirationTTL": "2h"})).await.json();
-    let accessor = made["AccessorID"].as_str().unwrap();
+    let created = root.put("acl/token", json!({"ExpirationTTL": "2h"})).await.json();
+    let accessor = created["AccessorID"].as_str().unwrap();
     let path = format!("acl/token/{accessor}");
-    let cannot = |what: &str| format!("{what} {accessor}");
+    let message = |subject: &str| format!("{subject} {accessor}");
     for (path, body, status, text) in [
         (&path, json!({"AccessorID": UNKNOWN}), 400, "Token Accessor ID in URL and payload do not match"),
         (&path, json!({"SecretID": UNKNOWN}), 500, "Changing a tokens SecretID is not permitted"),
-        (&path, json!({"Local": true}), 500, &cannot("cannot toggle local mode of")),
-        (&path, json!({"AuthMethod": "x"}), 500, &cannot("Cannot change AuthMethod of")),
-        (&path, json!({"ExpirationTTL": "3h"}), 500, &cannot("Cannot change expiration time of")),
+        (&path, json!({"Local": true}), 500, &message("cannot toggle local mode of")),
+        (&path, json!({"AuthMethod": "x"}), 500, &message("Cannot change AuthMethod of")),
+        (&path, json!({"ExpirationTTL": "3h"}), 500, &message("Cannot change expiration time of")),
         (&format!("acl/token/{UNKNOWN}"), json!({}), 500, &format!("Cannot find token {UNKNOWN:?}")),
         (&format!("acl/token/{UNKNOWN}/clone"), json!({}), 403, "ACL not found"),
     ] {
@@ -380,16 +380,16 @@ async fn roles_are_written_read_and_removed() {
     let node = start().await;
     let root = bootstrap(&node).await;
     let policy = root.put("acl/policy", json!({"Name": "ops"})).await.json()["ID"].as_str().unwrap().to_owned();
-    let made = root.put("acl/role", json!({"Name": "r", "Policies": [{"ID": policy}]})).await;
+    let created = root.put("acl/role", json!({"Name": "r", "Policies": [{"ID": policy}]})).await;
     assert_eq!(
-        shape(&made),
+        shape(&created),
         r#"{"ID":*,"Name":"r","Description":"","Policies":[{"ID":*,"Name":"ops"}],"Hash":*,"CreateIndex":*,"ModifyIndex":*}"#
     );
-    let made = made.json();
-    let path = format!("acl/role/{}", made["ID"].as_str().unwrap());
-    assert_eq!(root.get(&path).await.json(), made);
-    assert_eq!(root.get("acl/role/name/R").await.json(), made);
-    assert_eq!(root.get(&format!("acl/roles?policy={policy}")).await.json(), json!([made]));
+    let created = created.json();
+    let path = format!("acl/role/{}", created["ID"].as_str().unwrap());
+    assert_eq!(root.get(&path).await.json(), created);
+    assert_eq!(root.get("acl/role/name/R").await.json(), created);
+    assert_eq!(root.get(&format!("acl/roles?policy={policy}")).await.json(), json!([created]));
     assert_eq!(root.get(&format!("acl/roles?policy={UNKNOWN}")).await.text(), "[]");
     for (path, body, status, text) in [
         ("acl/role", json!({"Name": "R"}), 500, "Invalid Role: A Role with Name \"R\" already exists"),
@@ -446,16 +446,16 @@ async fn authorize_reports_the_callers_permissions() {
         )
         .await;
     let send = async |body: Value| caller.request("POST", "internal/acl/authorize", body).await;
-    let asked = json!([
+    let requested = json!([
         {"Resource": "key", "Segment": "a/c", "Access": "WRITE"},
         {"Resource": "key", "Segment": "a/b", "Access": "list"},
         {"Resource": "key", "Segment": "a/", "Access": "write-prefix"},
         {"Resource": "acl", "Access": "read"},
         {"Resource": "operator", "Segment": "x", "Access": "read"},
     ]);
-    let answered = send(asked).await;
+    let response = send(requested).await;
     let expected = r#"[{"Resource":"key","Segment":"a/c","Access":"WRITE","Allow":true},{"Resource":"key","Segment":"a/b","Access":"list","Allow":true},{"Resource":"key","Segment":"a/","Access":"write-prefix","Allow":false},{"Resource":"acl","Access":"read","Allow":false},{"Resource":"operator","Segment":"x","Access":"read","Allow":true}]"#;
-    assert_eq!(answered.status_and_text(), (200, expected));
+    assert_eq!(response.status_and_text(), (200, expected));
     for (body, text) in [
         (json!([{"Resource": "x", "Access": "read"}]), "Invalid ACL resource requested: \"x\""),
         (json!([{"Resource": "key", "Access": "x"}]), "Invalid access level for key resource: x"),
@@ -475,19 +475,19 @@ async fn explaining_another_token_requires_acl_access() {
     let root = bootstrap(&node).await;
     let caller = root.with_rules("keys", "key_prefix \"a/\" { policy = \"read\" }").await;
     let own = caller.get("acl/token/self").await.json();
-    let asked =
+    let requested =
         |accessor: &Value| json!({"Accessor": accessor, "Resource": "key", "Segment": "a/b", "Access": "write"});
-    let explained = caller.request("POST", "tribune/acl/explain", asked(&Value::Null)).await.json();
+    let explained = caller.request("POST", "tribune/acl/explain", requested(&Value::Null)).await.json();
     let expected = json!({
         "Allowed": false, "Rule": "key_prefix \"a/\" { policy = \"read\" }", "DefaultPolicy": "deny",
         "GrantedBy": [{"Policy": own["Policies"][0]}], "Change": {"Add": "key \"a/b\" { policy = \"write\" }"},
     });
     assert_eq!(explained, expected);
-    assert_eq!(root.request("POST", "tribune/acl/explain", asked(&own["AccessorID"])).await.json(), expected);
+    assert_eq!(root.request("POST", "tribune/acl/explain", requested(&own["AccessorID"])).await.json(), expected);
     let others = root.get("acl/token/self").await.json()["AccessorID"].clone();
-    assert_eq!(caller.request("POST", "tribune/acl/explain", asked(&others)).await.status, 403);
+    assert_eq!(caller.request("POST", "tribune/acl/explain", requested(&others)).await.status, 403);
     let anonymous =
-        node.request(Request::post("/v1/tribune/acl/explain"), asked(&Value::Null).to_string()).await.json();
+        node.request(Request::post("/v1/tribune/acl/explain"), requested(&Value::Null).to_string()).await.json();
     assert_eq!((&anonymous["Rule"], &anonymous["GrantedBy"]), (&json!(""), &json!([])));
 }
 
@@ -498,30 +498,30 @@ async fn would_be_denials_are_counted_under_default_allow() {
     let reader = root.with_rules("reader", "key \"b\" { policy = \"read\" }").await;
     assert_eq!(root.request("PUT", "kv/b", "1").await.status, 200);
     let nothing = root.put("acl/token", json!({"Description": "CI"})).await.json();
-    let nobody = Caller { node: &node, token: nothing["SecretID"].as_str().unwrap().to_owned() };
+    let unauthorized = Caller { node: &node, token: nothing["SecretID"].as_str().unwrap().to_owned() };
     // A full list is rendered once for all callers with equal rights, but is counted for each of them.
     for list in ["catalog/nodes", "catalog/services"] {
         node.get(&format!("/v1/{list}")).await.json();
-        nobody.get(list).await.json();
+        unauthorized.get(list).await.json();
     }
     assert_eq!(reader.request("PUT", "kv/a", "1").await.status, 200);
     assert_eq!(reader.get("kv/b?raw").await.text(), "1");
     let refusals = async || root.get("tribune/acl/refusals").await.json();
-    let rows = |told: &Value| -> Vec<String> {
+    let rows = |report: &Value| -> Vec<String> {
         let row = |it: &Value| format!("{} {}:{} {}", it["Description"], it["Resource"], it["Access"], it["Names"]);
-        let mut rows: Vec<_> = told["Refusals"].as_array().unwrap().iter().map(row).collect();
+        let mut rows: Vec<_> = report["Refusals"].as_array().unwrap().iter().map(row).collect();
         rows.sort_unstable();
         rows.into_iter().map(|row| row.replace('"', "")).collect()
     };
-    let told = refusals().await;
-    assert_eq!(told["DefaultPolicy"], "allow");
-    assert_eq!(told["Unanswered"], json!(["node-s2: down"]));
-    assert!(told["Refusals"].as_array().unwrap().iter().all(|it| it["DryRun"] == true), "{told}");
-    let rows_told = rows(&told);
+    let report = refusals().await;
+    assert_eq!(report["DefaultPolicy"], "allow");
+    assert_eq!(report["Unanswered"], json!(["node-s2: down"]));
+    assert!(report["Refusals"].as_array().unwrap().iter().all(|it| it["DryRun"] == true), "{report}");
+    let reported_rows = rows(&report);
     for expected in [" key:write [a]", "Anonymous Token node:read [", "CI node:read [", "CI service:read ["] {
-        assert!(rows_told.iter().any(|row| row.starts_with(expected)), "{expected}: {rows_told:?}");
+        assert!(reported_rows.iter().any(|row| row.starts_with(expected)), "{expected}: {reported_rows:?}");
     }
-    assert!(!rows_told.iter().any(|row| row.contains("key:read")), "a rule allows that: {rows_told:?}");
+    assert!(!reported_rows.iter().any(|row| row.contains("key:read")), "a rule allows that: {reported_rows:?}");
 
     // A denial is no longer reported once a rule allows the access.
     let policy = reader.get("acl/token/self").await.json()["Policies"][0]["ID"].as_str().unwrap().to_owned();
@@ -537,8 +537,8 @@ async fn denials_are_counted() {
     for _ in 0..2 {
         assert_eq!(node.get("/v1/kv/a").await.status, 403);
     }
-    let told = root.get("tribune/acl/refusals").await.json();
-    let row = &told["Refusals"][0];
+    let report = root.get("tribune/acl/refusals").await.json();
+    let row = &report["Refusals"][0];
     assert_eq!((&row["AccessorID"], &row["Count"], &row["DryRun"]), (&json!(ANONYMOUS), &json!(2), &json!(false)));
     assert_eq!((&row["Resource"], &row["Access"], &row["Names"]), (&json!("key"), &json!("read"), &json!(["a"])));
 }
@@ -585,10 +585,10 @@ async fn dry_run_reports_changes_without_applying_them() {
     let path = format!("acl/policy/{}", own["Policies"][0]["ID"].as_str().unwrap());
     let before = root.get(&path).await.json();
     let new = json!({"Name": "keys", "Rules": "key_prefix \"a/\" { policy = \"deny\" } acl = \"read\""});
-    let told = root.put(&format!("{path}?dry-run"), new).await.json();
+    let report = root.put(&format!("{path}?dry-run"), new).await.json();
     let lost = json!(["key:read on \"a/…\""]);
     let expected = json!({"AccessorID": own["AccessorID"], "Description": "", "Gained": ["acl:read"], "Lost": lost});
-    assert_eq!(told, json!([expected]));
+    assert_eq!(report, json!([expected]));
     assert_eq!(root.get(&path).await.json(), before);
 }
 

@@ -53,13 +53,13 @@ pub(crate) async fn put_manager(node: &TestNode, is_local: bool) -> Caller<'_> {
 async fn redacted_secret_does_not_authenticate() {
     let node = start().await;
     let manager = bootstrap(&node).await;
-    let made = manager.put("acl/token", json!({"SecretID": "<hidden>"})).await;
-    assert_eq!(made.status_and_text(), (500, "Invalid Token: SecretID is not a valid UUID"));
+    let created = manager.put("acl/token", json!({"SecretID": "<hidden>"})).await;
+    assert_eq!(created.status_and_text(), (500, "Invalid Token: SecretID is not a valid UUID"));
     let query = json!({"Name": "q", "Token": "<hidden>", "Service": {"Service": "web"}});
     let refused = manager.request("POST", "query", query).await;
     assert!(refused.status == 500 && refused.text().contains("Bad Token '<hidden>'"), "{}", refused.text());
-    let nobody = Caller { node: &node, token: "<hidden>".to_owned() };
-    assert_eq!(nobody.get("kv/a").await.status_and_text(), (403, "ACL not found"));
+    let unauthorized = Caller { node: &node, token: "<hidden>".to_owned() };
+    assert_eq!(unauthorized.get("kv/a").await.status_and_text(), (403, "ACL not found"));
 }
 
 /// CVE-2019-12291: write access under `a/` does not allow deleting the prefix `a` or the whole store.
@@ -163,8 +163,8 @@ async fn body_limit_applies_to_all_callers() {
     let long = "x".repeat(3 << 20);
     for (path, status) in [("kv/a", 413), ("event/fire/a", 413)] {
         assert_eq!(manager.request("PUT", path, &long).await.status, status, "{path}");
-        let nobody = Caller { node: &node, token: "nobody".to_owned() };
-        assert_eq!(nobody.request("PUT", path, &long).await.status_and_text(), (403, "ACL not found"), "{path}");
+        let unauthorized = Caller { node: &node, token: "nobody".to_owned() };
+        assert_eq!(unauthorized.request("PUT", path, &long).await.status_and_text(), (403, "ACL not found"), "{path}");
     }
     assert_eq!(manager.get("kv/a").await.status, 404);
 }
@@ -177,8 +177,8 @@ async fn body_is_drained_before_an_error_response() {
     for path in ["/v1/none", "/none", "/v1//kv/a", "/v1/kv", "/v1/status/leader", "/v1/kv/a"] {
         let taken = Arc::new(Mutex::new(0));
         let count = Arc::clone(&taken);
-        let chunks = futures::stream::iter(1..=5).map(move |turn| {
-            *count.lock().unwrap() = turn;
+        let chunks = futures::stream::iter(1..=5).map(move |number| {
+            *count.lock().unwrap() = number;
             Ok::<_, std::convert::Infallible>(Bytes::from_static(b"part"))
         });
         let mut request = Request::put(path).body(Body::from_stream(chunks)).unwrap();
@@ -197,11 +197,11 @@ async fn key_is_authorized_after_path_normalization() {
     assert_eq!(manager.request("PUT", "kv/b", "hidden").await.status, 200);
     for path in ["a/../b", "a/%2e%2e/b", "a%2f..%2fb", "a/%2E%2E%2Fb", "a/..%2fb", "./b", "a/b/../../b"] {
         for method in ["GET", "PUT", "DELETE"] {
-            let answer = writer.request(method, &format!("kv/{path}?raw"), "taken").await;
-            assert!(!answer.text().contains("hidden"), "{method} {path}: {}", answer.text());
+            let response = writer.request(method, &format!("kv/{path}?raw"), "taken").await;
+            assert!(!response.text().contains("hidden"), "{method} {path}: {}", response.text());
             // A redirect has no effect, and its target is authorized separately.
-            let moved = answer.headers.get("location").map(|to| to.to_str().unwrap().to_owned());
-            if let Some(to) = moved.filter(|_| answer.status == 301) {
+            let moved = response.headers.get("location").map(|to| to.to_str().unwrap().to_owned());
+            if let Some(to) = moved.filter(|_| response.status == 301) {
                 assert_eq!(writer.request(method, to.strip_prefix("/v1/").unwrap(), "taken").await.status, 403, "{to}");
             }
         }
@@ -214,8 +214,8 @@ async fn key_is_authorized_after_path_normalization() {
 async fn an_auth_method_reads_no_local_file() {
     let node = start().await;
     let manager = bootstrap(&node).await;
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("keys");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("keys");
     std::fs::write(&file, "s3cret of this host").unwrap();
     let path = file.to_str().unwrap();
     let url = format!("file://{}", file.display());
@@ -231,8 +231,8 @@ async fn an_auth_method_reads_no_local_file() {
     .enumerate()
     {
         let method = json!({"Name": format!("m{at}"), "Type": "jwt", "Config": config});
-        let made = manager.put("acl/auth-method", method).await;
-        assert!(made.status >= 400 && !made.text().contains("s3cret"), "{config}: {}", made.text());
+        let created = manager.put("acl/auth-method", method).await;
+        assert!(created.status >= 400 && !created.text().contains("s3cret"), "{config}: {}", created.text());
     }
 }
 
@@ -250,9 +250,9 @@ async fn local_management_token_cannot_read_global_secrets() {
     {
         // Both have equal rights, so they could share cached responses.
         for (caller, is_shown) in [(&manager, true), (&local, false), (&manager, true)] {
-            let answer = caller.get(path).await;
-            assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-            assert_eq!(answer.text().contains(&manager.token), is_shown, "{path}");
+            let response = caller.get(path).await;
+            assert_eq!(response.status, 200, "{path}: {}", response.text());
+            assert_eq!(response.text().contains(&manager.token), is_shown, "{path}");
         }
     }
     assert!(local.get("acl/tokens").await.text().contains(&local.token), "local secrets are visible");
@@ -299,8 +299,8 @@ async fn secrets_never_appear_in_logs_or_responses() {
                 let by_header = Request::builder().method(method).uri(&path).header("x-consul-token", &caller.token);
                 let by_parameter = Request::builder().method(method).uri(format!("{path}?token={}", caller.token));
                 for request in [by_header, by_parameter] {
-                    let answer = node.request(request, "{}").await;
-                    let text = format!("{:?} {}", answer.headers, String::from_utf8_lossy(&answer.body));
+                    let response = node.request(request, "{}").await;
+                    let text = format!("{:?} {}", response.headers, String::from_utf8_lossy(&response.body));
                     assert!(!text.contains(&caller.token), "{method} {path}: {text}");
                 }
             }

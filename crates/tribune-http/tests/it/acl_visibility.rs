@@ -15,22 +15,22 @@ async fn put_hidden_service(manager: &Caller<'_>) {
 }
 
 /// Returns status, headers and body with the variable parts masked.
-fn masked_response(answer: &TestResponse, asked: &str) -> String {
+fn masked_response(response: &TestResponse, requested: &str) -> String {
     let differing = ["x-consul-lastcontact", "content-length"];
-    let headers = answer.headers.iter().filter(|(name, _)| !differing.contains(&name.as_str()));
+    let headers = response.headers.iter().filter(|(name, _)| !differing.contains(&name.as_str()));
     let mut headers: Vec<_> = headers.map(|(name, value)| format!("{name}: {value:?}")).collect();
     headers.sort();
-    format!("{} {headers:?} {}", answer.status, answer.text()).replace(asked, "*")
+    format!("{} {headers:?} {}", response.status, response.text()).replace(requested, "*")
 }
 
 /// Asserts that requests for a hidden object and for an absent one get the same response.
 async fn assert_indistinguishable(caller: &Caller<'_>, method: &str, [path, body]: [&str; 2], names: [&str; 2]) {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for name in names {
-        let answer = caller.request(method, &path.replace('*', name), body.replace('*', name)).await;
-        answers.push(masked_response(&answer, name));
+        let response = caller.request(method, &path.replace('*', name), body.replace('*', name)).await;
+        responses.push(masked_response(&response, name));
     }
-    assert_eq!(answers[0], answers[1], "{method} {path} {body}");
+    assert_eq!(responses[0], responses[1], "{method} {path} {body}");
 }
 
 /// CVE-2022-3920: the UI endpoints apply the same ACL filters as the catalog.
@@ -42,8 +42,8 @@ async fn ui_endpoints_do_not_leak_hidden_services() {
     let reader =
         manager.with_rules("web", r#"service "web" { policy = "read" } node_prefix "" { policy = "read" }"#).await;
     for path in ["nodes", "node/far", "services", "service-topology/topsecret", "catalog-overview"] {
-        let answer = reader.get(&format!("internal/ui/{path}")).await;
-        assert!(!answer.text().contains("4711") && !answer.text().contains("secret-check"), "{}", answer.text());
+        let response = reader.get(&format!("internal/ui/{path}")).await;
+        assert!(!response.text().contains("4711") && !response.text().contains("secret-check"), "{}", response.text());
     }
 }
 
@@ -63,9 +63,9 @@ async fn filters_do_not_leak_hidden_objects() {
         ["health/state/any", "CheckID == `secret-check`", "CheckID == `none`"],
     ] {
         let send = async |filter: &str| {
-            let answer = reader.get(&format!("{path}?filter={}", filter.replace(' ', "%20"))).await;
-            assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-            masked_response(&answer, "*")
+            let response = reader.get(&format!("{path}?filter={}", filter.replace(' ', "%20"))).await;
+            assert_eq!(response.status, 200, "{path}: {}", response.text());
+            masked_response(&response, "*")
         };
         assert_eq!(send(right).await, send(wrong).await, "{path}");
     }
@@ -83,8 +83,8 @@ async fn an_instance_is_hidden_by_its_name_not_its_id() {
     for path in
         ["catalog/node/far", "catalog/node-services/far", "health/node/far", "health/state/any", "catalog/services"]
     {
-        let answer = reader.get(path).await;
-        assert!(answer.status == 200 && !answer.text().contains("secret"), "{path}: {}", answer.text());
+        let response = reader.get(path).await;
+        assert!(response.status == 200 && !response.text().contains("secret"), "{path}: {}", response.text());
         assert!(manager.get(path).await.text().contains("secret"), "{path}");
     }
 }
@@ -103,11 +103,11 @@ async fn token_deleted_during_blocking_query_is_denied() {
         let index = reader.get(path).await.index();
         let separator = if path.contains('?') { '&' } else { '?' };
         let waiting = format!("{path}{separator}index={index}&wait=60s");
-        let (answer, ()) = tokio::join!(reader.get(&waiting), async {
+        let (response, ()) = tokio::join!(reader.get(&waiting), async {
             assert_eq!(manager.request("DELETE", &format!("acl/token/{accessor}"), "").await.status, 200);
             assert_eq!(manager.request("PUT", change, "news").await.status, 200);
         });
-        assert_eq!(answer.status_and_text(), (403, "ACL not found"), "{path}");
+        assert_eq!(response.status_and_text(), (403, "ACL not found"), "{path}");
     }
 }
 
@@ -122,8 +122,8 @@ async fn deleted_token_is_denied_when_the_wait_times_out() {
     let index = reader.get("event/list").await.index();
     let waiting = format!("event/list?index={index}&wait=1s");
     let token = format!("acl/token/{accessor}");
-    let (answer, removed) = tokio::join!(reader.get(&waiting), manager.request("DELETE", &token, ""));
-    assert_eq!((removed.status, answer.status_and_text()), (200, (403, "ACL not found")));
+    let (response, removed) = tokio::join!(reader.get(&waiting), manager.request("DELETE", &token, ""));
+    assert_eq!((removed.status, response.status_and_text()), (200, (403, "ACL not found")));
 }
 
 /// Callers with equal permissions share responses and indexes, including a caller whose permissions become equal during
@@ -144,10 +144,10 @@ async fn blocking_query_follows_permission_changes() {
     let waiting = format!("health/service/topsecret?index={index}&wait=1s");
     let policy = format!("acl/policy/{policy}");
     let changed = json!({"Name": "r", "Rules": less});
-    let (answer, changed) = tokio::join!(reader.get(&waiting), manager.put(&policy, changed));
+    let (response, changed) = tokio::join!(reader.get(&waiting), manager.put(&policy, changed));
     assert_eq!(changed.status, 200, "{}", changed.text());
-    assert_eq!((answer.status_and_text(), hidden.text()), ((200, "[]"), "[]"));
-    assert!(answer.index() > index, "a client ignores a response with the index that it knows");
+    assert_eq!((response.status_and_text(), hidden.text()), ((200, "[]"), "[]"));
+    assert!(response.index() > index, "a client ignores a response with the index that it knows");
 }
 
 /// Hidden objects are indistinguishable from absent ones in responses, errors, headers and indexes.
@@ -221,8 +221,8 @@ async fn session_checks_require_read_access() {
     let owner = r#"session_prefix "" { policy = "write" } service "web" { policy = "write" }"#;
     let owner = manager.with_rules("s", owner).await;
     for body in [json!({"Node": "far"}), json!({"Node": "far", "Checks": ["serfHealth", "own"]})] {
-        let made = owner.put("session/create", body).await;
-        assert_eq!(made.status, 200, "{}", made.text());
+        let created = owner.put("session/create", body).await;
+        assert_eq!(created.status, 200, "{}", created.text());
     }
 }
 
@@ -251,15 +251,15 @@ async fn filtered_header_is_sent_only_to_authenticated_callers() {
     put_hidden_service(&manager).await;
     assert_eq!(manager.put("kv/a/1", json!(1)).await.status, 200);
     let reader = manager.with_rules("r", r#"service_prefix "w" { policy = "read" }"#).await;
-    let nobody = Caller { node: &node, token: "anonymous".to_owned() };
+    let unauthorized = Caller { node: &node, token: "anonymous".to_owned() };
     let is_filtered = async |caller: &Caller<'_>, path: &str| {
-        let answer = caller.get(path).await;
-        answer.headers.get("x-consul-results-filtered-by-acls").map(|value| value.to_str().unwrap().to_owned())
+        let response = caller.get(path).await;
+        response.headers.get("x-consul-results-filtered-by-acls").map(|value| value.to_str().unwrap().to_owned())
     };
     for path in ["catalog/services", "catalog/nodes", "health/service/topsecret", "kv/a/?recurse", "kv/?keys"] {
         assert_eq!(is_filtered(&manager, path).await, None, "{path}");
         assert_eq!(is_filtered(&reader, path).await.as_deref(), Some("true"), "{path}");
-        assert_eq!(is_filtered(&nobody, path).await, None, "{path}");
+        assert_eq!(is_filtered(&unauthorized, path).await, None, "{path}");
     }
     assert_eq!(is_filtered(&reader, "health/service/web-none").await, None);
     assert_eq!(is_filtered(&reader, "health/service/none").await.as_deref(), Some("true"));
@@ -276,8 +276,12 @@ async fn name_case_does_not_bypass_acl() {
     let caller = manager.with_rules("r", rules).await;
     assert_eq!(manager.put("kv/a", json!(1)).await.status, 200);
     for path in ["catalog/service/TopSecret", "health/service/TopSecret", "catalog/node/FAR", "health/node/FAR"] {
-        let answer = caller.get(path).await;
-        assert!(!answer.text().contains("10.0.0.8") && !answer.text().contains("check"), "{path}: {}", answer.text());
+        let response = caller.get(path).await;
+        assert!(
+            !response.text().contains("10.0.0.8") && !response.text().contains("check"),
+            "{path}: {}",
+            response.text()
+        );
     }
     assert_eq!(caller.get("kv/a").await.status, 403);
     for (path, body) in [

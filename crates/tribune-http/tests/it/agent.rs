@@ -59,9 +59,9 @@ async fn invalid_agent_requests_return_consul_errors() {
         ("/v1/agent/join/10.0.0.1", "", 500, "nobody answers at 10.0.0.1"),
         ("/v1/agent/force-leave/x", "", 500, "agent: No node found with name 'x'"),
     ] {
-        let answer = node.put(uri, body).await;
-        assert_eq!(answer.status, status, "{uri}: {}", answer.text());
-        assert!(answer.text().contains(text), "{uri}: {}", answer.text());
+        let response = node.put(uri, body).await;
+        assert_eq!(response.status, status, "{uri}: {}", response.text());
+        assert!(response.text().contains(text), "{uri}: {}", response.text());
     }
     assert_eq!(node.get("/v1/agent/service/x").await.status_and_text(), (404, "unknown service ID: x"));
     assert_eq!(node.get("/v1/agent/monitor?loglevel=loud").await.status_and_text(), (400, "Unknown log level: loud"));
@@ -91,15 +91,15 @@ async fn service_health_maps_to_status_code() {
         ("/v1/agent/maintenance?enable=true&reason=disk", 503, "maintenance"),
     ] {
         node.put_ok(set, "").await;
-        for way in ["id", "name"] {
-            let uri = format!("/v1/agent/health/service/{way}/web");
-            let answer = node.get(&uri).await;
+        for selector in ["id", "name"] {
+            let uri = format!("/v1/agent/health/service/{selector}/web");
+            let response = node.get(&uri).await;
             assert_eq!(
-                (answer.status, &answer.headers["x-consul-reason"]),
+                (response.status, &response.headers["x-consul-reason"]),
                 (status, &reason.parse().unwrap()),
                 "{set}"
             );
-            assert!(answer.text().contains(&format!("\"AggregatedStatus\":\"{reason}\"")));
+            assert!(response.text().contains(&format!("\"AggregatedStatus\":\"{reason}\"")));
             assert_eq!(node.get(&format!("{uri}?format=text")).await.status_and_text(), (status, reason));
             let text = node.request(Request::get(&uri).header("accept", "text/plain"), "").await;
             assert_eq!(text.status_and_text(), (status, reason));
@@ -126,15 +126,15 @@ async fn service_read_blocks_on_content_hash() {
 /// Without the limit, the wait would exceed the test's timeout.
 #[tokio::test]
 async fn hash_blocking_respects_configured_wait_limits() {
-    let moment = Duration::from_millis(10);
-    let waits = WaitLimits { default: moment, max: moment };
+    let wait_limit = Duration::from_millis(10);
+    let waits = WaitLimits { default: wait_limit, max: wait_limit };
     let node = TestNode::with(Default::default(), |config| config.waits = waits).await;
     node.put_ok("/v1/agent/service/register", r#"{"Name":"web","Port":80}"#).await;
     let hash = node.get("/v1/agent/service/web").await.json()["ContentHash"].as_str().unwrap().to_owned();
     for wait in ["", "&wait=5m"] {
         let uri = format!("/v1/agent/service/web?hash={hash}{wait}");
-        let answer = tokio::time::timeout(TIMEOUT, node.get(&uri)).await.unwrap();
-        assert_eq!(answer.headers["x-consul-contenthash"], hash.as_str());
+        let response = tokio::time::timeout(TIMEOUT, node.get(&uri)).await.unwrap();
+        assert_eq!(response.headers["x-consul-contenthash"], hash.as_str());
     }
 }
 

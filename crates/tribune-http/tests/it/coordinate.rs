@@ -84,14 +84,14 @@ async fn coordinate_update_is_forwarded_to_its_datacenter() {
 #[tokio::test]
 async fn datacenters_are_listed_with_their_servers() {
     let node = TestNode::start().await;
-    let answer = node.get("/v1/coordinate/datacenters").await;
-    let maps = answer.json();
-    let place = |map: &Value| (map["Datacenter"].clone(), map["AreaID"].clone(), map["Coordinates"].clone());
+    let response = node.get("/v1/coordinate/datacenters").await;
+    let maps = response.json();
+    let fields = |map: &Value| (map["Datacenter"].clone(), map["AreaID"].clone(), map["Coordinates"].clone());
     assert_eq!(maps.as_array().unwrap().len(), 2);
-    let (name, area, servers) = place(&maps[0]);
+    let (name, area, servers) = fields(&maps[0]);
     assert_eq!((name, area), (json!("dc1"), json!("wan")));
     assert_eq!((&servers[0]["Node"], &servers[1]["Node"]), (&json!("s1"), &json!("s2")));
-    assert!(!answer.headers.contains_key("x-consul-index"));
+    assert!(!response.headers.contains_key("x-consul-index"));
 }
 
 #[tokio::test]

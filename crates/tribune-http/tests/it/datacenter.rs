@@ -17,8 +17,8 @@ async fn populated() -> TestNode {
             "Check":{"CheckID":"c2","Name":"c2","ServiceID":"w2","Status":"warning"}}"#,
         r#"{"Node":"b","Address":"10.0.0.2","NodeMeta":{"rack":"b"},"Service":{"Service":"web","Tags":["v2"],"Port":82}}"#,
     ] {
-        let answer = node.put("/v1/catalog/register", body).await;
-        assert_eq!(answer.status_and_text(), (200, "true"));
+        let response = node.put("/v1/catalog/register", body).await;
+        assert_eq!(response.status_and_text(), (200, "true"));
     }
     node
 }
@@ -26,7 +26,7 @@ async fn populated() -> TestNode {
 #[tokio::test]
 async fn lists_can_be_filtered() {
     let node = populated().await;
-    for (question, ports) in [
+    for (query, ports) in [
         ("", vec![80, 81, 82]),
         ("?passing", vec![80, 82]),
         ("?passing=false", vec![80, 81, 82]),
@@ -39,11 +39,11 @@ async fn lists_can_be_filtered() {
         ("?filter=Node.Meta.rack%3D%3Da%20and%20not%20%22v2%22%20in%20Service.Tags", vec![80]),
         ("?near=a&tag=v2&passing", vec![82]),
     ] {
-        let answer = node.get(&format!("/v1/health/service/WEB{question}")).await;
-        let list = answer.json();
+        let response = node.get(&format!("/v1/health/service/WEB{query}")).await;
+        let list = response.json();
         let found: Vec<u64> =
             list.as_array().unwrap().iter().map(|entry| entry["Service"]["Port"].as_u64().unwrap()).collect();
-        assert_eq!(found, ports, "{question}");
+        assert_eq!(found, ports, "{query}");
     }
     let list = node.get("/v1/catalog/service/web?tag=v2").await.json();
     assert_eq!(list.as_array().unwrap().len(), 2);
@@ -62,34 +62,34 @@ async fn lists_can_be_filtered() {
 #[tokio::test]
 async fn nodes_are_found_by_name_and_by_id() {
     let node = populated().await;
-    for asked in ["a", "A", "40e4a748-2192-161a-0510-9bf59fe950b5", "40e4"] {
-        let found = node.get(&format!("/v1/catalog/node/{asked}")).await.json();
-        assert_eq!(found["Node"]["Node"], "a", "{asked}");
+    for name_or_id in ["a", "A", "40e4a748-2192-161a-0510-9bf59fe950b5", "40e4"] {
+        let found = node.get(&format!("/v1/catalog/node/{name_or_id}")).await.json();
+        assert_eq!(found["Node"]["Node"], "a", "{name_or_id}");
         assert_eq!(found["Services"]["w2"]["Port"], 81);
-        let list = node.get(&format!("/v1/catalog/node-services/{asked}")).await.json();
+        let list = node.get(&format!("/v1/catalog/node-services/{name_or_id}")).await.json();
         assert_eq!(list["Services"][0]["ID"], "w1");
     }
     assert_eq!(node.get("/v1/catalog/node/nobody").await.status_and_text(), (200, "null"));
-    let nobody = node.get("/v1/catalog/node-services/nobody").await;
-    assert_eq!(nobody.text(), r#"{"Node":null,"Services":null}"#);
+    let missing = node.get("/v1/catalog/node-services/nobody").await;
+    assert_eq!(missing.text(), r#"{"Node":null,"Services":null}"#);
     assert_eq!(node.get("/v1/catalog/node/4").await.text(), "null", "one digit is too short for an ID prefix");
 }
 
 #[tokio::test]
 async fn reads_return_consistency_headers() {
     let node = populated().await;
-    for (question, mode) in [
+    for (query, mode) in [
         ("", "leader"),
         ("?stale", "stale"),
         ("?consistent", "consistent"),
         ("?max_stale=5s", "stale"),
         ("?leader", "leader"),
     ] {
-        let answer = node.get(&format!("/v1/health/service/web{question}")).await;
-        assert_eq!(answer.headers["x-consul-effective-consistency"], mode, "{question}");
-        assert_eq!(answer.headers["x-consul-knownleader"], "true");
-        assert_eq!(answer.headers["x-consul-lastcontact"], "0");
-        assert!(answer.index() > 0 && answer.headers.get("x-cache").is_none());
+        let response = node.get(&format!("/v1/health/service/web{query}")).await;
+        assert_eq!(response.headers["x-consul-effective-consistency"], mode, "{query}");
+        assert_eq!(response.headers["x-consul-knownleader"], "true");
+        assert_eq!(response.headers["x-consul-lastcontact"], "0");
+        assert!(response.index() > 0 && response.headers.get("x-cache").is_none());
     }
     assert_eq!(node.get("/v1/catalog/services?cached").await.headers["x-cache"], "MISS");
     let hit = node.get("/v1/catalog/services?cached").await;
@@ -101,7 +101,7 @@ async fn reads_return_consistency_headers() {
     assert_eq!(node.get("/v1/status/peers").await.text(), r#"["127.0.0.1:8300"]"#);
     let discovery_max_stale = Some(Duration::from_secs(5));
     let stale = TestNode::with(EntrySettings { discovery_max_stale, ..EntrySettings::default() }, |_| {}).await;
-    let mode = |answer: crate::node::TestResponse| answer.headers["x-consul-effective-consistency"].clone();
+    let mode = |response: crate::node::TestResponse| response.headers["x-consul-effective-consistency"].clone();
     assert_eq!(mode(stale.get("/v1/catalog/nodes").await), "stale");
     assert_eq!(mode(stale.get("/v1/catalog/nodes?leader").await), "leader");
 }
@@ -143,9 +143,9 @@ async fn invalid_catalog_requests_return_consul_errors() {
             "Node name a is reserved by node 40e4a748",
         ),
     ] {
-        let answer = node.put(&format!("/v1/catalog/{uri}"), body).await;
-        assert!(status == 0 || answer.status == status, "{body}: {:?}", answer.status_and_text());
-        assert!(answer.text().contains(text), "{body}: {:?}", answer.status_and_text());
+        let response = node.put(&format!("/v1/catalog/{uri}"), body).await;
+        assert!(status == 0 || response.status == status, "{body}: {:?}", response.status_and_text());
+        assert!(response.text().contains(text), "{body}: {:?}", response.status_and_text());
     }
     assert_eq!(node.put("/v1/catalog/deregister", r#"{"Node":"nobody"}"#).await.status_and_text(), (200, "true"));
 }

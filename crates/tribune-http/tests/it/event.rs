@@ -64,12 +64,12 @@ async fn event_list_supports_blocking() {
         node.put_ok("/v1/event/fire/b", "").await;
         node.put_ok("/v1/event/fire/a", "x").await;
     };
-    let (answer, ()) = tokio::join!(waiting, sending);
-    assert_eq!(answer.json()[0]["Name"], json!("a"));
+    let (response, ()) = tokio::join!(waiting, sending);
+    assert_eq!(response.json()[0]["Name"], json!("a"));
     // Any outdated index returns immediately, whether it is larger or smaller.
     assert_ne!(node.get("/v1/event/list?name=a&index=5&wait=60s").await.index(), first);
-    let same = format!("/v1/event/list?name=a&index={}&wait=10ms", answer.index());
-    assert_eq!(node.get(&same).await.index(), answer.index());
+    let same = format!("/v1/event/list?name=a&index={}&wait=10ms", response.index());
+    assert_eq!(node.get(&same).await.index(), response.index());
 }
 
 #[tokio::test]

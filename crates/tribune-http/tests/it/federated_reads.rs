@@ -133,14 +133,14 @@ async fn write_group(node: &TestNode, includes_local: bool) {
 
 /// Returns `node@datacenter` for each entry of a health response.
 fn locations(entries: &Value) -> String {
-    let place = |it: &Value| format!("{}@{}", it["Node"]["Node"], it["Node"]["Datacenter"]).replace('"', "");
-    entries.as_array().unwrap().iter().map(place).collect::<Vec<_>>().join(" ")
+    let location = |it: &Value| format!("{}@{}", it["Node"]["Node"], it["Node"]["Datacenter"]).replace('"', "");
+    entries.as_array().unwrap().iter().map(location).collect::<Vec<_>>().join(" ")
 }
 
 /// Returns the values of `X-Cache`, `Age` and `X-Tribune-Unreachable`.
-fn marks(answer: &TestResponse) -> [&str; 3] {
+fn marks(response: &TestResponse) -> [&str; 3] {
     ["x-cache", "age", "x-tribune-unreachable"]
-        .map(|name| answer.headers.get(name).map_or("", |it| it.to_str().unwrap()))
+        .map(|name| response.headers.get(name).map_or("", |it| it.to_str().unwrap()))
 }
 
 /// Returns the response to a blocking query that is waiting when `change` runs.
@@ -148,9 +148,9 @@ async fn after_change(node: &TestNode, uri: &str, change: impl Future<Output = (
     let index = node.get(uri).await.index();
     assert_eq!(node.get(&format!("{uri}&index={index}&wait=5ms")).await.index(), index, "{uri}");
     let blocking = format!("{uri}&index={index}&wait=60s");
-    let (answer, ()) = tokio::join!(node.get(&blocking), change);
-    assert!(answer.index() > index, "{uri}");
-    answer
+    let (response, ()) = tokio::join!(node.get(&blocking), change);
+    assert!(response.index() > index, "{uri}");
+    response
 }
 
 #[tokio::test]
@@ -169,21 +169,21 @@ async fn a_cached_read_equals_the_response_of_its_datacenter() {
         let expected = far.get(uri).await;
         node.get(uri).await;
         for (parameter, expected_marks) in [("dc", ["MISS", "", ""]), ("datacenter", ["HIT", "0", ""])] {
-            let answer = node.get(&format!("{uri}&{parameter}=dc2")).await;
+            let response = node.get(&format!("{uri}&{parameter}=dc2")).await;
             assert_eq!(
-                (answer.status_and_text(), answer.index()),
+                (response.status_and_text(), response.index()),
                 (expected.status_and_text(), expected.index()),
                 "{uri}"
             );
-            assert_eq!(marks(&answer), expected_marks, "{uri}");
+            assert_eq!(marks(&response), expected_marks, "{uri}");
         }
     }
     let change = async {
         register(&far, "ill", "passing").await;
         catalogs.store("dc2", &far, None);
     };
-    let answer = after_change(&node, "/v1/health/service/web?cached&passing&dc=dc2", change).await;
-    assert_eq!(locations(&answer.json()), "far@dc2 ill@dc2");
+    let response = after_change(&node, "/v1/health/service/web?cached&passing&dc=dc2", change).await;
+    assert_eq!(locations(&response.json()), "far@dc2 ill@dc2");
 }
 
 #[tokio::test]
@@ -191,9 +191,9 @@ async fn a_stale_read_is_marked_and_bounded_by_the_client() {
     let (node, far, catalogs) = start(EntrySettings::default()).await;
     catalogs.store("dc2", &far, Some(30));
     let uri = "/v1/health/service/web?cached&dc=";
-    let answer = node.get(&format!("{uri}dc2")).await;
-    assert_eq!(marks(&answer), ["HIT", "30", "dc2"]);
-    assert_eq!(answer.headers["x-consul-knownleader"], "false");
+    let response = node.get(&format!("{uri}dc2")).await;
+    assert_eq!(marks(&response), ["HIT", "30", "dc2"]);
+    assert_eq!(response.headers["x-consul-knownleader"], "false");
     for (control, status) in [
         ("max-age=60", 200),
         ("max-age=10", 500),
@@ -201,8 +201,8 @@ async fn a_stale_read_is_marked_and_bounded_by_the_client() {
         ("max-age=10, stale-if-error=60", 200),
         ("stale-if-error=10", 500),
     ] {
-        let answer = node.request(Request::get(format!("{uri}dc2")).header("cache-control", control), "").await;
-        assert_eq!(answer.status, status, "{control}");
+        let response = node.request(Request::get(format!("{uri}dc2")).header("cache-control", control), "").await;
+        assert_eq!(response.status, status, "{control}");
     }
     assert_eq!(
         node.get(&format!("{uri}dc3")).await.status_and_text(),
@@ -216,12 +216,12 @@ async fn the_union_covers_all_datacenters_and_names_the_missing() {
     let (node, far, catalogs) = start(EntrySettings { translates_addresses: true, ..EntrySettings::default() }).await;
     assert_eq!(node.get("/v1/catalog/datacenters").await.json(), json!(["dc1", "dc2", "dc3"]));
     let uri = "/v1/health/service/web?dc=_all";
-    let answer = after_change(&node, uri, register(&node, "near", "passing")).await;
-    assert_eq!((locations(&answer.json()).as_str(), marks(&answer)), ("near@dc1 far@dc2", ["", "", "dc3"]));
+    let response = after_change(&node, uri, register(&node, "near", "passing")).await;
+    assert_eq!((locations(&response.json()).as_str(), marks(&response)), ("near@dc1 far@dc2", ["", "", "dc3"]));
     let catalog = node.get("/v1/catalog/service/web?dc=_all").await.json();
     assert_eq!([&catalog[0]["Address"], &catalog[1]["Address"]], ["10.0.0.1", "198.51.100.1"]);
-    let answer = after_change(&node, uri, async { catalogs.store("dc2", &far, Some(0)) }).await;
-    assert_eq!(marks(&answer), ["", "1", "dc2,dc3"]);
+    let response = after_change(&node, uri, async { catalogs.store("dc2", &far, Some(0)) }).await;
+    assert_eq!(marks(&response), ["", "1", "dc2,dc3"]);
     let services = node.get("/v1/catalog/services?dc=_all").await;
     assert_eq!((&services.json()["web"], marks(&services)), (&json!(["far", "near"]), ["", "1", "dc2,dc3"]));
     assert_eq!(node.get("/v1/catalog/services?dc=_all&node-meta=a:b").await.status, 400);
@@ -254,21 +254,21 @@ async fn a_prepared_query_fails_over_to_cached_instances() {
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});
     node.request(Request::post("/v1/query"), query.to_string()).await.json();
     let uri = "/v1/query/q/execute?limit=1";
-    let outcome = |answer: &TestResponse| {
-        let body = answer.json();
+    let outcome = |response: &TestResponse| {
+        let body = response.json();
         json!([locations(&body["Nodes"]), body["Datacenter"], body["Failovers"]])
     };
     catalogs.store("dc2", &far, Some(30));
-    let answer = node.get(uri).await;
-    assert_eq!((outcome(&answer), marks(&answer)), (json!(["far@dc2", "dc2", 2]), ["", "30", "dc3,dc2"]));
+    let response = node.get(uri).await;
+    assert_eq!((outcome(&response), marks(&response)), (json!(["far@dc2", "dc2", 2]), ["", "30", "dc3,dc2"]));
     let change = async {
         register(&far, "far", "critical").await;
         catalogs.store("dc2", &far, None);
     };
-    let answer = after_change(&node, uri, change).await;
-    assert_eq!((outcome(&answer), marks(&answer)), (json!(["", "dc1", 2]), ["", "", "dc3"]));
-    let answer = after_change(&node, uri, register(&node, "a", "passing")).await;
-    assert_eq!(outcome(&answer), json!(["a@dc1", "dc1", 0]));
+    let response = after_change(&node, uri, change).await;
+    assert_eq!((outcome(&response), marks(&response)), (json!(["", "dc1", 2]), ["", "", "dc3"]));
+    let response = after_change(&node, uri, register(&node, "a", "passing")).await;
+    assert_eq!(outcome(&response), json!(["a@dc1", "dc1", 0]));
     // The shuffle does not count as a change.
     register(&node, "b", "passing").await;
     let index = node.get(uri).await.index();

@@ -23,8 +23,8 @@ async fn set_check(node: &TestNode, status: &str) {
 }
 
 /// Returns the kind and action of each change in a response.
-fn change_summaries(answer: &Value) -> Vec<String> {
-    let changes = answer["Changes"].as_array().unwrap();
+fn change_summaries(response: &Value) -> Vec<String> {
+    let changes = response["Changes"].as_array().unwrap();
     let text = |change: &Value| {
         assert!(change["Time"].as_str().unwrap().ends_with('Z'), "{change}");
         format!("{} {}", change["Kind"].as_str().unwrap(), change["What"].as_str().unwrap())
@@ -42,16 +42,16 @@ async fn changes_are_listed_in_order() {
     assert_eq!(node.delete("/v1/kv/a/1").await.status, 200);
     let of_service = node.get("/v1/tribune/history?service=WEB").await.json();
     assert_eq!(change_summaries(&of_service), ["instance added", "check added", "check changed"]);
-    let mut turned = of_service["Changes"][2].clone();
-    assert_eq!(turned["Author"]["AccessorID"], "");
+    let mut transition = of_service["Changes"][2].clone();
+    assert_eq!(transition["Author"]["AccessorID"], "");
     for varies in ["Cursor", "Index", "Time", "Author"] {
-        turned.as_object_mut().unwrap().remove(varies);
+        transition.as_object_mut().unwrap().remove(varies);
     }
     let expected = json!({
         "Kind": "check", "What": "changed", "Node": "far", "Service": "web", "ServiceID": "web-1", "CheckID": "c",
         "CheckName": "HTTP", "From": "passing", "To": "critical", "Output": "is critical",
     });
-    assert_eq!(turned, expected);
+    assert_eq!(transition, expected);
 
     let keys = node.get("/v1/tribune/history?prefix=a/&kind=key").await.json();
     assert_eq!(change_summaries(&keys), ["key written", "key written", "key removed"]);
@@ -76,13 +76,13 @@ async fn blocking_history_query_wakes_only_on_matching_changes() {
     let seen = node.get("/v1/tribune/history").await.json();
     let uri = format!("/v1/tribune/history?service=web&wait=1m&after={}", seen["Cursor"].as_str().unwrap());
     let waits = async { node.get(&uri).await.json() };
-    let acts = async {
+    let writes = async {
         node.put_ok("/v1/kv/other", "x").await;
         set_check(&node, "critical").await;
     };
-    let (answer, ()) = tokio::join!(waits, acts);
-    assert_eq!(change_summaries(&answer), ["check changed"]);
-    let uri = format!("/v1/tribune/history?service=web&wait=10ms&after={}", answer["Cursor"].as_str().unwrap());
+    let (response, ()) = tokio::join!(waits, writes);
+    assert_eq!(change_summaries(&response), ["check changed"]);
+    let uri = format!("/v1/tribune/history?service=web&wait=10ms&after={}", response["Cursor"].as_str().unwrap());
     let nothing = node.get(&uri).await.json();
     assert_eq!(change_summaries(&nothing), [""; 0]);
 }
@@ -98,14 +98,14 @@ async fn invalid_parameters_and_expired_cursors_are_rejected() {
         ("limit=0", "Invalid limit"),
         ("since=x", "Invalid since"),
     ] {
-        let answer = node.get(&format!("/v1/tribune/history?{query}")).await;
-        assert!(answer.status == 400 && answer.text().contains(message), "{query}: {}", answer.text());
+        let response = node.get(&format!("/v1/tribune/history?{query}")).await;
+        assert!(response.status == 400 && response.text().contains(message), "{query}: {}", response.text());
     }
     node.replica.history().note_replaced_state(Index(1000), Timestamp(0));
-    let gone = node.get("/v1/tribune/history?after=1.0").await;
-    assert_eq!(gone.status, 410);
-    let gone: Value = serde_json::from_slice(&gone.body).unwrap();
-    assert_eq!(gone["Oldest"], "1001.0");
+    let missing = node.get("/v1/tribune/history?after=1.0").await;
+    assert_eq!(missing.status, 410);
+    let missing: Value = serde_json::from_slice(&missing.body).unwrap();
+    assert_eq!(missing["Oldest"], "1001.0");
     assert_eq!(node.get("/v1/tribune/history?after=1001.0").await.status, 200);
 }
 
@@ -151,8 +151,8 @@ async fn since_reports_the_last_status_change() {
     assert_eq!(node.get("/v1/tribune/since?service=web").await.json()[0]["Status"], "passing");
     set_check(&node, "critical").await;
     let all = node.get("/v1/tribune/since").await.json();
-    let turned = node.get("/v1/tribune/history?service=web&reverse&limit=1").await.json();
-    assert_eq!((&all[0]["CheckID"], &all[0]["Since"]), (&json!("c"), &turned["Changes"][0]["Time"]));
+    let transition = node.get("/v1/tribune/history?service=web&reverse&limit=1").await.json();
+    assert_eq!((&all[0]["CheckID"], &all[0]["Since"]), (&json!("c"), &transition["Changes"][0]["Time"]));
     set_check(&node, "critical").await;
     assert_eq!(node.get("/v1/tribune/since").await.json(), all);
 }

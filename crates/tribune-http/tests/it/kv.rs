@@ -11,15 +11,15 @@ const UUID: &str = "11111111-1111-1111-1111-111111111111";
 async fn values_are_written_and_read() {
     let node = TestNode::start().await;
     assert_eq!(node.put("/v1/kv/a/b?flags=42", "hello<").await.status_and_text(), (200, "true"));
-    let answer = node.get("/v1/kv/a/b").await;
-    let index = answer.index();
+    let response = node.get("/v1/kv/a/b").await;
+    let index = response.index();
     let expected = format!(
         r#"[{{"LockIndex":0,"Key":"a/b","Flags":42,"Value":"aGVsbG88","CreateIndex":{index},"ModifyIndex":{index}}}]"#
     );
-    assert_eq!(answer.status_and_text(), (200, expected.as_str()));
-    assert_eq!(answer.headers["x-consul-knownleader"], "true");
-    assert_eq!(answer.headers["x-consul-lastcontact"], "0");
-    assert!(!answer.headers.contains_key("x-consul-effective-consistency"));
+    assert_eq!(response.status_and_text(), (200, expected.as_str()));
+    assert_eq!(response.headers["x-consul-knownleader"], "true");
+    assert_eq!(response.headers["x-consul-lastcontact"], "0");
+    assert!(!response.headers.contains_key("x-consul-effective-consistency"));
 
     node.put_ok("/v1/kv/a/b?flags=42", "hello<").await;
     assert_eq!(node.get("/v1/kv/a/b").await.index(), index, "an identical write changes nothing");
@@ -35,11 +35,11 @@ async fn values_are_written_and_read() {
 #[tokio::test]
 async fn missing_key_returns_404_with_an_index() {
     let node = TestNode::start().await;
-    for question in ["none", "none?raw", "none?recurse", "none?keys", "?recurse"] {
-        let answer = node.get(&format!("/v1/kv/{question}")).await;
-        assert_eq!(answer.status_and_text(), (404, ""), "{question}");
-        assert!(answer.index() >= 1 && answer.headers.contains_key("x-consul-lastcontact"), "{question}");
-        assert!(!answer.headers.contains_key("content-type"), "{question}");
+    for query in ["none", "none?raw", "none?recurse", "none?keys", "?recurse"] {
+        let response = node.get(&format!("/v1/kv/{query}")).await;
+        assert_eq!(response.status_and_text(), (404, ""), "{query}");
+        assert!(response.index() >= 1 && response.headers.contains_key("x-consul-lastcontact"), "{query}");
+        assert!(!response.headers.contains_key("content-type"), "{query}");
     }
     assert_eq!(node.get("/v1/kv/?keys").await.status_and_text(), (200, "[]"));
 }
@@ -64,7 +64,7 @@ async fn prefixes_list_entries_and_names() {
     for key in ["web/b", "web/a/x", "web/a/y", "web", "webs", "other"] {
         node.put_ok(&format!("/v1/kv/{key}"), key).await;
     }
-    let keys = async |question: &str| node.get(&format!("/v1/kv/{question}")).await.json();
+    let keys = async |query: &str| node.get(&format!("/v1/kv/{query}")).await.json();
     assert_eq!(keys("web?keys").await, json!(["web", "web/a/x", "web/a/y", "web/b", "webs"]));
     assert_eq!(keys("web/?keys&separator=/").await, json!(["web/a/", "web/b"]));
     assert_eq!(keys("?keys&separator=/").await, json!(["other", "web", "web/", "webs"]));
@@ -93,7 +93,7 @@ async fn failed_compare_and_set_returns_false() {
 #[tokio::test]
 async fn invalid_requests_are_rejected() {
     let node = TestNode::with(EntrySettings { value_bytes_max: 8, ..EntrySettings::default() }, |_| {}).await;
-    for (answer, said) in [
+    for (response, expected) in [
         (node.get("/v1/kv/").await, (400, "Missing key name")),
         (node.put("/v1/kv/", "x").await, (400, "Missing key name")),
         (node.delete("/v1/kv/").await, (400, "Missing key name")),
@@ -109,7 +109,7 @@ async fn invalid_requests_are_rejected() {
             (413, "Request body(9 bytes) too large, max size: 8 bytes. See limits.kv_max_value_size."),
         ),
     ] {
-        assert_eq!(answer.status_and_text(), said);
+        assert_eq!(response.status_and_text(), expected);
     }
     node.put_ok("/v1/kv/k", "12345678").await;
 }

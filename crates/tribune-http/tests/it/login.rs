@@ -52,8 +52,8 @@ impl Issuer {
     }
 }
 
-async fn log_in(node: &TestNode, method: &str, proof: &str) -> TestResponse {
-    let body = json!({"AuthMethod": method, "BearerToken": proof, "Meta": {"b": "1", "a": "<2>"}});
+async fn log_in(node: &TestNode, method: &str, bearer_token: &str) -> TestResponse {
+    let body = json!({"AuthMethod": method, "BearerToken": bearer_token, "Meta": {"b": "1", "a": "<2>"}});
     // The token of a login request is ignored.
     node.request(Request::post("/v1/acl/login").header("x-consul-token", "unknown"), body.to_string()).await
 }
@@ -75,15 +75,15 @@ async fn login_applies_binding_rules_and_logout_deletes_the_token() {
         let rule = json!({"AuthMethod": "j", "Selector": selector, "BindType": bind_type, "BindName": name});
         root.put("acl/binding-rule", rule).await.json();
     }
-    let made = log_in(&node, "j", &ann).await;
+    let created = log_in(&node, "j", &ann).await;
     assert_eq!(
-        shape(&made),
+        shape(&created),
         r#"{"AccessorID":*,"SecretID":*,"Description":"token created via login: {\"a\":\"\\u003c2\\u003e\",\"b\":\"1\"}","Roles":[{"ID":*,"Name":"Dev"}],"ServiceIdentities":[{"ServiceName":"web-ann"}],"Local":true,"AuthMethod":"j","ExpirationTime":*,"CreateTime":*,"Hash":*,"CreateIndex":*,"ModifyIndex":*}"#
     );
-    let made = made.json();
-    let own = Caller { node: &node, token: made["SecretID"].as_str().unwrap().to_owned() };
-    assert_eq!(own.get("acl/token/self").await.json(), made);
-    assert_eq!(root.get("acl/tokens?authmethod=j").await.json(), json!([made]));
+    let created = created.json();
+    let own = Caller { node: &node, token: created["SecretID"].as_str().unwrap().to_owned() };
+    assert_eq!(own.get("acl/token/self").await.json(), created);
+    assert_eq!(root.get("acl/tokens?authmethod=j").await.json(), json!([created]));
     assert_eq!(own.request("POST", "acl/logout", "").await.status_and_text(), (200, "true"));
     assert_eq!(own.request("POST", "acl/logout", "").await.status_and_text(), (403, "ACL not found"));
     assert_eq!(root.request("POST", "acl/logout", "").await.status_and_text(), (403, "Permission denied"));
@@ -99,7 +99,7 @@ async fn invalid_login_creates_no_token() {
     let rule = json!({"AuthMethod": "j", "BindType": "node", "BindName": "n-${value.user}"});
     root.put("acl/binding-rule", rule).await.json();
     let claims = json!({"aud": "tribune", "name": "al ice"});
-    for (method, proof, text) in [
+    for (method, bearer_token, text) in [
         ("x", issuer.sign(claims.clone()), "ACL not found"),
         ("", issuer.sign(claims.clone()), "ACL not found"),
         ("j", String::new(), "missing jwt"),
@@ -108,7 +108,7 @@ async fn invalid_login_creates_no_token() {
         ("j", issuer.sign(json!({"aud": "x"})), "error validating claims: aud claim does not match any bound audience"),
         ("j", issuer.sign(claims), "computed \"node\" bind name for bind target is invalid: \"n-al ice\""),
     ] {
-        assert_eq!(log_in(&node, method, &proof).await.status_and_text(), (403, text));
+        assert_eq!(log_in(&node, method, &bearer_token).await.status_and_text(), (403, text));
     }
     let request = Request::post("/v1/acl/login");
     let refused = node.request(request, r#"{"X":1}"#).await;
@@ -121,11 +121,11 @@ async fn auth_methods_are_written_read_and_removed_with_their_dependents() {
     let node = start().await;
     let issuer = Issuer::new();
     let root = bootstrap(&node).await;
-    let made = root.put("acl/auth-method", issuer.method("j")).await.json();
-    assert_eq!((&made["Config"], &made["MaxTokenTTL"]), (&issuer.method("j")["Config"], &json!("5m0s")));
-    assert_eq!(root.get("acl/auth-method/J").await.json(), made);
+    let created = root.put("acl/auth-method", issuer.method("j")).await.json();
+    assert_eq!((&created["Config"], &created["MaxTokenTTL"]), (&issuer.method("j")["Config"], &json!("5m0s")));
+    assert_eq!(root.get("acl/auth-method/J").await.json(), created);
     // A response is accepted as an update.
-    assert_eq!(root.put("acl/auth-method/j", made.clone()).await.json(), made);
+    assert_eq!(root.put("acl/auth-method/j", created.clone()).await.json(), created);
     let list = root.get("acl/auth-methods").await.json();
     assert_eq!((&list[0]["Name"], list[0].get("Config"), list.as_array().unwrap().len()), (&json!("j"), None, 1));
 
@@ -148,8 +148,8 @@ async fn auth_methods_are_written_read_and_removed_with_their_dependents() {
     }
     assert_eq!(own.get("acl/token/self").await.status_and_text(), (403, "ACL not found"));
     assert_eq!(root.get(&path).await.status_and_text(), (404, "Requested binding rule does not exist: ACL not found"));
-    let gone = root.get("acl/auth-method/j").await;
-    assert_eq!(gone.status_and_text(), (404, "Requested auth method does not exist: ACL not found"));
+    let missing = root.get("acl/auth-method/j").await;
+    assert_eq!(missing.status_and_text(), (404, "Requested auth method does not exist: ACL not found"));
 }
 
 #[tokio::test]

@@ -44,13 +44,13 @@ async fn a_target_without_an_agent_is_changed_directly() {
 #[tokio::test]
 async fn a_failed_agent_is_not_waited_for() {
     let node = start(Some("critical")).await;
-    let begun = Instant::now();
+    let started = Instant::now();
     for (enable, status) in [(true, "critical"), (false, "passing")] {
         assert_eq!(set(&node, &format!("service-id=web-1&enable={enable}")).await, false);
         let check = &checks(&node, "web").await[0];
         assert_eq!([&check["CheckID"], &check["Status"]], [CHECK, status]);
     }
-    assert!(begun.elapsed() < Duration::from_secs(3));
+    assert!(started.elapsed() < Duration::from_secs(3));
 }
 
 #[tokio::test]
@@ -95,8 +95,12 @@ async fn invalid_requests_change_nothing() {
         ("node=none&enable=true", 404, "No node registered"),
         ("node=far&service-id=web&enable=false", 404, "No service registered"),
     ] {
-        let answer = node.put(&format!("/v1/tribune/maintenance?{query}"), "").await;
-        assert!(answer.status == status && answer.text().contains(text), "{query}: {:?}", answer.status_and_text());
+        let response = node.put(&format!("/v1/tribune/maintenance?{query}"), "").await;
+        assert!(
+            response.status == status && response.text().contains(text),
+            "{query}: {:?}",
+            response.status_and_text()
+        );
     }
     assert_eq!(node.get("/v1/health/state/critical").await.json(), json!([]));
 }

@@ -52,11 +52,11 @@ struct Renewals;
 
 #[async_trait]
 impl LeaderService for Renewals {
-    async fn ask(&self, question: Bytes) -> Result<Bytes, String> {
-        if serde_json::from_slice::<tribune_api::node_lease::NodeLeaseRequest>(&question).is_ok() {
+    async fn ask(&self, request: Bytes) -> Result<Bytes, String> {
+        if serde_json::from_slice::<tribune_api::node_lease::NodeLeaseRequest>(&request).is_ok() {
             return Ok(Bytes::from_static(b"[]"));
         }
-        assert!(SessionRenewal::decode_request(&question).is_some());
+        assert!(SessionRenewal::decode_request(&request).is_some());
         Ok(Bytes::from_static(SessionRenewal::Renewed.as_str().as_bytes()))
     }
 }
@@ -227,8 +227,8 @@ impl TestNode {
 
     /// Sends a PUT request and asserts that it succeeds.
     pub(crate) async fn put_ok(&self, uri: &str, body: &str) {
-        let answer = self.put(uri, body).await;
-        assert_eq!(answer.status, 200, "{uri}: {}", answer.text());
+        let response = self.put(uri, body).await;
+        assert_eq!(response.status, 200, "{uri}: {}", response.text());
     }
 }
 

@@ -38,8 +38,8 @@ pub(crate) struct Others {
 }
 
 impl Others {
-    fn note(&self, what: String) {
-        self.done.lock().unwrap().push(what);
+    fn note(&self, call: String) {
+        self.done.lock().unwrap().push(call);
     }
 
     /// Returns the calls recorded since the last check.
@@ -48,7 +48,7 @@ impl Others {
     }
 }
 
-fn server(id: &str, leads: bool) -> ServerHealth {
+fn server(id: &str, is_leader: bool) -> ServerHealth {
     ServerHealth {
         id: id.into(),
         name: format!("node-{id}").into(),
@@ -56,10 +56,10 @@ fn server(id: &str, leads: bool) -> ServerHealth {
         version: "1.8.7".into(),
         release: "0.1.0".into(),
         liveness: Some(Liveness::Alive),
-        leader: leads,
+        leader: is_leader,
         voter: true,
         read_replica: false,
-        last_contact: Some(Duration::from_millis(if leads { 0 } else { 35 })),
+        last_contact: Some(Duration::from_millis(if is_leader { 0 } else { 35 })),
         last_term: 4,
         last_index: Index(99),
         healthy: true,
@@ -73,13 +73,13 @@ impl ServerOperations for Others {
         !self.follows.load(Ordering::Relaxed)
     }
 
-    async fn forward_to_leader(&self, errand: ForwardedCall) -> Result<Response<Bytes>, OperationError> {
-        self.note(format!("{} {} {}", errand.method, errand.path_and_query, errand.headers.len()));
-        let answer = Response::builder()
+    async fn forward_to_leader(&self, call: ForwardedCall) -> Result<Response<Bytes>, OperationError> {
+        self.note(format!("{} {} {}", call.method, call.path_and_query, call.headers.len()));
+        let response = Response::builder()
             .status(StatusCode::TOO_MANY_REQUESTS)
             .header(http::header::CONTENT_TYPE, "application/json")
             .header(http::header::CONTENT_LENGTH, "12345");
-        Ok(answer.body(Bytes::from("[\"from afar\"]")).unwrap())
+        Ok(response.body(Bytes::from("[\"from afar\"]")).unwrap())
     }
 
     async fn query_other_servers(
@@ -111,9 +111,9 @@ impl ServerOperations for Others {
     async fn forward_to_datacenter(
         &self,
         datacenter: &DatacenterName,
-        errand: ForwardedCall,
+        call: ForwardedCall,
     ) -> Result<Response<Bytes>, OperationError> {
-        self.note(format!("{datacenter}: {} {}", errand.method, errand.path_and_query));
+        self.note(format!("{datacenter}: {} {}", call.method, call.path_and_query));
         let known = self.datacenters.lock().unwrap();
         let Some((_, _, body)) = known.iter().find(|(name, ..)| *name == datacenter.as_str()) else {
             return Err(OperationError::Failed("No path to datacenter".to_owned()));
@@ -215,9 +215,9 @@ async fn start() -> (TestNode, Arc<Others>) {
 #[tokio::test]
 async fn raft_configuration_is_listed_and_changed() {
     let (node, others) = start().await;
-    let answer = node.get("/v1/operator/raft/configuration").await;
+    let response = node.get("/v1/operator/raft/configuration").await;
     assert_eq!(
-        answer.json(),
+        response.json(),
         json!({"Servers": [
             {"ID": "s1", "Node": "node-s1", "Address": "10.0.0.1:8300", "Leader": true, "ProtocolVersion": "3",
              "Voter": true, "LastIndex": 99},
@@ -225,7 +225,7 @@ async fn raft_configuration_is_listed_and_changed() {
              "ProtocolVersion": "3", "Voter": false},
         ], "Index": 7})
     );
-    assert!(!answer.headers.contains_key("x-consul-index"));
+    assert!(!response.headers.contains_key("x-consul-index"));
     let delete = async |query: &str| node.request(Request::delete(format!("/v1/operator/raft/peer{query}")), "").await;
     let neither =
         "Bad request: Must specify either ?id with the server's ID or ?address with IP:port of peer to remove";
@@ -253,10 +253,10 @@ async fn follower_forwards_to_the_leader_once() {
     let (node, others) = start().await;
     others.follows.store(true, Ordering::Relaxed);
     let request = Request::get("/v1/operator/autopilot/health?pretty&dc=dc%201").header("x-consul-token", "t");
-    let answer = node.request(request, "").await;
-    assert_eq!(answer.status_and_text(), (429, "[\"from afar\"]"));
-    assert_eq!(answer.headers["content-type"], "application/json");
-    assert_eq!(answer.headers["content-length"], "13", "the length is not copied from the leader's response");
+    let response = node.request(request, "").await;
+    assert_eq!(response.status_and_text(), (429, "[\"from afar\"]"));
+    assert_eq!(response.headers["content-type"], "application/json");
+    assert_eq!(response.headers["content-length"], "13", "the length is not copied from the leader's response");
     assert_eq!(others.take_calls(), ["GET /v1/operator/autopilot/health?pretty=&dc=dc%201 2"]);
     let sent_on = Request::delete("/v1/operator/raft/peer?id=s2").header("x-tribune-for-leader", "1");
     assert_eq!(node.request(sent_on, "").await.status_and_text(), (500, "No cluster leader"));
@@ -267,8 +267,8 @@ async fn follower_forwards_to_the_leader_once() {
 #[tokio::test]
 async fn autopilot_health_lists_servers() {
     let (node, others) = start().await;
-    let answer = node.get("/v1/operator/autopilot/health").await;
-    let health = answer.json();
+    let response = node.get("/v1/operator/autopilot/health").await;
+    let health = response.json();
     assert_eq!((health["Healthy"].clone(), health["FailureTolerance"].clone()), (json!(true), json!(0)));
     assert_eq!(
         health["Servers"][1],
@@ -277,9 +277,9 @@ async fn autopilot_health_lists_servers() {
                "Healthy": true, "Voter": true, "StableSince": "2026-11-25T15:01:24Z"})
     );
     others.is_unhealthy.store(true, Ordering::Relaxed);
-    let answer = node.get("/v1/operator/autopilot/health").await;
-    assert_eq!(answer.status, 429);
-    let second = &serde_json::from_slice::<Value>(&answer.body).unwrap()["Servers"][1];
+    let response = node.get("/v1/operator/autopilot/health").await;
+    assert_eq!(response.status, 429);
+    let second = &serde_json::from_slice::<Value>(&response.body).unwrap()["Servers"][1];
     assert_eq!((&second["SerfStatus"], &second["LastContact"]), (&json!("none"), &json!("-1ns")));
     let state = node.get("/v1/operator/autopilot/state").await.json();
     assert_eq!(state["Voters"], json!(["s1", "s2"]));
@@ -308,8 +308,8 @@ async fn autopilot_configuration_is_stored_in_the_log() {
         ("", r#"{"Foo":5}"#, "Error parsing autopilot config: json: unknown field \"Foo\""),
         ("", r#"{"LastContactThreshold":"x"}"#, "Error parsing autopilot config: time: invalid duration \"x\""),
     ] {
-        let answer = node.put(&format!("{path}{query}"), body).await;
-        assert_eq!(answer.status_and_text(), (400, format!("Bad request: {text}").as_str()));
+        let response = node.put(&format!("{path}{query}"), body).await;
+        assert_eq!(response.status_and_text(), (400, format!("Bad request: {text}").as_str()));
     }
 }
 
@@ -332,8 +332,8 @@ async fn keyring_is_listed_and_changed() {
         ("relay-factor=x", "Error parsing relay factor: strconv.Atoi: parsing \"x\": invalid syntax"),
         ("local-only=x", "Error parsing local-only: strconv.ParseBool: parsing \"x\": invalid syntax"),
     ] {
-        let answer = node.get(&format!("{path}?{query}")).await;
-        assert_eq!(answer.status_and_text(), (400, format!("Bad request: {text}").as_str()));
+        let response = node.get(&format!("{path}?{query}")).await;
+        assert_eq!(response.status_and_text(), (400, format!("Bad request: {text}").as_str()));
     }
     let refused = node.put(&format!("{path}?local-only=true"), body).await;
     assert!(refused.text().ends_with("local-only can only be set for list requests"));

@@ -29,16 +29,16 @@ async fn get_from(
 #[tokio::test]
 async fn a_repeated_url_is_sorted_for_each_agent() {
     let node = TestNode::start().await;
-    for (name, place) in [("a", 0), ("b", 1)] {
+    for (name, position) in [("a", 0), ("b", 1)] {
         let instance = json!({"Node": name, "Address": "10.0.0.1", "Service": {"Service": "web"}});
         node.put_ok("/v1/catalog/register", &instance.to_string()).await;
-        let coordinate = json!({"Vec": [place, 0, 0, 0, 0, 0, 0, 0], "Error": 1, "Adjustment": 0, "Height": 0.001});
+        let coordinate = json!({"Vec": [position, 0, 0, 0, 0, 0, 0, 0], "Error": 1, "Adjustment": 0, "Height": 0.001});
         node.put_ok("/v1/coordinate/update", &json!({"Node": name, "Coord": coordinate}).to_string()).await;
     }
     // A node of another datacenter is not the node of that name here.
     for (origin, first) in [(("b", "dc1"), "b"), (("a", "dc1"), "a"), (("b", "dc1"), "b"), (("b", "dc2"), "a")] {
-        let answer = get_from(&node, origin, EntrySettings::default(), "/v1/catalog/service/web?near=_agent").await;
-        assert_eq!(answer.json()[0]["Node"], first, "{origin:?}");
+        let response = get_from(&node, origin, EntrySettings::default(), "/v1/catalog/service/web?near=_agent").await;
+        assert_eq!(response.json()[0]["Node"], first, "{origin:?}");
     }
 }
 
@@ -48,9 +48,9 @@ async fn a_repeated_url_is_read_with_the_settings_of_each_agent() {
     let plain = EntrySettings::default();
     let stale = EntrySettings { discovery_max_stale: Some(Duration::from_secs(5)), ..plain };
     for (settings, mode) in [(stale, "stale"), (plain, "leader"), (stale, "stale"), (plain, "leader")] {
-        let answer = get_from(&node, ("a", "dc1"), settings, "/v1/catalog/nodes").await;
-        assert_eq!(answer.headers["x-consul-effective-consistency"], mode);
-        assert!(!answer.headers.contains_key("x-house"), "a header that is configured on the server");
+        let response = get_from(&node, ("a", "dc1"), settings, "/v1/catalog/nodes").await;
+        assert_eq!(response.headers["x-consul-effective-consistency"], mode);
+        assert!(!response.headers.contains_key("x-house"), "a header that is configured on the server");
     }
 }
 

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use crate::node::TestNode;
 
 async fn create(node: &TestNode, body: Value) -> String {
-    let answer = node.request(Request::post("/v1/query"), body.to_string()).await;
-    answer.json()["ID"].as_str().unwrap().to_owned()
+    let response = node.request(Request::post("/v1/query"), body.to_string()).await;
+    response.json()["ID"].as_str().unwrap().to_owned()
 }
 
 async fn register(node: &TestNode, name: &str, service: &str, status: &str, tags: &[&str]) {
@@ -18,9 +18,9 @@ async fn register(node: &TestNode, name: &str, service: &str, status: &str, tags
 }
 
 async fn nodes(node: &TestNode, uri: &str) -> String {
-    let answer = node.get(uri).await.json();
+    let response = node.get(uri).await.json();
     let mut names: Vec<_> =
-        answer["Nodes"].as_array().unwrap().iter().map(|it| it["Node"]["Node"].as_str().unwrap()).collect();
+        response["Nodes"].as_array().unwrap().iter().map(|it| it["Node"]["Node"].as_str().unwrap()).collect();
     names.sort_unstable();
     names.join(" ")
 }
@@ -50,9 +50,9 @@ async fn queries_are_created_updated_and_deleted() {
     assert!(list.index() > index);
     let delete = async |id: &str| node.request(Request::delete(format!("/v1/query/{id}")), "").await;
     assert_eq!(delete(&id).await.status_and_text(), (200, ""));
-    let gone = format!("Cannot modify non-existent prepared query: '{id}'");
-    assert_eq!(delete(&id).await.status_and_text(), (500, gone.as_str()));
-    assert_eq!(node.put(&format!("/v1/query/{id}"), &change).await.status_and_text(), (500, gone.as_str()));
+    let missing = format!("Cannot modify non-existent prepared query: '{id}'");
+    assert_eq!(delete(&id).await.status_and_text(), (500, missing.as_str()));
+    assert_eq!(node.put(&format!("/v1/query/{id}"), &change).await.status_and_text(), (500, missing.as_str()));
     assert_eq!(node.get(&format!("/v1/query/{id}")).await.status_and_text(), (404, "Query not found"));
     let no_id = "failed prepared query lookup: index error: UUID must be 36 characters";
     assert_eq!(node.get("/v1/query/x").await.status_and_text(), (500, no_id));
@@ -89,8 +89,8 @@ async fn invalid_queries_are_rejected() {
         ),
         (json!({"Foo": 1}), 400, "Request decode failed: json: unknown field \"Foo\""),
     ] {
-        let answer = node.request(Request::post("/v1/query"), body.to_string()).await;
-        assert_eq!(answer.status_and_text(), (status, text));
+        let response = node.request(Request::post("/v1/query"), body.to_string()).await;
+        assert_eq!(response.status_and_text(), (status, text));
     }
 }
 
@@ -138,8 +138,8 @@ async fn execute_sorts_by_distance() {
     }
     create(&node, json!({"Name": "near", "Service": {"Service": "web", "Near": "b"}})).await;
     let order = async |uri: &str| {
-        let answer = node.get(uri).await.json();
-        let list = answer["Nodes"].as_array().unwrap().iter();
+        let response = node.get(uri).await.json();
+        let list = response["Nodes"].as_array().unwrap().iter();
         list.map(|it| it["Node"]["Node"].as_str().unwrap().to_owned()).collect::<Vec<_>>().join(" ")
     };
     for _ in 0..5 {
@@ -191,8 +191,8 @@ async fn addresses_are_translated_for_remote_clients() {
     let own = json!(["10.0.0.1", "10.9.9.9", 80]);
     let wan = json!(["198.51.100.1", "203.0.113.1", 8080]);
     // The two forms are cached separately, and filters apply to the stored addresses.
-    for (manner, shown) in [("", &own), ("?addresses=wan", &wan), ("", &own), ("?addresses=other", &own)] {
-        let get = async |uri: &str| node.get(&format!("{uri}{manner}")).await.json();
+    for (query, shown) in [("", &own), ("?addresses=wan", &wan), ("", &own), ("?addresses=other", &own)] {
+        let get = async |uri: &str| node.get(&format!("{uri}{query}")).await.json();
         let show = |node: &Value, service: &Value, prefix: &str| {
             json!([node["Address"], service[format!("{prefix}Address")], service[format!("{prefix}Port")]])
         };

@@ -20,9 +20,9 @@ async fn each_change_is_seen_by_the_next_request() {
     for port in [80, 81, 82] {
         node.put_ok("/v1/catalog/register", &registration("web", port).to_string()).await;
         for _ in 0..3 {
-            let answer = node.get(URL).await;
-            assert_eq!(answer.json()[0]["Service"]["Port"], port);
-            assert!(answer.index() > last && answer.headers.contains_key("x-consul-effective-consistency"));
+            let response = node.get(URL).await;
+            assert_eq!(response.json()[0]["Service"]["Port"], port);
+            assert!(response.index() > last && response.headers.contains_key("x-consul-effective-consistency"));
         }
         last = node.get(URL).await.index();
     }
@@ -33,16 +33,16 @@ async fn each_change_is_seen_by_the_next_request() {
 #[tokio::test]
 async fn each_client_is_counted_also_for_a_url_that_is_older_than_its_service() {
     let node = TestNode::start().await;
-    let ask_from = |host: u8| node.request(Request::get(URL).extension(ClientAddress([10, 0, 0, host].into())), "");
+    let request_from = |host: u8| node.request(Request::get(URL).extension(ClientAddress([10, 0, 0, host].into())), "");
     for host in 1..=2 {
-        assert_eq!(ask_from(host).await.text(), "[]");
+        assert_eq!(request_from(host).await.text(), "[]");
     }
     node.put_ok("/v1/catalog/register", &registration("web", 80).to_string()).await;
     for host in 3..=5 {
-        assert_eq!(ask_from(host).await.status, 200);
+        assert_eq!(request_from(host).await.status, 200);
     }
-    let told = node.get("/v1/tribune/clients?service=web").await.json();
-    let clients = told["Services"][0]["Clients"].as_array().unwrap();
+    let report = node.get("/v1/tribune/clients?service=web").await.json();
+    let clients = report["Services"][0]["Clients"].as_array().unwrap();
     let mut addresses: Vec<_> = clients.iter().map(|client| client["Address"].as_str().unwrap()).collect();
     addresses.sort_unstable();
     assert_eq!(addresses, ["10.0.0.3", "10.0.0.4", "10.0.0.5"]);
@@ -67,14 +67,14 @@ async fn repeated_requests_use_current_permissions() {
     manager.put("catalog/register", registration("web", 80)).await;
     let reader =
         manager.with_rules("reader", r#"service_prefix "" { policy = "read" } node "far" { policy = "read" }"#);
-    let stranger = manager.with_rules("stranger", r#"service "db" { policy = "read" }"#);
+    let unauthorized = manager.with_rules("stranger", r#"service "db" { policy = "read" }"#);
     let reader = reader.await;
-    let stranger = stranger.await;
+    let unauthorized = unauthorized.await;
     let path = URL.strip_prefix("/v1/").unwrap();
     for _ in 0..3 {
         assert_eq!(manager.get(path).await.json().as_array().unwrap().len(), 1);
         assert_eq!(reader.get(path).await.json().as_array().unwrap().len(), 1);
-        assert_eq!(stranger.get(path).await.text(), "[]");
+        assert_eq!(unauthorized.get(path).await.text(), "[]");
     }
     let policy = manager.get("acl/policy/name/reader").await.json()["ID"].as_str().unwrap().to_owned();
     let changed = json!({"ID": policy, "Name": "reader", "Rules": r#"service "web" { policy = "deny" }"#});
@@ -84,5 +84,5 @@ async fn repeated_requests_use_current_permissions() {
     let accessor = accessor.as_array().unwrap().iter().find(|token| token["Policies"][0]["Name"] == "stranger");
     let accessor = accessor.unwrap()["AccessorID"].as_str().unwrap().to_owned();
     assert_eq!(manager.request("DELETE", &format!("acl/token/{accessor}"), "").await.status, 200);
-    assert_eq!(stranger.get(path).await.status, 403);
+    assert_eq!(unauthorized.get(path).await.status, 403);
 }

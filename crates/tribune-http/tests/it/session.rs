@@ -21,8 +21,8 @@ async fn health(node: &TestNode, status: &str) {
 }
 
 async fn create(node: &TestNode, body: &str) -> String {
-    let answer = node.put("/v1/session/create", body).await;
-    answer.json()["ID"].as_str().unwrap().to_owned()
+    let response = node.put("/v1/session/create", body).await;
+    response.json()["ID"].as_str().unwrap().to_owned()
 }
 
 #[tokio::test]
@@ -30,14 +30,14 @@ async fn sessions_are_created_read_and_destroyed() {
     let node = alive().await;
     assert_eq!(node.get("/v1/session/list").await.status_and_text(), (200, "[]"));
     let id = create(&node, r#"{"Name":"n","TTL":"90s","LockDelay":20,"Behavior":"delete"}"#).await;
-    let answer = node.get(&format!("/v1/session/info/{}", id.to_uppercase())).await;
-    let index = answer.index();
+    let response = node.get(&format!("/v1/session/info/{}", id.to_uppercase())).await;
+    let index = response.index();
     let expected = json!([{
         "ID": id, "Name": "n", "Node": "n1", "LockDelay": 20_000_000_000_u64, "Behavior": "delete", "TTL": "90s",
         "NodeChecks": ["serfHealth"], "ServiceChecks": null, "CreateIndex": index, "ModifyIndex": index,
     }]);
-    assert_eq!(answer.json(), expected);
-    assert!(answer.headers.contains_key("x-consul-lastcontact"));
+    assert_eq!(response.json(), expected);
+    assert!(response.headers.contains_key("x-consul-lastcontact"));
     for list in ["list", "node/n1", "node/N1"] {
         assert_eq!(node.get(&format!("/v1/session/{list}")).await.json(), expected, "{list}");
     }
@@ -46,9 +46,9 @@ async fn sessions_are_created_read_and_destroyed() {
     for _ in 0..2 {
         assert_eq!(node.put(&format!("/v1/session/destroy/{id}"), "").await.status_and_text(), (200, "true"));
     }
-    let gone = node.get(&format!("/v1/session/info/{id}")).await;
-    assert_eq!(gone.status_and_text(), (200, "[]"));
-    assert!(gone.index() > index);
+    let missing = node.get(&format!("/v1/session/info/{id}")).await;
+    assert_eq!(missing.status_and_text(), (200, "[]"));
+    assert!(missing.index() > index);
     let late = node.put(&format!("/v1/session/renew/{id}"), "").await;
     assert_eq!(late.status_and_text(), (404, format!("Session id '{id}' not found").as_str()));
 }
@@ -67,7 +67,7 @@ async fn invalid_sessions_return_consul_errors() {
         assert_eq!(node.put("/v1/session/create", body).await.status_and_text(), (status, text), "{body}");
     }
     const NO_ID: &str = "failed session lookup: index error: UUID must be 36 characters";
-    for (answer, said) in [
+    for (response, expected) in [
         (node.get("/v1/session/info/").await, (400, "Missing session")),
         (node.get("/v1/session/node/").await, (400, "Missing node name")),
         (node.put("/v1/session/renew/", "").await, (400, "Missing session")),
@@ -75,7 +75,7 @@ async fn invalid_sessions_return_consul_errors() {
         (node.put("/v1/session/destroy/x", "").await, (500, NO_ID)),
         (node.get("/v1/session/info/x").await, (500, NO_ID)),
     ] {
-        assert_eq!(answer.status_and_text(), said);
+        assert_eq!(response.status_and_text(), expected);
     }
     assert_eq!(node.put(&format!("/v1/session/destroy/{UUID}"), "").await.status_and_text(), (200, "true"));
     health(&node, "critical").await;

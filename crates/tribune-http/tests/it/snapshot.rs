@@ -77,6 +77,6 @@ async fn slow_upload_does_not_block_other_restores() {
     let mut slow = Box::pin(node.http.handle(&mut request));
     assert!(futures::poll!(&mut slow).is_pending());
     let whole = node.request(Request::put("/v1/snapshot"), "no archive");
-    let answer = tokio::time::timeout(Duration::from_secs(5), whole).await.unwrap();
-    assert_eq!(answer.status_and_text(), (500, "failed to decompress snapshot: gzip: invalid header"));
+    let response = tokio::time::timeout(Duration::from_secs(5), whole).await.unwrap();
+    assert_eq!(response.status_and_text(), (500, "failed to decompress snapshot: gzip: invalid header"));
 }

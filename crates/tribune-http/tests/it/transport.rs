@@ -42,10 +42,10 @@ async fn methods_paths_and_bodies_are_validated() {
         ("GET", "/v1/connect/ca/roots", "", 200, "ActiveRootID"),
         ("PATCH", "/v1/kv/a", "", 405, "method PATCH not allowed"),
     ] {
-        let answer = node.request(Request::builder().method(method).uri(uri), body.to_owned()).await;
-        assert_eq!(answer.status, status, "{method} {uri}: {}", answer.text());
-        assert!(answer.text().contains(text), "{method} {uri}: {}", answer.text());
-        assert_eq!(answer.headers["vary"], "Accept-Encoding");
+        let response = node.request(Request::builder().method(method).uri(uri), body.to_owned()).await;
+        assert_eq!(response.status, status, "{method} {uri}: {}", response.text());
+        assert!(response.text().contains(text), "{method} {uri}: {}", response.text());
+        assert_eq!(response.headers["vary"], "Accept-Encoding");
     }
     assert_eq!(node.get("/v1/agent/services").await.text(), "{}", "invalid bodies must not be stored");
 }

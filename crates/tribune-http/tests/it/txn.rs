@@ -12,7 +12,7 @@ async fn transact(node: &TestNode, operations: Value) -> TestResponse {
 #[tokio::test]
 async fn all_operations_are_done_in_order() {
     let node = TestNode::start().await;
-    let answer = transact(
+    let response = transact(
         &node,
         json!([
             {"KV": {"Verb": "set", "Key": "t/a", "Value": "YQ==", "Flags": 5}},
@@ -25,8 +25,8 @@ async fn all_operations_are_done_in_order() {
         ]),
     )
     .await;
-    let results = answer.json()["Results"].clone();
-    assert_eq!(answer.json()["Errors"], json!(null));
+    let results = response.json()["Results"].clone();
+    assert_eq!(response.json()["Errors"], json!(null));
     let index = &results[0]["KV"]["ModifyIndex"];
     let entry = |value: Value| json!({"KV": {"LockIndex": 0, "Key": "t/a", "Flags": 5, "Value": value, "CreateIndex": index, "ModifyIndex": index}});
     assert_eq!((&results[0], &results[1]), (&entry(json!(null)), &entry(json!("YQ=="))));
@@ -34,7 +34,7 @@ async fn all_operations_are_done_in_order() {
     assert_eq!(results[3]["Service"]["Port"], 5432);
     assert_eq!(results[4]["Check"]["ServiceName"], "pg");
     assert_eq!(results.as_array().unwrap().len(), 5);
-    assert!(!answer.headers.contains_key("x-consul-index"));
+    assert!(!response.headers.contains_key("x-consul-index"));
     assert_eq!(node.get("/v1/health/service/pg?passing").await.json().as_array().unwrap().len(), 1);
 }
 
@@ -42,7 +42,7 @@ async fn all_operations_are_done_in_order() {
 async fn failed_operation_rolls_back_the_transaction() {
     let node = TestNode::start().await;
     node.put_ok("/v1/kv/k", "x").await;
-    let answer = transact(
+    let response = transact(
         &node,
         json!([
             {"KV": {"Verb": "set", "Key": "k", "Value": "eQ=="}},
@@ -55,8 +55,8 @@ async fn failed_operation_rolls_back_the_transaction() {
         ]),
     )
     .await;
-    assert_eq!(answer.status, 409);
-    let body: Value = serde_json::from_slice(&answer.body).unwrap();
+    assert_eq!(response.status, 409);
+    let body: Value = serde_json::from_slice(&response.body).unwrap();
     let errors = json!([
         {"OpIndex": 1, "What": "failed to set key \"k\", index is stale"},
         {"OpIndex": 2, "What": "key \"k\" exists"},
@@ -73,12 +73,12 @@ async fn failed_operation_rolls_back_the_transaction() {
 async fn read_only_transaction_returns_query_metadata() {
     let node = TestNode::start().await;
     node.put_ok("/v1/kv/k", "x").await;
-    let answer = transact(&node, json!([{"KV": {"Verb": "get-tree", "Key": ""}}])).await;
-    let body = answer.json();
+    let response = transact(&node, json!([{"KV": {"Verb": "get-tree", "Key": ""}}])).await;
+    let body = response.json();
     assert_eq!(body["Results"][0]["KV"]["Value"], "eA==");
     assert_eq!((&body["KnownLeader"], &body["LastContact"], &body["Index"]), (&json!(true), &json!(0), &json!(0)));
-    assert_eq!(answer.headers["x-consul-knownleader"], "true");
-    assert!(!answer.headers.contains_key("x-consul-index"));
+    assert_eq!(response.headers["x-consul-knownleader"], "true");
+    assert!(!response.headers.contains_key("x-consul-index"));
     let missing = transact(&node, json!([{"KV": {"Verb": "get", "Key": "none"}}])).await;
     assert_eq!(missing.status, 409);
     assert!(missing.text().contains(r#""What":"key \"none\" doesn't exist""#));
@@ -93,7 +93,7 @@ async fn requests_beyond_the_limits_are_refused() {
             .await;
     let many = vec![json!({"KV": {"Verb": "get", "Key": "a"}}); 129];
     let long = json!([{"KV": {"Verb": "set", "Key": "a", "Value": "MTIzNDU2Nzg5"}}]);
-    for (answer, said) in [
+    for (response, expected) in [
         (transact(&node, json!(many)).await, (413, "Transaction contains too many operations (129 > 128)")),
         (transact(&node, long).await, (413, "Value for key \"a\" is too large (9 > 8 bytes)")),
         (
@@ -103,7 +103,7 @@ async fn requests_beyond_the_limits_are_refused() {
         (node.put("/v1/txn", "").await, (400, "Failed to parse body: EOF")),
         (node.put("/v1/txn", r#"[{"xx":{}}]"#).await, (400, "Failed to parse body: json: unknown field \"xx\"")),
     ] {
-        assert_eq!(answer.status_and_text(), said);
+        assert_eq!(response.status_and_text(), expected);
     }
     assert_eq!(transact(&node, json!(many[..128])).await.status, 409);
     let wrong = transact(&node, json!([{"KV": {"Verb": "get-or-else", "Key": "a"}}, {"KV": {"Verb": "set"}}])).await;

@@ -25,8 +25,8 @@ pub(super) struct ServiceOptions<'a> {
 pub(super) fn is_selected(service: &Service, rules: &RegistrationRules) -> bool {
     let namespace = service.namespace().unwrap_or_default();
     let lists = |names: &[String]| names.iter().any(|name| name == "*" || *name == namespace);
-    let is_wanted = annotation(service, "sync").map_or(rules.default_sync, |text| parse_bool(text) != Some(false));
-    is_wanted && lists(&rules.allow_namespace) && !lists(&rules.deny_namespace) && !is_mirrored(&service.metadata)
+    let is_enabled = annotation(service, "sync").map_or(rules.default_sync, |text| parse_bool(text) != Some(false));
+    is_enabled && lists(&rules.allow_namespace) && !lists(&rules.deny_namespace) && !is_mirrored(&service.metadata)
 }
 
 impl<'a> ServiceOptions<'a> {

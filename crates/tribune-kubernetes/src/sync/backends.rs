@@ -126,8 +126,8 @@ fn pod_backends<'a>(spec: &'a ServiceSpec, objects: &'a ServiceObjects) -> Vec<S
 
 /// Returns the slice's ports in the order of the Service's, which differs from the slice's own.
 fn slice_ports(spec: &ServiceSpec, slice: &EndpointSlice) -> Vec<Option<i32>> {
-    let find = |wanted: &ServicePort| {
-        let name = wanted.name.as_deref().unwrap_or_default();
+    let find = |desired: &ServicePort| {
+        let name = desired.name.as_deref().unwrap_or_default();
         slice.ports.iter().flatten().find(|port| port.name.as_deref().unwrap_or_default() == name)?.port
     };
     spec.ports.iter().flatten().take(PORTS_MAX).map(find).collect()

@@ -88,7 +88,7 @@ fn validate(record: &NodeService, count: usize) -> Result<(), String> {
     let node = "k8s".to_owned();
     let service = Some(record.clone());
     let registration = RegistrationBody { node, service, skip_node_update: true, ..RegistrationBody::default() };
-    validate_meta(&record.meta).map_err(|why| format!("invalid metadata: {why}"))?;
+    validate_meta(&record.meta).map_err(|reason| format!("invalid metadata: {reason}"))?;
     Command::try_from(registration).map_err(|error| error.message)?;
     let texts = record.tags.iter().chain(record.meta.iter().flat_map(|(key, value)| [key, value]));
     if texts.clone().map(|text| text.len() + 4).sum::<usize>() > INSTANCE_BYTES_MAX {
@@ -133,12 +133,12 @@ impl DefaultPort {
             Some(PortBody { name, port: number(at)?, default: false })
         });
         let mut named: Vec<_> = named.collect();
-        let has = |named: &[PortBody], wanted| named.iter().any(|it| it.port == wanted);
+        let has = |named: &[PortBody], desired| named.iter().any(|it| it.port == desired);
         let default = match self {
             Self::At(at) => number(at).or(named.first().map(|first| first.port)),
-            Self::Number(wanted) if has(&named, wanted) => Some(wanted),
-            Self::Number(wanted) => {
-                ports.iter().position(|it| it.port == i32::from(wanted)).and_then(number).or(Some(wanted))
+            Self::Number(desired) if has(&named, desired) => Some(desired),
+            Self::Number(desired) => {
+                ports.iter().position(|it| it.port == i32::from(desired)).and_then(number).or(Some(desired))
             }
         };
         if let Some(port) = default.filter(|port| !has(&named, *port)) {

@@ -121,10 +121,10 @@ impl<'a> ServiceMirror<'a> {
                 (name, registry.query(&query).await.map(|it| (index, MirroredService::new(&it.value, it.is_filtered))))
             }
         });
-        let mut has_news = has_removals;
+        let mut has_changes = has_removals;
         let mut failure = None;
         for (name, read) in reads.buffer_unordered(READS_MAX).collect::<Vec<_>>().await {
-            has_news |= read.is_ok();
+            has_changes |= read.is_ok();
             match read {
                 // A name that cannot be part of a URL would fail every round.
                 Err(tribune_client::Error::InvalidArgument(_)) => {}
@@ -136,7 +136,7 @@ impl<'a> ServiceMirror<'a> {
             Some(error) => warn!(%error, "failed to read a service of the registry; keeping its Service"),
             None => {}
         }
-        Ok(has_news)
+        Ok(has_changes)
     }
 
     /// Returns the service behind each Service name, with `None` if its instances are unknown. Of two names that become
@@ -160,17 +160,17 @@ impl<'a> ServiceMirror<'a> {
         let mut empty_since = BTreeMap::new();
         let mut retry_at = self.retry_at.clone();
         retry_at.retain(|_, at| Instant::now() < *at);
-        let wanted = self.desired_services();
+        let desired = self.desired_services();
         let none = MirroredService::default();
-        let unwanted = existing.keys().filter(|label| !self.is_partial && !wanted.contains_key(*label));
-        for label in wanted.keys().chain(unwanted) {
+        let unwanted = existing.keys().filter(|label| !self.is_partial && !desired.contains_key(*label));
+        for label in desired.keys().chain(unwanted) {
             let old = existing.get(label);
             if old.is_some_and(|old| !is_mirrored(&old.service.metadata)) {
                 continue;
             }
             let since = self.empty_since.get(label).copied().unwrap_or_else(Instant::now);
-            empty_since.extend((!wanted.contains_key(label)).then(|| (label.clone(), since)));
-            let outcome = match (wanted.get(label), old) {
+            empty_since.extend((!desired.contains_key(label)).then(|| (label.clone(), since)));
+            let outcome = match (desired.get(label), old) {
                 _ if retry_at.contains_key(label) => continue,
                 (Some((name, Some(service))), _) if self.is_usable(service) => {
                     self.write_service(label, name, service, old).await

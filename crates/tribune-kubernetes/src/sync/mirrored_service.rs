@@ -123,10 +123,10 @@ impl MirroredService {
         let known = spec.ports.iter().flatten().map(|it| (it.name.clone().unwrap_or_default(), it.port));
         let known = known.filter(|(name, _)| self.is_partial || lowest.contains_key(name));
         let mut numbers = BTreeMap::new();
-        for (name, wanted) in self.chosen_port.clone().into_iter().chain(known).chain(lowest.clone()) {
+        for (name, desired) in self.chosen_port.clone().into_iter().chain(known).chain(lowest.clone()) {
             // Two ports of a Service cannot have the same number.
-            let free = (wanted..=65535).chain(1..wanted).find(|number| !numbers.values().any(|it| it == number));
-            numbers.entry(name).or_insert(free.unwrap_or(wanted));
+            let free = (desired..=65535).chain(1..desired).find(|number| !numbers.values().any(|it| it == number));
+            numbers.entry(name).or_insert(free.unwrap_or(desired));
         }
         let to_port = |(name, port)| ServicePort {
             name: Some(name),
@@ -148,8 +148,8 @@ impl MirroredService {
         for slice in old.iter().filter(|slice| is_mirrored(&slice.metadata)) {
             let shape = shape_of(slice);
             let mut slice = EndpointSlice::clone(slice);
-            let wanted = unplaced.entry(shape.clone()).or_default();
-            let current = |old: Endpoint| wanted.remove(old.addresses.first()?).or(self.is_partial.then_some(old));
+            let desired = unplaced.entry(shape.clone()).or_default();
+            let current = |old: Endpoint| desired.remove(old.addresses.first()?).or(self.is_partial.then_some(old));
             slice.endpoints = std::mem::take(&mut slice.endpoints).into_iter().filter_map(current).collect();
             slices.push((shape, slice));
         }

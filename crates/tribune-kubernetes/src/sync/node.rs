@@ -103,7 +103,7 @@ impl SyncNode {
                 println!("Deregistered node {} with all its instances", self.name);
             }
             Ok(Some(_)) => anyhow::bail!("node {} was not written by the sync of this cluster", self.name),
-            Err(ClaimError::Rejected(why)) => anyhow::bail!(why),
+            Err(ClaimError::Rejected(reason)) => anyhow::bail!(reason),
             Err(ClaimError::Failed(error)) => return Err(error),
         }
         Ok(())

@@ -75,7 +75,7 @@ impl RegisteredInstances {
         is_rejected: impl Fn(&ServiceKey) -> bool,
     ) -> Vec<InstanceChange<'a>> {
         let mut changes = Vec::new();
-        let mut wanted = HashSet::new();
+        let mut desired_keys = HashSet::new();
         let mut frozen = HashMap::new();
         // Adopted instances have other IDs. They stay while their addresses are ready and cannot be registered anew.
         let mut irreplaceable = HashSet::new();
@@ -85,7 +85,7 @@ impl RegisteredInstances {
                     for instance in instances {
                         let key = instance.record.id.to_lowercase();
                         changes.extend(self.plan_instance(&key, owner, instance));
-                        wanted.insert(key);
+                        desired_keys.insert(key);
                     }
                 }
                 _ => {
@@ -96,7 +96,7 @@ impl RegisteredInstances {
                 }
             }
         }
-        for (key, old) in self.0.iter().filter(|(key, _)| !wanted.contains(*key)) {
+        for (key, old) in self.0.iter().filter(|(key, _)| !desired_keys.contains(*key)) {
             let (owner, result) = match key.rsplit('-').next().and_then(|hash| frozen.get(hash)) {
                 Some((_, readiness)) if old.readiness == Some(*readiness) => continue,
                 Some(&(owner, readiness)) => {

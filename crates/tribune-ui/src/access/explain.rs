@@ -43,21 +43,21 @@ struct Remedy {
     add: String,
 }
 
-pub(super) async fn show(visit: PageRequest) -> Response {
+pub(super) async fn show(request: PageRequest) -> Response {
     let content = async {
-        let tokens: Vec<ListedToken> = read(&visit, ApiTarget::new("/v1/acl/tokens")).await.unwrap_or_default();
-        let answer = if visit.query.has_flag("resource") {
-            explanation(&visit).await?
+        let tokens: Vec<ListedToken> = read(&request, ApiTarget::new("/v1/acl/tokens")).await.unwrap_or_default();
+        let result = if request.query.has_flag("resource") {
+            explanation(&request).await?
         } else {
             html! {}
         };
-        Ok(list_page(&visit, "check", None, html! { (explain_form(&visit, &tokens)) (answer) }).await)
+        Ok(list_page(&request, "check", None, html! { (explain_form(&request, &tokens)) (result) }).await)
     };
-    respond(&visit, content.await).await
+    respond(&request, content.await).await
 }
 
-fn explain_form(visit: &PageRequest, tokens: &[ListedToken]) -> Markup {
-    let option = |name, value: &str, label: &str| html! { option value=(value) selected[visit.query.get(name) == Some(value)] { (label) } };
+fn explain_form(request: &PageRequest, tokens: &[ListedToken]) -> Markup {
+    let option = |name, value: &str, label: &str| html! { option value=(value) selected[request.query.get(name) == Some(value)] { (label) } };
     html! {
         form.panel.padded.question {
             "Can " select name="accessor" aria-label="Token" {
@@ -66,20 +66,20 @@ fn explain_form(visit: &PageRequest, tokens: &[ListedToken]) -> Markup {
             }
             select name="access" aria-label="Access" { @for access in ["read", "write", "list"] { (option("access", access, access)) } }
             select name="resource" aria-label="Resource" { @for resource in RESOURCES { (option("resource", resource, resource)) } }
-            input name="name" value=[visit.query.get("name")] placeholder="name" aria-label="Name" spellcheck="false";
+            input name="name" value=[request.query.get("name")] placeholder="name" aria-label="Name" spellcheck="false";
             button.primary { "Check" }
         }
     }
 }
 
-async fn explanation(visit: &PageRequest) -> Result<Markup, ApiFailure> {
-    let get = |name| visit.query.get(name).unwrap_or_default();
-    let mut request = json!({"Resource": get("resource"), "Access": get("access"), "Segment": get("name")});
+async fn explanation(request: &PageRequest) -> Result<Markup, ApiFailure> {
+    let get = |name| request.query.get(name).unwrap_or_default();
+    let mut body = json!({"Resource": get("resource"), "Access": get("access"), "Segment": get("name")});
     if !get("accessor").is_empty() {
-        request["AccessorID"] = json!(get("accessor"));
+        body["AccessorID"] = json!(get("accessor"));
     }
-    let why: Explanation =
-        visit.api.send_json(Method::POST, ApiTarget::new("/v1/tribune/acl/explain"), &request).await?;
+    let explanation: Explanation =
+        request.api.send_json(Method::POST, ApiTarget::new("/v1/tribune/acl/explain"), &body).await?;
     let source = |by: &GrantedBy| {
         let policy = by.policy.as_ref().map(|link| link.name.clone()).or_else(|| by.templated_policy.clone());
         let role = by.role.as_ref().map(|role| format!(", through role {}", role.name));
@@ -87,16 +87,16 @@ async fn explanation(visit: &PageRequest) -> Result<Markup, ApiFailure> {
     };
     Ok(html! {
         section.panel.padded role="status" {
-            h2 { @if why.allowed { (Condition::Passing.sign()) "Allowed" } @else { (Condition::Critical.sign()) "Denied" } }
-            @if why.rule.is_empty() {
-                p { "No rule matches, so the default policy applies: " strong { (why.default_policy) } "." }
+            h2 { @if explanation.allowed { (Condition::Passing.sign()) "Allowed" } @else { (Condition::Critical.sign()) "Denied" } }
+            @if explanation.rule.is_empty() {
+                p { "No rule matches, so the default policy applies: " strong { (explanation.default_policy) } "." }
             } @else {
                 p { "Matching rule:" }
-                (copyable(&why.rule))
-                @for by in &why.granted_by { p.muted { "From policy " (source(by)) "." } }
+                (copyable(&explanation.rule))
+                @for by in &explanation.granted_by { p.muted { "From policy " (source(by)) "." } }
             }
-            p { "To reverse this decision, " @if why.change.replace.is_some() { "change the rule to" } @else { "add the rule" } ":" }
-            (copyable(&why.change.add))
+            p { "To reverse this decision, " @if explanation.change.replace.is_some() { "change the rule to" } @else { "add the rule" } ":" }
+            (copyable(&explanation.change.add))
         }
     })
 }

@@ -76,12 +76,12 @@ fn parse_scoped<'a>(fields: &'a QueryParameters, name: &str) -> impl Iterator<It
 
 impl TokenGrants {
     /// Reads the fields that [`Self::form_fields`] renders. A node identity without a datacenter is in the page's.
-    pub(super) fn from_form(visit: &PageRequest, fields: &QueryParameters) -> Self {
+    pub(super) fn from_form(request: &PageRequest, fields: &QueryParameters) -> Self {
         let links =
             |name| fields.get_all(name).map(|id| ObjectLink { id: id.to_owned(), name: String::new() }).collect();
         let node = |(node_name, datacenters): (String, Vec<String>)| GrantedNode {
             node_name,
-            datacenter: if datacenters.is_empty() { visit.api.datacenter.clone() } else { datacenters.join(",") },
+            datacenter: if datacenters.is_empty() { request.api.datacenter.clone() } else { datacenters.join(",") },
         };
         let template = |(text, datacenters): (String, _)| {
             let (template, name) =
@@ -100,10 +100,10 @@ impl TokenGrants {
     }
 
     /// Renders the inputs. Fails if the choices cannot be listed, because saving would then drop the links.
-    pub(super) async fn form_fields(&self, visit: &PageRequest, with_roles: bool) -> Result<Markup, ApiFailure> {
-        let policies: Vec<ObjectLink> = read(visit, ApiTarget::new("/v1/acl/policies")).await?;
+    pub(super) async fn form_fields(&self, request: &PageRequest, with_roles: bool) -> Result<Markup, ApiFailure> {
+        let policies: Vec<ObjectLink> = read(request, ApiTarget::new("/v1/acl/policies")).await?;
         let roles: Vec<ObjectLink> =
-            if with_roles { read(visit, ApiTarget::new("/v1/acl/roles")).await? } else { Vec::new() };
+            if with_roles { read(request, ApiTarget::new("/v1/acl/roles")).await? } else { Vec::new() };
         let boxes = |legend: &str, name: &str, all: &[ObjectLink], chosen: &[ObjectLink]| {
             html! { @if !all.is_empty() { fieldset { legend { (legend) } div.boxes { @for link in all {
                 label { input type="checkbox" name=(name) value=(link.id) checked[chosen.iter().any(|it| it.id == link.id)]; (link.name) }
@@ -133,7 +133,7 @@ impl TokenGrants {
     }
 
     /// Renders each grant with its kind.
-    pub(super) fn list(&self, visit: &PageRequest) -> Markup {
+    pub(super) fn list(&self, request: &PageRequest) -> Markup {
         let links = self
             .policies
             .iter()
@@ -143,7 +143,7 @@ impl TokenGrants {
         html! {
             span.tags {
                 @for (kind, section, link) in links.clone() {
-                    a.tag href=(visit.link(&["access", section, &link.id])) { (kind) " " strong { (link.name) } }
+                    a.tag href=(request.link(&["access", section, &link.id])) { (kind) " " strong { (link.name) } }
                 }
                 @for (kind, words) in ["service", "node", "template"].iter().zip(&identities) {
                     @for word in words { span.tag { (kind) " " strong { (word) } } }

@@ -54,39 +54,39 @@ impl ListedPolicy {
     }
 }
 
-pub(super) async fn list(visit: PageRequest) -> Response {
+pub(super) async fn list(request: PageRequest) -> Response {
     let content = async {
-        let policies: Vec<ListedPolicy> = read(&visit, ApiTarget::new("/v1/acl/policies")).await?;
-        let pages = Pages::of(&visit, policies.len(), PAGE_LINES);
+        let policies: Vec<ListedPolicy> = read(&request, ApiTarget::new("/v1/acl/policies")).await?;
+        let pages = Pages::of(&request, policies.len(), PAGE_LINES);
         let body = html! {
             section.panel { table.list.stacked {
                 thead { tr { th { "Policy" } th { "Description" } th.wide { "Datacenters" } } }
                 tbody { @for policy in &policies[pages.range()] { tr {
-                    td { a.row-link href=(visit.link(&["access", "policies", &policy.id])) { (policy.name) } }
+                    td { a.row-link href=(request.link(&["access", "policies", &policy.id])) { (policy.name) } }
                     td.fill { (policy.description) }
                     td.wide { (policy.scope()) }
                 } } }
             } }
-            (pages.links(&visit))
+            (pages.links(&request))
         };
-        Ok(list_page(&visit, "policies", Some("Create policy"), body).await)
+        Ok(list_page(&request, "policies", Some("Create policy"), body).await)
     };
-    respond(&visit, content.await).await
+    respond(&request, content.await).await
 }
 
-async fn load(visit: &PageRequest) -> Result<ListedPolicy, ApiFailure> {
-    if visit.name() == NEW {
+async fn load(request: &PageRequest) -> Result<ListedPolicy, ApiFailure> {
+    if request.name() == NEW {
         Ok(ListedPolicy::default())
     } else {
-        read_object(visit, object_path(visit, "policy"), |_| true).await
+        read_object(request, object_path(request, "policy"), |_| true).await
     }
 }
 
-pub(super) async fn show(visit: PageRequest) -> Response {
+pub(super) async fn show(request: PageRequest) -> Response {
     let content = async {
-        let policy = load(&visit).await?;
-        if wants_form(&visit).await? {
-            return Ok(page(&visit, &policy, form(&visit, &policy, None)));
+        let policy = load(&request).await?;
+        if wants_form(&request).await? {
+            return Ok(page(&request, &policy, form(&request, &policy, None)));
         }
         let body = html! {
             section.panel { div.padded { dl.pairs {
@@ -95,26 +95,26 @@ pub(super) async fn show(visit: PageRequest) -> Response {
                 dt { "Datacenters" } dd { (policy.scope()) }
             } } }
             (panel("Rules", html! {}, html! { pre.value { (policy.rules.trim()) } }))
-            (tokens::users(&visit, "policy", &policy.id).await?)
+            (tokens::users(&request, "policy", &policy.id).await?)
         };
         let consequence = "Every token and role with this policy loses its permissions at once.";
         Ok(object_page(
-            &visit,
+            &request,
             "policies",
             &policy.name,
-            object_actions(&visit, "policies", true, consequence).await,
+            object_actions(&request, "policies", true, consequence).await,
             body,
         ))
     };
-    respond(&visit, content.await).await
+    respond(&request, content.await).await
 }
 
-fn page(visit: &PageRequest, policy: &ListedPolicy, body: Markup) -> Content {
-    let title = if visit.name() == NEW { "Create a policy".to_owned() } else { format!("Edit {}", policy.name) };
-    object_page(visit, "policies", &title, html! {}, body)
+fn page(request: &PageRequest, policy: &ListedPolicy, body: Markup) -> Content {
+    let title = if request.name() == NEW { "Create a policy".to_owned() } else { format!("Edit {}", policy.name) };
+    object_page(request, "policies", &title, html! {}, body)
 }
 
-fn form(visit: &PageRequest, policy: &ListedPolicy, error: Option<&ApiFailure>) -> Markup {
+fn form(request: &PageRequest, policy: &ListedPolicy, error: Option<&ApiFailure>) -> Markup {
     let fields = html! {
         label { "Name" input name="name" value=(policy.name) required spellcheck="false"; }
         label { "Description" input name="description" value=(policy.description); }
@@ -123,17 +123,17 @@ fn form(visit: &PageRequest, policy: &ListedPolicy, error: Option<&ApiFailure>) 
             "Rules"
             textarea name="rules" rows="14" spellcheck="false" placeholder="service_prefix \"\" { policy = \"read\" }" { "\n" (policy.rules) }
         }
-        (form_buttons(visit, "policies", "Review changes"))
+        (form_buttons(request, "policies", "Review changes"))
     };
-    object_form(visit, "policies", &policy.hash, error, fields)
+    object_form(request, "policies", &policy.hash, error, fields)
 }
 
 /// Shows the review of a change, or saves it once the user has confirmed.
-pub(super) async fn save(visit: PageRequest, body: Bytes) -> Response {
-    let loaded = async { Ok((visit.form_token.accept(&body)?, load(&visit).await?)) };
+pub(super) async fn save(request: PageRequest, body: Bytes) -> Response {
+    let loaded = async { Ok((request.form_token.accept(&body)?, load(&request).await?)) };
     let (fields, current) = match loaded.await {
         Ok(loaded) => loaded,
-        Err(failure) => return respond(&visit, Err(failure)).await,
+        Err(failure) => return respond(&request, Err(failure)).await,
     };
     let policy = ListedPolicy {
         id: current.id.clone(),
@@ -147,27 +147,27 @@ pub(super) async fn save(visit: PageRequest, body: Bytes) -> Response {
         require_unchanged(&fields, &current.hash)?;
         if fields.has_flag("confirmed") {
             let saved: ObjectLink =
-                visit.api.send_json(Method::PUT, object_path(&visit, "policy"), &json!(policy)).await?;
-            return Ok(see_other(&visit.link(&["access", "policies", &saved.id])));
+                request.api.send_json(Method::PUT, object_path(&request, "policy"), &json!(policy)).await?;
+            return Ok(see_other(&request.link(&["access", "policies", &saved.id])));
         }
-        let review = review(&visit, &current, &policy).await?;
-        Ok(respond(&visit, Ok(page(&visit, &policy, review))).await)
+        let review = review(&request, &current, &policy).await?;
+        Ok(respond(&request, Ok(page(&request, &policy, review))).await)
     };
     match done.await {
         Ok(response) => response,
-        Err(failure) => respond(&visit, Ok(page(&visit, &policy, form(&visit, &policy, Some(&failure))))).await,
+        Err(failure) => respond(&request, Ok(page(&request, &policy, form(&request, &policy, Some(&failure))))).await,
     }
 }
 
-async fn review(visit: &PageRequest, current: &ListedPolicy, policy: &ListedPolicy) -> Result<Markup, ApiFailure> {
-    let path = object_path(visit, "policy").parameter("dry-run", "");
+async fn review(request: &PageRequest, current: &ListedPolicy, policy: &ListedPolicy) -> Result<Markup, ApiFailure> {
+    let path = object_path(request, "policy").parameter("dry-run", "");
     let body = json!(policy);
-    let changes: Vec<TokenRightsChange> = visit.api.send_json(Method::PUT, path.clone(), &body).await?;
-    let checked = visit.api.put(path.parameter("strict", ""), body.to_string()).await;
+    let changes: Vec<TokenRightsChange> = request.api.send_json(Method::PUT, path.clone(), &body).await?;
+    let checked = request.api.put(path.parameter("strict", ""), body.to_string()).await;
     let warnings = checked.err().filter(|failure| failure.status == StatusCode::BAD_REQUEST);
     let confirmation = html! {
-        (difference(&if visit.name() == NEW { String::new() } else { current.text() }, &policy.text()))
-        @if changes.is_empty() { p { "No token gains or loses permissions in " (visit.api.datacenter) "." } } @else {
+        (difference(&if request.name() == NEW { String::new() } else { current.text() }, &policy.text()))
+        @if changes.is_empty() { p { "No token gains or loses permissions in " (request.api.datacenter) "." } } @else {
             table.list {
                 thead { tr { th { "Token" } th { "Gains" } th { "Loses" } } }
                 tbody { @for change in &changes { tr {
@@ -182,13 +182,13 @@ async fn review(visit: &PageRequest, current: &ListedPolicy, policy: &ListedPoli
             input type="hidden" name=(name) value=(value);
         }
         input type="hidden" name="confirmed" value="1";
-        (form_buttons(visit, "policies", "Save"))
+        (form_buttons(request, "policies", "Save"))
     };
     Ok(html! {
         @if let Some(warnings) = warnings {
             p.notice.warn role="alert" { (Condition::Warning.sign()) strong { "Possible mistake: " } (warnings.text) }
         }
-        (object_form(visit, "policies", &policy.hash, None, confirmation))
-        details { summary { "Continue editing" } (form(visit, policy, None)) }
+        (object_form(request, "policies", &policy.hash, None, confirmation))
+        details { summary { "Continue editing" } (form(request, policy, None)) }
     })
 }

@@ -28,89 +28,89 @@ struct ListedRole {
     hash: String,
 }
 
-pub(super) async fn list(visit: PageRequest) -> Response {
+pub(super) async fn list(request: PageRequest) -> Response {
     let content = async {
-        let roles: Vec<ListedRole> = read(&visit, ApiTarget::new("/v1/acl/roles")).await?;
-        let pages = Pages::of(&visit, roles.len(), PAGE_LINES);
+        let roles: Vec<ListedRole> = read(&request, ApiTarget::new("/v1/acl/roles")).await?;
+        let pages = Pages::of(&request, roles.len(), PAGE_LINES);
         let body = html! {
             section.panel {
                 @if roles.is_empty() { p.note { "No roles yet. A role bundles policies and identities that several tokens share." } } @else {
                     table.list.stacked {
                         thead { tr { th { "Role" } th { "Description" } th { "Permissions from" } } }
                         tbody { @for role in &roles[pages.range()] { tr {
-                            td { a.row-link href=(visit.link(&["access", "roles", &role.id])) { (role.name) } }
+                            td { a.row-link href=(request.link(&["access", "roles", &role.id])) { (role.name) } }
                             td { (role.description) }
-                            td.fill { (role.grants.list(&visit)) }
+                            td.fill { (role.grants.list(&request)) }
                         } } }
                     }
                 }
             }
-            (pages.links(&visit))
+            (pages.links(&request))
         };
-        Ok(list_page(&visit, "roles", Some("Create role"), body).await)
+        Ok(list_page(&request, "roles", Some("Create role"), body).await)
     };
-    respond(&visit, content.await).await
+    respond(&request, content.await).await
 }
 
-async fn load(visit: &PageRequest) -> Result<ListedRole, ApiFailure> {
-    if visit.name() == NEW {
+async fn load(request: &PageRequest) -> Result<ListedRole, ApiFailure> {
+    if request.name() == NEW {
         Ok(ListedRole::default())
     } else {
-        read_object(visit, object_path(visit, "role"), |_| true).await
+        read_object(request, object_path(request, "role"), |_| true).await
     }
 }
 
-pub(super) async fn show(visit: PageRequest) -> Response {
+pub(super) async fn show(request: PageRequest) -> Response {
     let content = async {
-        let role = load(&visit).await?;
-        if wants_form(&visit).await? {
-            return form(&visit, &role, None).await;
+        let role = load(&request).await?;
+        if wants_form(&request).await? {
+            return form(&request, &role, None).await;
         }
         let body = html! {
             section.panel { div.padded { dl.pairs {
                 dt { "ID" } dd { code { (role.id) } }
                 @if !role.description.is_empty() { dt { "Description" } dd { (role.description) } }
-                dt { "Permissions from" } dd { (role.grants.list(&visit)) }
+                dt { "Permissions from" } dd { (role.grants.list(&request)) }
             } } }
-            (tokens::users(&visit, "role", &role.id).await?)
+            (tokens::users(&request, "role", &role.id).await?)
         };
         let actions =
-            object_actions(&visit, "roles", true, "Every token with this role loses its permissions at once.").await;
-        Ok(object_page(&visit, "roles", &role.name, actions, body))
+            object_actions(&request, "roles", true, "Every token with this role loses its permissions at once.").await;
+        Ok(object_page(&request, "roles", &role.name, actions, body))
     };
-    respond(&visit, content.await).await
+    respond(&request, content.await).await
 }
 
-async fn form(visit: &PageRequest, role: &ListedRole, error: Option<&ApiFailure>) -> Result<Content, ApiFailure> {
-    let is_new = visit.name() == NEW;
+async fn form(request: &PageRequest, role: &ListedRole, error: Option<&ApiFailure>) -> Result<Content, ApiFailure> {
+    let is_new = request.name() == NEW;
     let fields = html! {
         label { "Name" input name="name" value=(role.name) required autofocus spellcheck="false"; }
         label { "Description" input name="description" value=(role.description); }
-        (role.grants.form_fields(visit, false).await?)
-        (form_buttons(visit, "roles", if is_new { "Create role" } else { "Save" }))
+        (role.grants.form_fields(request, false).await?)
+        (form_buttons(request, "roles", if is_new { "Create role" } else { "Save" }))
     };
     let title = if is_new { "Create a role".to_owned() } else { format!("Edit {}", role.name) };
-    Ok(object_page(visit, "roles", &title, html! {}, object_form(visit, "roles", &role.hash, error, fields)))
+    Ok(object_page(request, "roles", &title, html! {}, object_form(request, "roles", &role.hash, error, fields)))
 }
 
-pub(super) async fn save(visit: PageRequest, body: Bytes) -> Response {
+pub(super) async fn save(request: PageRequest, body: Bytes) -> Response {
     let done = async {
-        let fields = visit.form_token.accept(&body)?;
-        let current = load(&visit).await?;
+        let fields = request.form_token.accept(&body)?;
+        let current = load(&request).await?;
         let name = field(&fields, "name");
         let description = description_field(&fields, &current.description);
-        let role = ListedRole { name, description, grants: TokenGrants::from_form(&visit, &fields), ..current };
+        let role = ListedRole { name, description, grants: TokenGrants::from_form(&request, &fields), ..current };
         let written = async {
             require_unchanged(&fields, &role.hash)?;
-            visit.api.send_json::<ObjectLink>(Method::PUT, object_path(&visit, "role"), &json!(role)).await
+            request.api.send_json::<ObjectLink>(Method::PUT, object_path(&request, "role"), &json!(role)).await
         };
         Ok(match written.await {
-            Ok(saved) => see_other(&visit.link(&["access", "roles", &saved.id])),
-            Err(failure) => respond(&visit, form(&visit, &role, Some(&failure)).await).await,
+            Ok(saved) => see_other(&request.link(&["access", "roles", &saved.id])),
+            Err(failure) => respond(&request, form(&request, &role, Some(&failure)).await).await,
         })
     };
     match done.await {
         Ok(response) => response,
-        Err(failure) => respond(&visit, Err(failure)).await,
+        Err(failure) => respond(&request, Err(failure)).await,
     }
 }

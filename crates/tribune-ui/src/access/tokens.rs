@@ -67,81 +67,83 @@ impl ListedToken {
         if self.local { "This datacenter" } else { "Global" }
     }
 
-    fn details(&self, visit: &PageRequest) -> Markup {
-        let facts = html! {
+    fn details(&self, request: &PageRequest) -> Markup {
+        let details = html! {
             div.padded { dl.pairs {
                 dt { "Accessor ID" } dd { code { (self.accessor_id) } }
                 dt { "Scope" } dd { (self.scope()) }
-                dt { "Expires" } dd { (self.expiry(visit.now)) }
-                dt { "Permissions from" } dd { (self.grants.list(visit)) }
+                dt { "Expires" } dd { (self.expiry(request.now)) }
+                dt { "Permissions from" } dd { (self.grants.list(request)) }
             } }
         };
         let rules: Vec<_> = self.expanded_policies.iter().map(|policy| policy.rules.trim()).collect();
         html! {
-            section.panel { (facts) }
+            section.panel { (details) }
             @if !rules.is_empty() { (panel("Effective rules", html! {}, html! { pre.value { (rules.join("\n\n")) } })) }
         }
     }
 }
 
 /// Renders the tokens that match an API filter, such as `policy=ID`.
-pub(super) async fn users(visit: &PageRequest, filter: &str, id: &str) -> Result<Markup, ApiFailure> {
-    let tokens: Vec<ListedToken> = read(visit, ApiTarget::new("/v1/acl/tokens").parameter(filter, id)).await?;
-    let body = html! { @if tokens.is_empty() { p.note { "No token links to it directly." } } @else { (table(visit, tokens)) } };
+pub(super) async fn users(request: &PageRequest, filter: &str, id: &str) -> Result<Markup, ApiFailure> {
+    let tokens: Vec<ListedToken> = read(request, ApiTarget::new("/v1/acl/tokens").parameter(filter, id)).await?;
+    let body = html! { @if tokens.is_empty() { p.note { "No token links to it directly." } } @else { (table(request, tokens)) } };
     Ok(panel("Tokens", html! {}, body))
 }
 
-pub(super) async fn list(visit: PageRequest) -> Response {
+pub(super) async fn list(request: PageRequest) -> Response {
     let content = async {
-        let mut tokens: Vec<ListedToken> = match read(&visit, ApiTarget::new("/v1/acl/tokens")).await {
-            Err(failure) if failure.status == StatusCode::FORBIDDEN => return Ok(own_token(&visit).await),
+        let mut tokens: Vec<ListedToken> = match read(&request, ApiTarget::new("/v1/acl/tokens")).await {
+            Err(failure) if failure.status == StatusCode::FORBIDDEN => return Ok(own_token(&request).await),
             tokens => tokens?,
         };
-        let wanted = visit.query.get("filter").unwrap_or_default().to_lowercase();
-        tokens.retain(|it| it.description.to_lowercase().contains(&wanted) || it.accessor_id.starts_with(&wanted));
+        let search_term = request.query.get("filter").unwrap_or_default().to_lowercase();
+        tokens.retain(|it| {
+            it.description.to_lowercase().contains(&search_term) || it.accessor_id.starts_with(&search_term)
+        });
         let body = html! {
-            form.filters { (filter_field(&visit, "Filter by description or accessor", &[])) }
-            section.panel { (table(&visit, tokens)) }
+            form.filters { (filter_field(&request, "Filter by description or accessor", &[])) }
+            section.panel { (table(&request, tokens)) }
         };
-        Ok(list_page(&visit, "tokens", Some("Create token"), body).await)
+        Ok(list_page(&request, "tokens", Some("Create token"), body).await)
     };
-    respond(&visit, content.await).await
+    respond(&request, content.await).await
 }
 
-fn table(visit: &PageRequest, mut tokens: Vec<ListedToken>) -> Markup {
+fn table(request: &PageRequest, mut tokens: Vec<ListedToken>) -> Markup {
     tokens.sort_by_cached_key(|token| token.name().to_lowercase());
-    let pages = Pages::of(visit, tokens.len(), PAGE_LINES);
+    let pages = Pages::of(request, tokens.len(), PAGE_LINES);
     html! {
         table.list.stacked {
             thead { tr { th { "Token" } th.wide { "Accessor" } th { "Permissions from" } th.wide { "Scope" } th.wide { "Expires" } } }
             tbody { @for token in &tokens[pages.range()] {
                 tr data-key={ "token " (token.accessor_id) } {
-                    td { a.row-link href=(visit.link(&["access", "tokens", &token.accessor_id])) { (token.name()) } }
+                    td { a.row-link href=(request.link(&["access", "tokens", &token.accessor_id])) { (token.name()) } }
                     td.wide { code.muted title=(token.accessor_id) { (token.accessor_id.chars().take(8).collect::<String>()) } }
-                    td.fill { (token.grants.list(visit)) }
+                    td.fill { (token.grants.list(request)) }
                     td.wide.one-piece { (token.scope()) }
-                    td.wide.one-piece { (token.expiry(visit.now)) }
+                    td.wide.one-piece { (token.expiry(request.now)) }
                 }
             } }
         }
-        (pages.links(visit))
+        (pages.links(request))
     }
 }
 
 /// Shows the user's own token, for users who cannot list tokens.
-async fn own_token(visit: &PageRequest) -> Content {
-    let own = read::<ListedToken>(visit, ApiTarget::new("/v1/acl/token/self").parameter("expanded", "true")).await;
+async fn own_token(request: &PageRequest) -> Content {
+    let own = read::<ListedToken>(request, ApiTarget::new("/v1/acl/token/self").parameter("expanded", "true")).await;
     let body = html! {
-        p.notice { "Listing tokens requires acl:read. " a href=(visit.login_link()) { "Log in with another token" } }
-        @if let Ok(own) = own { (own.details(visit)) }
+        p.notice { "Listing tokens requires acl:read. " a href=(request.login_link()) { "Log in with another token" } }
+        @if let Ok(own) = own { (own.details(request)) }
     };
-    list_page(visit, "tokens", None, body).await
+    list_page(request, "tokens", None, body).await
 }
 
-async fn load(visit: &PageRequest) -> Result<ListedToken, ApiFailure> {
-    if visit.name() != NEW {
-        let path = object_path(visit, "token").parameter("expanded", "true");
-        return read_object(visit, path, |token: &ListedToken| !token.local).await;
+async fn load(request: &PageRequest) -> Result<ListedToken, ApiFailure> {
+    if request.name() != NEW {
+        let path = object_path(request, "token").parameter("expanded", "true");
+        return read_object(request, path, |token: &ListedToken| !token.local).await;
     }
     // The form carries the accessor ID, so that submitting it twice does not create two tokens.
     let unavailable = |_| ApiFailure::new(StatusCode::INTERNAL_SERVER_ERROR, "failed to generate an ID: try again");
@@ -150,16 +152,16 @@ async fn load(visit: &PageRequest) -> Result<ListedToken, ApiFailure> {
     Ok(ListedToken { accessor_id, ..ListedToken::default() })
 }
 
-pub(super) async fn show(visit: PageRequest) -> Response {
+pub(super) async fn show(request: PageRequest) -> Response {
     let content = async {
-        let token = load(&visit).await?;
-        if wants_form(&visit).await? {
-            return form(&visit, &token, "", None).await;
+        let token = load(&request).await?;
+        if wants_form(&request).await? {
+            return form(&request, &token, "", None).await;
         }
         let filter = [("author", token.accessor_id.as_str())];
-        let changes = history::recent(&visit.api, &filter).await;
+        let changes = history::recent(&request.api, &filter).await;
         let actions = object_actions(
-            &visit,
+            &request,
             "tokens",
             !token.local,
             "Every client that uses this token loses its access at once.",
@@ -167,76 +169,80 @@ pub(super) async fn show(visit: PageRequest) -> Response {
         .await;
         let body = html! {
             div.columns {
-                div { (token.details(&visit)) }
-                aside { (history::titled_section(&visit, "Changes made with this token", &changes, &filter)) }
+                div { (token.details(&request)) }
+                aside { (history::titled_section(&request, "Changes made with this token", &changes, &filter)) }
             }
         };
-        Ok(object_page(&visit, "tokens", token.name(), actions, body))
+        Ok(object_page(&request, "tokens", token.name(), actions, body))
     };
-    respond(&visit, content.await).await
+    respond(&request, content.await).await
 }
 
 async fn form(
-    visit: &PageRequest,
+    request: &PageRequest,
     token: &ListedToken,
     lifetime: &str,
     error: Option<&ApiFailure>,
 ) -> Result<Content, ApiFailure> {
-    let is_new = visit.name() == NEW;
+    let is_new = request.name() == NEW;
     let fields = html! {
         input type="hidden" name="accessor" value=(token.accessor_id);
         label { "Description" input name="description" value=(token.description) required[is_new] autofocus placeholder="Who or what uses it; shown in the audit trail"; }
-        (token.grants.form_fields(visit, true).await?)
+        (token.grants.form_fields(request, true).await?)
         @if is_new {
             label { "Expires" select name="lifetime" { @for (value, label) in LIFETIMES { option value=(value) selected[value == lifetime] { (label) } } } }
-            label { input type="checkbox" name="local" checked[token.local]; "Valid only in " (visit.api.datacenter) }
+            label { input type="checkbox" name="local" checked[token.local]; "Valid only in " (request.api.datacenter) }
         }
-        (form_buttons(visit, "tokens", if is_new { "Create token" } else { "Save" }))
+        (form_buttons(request, "tokens", if is_new { "Create token" } else { "Save" }))
     };
     let title = if is_new { "Create a token".to_owned() } else { format!("Edit {}", token.name()) };
-    Ok(object_page(visit, "tokens", &title, html! {}, object_form(visit, "tokens", &token.hash, error, fields)))
+    Ok(object_page(request, "tokens", &title, html! {}, object_form(request, "tokens", &token.hash, error, fields)))
 }
 
-pub(super) async fn save(visit: PageRequest, body: Bytes) -> Response {
+pub(super) async fn save(request: PageRequest, body: Bytes) -> Response {
     let done = async {
-        let fields = visit.form_token.accept(&body)?;
-        let current = load(&visit).await?;
-        let is_new = visit.name() == NEW;
+        let fields = request.form_token.accept(&body)?;
+        let current = load(&request).await?;
+        let is_new = request.name() == NEW;
         let token = ListedToken {
             accessor_id: if is_new { field(&fields, "accessor") } else { current.accessor_id },
             description: description_field(&fields, &current.description),
-            grants: TokenGrants::from_form(&visit, &fields),
+            grants: TokenGrants::from_form(&request, &fields),
             local: current.local || is_new && fields.has_flag("local"),
             ..current
         };
-        match write(&visit, &fields, &token).await {
-            Ok(created) => Ok(is_new.then(|| secret_page(&visit, &token, &created.secret))),
-            Err(failure) => form(&visit, &token, &field(&fields, "lifetime"), Some(&failure)).await.map(Some),
+        match write(&request, &fields, &token).await {
+            Ok(created) => Ok(is_new.then(|| secret_page(&request, &token, &created.secret))),
+            Err(failure) => form(&request, &token, &field(&fields, "lifetime"), Some(&failure)).await.map(Some),
         }
     };
     match done.await.transpose() {
-        None => see_other(&visit.link(&["access", "tokens", visit.name()])),
-        Some(content) => respond(&visit, content).await,
+        None => see_other(&request.link(&["access", "tokens", request.name()])),
+        Some(content) => respond(&request, content).await,
     }
 }
 
-async fn write(visit: &PageRequest, fields: &QueryParameters, token: &ListedToken) -> Result<CreatedToken, ApiFailure> {
+async fn write(
+    request: &PageRequest,
+    fields: &QueryParameters,
+    token: &ListedToken,
+) -> Result<CreatedToken, ApiFailure> {
     require_unchanged(fields, &token.hash)?;
     let mut body = json!(token);
     if let Some(lifetime) = fields.get_non_empty("lifetime") {
         body["ExpirationTTL"] = json!(lifetime);
     }
-    visit.api.send_json(Method::PUT, object_path(visit, "token"), &body).await
+    request.api.send_json(Method::PUT, object_path(request, "token"), &body).await
 }
 
-fn secret_page(visit: &PageRequest, token: &ListedToken, secret: &str) -> Content {
+fn secret_page(request: &PageRequest, token: &ListedToken, secret: &str) -> Content {
     let body = html! {
         div.panel.form {
             p.notice.warn { (Condition::Warning.sign()) strong { "Copy the secret now. " } "The web UI will not show it again." }
             div #secret { (copyable(secret)) }
             p.muted { "Clients send it in the " code { "X-Consul-Token" } " header. The command line reads " code { "CONSUL_HTTP_TOKEN" } "." }
-            div.buttons { a.button.primary href=(visit.link(&["access", "tokens", &token.accessor_id])) { "Done" } }
+            div.buttons { a.button.primary href=(request.link(&["access", "tokens", &token.accessor_id])) { "Done" } }
         }
     };
-    object_page(visit, "tokens", &format!("Created {}", token.name()), html! {}, body)
+    object_page(request, "tokens", &format!("Created {}", token.name()), html! {}, body)
 }

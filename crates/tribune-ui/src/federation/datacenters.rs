@@ -13,29 +13,29 @@ use crate::duration_text::{duration_text, elapsed};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 
-pub(crate) async fn show(visit: PageRequest) -> Response {
-    let federation = FederationState::load(&visit).await;
-    let datacenters = federation.count_services(&visit).await;
+pub(crate) async fn show(request: PageRequest) -> Response {
+    let federation = FederationState::load(&request).await;
+    let datacenters = federation.count_services(&request).await;
     let removed = federation.body.datacenters.iter().filter(|it| it.removed);
     let body = html! {
         div.heading {
             h1 { "Datacenters" }
-            p.muted { (counted(datacenters.len(), "datacenter", "datacenters")) ", as seen from " (visit.site.config.datacenter) }
+            p.muted { (counted(datacenters.len(), "datacenter", "datacenters")) ", as seen from " (request.site.config.datacenter) }
         }
         (problems(&federation))
-        (panel("Map", html! {}, map::render(&visit, &datacenters)))
+        (panel("Map", html! {}, map::render(&request, &datacenters)))
         section.panel {
             table.list.stacked {
                 thead { tr {
                     th { "Datacenter" } th { "Services" } th { "Link" } th.wide.number { "Round trip" } th.wide.number { "Servers" }
                     th.wide { "Version" } th.wide { "Certificate expires" }
                 } }
-                tbody { @for datacenter in &datacenters { (line(&visit, datacenter)) } }
+                tbody { @for datacenter in &datacenters { (line(&request, datacenter)) } }
             }
             @for datacenter in removed { p.note { (datacenter.name) " has been removed from the federation." } }
         }
     };
-    visit.respond(Ok(Content::new(Tab::Datacenters, "Datacenters", body).polled())).await
+    request.respond(Ok(Content::new(Tab::Datacenters, "Datacenters", body).polled())).await
 }
 
 /// Renders the problems that the server has diagnosed, each with its remedy.
@@ -69,14 +69,14 @@ pub(crate) fn expiry(end: Timestamp, now: Timestamp) -> Markup {
     }
 }
 
-fn line(visit: &PageRequest, datacenter: &DatacenterHealth<'_>) -> Markup {
+fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>) -> Markup {
     let link = datacenter.link;
     let details = datacenter.link.details.as_ref();
     html! {
         tr data-key={ "datacenter " (link.name) } {
             td.name {
                 (Condition::optional_sign(datacenter.condition()))
-                a.row-link href=(visit.link_in(&link.name, &[])) { (link.name) }
+                a.row-link href=(request.link_in(&link.name, &[])) { (link.name) }
                 @if is_primary(link) { " " span.tag { "primary" } }
             }
             td.one-piece {
@@ -84,13 +84,13 @@ fn line(visit: &PageRequest, datacenter: &DatacenterHealth<'_>) -> Markup {
                 @else { (datacenter.summary()) }
             }
             td.fill {
-                span.bad[link.is_cut_off()] { (link_state(link, visit.now)) }
+                span.bad[link.is_cut_off()] { (link_state(link, request.now)) }
                 @if let Some(details) = details.filter(|it| !it.reason.is_empty()) { div.muted.small { (details.reason) } }
             }
             td.wide.number { (round_trip_text(link)) }
             td.wide.number { @if link.servers_alive < link.servers { (link.servers_alive) " of " } (link.servers) }
             td.wide { @if let Some(details) = details { (details.version) } }
-            td.wide.one-piece { @if let Some(end) = certificate_end(link) { (expiry(end, visit.now)) } }
+            td.wide.one-piece { @if let Some(end) = certificate_end(link) { (expiry(end, request.now)) } }
         }
     }
 }

@@ -26,7 +26,7 @@ struct MapPoint(f64, f64);
 const CENTER: MapPoint = MapPoint(50.0, 50.0);
 
 /// Renders the map. The first datacenter is the agent's own.
-pub(crate) fn render(visit: &PageRequest, datacenters: &[DatacenterHealth<'_>]) -> Markup {
+pub(crate) fn render(request: &PageRequest, datacenters: &[DatacenterHealth<'_>]) -> Markup {
     let links: Vec<_> = datacenters.iter().map(|it| it.link).collect();
     let points = compute_positions(&links);
     let is_detailed = links.len() <= DETAILED_MAX;
@@ -37,7 +37,7 @@ pub(crate) fn render(visit: &PageRequest, datacenters: &[DatacenterHealth<'_>]) 
                 @for (link, point) in links.iter().zip(&points).skip(1) {
                     (edge(link, relay_of(link).map_or(CENTER, point_of), *point, is_detailed))
                 }
-                @for (datacenter, point) in datacenters.iter().zip(&points) { (marker(visit, datacenter, *point, is_detailed)) }
+                @for (datacenter, point) in datacenters.iter().zip(&points) { (marker(request, datacenter, *point, is_detailed)) }
             }
         }
         ul.legend aria-hidden="true" {
@@ -90,20 +90,20 @@ fn edge(link: &DatacenterBody, from: MapPoint, to: MapPoint, is_labeled: bool) -
 }
 
 /// Renders a datacenter, with its labels on the side that faces away from the center.
-fn marker(visit: &PageRequest, datacenter: &DatacenterHealth<'_>, point: MapPoint, is_detailed: bool) -> Markup {
+fn marker(request: &PageRequest, datacenter: &DatacenterHealth<'_>, point: MapPoint, is_detailed: bool) -> Markup {
     const LINE_HEIGHT: i32 = 15;
     let link = datacenter.link;
     let condition = datacenter.condition();
     let class = condition.map_or("muted", |it| it.class());
     let mut notes =
         vec![(if condition.is_some_and(|it| it.is_failure()) { class } else { "muted" }, datacenter.summary())];
-    notes.extend(certificate_note(visit, link).map(|note| ("warn", note)));
+    notes.extend(certificate_note(request, link).map(|note| ("warn", note)));
     let about = notes.iter().fold(format!("{}: {}", link.name, link.state), |all, (_, note)| format!("{all}, {note}"));
     notes.truncate(if is_detailed { notes.len() } else { 0 });
     let first_line = if point.1 < CENTER.1 - 1.0 { -20 - LINE_HEIGHT * notes.len() as i32 } else { 29 };
     html! {
         svg x=(percent(point.0)) y=(percent(point.1)) {
-            a href=(visit.link_in(&link.name, &[])) {
+            a href=(request.link_in(&link.name, &[])) {
                 title { (about) }
                 @if is_primary(link) { circle.primary-ring r="16" {} }
                 circle.(class) r="12" {}
@@ -115,12 +115,12 @@ fn marker(visit: &PageRequest, datacenter: &DatacenterHealth<'_>, point: MapPoin
     }
 }
 
-fn certificate_note(visit: &PageRequest, link: &DatacenterBody) -> Option<String> {
-    let end = certificate_end(link).filter(|end| end.duration_since(visit.now) < CERTIFICATE_VALIDITY_MIN)?;
-    let left = duration_text(elapsed(visit.now, end));
+fn certificate_note(request: &PageRequest, link: &DatacenterBody) -> Option<String> {
+    let end = certificate_end(link).filter(|end| end.duration_since(request.now) < CERTIFICATE_VALIDITY_MIN)?;
+    let left = duration_text(elapsed(request.now, end));
     // Only the largest unit, so that the label fits.
     let left: Vec<_> = left.split(' ').take(2).collect();
-    Some(if end < visit.now { "cert expired".to_owned() } else { format!("cert: {} left", left.join(" ")) })
+    Some(if end < request.now { "cert expired".to_owned() } else { format!("cert: {} left", left.join(" ")) })
 }
 
 #[cfg(test)]

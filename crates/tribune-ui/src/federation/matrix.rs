@@ -47,19 +47,20 @@ struct MatrixColumn<'a> {
     is_current: bool,
 }
 
-pub(crate) async fn show(visit: PageRequest) -> Response {
-    let federation = FederationState::load(&visit).await;
-    let datacenters = federation.count_services(&visit).await;
+pub(crate) async fn show(request: PageRequest) -> Response {
+    let federation = FederationState::load(&request).await;
+    let datacenters = federation.count_services(&request).await;
     let columns: Vec<_> =
         datacenters.iter().map(|health| MatrixColumn { health, is_current: health.is_current() }).collect();
     let all = rows(&columns);
-    let wanted = visit.query.get("filter").unwrap_or_default().to_lowercase();
-    let status = visit.query.get("status");
+    let search_term = request.query.get("filter").unwrap_or_default().to_lowercase();
+    let status = request.query.get("status");
     let is_selected = |row: &&MatrixRow<'_>| {
-        (status != Some("unhealthy") || row.condition().is_failure()) && row.name.to_lowercase().contains(&wanted)
+        (status != Some("unhealthy") || row.condition().is_failure()) && row.name.to_lowercase().contains(&search_term)
     };
     let selected: Vec<_> = all.iter().filter(is_selected).collect();
-    let pages = Pages::of(&visit, selected.len(), (PAGE_CELLS / columns.len().max(1)).clamp(PAGE_ROWS.0, PAGE_ROWS.1));
+    let pages =
+        Pages::of(&request, selected.len(), (PAGE_CELLS / columns.len().max(1)).clamp(PAGE_ROWS.0, PAGE_ROWS.1));
     let has_room = columns.len() <= map::DETAILED_MAX;
     let body = html! {
         div.heading { h1 { "All services" } p.muted { "Passing and total instances in each datacenter" } }
@@ -67,41 +68,41 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
         div.columns[has_room] {
             div {
                 form.filters {
-                    (filter_field(&visit, "Filter by name", &["status"]))
-                    (choice(&visit, "Status", "status", status.unwrap_or_default(), &[("", "All"), ("unhealthy", "Down or degraded")]))
+                    (filter_field(&request, "Filter by name", &["status"]))
+                    (choice(&request, "Status", "status", status.unwrap_or_default(), &[("", "All"), ("unhealthy", "Down or degraded")]))
                 }
                 section.panel.scrolling tabindex="0" aria-label="Services by datacenter" {
-                    (table(&visit, &columns, &selected[pages.range()]))
+                    (table(&request, &columns, &selected[pages.range()]))
                     @if selected.is_empty() { p.note { "No matching services are visible to your token." } }
                 }
-                (pages.links(&visit))
+                (pages.links(&request))
             }
             @if has_room {
                 aside {
-                    (panel("Map", html! { a href=(visit.link(&["datacenters"])) { "Details" } }, map::render(&visit, &datacenters)))
-                    (outages(&visit, &all, &columns))
+                    (panel("Map", html! { a href=(request.link(&["datacenters"])) { "Details" } }, map::render(&request, &datacenters)))
+                    (outages(&request, &all, &columns))
                 }
             }
         }
     };
-    visit.respond(Ok(Content::new(Tab::Matrix, "All services", body).polled())).await
+    request.respond(Ok(Content::new(Tab::Matrix, "All services", body).polled())).await
 }
 
 /// Joins the services of all datacenters by name, ignoring case, and sorts them by severity.
 fn rows<'a>(columns: &[MatrixColumn<'a>]) -> Vec<MatrixRow<'a>> {
     let mut rows = Vec::new();
-    let mut places = HashMap::<String, usize>::new();
+    let mut positions = HashMap::<String, usize>::new();
     let mut folded = String::new();
     for (at, column) in columns.iter().enumerate() {
         for (name, counts) in column.health.services() {
             folded.clone_from(name);
             folded.make_ascii_lowercase();
-            let place = places.get(&folded).copied().unwrap_or_else(|| {
-                places.insert(folded.clone(), rows.len());
+            let position = positions.get(&folded).copied().unwrap_or_else(|| {
+                positions.insert(folded.clone(), rows.len());
                 rows.push(MatrixRow { name, cells: vec![None; columns.len()], severity: [0; 3] });
                 rows.len() - 1
             });
-            let row: &mut MatrixRow<'_> = &mut rows[place];
+            let row: &mut MatrixRow<'_> = &mut rows[position];
             row.cells[at] = Some(*counts);
             let rank =
                 [Condition::Critical, Condition::Warning, Condition::Maintenance].map(|it| it == counts.condition());
@@ -112,7 +113,7 @@ fn rows<'a>(columns: &[MatrixColumn<'a>]) -> Vec<MatrixRow<'a>> {
     rows
 }
 
-fn totals(rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>], knows_links: bool) -> Markup {
+fn totals(rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>], has_link_status: bool) -> Markup {
     let count = |condition| rows.iter().filter(|row| row.condition() == condition).count();
     let instances: usize = rows.iter().flat_map(|row| row.current(columns)).map(|(_, counts)| counts.total()).sum();
     let cut_off = columns.iter().filter(|column| column.health.link.is_cut_off()).count();
@@ -127,30 +128,30 @@ fn totals(rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>], knows_links: boo
             (tile(Condition::Critical, count(Condition::Critical), "Down somewhere"))
             (tile(Condition::Warning, count(Condition::Warning), "Degraded"))
             (tile(Condition::Maintenance, count(Condition::Maintenance), "In maintenance"))
-            div { dt { "Datacenters reachable" } dd.bad[cut_off > 0] { (known(knows_links, columns.len() - cut_off)) small { "of " (columns.len()) } } }
+            div { dt { "Datacenters reachable" } dd.bad[cut_off > 0] { (known(has_link_status, columns.len() - cut_off)) small { "of " (columns.len()) } } }
         }
     }
 }
 
-fn table(visit: &PageRequest, columns: &[MatrixColumn<'_>], rows: &[&MatrixRow<'_>]) -> Markup {
+fn table(request: &PageRequest, columns: &[MatrixColumn<'_>], rows: &[&MatrixRow<'_>]) -> Markup {
     let is_compact = columns.len() > map::DETAILED_MAX;
     let mut link_bytes = 0;
     let mut link = |column: &MatrixColumn<'_>, name: &str, counts: StatusCounts| {
-        let link = visit.link_in(&column.health.link.name, &["services", name]);
-        let is_wanted = !is_compact || counts.condition() != Condition::Passing;
-        link_bytes += if is_wanted { link.len() + "<a href=''></a>".len() } else { 0 };
-        (is_wanted && link_bytes <= LINK_BYTES_MAX).then_some(link)
+        let link = request.link_in(&column.health.link.name, &["services", name]);
+        let is_selected = !is_compact || counts.condition() != Condition::Passing;
+        link_bytes += if is_selected { link.len() + "<a href=''></a>".len() } else { 0 };
+        (is_selected && link_bytes <= LINK_BYTES_MAX).then_some(link)
     };
     html! {
         table.matrix.compact[is_compact] {
-            thead { tr { th scope="col" { "Service" } @for column in columns { (column_heading(visit, column)) } } }
+            thead { tr { th scope="col" { "Service" } @for column in columns { (column_heading(request, column)) } } }
             tbody { @for row in rows {
                 // The link leads to the first datacenter in which the service is worst off.
                 @let worst = row.current(columns).find(|(_, counts)| counts.condition() == row.condition());
                 @let listed = columns.iter().zip(&row.cells).find(|(_, cell)| cell.is_some()).map(|(it, _)| it.health.link.name.as_str());
                 tr data-key=(row.name) {
                     th scope="row" {
-                        a.row-link href=(visit.link_in(worst.map(|it| it.0).or(listed).unwrap_or_default(), &["services", row.name])) { (row.name) }
+                        a.row-link href=(request.link_in(worst.map(|it| it.0).or(listed).unwrap_or_default(), &["services", row.name])) { (row.name) }
                     }
                     @for (column, counts) in columns.iter().zip(&row.cells) {
                         @match counts {
@@ -165,12 +166,12 @@ fn table(visit: &PageRequest, columns: &[MatrixColumn<'_>], rows: &[&MatrixRow<'
     }
 }
 
-fn column_heading(visit: &PageRequest, column: &MatrixColumn<'_>) -> Markup {
+fn column_heading(request: &PageRequest, column: &MatrixColumn<'_>) -> Markup {
     let health = column.health;
     let link = column.health.link;
     html! {
         th scope="col" {
-            a href=(visit.link_in(&link.name, &["services"])) { (link.name) }
+            a href=(request.link_in(&link.name, &["services"])) { (link.name) }
             small.bad[link.is_cut_off()] {
                 @if let Some(reason) = health.missing_reason() { (reason) }
                 @else if let Some(age) = health.cache_age() { (duration_text(age)) " old" }
@@ -189,20 +190,20 @@ fn cell(column: &MatrixColumn<'_>, counts: StatusCounts, link: Option<String>) -
 }
 
 /// Lists the services that are down somewhere, each with the datacenters in which it is healthy.
-fn outages(visit: &PageRequest, rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>]) -> Markup {
+fn outages(request: &PageRequest, rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>]) -> Markup {
     let down: Vec<_> = rows.iter().take_while(|row| row.condition() == Condition::Critical).collect();
-    let places = |row: &MatrixRow<'_>, is_wanted: fn(StatusCounts) -> bool| {
-        let names = row.current(columns).filter(|(_, counts)| is_wanted(*counts)).map(|(name, _)| name.to_owned());
+    let datacenters_where = |row: &MatrixRow<'_>, is_selected: fn(StatusCounts) -> bool| {
+        let names = row.current(columns).filter(|(_, counts)| is_selected(*counts)).map(|(name, _)| name.to_owned());
         names.collect::<Vec<_>>()
     };
     let list = html! {
         ul.problems { @for row in down.iter().take(PROBLEMS_MAX) {
-            @let failed = places(row, |it| it.condition() == Condition::Critical);
-            @let healthy = places(row, |it| it.passing > 0);
+            @let failed = datacenters_where(row, |it| it.condition() == Condition::Critical);
+            @let healthy = datacenters_where(row, |it| it.passing > 0);
             li data-key=(row.name) {
                 (Condition::Critical.sign())
                 div {
-                    a href=(visit.link_in(&failed[0], &["services", row.name])) { strong { (row.name) } }
+                    a href=(request.link_in(&failed[0], &["services", row.name])) { strong { (row.name) } }
                     " is down in " (failed.join(", "))
                     @if healthy.is_empty() { div.bad { "No healthy instance in a reachable datacenter" } }
                     @else { div.muted { "Healthy in " (healthy.join(", ")) } }

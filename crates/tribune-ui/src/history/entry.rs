@@ -56,7 +56,7 @@ impl ChangeEntry {
     /// Returns whether the change is worth a line on the page of a service that runs on its node.
     pub(crate) fn affects_whole_node(&self) -> bool {
         match (self.kind.as_str(), self.what.as_str()) {
-            ("node", what) => what == "removed",
+            ("node", action) => action == "removed",
             ("check", "added") => self.to != "passing",
             ("check", "removed") => self.is_maintenance(),
             (kind, _) => kind == "check",
@@ -102,30 +102,32 @@ impl ChangeEntry {
         };
         match (text(&self.previous, self.previous_bytes), text(&self.value, self.value_bytes)) {
             (Ok(old), Ok(new)) => difference(&old, &new),
-            (Err(why), _) | (_, Err(why)) => html! { p.muted { "No diff: the value " (why) "." } },
+            (Err(reason), _) | (_, Err(reason)) => html! { p.muted { "No diff: the value " (reason) "." } },
         }
     }
 
-    pub(super) fn sentence(&self, visit: &PageRequest) -> Markup {
-        let node = || html! { a href=(visit.link(&["nodes", &self.node])) { (self.node) } };
+    pub(super) fn sentence(&self, request: &PageRequest) -> Markup {
+        let node = || html! { a href=(request.link(&["nodes", &self.node])) { (self.node) } };
         match self.kind.as_str() {
-            "check" => self.check_sentence(visit),
+            "check" => self.check_sentence(request),
             "instance" => html! {
-                (self.subject(visit)) " " (verb(&self.what)) " on " (node())
+                (self.subject(request)) " " (verb(&self.what)) " on " (node())
                 @if self.what != "removed" && !self.address.is_empty() { " " code.muted { (host_and_port(&self.address, self.port)) } }
             },
             "node" => html! { "Node " (node()) " " (verb(&self.what)) },
-            "key" => html! { "Key " a href=(visit.link_below("kv", &self.key)) { (self.key) } " was " (self.action()) },
+            "key" => {
+                html! { "Key " a href=(request.link_below("kv", &self.key)) { (self.key) } " was " (self.action()) }
+            }
             "session" => html! {
                 "Session " @if self.session_name.is_empty() { code { (self.session) } } @else { (self.session_name) }
                 " " (self.what) " on " (node())
                 @if !self.reason.is_empty() { ": " (self.reason) }
             },
-            "acl" => self.acl_sentence(visit),
+            "acl" => self.acl_sentence(request),
             "leader" if self.node.is_empty() => html! { "A leader was elected" },
             "leader" => html! { (node()) " became leader" },
             "datacenter" => html! {
-                "Datacenter " a href=(visit.link_in(&self.datacenter, &[])) { (self.datacenter) } " became " (self.what)
+                "Datacenter " a href=(request.link_in(&self.datacenter, &[])) { (self.datacenter) } " became " (self.what)
             },
             "gap" => html! { "Gap in the history: this server missed earlier changes" },
             other => html! { "A change of kind " code { (other) } ", which this agent's version cannot describe" },
@@ -144,7 +146,7 @@ impl ChangeEntry {
         }
     }
 
-    fn acl_sentence(&self, visit: &PageRequest) -> Markup {
+    fn acl_sentence(&self, request: &PageRequest) -> Markup {
         let (label, section) = match self.object.as_str() {
             "token" => ("Token", Some("tokens")),
             "policy" => ("Policy", Some("policies")),
@@ -158,15 +160,15 @@ impl ChangeEntry {
         html! {
             (label) " "
             @match section.filter(|_| self.what != "removed") {
-                Some(section) => a href=(visit.link(&["access", section, &self.object_id])) { (name) },
+                Some(section) => a href=(request.link(&["access", section, &self.object_id])) { (name) },
                 None => strong { (name) },
             }
             " was " (self.action())
         }
     }
 
-    fn check_sentence(&self, visit: &PageRequest) -> Markup {
-        let subject = self.subject(visit);
+    fn check_sentence(&self, request: &PageRequest) -> Markup {
+        let subject = self.subject(request);
         if self.is_maintenance() {
             let reason = maintenance_reason(&self.output);
             return html! {
@@ -194,21 +196,21 @@ impl ChangeEntry {
     }
 
     /// Links to the instance, or to the node for a node-level change.
-    fn subject(&self, visit: &PageRequest) -> Markup {
+    fn subject(&self, request: &PageRequest) -> Markup {
         html! {
             @if self.service.is_empty() {
-                a href=(visit.link(&["nodes", &self.node])) { (self.node) }
+                a href=(request.link(&["nodes", &self.node])) { (self.node) }
             } @else {
-                a href=(visit.link(&["services", &self.service])) { (self.service_id) }
+                a href=(request.link(&["services", &self.service])) { (self.service_id) }
             }
         }
     }
 }
 
 /// Renders who made a change: the token as a link to its other changes, and where the request came from.
-pub(crate) fn author(visit: &PageRequest, author: &AuthorBody) -> Markup {
+pub(crate) fn author(request: &PageRequest, author: &AuthorBody) -> Markup {
     let AuthorBody { accessor_id, description, address, agent, datacenter } = author;
-    let changes = with_parameters(&visit.link(&["history"]), &[("author", accessor_id)]);
+    let changes = with_parameters(&request.link(&["history"]), &[("author", accessor_id)]);
     html! {
         span.author {
             @if !accessor_id.is_empty() {
@@ -217,13 +219,13 @@ pub(crate) fn author(visit: &PageRequest, author: &AuthorBody) -> Markup {
                 }
             }
             @if !address.is_empty() { " from " (address) }
-            @if !agent.is_empty() { " via " (agent) @if *datacenter != visit.api.datacenter { " in " (datacenter) } }
+            @if !agent.is_empty() { " via " (agent) @if *datacenter != request.api.datacenter { " in " (datacenter) } }
         }
     }
 }
 
-fn verb(what: &str) -> &'static str {
-    match what {
+fn verb(action: &str) -> &'static str {
+    match action {
         "added" => "was registered",
         "removed" => "was deregistered",
         // The catalog records that a registration changed, but not which fields.

@@ -28,7 +28,7 @@ struct OpenRollout<'a> {
 pub(super) fn fold(changes: &[ChangeEntry]) -> Vec<HistoryLine<'_>> {
     let mut lines: Vec<(usize, HistoryLine<'_>)> = Vec::new();
     let mut open: HashMap<&str, OpenRollout<'_>> = HashMap::new();
-    for (place, change) in changes.iter().enumerate().rev().filter(|(_, change)| !change.is_redundant()) {
+    for (position, change) in changes.iter().enumerate().rev().filter(|(_, change)| !change.is_redundant()) {
         let is_step = change.kind == "instance";
         let instance = (change.node.as_str(), change.service_id.as_str());
         let continued = open.get(change.service.as_str()).filter(|rollout| {
@@ -40,7 +40,7 @@ pub(super) fn fold(changes: &[ChangeEntry]) -> Vec<HistoryLine<'_>> {
         let line = match continued.map(|rollout| rollout.line) {
             Some(line) => line,
             None => {
-                lines.push((place, HistoryLine(Vec::new())));
+                lines.push((position, HistoryLine(Vec::new())));
                 open.extend(is_step.then(|| {
                     (change.service.as_str(), OpenRollout { line: lines.len() - 1, starting: HashSet::new() })
                 }));
@@ -48,7 +48,7 @@ pub(super) fn fold(changes: &[ChangeEntry]) -> Vec<HistoryLine<'_>> {
             }
         };
         if is_step {
-            lines[line].0 = place;
+            lines[line].0 = position;
         }
         lines[line].1.0.push(change);
         match open.get_mut(change.service.as_str()) {
@@ -58,7 +58,7 @@ pub(super) fn fold(changes: &[ChangeEntry]) -> Vec<HistoryLine<'_>> {
             _ => {}
         }
     }
-    lines.sort_by_key(|(place, _)| *place);
+    lines.sort_by_key(|(position, _)| *position);
     lines.into_iter().map(|(_, line)| line).collect()
 }
 
@@ -74,15 +74,15 @@ impl HistoryLine<'_> {
         self.0.iter().rfind(|change| change.kind == "instance").unwrap_or(&self.0[0])
     }
 
-    pub(super) fn render(&self, visit: &PageRequest) -> Markup {
+    pub(super) fn render(&self, request: &PageRequest) -> Markup {
         let first = self.0[0];
         let steps = self.0.iter().filter(|change| change.kind == "instance");
-        let count = |what: &str| steps.clone().filter(|change| change.what == what).count();
+        let count = |action: &str| steps.clone().filter(|change| change.what == action).count();
         let counts =
             [("registered", count("added")), ("updated", count("changed")), ("deregistered", count("removed"))];
-        let counts = counts.iter().filter(|(_, count)| *count > 0).enumerate().map(|(at, (what, count))| match at {
-            0 => format!("{} {what}", counted(*count, "instance", "instances")),
-            _ => format!("{count} {what}"),
+        let counts = counts.iter().filter(|(_, count)| *count > 0).enumerate().map(|(at, (action, count))| match at {
+            0 => format!("{} {action}", counted(*count, "instance", "instances")),
+            _ => format!("{count} {action}"),
         });
         html! {
             li data-key={ "change " (first.cursor) } {
@@ -92,23 +92,23 @@ impl HistoryLine<'_> {
                     @if steps.clone().count() > 1 {
                         details {
                             summary { "Deployment of " strong { (first.service) } ": " (counts.collect::<Vec<_>>().join(", ")) }
-                            ol.steps { @for change in self.0.iter().rev() { li { (clock(change)) " " (change.sentence(visit)) } } }
+                            ol.steps { @for change in self.0.iter().rev() { li { (clock(change)) " " (change.sentence(request)) } } }
                         }
                     } @else {
-                        (first.sentence(visit)) " "
+                        (first.sentence(request)) " "
                         @if first.has_difference() { details.diff { summary { "Diff" } (first.difference()) } }
                     }
                 }
-                (self.authors(visit))
+                (self.authors(request))
             }
         }
     }
 
     /// Renders the first author, and says so if there are others.
-    fn authors(&self, visit: &PageRequest) -> Markup {
+    fn authors(&self, request: &PageRequest) -> Markup {
         let mut authors = self.0.iter().filter_map(|change| change.author.as_ref());
         let Some(first) = authors.next() else { return html! {} };
-        html! { div.by { (author(visit, first)) @if authors.any(|it| it.accessor_id != first.accessor_id) { " and others" } } }
+        html! { div.by { (author(request, first)) @if authors.any(|it| it.accessor_id != first.accessor_id) { " and others" } } }
     }
 }
 

@@ -18,23 +18,23 @@ use crate::layout::{Content, Tab};
 use crate::page_request::{PageRequest, see_other};
 
 /// Renders the editor.
-pub(super) async fn content(visit: &PageRequest, name: &str) -> Result<Content, ApiFailure> {
-    visit.api.require_write("key", name).await?;
-    let entry = find(visit, name).await?.unwrap_or_default();
+pub(super) async fn content(request: &PageRequest, name: &str) -> Result<Content, ApiFailure> {
+    request.api.require_write("key", name).await?;
+    let entry = find(request, name).await?.unwrap_or_default();
     let form = html! {
         @match value_field(&entry.bytes(), true) {
-            Some(field) => form.panel.form.full method="post" action=(visit.link_below("kv-save", name)) {
-                (visit.form_token.field())
+            Some(field) => form.panel.form.full method="post" action=(request.link_below("kv-save", name)) {
+                (request.form_token.field())
                 input type="hidden" name="index" value=(entry.modify_index);
                 (field)
-                div.buttons { button.primary { "Review changes" } a.button href=(visit.link_below("kv", name)) { "Cancel" } }
+                div.buttons { button.primary { "Review changes" } a.button href=(request.link_below("kv", name)) { "Cancel" } }
             },
             None => p.notice.warn {
                 "This value is binary or has mixed line endings, and saving it here would alter it. Use " code { "tribune kv put" } "."
             },
         }
     };
-    Ok(page(visit, name, "Edit", &form))
+    Ok(page(request, name, "Edit", &form))
 }
 
 /// Renders the text area for a value, or returns `None` if a browser would not submit it unchanged.
@@ -50,50 +50,50 @@ fn value_field(value: &[u8], has_focus: bool) -> Option<Markup> {
     })
 }
 
-fn page(visit: &PageRequest, name: &str, action: &str, body: &Markup) -> Content {
+fn page(request: &PageRequest, name: &str, action: &str, body: &Markup) -> Content {
     Content::new(
         Tab::Keys,
         name,
-        html! { (path(visit, name)) div.heading { h1 { (action) " " (last_part(name)) } } (body) },
+        html! { (path(request, name)) div.heading { h1 { (action) " " (last_part(name)) } } (body) },
     )
 }
 
 /// Shows a diff, and saves once the user has confirmed, unless the key was modified concurrently.
-pub(crate) async fn save(visit: PageRequest, body: Bytes) -> Response {
-    let name = visit.name();
+pub(crate) async fn save(request: PageRequest, body: Bytes) -> Response {
+    let name = request.name();
     let done = async {
-        let fields = visit.form_token.accept(&body)?;
+        let fields = request.form_token.accept(&body)?;
         // Browsers submit line breaks as CRLF, so an exact value travels in base64.
         let line_break = if fields.has_flag("crlf") { "\r\n" } else { "\n" };
-        let typed = || fields.get("value").unwrap_or_default().replace("\r\n", line_break).into_bytes();
-        let value = fields.get("encoded").map_or_else(typed, |encoded| decode(Some(encoded)));
+        let input = || fields.get("value").unwrap_or_default().replace("\r\n", line_break).into_bytes();
+        let value = fields.get("encoded").map_or_else(input, |encoded| decode(Some(encoded)));
         if fields.has_flag("confirmed") {
             let index = fields.get("index").unwrap_or("0");
             let flags = fields.get("flags").unwrap_or("0");
             let path = ApiTarget::new("/v1/kv").segment(name).parameter("cas", index).parameter("flags", flags);
-            if visit.api.put(path, value.clone()).await?.trim_ascii() == b"true" {
+            if request.api.put(path, value.clone()).await?.trim_ascii() == b"true" {
                 return Ok(None);
             }
         }
         // A deleted key is restored with the flags that it had.
         let flags = fields.get("flags").and_then(|flags| flags.parse().ok()).unwrap_or_default();
-        let current = find(&visit, name).await?.unwrap_or(KeyEntry { flags, ..KeyEntry::default() });
+        let current = find(&request, name).await?.unwrap_or(KeyEntry { flags, ..KeyEntry::default() });
         let has_moved = fields.get("index").is_some_and(|index| index != current.modify_index.to_string());
-        Ok(Some(page(&visit, name, "Review changes to", &review(&visit, &current, &value, has_moved))))
+        Ok(Some(page(&request, name, "Review changes to", &review(&request, &current, &value, has_moved))))
     };
     match done.await.transpose() {
-        None => see_other(&visit.link_below("kv", name)),
-        Some(content) => visit.respond(content).await,
+        None => see_other(&request.link_below("kv", name)),
+        Some(content) => request.respond(content).await,
     }
 }
 
-fn review(visit: &PageRequest, current: &KeyEntry, value: &[u8], has_moved: bool) -> Markup {
-    let name = visit.name();
+fn review(request: &PageRequest, current: &KeyEntry, value: &[u8], has_moved: bool) -> Markup {
+    let name = request.name();
     let old = current.bytes();
     let text = String::from_utf8_lossy(value);
-    let target = visit.link_below("kv-save", name);
+    let target = request.link_below("kv-save", name);
     let fields = html! {
-        (visit.form_token.field())
+        (request.form_token.field())
         input type="hidden" name="index" value=(current.modify_index);
         input type="hidden" name="flags" value=(current.flags);
     };
@@ -114,7 +114,7 @@ fn review(visit: &PageRequest, current: &KeyEntry, value: &[u8], has_moved: bool
                 input type="hidden" name="confirmed" value="1";
                 input type="hidden" name="encoded" value=(STANDARD.encode(value));
                 button.primary { "Save" }
-                a.button href=(visit.link_below("kv", name)) { "Cancel" }
+                a.button href=(request.link_below("kv", name)) { "Cancel" }
             }
             @if let Some(field) = value_field(value, false) {
                 details {
@@ -139,45 +139,45 @@ fn json_error(name: &str, old: &[u8], new: &[u8]) -> Option<String> {
     parse(new).err().filter(|_| is_expected).map(|error| error.to_string())
 }
 
-pub(crate) async fn delete(visit: PageRequest, body: Bytes) -> Response {
-    let name = visit.name();
+pub(crate) async fn delete(request: PageRequest, body: Bytes) -> Response {
+    let name = request.name();
     let done = async {
-        let fields = visit.form_token.accept(&body)?;
+        let fields = request.form_token.accept(&body)?;
         let path = ApiTarget::new("/v1/kv").segment(name).parameter("cas", fields.get("index").unwrap_or_default());
-        if visit.api.call(Method::DELETE, path, Bytes::new()).await?.body().trim_ascii() != b"true" {
+        if request.api.call(Method::DELETE, path, Bytes::new()).await?.body().trim_ascii() != b"true" {
             return Err(modified_concurrently());
         }
-        Ok(visit.link_below("kv", &name[..name.rfind('/').map_or(0, |at| at + 1)]))
+        Ok(request.link_below("kv", &name[..name.rfind('/').map_or(0, |at| at + 1)]))
     };
-    visit.redirect(done.await).await
+    request.redirect(done.await).await
 }
 
 /// Copies the value to another key. A rename also deletes the original.
-pub(crate) async fn copy(visit: PageRequest, body: Bytes) -> Response {
-    let name = visit.name();
+pub(crate) async fn copy(request: PageRequest, body: Bytes) -> Response {
+    let name = request.name();
     let done = async {
-        let fields = visit.form_token.accept(&body)?;
+        let fields = request.form_token.accept(&body)?;
         let to = fields.get("to").unwrap_or_default().trim().trim_start_matches('/');
         // A transaction accepts such names, but `/v1/kv` would redirect them to another key.
         if to.split('/').any(|part| ["", ".", ".."].contains(&part)) {
             let text = format!("{to:?} is not a valid name: no part between slashes may be empty, \".\" or \"..\"");
             return Err(ApiFailure::new(StatusCode::BAD_REQUEST, text));
         }
-        let entry = find(&visit, name).await?.ok_or_else(modified_concurrently)?;
+        let entry = find(&request, name).await?.ok_or_else(modified_concurrently)?;
         // Index 0 only creates the key, so a typo cannot overwrite an existing one.
         let mut operations = vec![json!({"KV": {"Verb": "cas", "Key": to, "Index": 0,
             "Value": entry.value.clone().unwrap_or_default(), "Flags": entry.flags}})];
         if fields.get("do") == Some("rename") {
             operations.push(json!({"KV": {"Verb": "delete-cas", "Key": name, "Index": entry.modify_index}}));
         }
-        match visit.api.put(ApiTarget::new("/v1/txn"), json!(operations).to_string()).await {
+        match request.api.put(ApiTarget::new("/v1/txn"), json!(operations).to_string()).await {
             Err(failure) if failure.status == StatusCode::CONFLICT && !is_permission_denied(&failure.text) => Err(
                 ApiFailure::new(failure.status, format!("{to} already exists, or {name} was modified concurrently")),
             ),
-            written => written.map(|_| visit.link_below("kv", to)),
+            written => written.map(|_| request.link_below("kv", to)),
         }
     };
-    visit.redirect(done.await).await
+    request.redirect(done.await).await
 }
 
 fn modified_concurrently() -> ApiFailure {

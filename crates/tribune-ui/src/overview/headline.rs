@@ -15,21 +15,25 @@ use crate::page_request::PageRequest;
 type HeadlineProblem = (Condition, Markup);
 
 /// Renders the headline. `unhealthy` are the services that are not explained by their nodes.
-pub(super) async fn render(visit: &PageRequest, overview: &OverviewData<'_>, unhealthy: &[&ServiceSummary]) -> Markup {
-    let mut troubles = Vec::from_iter(failed_servers(visit, &overview.causes).await);
-    troubles.extend([Condition::Critical, Condition::Warning].into_iter().filter_map(|it| services_in(it, unhealthy)));
-    troubles.extend(failed_nodes(&overview.causes));
-    troubles.extend(of_federation(visit, overview));
-    troubles.sort_by_key(|(condition, _)| std::cmp::Reverse(*condition));
+pub(super) async fn render(
+    request: &PageRequest,
+    overview: &OverviewData<'_>,
+    unhealthy: &[&ServiceSummary],
+) -> Markup {
+    let mut problems = Vec::from_iter(failed_servers(request, &overview.causes).await);
+    problems.extend([Condition::Critical, Condition::Warning].into_iter().filter_map(|it| services_in(it, unhealthy)));
+    problems.extend(failed_nodes(&overview.causes));
+    problems.extend(of_federation(request, overview));
+    problems.sort_by_key(|(condition, _)| std::cmp::Reverse(*condition));
     let is_unknown = overview.services.iter().any(|service| service.instances() == 0);
     html! {
-        @match &troubles[..] {
+        @match &problems[..] {
             [] if is_unknown => h1 { "The health of the services is unknown" },
             [] if !overview.causes.planned.is_empty() => h1 { (Condition::Passing.sign()) "No service is failing" },
             [] => h1 { (Condition::Passing.sign()) "All services are healthy" },
-            [(condition, words), others @ ..] => {
-                h1 { (condition.sign()) span { (words) } }
-                @if !others.is_empty() { ul.also { @for (condition, words) in others { li { (condition.sign()) span { (words) } } } } }
+            [(condition, label), others @ ..] => {
+                h1 { (condition.sign()) span { (label) } }
+                @if !others.is_empty() { ul.also { @for (condition, label) in others { li { (condition.sign()) span { (label) } } } } }
             },
         }
     }
@@ -39,14 +43,14 @@ fn is_failed_server(node: &UnhealthyNode) -> bool {
     node.is_gone() && node.is_server
 }
 
-async fn failed_servers(visit: &PageRequest, causes: &Causes) -> Option<HeadlineProblem> {
+async fn failed_servers(request: &PageRequest, causes: &Causes) -> Option<HeadlineProblem> {
     let names: Vec<_> = causes.nodes.iter().filter(|node| is_failed_server(node)).map(UnhealthyNode::node).collect();
     let (subject, verb) = match names.len() {
         0 => return None,
         1 => ("Server", "is"),
         _ => ("Servers", "are"),
     };
-    let state: AutopilotState = visit.api.get_or_default(ApiTarget::new("/v1/operator/autopilot/state")).await;
+    let state: AutopilotState = request.api.get_or_default(ApiTarget::new("/v1/operator/autopilot/state")).await;
     let (condition, rest) = match (!state.servers.is_empty()).then_some(state.failure_tolerance) {
         None => (Condition::Critical, String::new()),
         Some(0) => (Condition::Critical, ": the cluster cannot tolerate another failure".to_owned()),
@@ -57,12 +61,12 @@ async fn failed_servers(visit: &PageRequest, causes: &Causes) -> Option<Headline
 
 fn services_in(condition: Condition, services: &[&ServiceSummary]) -> Option<HeadlineProblem> {
     let matching: Vec<_> = services.iter().filter(|it| StatusCounts::of(it).condition() == condition).collect();
-    let words = StatusCounts::of(matching.first()?).status_text();
+    let label = StatusCounts::of(matching.first()?).status_text();
     Some((
         condition,
         html! {
             @if let [service] = matching[..] { (service.name) " is " } @else { (grouped(matching.len())) " services are " }
-            (words)
+            (label)
         },
     ))
 }
@@ -80,28 +84,28 @@ fn failed_nodes(causes: &Causes) -> Option<HeadlineProblem> {
     ))
 }
 
-fn of_federation(visit: &PageRequest, overview: &OverviewData<'_>) -> Vec<HeadlineProblem> {
+fn of_federation(request: &PageRequest, overview: &OverviewData<'_>) -> Vec<HeadlineProblem> {
     let federation = &overview.signals.federation;
-    let mut troubles = Vec::new();
+    let mut problems = Vec::new();
     if !overview.signals.has_leader {
-        troubles.push((Condition::Critical, html! { (visit.site.config.datacenter) " has no leader" }));
+        problems.push((Condition::Critical, html! { (request.site.config.datacenter) " has no leader" }));
     }
     let cut_off: Vec<_> = federation.members().filter(|it| it.is_cut_off()).collect();
     let links = match cut_off[..] {
         [] if federation.body.problems.is_empty() => None,
         [] => Some(html! { "The federation needs attention" }),
-        [one] => Some(html! { (one.name) " " (link_state(one, visit.now)) }),
+        [one] => Some(html! { (one.name) " " (link_state(one, request.now)) }),
         _ => Some(html! { (cut_off.len()) " datacenters cannot be reached" }),
     };
-    troubles.extend(links.map(|words| (Condition::Warning, words)));
-    let others = overview.datacenters.iter().filter(|it| it.link.name != visit.api.datacenter && it.is_current());
+    problems.extend(links.map(|label| (Condition::Warning, label)));
+    let others = overview.datacenters.iter().filter(|it| it.link.name != request.api.datacenter && it.is_current());
     let outages: usize = others.map(|it| it.count(Condition::Critical)).sum();
     if outages > 0 {
-        let words = counted(outages, "outage", "outages");
-        troubles.push((
+        let label = counted(outages, "outage", "outages");
+        problems.push((
             Condition::Warning,
-            html! { a href=(visit.link(&["federation"])) { (words) " in other datacenters" } },
+            html! { a href=(request.link(&["federation"])) { (label) " in other datacenters" } },
         ));
     }
-    troubles
+    problems
 }

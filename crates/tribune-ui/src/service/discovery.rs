@@ -25,27 +25,27 @@ struct FailoverGroup {
 }
 
 /// Renders the section. Also returns whether the failover target is still being looked up.
-pub(super) async fn section(visit: &PageRequest, instances: &[InstanceEntry]) -> (Markup, bool) {
-    let failover = search_failover_group(visit).await;
+pub(super) async fn section(request: &PageRequest, instances: &[InstanceEntry]) -> (Markup, bool) {
+    let failover = search_failover_group(request).await;
     let is_late = failover.as_ref().is_some_and(|(_, found)| found.as_ref().is_err_and(ApiFailure::is_late));
-    let (question, request) = commands(visit);
+    let (dns_name, curl) = commands(request);
     let passing = instances.iter().filter(|instance| instance.condition() == Condition::Passing).count();
     let body = html! {
         div.padded {
-            (copyable(&question))
+            (copyable(&dns_name))
             @match &failover {
-                None => pre.answer { (dns_lines(visit, instances)) },
+                None => pre.answer { (dns_lines(request, instances)) },
                 Some((_, Err(_))) if is_late => pre.answer { "looking up the failover target…" },
                 Some((_, Err(failure))) => pre.answer { "unknown: " (failure.text) },
                 Some((group, Ok(found))) => {
-                    @let target = found.first().map(|it| &it.node.datacenter).filter(|it| **it != visit.api.datacenter);
+                    @let target = found.first().map(|it| &it.node.datacenter).filter(|it| **it != request.api.datacenter);
                     @if let Some(target) = target {
-                        p.notice { "DNS fails over to " a href=(visit.link_elsewhere(target)) { strong { (target) } } " (sameness group " (group) ")." }
+                        p.notice { "DNS fails over to " a href=(request.link_elsewhere(target)) { strong { (target) } } " (sameness group " (group) ")." }
                     }
-                    pre.answer { (dns_lines(visit, found)) }
+                    pre.answer { (dns_lines(request, found)) }
                 },
             }
-            (copyable(&request))
+            (copyable(&curl))
             pre.answer { (counted(passing, "instance", "instances")) }
         }
     };
@@ -53,35 +53,35 @@ pub(super) async fn section(visit: &PageRequest, instances: &[InstanceEntry]) ->
 }
 
 /// Searches the group in which plain DNS names fail over, if there is one. Names with a datacenter never fail over.
-async fn search_failover_group(visit: &PageRequest) -> Option<(String, Result<Vec<InstanceEntry>, ApiFailure>)> {
-    if visit.api.is_remote || visit.name() == "consul" {
+async fn search_failover_group(request: &PageRequest) -> Option<(String, Result<Vec<InstanceEntry>, ApiFailure>)> {
+    if request.api.is_remote || request.name() == "consul" {
         return None;
     }
-    let groups: Vec<FailoverGroup> = visit.api.get_or_default(ApiTarget::new("/v1/config/sameness-group")).await;
+    let groups: Vec<FailoverGroup> = request.api.get_or_default(ApiTarget::new("/v1/config/sameness-group")).await;
     let group = groups.into_iter().find(|group| group.default_for_failover)?.name;
-    let path = ApiTarget::new("/v1/health/service").segment(visit.name()).parameter("sameness-group", &group);
-    let path = if visit.site.config.dns_only_passing { path.parameter("passing", "") } else { path };
-    Some((group, visit.api.within(FAILOVER_TIME_MAX, visit.api.get(path)).await.map(|answer| answer.value)))
+    let path = ApiTarget::new("/v1/health/service").segment(request.name()).parameter("sameness-group", &group);
+    let path = if request.site.config.dns_only_passing { path.parameter("passing", "") } else { path };
+    Some((group, request.api.within(FAILOVER_TIME_MAX, request.api.get(path)).await.map(|response| response.value)))
 }
 
 /// Returns the `dig` and `curl` commands that look the service up at this agent.
-fn commands(visit: &PageRequest) -> (String, String) {
-    let config = &visit.site.config;
-    let name = visit.name();
-    let datacenter = &visit.api.datacenter;
-    let place = if visit.api.is_remote { format!("{datacenter}.") } else { String::new() };
-    let host = visit.host().rsplit_once(':').map_or(visit.host(), |(host, _)| host).trim_matches(['[', ']']);
+fn commands(request: &PageRequest) -> (String, String) {
+    let config = &request.site.config;
+    let name = request.name();
+    let datacenter = &request.api.datacenter;
+    let datacenter_label = if request.api.is_remote { format!("{datacenter}.") } else { String::new() };
+    let host = request.host().rsplit_once(':').map_or(request.host(), |(host, _)| host).trim_matches(['[', ']']);
     let server = config.dns_port.map(|port| format!("{} -p {port} ", shell_word(&format!("@{host}"))));
-    let question = shell_word(&format!("{name}.service.{place}{}", config.dns_domain));
-    let parameter = if visit.api.is_remote { format!("&dc={}", PercentEncoded(datacenter)) } else { String::new() };
-    let address = format!("{}/v1/health/service/{}?passing{parameter}", visit.host(), PercentEncoded(name));
-    (format!("dig {}{question} SRV", server.unwrap_or_default()), format!("curl {}", shell_word(&address)))
+    let dns_name = shell_word(&format!("{name}.service.{datacenter_label}{}", config.dns_domain));
+    let parameter = if request.api.is_remote { format!("&dc={}", PercentEncoded(datacenter)) } else { String::new() };
+    let address = format!("{}/v1/health/service/{}?passing{parameter}", request.host(), PercentEncoded(name));
+    (format!("dig {}{dns_name} SRV", server.unwrap_or_default()), format!("curl {}", shell_word(&address)))
 }
 
-fn dns_lines(visit: &PageRequest, instances: &[InstanceEntry]) -> String {
+fn dns_lines(request: &PageRequest, instances: &[InstanceEntry]) -> String {
     let is_returned = |instance: &&InstanceEntry| match instance.condition() {
         Condition::Passing => true,
-        Condition::Warning => !visit.site.config.dns_only_passing,
+        Condition::Warning => !request.site.config.dns_only_passing,
         Condition::Maintenance | Condition::Critical => false,
     };
     let instances: Vec<_> = instances.iter().filter(is_returned).collect();

@@ -11,10 +11,10 @@ use crate::page_request::PageRequest;
 pub(super) struct OtherDatacenters<'a>(Vec<(DatacenterHealth<'a>, Option<StatusCounts>)>);
 
 impl<'a> OtherDatacenters<'a> {
-    pub(super) async fn load(visit: &PageRequest, federation: &'a FederationState) -> Self {
-        let all = if federation.is_federated() { federation.count_services(visit).await } else { Vec::new() };
+    pub(super) async fn load(request: &PageRequest, federation: &'a FederationState) -> Self {
+        let all = if federation.is_federated() { federation.count_services(request).await } else { Vec::new() };
         let with_counts = |datacenter: DatacenterHealth<'a>| {
-            let found = datacenter.services().iter().find(|(name, _)| name.eq_ignore_ascii_case(visit.name()));
+            let found = datacenter.services().iter().find(|(name, _)| name.eq_ignore_ascii_case(request.name()));
             let counts = found.map(|(_, counts)| *counts);
             (counts.is_some() || !datacenter.is_current()).then_some((datacenter, counts))
         };
@@ -34,34 +34,34 @@ impl<'a> OtherDatacenters<'a> {
     }
 
     /// Names the nearest other datacenter with passing instances, as the continuation of a sentence.
-    pub(super) fn best_alternative(&self, visit: &PageRequest) -> Markup {
-        let others = self.0.iter().filter(|(it, _)| it.is_current() && it.link.name != visit.api.datacenter);
+    pub(super) fn best_alternative(&self, request: &PageRequest) -> Markup {
+        let others = self.0.iter().filter(|(it, _)| it.is_current() && it.link.name != request.api.datacenter);
         let mut healthy = others.filter_map(|(it, counts)| Some((&it.link.name, counts.filter(|it| it.passing > 0)?)));
         html! {
             @if let Some((name, counts)) = healthy.next() {
-                " · " a href=(visit.link_elsewhere(name)) { (counts.passing) " healthy in " (name) }
+                " · " a href=(request.link_elsewhere(name)) { (counts.passing) " healthy in " (name) }
             }
         }
     }
 
-    pub(super) fn section(&self, visit: &PageRequest) -> Markup {
+    pub(super) fn section(&self, request: &PageRequest) -> Markup {
         let table = html! {
             table.list {
                 thead { tr { th { "Datacenter" } th { "Passing" } th.number { "Round trip" } } }
-                tbody { @for (datacenter, counts) in &self.0 { (line(visit, datacenter, *counts)) } }
+                tbody { @for (datacenter, counts) in &self.0 { (line(request, datacenter, *counts)) } }
             }
         };
         html! { @if !self.0.is_empty() { (panel("Datacenters", html! {}, table)) } }
     }
 }
 
-fn line(visit: &PageRequest, datacenter: &DatacenterHealth<'_>, counts: Option<StatusCounts>) -> Markup {
+fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>, counts: Option<StatusCounts>) -> Markup {
     let link = datacenter.link;
     let counts = counts.filter(|counts| counts.total() > 0);
     let condition = counts.filter(|_| datacenter.is_current()).map(StatusCounts::condition);
     html! {
-        tr data-key={ "datacenter " (link.name) } aria-current=[(link.name == visit.api.datacenter).then_some("true")] {
-            td.name { (Condition::optional_sign(condition)) a href=(visit.link_elsewhere(&link.name)) { (link.name) } }
+        tr data-key={ "datacenter " (link.name) } aria-current=[(link.name == request.api.datacenter).then_some("true")] {
+            td.name { (Condition::optional_sign(condition)) a href=(request.link_elsewhere(&link.name)) { (link.name) } }
             td.one-piece {
                 @match (counts, datacenter.cache_age()) {
                     (Some(counts), None) => { (counts.bar()) (counts.passing) " of " (counts.total()) },

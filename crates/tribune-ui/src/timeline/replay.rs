@@ -50,8 +50,8 @@ struct ReplayedInstance<'a> {
 impl StateRow {
     /// Replays `changes`, oldest first, for the instance `id` on `node`. `current` is `None` if it no longer exists.
     pub(super) fn replay(node: &str, id: &str, current: Option<&InstanceEntry>, changes: &[&ChangeEntry]) -> Self {
-        let concerns = |it: &&ChangeEntry| it.node == node && (it.service_id == id || it.service_id.is_empty());
-        let changes: Vec<_> = changes.iter().copied().filter(concerns).collect();
+        let is_relevant = |it: &&ChangeEntry| it.node == node && (it.service_id == id || it.service_id.is_empty());
+        let changes: Vec<_> = changes.iter().copied().filter(is_relevant).collect();
         let mut instance = ReplayedInstance::before(&changes, current);
         let mut row = Self::default();
         row.push(Timestamp::MIN, instance.state());

@@ -4,11 +4,11 @@ use super::*;
 
 const LEADER: (&str, fn() -> Value) = ("/v1/status/leader", || json!("10.0.0.1:8300"));
 
-/// Returns the body of the first request that starts with `wanted`.
-fn body_of(site: &Site, wanted: &str) -> Value {
+/// Returns the body of the first request that starts with `prefix`.
+fn body_of(site: &Site, prefix: &str) -> Value {
     let requests = site.requests.lock().unwrap();
-    let found = requests.iter().find(|(method, path, ..)| format!("{method} {path}").starts_with(wanted));
-    serde_json::from_str(&found.unwrap_or_else(|| panic!("no {wanted} in {requests:?}")).3).unwrap()
+    let found = requests.iter().find(|(method, path, ..)| format!("{method} {path}").starts_with(prefix));
+    serde_json::from_str(&found.unwrap_or_else(|| panic!("no {prefix} in {requests:?}")).3).unwrap()
 }
 
 #[tokio::test]

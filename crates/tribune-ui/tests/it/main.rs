@@ -36,7 +36,7 @@ struct Page {
 }
 
 impl Site {
-    fn over(answers: StubResponses) -> Self {
+    fn over(responses: StubResponses) -> Self {
         let requests = RequestLog::default();
         let notes = requests.clone();
         let api = Api::new(move |request: Request<Bytes>| {
@@ -44,9 +44,9 @@ impl Site {
             let method = request.method().to_string();
             let path = request.uri().to_string();
             let body = String::from_utf8(request.body().to_vec()).unwrap();
-            let found = answers.iter().find(|(begins, _)| path.starts_with(begins));
+            let found = responses.iter().find(|(begins, _)| path.starts_with(begins));
             notes.lock().unwrap().push((method, path, token, body));
-            let (status, body) = found.map_or((404, String::new()), |(_, answer)| (200, answer().to_string()));
+            let (status, body) = found.map_or((404, String::new()), |(_, respond)| (200, respond().to_string()));
             let response = Response::builder().status(status).header("x-consul-index", "7").body(body.into()).unwrap();
             // Nothing ever happens, and the datacenter `silent` never responds.
             let query = request.uri().query().unwrap_or_default();
@@ -77,8 +77,8 @@ impl Site {
         self.send(Request::get(path), "").await
     }
 
-    fn has_requested(&self, wanted: &str) -> bool {
-        self.requests.lock().unwrap().iter().any(|(method, path, ..)| format!("{method} {path}").starts_with(wanted))
+    fn has_requested(&self, prefix: &str) -> bool {
+        self.requests.lock().unwrap().iter().any(|(method, path, ..)| format!("{method} {path}").starts_with(prefix))
     }
 }
 
@@ -198,8 +198,13 @@ async fn untrusted_text_is_escaped() {
                 "{path} does not show the escaped text"
             );
             assert!(page.text.contains("&lt;script&gt;"), "{path} does not show the escaped text");
-            let ours = "<script src=\"/ui/assets/live.js?v=";
-            assert_eq!(page.text.matches("<script").count(), page.text.matches(ours).count(), "{path}: {}", page.text);
+            let own_script = "<script src=\"/ui/assets/live.js?v=";
+            assert_eq!(
+                page.text.matches("<script").count(),
+                page.text.matches(own_script).count(),
+                "{path}: {}",
+                page.text
+            );
             assert!(!page.text.contains("<img") && !page.text.contains("href=\"javascript"), "{path}: {}", page.text);
         }
     }
@@ -290,13 +295,13 @@ const WEB: StubResponses = &[
 #[tokio::test]
 async fn search_finds_instances_by_address() {
     let site = Site::over(WEB);
-    for typed in ["10.0.3.7:8000", "web-7"] {
-        let page = site.get(&format!("/ui/dc1/search?q={typed}")).await;
+    for input in ["10.0.3.7:8000", "web-7"] {
+        let page = site.get(&format!("/ui/dc1/search?q={input}")).await;
         assert!(page.text.contains("<code>10.0.3.7:8000</code>") && page.text.contains(">web-7</a>"), "{}", page.text);
     }
     // A search for a service name or a node address lists the service or node, not each of its instances.
-    for (typed, page) in [("web", "services/web"), ("10.0.2.1", "nodes/n7")] {
-        let found = site.get(&format!("/ui/dc1/search?q={typed}")).await;
+    for (input, page) in [("web", "services/web"), ("10.0.2.1", "nodes/n7")] {
+        let found = site.get(&format!("/ui/dc1/search?q={input}")).await;
         assert_eq!(found.headers[LOCATION], format!("/ui/dc1/{page}"));
     }
 }
@@ -420,10 +425,10 @@ async fn user_without_access_is_not_shown_a_healthy_status() {
     const UNPRIVILEGED: StubResponses =
         &[("/v1/tribune/services", || json!([])), ("/v1/acl/token/self", || json!({"AccessorID": "1"}))];
     for path in ["/ui/dc1", "/ui/dc1/services"] {
-        for (answers, title) in
+        for (responses, title) in
             [(ANONYMOUS, "You are not logged in"), (UNPRIVILEGED, "Your token has no read access here")]
         {
-            let page = Site::over(answers).get(path).await;
+            let page = Site::over(responses).get(path).await;
             assert!(read_text(&page).contains(title) && !page.text.contains("are healthy"), "{}", page.text);
             assert!(page.text.contains("href=\"/ui/login?from="), "{}", page.text);
         }
@@ -450,16 +455,16 @@ async fn a_service_without_instances_still_has_its_history() {
     let page = Site::over(RESPONSES).get("/ui/dc1/services/orders").await;
     let text = read_text(&page);
     assert!(page.status == StatusCode::OK && text.contains("No instances"), "{text}");
-    let gone = text.find("Agent on h9 is unreachable");
-    let came = text.find("orders-1 was registered on h9");
-    assert!(gone.is_some() && gone < came && !text.contains("other-1"), "{text}");
+    let unreachable_at = text.find("Agent on h9 is unreachable");
+    let registered = text.find("orders-1 was registered on h9");
+    assert!(unreachable_at.is_some() && unreachable_at < registered && !text.contains("other-1"), "{text}");
 }
 
 #[tokio::test]
 async fn history_distinguishes_maintenance_from_failure() {
     const RESPONSES: StubResponses = &[("/v1/tribune/history", || {
-        let change = |what, id, to| {
-            json!({"Kind": "check", "What": what, "Node": "n1", "Service": "web", "ServiceID": "web-1", "CheckID": id,
+        let change = |action, id, to| {
+            json!({"Kind": "check", "What": action, "Node": "n1", "Service": "web", "ServiceID": "web-1", "CheckID": id,
                 "To": to, "Time": "2026-12-20T08:00:00Z"})
         };
         let id = "_service_maintenance:web-1";

@@ -79,7 +79,7 @@ fn prepare(sources: &ConfigSources) -> anyhow::Result<PreparedAgent> {
     // Only the first rustls crypto provider to be installed takes effect, and this precedes any use.
     let _ = rustls::crypto::ring::default_provider().install_default();
     for warning in warnings {
-        warn!(place = %warning.place, "{}", warning.text);
+        warn!(place = %warning.location, "{}", warning.text);
     }
     if open_files < OPEN_FILES_WANTED {
         warn!(limit = open_files, "open file limit is low: raise it to {OPEN_FILES_WANTED} (LimitNOFILE, ulimit -n)");

@@ -599,7 +599,7 @@ mod tests {
         assert_eq!((files.min_version, https.min_version), (TlsVersion::V1_3, TlsVersion::V1_2));
         let [warning] = &warnings[..] else { panic!("{warnings:?}") };
         assert!(warning.text.contains("does not contain the name server.dc1.consul"), "{warning}");
-        assert!(warning.place.to_string().starts_with("-hcl:1:"), "{warning}");
+        assert!(warning.location.to_string().starts_with("-hcl:1:"), "{warning}");
     }
 
     #[test]

@@ -136,8 +136,8 @@ impl ConsulImport {
             Ok(value) => return fields.versioned(value).map(Some),
             Err(fatal @ RecordError::Fatal(_)) => return Err(fatal),
             Err(RecordError::Unsupported(reason)) => self.origin.report.note(kind, Skipped, reason, &shown()?),
-            Err(RecordError::Rejected(why)) => {
-                self.origin.report.note(kind, Rejected, NOT_ACCEPTED, &format!("{} ({why})", shown()?));
+            Err(RecordError::Rejected(cause)) => {
+                self.origin.report.note(kind, Rejected, NOT_ACCEPTED, &format!("{} ({cause})", shown()?));
             }
         }
         Ok(None)

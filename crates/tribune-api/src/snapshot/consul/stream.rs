@@ -28,8 +28,8 @@ pub(super) fn read_records(
     let mut start = 0;
     let mut position = 0_usize;
     loop {
-        let failure = |why: &dyn std::fmt::Display| {
-            invalid_archive(format!("invalid record at byte {position} of {STATE_FILE}: {why}"))
+        let failure = |reason: &dyn std::fmt::Display| {
+            invalid_archive(format!("invalid record at byte {position} of {STATE_FILE}: {reason}"))
         };
         let pending = &buffer[start..];
         // The header has no type byte.
@@ -45,7 +45,7 @@ pub(super) fn read_records(
                 position += encoded.len();
                 continue;
             }
-            Err(MsgpackError::Invalid(why)) => return Err(failure(&why)),
+            Err(MsgpackError::Invalid(reason)) => return Err(failure(&reason)),
             Err(MsgpackError::Incomplete) if pending.len() >= RECORD_BYTES_MAX => {
                 return Err(failure(&format_args!("it is larger than {RECORD_BYTES_MAX} bytes")));
             }
@@ -53,8 +53,8 @@ pub(super) fn read_records(
         }
         buffer.drain(..std::mem::take(&mut start));
         // Doubling keeps the cost of decoding a large record again linear in its size.
-        let wanted = buffer.len().max(READ_BYTES) as u64;
-        match state.take(wanted).read_to_end(&mut buffer) {
+        let read_bytes = buffer.len().max(READ_BYTES) as u64;
+        match state.take(read_bytes).read_to_end(&mut buffer) {
             Ok(0) if buffer.is_empty() => return Ok(()),
             Ok(0) => return Err(failure(&"unexpected EOF")),
             Ok(_) => {}

@@ -157,7 +157,7 @@ impl<'a> RecordFields<'a> {
         name: &str,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Result<T, RecordError> {
-        parse(&self.text(name)?).map_err(|why| RecordError::Rejected(format!("{name}: {why}")))
+        parse(&self.text(name)?).map_err(|reason| RecordError::Rejected(format!("{name}: {reason}")))
     }
 
     pub(super) fn flag(self, name: &str) -> Result<bool, RecordError> {

@@ -105,8 +105,8 @@ impl KeyServer {
         let (status, body) =
             found.map_or(("302 Found\r\nLocation: /keys", String::new()), |(_, body)| ("200 OK", body));
         let length = body.len();
-        let answer = format!("HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}");
-        let _ = stream.write_all(answer.as_bytes()).await;
+        let response = format!("HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}");
+        let _ = stream.write_all(response.as_bytes()).await;
         let _ = stream.shutdown().await;
     }
 }
@@ -229,8 +229,8 @@ async fn fetches_enforce_size_limit_and_server_certificate() {
     let verifier = JwtVerifier::default();
     assert_eq!(verifier.check_source(&source(certified.cert.pem())).await, Ok(()));
     let other = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
-    for stranger in [String::new(), other.cert.pem()] {
-        let refused = verifier.check_source(&source(stranger)).await.unwrap_err().to_string();
+    for untrusted_ca in [String::new(), other.cert.pem()] {
+        let refused = verifier.check_source(&source(untrusted_ca)).await.unwrap_err().to_string();
         assert!(refused.contains("certificate"), "{refused}");
     }
     server.publish("/keys", &json!({"keys": [signer.to_jwk()], "x": "x".repeat(1 << 20)}));

@@ -57,17 +57,17 @@ impl AclTable {
         &'a self,
         token: Option<&'a AclToken>,
         scope: &'a AccessScope,
-        asked: &Permission,
+        permission: &Permission,
     ) -> AccessExplanation<'a> {
         let granted = token.map(|token| self.rules_of(token, scope.datacenter.as_str())).unwrap_or_default();
         let rights = Rights::new(scope.default, granted.iter().flat_map(|granted| granted.rules.iter()));
-        let rule = rights.deciding_rule(asked.resource, &asked.name).or_else(|| match asked.resource {
+        let rule = rights.deciding_rule(permission.resource, &permission.name).or_else(|| match permission.resource {
             Resource::Mesh | Resource::Peering => rights.deciding_rule(Resource::Operator, ""),
             _ => None,
         });
-        let is_allowed = rights.include(asked);
+        let is_allowed = rights.include(permission);
         let sources = rule.as_ref().map(|rule| sources_of(rule, granted)).unwrap_or_default();
-        AccessExplanation { is_allowed, remedy: remedy(asked, rule.as_ref(), is_allowed), rule, sources }
+        AccessExplanation { is_allowed, remedy: remedy(permission, rule.as_ref(), is_allowed), rule, sources }
     }
 
     /// Returns the effect of storing `policy` on each token, omitting expired and unaffected tokens.
@@ -105,20 +105,20 @@ fn sources_of<'a>(rule: &Rule, granted: Vec<GrantedRules<'a>>) -> Vec<GrantedRul
     granted.into_iter().filter(|granted| granted.rules.iter().any(is_source)).collect()
 }
 
-fn remedy(asked: &Permission, decided: Option<&Rule>, is_allowed: bool) -> RuleRemedy {
-    let level = match asked.access {
+fn remedy(permission: &Permission, decided: Option<&Rule>, is_allowed: bool) -> RuleRemedy {
+    let level = match permission.access {
         _ if is_allowed => AccessLevel::Deny,
         Access::Read => AccessLevel::Read,
         Access::List => AccessLevel::List,
         Access::Write => AccessLevel::Write,
     };
-    let wanted = Rule::exact(asked.resource, asked.name.clone(), level);
+    let suggested = Rule::exact(permission.resource, permission.name.clone(), level);
     match decided {
         // Deny takes precedence for a name, so adding a rule would not help.
-        Some(rule) if rule.level == AccessLevel::Deny && Rule { level, ..rule.clone() } == wanted => {
-            RuleRemedy::Replace(rule.clone(), wanted)
+        Some(rule) if rule.level == AccessLevel::Deny && Rule { level, ..rule.clone() } == suggested => {
+            RuleRemedy::Replace(rule.clone(), suggested)
         }
-        _ => RuleRemedy::Add(wanted),
+        _ => RuleRemedy::Add(suggested),
     }
 }
 
@@ -215,10 +215,14 @@ mod tests {
             ),
         ] {
             let scope = scope();
-            let asked = Permission::new(Resource::Key, name, access);
-            let explained = acl.explain(acl.token(&id(2)), &scope, &asked);
-            assert_eq!((explained.is_allowed, explained.rule.as_ref()), (allowed, rule), "{asked}");
-            assert_eq!((explained.sources.len(), explained.remedy), (usize::from(rule.is_some()), remedy), "{asked}");
+            let permission = Permission::new(Resource::Key, name, access);
+            let explained = acl.explain(acl.token(&id(2)), &scope, &permission);
+            assert_eq!((explained.is_allowed, explained.rule.as_ref()), (allowed, rule), "{permission}");
+            assert_eq!(
+                (explained.sources.len(), explained.remedy),
+                (usize::from(rule.is_some()), remedy),
+                "{permission}"
+            );
         }
     }
 

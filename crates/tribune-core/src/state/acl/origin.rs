@@ -55,11 +55,11 @@ impl AclTable {
         for id in self.names.values() {
             roles.extend(self.role(id).filter(|role| links(&role.grants, &policies)).map(|role| &role.id));
         }
-        let manages = move |token: &AclToken| {
+        let is_management = move |token: &AclToken| {
             token.expires.is_none_or(|expires| now < expires)
                 && (links(&token.grants, &policies) || token.roles.iter().any(|id| roles.contains(id)))
         };
-        self.objects().filter(move |object| matches!(&object.value, AclObject::Token(token) if manages(token)))
+        self.objects().filter(move |object| matches!(&object.value, AclObject::Token(token) if is_management(token)))
     }
 
     /// Returns the index that the reset file must hold to allow another bootstrap, or `None` if anyone may bootstrap.

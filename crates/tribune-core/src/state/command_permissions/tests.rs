@@ -61,8 +61,8 @@ fn datacenter() -> State {
 }
 
 fn check_command(rules: &str, command: &Command, expected: &str) {
-    let judged = datacenter().permit(&caller(rules), command);
-    let shown = judged.err().map_or("allowed".to_owned(), |refused| refused.permission.to_string());
+    let result = datacenter().permit(&caller(rules), command);
+    let shown = result.err().map_or("allowed".to_owned(), |refused| refused.permission.to_string());
     assert_eq!(shown, expected, "{rules}: {command:?}");
 }
 
@@ -170,8 +170,8 @@ fn all_denied_transaction_operations_are_reported() {
     let caller = caller("key_prefix:a/ w, service:web w");
     let refused = datacenter().refused_operations(&caller, &transaction);
     assert_eq!(refused.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [1, 2, 3, 4, 6]);
-    let (readable, places) = transaction.readable_part(&caller);
-    assert_eq!((readable.0.len(), places), (6, vec![0, 1, 2, 3, 4, 6]));
+    let (readable, positions) = transaction.readable_part(&caller);
+    assert_eq!((readable.0.len(), positions), (6, vec![0, 1, 2, 3, 4, 6]));
 }
 
 #[test]

@@ -140,16 +140,16 @@ proptest! {
         let authority = Authority::unrestricted();
         let DnsResolution::Answer(draft) = resolve_question(&question, state.view(&authority), &zone) else { return Ok(()) };
         let prepared = EncodedDraft::from(&draft);
-        let mut asked = question.name.as_wire().to_vec();
-        asked.extend_from_slice(&question.record_type.0.to_be_bytes());
-        asked.extend_from_slice(&[0, 1]);
+        let mut wire_question = question.name.as_wire().to_vec();
+        wire_question.extend_from_slice(&question.record_type.0.to_be_bytes());
+        wire_question.extend_from_slice(&[0, 1]);
         let subnet = client.subnet.then_some(&[0, 1, 32, 0, 10, 1, 1, 1][..]);
         let request = DnsRequest {
             id: 1,
             opcode: 0,
             recursion_desired: false,
             checking_disabled: false,
-            question: &asked,
+            question: &wire_question,
             transport: if client.tcp { DnsTransport::Tcp } else { DnsTransport::Udp },
             edns: client.payload.map(|payload_bytes| Edns { payload_bytes, subnet }),
             recursion_available: false,

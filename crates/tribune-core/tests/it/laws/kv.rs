@@ -223,10 +223,10 @@ fn is_transaction(command: &Command) -> bool {
 }
 
 /// Returns whether a change to one topic affects the result of another.
-fn covers(changed: &Topic, asked: &Topic) -> bool {
-    match (changed, asked) {
+fn covers(changed: &Topic, watched: &Topic) -> bool {
+    match (changed, watched) {
         (Topic::Key(key), Topic::Prefix(prefix)) => key.as_str().starts_with(prefix.as_str()),
-        _ => changed == asked,
+        _ => changed == watched,
     }
 }
 
@@ -271,8 +271,8 @@ proptest! {
             let old = state.clone();
             let effect = state.apply(Index(at as u64 + 1), command);
             let after = topic_results(&state);
-            for (topic, answer) in &after {
-                let changed = *answer != before[topic];
+            for (topic, response) in &after {
+                let changed = *response != before[topic];
                 let was = old.index_of(topic);
                 let is = state.index_of(topic);
                 let touched = effect.touched.iter().any(|touched| covers(touched, topic));
@@ -291,11 +291,11 @@ proptest! {
     fn preview_matches_apply(log in log()) {
         let mut state = State::default();
         for (at, command) in log.iter().enumerate() {
-            let foreseen = state.preview(command);
-            prop_assert!(!state.is_certain_change(command) || foreseen.is_change());
+            let previewed = state.preview(command);
+            prop_assert!(!state.is_certain_change(command) || previewed.is_change());
             let before = state.clone();
             let outcome = state.apply(Index(at as u64 + 1), command).outcome;
-            prop_assert_eq!(foreseen.is_change(), outcome.is_change());
+            prop_assert_eq!(previewed.is_change(), outcome.is_change());
             if !outcome.is_change() {
                 before.records().zip(state.records()).skip(1).for_each(|(a, b)| assert_eq!(a, b));
             }

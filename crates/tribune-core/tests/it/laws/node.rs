@@ -78,7 +78,7 @@ proptest! {
 
     /// Reconciliation is idempotent and never touches records that the leader owns.
     #[test]
-    fn reconciliation_is_idempotent(mine in list(), remote in list(), held in any::<bool>()) {
+    fn reconciliation_is_idempotent(desired in list(), remote in list(), held in any::<bool>()) {
         let mut state = State::default();
         let mut next = 0;
         let mut apply = |state: &mut State, command: &Command| {
@@ -91,15 +91,15 @@ proptest! {
         apply(&mut state, &put(&remote.node, Some(service(SERVER_INSTANCE, 0, false)), remote.checks.clone()));
         apply(&mut state, &put(&remote.node, None, vec![check(LIVENESS_CHECK, HealthStatus::Passing, "", None)]));
 
-        let mut services = mine.services.clone();
-        let first = plan(&mine.node, &services, &mine.checks, !held, &state);
+        let mut services = desired.services.clone();
+        let first = plan(&desired.node, &services, &desired.checks, !held, &state);
         for command in first.commands {
             prop_assert_eq!(apply(&mut state, &command.into()), CommandOutcome::Applied);
         }
         for adopted in first.retagged {
-            services.iter_mut().filter(|mine| mine.id == adopted.id).for_each(|mine| *mine = adopted.clone());
+            services.iter_mut().filter(|desired| desired.id == adopted.id).for_each(|desired| *desired = adopted.clone());
         }
-        prop_assert_eq!(plan(&mine.node, &services, &mine.checks, !held, &state), ReconcilePlan::default());
+        prop_assert_eq!(plan(&desired.node, &services, &desired.checks, !held, &state), ReconcilePlan::default());
         let node = NodeName::new("n").expect("a name");
         prop_assert!(state.has_instance(&node, &InstanceId::new(SERVER_INSTANCE).expect("an id")));
         let view = state.view(&Authority::Unrestricted);
@@ -159,6 +159,6 @@ fn plan(
     state: &State,
 ) -> ReconcilePlan {
     let checks = checks.iter().map(|check| DesiredCheck { check: check.clone(), send_output }).collect();
-    let mine = DesiredNode { node, services: services.iter().collect(), checks };
-    reconcile_node(&mine, state.view(&Authority::unrestricted()))
+    let desired = DesiredNode { node, services: services.iter().collect(), checks };
+    reconcile_node(&desired, state.view(&Authority::unrestricted()))
 }

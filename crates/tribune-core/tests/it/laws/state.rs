@@ -159,9 +159,9 @@ proptest! {
     fn slice_matches_the_full_state_for_its_topic(log in log()) {
         let mut whole = State::default();
         replay::commands(&mut whole, 1, &log);
-        for (topic, answer) in topic_results(&whole) {
+        for (topic, response) in topic_results(&whole) {
             let slice = State::from_records(whole.view(&Authority::Unrestricted).slice(&topic).iter().map(replay::through_bytes)).unwrap();
-            prop_assert_eq!(&topic_results(&slice)[&topic], &answer, "{:?}", &topic);
+            prop_assert_eq!(&topic_results(&slice)[&topic], &response, "{:?}", &topic);
             prop_assert_eq!(slice.index_of(&topic), whole.index_of(&topic), "{:?}", &topic);
             prop_assert_eq!(slice.index(), whole.index());
         }
@@ -192,11 +192,11 @@ proptest! {
                 followed.remove(&gone);
             }
             seen = state.index();
-            let anew = state.summaries_after(Index(0), |_| true).unwrap();
-            prop_assert!(anew.removed.is_empty());
-            let anew: BTreeMap<_, _> = anew.changed.into_iter().map(|it| (it.name.folded(), it)).collect();
-            prop_assert_eq!(&followed, &anew);
-            prop_assert_eq!(anew.len(), state.view(&Authority::Unrestricted).services().count());
+            let recomputed = state.summaries_after(Index(0), |_| true).unwrap();
+            prop_assert!(recomputed.removed.is_empty());
+            let recomputed: BTreeMap<_, _> = recomputed.changed.into_iter().map(|it| (it.name.folded(), it)).collect();
+            prop_assert_eq!(&followed, &recomputed);
+            prop_assert_eq!(recomputed.len(), state.view(&Authority::Unrestricted).services().count());
         }
     }
 
@@ -218,8 +218,8 @@ proptest! {
             let old = state.clone();
             let effect = state.apply(Index(at as u64 + 1), command);
             let after = topic_results(&state);
-            for (topic, answer) in &after {
-                let changed = *answer != before[topic];
+            for (topic, response) in &after {
+                let changed = *response != before[topic];
                 let was = old.index_of(topic);
                 let is = state.index_of(topic);
                 prop_assert_eq!(is, if changed { state.index() } else { was }, "{:?} after {:?}", topic, command);
@@ -234,10 +234,10 @@ proptest! {
     fn applied_commands_are_idempotent(log in log()) {
         let mut state = State::default();
         for (at, command) in log.iter().enumerate() {
-            let foreseen = state.preview(command);
+            let previewed = state.preview(command);
             let is_certain = state.is_certain_change(command);
             let outcome = state.apply(Index(at as u64 + 1), command).outcome;
-            prop_assert_eq!(&foreseen, &outcome);
+            prop_assert_eq!(&previewed, &outcome);
             prop_assert!(!is_certain || outcome.is_change());
             let again = state.preview(command);
             match outcome {

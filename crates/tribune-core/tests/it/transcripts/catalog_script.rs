@@ -28,7 +28,7 @@ impl Script for CatalogScript {
             "deregister" => self.apply(&deregister(rest)),
             "restore" => transcript::restore(&mut self.state),
             "index" => self.state.index_of(&topic(rest)).to_string(),
-            question => self.run_query(question, rest),
+            query => self.run_query(query, rest),
         }
     }
 }
@@ -46,11 +46,11 @@ impl CatalogScript {
         format!("{} {:?} [{}]", self.next, effect.outcome, topics.join(", "))
     }
 
-    fn run_query(&self, question: &str, name: &str) -> String {
+    fn run_query(&self, query: &str, name: &str) -> String {
         let authority = Authority::unrestricted();
         let view = self.state.view(&authority);
         let mut out = String::new();
-        match question {
+        match query {
             "nodes" => view.nodes().for_each(|node| line(&mut out, &describe_node(node.node()))),
             "node" => match view.node(name) {
                 None => line(&mut out, "none"),

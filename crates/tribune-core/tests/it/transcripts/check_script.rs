@@ -24,7 +24,7 @@ impl Script for CheckScript {
         let machine = self.0.as_mut().expect("a machine");
         let (verb, rest) = rest.split_once(' ').unwrap_or((rest, ""));
         let (level, rest) = rest.split_once(' ').unwrap_or((rest, ""));
-        let said = match verb {
+        let description = match verb {
             "tick" => {
                 let events = std::iter::from_fn(|| machine.tick(now)).take(10);
                 let events: Vec<_> = events.map(event).collect();
@@ -39,7 +39,7 @@ impl Script for CheckScript {
             "renew" => change(machine.report(now, status(level), rest.into())),
             other => panic!("no such step: {other}"),
         };
-        format!("{said}{}", describe(machine))
+        format!("{description}{}", describe(machine))
     }
 }
 
@@ -64,9 +64,9 @@ impl CheckScript {
         spec.slow_critical = number(words, "slow_critical").map(Duration::from_millis);
         let kind = spec.kind().expect("a usable check");
         let machine = CheckMachine::new(&spec, kind, Timestamp(0), seconds("offset").unwrap_or_default());
-        let said = describe(&machine);
+        let output = describe(&machine);
         self.0 = Some(machine);
-        said.trim_start().to_owned()
+        output.trim_start().to_owned()
     }
 }
 

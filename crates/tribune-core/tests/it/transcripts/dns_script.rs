@@ -156,9 +156,9 @@ impl DnsScript {
 
     fn render(&self, question: &DnsQuestion, prepared: &EncodedDraft, words: &str) -> String {
         let flag = |name: &str| words.split(' ').any(|word| word == name);
-        let mut asked = question.name.as_wire().to_vec();
-        asked.extend_from_slice(&question.record_type.0.to_be_bytes());
-        asked.extend_from_slice(&1u16.to_be_bytes());
+        let mut wire_question = question.name.as_wire().to_vec();
+        wire_question.extend_from_slice(&question.record_type.0.to_be_bytes());
+        wire_question.extend_from_slice(&1u16.to_be_bytes());
         let subnet = flag("subnet").then_some(&[0, 1, 24, 24, 10, 1, 1][..]);
         let edns = word(words, "edns").map(|size| Edns { payload_bytes: number(size), subnet });
         let request = DnsRequest {
@@ -166,7 +166,7 @@ impl DnsScript {
             opcode: 0,
             recursion_desired: true,
             checking_disabled: false,
-            question: &asked,
+            question: &wire_question,
             transport: if flag("tcp") { DnsTransport::Tcp } else { DnsTransport::Udp },
             edns,
             recursion_available: false,

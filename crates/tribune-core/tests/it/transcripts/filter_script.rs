@@ -79,7 +79,7 @@ impl Script for FilterScript {
             Err(error) => return error.to_string(),
         };
         let records = records();
-        let names: Vec<&str> = records.iter().filter(|thing| filter.matches(*thing)).map(|thing| thing.name).collect();
+        let names: Vec<&str> = records.iter().filter(|item| filter.matches(*item)).map(|item| item.name).collect();
         if names.is_empty() { "none".to_owned() } else { names.join(" ") }
     }
 }

@@ -85,10 +85,10 @@ impl KvScript {
         self.apply(&Command::Transaction(Box::new(Transaction(ops))))
     }
 
-    fn run_query(&self, question: &str, name: &str) -> String {
+    fn run_query(&self, query: &str, name: &str) -> String {
         let authority = Authority::unrestricted();
         let view = self.state.view(&authority);
-        let lines: Vec<String> = match question {
+        let lines: Vec<String> = match query {
             "key" => view.kv_entry(&kv_key(name)).map(entry).into_iter().collect(),
             "keys" => view.keys_under(name).map(entry).collect(),
             "sessions" => view.sessions().map(describe_session).collect(),

@@ -42,8 +42,8 @@ impl Script for ReconcileScript {
             "sync" => {
                 let plan = self.plan();
                 for instance in plan.retagged {
-                    self.services.iter_mut().filter(|mine| mine.id == instance.id).for_each(|mine| {
-                        *mine = instance.clone();
+                    self.services.iter_mut().filter(|desired| desired.id == instance.id).for_each(|desired| {
+                        *desired = instance.clone();
                     });
                 }
                 plan.commands.into_iter().for_each(|command| self.apply(&command.into()));
@@ -56,12 +56,12 @@ impl Script for ReconcileScript {
 
 impl ReconcileScript {
     fn plan(&self) -> ReconcilePlan {
-        let mine = DesiredNode {
+        let desired = DesiredNode {
             node: self.node.as_ref().expect("a node"),
             services: self.services.iter().collect(),
             checks: self.checks.clone(),
         };
-        reconcile_node(&mine, self.state.view(&Authority::unrestricted()))
+        reconcile_node(&desired, self.state.view(&Authority::unrestricted()))
     }
 
     fn apply(&mut self, command: &Command) {

@@ -13,13 +13,13 @@ pub(crate) trait Script {
     fn step(&mut self, words: &str) -> String;
 }
 
-/// Runs every file of `testdata/<folder>` with a fresh script and compares the output.
-pub(crate) fn run<S: Script>(folder: &str, fresh: impl Fn() -> S) {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(folder);
+/// Runs every file of `testdata/<directory>` with a fresh script and compares the output.
+pub(crate) fn run<S: Script>(directory: &str, fresh: impl Fn() -> S) {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(directory);
     let mut files: Vec<_> =
-        fs::read_dir(&folder).expect(WELL_FORMED).map(|entry| entry.expect(WELL_FORMED).path()).collect();
+        fs::read_dir(&directory).expect(WELL_FORMED).map(|entry| entry.expect(WELL_FORMED).path()).collect();
     files.sort();
-    assert!(!files.is_empty(), "no transcripts in {}", folder.display());
+    assert!(!files.is_empty(), "no transcripts in {}", directory.display());
     let mut differing = Vec::new();
     for file in files {
         let expected = fs::read_to_string(&file).expect(WELL_FORMED);

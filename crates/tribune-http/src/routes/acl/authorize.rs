@@ -16,7 +16,7 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
 }
 
 async fn authorize(context: Authorized<ServerContext>, query: Query, body: Bytes) -> Result<JsonBody, Error> {
-    let asked = decode_authorizations(&body)?;
-    let answers = asked.iter().map(|asked| AuthorizedJson::new(asked, &context.authority));
-    Ok(json::list_to_vec(answers, query.layout)?.into())
+    let requested = decode_authorizations(&body)?;
+    let results = requested.iter().map(|requested| AuthorizedJson::new(requested, &context.authority));
+    Ok(json::list_to_vec(results, query.layout)?.into())
 }

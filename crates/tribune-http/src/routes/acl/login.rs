@@ -122,33 +122,33 @@ fn unknown() -> ApiError {
 async fn verify_bearer_token(
     verifier: &JwtVerifier,
     method: &AuthMethod,
-    proof: &str,
+    bearer_token: &str,
     now: Timestamp,
 ) -> Result<LoginClaims, ApiError> {
-    if proof.is_empty() {
+    if bearer_token.is_empty() {
         return Err(ApiError::new(403, "missing jwt"));
     }
     let config = match AuthMethodConfig::of_method(method).map_err(ApiError::server_error)? {
         AuthMethodConfig::Jwt(config) => config,
-        AuthMethodConfig::Kubernetes(config) => return Box::pin(review_bearer_token(&config, proof)).await,
+        AuthMethodConfig::Kubernetes(config) => return Box::pin(review_bearer_token(&config, bearer_token)).await,
     };
-    let claims = Box::pin(verifier.verify(proof, &config.keys, &config.algorithms)).await;
+    let claims = Box::pin(verifier.verify(bearer_token, &config.keys, &config.algorithms)).await;
     let claims = claims.map_err(|error| match error {
         // Only operators should learn which hosts a server can reach, so the cause goes to the log.
-        tribune_auth::jwt::Error::KeysUnavailable(why) => {
-            ApiError::server_error("failed to fetch the auth method's keys: try again").with_detail(why)
+        tribune_auth::jwt::Error::KeysUnavailable(reason) => {
+            ApiError::server_error("failed to fetch the auth method's keys: try again").with_detail(reason)
         }
         refused => ApiError::new(403, refused.to_string()),
     })?;
     config.read_claims(&claims, now).map_err(|refused| ApiError::new(403, refused.to_string()))
 }
 
-async fn review_bearer_token(config: &TokenReviewConfig, proof: &str) -> Result<LoginClaims, ApiError> {
-    match review_token(config, proof).await {
+async fn review_bearer_token(config: &TokenReviewConfig, bearer_token: &str) -> Result<LoginClaims, ApiError> {
+    match review_token(config, bearer_token).await {
         Ok(account) => Ok(LoginClaims { service_account: Some(account), ..LoginClaims::default() }),
-        Err(TokenReviewError::Rejected(why)) => Err(ApiError::new(403, why)),
-        Err(TokenReviewError::Unavailable(why)) => {
-            Err(ApiError::server_error("failed to have Kubernetes review the token: try again").with_detail(why))
+        Err(TokenReviewError::Rejected(reason)) => Err(ApiError::new(403, reason)),
+        Err(TokenReviewError::Unavailable(reason)) => {
+            Err(ApiError::server_error("failed to have Kubernetes review the token: try again").with_detail(reason))
         }
     }
 }
@@ -156,22 +156,22 @@ async fn review_bearer_token(config: &TokenReviewConfig, proof: &str) -> Result<
 /// Builds the token for the verified claims, using the current binding rules.
 async fn make_token(
     context: &Authorized<ServerContext>,
-    judge: &AuthMethod,
+    verifying_method: &AuthMethod,
     body: LoginBody,
     claims: &LoginClaims,
 ) -> Result<AclToken, Error> {
     let state = context.dc.replica.confirmed_state().await?;
     // Fetching the keys may have taken seconds, during which they may have been revoked.
-    if state.acl().auth_method(&judge.name) != Some(judge) {
+    if state.acl().auth_method(&verifying_method.name) != Some(verifying_method) {
         return Err(ApiError::server_error("the auth method changed during the login: try again").into());
     }
-    let granted = state.acl().grants_of_login(&judge.name, claims, &context.dc.config.name);
+    let granted = state.acl().grants_of_login(&verifying_method.name, claims, &context.dc.config.name);
     let granted = granted.map_err(|refused| ApiError::new(403, refused.to_string()))?;
     if granted.is_empty() {
         return Err(ApiError::new(403, "Permission denied").into());
     }
     let NewTokenIds { accessor, secret } = new_token_ids();
-    Ok(body.into_token(accessor, secret, judge, granted, now())?)
+    Ok(body.into_token(accessor, secret, verifying_method, granted, now())?)
 }
 
 /// Deletes the caller's token if it was created by a login.

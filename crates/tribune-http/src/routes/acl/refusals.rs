@@ -33,10 +33,10 @@ async fn list_refusals(
     let default_policy = access_scope(&context).default.as_str().to_owned();
     let mut body = RefusalsBody { default_policy, ..RefusalsBody::default() };
     body.add(own.into_iter().map(|refusal| RefusalBody::new(refusal, state.acl())).collect());
-    for (server, told) in context.query_other_servers::<RefusalsBody>(&query, call, SERVER_TIMEOUT).await {
-        match told {
-            Ok(told) => body.add(told.refusals),
-            Err(why) => body.unanswered.push(format!("{server}: {why}")),
+    for (server, report) in context.query_other_servers::<RefusalsBody>(&query, call, SERVER_TIMEOUT).await {
+        match report {
+            Ok(report) => body.add(report.refusals),
+            Err(reason) => body.unanswered.push(format!("{server}: {reason}")),
         }
     }
     Ok(json::to_vec(&body, query.layout)?.into())

@@ -83,7 +83,7 @@ async fn register_check(context: Authorized<AgentContext>, body: Bytes) -> Resul
 
 async fn deregister_check(context: Authorized<AgentContext>, id: PathTail) -> Result<(), Error> {
     let text = id.require("Missing check ID")?;
-    let id = CheckId::new(text).map_err(|why| ApiError::bad_request(format!("Invalid check ID: {why}")))?;
+    let id = CheckId::new(text).map_err(|reason| ApiError::bad_request(format!("Invalid check ID: {reason}")))?;
     context.registration_access().change_check(id.as_str())?;
     Ok(context.agent.deregister_check(&id).await?)
 }

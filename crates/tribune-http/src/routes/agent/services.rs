@@ -113,5 +113,5 @@ async fn set_maintenance(context: Authorized<AgentContext>, id: PathTail, query:
 
 fn service_id(id: &PathTail) -> Result<InstanceId, ApiError> {
     let text = id.require("Missing service ID")?;
-    InstanceId::new(text).map_err(|why| ApiError::bad_request(format!("Invalid service ID: {why}")))
+    InstanceId::new(text).map_err(|reason| ApiError::bad_request(format!("Invalid service ID: {reason}")))
 }

@@ -32,7 +32,7 @@ async fn get_configuration(
 async fn remove_peer(context: Authorized<ServerContext>, query: Query, call: ForwardedCall) -> Result<(), Error> {
     let id = query.get_non_empty("id");
     let address = query.get_non_empty("address");
-    let (what, name) = match (id, address) {
+    let (parameter, name) = match (id, address) {
         (Some(id), None) => ("id", id),
         (None, Some(address)) => ("address", address),
         (None, None) => {
@@ -46,9 +46,10 @@ async fn remove_peer(context: Authorized<ServerContext>, query: Query, call: For
     };
     context.forward_unless_leader(&query, call).await?;
     let servers = context.server.raft_membership().servers;
-    let is_meant = |server: &&RaftServerBody| if what == "id" { server.id == name } else { server.address == name };
-    let Some(server) = servers.iter().find(is_meant) else {
-        let text = format!("{what} \"{name}\" was not found in the Raft configuration");
+    let is_target =
+        |server: &&RaftServerBody| if parameter == "id" { server.id == name } else { server.address == name };
+    let Some(server) = servers.iter().find(is_target) else {
+        let text = format!("{parameter} \"{name}\" was not found in the Raft configuration");
         return Err(ApiError::server_error(text).into());
     };
     Ok(context.server.remove_peer(&server.id).await?)

@@ -121,8 +121,8 @@ pub(super) async fn execute_query(read: &DatacenterRead, call: ForwardedCall, na
     let index = query_topics(&query).visible_index(state.view(&authority));
     let node = call.origin.node_in(&read.dc.config.name).map(NodeName::folded);
     let is_provisional = state.is_provisional();
-    let answer = execute_locally(read, &call, node, state, &query, authority).await?;
-    let mut response = JsonBody::from(json::to_vec(&answer, read.query.layout)?).into_response();
+    let body = execute_locally(read, &call, node, state, &query, authority).await?;
+    let mut response = JsonBody::from(json::to_vec(&body, read.query.layout)?).into_response();
     read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
     mark_provisional(response.headers_mut(), is_provisional);
     Ok(response)

@@ -109,7 +109,7 @@ fn namespaces_and_the_sync_annotation_select_services() {
 fn generated_instance_size_is_limited() {
     let tags = "a,".repeat(4_000);
     assert!(desired(&[("tags", &tags)], &[true]).instances.is_ok());
-    assert!(desired(&[("tags", &tags)], &[true; 200]).instances.is_err_and(|why| why.contains("in total")));
+    assert!(desired(&[("tags", &tags)], &[true; 200]).instances.is_err_and(|reason| reason.contains("in total")));
     let with_ports = |count: usize| {
         let mut objects = objects(json!({"externalIPs": ["2.2.2.2"]}), &[], &[]);
         let ports =
