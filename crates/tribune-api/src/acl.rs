@@ -6,6 +6,7 @@ mod authorize;
 mod binding_rule;
 mod bootstrap;
 mod builtin;
+mod entries;
 mod explain;
 mod grants;
 mod jwt;
@@ -33,6 +34,11 @@ pub use authorize::{AuthorizationRequest, AuthorizedJson, decode_authorizations}
 pub use binding_rule::{BindingRuleBody, BindingRuleJson};
 pub use bootstrap::{BootstrapJson, BootstrapRequest, bootstrap_token, management_token};
 pub use builtin::{anonymous_token, builtin_policies};
+pub use entries::{
+    AclExplanation, AclLink, AclQuestion, AclRuleChange, AclRuleSource, AuthMethodEntry, BindingRuleEntry,
+    ExpandedTokenEntry, GrantsEntry, NodeIdentityBody, PolicyEntry, PolicyTemplateBody, RoleEntry, ServiceIdentityBody,
+    TemplatedPolicyEntry, TemplatedPolicyVariables, TokenEntry,
+};
 pub use explain::{ExplainRequest, ExplanationJson, RightsChangeJson};
 pub use grants::AclLinkJson;
 pub use jwt::{InvalidClaims, JwtConfig};

@@ -7,6 +7,7 @@ use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tribune_core::{Index, KvChange, KvEntry, KvKey, KvPut, KvPutMode, KvValue, SessionId, Versioned};
 
+use crate::decode::or_default;
 use crate::error::ApiError;
 use crate::json::DisplayJson;
 use crate::query_parameters::QueryParameters;
@@ -74,6 +75,26 @@ fn read_value<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::
 
 fn write_value<S: Serializer>(value: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     (!value.is_empty()).then(|| STANDARD.encode(value)).serialize(serializer)
+}
+
+/// A key in the format of `kv export` and `kv import`. Also accepts the HTTP API's field names.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportedKey {
+    /// The name of the key.
+    #[serde(alias = "Key")]
+    pub key: String,
+    /// An opaque number for applications.
+    #[serde(default, alias = "Flags")]
+    pub flags: u64,
+    /// Base64-encoded.
+    #[serde(default, alias = "Value", deserialize_with = "or_default")]
+    pub value: String,
+}
+
+impl From<KvPair> for ExportedKey {
+    fn from(pair: KvPair) -> Self {
+        Self { key: pair.key, flags: pair.flags, value: STANDARD.encode(pair.value) }
+    }
 }
 
 /// Returns key names as `?keys` lists them: each is truncated after the first separator that follows the prefix, and

@@ -1,6 +1,7 @@
 //! Bodies of `/v1/query/…`: prepared query definitions and execution results.
 
 mod decode;
+mod listed;
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -8,6 +9,7 @@ use tribune_core::Versioned;
 use tribune_core::prepared_query::PreparedQueryDefinition;
 
 pub use decode::decode_prepared_query;
+pub use listed::{ListedQuery, ListedQueryFailover, ListedQueryService, ListedQueryTarget, ListedQueryTemplate};
 
 use crate::render::NullablePairsJson;
 

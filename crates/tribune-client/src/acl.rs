@@ -7,7 +7,6 @@ mod admission;
 mod auth_method;
 mod binding_rule;
 mod explanation;
-mod grants;
 mod login;
 mod policy;
 mod refusals;
@@ -18,27 +17,25 @@ mod token;
 use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+pub use tribune_api::acl::{
+    AclExplanation, AclLink, AclQuestion, AclRuleChange, AclRuleSource, AuthMethodEntry, BindingRuleEntry,
+    ExpandedTokenEntry, GrantsEntry, NodeIdentityBody, PolicyEntry, PolicyTemplateBody, RoleEntry, ServiceIdentityBody,
+    TemplatedPolicyEntry, TemplatedPolicyVariables, TokenEntry,
+};
 
 pub use admission::{AdmissionBody, admissions};
-pub use auth_method::AuthMethodEntry;
-pub use binding_rule::{BindingRuleEntry, binding_rules_of};
-pub use explanation::{AclExplanation, AclQuestion, AclRuleChange, AclRuleSource};
-pub use grants::{
-    AclLink, GrantsEntry, NodeIdentityBody, ServiceIdentityBody, TemplatedPolicyEntry, TemplatedPolicyVariables,
-};
+pub use binding_rule::binding_rules_of;
 pub use login::LoginRequest;
-pub use policy::PolicyEntry;
 pub use refusals::{RefusalBody, RefusalsBody, refusals};
-pub use role::RoleEntry;
-pub use templated_policy::{PolicyTemplateBody, templated_policies, templated_policy};
-pub use token::{ExpandedTokenEntry, TokenEntry, expanded_token, own_token};
+pub use templated_policy::{templated_policies, templated_policy};
+pub use token::{expanded_token, own_token};
 
 use crate::api_query::ApiQuery;
 use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
 
-/// An ACL object as clients read and write it. Fields are in the same order as in Consul's Go client.
+/// An ACL object as clients read and write it.
 pub trait AclEntry: Serialize + DeserializeOwned {
     /// Path segment that precedes the key of a single object.
     const PATH: &'static str;

@@ -3,27 +3,12 @@
 use std::collections::BTreeMap;
 
 use http::Method;
-use serde::{Deserialize, Serialize};
 
-use super::{PolicyEntry, TemplatedPolicyVariables};
+use super::{PolicyEntry, PolicyTemplateBody, TemplatedPolicyVariables};
 use crate::api_query::ApiQuery;
 use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
-
-/// A template.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PolicyTemplateBody {
-    /// Template name, such as `builtin/service`.
-    pub template_name: String,
-    /// JSON schema of the template's variables; empty if it has none.
-    pub schema: String,
-    /// The rules, with placeholders for the variables.
-    pub template: String,
-    /// Free-form description.
-    pub description: String,
-}
 
 /// Lists all templates, keyed by name.
 pub fn templated_policies() -> ApiQuery<BTreeMap<String, PolicyTemplateBody>> {

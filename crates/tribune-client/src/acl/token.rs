@@ -1,65 +1,12 @@
 //! Tokens, which identify a caller and carry its permissions.
 
-use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tribune_api::decode::or_default;
 
-use super::{AclEntry, GrantsEntry, PolicyEntry, RoleEntry};
+use super::{AclEntry, ExpandedTokenEntry, TokenEntry};
 use crate::api_query::ApiQuery;
 use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
-
-/// A token.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct TokenEntry {
-    /// Raft index of creation.
-    pub create_index: u64,
-    /// Raft index of the last change.
-    pub modify_index: u64,
-    /// Public identifier, a UUID.
-    #[serde(rename = "AccessorID", skip_serializing_if = "String::is_empty")]
-    pub accessor_id: String,
-    /// The secret that the bearer sends. `<hidden>` for readers without permission to write tokens. Older servers omit
-    /// it from lists.
-    #[serde(rename = "SecretID", skip_serializing_if = "Option::is_none")]
-    pub secret_id: Option<String>,
-    /// Free-form description.
-    pub description: String,
-    /// The token's grants.
-    #[serde(flatten)]
-    pub grants: GrantsEntry,
-    /// Whether the token is local to one datacenter.
-    pub local: bool,
-    /// The auth method that issued the token, or empty.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub auth_method: String,
-    /// Lifetime of a new token, such as `1h0m0s`.
-    #[serde(rename = "ExpirationTTL", skip_serializing_if = "Option::is_none")]
-    pub expiration_ttl: Option<String>,
-    /// Expiration time.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub expiration_time: Option<String>,
-    /// Creation time.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub create_time: Option<String>,
-    /// Hash of the content.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub hash: String,
-    /// Whether the token belongs to Consul's legacy ACL system. Present only in lists from older servers.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub legacy: Option<bool>,
-}
-
-impl std::fmt::Debug for TokenEntry {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TokenEntry")
-            .field("accessor_id", &self.accessor_id)
-            .field("grants", &self.grants)
-            .finish_non_exhaustive()
-    }
-}
 
 impl AclEntry for TokenEntry {
     const PATH: &'static str = "token";
@@ -68,29 +15,6 @@ impl AclEntry for TokenEntry {
     fn key(&self) -> &str {
         &self.accessor_id
     }
-}
-
-/// A token with the rules of all its grants. Older servers return only the token.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ExpandedTokenEntry {
-    /// All policies in effect in the responding datacenter, including identities.
-    #[serde(deserialize_with = "or_default")]
-    pub expanded_policies: Vec<PolicyEntry>,
-    /// All roles of the token.
-    #[serde(deserialize_with = "or_default")]
-    pub expanded_roles: Vec<RoleEntry>,
-    /// The decision when no rule matches: `allow` or `deny`.
-    #[serde(rename = "AgentACLDefaultPolicy")]
-    pub default_policy: String,
-    /// The policy that applies while no server is reachable.
-    #[serde(rename = "AgentACLDownPolicy")]
-    pub down_policy: String,
-    /// The node that these settings come from.
-    pub resolved_by_agent: String,
-    /// The token.
-    #[serde(flatten)]
-    pub token: TokenEntry,
 }
 
 /// Reads the token that the request is sent with.

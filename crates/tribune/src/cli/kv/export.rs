@@ -1,8 +1,7 @@
 //! `tribune kv export`: a tree of keys as JSON, for `tribune kv import`.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::Serialize;
+use tribune_api::kv::ExportedKey;
 use tribune_client::kv::{self, KvPair};
 
 use super::strip_leading_slash;
@@ -18,28 +17,6 @@ pub(in crate::cli) struct KvExportArguments {
     prefixes: Vec<String>,
     #[command(flatten)]
     scope: ScopeArguments,
-}
-
-/// A key in the format of `kv export` and `kv import`. Also accepts the HTTP API's field names.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ExportedKey {
-    #[serde(alias = "Key")]
-    pub(super) key: String,
-    #[serde(default, alias = "Flags")]
-    pub(super) flags: u64,
-    /// Base64-encoded.
-    #[serde(default, alias = "Value", deserialize_with = "text_or_null")]
-    pub(super) value: String,
-}
-
-fn text_or_null<'de, D: Deserializer<'de>>(json: D) -> Result<String, D::Error> {
-    Option::deserialize(json).map(Option::unwrap_or_default)
-}
-
-impl From<KvPair> for ExportedKey {
-    fn from(pair: KvPair) -> Self {
-        Self { key: pair.key, flags: pair.flags, value: STANDARD.encode(pair.value) }
-    }
 }
 
 pub(super) fn run(arguments: &KvExportArguments) -> CommandResult {

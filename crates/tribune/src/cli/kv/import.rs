@@ -5,9 +5,9 @@ use std::process::ExitCode;
 use anyhow::{anyhow, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use tribune_api::kv::ExportedKey;
 use tribune_client::kv::KvPutRequest;
 
-use super::export::ExportedKey;
 use crate::cli::connection::{ScopeArguments, block_on};
 use crate::cli::flag::read_data;
 use crate::cli::output::{CommandResult, print, request_failed};
