@@ -10,7 +10,7 @@ use tribune_core::config_entry::{ConfigChange, ConfigEntry, ConfigRefusal};
 use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Index};
 use tribune_raft::Replica;
 
-/// Interval between attempts, for example while a server of an older version prevents the write.
+/// Interval between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Creates each entry that does not exist. Retries until all are decided, so cancel it when `term` ends.

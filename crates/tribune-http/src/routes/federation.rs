@@ -179,7 +179,7 @@ impl Authorized<ServerContext> {
             let reason = status.as_ref().and_then(|it| it.current_error()).unwrap_or("it reported no ACL origin");
             ApiError::server_error(format!(
                 "{primary} is admitted, but the local ACL data is unchanged; repeat this command once {primary} is \
-                 reachable, runs this version and has admitted {}: {reason}",
+                 reachable and has admitted {}: {reason}",
                 self.dc.name()
             ))
         })

@@ -126,6 +126,10 @@ async fn index_does_not_fall_after_deregistration() {
 #[tokio::test]
 async fn invalid_catalog_requests_return_consul_errors() {
     let node = populated().await;
+    let alive = r#"{"Node":"a","Address":"1","SkipNodeUpdate":true,
+        "Check":{"CheckID":"serfHealth","Name":"s","Status":"passing"}}"#;
+    assert_eq!(node.put("/v1/catalog/register", alive).await.status, 200);
+
     for (uri, body, status, text) in [
         ("register", r#"{"Node":"x","Address":"1","Datacenter":"dc9"}"#, 500, "No path to datacenter"),
         ("deregister", r#"{"Node":"x","Datacenter":"dc9"}"#, 500, "No path to datacenter"),

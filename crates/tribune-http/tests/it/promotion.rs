@@ -67,7 +67,7 @@ async fn secondary_of_consul_primary_keeps_its_own_admissions() {
     let manager = put_manager(&node, false).await;
 
     for (method, is_admitted) in [("PUT", true), ("DELETE", false)] {
-        assert_eq!(manager.ask(method, "tribune/acl/datacenters/dc3", "").await.status, 200);
+        assert_eq!(manager.request(method, "tribune/acl/datacenters/dc3", "").await.status, 200);
         assert_eq!(node.replica.state().acl().admissions().any(|it| it.datacenter.as_str() == "dc3"), is_admitted);
     }
 }

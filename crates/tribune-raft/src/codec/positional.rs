@@ -132,7 +132,7 @@ mod tests {
         serde_json::from_value(named).unwrap()
     }
 
-    /// Logs and snapshots hold this, and older versions read it.
+    /// Logs and snapshots hold this, so it must not change.
     #[test]
     fn positional_encoding_is_stable() {
         let node = json!(["n", "i", "a", [["wan", "w"]], [["k", "v"]]]);

@@ -193,7 +193,7 @@ impl Replica {
 
     /// Writes to this server's log if it is the leader, and only in `term` if given. Waits up to `timeout` for a
     /// quorum. A proposal restricted to another term's leader is rejected here instead of in the state machine, because
-    /// older servers would apply it.
+    /// that does not know the term of an entry.
     async fn propose_locally(&self, proposal: LogProposal, term: Option<u64>, timeout: Duration) -> ProposeAttempt {
         let permit = match self.check_running().and_then(|()| self.acquire_permit(&proposal)) {
             Ok(permit) => permit,
