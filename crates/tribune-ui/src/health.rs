@@ -1,11 +1,11 @@
-//! Instances and checks as returned by the health API, and the times at which checks started failing.
+//! The presentation of instances and checks, and the times at which checks started failing.
 
 use std::collections::{BTreeMap, HashMap};
 
 use jiff::Timestamp;
 use maud::{Markup, html};
-use serde::Deserialize;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
+use tribune_api::health::{HealthCheck, HealthEntry};
 use tribune_api::history::StatusSinceBody;
 
 use crate::api::{ApiSession, ApiTarget};
@@ -13,68 +13,6 @@ use crate::components::{Condition, StatusCounts, shortened};
 
 /// ID of the check that reports whether a node's agent is reachable.
 pub(crate) const LIVENESS_CHECK: &str = "serfHealth";
-
-/// A check of a node or of an instance.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct CheckEntry {
-    pub(crate) node: String,
-    #[serde(rename = "CheckID")]
-    pub(crate) check_id: String,
-    pub(crate) name: String,
-    pub(crate) status: String,
-    pub(crate) output: String,
-    pub(crate) notes: String,
-    #[serde(rename = "ServiceID")]
-    pub(crate) service_id: String,
-    pub(crate) service_name: String,
-}
-
-/// A service instance on a node.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct ServiceEntry {
-    #[serde(rename = "ID")]
-    pub(crate) id: String,
-    pub(crate) service: String,
-    pub(crate) address: String,
-    pub(crate) port: u16,
-    #[serde(deserialize_with = "null_is_empty")]
-    pub(crate) tags: Vec<String>,
-    #[serde(deserialize_with = "null_is_empty")]
-    pub(crate) meta: BTreeMap<String, String>,
-}
-
-/// A node without its services and checks.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct NodeEntry {
-    #[serde(rename = "ID")]
-    pub(crate) id: String,
-    pub(crate) node: String,
-    pub(crate) address: String,
-    pub(crate) datacenter: String,
-    #[serde(deserialize_with = "null_is_empty")]
-    pub(crate) meta: BTreeMap<String, String>,
-}
-
-/// An instance with its node and the checks of both.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct InstanceEntry {
-    pub(crate) node: NodeEntry,
-    pub(crate) service: ServiceEntry,
-    pub(crate) checks: Vec<CheckEntry>,
-}
-
-/// Deserializes `null` as the default value, because the API may return it for an empty list.
-pub(crate) fn null_is_empty<'de, D, T>(deserializer: D) -> Result<T, D::Error>
-where
-    D: serde::Deserializer<'de>,
-    T: Default + Deserialize<'de>,
-{
-    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
-}
 
 /// Returns the condition that a check with this ID and status stands for.
 pub(crate) fn check_condition(check_id: &str, status: &str) -> Condition {
@@ -94,13 +32,35 @@ pub(crate) fn cause_line(cause: &FailureCause) -> Markup {
     html! { code.output { (shortened(&cause.cause)) @if !cause.target.is_empty() { " " span.muted { (shortened(&cause.target)) } } } }
 }
 
-impl CheckEntry {
-    pub(crate) fn condition(&self) -> Condition {
+/// The presentation of a check.
+pub(crate) trait HealthCheckExt {
+    fn condition(&self) -> Condition;
+
+    /// Returns the display name. Built-in checks get a descriptive one.
+    fn title(&self) -> &str;
+
+    /// Returns the check's output or maintenance reason.
+    fn details(&self) -> &str;
+
+    /// Returns the reason for the status, or the check's title if it has no output.
+    fn cause(&self) -> FailureCause;
+
+    /// Renders the status with the time for which it has lasted.
+    fn state(&self, since: &FailingSince, now: Timestamp) -> Markup;
+
+    /// Returns whether this is the agent liveness check.
+    fn is_liveness(&self) -> bool;
+
+    /// Returns whether this check holds its node or instance in maintenance.
+    fn is_maintenance(&self) -> bool;
+}
+
+impl HealthCheckExt for HealthCheck {
+    fn condition(&self) -> Condition {
         check_condition(&self.check_id, &self.status)
     }
 
-    /// Returns the display name. Built-in checks get a descriptive one.
-    pub(crate) fn title(&self) -> &str {
+    fn title(&self) -> &str {
         match (self.is_liveness(), self.condition()) {
             (true, Condition::Passing) => "Agent is reachable",
             (true, _) => "Agent is unreachable",
@@ -109,8 +69,7 @@ impl CheckEntry {
         }
     }
 
-    /// Returns the check's output or maintenance reason.
-    pub(crate) fn details(&self) -> &str {
+    fn details(&self) -> &str {
         match self.is_liveness() {
             true => "",
             false if self.is_maintenance() => maintenance_reason(&self.notes),
@@ -118,8 +77,7 @@ impl CheckEntry {
         }
     }
 
-    /// Returns the reason for the status, or the check's title if it has no output.
-    pub(crate) fn cause(&self) -> FailureCause {
+    fn cause(&self) -> FailureCause {
         match FailureCause::of(self.details()) {
             it if it.cause.is_empty() && self.is_maintenance() => {
                 FailureCause { cause: "no reason given".to_owned(), ..it }
@@ -129,28 +87,25 @@ impl CheckEntry {
         }
     }
 
-    /// Renders the status with the time for which it has lasted.
-    pub(crate) fn state(&self, since: &FailingSince, now: Timestamp) -> Markup {
+    fn state(&self, since: &FailingSince, now: Timestamp) -> Markup {
         let condition = self.condition();
         let label = if self.is_liveness() && condition.is_failure() { "unreachable" } else { condition.status_text() };
         condition.since(label, since.of(self), now)
     }
 
-    /// Returns whether this is the agent liveness check.
-    pub(crate) fn is_liveness(&self) -> bool {
+    fn is_liveness(&self) -> bool {
         self.check_id == LIVENESS_CHECK
     }
 
-    /// Returns whether this check holds its node or instance in maintenance.
-    pub(crate) fn is_maintenance(&self) -> bool {
+    fn is_maintenance(&self) -> bool {
         self.condition() == Condition::Maintenance
     }
 }
 
 /// Groups equal causes, ignoring what was probed, and returns them with their counts, most frequent first.
-pub(crate) fn group_causes<'a>(checks: impl Iterator<Item = &'a CheckEntry>) -> Vec<(FailureCause, usize)> {
+pub(crate) fn group_causes<'a>(checks: impl Iterator<Item = &'a HealthCheck>) -> Vec<(FailureCause, usize)> {
     let mut groups: BTreeMap<String, (FailureCause, usize)> = BTreeMap::new();
-    for cause in checks.map(CheckEntry::cause) {
+    for cause in checks.map(HealthCheck::cause) {
         let (known, count) = groups.entry(cause.cause.clone()).or_insert_with(|| (cause.clone(), 0));
         *count += 1;
         if known.target != cause.target {
@@ -163,7 +118,7 @@ pub(crate) fn group_causes<'a>(checks: impl Iterator<Item = &'a CheckEntry>) -> 
 }
 
 /// Counts instances by their condition.
-pub(crate) fn count_instances(instances: &[InstanceEntry]) -> StatusCounts {
+pub(crate) fn count_instances(instances: &[HealthEntry]) -> StatusCounts {
     let count = |expected| instances.iter().filter(|instance| instance.condition() == expected).count();
     StatusCounts {
         passing: count(Condition::Passing),
@@ -173,26 +128,37 @@ pub(crate) fn count_instances(instances: &[InstanceEntry]) -> StatusCounts {
     }
 }
 
-impl InstanceEntry {
-    pub(crate) fn condition(&self) -> Condition {
-        combined_condition(self.checks.iter().map(CheckEntry::condition))
-    }
+/// The presentation of an instance.
+pub(crate) trait HealthEntryExt {
+    fn condition(&self) -> Condition;
 
     /// Returns the check that best explains why the instance is not passing. Of several, it is the one that failed
     /// first: a node that dies later is not the cause.
-    pub(crate) fn worst_check(&self, since: &FailingSince) -> Option<&CheckEntry> {
+    fn worst_check(&self, since: &FailingSince) -> Option<&HealthCheck>;
+
+    /// Returns the instance's address, falling back to the node's.
+    fn address_without_port(&self) -> &str;
+
+    /// Returns the address that clients connect to, including the port if there is one.
+    fn address(&self) -> String;
+}
+
+impl HealthEntryExt for HealthEntry {
+    fn condition(&self) -> Condition {
+        combined_condition(self.checks.iter().map(HealthCheck::condition))
+    }
+
+    fn worst_check(&self, since: &FailingSince) -> Option<&HealthCheck> {
         let condition = Some(self.condition()).filter(|it| *it != Condition::Passing)?;
         let worst = self.checks.iter().filter(|check| check.condition() == condition);
         worst.min_by_key(|check| (since.of(check), !check.is_liveness(), check.output.is_empty()))
     }
 
-    /// Returns the instance's address, falling back to the node's.
-    pub(crate) fn address_without_port(&self) -> &str {
+    fn address_without_port(&self) -> &str {
         if self.service.address.is_empty() { &self.node.address } else { &self.service.address }
     }
 
-    /// Returns the address that clients connect to, including the port if there is one.
-    pub(crate) fn address(&self) -> String {
+    fn address(&self) -> String {
         host_and_port(self.address_without_port(), self.service.port)
     }
 }
@@ -207,8 +173,8 @@ pub(crate) fn host_and_port(host: &str, port: u16) -> String {
 }
 
 /// Returns the warning and critical checks of a datacenter, critical ones first.
-pub(crate) async fn failing_checks(api: &ApiSession) -> Vec<CheckEntry> {
-    let state = |status| api.get_or_default::<Vec<CheckEntry>>(ApiTarget::new("/v1/health/state").segment(status));
+pub(crate) async fn failing_checks(api: &ApiSession) -> Vec<HealthCheck> {
+    let state = |status| api.get_or_default::<Vec<HealthCheck>>(ApiTarget::new("/v1/health/state").segment(status));
     let (mut critical, warning) = tokio::join!(state("critical"), state("warning"));
     critical.extend(warning);
     critical
@@ -224,7 +190,7 @@ impl FailingSince {
         Self(all.into_iter().filter_map(|it| Some(((it.node, it.check_id), it.since?.parse().ok()?))).collect())
     }
 
-    pub(crate) fn of(&self, check: &CheckEntry) -> Option<Timestamp> {
+    pub(crate) fn of(&self, check: &HealthCheck) -> Option<Timestamp> {
         self.0.get(&(check.node.clone(), check.check_id.clone())).copied()
     }
 }

@@ -8,6 +8,7 @@ use http::StatusCode;
 use jiff::Timestamp;
 use maud::{Markup, html};
 use serde::Deserialize;
+use tribune_api::history::HistoryBody;
 
 pub(crate) use self::entry::{ChangeEntry, author};
 use self::rollout::HistoryLine;
@@ -23,7 +24,7 @@ const RECENT_LINES: usize = 12;
 
 /// One page of the history.
 #[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(from = "HistoryBody")]
 pub(crate) struct PastChanges {
     /// Cursor from which to continue.
     pub(crate) cursor: String,
@@ -32,6 +33,17 @@ pub(crate) struct PastChanges {
     /// A time before which changes may have been removed.
     pub(crate) retained_since: Option<Timestamp>,
     pub(crate) changes: Vec<ChangeEntry>,
+}
+
+impl From<HistoryBody> for PastChanges {
+    fn from(body: HistoryBody) -> Self {
+        Self {
+            cursor: body.cursor,
+            older: body.older,
+            retained_since: body.retained_since.and_then(|time| time.parse().ok()),
+            changes: body.changes.into_iter().map(ChangeEntry::from).collect(),
+        }
+    }
 }
 
 impl PastChanges {

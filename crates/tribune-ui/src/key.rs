@@ -2,11 +2,10 @@
 
 pub(crate) mod edit;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
 use maud::{Markup, html};
-use serde::Deserialize;
+use tribune_api::kv::KvPair;
+use tribune_api::session::SessionEntry;
 
 use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT};
 use crate::components::{cancel_button, choice, counted, dialog, lasting, panel, unavailable};
@@ -20,28 +19,6 @@ const CHANGES_MAX: usize = 12;
 const HEX_BYTES_MAX: usize = 2048;
 /// Maximum size of pretty-printed JSON, which grows quickly with nesting depth.
 const LINES_BYTES_MAX: usize = 1 << 20;
-
-/// A key as returned by the API.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct KeyEntry {
-    pub(crate) key: String,
-    pub(crate) flags: u64,
-    /// Base64-encoded, or `None` if the value is empty.
-    pub(crate) value: Option<String>,
-    modify_index: u64,
-    session: Option<String>,
-}
-
-impl KeyEntry {
-    pub(crate) fn bytes(&self) -> Vec<u8> {
-        decode(self.value.as_deref())
-    }
-}
-
-fn decode(value: Option<&str>) -> Vec<u8> {
-    STANDARD.decode(value.unwrap_or_default()).unwrap_or_default()
-}
 
 /// Renders the page for a key, which may not exist yet.
 pub(crate) async fn content(request: &PageRequest, name: &str) -> Result<Content, ApiFailure> {
@@ -81,8 +58,8 @@ pub(crate) async fn content(request: &PageRequest, name: &str) -> Result<Content
     })
 }
 
-async fn find(request: &PageRequest, name: &str) -> Result<Option<KeyEntry>, ApiFailure> {
-    match request.api.get_latest::<Vec<KeyEntry>>(ApiTarget::new("/v1/kv").segment(name)).await {
+async fn find(request: &PageRequest, name: &str) -> Result<Option<KvPair>, ApiFailure> {
+    match request.api.get_latest::<Vec<KvPair>>(ApiTarget::new("/v1/kv").segment(name)).await {
         Ok(response) => Ok(response.value.into_iter().next()),
         Err(failure) if failure.status == StatusCode::NOT_FOUND => Ok(None),
         Err(failure) => Err(failure),
@@ -110,9 +87,9 @@ pub(crate) fn last_part(name: &str) -> &str {
 }
 
 /// Renders the value as text, pretty-printed JSON or a hex dump.
-fn value_view(request: &PageRequest, entry: &KeyEntry) -> Markup {
-    let bytes = entry.bytes();
-    let text = str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0'));
+fn value_view(request: &PageRequest, entry: &KvPair) -> Markup {
+    let bytes = entry.value.as_slice();
+    let text = str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
     let structure = text.filter(|text| text.trim_start().starts_with(['{', '['])).and_then(json_in_lines);
     let is_raw = request.query.get("as") == Some("text");
     let flags = if entry.flags == 0 { String::new() } else { format!(", flags {}", entry.flags) };
@@ -124,7 +101,7 @@ fn value_view(request: &PageRequest, entry: &KeyEntry) -> Markup {
             (Some(lines), _) if !is_raw => pre.value { (lines) },
             (_, Some("")) => p.note { "The value is empty." },
             (_, Some(text)) => pre.value { (text) },
-            _ => pre.value { (hex_lines(&bytes)) },
+            _ => pre.value { (hex_lines(bytes)) },
         }
     };
     panel(&format!("Value ({}{flags})", counted(bytes.len(), "byte", "bytes")), format, value)
@@ -153,18 +130,14 @@ fn hex_lines(bytes: &[u8]) -> String {
     shown.chunks(16).enumerate().map(line).collect::<String>() + rest
 }
 
-/// The session that holds the key.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Holder {
-    name: String,
-    node: String,
-}
+async fn holder(request: &PageRequest, entry: &KvPair, changes: &[ChangeEntry]) -> Markup {
+    let session = &entry.session;
+    if session.is_empty() {
+        return html! {};
+    }
 
-async fn holder(request: &PageRequest, entry: &KeyEntry, changes: &[ChangeEntry]) -> Markup {
-    let Some(session) = entry.session.as_deref().filter(|session| !session.is_empty()) else { return html! {} };
     let path = ApiTarget::new("/v1/session/info").segment(session);
-    let holder = request.api.get_or_default::<Vec<Holder>>(path).await.into_iter().next().unwrap_or_default();
+    let holder = request.api.get_or_default::<Vec<SessionEntry>>(path).await.into_iter().next().unwrap_or_default();
     let since = changes.iter().find(|change| change.what == "locked").and_then(|change| change.time);
     html! {
         p.notice role="note" {
@@ -177,7 +150,7 @@ async fn holder(request: &PageRequest, entry: &KeyEntry, changes: &[ChangeEntry]
     }
 }
 
-fn actions(request: &PageRequest, entry: &KeyEntry) -> Markup {
+fn actions(request: &PageRequest, entry: &KvPair) -> Markup {
     let copy = html! {
         form method="post" action=(request.link_below("kv-copy", &entry.key)) {
             (request.form_token.field())

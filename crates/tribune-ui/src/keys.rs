@@ -5,13 +5,13 @@ use bytes::Bytes;
 use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use http::{HeaderValue, StatusCode};
 use maud::{Markup, html};
-use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tribune_api::kv::{ExportedKey, KvPair};
 use tribune_api::query_parameters::PercentEncoded;
 
 use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT};
 use crate::components::{Pages, cancel_button, copyable, counted, dialog, shell_word};
-use crate::key::{self, KeyEntry};
+use crate::key;
 use crate::layout::{Content, Tab};
 use crate::page_request::{PageRequest, see_other};
 use crate::session::Reader;
@@ -20,17 +20,6 @@ use crate::session::Reader;
 const PAGE_LINES: usize = 200;
 /// Maximum number of operations that the API accepts in one transaction.
 const TRANSACTION_OPERATIONS_MAX: usize = 64;
-
-/// A key as `tribune kv export` writes it and `tribune kv import` reads it.
-#[derive(Debug, Serialize, Deserialize)]
-struct KeyFileEntry {
-    key: String,
-    #[serde(default)]
-    flags: u64,
-    /// Base64-encoded.
-    #[serde(default)]
-    value: String,
-}
 
 /// Shows a folder if the path is empty or ends in a slash, and a key otherwise.
 pub(crate) async fn show(request: PageRequest) -> Response {
@@ -118,8 +107,8 @@ async fn search(
         return Ok(names.into_iter().filter(|name| is_named(name)).collect());
     }
     let path = ApiTarget::new("/v1/kv").segment(prefix).parameter("recurse", "");
-    let entries = request.api.get_current::<Vec<KeyEntry>>(path).await?.value;
-    let holds = |entry: &KeyEntry| String::from_utf8_lossy(&entry.bytes()).to_lowercase().contains(&search_term);
+    let entries = request.api.get_current::<Vec<KvPair>>(path).await?.value;
+    let holds = |entry: &KvPair| String::from_utf8_lossy(&entry.value).to_lowercase().contains(&search_term);
     Ok(entries.into_iter().filter(|entry| is_named(&entry.key) || holds(entry)).map(|entry| entry.key).collect())
 }
 
@@ -190,15 +179,12 @@ pub(crate) async fn open(request: PageRequest, body: Bytes) -> Response {
 pub(crate) async fn export(request: PageRequest) -> Response {
     let prefix = request.query.get("prefix").unwrap_or_default();
     let path = ApiTarget::new("/v1/kv").segment(prefix).parameter("recurse", "");
-    let entries = match request.api.get_current::<Vec<KeyEntry>>(path).await {
+    let entries = match request.api.get_current::<Vec<KvPair>>(path).await {
         Ok(result) => result.value,
         Err(failure) if failure.status == StatusCode::NOT_FOUND => Vec::new(),
         Err(failure) => return request.respond(Err(failure)).await,
     };
-    let keys: Vec<_> = entries
-        .into_iter()
-        .map(|entry| KeyFileEntry { key: entry.key, flags: entry.flags, value: entry.value.unwrap_or_default() })
-        .collect();
+    let keys: Vec<_> = entries.into_iter().map(ExportedKey::from).collect();
     let mut response = Response::new(serde_json::to_string_pretty(&keys).unwrap_or_default().into());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     let name = HeaderValue::from_static("attachment; filename=\"keys.json\"");
@@ -211,13 +197,13 @@ pub(crate) async fn import(request: PageRequest, body: Bytes) -> Response {
     let done = async {
         let fields = request.form_token.accept(&body)?;
         let text = fields.get("keys").unwrap_or_default();
-        let keys: Vec<KeyFileEntry> = serde_json::from_str(text).map_err(|error| ApiFailure {
+        let keys: Vec<ExportedKey> = serde_json::from_str(text).map_err(|error| ApiFailure {
             status: StatusCode::BAD_REQUEST,
             text: format!("invalid key export: {error}"),
         })?;
         for part in keys.chunks(TRANSACTION_OPERATIONS_MAX) {
             let write =
-                |it: &KeyFileEntry| json!({"KV": {"Verb": "set", "Key": it.key, "Value": it.value, "Flags": it.flags}});
+                |it: &ExportedKey| json!({"KV": {"Verb": "set", "Key": it.key, "Value": it.value, "Flags": it.flags}});
             let operations: Vec<_> = part.iter().map(write).collect();
             request.api.put(ApiTarget::new("/v1/txn"), json!(operations).to_string()).await?;
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::response::Response;
 use maud::{Markup, html};
-use serde::Deserialize;
+use tribune_api::session::SessionEntry;
 use tribune_api::summary::LockSummary;
 
 use crate::api::{ApiFailure, ApiTarget};
@@ -19,20 +19,6 @@ const PAGE_LINES: usize = 100;
 /// Maximum number of locks listed for one session.
 const LOCKS_MAX: usize = 10;
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ListedSession {
-    #[serde(rename = "ID")]
-    id: String,
-    name: String,
-    node: String,
-    #[serde(rename = "TTL")]
-    ttl: String,
-    /// In nanoseconds.
-    lock_delay: u64,
-    behavior: String,
-}
-
 pub(crate) async fn show(request: PageRequest) -> Response {
     let content = content(&request).await;
     request.respond(content).await
@@ -40,7 +26,7 @@ pub(crate) async fn show(request: PageRequest) -> Response {
 
 async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let (sessions, locks) = tokio::join!(
-        request.api.get::<Vec<ListedSession>>(ApiTarget::new("/v1/session/list")),
+        request.api.get::<Vec<SessionEntry>>(ApiTarget::new("/v1/session/list")),
         request.api.get::<Vec<LockSummary>>(ApiTarget::new("/v1/tribune/locks")),
     );
     let mut held: HashMap<&str, Vec<&str>> = HashMap::new();
@@ -66,7 +52,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     Ok(Content::new(Tab::Sessions, "Sessions", body).polled())
 }
 
-fn line(request: &PageRequest, session: &ListedSession, keys: &[&str]) -> Markup {
+fn line(request: &PageRequest, session: &SessionEntry, keys: &[&str]) -> Markup {
     html! {
         tr data-key={ "session " (session.id) } {
             td { strong { (session.name) } div { code.muted { (session.id) } } }

@@ -4,13 +4,14 @@ use axum::response::Response;
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use maud::{Markup, html};
-use serde::Deserialize;
 use tribune_api::QueryParameters;
+use tribune_api::health::{HealthCheck, HealthEntry};
+use tribune_api::maintenance::MaintenanceBody;
 use tribune_api::summary::ServiceSummary;
 
 use crate::api::{ApiFailure, ApiTarget, decode};
 use crate::components::{Condition, StatusCounts, counted};
-use crate::health::{CheckEntry, InstanceEntry};
+use crate::health::{HealthCheckExt, HealthEntryExt};
 use crate::layout::{Content, Tab};
 use crate::node::NodeDetails;
 use crate::page_request::{PageRequest, see_other, with_parameters};
@@ -21,12 +22,6 @@ struct MaintenanceTarget<'a> {
     /// The instance ID and its service's name. Both are empty for a node.
     id: &'a str,
     service: &'a str,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct MaintenanceReceipt {
-    confirmed: bool,
 }
 
 impl<'a> MaintenanceTarget<'a> {
@@ -51,25 +46,25 @@ impl<'a> MaintenanceTarget<'a> {
         if self.id.is_empty() { format!("node {}", self.node) } else { format!("{} on {}", self.id, self.node) }
     }
 
-    fn is_in_maintenance(&self, checks: &[CheckEntry]) -> bool {
+    fn is_in_maintenance(&self, checks: &[HealthCheck]) -> bool {
         checks.iter().any(|check| check.is_maintenance() && check.service_id == self.id)
     }
 
-    fn button(&self, request: &PageRequest, checks: &[CheckEntry]) -> Markup {
+    fn button(&self, request: &PageRequest, checks: &[HealthCheck]) -> Markup {
         let label = if self.is_in_maintenance(checks) { "End maintenance" } else { "Start maintenance" };
         html! { a.button href=(self.link(request)) aria-label={ (label) " of " (self.name()) } { (label) } }
     }
 }
 
 /// Renders the button that starts or ends the maintenance of an instance.
-pub(crate) fn instance_button(request: &PageRequest, instance: &InstanceEntry) -> Markup {
+pub(crate) fn instance_button(request: &PageRequest, instance: &HealthEntry) -> Markup {
     let node = &instance.node.node;
     let service = &instance.service;
     MaintenanceTarget { node, id: &service.id, service: &service.service }.button(request, &instance.checks)
 }
 
 /// Renders the button that starts or ends the maintenance of a node.
-pub(crate) fn node_button(request: &PageRequest, node: &str, checks: &[CheckEntry]) -> Markup {
+pub(crate) fn node_button(request: &PageRequest, node: &str, checks: &[HealthCheck]) -> Markup {
     MaintenanceTarget { node, id: "", service: "" }.button(request, checks)
 }
 
@@ -112,9 +107,9 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
 }
 
 /// Says how many instances leave discovery, and which services would have none left.
-async fn consequences(request: &PageRequest, affected: &[&InstanceEntry], is_node: bool) -> Markup {
+async fn consequences(request: &PageRequest, affected: &[&HealthEntry], is_node: bool) -> Markup {
     let services = request.api.get::<Vec<ServiceSummary>>(ApiTarget::new("/v1/tribune/services")).await;
-    let is_usable = |it: &&&InstanceEntry| matches!(it.condition(), Condition::Passing | Condition::Warning);
+    let is_usable = |it: &&&HealthEntry| matches!(it.condition(), Condition::Passing | Condition::Warning);
     let is_lost = |service: &&ServiceSummary| {
         let leaving = affected.iter().filter(is_usable).filter(|it| it.service.service == service.name).count();
         leaving > 0 && leaving >= StatusCounts::of(service).usable()
@@ -142,7 +137,7 @@ pub(crate) async fn submit(request: PageRequest, body: Bytes) -> Response {
         let pairs =
             [("node", target.node), ("service-id", target.id), ("enable", get("enable")), ("reason", get("reason"))];
         let path = ApiTarget::new(&with_parameters("/v1/tribune/maintenance", &pairs));
-        Ok(decode::<MaintenanceReceipt>(&request.api.call(Method::PUT, path, Bytes::new()).await?)?.value)
+        Ok(decode::<MaintenanceBody>(&request.api.call(Method::PUT, path, Bytes::new()).await?)?.value)
     };
     let body = html! {
         section.empty {
@@ -152,7 +147,7 @@ pub(crate) async fn submit(request: PageRequest, body: Bytes) -> Response {
         }
     };
     match receipt.await {
-        Ok(MaintenanceReceipt { confirmed: true }) => see_other(&target.page(&request)),
+        Ok(MaintenanceBody { confirmed: true }) => see_other(&target.page(&request)),
         unconfirmed => request.respond(unconfirmed.map(|_| Content::new(Tab::None, "Maintenance", body))).await,
     }
 }

@@ -6,36 +6,26 @@ use axum::response::Response;
 use bytes::Bytes;
 use http::StatusCode;
 use maud::{Markup, html};
-use serde::Deserialize;
 use tribune_api::agent::MemberBody;
+use tribune_api::catalog::{NodeBody, NodeService, NodeServices};
+use tribune_api::health::{HealthCheck, HealthEntry};
 
 use crate::api::{ApiFailure, ApiTarget, DecodedResponse};
 use crate::components::{Condition, cancel_button, counted, dialog, pairs, panel, tag_list};
 use crate::federation::{self, REFRESH_WAIT};
-use crate::health::{
-    CheckEntry, FailingSince, InstanceEntry, NodeEntry, ServiceEntry, combined_condition, null_is_empty,
-};
+use crate::health::{FailingSince, HealthCheckExt, HealthEntryExt, combined_condition};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 use crate::service::{check_list, instance_state};
 use crate::timeline::StateTimeline;
 use crate::{history, maintenance};
 
-/// A node with its service instances by ID, as the catalog returns it.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct NodeContent {
-    node: NodeEntry,
-    #[serde(deserialize_with = "null_is_empty")]
-    pub(crate) services: BTreeMap<String, ServiceEntry>,
-}
-
 /// A node with everything on it.
 pub(crate) struct NodeDetails {
-    node: NodeEntry,
+    node: NodeBody,
     /// The checks of the node and of its instances, worst first.
-    pub(crate) checks: Vec<CheckEntry>,
-    pub(crate) instances: Vec<InstanceEntry>,
+    pub(crate) checks: Vec<HealthCheck>,
+    pub(crate) instances: Vec<HealthEntry>,
 }
 
 impl NodeDetails {
@@ -46,9 +36,9 @@ impl NodeDetails {
         known: Option<&str>,
     ) -> Result<DecodedResponse<Self>, ApiFailure> {
         let path = ApiTarget::new("/v1/health/node").segment(name);
-        let checks = request.api.follow::<Vec<CheckEntry>>(path, known, REFRESH_WAIT).await?;
-        let found = request.api.get::<Option<NodeContent>>(ApiTarget::new("/v1/catalog/node").segment(name)).await?;
-        let Some(NodeContent { node, services }) = found.value else {
+        let checks = request.api.follow::<Vec<HealthCheck>>(path, known, REFRESH_WAIT).await?;
+        let found = request.api.get::<Option<NodeServices>>(ApiTarget::new("/v1/catalog/node").segment(name)).await?;
+        let Some(NodeServices { node, services }) = found.value else {
             let text = format!("datacenter {} has no node {name} visible to your token", request.api.datacenter);
             return Err(ApiFailure::new(StatusCode::NOT_FOUND, text));
         };
@@ -80,11 +70,11 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         request.api.may_write_each("service", &services),
         removal(request, &own, instances.len()),
     );
-    let of_node = combined_condition(own.iter().map(CheckEntry::condition));
+    let of_node = combined_condition(own.iter().map(HealthCheck::condition));
     let body = html! {
         nav.path aria-label="Breadcrumb" { a rel="up" href=(request.link(&["nodes"])) { "Nodes" } }
         div.heading {
-            h1 { (instances.iter().map(InstanceEntry::condition).fold(of_node, Ord::max).sign()) (node.node) }
+            h1 { (instances.iter().map(HealthEntry::condition).fold(of_node, Ord::max).sign()) (node.node) }
             p.muted { code { (node.address) } " · " (counted(instances.len(), "instance", "instances")) }
             div.buttons { @if may_write { (maintenance::node_button(request, name, &own)) } (removal) }
         }
@@ -107,12 +97,12 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
 }
 
 /// Returns the node's instances, worst first. Each includes the node's checks, because it fails when the node does.
-fn instances(node: &NodeEntry, services: BTreeMap<String, ServiceEntry>, checks: &[CheckEntry]) -> Vec<InstanceEntry> {
+fn instances(node: &NodeBody, services: BTreeMap<String, NodeService>, checks: &[HealthCheck]) -> Vec<HealthEntry> {
     let (of_node, of_instances): (Vec<_>, Vec<_>) = checks.iter().partition(|check| check.service_id.is_empty());
-    let instance = |service: ServiceEntry| {
+    let instance = |service: NodeService| {
         let own = of_instances.iter().filter(|check| check.service_id == service.id);
         let checks = of_node.iter().chain(own).map(|check| (*check).clone()).collect();
-        InstanceEntry { node: node.clone(), service, checks }
+        HealthEntry { node: node.clone(), service, checks }
     };
     let mut instances: Vec<_> = services.into_values().map(instance).collect();
     instances.sort_by_key(|instance| std::cmp::Reverse(instance.condition()));
@@ -120,13 +110,8 @@ fn instances(node: &NodeEntry, services: BTreeMap<String, ServiceEntry>, checks:
 }
 
 /// Renders the instances. `writable` names the services whose maintenance the user may change.
-fn instance_table(
-    request: &PageRequest,
-    instances: &[InstanceEntry],
-    since: &FailingSince,
-    writable: &[&str],
-) -> Markup {
-    let line = |instance: &InstanceEntry| {
+fn instance_table(request: &PageRequest, instances: &[HealthEntry], since: &FailingSince, writable: &[&str]) -> Markup {
+    let line = |instance: &HealthEntry| {
         let service = &instance.service;
         let own: Vec<_> = instance.checks.iter().filter(|check| !check.service_id.is_empty()).cloned().collect();
         html! {
@@ -161,7 +146,7 @@ enum Removable {
 }
 
 impl Removable {
-    fn of(node_checks: &[CheckEntry]) -> Option<Self> {
+    fn of(node_checks: &[HealthCheck]) -> Option<Self> {
         match node_checks.iter().find(|check| check.is_liveness()) {
             None => Some(Self::HasNoAgent),
             Some(check) if check.condition() == Condition::Critical => Some(Self::AgentIsGone),
@@ -171,7 +156,7 @@ impl Removable {
 }
 
 /// Renders the dialog that removes the node, if that is possible and allowed.
-async fn removal(request: &PageRequest, node_checks: &[CheckEntry], instances: usize) -> Markup {
+async fn removal(request: &PageRequest, node_checks: &[HealthCheck], instances: usize) -> Markup {
     let is_offered = match Removable::of(node_checks) {
         Some(Removable::HasNoAgent) => request.api.may_write("node", request.name()).await,
         // Only a member of the node's own gossip pool can remove it from there.
@@ -224,20 +209,20 @@ mod tests {
     use super::*;
     use crate::health::LIVENESS_CHECK;
 
-    fn check(id: &str, service_id: &str, status: &str) -> CheckEntry {
+    fn check(id: &str, service_id: &str, status: &str) -> HealthCheck {
         let check_id = id.to_owned();
         let service_id = service_id.to_owned();
         let status = status.to_owned();
-        CheckEntry { check_id, service_id, status, ..CheckEntry::default() }
+        HealthCheck { check_id, service_id, status, ..HealthCheck::default() }
     }
 
     #[test]
     fn instance_status_includes_node_checks() {
-        let service = |id: &str| (id.to_owned(), ServiceEntry { id: id.to_owned(), ..ServiceEntry::default() });
+        let service = |id: &str| (id.to_owned(), NodeService { id: id.to_owned(), ..NodeService::default() });
         let conditions = |node_status: &str| {
             let checks =
                 [check("disk", "", node_status), check("a", "web-1", "passing"), check("b", "web-2", "warning")];
-            let found = instances(&NodeEntry::default(), [service("web-1"), service("web-2")].into(), &checks);
+            let found = instances(&NodeBody::default(), [service("web-1"), service("web-2")].into(), &checks);
             found.iter().map(|it| (it.service.id.clone(), it.condition().name())).collect::<Vec<_>>()
         };
         assert_eq!(conditions("passing"), [("web-2".into(), "warning"), ("web-1".into(), "passing")]);

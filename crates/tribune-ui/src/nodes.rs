@@ -4,12 +4,13 @@ use std::collections::HashMap;
 
 use axum::response::Response;
 use maud::{Markup, html};
+use tribune_api::health::HealthCheck;
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::summary::NodeSummary;
 
 use crate::api::{ApiFailure, ApiSession, ApiTarget, FOLLOW_WAIT};
 use crate::components::{Condition, Pages, counted, filter_field, panel};
-use crate::health::{CheckEntry, FailingSince, cause_line, failing_checks};
+use crate::health::{FailingSince, HealthCheckExt, cause_line, failing_checks};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 
@@ -101,26 +102,26 @@ fn cells(request: &PageRequest, nodes: &[NodeSummary]) -> Markup {
 
 /// Failing checks, keyed by node name.
 struct NodeProblems {
-    checks: HashMap<String, Vec<CheckEntry>>,
+    checks: HashMap<String, Vec<HealthCheck>>,
     since: FailingSince,
 }
 
 /// Ranks a check as the cause of a node's status: liveness before node checks before service checks.
-fn weight(check: &CheckEntry) -> (bool, bool) {
+fn weight(check: &HealthCheck) -> (bool, bool) {
     (check.is_liveness(), check.service_id.is_empty())
 }
 
 impl NodeProblems {
     async fn load(api: &ApiSession) -> Self {
         let (failing, since) = tokio::join!(failing_checks(api), FailingSince::load(api));
-        let mut checks: HashMap<String, Vec<CheckEntry>> = HashMap::new();
+        let mut checks: HashMap<String, Vec<HealthCheck>> = HashMap::new();
         for check in failing {
             checks.entry(check.node.clone()).or_default().push(check);
         }
         Self { checks, since }
     }
 
-    fn worst(&self, node: &NodeSummary) -> Option<&CheckEntry> {
+    fn worst(&self, node: &NodeSummary) -> Option<&HealthCheck> {
         let causes = self.checks.get(&node.node)?.iter().filter(|check| check.condition() == condition_of(node));
         causes.max_by_key(|check| weight(check))
     }

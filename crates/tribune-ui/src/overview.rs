@@ -17,7 +17,7 @@ use crate::Site;
 use crate::api::ApiFailure;
 use crate::components::{Condition, StatusCounts, counted, grouped, panel};
 use crate::federation::{self, DatacenterHealth, FederationState, datacenters, map};
-use crate::health::{cause_line, group_causes};
+use crate::health::{HealthCheckExt, cause_line, group_causes};
 use crate::history::{self, PastChanges};
 use crate::layout::{self, Content, FEDERATION_SECTIONS, SECTIONS, Tab};
 use crate::page_request::{PageRequest, see_other};

@@ -2,59 +2,15 @@
 
 use axum::response::Response;
 use maud::{Markup, html};
-use serde::Deserialize;
+use tribune_api::prepared_query::{ListedQuery, ListedQueryFailover, ListedQueryService};
 
 use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT};
 use crate::components::{Pages, counted, tag_list};
-use crate::health::null_is_empty;
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 
 /// Number of rows per page.
 const PAGE_LINES: usize = 100;
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct PreparedQueryRow {
-    #[serde(rename = "ID")]
-    id: String,
-    name: String,
-    template: ListedTemplate,
-    service: ListedSelection,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ListedTemplate {
-    r#type: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ListedSelection {
-    service: String,
-    sameness_group: String,
-    failover: ListedFailover,
-    only_passing: bool,
-    #[serde(deserialize_with = "null_is_empty")]
-    tags: Vec<String>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ListedFailover {
-    nearest_n: usize,
-    #[serde(deserialize_with = "null_is_empty")]
-    datacenters: Vec<String>,
-    targets: Vec<ListedTarget>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ListedTarget {
-    peer: String,
-    datacenter: String,
-}
 
 pub(crate) async fn show(request: PageRequest) -> Response {
     let content = content(&request).await;
@@ -64,7 +20,7 @@ pub(crate) async fn show(request: PageRequest) -> Response {
 async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let response = request
         .api
-        .follow::<Vec<PreparedQueryRow>>(ApiTarget::new("/v1/query"), request.known.as_deref(), FOLLOW_WAIT)
+        .follow::<Vec<ListedQuery>>(ApiTarget::new("/v1/query"), request.known.as_deref(), FOLLOW_WAIT)
         .await?;
     let mut queries = response.value;
     queries.sort_by(|a, b| a.name.cmp(&b.name));
@@ -84,9 +40,9 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     Ok(Content::new(Tab::Queries, "Prepared queries", body).following(response.index, response.age))
 }
 
-fn line(request: &PageRequest, query: &PreparedQueryRow) -> Markup {
+fn line(request: &PageRequest, query: &ListedQuery) -> Markup {
     let selection = &query.service;
-    let is_template = !query.template.r#type.is_empty();
+    let is_template = !query.template.kind.is_empty();
     let name = if query.name.is_empty() && !is_template { &query.id } else { &query.name };
     html! {
         tr data-key={ "query " (query.id) } {
@@ -98,8 +54,8 @@ fn line(request: &PageRequest, query: &PreparedQueryRow) -> Markup {
     }
 }
 
-fn failover_text(selection: &ListedSelection) -> String {
-    let ListedFailover { nearest_n, datacenters, targets } = &selection.failover;
+fn failover_text(selection: &ListedQueryService) -> String {
+    let ListedQueryFailover { nearest_n, datacenters, targets } = &selection.failover;
     let group = (!selection.sameness_group.is_empty()).then(|| format!("sameness group {}", selection.sameness_group));
     let nearest = (*nearest_n > 0).then(|| format!("the nearest {}", counted(*nearest_n, "datacenter", "datacenters")));
     let targets = targets.iter().map(|target| format!("{}{}", target.peer, target.datacenter));

@@ -6,13 +6,14 @@ use std::time::Duration;
 use axum::response::Response;
 use maud::{Markup, html};
 use serde::Deserialize;
+use tribune_api::health::HealthCheck;
 use tribune_api::operator::{AutopilotState, KeyringPool};
 use tribune_api::servers::{DiskUsageBody, ServerBody, ServersBody};
 
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Condition, copyable, counted, panel, shell_word};
 use crate::federation::datacenters::expiry;
-use crate::health::{CheckEntry, FailingSince, LIVENESS_CHECK};
+use crate::health::{FailingSince, LIVENESS_CHECK};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 
@@ -99,7 +100,7 @@ fn line(request: &PageRequest, server: &ServerBody, state: Option<&AutopilotStat
         (true, true) => Condition::Passing,
     };
     let liveness =
-        CheckEntry { node: server.name.clone(), check_id: LIVENESS_CHECK.to_owned(), ..CheckEntry::default() };
+        HealthCheck { node: server.name.clone(), check_id: LIVENESS_CHECK.to_owned(), ..HealthCheck::default() };
     html! {
         tr data-key={ "server " (server.name) } {
             td.name { (condition.sign()) a.row-link href=(request.link(&["nodes", &server.name])) { (server.name) } }

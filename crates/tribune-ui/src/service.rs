@@ -10,12 +10,13 @@ use bytes::Bytes;
 use http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
+use tribune_api::health::{HealthCheck, HealthEntry};
 
 use self::elsewhere::OtherDatacenters;
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Condition, Pages, counted, pairs, panel, tag_list, unavailable};
 use crate::federation::{self, FederationState, REFRESH_WAIT};
-use crate::health::{CheckEntry, FailingSince, InstanceEntry, cause_line, count_instances, group_causes};
+use crate::health::{FailingSince, HealthCheckExt, HealthEntryExt, cause_line, count_instances, group_causes};
 use crate::history::{self, ChangeEntry};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
@@ -38,7 +39,7 @@ pub(crate) async fn show(request: PageRequest) -> Response {
 async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let name = request.name();
     let path = ApiTarget::new("/v1/health/service").segment(name);
-    let response = request.api.follow::<Vec<InstanceEntry>>(path, request.known.as_deref(), REFRESH_WAIT).await?;
+    let response = request.api.follow::<Vec<HealthEntry>>(path, request.known.as_deref(), REFRESH_WAIT).await?;
     let request = &request.after_wait();
     let mut instances = response.value;
     instances.sort_by(|a, b| b.condition().cmp(&a.condition()).then_with(|| a.service.id.cmp(&b.service.id)));
@@ -83,7 +84,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
 
 fn heading(
     request: &PageRequest,
-    instances: &[InstanceEntry],
+    instances: &[HealthEntry],
     since: &FailingSince,
     others: &OtherDatacenters<'_>,
 ) -> Markup {
@@ -111,8 +112,8 @@ fn heading(
 }
 
 /// Renders one row per instance, which expands to its checks and metadata.
-fn instance_table(request: &PageRequest, instances: &[InstanceEntry], since: &FailingSince, may_write: bool) -> Markup {
-    let line = |instance: &InstanceEntry| {
+fn instance_table(request: &PageRequest, instances: &[HealthEntry], since: &FailingSince, may_write: bool) -> Markup {
+    let line = |instance: &HealthEntry| {
         let service = &instance.service;
         let node = &instance.node.node;
         html! {
@@ -142,7 +143,7 @@ fn instance_table(request: &PageRequest, instances: &[InstanceEntry], since: &Fa
 }
 
 /// Renders an instance's status and, on a line of its own, the cause.
-pub(crate) fn instance_state(request: &PageRequest, instance: &InstanceEntry, since: &FailingSince) -> Markup {
+pub(crate) fn instance_state(request: &PageRequest, instance: &HealthEntry, since: &FailingSince) -> Markup {
     html! {
         @match instance.worst_check(since) {
             None => span.muted { (counted(instance.checks.len(), "check passing", "checks passing")) },
@@ -156,7 +157,7 @@ pub(crate) fn instance_state(request: &PageRequest, instance: &InstanceEntry, si
 }
 
 /// Renders checks with their full output.
-pub(crate) fn check_list(checks: &[CheckEntry], since: &FailingSince, request: &PageRequest) -> Markup {
+pub(crate) fn check_list(checks: &[HealthCheck], since: &FailingSince, request: &PageRequest) -> Markup {
     html! {
         ul.checks {
             @for check in checks {
@@ -171,7 +172,12 @@ pub(crate) fn check_list(checks: &[CheckEntry], since: &FailingSince, request: &
 }
 
 /// Renders what changed anywhere in the datacenter shortly before `check` began to fail at `time`.
-async fn before_failure(request: &PageRequest, changes: &[ChangeEntry], time: Timestamp, check: &CheckEntry) -> Markup {
+async fn before_failure(
+    request: &PageRequest,
+    changes: &[ChangeEntry],
+    time: Timestamp,
+    check: &HealthCheck,
+) -> Markup {
     let is_failure =
         |it: &&ChangeEntry| it.node == check.node && it.check_id == check.check_id && it.to == check.status;
     let Some(failure) = changes.iter().find(is_failure) else { return html! {} };
@@ -189,12 +195,12 @@ async fn before_failure(request: &PageRequest, changes: &[ChangeEntry], time: Ti
 }
 
 /// Returns whether the instance belongs to the agent that serves this page.
-fn is_own(request: &PageRequest, instance: &InstanceEntry) -> bool {
+fn is_own(request: &PageRequest, instance: &HealthEntry) -> bool {
     request.site.config.node == instance.node.node && !request.api.is_remote
 }
 
 /// Renders a button that runs the checks immediately, to confirm a fix without waiting for the next interval.
-fn run_checks(request: &PageRequest, instance: &InstanceEntry) -> Markup {
+fn run_checks(request: &PageRequest, instance: &HealthEntry) -> Markup {
     html! {
         form method="post" action=(request.link(&["services", &instance.service.service, "checks"])) {
             (request.form_token.field())
@@ -209,7 +215,7 @@ pub(crate) async fn run_checks_now(request: PageRequest, body: Bytes) -> Respons
     let done = async {
         let fields = request.form_token.accept(&body)?;
         let id = fields.get("id").unwrap_or_default();
-        let checks = request.api.get::<HashMap<String, CheckEntry>>(ApiTarget::new("/v1/agent/checks")).await?.value;
+        let checks = request.api.get::<HashMap<String, HealthCheck>>(ApiTarget::new("/v1/agent/checks")).await?.value;
         for check in checks.values().filter(|check| check.service_id == id) {
             let path = ApiTarget::new("/v1/agent/check/run").segment(&check.check_id);
             match request.api.put(path, Bytes::new()).await {

@@ -10,8 +10,8 @@ use http::header::{COOKIE, FORWARDED, ORIGIN, SET_COOKIE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use maud::{Markup, html};
 use ring::digest::{SHA256, digest};
-use serde::Deserialize;
 use tribune_api::QueryParameters;
+use tribune_api::acl::TokenEntry;
 use tribune_api::headers::FORWARDED_FOR;
 
 use crate::api::{ApiFailure, ApiSession, ApiTarget};
@@ -85,15 +85,6 @@ fn cookie_values<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Ite
     pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value)
 }
 
-/// The relevant part of `/v1/acl/token/self`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct OwnToken {
-    #[serde(rename = "AccessorID")]
-    accessor_id: String,
-    description: String,
-}
-
 /// Accessor ID of the anonymous token.
 const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
 
@@ -110,7 +101,7 @@ pub(crate) enum Reader {
 
 impl Reader {
     pub(crate) async fn find(api: &ApiSession) -> Self {
-        match api.get::<OwnToken>(ApiTarget::new("/v1/acl/token/self")).await {
+        match api.get::<TokenEntry>(ApiTarget::new("/v1/acl/token/self")).await {
             Ok(own) if own.value.accessor_id == ANONYMOUS => Self::Anonymous,
             Ok(own) if own.value.description.is_empty() => Self::Named(own.value.accessor_id),
             Ok(own) => Self::Named(own.value.description),
@@ -122,14 +113,14 @@ impl Reader {
 
 pub(crate) async fn show_login(request: PageRequest) -> Response {
     let own = if request.api.token.is_some() {
-        request.api.get::<OwnToken>(ApiTarget::new("/v1/acl/token/self")).await.ok()
+        request.api.get::<TokenEntry>(ApiTarget::new("/v1/acl/token/self")).await.ok()
     } else {
         None
     };
     request.respond(Ok(Content::new(Tab::None, "Log in", login_form(&request, own.map(|it| it.value), None)))).await
 }
 
-fn login_form(request: &PageRequest, own: Option<OwnToken>, error: Option<&str>) -> Markup {
+fn login_form(request: &PageRequest, own: Option<TokenEntry>, error: Option<&str>) -> Markup {
     let base = &request.site.config.content_path;
     html! {
         section.empty.panel.form {
@@ -186,7 +177,7 @@ async fn start_session(request: &PageRequest, headers: &HeaderMap, secret: &str)
         return Err(ApiFailure { status: StatusCode::FORBIDDEN, text: "invalid token secret ID".to_owned() });
     };
     let api = ApiSession { token: Some(token), login: None, ..request.api.clone() };
-    let own = api.get::<OwnToken>(ApiTarget::new("/v1/acl/token/self")).await?.value;
+    let own = api.get::<TokenEntry>(ApiTarget::new("/v1/acl/token/self")).await?.value;
     // The next request may come through another instance of the proxy.
     let is_proxied = headers.contains_key(FORWARDED_FOR) || headers.contains_key(FORWARDED);
     let config = &request.site.config;

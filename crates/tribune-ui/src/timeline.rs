@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
+use tribune_api::health::HealthEntry;
 
 use self::replay::{InstanceState, StateRow};
 use crate::api::ApiFailure;
 use crate::components::{choice, counted, panel, unavailable};
-use crate::health::InstanceEntry;
 use crate::history::{self, ChangeEntry, PastChanges};
 use crate::page_request::PageRequest;
 
@@ -36,7 +36,7 @@ impl StateTimeline {
     /// Loads the changes of a service, and the node-level changes of its current and former nodes.
     pub(crate) async fn of_service(
         request: &PageRequest,
-        instances: &[InstanceEntry],
+        instances: &[HealthEntry],
         failing_since: Option<Timestamp>,
     ) -> Self {
         let load = async {
@@ -89,13 +89,13 @@ impl StateTimeline {
         self.page.as_ref().is_ok_and(|page| !page.has_reached(index))
     }
 
-    pub(crate) fn section(&self, request: &PageRequest, instances: &[InstanceEntry]) -> Markup {
+    pub(crate) fn section(&self, request: &PageRequest, instances: &[HealthEntry]) -> Markup {
         let ranges = choice(request, "Time range", "range", self.range, &RANGES.map(|(name, label, _)| (name, label)));
         let body = self.page.as_ref().map_or_else(unavailable, |page| self.chart(request, page, instances));
         panel("Timeline", ranges, body)
     }
 
-    fn chart(&self, request: &PageRequest, page: &PastChanges, instances: &[InstanceEntry]) -> Markup {
+    fn chart(&self, request: &PageRequest, page: &PastChanges, instances: &[HealthEntry]) -> Markup {
         let known_since = complete_since(page).unwrap_or(self.start).max(self.start);
         let changes: Vec<_> = page.changes.iter().rev().collect();
         let row = |node, id, current| StateRow::replay(node, id, current, &changes).clipped(self.start, known_since);

@@ -41,6 +41,8 @@ pub struct ListedQueryService {
     pub sameness_group: String,
     /// The datacenters to try if there is no healthy local instance.
     pub failover: ListedQueryFailover,
+    /// Whether instances with a warning are excluded.
+    pub only_passing: bool,
 }
 
 /// The failover policy of a prepared query.
@@ -48,7 +50,7 @@ pub struct ListedQueryService {
 #[serde(rename_all = "PascalCase", default)]
 pub struct ListedQueryFailover {
     /// Number of nearest datacenters to try first.
-    pub nearest_n: u64,
+    pub nearest_n: usize,
     /// The datacenters to try next, in order.
     #[serde(deserialize_with = "or_default")]
     pub datacenters: Vec<String>,

@@ -3,11 +3,10 @@
 use axum::response::Response;
 use http::Method;
 use maud::{Markup, html};
-use serde::Deserialize;
 use serde_json::json;
+use tribune_api::acl::{AclExplanation, AclRuleSource, TokenEntry};
 
-use super::grants::ObjectLink;
-use super::tokens::ListedToken;
+use super::tokens::display_name;
 use super::{list_page, read, respond};
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Condition, copyable};
@@ -17,35 +16,9 @@ use crate::page_request::PageRequest;
 const RESOURCES: [&str; 10] =
     ["service", "key", "node", "session", "event", "query", "agent", "operator", "keyring", "acl"];
 
-/// The explanation of an access decision.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Explanation {
-    allowed: bool,
-    rule: String,
-    default_policy: String,
-    granted_by: Vec<GrantedBy>,
-    change: Remedy,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct GrantedBy {
-    role: Option<ObjectLink>,
-    policy: Option<ObjectLink>,
-    templated_policy: Option<String>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Remedy {
-    replace: Option<String>,
-    add: String,
-}
-
 pub(super) async fn show(request: PageRequest) -> Response {
     let content = async {
-        let tokens: Vec<ListedToken> = read(&request, ApiTarget::new("/v1/acl/tokens")).await.unwrap_or_default();
+        let tokens: Vec<TokenEntry> = read(&request, ApiTarget::new("/v1/acl/tokens")).await.unwrap_or_default();
         let result = if request.query.has_flag("resource") {
             explanation(&request).await?
         } else {
@@ -56,13 +29,13 @@ pub(super) async fn show(request: PageRequest) -> Response {
     respond(&request, content.await).await
 }
 
-fn explain_form(request: &PageRequest, tokens: &[ListedToken]) -> Markup {
+fn explain_form(request: &PageRequest, tokens: &[TokenEntry]) -> Markup {
     let option = |name, value: &str, label: &str| html! { option value=(value) selected[request.query.get(name) == Some(value)] { (label) } };
     html! {
         form.panel.padded.question {
             "Can " select name="accessor" aria-label="Token" {
                 (option("accessor", "", "my token"))
-                @for token in tokens { (option("accessor", &token.accessor_id, token.name())) }
+                @for token in tokens { (option("accessor", &token.accessor_id, display_name(token))) }
             }
             select name="access" aria-label="Access" { @for access in ["read", "write", "list"] { (option("access", access, access)) } }
             select name="resource" aria-label="Resource" { @for resource in RESOURCES { (option("resource", resource, resource)) } }
@@ -78,9 +51,9 @@ async fn explanation(request: &PageRequest) -> Result<Markup, ApiFailure> {
     if !get("accessor").is_empty() {
         body["AccessorID"] = json!(get("accessor"));
     }
-    let explanation: Explanation =
+    let explanation: AclExplanation =
         request.api.send_json(Method::POST, ApiTarget::new("/v1/tribune/acl/explain"), &body).await?;
-    let source = |by: &GrantedBy| {
+    let source = |by: &AclRuleSource| {
         let policy = by.policy.as_ref().map(|link| link.name.clone()).or_else(|| by.templated_policy.clone());
         let role = by.role.as_ref().map(|role| format!(", through role {}", role.name));
         format!("{}{}", policy.unwrap_or_default(), role.unwrap_or_default())

@@ -4,33 +4,17 @@ use axum::response::Response;
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use maud::{Markup, html};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::json;
+use tribune_api::acl::{AclLink, PolicyEntry};
 
-use super::grants::ObjectLink;
 use super::{NEW, PAGE_LINES, field, form_buttons, list_page, object_actions, object_form, object_page, object_path};
 use super::{description_field, read, read_object, require_unchanged, respond, tokens, wants_form};
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Condition, Pages, panel};
 use crate::difference::difference;
-use crate::health::null_is_empty;
 use crate::layout::Content;
 use crate::page_request::{PageRequest, see_other};
-
-/// A policy. List responses omit `rules`.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct ListedPolicy {
-    #[serde(rename = "ID", skip_serializing)]
-    id: String,
-    name: String,
-    description: String,
-    pub(super) rules: String,
-    #[serde(deserialize_with = "null_is_empty")]
-    datacenters: Vec<String>,
-    #[serde(skip_serializing)]
-    hash: String,
-}
 
 /// The permissions that one token would gain and lose.
 #[derive(Debug, Default, Deserialize)]
@@ -43,20 +27,32 @@ struct TokenRightsChange {
     lost: Vec<String>,
 }
 
-impl ListedPolicy {
-    fn scope(&self) -> String {
-        if self.datacenters.is_empty() { "all".to_owned() } else { self.datacenters.join(", ") }
-    }
+fn rules_of(policy: &PolicyEntry) -> &str {
+    policy.rules.as_deref().unwrap_or_default()
+}
 
-    /// Returns the text from which a diff shows every change.
-    fn text(&self) -> String {
-        format!("name: {}\ndescription: {}\ndatacenters: {}\n{}", self.name, self.description, self.scope(), self.rules)
-    }
+fn datacenters_of(policy: &PolicyEntry) -> &[String] {
+    policy.datacenters.as_deref().unwrap_or_default()
+}
+
+fn scope(policy: &PolicyEntry) -> String {
+    if datacenters_of(policy).is_empty() { "all".to_owned() } else { datacenters_of(policy).join(", ") }
+}
+
+/// Returns the text from which a diff shows every change.
+fn text(policy: &PolicyEntry) -> String {
+    format!(
+        "name: {}\ndescription: {}\ndatacenters: {}\n{}",
+        policy.name,
+        policy.description,
+        scope(policy),
+        rules_of(policy)
+    )
 }
 
 pub(super) async fn list(request: PageRequest) -> Response {
     let content = async {
-        let policies: Vec<ListedPolicy> = read(&request, ApiTarget::new("/v1/acl/policies")).await?;
+        let policies: Vec<PolicyEntry> = read(&request, ApiTarget::new("/v1/acl/policies")).await?;
         let pages = Pages::of(&request, policies.len(), PAGE_LINES);
         let body = html! {
             section.panel { table.list.stacked {
@@ -64,7 +60,7 @@ pub(super) async fn list(request: PageRequest) -> Response {
                 tbody { @for policy in &policies[pages.range()] { tr {
                     td { a.row-link href=(request.link(&["access", "policies", &policy.id])) { (policy.name) } }
                     td.fill { (policy.description) }
-                    td.wide { (policy.scope()) }
+                    td.wide { (scope(policy)) }
                 } } }
             } }
             (pages.links(&request))
@@ -74,9 +70,9 @@ pub(super) async fn list(request: PageRequest) -> Response {
     respond(&request, content.await).await
 }
 
-async fn load(request: &PageRequest) -> Result<ListedPolicy, ApiFailure> {
+async fn load(request: &PageRequest) -> Result<PolicyEntry, ApiFailure> {
     if request.name() == NEW {
-        Ok(ListedPolicy::default())
+        Ok(PolicyEntry::default())
     } else {
         read_object(request, object_path(request, "policy"), |_| true).await
     }
@@ -92,9 +88,9 @@ pub(super) async fn show(request: PageRequest) -> Response {
             section.panel { div.padded { dl.pairs {
                 dt { "ID" } dd { code { (policy.id) } }
                 @if !policy.description.is_empty() { dt { "Description" } dd { (policy.description) } }
-                dt { "Datacenters" } dd { (policy.scope()) }
+                dt { "Datacenters" } dd { (scope(&policy)) }
             } } }
-            (panel("Rules", html! {}, html! { pre.value { (policy.rules.trim()) } }))
+            (panel("Rules", html! {}, html! { pre.value { (rules_of(&policy).trim()) } }))
             (tokens::users(&request, "policy", &policy.id).await?)
         };
         let consequence = "Every token and role with this policy loses its permissions at once.";
@@ -109,19 +105,19 @@ pub(super) async fn show(request: PageRequest) -> Response {
     respond(&request, content.await).await
 }
 
-fn page(request: &PageRequest, policy: &ListedPolicy, body: Markup) -> Content {
+fn page(request: &PageRequest, policy: &PolicyEntry, body: Markup) -> Content {
     let title = if request.name() == NEW { "Create a policy".to_owned() } else { format!("Edit {}", policy.name) };
     object_page(request, "policies", &title, html! {}, body)
 }
 
-fn form(request: &PageRequest, policy: &ListedPolicy, error: Option<&ApiFailure>) -> Markup {
+fn form(request: &PageRequest, policy: &PolicyEntry, error: Option<&ApiFailure>) -> Markup {
     let fields = html! {
         label { "Name" input name="name" value=(policy.name) required spellcheck="false"; }
         label { "Description" input name="description" value=(policy.description); }
-        label { "Datacenters" input name="datacenters" value=(policy.datacenters.join(" ")) placeholder="All" spellcheck="false"; }
+        label { "Datacenters" input name="datacenters" value=(datacenters_of(policy).join(" ")) placeholder="All" spellcheck="false"; }
         label {
             "Rules"
-            textarea name="rules" rows="14" spellcheck="false" placeholder="service_prefix \"\" { policy = \"read\" }" { "\n" (policy.rules) }
+            textarea name="rules" rows="14" spellcheck="false" placeholder="service_prefix \"\" { policy = \"read\" }" { "\n" (rules_of(policy)) }
         }
         (form_buttons(request, "policies", "Review changes"))
     };
@@ -135,18 +131,21 @@ pub(super) async fn save(request: PageRequest, body: Bytes) -> Response {
         Ok(loaded) => loaded,
         Err(failure) => return respond(&request, Err(failure)).await,
     };
-    let policy = ListedPolicy {
+    let policy = PolicyEntry {
         id: current.id.clone(),
         name: field(&fields, "name"),
         description: description_field(&fields, &current.description),
-        rules: field(&fields, "rules"),
-        datacenters: field(&fields, "datacenters").replace(',', " ").split_whitespace().map(str::to_owned).collect(),
+        rules: Some(field(&fields, "rules")),
+        datacenters: Some(
+            field(&fields, "datacenters").replace(',', " ").split_whitespace().map(str::to_owned).collect(),
+        ),
         hash: current.hash.clone(),
+        ..PolicyEntry::default()
     };
     let done = async {
         require_unchanged(&fields, &current.hash)?;
         if fields.has_flag("confirmed") {
-            let saved: ObjectLink =
+            let saved: AclLink =
                 request.api.send_json(Method::PUT, object_path(&request, "policy"), &json!(policy)).await?;
             return Ok(see_other(&request.link(&["access", "policies", &saved.id])));
         }
@@ -159,14 +158,14 @@ pub(super) async fn save(request: PageRequest, body: Bytes) -> Response {
     }
 }
 
-async fn review(request: &PageRequest, current: &ListedPolicy, policy: &ListedPolicy) -> Result<Markup, ApiFailure> {
+async fn review(request: &PageRequest, current: &PolicyEntry, policy: &PolicyEntry) -> Result<Markup, ApiFailure> {
     let path = object_path(request, "policy").parameter("dry-run", "");
     let body = json!(policy);
     let changes: Vec<TokenRightsChange> = request.api.send_json(Method::PUT, path.clone(), &body).await?;
     let checked = request.api.put(path.parameter("strict", ""), body.to_string()).await;
     let warnings = checked.err().filter(|failure| failure.status == StatusCode::BAD_REQUEST);
     let confirmation = html! {
-        (difference(&if request.name() == NEW { String::new() } else { current.text() }, &policy.text()))
+        (difference(&if request.name() == NEW { String::new() } else { text(current) }, &text(policy)))
         @if changes.is_empty() { p { "No token gains or loses permissions in " (request.api.datacenter) "." } } @else {
             table.list {
                 thead { tr { th { "Token" } th { "Gains" } th { "Loses" } } }
@@ -177,8 +176,8 @@ async fn review(request: &PageRequest, current: &ListedPolicy, policy: &ListedPo
                 } } }
             }
         }
-        @let datacenters = policy.datacenters.join(" ");
-        @for (name, value) in [("name", &policy.name), ("description", &policy.description), ("rules", &policy.rules), ("datacenters", &datacenters)] {
+        @let datacenters = datacenters_of(policy).join(" ");
+        @for (name, value) in [("name", policy.name.as_str()), ("description", policy.description.as_str()), ("rules", rules_of(policy)), ("datacenters", datacenters.as_str())] {
             input type="hidden" name=(name) value=(value);
         }
         input type="hidden" name="confirmed" value="1";

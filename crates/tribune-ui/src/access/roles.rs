@@ -4,33 +4,19 @@ use axum::response::Response;
 use bytes::Bytes;
 use http::Method;
 use maud::html;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tribune_api::acl::{AclLink, RoleEntry};
 
-use super::grants::{ObjectLink, TokenGrants};
 use super::{NEW, PAGE_LINES, field, form_buttons, list_page, object_actions, object_form, object_page, object_path};
-use super::{description_field, read, read_object, require_unchanged, respond, tokens, wants_form};
+use super::{description_field, grants, read, read_object, require_unchanged, respond, tokens, wants_form};
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::Pages;
 use crate::layout::Content;
 use crate::page_request::{PageRequest, see_other};
 
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ListedRole {
-    #[serde(rename = "ID", skip_serializing)]
-    id: String,
-    name: String,
-    description: String,
-    #[serde(flatten)]
-    grants: TokenGrants,
-    #[serde(skip_serializing)]
-    hash: String,
-}
-
 pub(super) async fn list(request: PageRequest) -> Response {
     let content = async {
-        let roles: Vec<ListedRole> = read(&request, ApiTarget::new("/v1/acl/roles")).await?;
+        let roles: Vec<RoleEntry> = read(&request, ApiTarget::new("/v1/acl/roles")).await?;
         let pages = Pages::of(&request, roles.len(), PAGE_LINES);
         let body = html! {
             section.panel {
@@ -40,7 +26,7 @@ pub(super) async fn list(request: PageRequest) -> Response {
                         tbody { @for role in &roles[pages.range()] { tr {
                             td { a.row-link href=(request.link(&["access", "roles", &role.id])) { (role.name) } }
                             td { (role.description) }
-                            td.fill { (role.grants.list(&request)) }
+                            td.fill { (grants::list(&role.grants, &request)) }
                         } } }
                     }
                 }
@@ -52,9 +38,9 @@ pub(super) async fn list(request: PageRequest) -> Response {
     respond(&request, content.await).await
 }
 
-async fn load(request: &PageRequest) -> Result<ListedRole, ApiFailure> {
+async fn load(request: &PageRequest) -> Result<RoleEntry, ApiFailure> {
     if request.name() == NEW {
-        Ok(ListedRole::default())
+        Ok(RoleEntry::default())
     } else {
         read_object(request, object_path(request, "role"), |_| true).await
     }
@@ -70,7 +56,7 @@ pub(super) async fn show(request: PageRequest) -> Response {
             section.panel { div.padded { dl.pairs {
                 dt { "ID" } dd { code { (role.id) } }
                 @if !role.description.is_empty() { dt { "Description" } dd { (role.description) } }
-                dt { "Permissions from" } dd { (role.grants.list(&request)) }
+                dt { "Permissions from" } dd { (grants::list(&role.grants, &request)) }
             } } }
             (tokens::users(&request, "role", &role.id).await?)
         };
@@ -81,12 +67,12 @@ pub(super) async fn show(request: PageRequest) -> Response {
     respond(&request, content.await).await
 }
 
-async fn form(request: &PageRequest, role: &ListedRole, error: Option<&ApiFailure>) -> Result<Content, ApiFailure> {
+async fn form(request: &PageRequest, role: &RoleEntry, error: Option<&ApiFailure>) -> Result<Content, ApiFailure> {
     let is_new = request.name() == NEW;
     let fields = html! {
         label { "Name" input name="name" value=(role.name) required autofocus spellcheck="false"; }
         label { "Description" input name="description" value=(role.description); }
-        (role.grants.form_fields(request, false).await?)
+        (grants::form_fields(&role.grants, request, false).await?)
         (form_buttons(request, "roles", if is_new { "Create role" } else { "Save" }))
     };
     let title = if is_new { "Create a role".to_owned() } else { format!("Edit {}", role.name) };
@@ -99,10 +85,10 @@ pub(super) async fn save(request: PageRequest, body: Bytes) -> Response {
         let current = load(&request).await?;
         let name = field(&fields, "name");
         let description = description_field(&fields, &current.description);
-        let role = ListedRole { name, description, grants: TokenGrants::from_form(&request, &fields), ..current };
+        let role = RoleEntry { name, description, grants: grants::from_form(&request, &fields), ..current };
         let written = async {
             require_unchanged(&fields, &role.hash)?;
-            request.api.send_json::<ObjectLink>(Method::PUT, object_path(&request, "role"), &json!(role)).await
+            request.api.send_json::<AclLink>(Method::PUT, object_path(&request, "role"), &json!(role)).await
         };
         Ok(match written.await {
             Ok(saved) => see_other(&request.link(&["access", "roles", &saved.id])),

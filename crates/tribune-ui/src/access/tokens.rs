@@ -1,4 +1,4 @@
-//! The token pages. A secret is shown once, in the response to the form that creates it, and is never read back.
+//! The token pages. A secret is shown once, in the response to the form that creates it, and never again.
 
 use axum::response::Response;
 use bytes::Bytes;
@@ -6,14 +6,12 @@ use http::{Method, StatusCode};
 use jiff::Timestamp;
 use maud::{Markup, html};
 use ring::rand::{SystemRandom, generate};
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tribune_api::QueryParameters;
+use tribune_api::acl::{ExpandedTokenEntry, TokenEntry};
 
-use super::grants::TokenGrants;
-use super::policies::ListedPolicy;
 use super::{NEW, PAGE_LINES, field, form_buttons, list_page, object_actions, object_form, object_page, object_path};
-use super::{description_field, read, read_object, require_unchanged, respond, wants_form};
+use super::{description_field, grants, read, read_object, require_unchanged, respond, wants_form};
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Condition, Pages, copyable, filter_field, panel};
 use crate::duration_text::{duration_text, elapsed};
@@ -25,75 +23,51 @@ use crate::page_request::{PageRequest, see_other};
 const LIFETIMES: [(&str, &str); 5] =
     [("", "Never"), ("1h", "In 1 hour"), ("24h", "In 1 day"), ("168h", "In 7 days"), ("2160h", "In 90 days")];
 
-/// A token without its secret.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct ListedToken {
-    #[serde(rename = "AccessorID")]
-    pub(super) accessor_id: String,
-    description: String,
-    #[serde(flatten)]
-    grants: TokenGrants,
-    local: bool,
-    #[serde(skip_serializing)]
-    expiration_time: Option<Timestamp>,
-    #[serde(skip_serializing)]
-    hash: String,
-    /// The policies of the token and of its roles, if they were requested.
-    #[serde(skip_serializing)]
-    expanded_policies: Vec<ListedPolicy>,
+/// Returns the description, or the accessor ID if there is none.
+pub(super) fn display_name(token: &TokenEntry) -> &str {
+    if token.description.is_empty() { &token.accessor_id } else { &token.description }
 }
 
-#[derive(Deserialize)]
-struct CreatedToken {
-    #[serde(rename = "SecretID")]
-    secret: String,
+fn expiry(token: &TokenEntry, now: Timestamp) -> Markup {
+    let end: Option<Timestamp> = token.expiration_time.as_deref().and_then(|time| time.parse().ok());
+    html! {
+        @if let Some(end) = end { span title=(end) { "in " (duration_text(elapsed(now, end))) } }
+        @else { span.muted { "never" } }
+    }
 }
 
-impl ListedToken {
-    /// Returns the description, or the accessor ID if there is none.
-    pub(super) fn name(&self) -> &str {
-        if self.description.is_empty() { &self.accessor_id } else { &self.description }
-    }
+fn scope(token: &TokenEntry) -> &'static str {
+    if token.local { "This datacenter" } else { "Global" }
+}
 
-    fn expiry(&self, now: Timestamp) -> Markup {
-        html! {
-            @if let Some(end) = self.expiration_time { span title=(end) { "in " (duration_text(elapsed(now, end))) } }
-            @else { span.muted { "never" } }
-        }
-    }
-
-    fn scope(&self) -> &'static str {
-        if self.local { "This datacenter" } else { "Global" }
-    }
-
-    fn details(&self, request: &PageRequest) -> Markup {
-        let details = html! {
-            div.padded { dl.pairs {
-                dt { "Accessor ID" } dd { code { (self.accessor_id) } }
-                dt { "Scope" } dd { (self.scope()) }
-                dt { "Expires" } dd { (self.expiry(request.now)) }
-                dt { "Permissions from" } dd { (self.grants.list(request)) }
-            } }
-        };
-        let rules: Vec<_> = self.expanded_policies.iter().map(|policy| policy.rules.trim()).collect();
-        html! {
-            section.panel { (details) }
-            @if !rules.is_empty() { (panel("Effective rules", html! {}, html! { pre.value { (rules.join("\n\n")) } })) }
-        }
+fn details(expanded: &ExpandedTokenEntry, request: &PageRequest) -> Markup {
+    let token = &expanded.token;
+    let details = html! {
+        div.padded { dl.pairs {
+            dt { "Accessor ID" } dd { code { (token.accessor_id) } }
+            dt { "Scope" } dd { (scope(token)) }
+            dt { "Expires" } dd { (expiry(token, request.now)) }
+            dt { "Permissions from" } dd { (grants::list(&token.grants, request)) }
+        } }
+    };
+    let rules: Vec<_> =
+        expanded.expanded_policies.iter().filter_map(|policy| policy.rules.as_deref()).map(str::trim).collect();
+    html! {
+        section.panel { (details) }
+        @if !rules.is_empty() { (panel("Effective rules", html! {}, html! { pre.value { (rules.join("\n\n")) } })) }
     }
 }
 
 /// Renders the tokens that match an API filter, such as `policy=ID`.
 pub(super) async fn users(request: &PageRequest, filter: &str, id: &str) -> Result<Markup, ApiFailure> {
-    let tokens: Vec<ListedToken> = read(request, ApiTarget::new("/v1/acl/tokens").parameter(filter, id)).await?;
+    let tokens: Vec<TokenEntry> = read(request, ApiTarget::new("/v1/acl/tokens").parameter(filter, id)).await?;
     let body = html! { @if tokens.is_empty() { p.note { "No token links to it directly." } } @else { (table(request, tokens)) } };
     Ok(panel("Tokens", html! {}, body))
 }
 
 pub(super) async fn list(request: PageRequest) -> Response {
     let content = async {
-        let mut tokens: Vec<ListedToken> = match read(&request, ApiTarget::new("/v1/acl/tokens")).await {
+        let mut tokens: Vec<TokenEntry> = match read(&request, ApiTarget::new("/v1/acl/tokens")).await {
             Err(failure) if failure.status == StatusCode::FORBIDDEN => return Ok(own_token(&request).await),
             tokens => tokens?,
         };
@@ -110,19 +84,19 @@ pub(super) async fn list(request: PageRequest) -> Response {
     respond(&request, content.await).await
 }
 
-fn table(request: &PageRequest, mut tokens: Vec<ListedToken>) -> Markup {
-    tokens.sort_by_cached_key(|token| token.name().to_lowercase());
+fn table(request: &PageRequest, mut tokens: Vec<TokenEntry>) -> Markup {
+    tokens.sort_by_cached_key(|token| display_name(token).to_lowercase());
     let pages = Pages::of(request, tokens.len(), PAGE_LINES);
     html! {
         table.list.stacked {
             thead { tr { th { "Token" } th.wide { "Accessor" } th { "Permissions from" } th.wide { "Scope" } th.wide { "Expires" } } }
             tbody { @for token in &tokens[pages.range()] {
                 tr data-key={ "token " (token.accessor_id) } {
-                    td { a.row-link href=(request.link(&["access", "tokens", &token.accessor_id])) { (token.name()) } }
+                    td { a.row-link href=(request.link(&["access", "tokens", &token.accessor_id])) { (display_name(token)) } }
                     td.wide { code.muted title=(token.accessor_id) { (token.accessor_id.chars().take(8).collect::<String>()) } }
-                    td.fill { (token.grants.list(request)) }
-                    td.wide.one-piece { (token.scope()) }
-                    td.wide.one-piece { (token.expiry(request.now)) }
+                    td.fill { (grants::list(&token.grants, request)) }
+                    td.wide.one-piece { (scope(token)) }
+                    td.wide.one-piece { (expiry(token, request.now)) }
                 }
             } }
         }
@@ -132,31 +106,34 @@ fn table(request: &PageRequest, mut tokens: Vec<ListedToken>) -> Markup {
 
 /// Shows the user's own token, for users who cannot list tokens.
 async fn own_token(request: &PageRequest) -> Content {
-    let own = read::<ListedToken>(request, ApiTarget::new("/v1/acl/token/self").parameter("expanded", "true")).await;
+    let own =
+        read::<ExpandedTokenEntry>(request, ApiTarget::new("/v1/acl/token/self").parameter("expanded", "true")).await;
     let body = html! {
         p.notice { "Listing tokens requires acl:read. " a href=(request.login_link()) { "Log in with another token" } }
-        @if let Ok(own) = own { (own.details(request)) }
+        @if let Ok(own) = own { (details(&own, request)) }
     };
     list_page(request, "tokens", None, body).await
 }
 
-async fn load(request: &PageRequest) -> Result<ListedToken, ApiFailure> {
+async fn load(request: &PageRequest) -> Result<ExpandedTokenEntry, ApiFailure> {
     if request.name() != NEW {
         let path = object_path(request, "token").parameter("expanded", "true");
-        return read_object(request, path, |token: &ListedToken| !token.local).await;
+        return read_object(request, path, |expanded: &ExpandedTokenEntry| !expanded.token.local).await;
     }
     // The form carries the accessor ID, so that submitting it twice does not create two tokens.
     let unavailable = |_| ApiFailure::new(StatusCode::INTERNAL_SERVER_ERROR, "failed to generate an ID: try again");
     let hex = format!("{:032x}", u128::from_le_bytes(generate(&SystemRandom::new()).map_err(unavailable)?.expose()));
     let accessor_id = [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-");
-    Ok(ListedToken { accessor_id, ..ListedToken::default() })
+    let token = TokenEntry { accessor_id, ..TokenEntry::default() };
+    Ok(ExpandedTokenEntry { token, ..ExpandedTokenEntry::default() })
 }
 
 pub(super) async fn show(request: PageRequest) -> Response {
     let content = async {
-        let token = load(&request).await?;
+        let expanded = load(&request).await?;
+        let token = &expanded.token;
         if wants_form(&request).await? {
-            return form(&request, &token, "", None).await;
+            return form(&request, token, "", None).await;
         }
         let filter = [("author", token.accessor_id.as_str())];
         let changes = history::recent(&request.api, &filter).await;
@@ -169,18 +146,18 @@ pub(super) async fn show(request: PageRequest) -> Response {
         .await;
         let body = html! {
             div.columns {
-                div { (token.details(&request)) }
+                div { (details(&expanded, &request)) }
                 aside { (history::titled_section(&request, "Changes made with this token", &changes, &filter)) }
             }
         };
-        Ok(object_page(&request, "tokens", token.name(), actions, body))
+        Ok(object_page(&request, "tokens", display_name(token), actions, body))
     };
     respond(&request, content.await).await
 }
 
 async fn form(
     request: &PageRequest,
-    token: &ListedToken,
+    token: &TokenEntry,
     lifetime: &str,
     error: Option<&ApiFailure>,
 ) -> Result<Content, ApiFailure> {
@@ -188,31 +165,32 @@ async fn form(
     let fields = html! {
         input type="hidden" name="accessor" value=(token.accessor_id);
         label { "Description" input name="description" value=(token.description) required[is_new] autofocus placeholder="Who or what uses it; shown in the audit trail"; }
-        (token.grants.form_fields(request, true).await?)
+        (grants::form_fields(&token.grants, request, true).await?)
         @if is_new {
             label { "Expires" select name="lifetime" { @for (value, label) in LIFETIMES { option value=(value) selected[value == lifetime] { (label) } } } }
             label { input type="checkbox" name="local" checked[token.local]; "Valid only in " (request.api.datacenter) }
         }
         (form_buttons(request, "tokens", if is_new { "Create token" } else { "Save" }))
     };
-    let title = if is_new { "Create a token".to_owned() } else { format!("Edit {}", token.name()) };
+    let title = if is_new { "Create a token".to_owned() } else { format!("Edit {}", display_name(token)) };
     Ok(object_page(request, "tokens", &title, html! {}, object_form(request, "tokens", &token.hash, error, fields)))
 }
 
 pub(super) async fn save(request: PageRequest, body: Bytes) -> Response {
     let done = async {
         let fields = request.form_token.accept(&body)?;
-        let current = load(&request).await?;
+        let current = load(&request).await?.token;
         let is_new = request.name() == NEW;
-        let token = ListedToken {
+        let token = TokenEntry {
             accessor_id: if is_new { field(&fields, "accessor") } else { current.accessor_id },
             description: description_field(&fields, &current.description),
-            grants: TokenGrants::from_form(&request, &fields),
+            grants: grants::from_form(&request, &fields),
             local: current.local || is_new && fields.has_flag("local"),
-            ..current
+            hash: current.hash,
+            ..TokenEntry::default()
         };
         match write(&request, &fields, &token).await {
-            Ok(created) => Ok(is_new.then(|| secret_page(&request, &token, &created.secret))),
+            Ok(created) => Ok(is_new.then(|| secret_page(&request, &token, &created.secret_id.unwrap_or_default()))),
             Err(failure) => form(&request, &token, &field(&fields, "lifetime"), Some(&failure)).await.map(Some),
         }
     };
@@ -222,11 +200,7 @@ pub(super) async fn save(request: PageRequest, body: Bytes) -> Response {
     }
 }
 
-async fn write(
-    request: &PageRequest,
-    fields: &QueryParameters,
-    token: &ListedToken,
-) -> Result<CreatedToken, ApiFailure> {
+async fn write(request: &PageRequest, fields: &QueryParameters, token: &TokenEntry) -> Result<TokenEntry, ApiFailure> {
     require_unchanged(fields, &token.hash)?;
     let mut body = json!(token);
     if let Some(lifetime) = fields.get_non_empty("lifetime") {
@@ -235,7 +209,7 @@ async fn write(
     request.api.send_json(Method::PUT, object_path(request, "token"), &body).await
 }
 
-fn secret_page(request: &PageRequest, token: &ListedToken, secret: &str) -> Content {
+fn secret_page(request: &PageRequest, token: &TokenEntry, secret: &str) -> Content {
     let body = html! {
         div.panel.form {
             p.notice.warn { (Condition::Warning.sign()) strong { "Copy the secret now. " } "The web UI will not show it again." }
@@ -244,5 +218,5 @@ fn secret_page(request: &PageRequest, token: &ListedToken, secret: &str) -> Cont
             div.buttons { a.button.primary href=(request.link(&["access", "tokens", &token.accessor_id])) { "Done" } }
         }
     };
-    object_page(request, "tokens", &format!("Created {}", token.name()), html! {}, body)
+    object_page(request, "tokens", &format!("Created {}", display_name(token)), html! {}, body)
 }

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 use serde::Deserialize;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
-use tribune_api::history::AuthorBody;
+use tribune_api::history::{AuthorBody, PastChangeBody};
 
 use crate::components::{Condition, shortened};
 use crate::difference::difference;
@@ -15,7 +15,7 @@ use crate::page_request::{PageRequest, with_parameters};
 
 /// One change. Fields that do not apply are empty.
 #[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(from = "PastChangeBody")]
 pub(crate) struct ChangeEntry {
     pub(crate) cursor: String,
     pub(crate) index: u64,
@@ -24,9 +24,7 @@ pub(crate) struct ChangeEntry {
     pub(crate) what: String,
     pub(crate) node: String,
     pub(crate) service: String,
-    #[serde(rename = "ServiceID")]
     pub(crate) service_id: String,
-    #[serde(rename = "CheckID")]
     pub(crate) check_id: String,
     pub(crate) check_name: String,
     pub(crate) address: String,
@@ -46,10 +44,45 @@ pub(crate) struct ChangeEntry {
     pub(crate) reason: String,
     pub(crate) datacenter: String,
     pub(crate) object: String,
-    #[serde(rename = "ObjectID")]
     pub(crate) object_id: String,
     pub(crate) object_name: String,
     pub(crate) author: Option<AuthorBody>,
+}
+
+impl From<PastChangeBody> for ChangeEntry {
+    fn from(body: PastChangeBody) -> Self {
+        Self {
+            cursor: body.cursor,
+            index: body.index,
+            time: body.time.parse().ok(),
+            kind: body.kind,
+            what: body.what,
+            node: body.node.unwrap_or_default(),
+            service: body.service.unwrap_or_default(),
+            service_id: body.service_id.unwrap_or_default(),
+            check_id: body.check_id.unwrap_or_default(),
+            check_name: body.check_name.unwrap_or_default(),
+            address: body.address.unwrap_or_default(),
+            port: body.port.unwrap_or_default(),
+            from: body.from.unwrap_or_default(),
+            to: body.to.unwrap_or_default(),
+            output: body.output.unwrap_or_default(),
+            key: body.key.unwrap_or_default(),
+            flags: body.flags.unwrap_or_default(),
+            value: body.value,
+            value_bytes: body.value_bytes,
+            previous: body.previous,
+            previous_bytes: body.previous_bytes,
+            session_name: body.session_name.unwrap_or_default(),
+            session: body.session.unwrap_or_default(),
+            reason: body.reason.unwrap_or_default(),
+            datacenter: body.datacenter.unwrap_or_default(),
+            object: body.object.unwrap_or_default(),
+            object_id: body.object_id.unwrap_or_default(),
+            object_name: body.object_name.unwrap_or_default(),
+            author: body.author,
+        }
+    }
 }
 
 impl ChangeEntry {

@@ -9,8 +9,9 @@ use maud::{Markup, html};
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tribune_api::acl::is_permission_denied;
+use tribune_api::kv::KvPair;
 
-use super::{KeyEntry, decode, find, last_part, path};
+use super::{find, last_part, path};
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::Condition;
 use crate::difference::difference;
@@ -22,7 +23,7 @@ pub(super) async fn content(request: &PageRequest, name: &str) -> Result<Content
     request.api.require_write("key", name).await?;
     let entry = find(request, name).await?.unwrap_or_default();
     let form = html! {
-        @match value_field(&entry.bytes(), true) {
+        @match value_field(&entry.value, true) {
             Some(field) => form.panel.form.full method="post" action=(request.link_below("kv-save", name)) {
                 (request.form_token.field())
                 input type="hidden" name="index" value=(entry.modify_index);
@@ -66,7 +67,7 @@ pub(crate) async fn save(request: PageRequest, body: Bytes) -> Response {
         // Browsers submit line breaks as CRLF, so an exact value travels in base64.
         let line_break = if fields.has_flag("crlf") { "\r\n" } else { "\n" };
         let input = || fields.get("value").unwrap_or_default().replace("\r\n", line_break).into_bytes();
-        let value = fields.get("encoded").map_or_else(input, |encoded| decode(Some(encoded)));
+        let value = fields.get("encoded").map_or_else(input, |encoded| STANDARD.decode(encoded).unwrap_or_default());
         if fields.has_flag("confirmed") {
             let index = fields.get("index").unwrap_or("0");
             let flags = fields.get("flags").unwrap_or("0");
@@ -77,7 +78,7 @@ pub(crate) async fn save(request: PageRequest, body: Bytes) -> Response {
         }
         // A deleted key is restored with the flags that it had.
         let flags = fields.get("flags").and_then(|flags| flags.parse().ok()).unwrap_or_default();
-        let current = find(&request, name).await?.unwrap_or(KeyEntry { flags, ..KeyEntry::default() });
+        let current = find(&request, name).await?.unwrap_or(KvPair { flags, ..KvPair::default() });
         let has_moved = fields.get("index").is_some_and(|index| index != current.modify_index.to_string());
         Ok(Some(page(&request, name, "Review changes to", &review(&request, &current, &value, has_moved))))
     };
@@ -87,9 +88,9 @@ pub(crate) async fn save(request: PageRequest, body: Bytes) -> Response {
     }
 }
 
-fn review(request: &PageRequest, current: &KeyEntry, value: &[u8], has_moved: bool) -> Markup {
+fn review(request: &PageRequest, current: &KvPair, value: &[u8], has_moved: bool) -> Markup {
     let name = request.name();
-    let old = current.bytes();
+    let old = current.value.clone();
     let text = String::from_utf8_lossy(value);
     let target = request.link_below("kv-save", name);
     let fields = html! {
@@ -166,7 +167,7 @@ pub(crate) async fn copy(request: PageRequest, body: Bytes) -> Response {
         let entry = find(&request, name).await?.ok_or_else(modified_concurrently)?;
         // Index 0 only creates the key, so a typo cannot overwrite an existing one.
         let mut operations = vec![json!({"KV": {"Verb": "cas", "Key": to, "Index": 0,
-            "Value": entry.value.clone().unwrap_or_default(), "Flags": entry.flags}})];
+            "Value": STANDARD.encode(&entry.value), "Flags": entry.flags}})];
         if fields.get("do") == Some("rename") {
             operations.push(json!({"KV": {"Verb": "delete-cas", "Key": name, "Index": entry.modify_index}}));
         }

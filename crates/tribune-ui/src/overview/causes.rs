@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use futures::future::join_all;
+use tribune_api::catalog::NodeServices;
+use tribune_api::health::HealthCheck;
 use tribune_api::summary::ServiceSummary;
 
 use crate::api::{ApiSession, ApiTarget};
 use crate::components::Condition;
-use crate::health::{CheckEntry, FailingSince, failing_checks};
-use crate::node::NodeContent;
+use crate::health::{FailingSince, HealthCheckExt, failing_checks};
 
 /// Maximum number of unhealthy nodes that are shown and queried for their services. The nodes page lists the rest.
 const NODES_MAX: usize = 10;
@@ -20,13 +21,13 @@ const SERVERS: &str = "consul";
 #[derive(Debug, Default)]
 pub(super) struct Causes {
     /// The failing service-level checks of each service, keyed by service name.
-    pub(super) own: BTreeMap<String, Vec<CheckEntry>>,
+    pub(super) own: BTreeMap<String, Vec<HealthCheck>>,
     /// Unhealthy nodes, unreachable ones first.
     pub(super) nodes: Vec<UnhealthyNode>,
     /// Number of unhealthy nodes omitted from `nodes`.
     pub(super) nodes_left_out: usize,
     /// The maintenance checks. Other failures of their nodes and instances are expected, and are not causes.
-    pub(super) planned: Vec<CheckEntry>,
+    pub(super) planned: Vec<HealthCheck>,
     pub(super) since: FailingSince,
 }
 
@@ -34,7 +35,7 @@ pub(super) struct Causes {
 #[derive(Debug)]
 pub(super) struct UnhealthyNode {
     /// The most significant failing check.
-    pub(super) check: CheckEntry,
+    pub(super) check: HealthCheck,
     /// The services with an instance that would be usable if the node were healthy. Excludes `consul`.
     pub(super) affected: BTreeSet<String>,
     pub(super) is_server: bool,
@@ -43,7 +44,7 @@ pub(super) struct UnhealthyNode {
 /// A node's name, and an instance ID or an empty string.
 type CheckOwner<'a> = (&'a str, &'a str);
 
-fn owner_of(check: &CheckEntry) -> CheckOwner<'_> {
+fn owner_of(check: &HealthCheck) -> CheckOwner<'_> {
     (&check.node, &check.service_id)
 }
 
@@ -53,7 +54,7 @@ impl Causes {
         let (planned, failing): (Vec<_>, Vec<_>) = checks.iter().partition(|check| check.is_maintenance());
         let in_maintenance: HashSet<_> = planned.iter().map(|check| owner_of(check)).collect();
         let is_expected =
-            |it: &CheckEntry| in_maintenance.contains(&owner_of(it)) || in_maintenance.contains(&(&it.node, ""));
+            |it: &HealthCheck| in_maintenance.contains(&owner_of(it)) || in_maintenance.contains(&(&it.node, ""));
         let mut own = BTreeMap::<_, Vec<_>>::new();
         let mut nodes = BTreeMap::new();
         for check in failing {
@@ -85,9 +86,9 @@ impl Causes {
 
 impl UnhealthyNode {
     /// `unusable` has the instances that a check of their own keeps out of service. The node is not blamed for those.
-    async fn load(api: &ApiSession, check: &CheckEntry, unusable: &HashSet<CheckOwner<'_>>) -> Self {
+    async fn load(api: &ApiSession, check: &HealthCheck, unusable: &HashSet<CheckOwner<'_>>) -> Self {
         let path = ApiTarget::new("/v1/catalog/node").segment(&check.node);
-        let services = api.get_or_default::<Option<NodeContent>>(path).await.unwrap_or_default().services;
+        let services = api.get_or_default::<Option<NodeServices>>(path).await.unwrap_or_default().services;
         let is_server = services.values().any(|it| it.service == SERVERS);
         let affected =
             services.iter().filter(|(id, it)| it.service != SERVERS && !unusable.contains(&(&check.node, id)));

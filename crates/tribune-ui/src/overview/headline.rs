@@ -9,6 +9,7 @@ use super::causes::{Causes, UnhealthyNode};
 use crate::api::ApiTarget;
 use crate::components::{Condition, StatusCounts, counted, grouped};
 use crate::federation::datacenters::link_state;
+use crate::health::HealthCheckExt;
 use crate::page_request::PageRequest;
 
 /// A problem's severity and its description.

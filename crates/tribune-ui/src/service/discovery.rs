@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use maud::{Markup, html};
 use serde::Deserialize;
+use tribune_api::health::HealthEntry;
 use tribune_api::query_parameters::PercentEncoded;
 
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Condition, copyable, counted, panel, shell_word};
-use crate::health::InstanceEntry;
+use crate::health::HealthEntryExt;
 use crate::page_request::PageRequest;
 
 /// Maximum number of instances in the DNS preview.
@@ -25,7 +26,7 @@ struct FailoverGroup {
 }
 
 /// Renders the section. Also returns whether the failover target is still being looked up.
-pub(super) async fn section(request: &PageRequest, instances: &[InstanceEntry]) -> (Markup, bool) {
+pub(super) async fn section(request: &PageRequest, instances: &[HealthEntry]) -> (Markup, bool) {
     let failover = search_failover_group(request).await;
     let is_late = failover.as_ref().is_some_and(|(_, found)| found.as_ref().is_err_and(ApiFailure::is_late));
     let (dns_name, curl) = commands(request);
@@ -53,7 +54,7 @@ pub(super) async fn section(request: &PageRequest, instances: &[InstanceEntry]) 
 }
 
 /// Searches the group in which plain DNS names fail over, if there is one. Names with a datacenter never fail over.
-async fn search_failover_group(request: &PageRequest) -> Option<(String, Result<Vec<InstanceEntry>, ApiFailure>)> {
+async fn search_failover_group(request: &PageRequest) -> Option<(String, Result<Vec<HealthEntry>, ApiFailure>)> {
     if request.api.is_remote || request.name() == "consul" {
         return None;
     }
@@ -78,8 +79,8 @@ fn commands(request: &PageRequest) -> (String, String) {
     (format!("dig {}{dns_name} SRV", server.unwrap_or_default()), format!("curl {}", shell_word(&address)))
 }
 
-fn dns_lines(request: &PageRequest, instances: &[InstanceEntry]) -> String {
-    let is_returned = |instance: &&InstanceEntry| match instance.condition() {
+fn dns_lines(request: &PageRequest, instances: &[HealthEntry]) -> String {
+    let is_returned = |instance: &&HealthEntry| match instance.condition() {
         Condition::Passing => true,
         Condition::Warning => !request.site.config.dns_only_passing,
         Condition::Maintenance | Condition::Critical => false,

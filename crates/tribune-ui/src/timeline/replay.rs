@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use tribune_api::health::HealthEntry;
 
 use crate::components::Condition;
-use crate::health::{InstanceEntry, check_condition, combined_condition};
+use crate::health::{HealthCheckExt, check_condition, combined_condition};
 use crate::history::ChangeEntry;
 
 /// The state of an instance at one time, from least to most notable.
@@ -49,7 +50,7 @@ struct ReplayedInstance<'a> {
 
 impl StateRow {
     /// Replays `changes`, oldest first, for the instance `id` on `node`. `current` is `None` if it no longer exists.
-    pub(super) fn replay(node: &str, id: &str, current: Option<&InstanceEntry>, changes: &[&ChangeEntry]) -> Self {
+    pub(super) fn replay(node: &str, id: &str, current: Option<&HealthEntry>, changes: &[&ChangeEntry]) -> Self {
         let is_relevant = |it: &&ChangeEntry| it.node == node && (it.service_id == id || it.service_id.is_empty());
         let changes: Vec<_> = changes.iter().copied().filter(is_relevant).collect();
         let mut instance = ReplayedInstance::before(&changes, current);
@@ -103,7 +104,7 @@ fn is_removal(change: &ChangeEntry) -> bool {
 
 impl<'a> ReplayedInstance<'a> {
     /// Returns the instance as it was before the first change.
-    fn before(changes: &[&'a ChangeEntry], current: Option<&'a InstanceEntry>) -> Self {
+    fn before(changes: &[&'a ChangeEntry], current: Option<&'a HealthEntry>) -> Self {
         let removal = changes.iter().position(|change| is_removal(change));
         let is_intact = removal.is_none() && current.is_some();
         let current = current.into_iter().flat_map(|instance| &instance.checks);
@@ -151,8 +152,9 @@ impl<'a> ReplayedInstance<'a> {
 
 #[cfg(test)]
 mod tests {
+    use tribune_api::health::HealthCheck;
+
     use super::*;
-    use crate::health::CheckEntry;
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(second).unwrap()
@@ -175,13 +177,13 @@ mod tests {
                 ..ChangeEntry::default()
             }
         };
-        let check = |status: &str| CheckEntry {
+        let check = |status: &str| HealthCheck {
             check_id: "http".into(),
             service_id: "web".into(),
             status: status.into(),
             ..Default::default()
         };
-        let current = current.map(|status| InstanceEntry { checks: vec![check(status)], ..Default::default() });
+        let current = current.map(|status| HealthEntry { checks: vec![check(status)], ..Default::default() });
         let changes: Vec<_> = steps.iter().map(parse).collect();
         StateRow::replay("", "web", current.as_ref(), &changes.iter().collect::<Vec<_>>())
     }

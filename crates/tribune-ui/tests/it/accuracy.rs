@@ -99,7 +99,7 @@ async fn editing_keeps_every_restriction_and_detects_concurrent_changes() {
         json!({"AccessorID": "t", "Hash": "h1", "SecretID": "s", "Local": true, "Policies": [],
             "ServiceIdentities": [{"ServiceName": "web", "Datacenters": ["dc1", "dc2"]}],
             "NodeIdentities": [{"NodeName": "n1", "Datacenter": "dc2"}],
-            "TemplatedPolicies": [{"TemplateName": "builtin/service", "TemplateVariables": {"name": "a"}, "Datacenters": ["dc3"]}]})
+            "TemplatedPolicies": [{"TemplateName": "builtin/service", "TemplateVariables": {"Name": "a"}, "Datacenters": ["dc3"]}]})
     }
     let site = Site::over(&[
         ("/v1/internal/acl/authorize", || json!([{"Allow": true}])),
