@@ -29,21 +29,21 @@ pub(crate) const FOLLOW_WAIT: &str = "50s";
 /// Pause after a blocking query has failed, so that a live page does not reload in a tight loop.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-type AnswerRequest = dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync;
+type RequestHandler = dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync;
 
 /// The HTTP API from which pages are rendered.
 #[derive(Clone)]
 pub struct Api {
-    answer: Arc<AnswerRequest>,
+    handler: Arc<RequestHandler>,
     late: Arc<LateRequests>,
 }
 
 impl Api {
-    /// Creates an API that handles requests by calling `response`. Request URIs have a path but no host.
+    /// Creates an API that handles requests by calling `handler`. Request URIs have a path but no host.
     pub fn new(
-        response: impl Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync + 'static,
+        handler: impl Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync + 'static,
     ) -> Self {
-        Self { answer: Arc::new(response), late: Arc::default() }
+        Self { handler: Arc::new(handler), late: Arc::default() }
     }
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct ApiSession {
     pub(crate) is_remote: bool,
     /// The address of the user on whose behalf requests are made.
     pub(crate) reader: ReaderAddress,
-    pub(crate) turn: Arc<PagePermit>,
+    pub(crate) page_permit: Arc<PagePermit>,
     /// Set once the datacenter has left a read unanswered, so that the rest of the page does not wait for it again.
     pub(crate) is_silent: Arc<AtomicBool>,
 }
@@ -196,7 +196,7 @@ impl ApiSession {
                 response => response.map(Some),
             }
         };
-        self.turn.pause(waiting).await
+        self.page_permit.pause(waiting).await
     }
 
     /// Returns the result, or the default value if the request fails. Only for details whose absence claims nothing.
@@ -239,7 +239,7 @@ impl ApiSession {
         body: Bytes,
     ) -> Result<Response<Bytes>, ApiFailure> {
         let is_read = method == Method::GET;
-        let response = self.release_permit_if_slow((self.api.answer)(self.build_request(method, path, body)?)).await;
+        let response = self.release_permit_if_slow((self.api.handler)(self.build_request(method, path, body)?)).await;
         if is_read { self.accept_read(response) } else { require_success(response) }
     }
 

@@ -2,7 +2,7 @@
 //! live with it.
 //!
 //! ```text
-//!   browser ──▶ visit (user, datacenter, known version) ──▶ a page's module ──▶ layout ──▶ HTML
+//!   browser ──▶ PageRequest (user, datacenter, version) ──▶ a page's module ──▶ layout ──▶ HTML
 //!                                                             │
 //!                                                             └──▶ api: /v1/… with the user's own token
 //! ```
@@ -85,7 +85,7 @@ struct Site {
     api: Api,
     cookie_name: String,
     form_secret: session::FormSecret,
-    turns: render_limit::RenderLimiter,
+    render_limiter: render_limit::RenderLimiter,
 }
 
 impl Site {
@@ -99,7 +99,13 @@ impl Site {
 pub fn router(api: Api, config: Config) -> Router {
     let base = config.content_path.clone();
     let cookie_name = session::cookie_name(&config);
-    let site = Arc::new(Site { config, api, cookie_name, form_secret: Default::default(), turns: Default::default() });
+    let site = Arc::new(Site {
+        config,
+        api,
+        cookie_name,
+        form_secret: Default::default(),
+        render_limiter: Default::default(),
+    });
     let pages = Router::new()
         .route("/assets/{name}", get(assets::get_asset))
         .route("/login", get(session::show_login).post(session::log_in))

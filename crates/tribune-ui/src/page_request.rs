@@ -70,7 +70,7 @@ impl FromRequestParts<Arc<Site>> for PageRequest {
         let form_token = site.form_secret.token_for(login.as_ref());
         let api = ApiSession {
             reader,
-            turn: site.turns.begin(reader).await,
+            page_permit: site.render_limiter.begin(reader).await,
             api: site.api.clone(),
             token,
             is_silent: Arc::default(),

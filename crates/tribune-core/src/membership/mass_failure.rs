@@ -33,9 +33,10 @@ impl MassFailure {
     /// Marks the failed members that the guard keeps as [`Liveness::Unconfirmed`], and returns the commands that record
     /// this in the catalog.
     pub fn keep_last_instances(&self, members: &mut [Member], view: View<'_>) -> Result<Vec<Command>, InvalidName> {
-        let gone = members.iter().filter(|member| member.liveness != Liveness::Alive);
-        let gone = gone.map(|member| member.node.name.folded()).chain(self.suspected.iter().cloned()).collect();
-        let mut survivors = SurvivingServices { view, gone, known: BTreeMap::new() };
+        let unavailable = members.iter().filter(|member| member.liveness != Liveness::Alive);
+        let unavailable =
+            unavailable.map(|member| member.node.name.folded()).chain(self.suspected.iter().cloned()).collect();
+        let mut survivors = SurvivingServices { view, unavailable, known: BTreeMap::new() };
         let mut commands = Vec::new();
         for member in members.iter_mut().filter(|member| member.liveness == Liveness::Failed) {
             let node = view.node(member.node.name.as_str()).filter(|node| node.node().value.id == member.node.id);
@@ -56,7 +57,7 @@ impl MassFailure {
 /// The services that have a healthy instance on a node that is not failing.
 struct SurvivingServices<'a> {
     view: View<'a>,
-    gone: BTreeSet<FoldedName>,
+    unavailable: BTreeSet<FoldedName>,
     known: BTreeMap<FoldedName, bool>,
 }
 
@@ -64,7 +65,8 @@ impl SurvivingServices<'_> {
     /// Whether an instance on a failed node was healthy and its service has no surviving instance.
     fn depends_on(&mut self, instance: &InstanceView<'_>) -> bool {
         let name = instance.service.value.name.folded();
-        let survives = |it: InstanceView<'_>| !self.gone.contains(&it.node.value.name.folded()) && is_healthy(&it);
+        let survives =
+            |it: InstanceView<'_>| !self.unavailable.contains(&it.node.value.name.folded()) && is_healthy(&it);
         is_healthy(instance)
             && !*self.known.entry(name).or_insert_with_key(|name| self.view.instances(name.as_str()).any(survives))
     }

@@ -90,7 +90,7 @@ impl ApiSession {
         let start = |freshness| {
             let mut request = self.build_request(Method::GET, path.clone().parameter("cached", ""), Bytes::new())?;
             request.headers_mut().insert(CACHE_CONTROL, freshness);
-            Ok((self.api.answer)(request))
+            Ok((self.api.handler)(request))
         };
         let mut fresh: PendingResponse = start(freshness)?;
         if let Ok(response) = timeout(first, &mut fresh).await {
@@ -111,7 +111,7 @@ impl ApiSession {
         if self.is_remote {
             match timeout(OPTIONAL_READ_TIMEOUT, &mut request).await {
                 Ok(response) => return response,
-                Err(_) => self.turn.release(),
+                Err(_) => self.page_permit.release(),
             }
         }
         request.await

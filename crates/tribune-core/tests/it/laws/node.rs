@@ -97,7 +97,7 @@ proptest! {
             prop_assert_eq!(apply(&mut state, &command.into()), CommandOutcome::Applied);
         }
         for adopted in first.retagged {
-            services.iter_mut().filter(|desired| desired.id == adopted.id).for_each(|desired| *desired = adopted.clone());
+            services.iter_mut().filter(|it| it.id == adopted.id).for_each(|it| *it = adopted.clone());
         }
         prop_assert_eq!(plan(&desired.node, &services, &desired.checks, !held, &state), ReconcilePlan::default());
         let node = NodeName::new("n").expect("a name");

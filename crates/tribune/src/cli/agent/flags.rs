@@ -204,8 +204,8 @@ impl ConfigFlag {
         if matches.value_source(self.name) != Some(ValueSource::CommandLine) {
             return None;
         }
-        let place = SourceLocation::of_flag(self.name);
-        let node = |value| ConfigNode { place: place.clone(), value };
+        let location = SourceLocation::of_flag(self.name);
+        let node = |value| ConfigNode { location: location.clone(), value };
         let texts = || matches.get_many::<String>(self.name).into_iter().flatten();
         let value = match self.takes {
             Switch => ConfigValue::Bool(matches.get_flag(self.name)),
@@ -222,7 +222,7 @@ impl ConfigFlag {
                     .collect(),
             ),
         };
-        Some((self.key.to_owned(), ConfigNode { place, value }))
+        Some((self.key.to_owned(), ConfigNode { location, value }))
     }
 }
 
