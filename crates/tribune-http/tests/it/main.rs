@@ -4,6 +4,7 @@
 
 mod access_matrix;
 mod acl;
+mod acl_diagnostics;
 mod acl_regressions;
 mod acl_visibility;
 mod agent;
