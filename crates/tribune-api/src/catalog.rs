@@ -240,6 +240,7 @@ impl RegistrationBody {
         let mut object = ObjectDecoder::new(parse_body(body)?)?;
         let mut checks: Vec<_> = object.take_nested(&["Check"], HealthCheck::decode)?.into_iter().collect();
         checks.extend(object.take_list(&["Checks"], HealthCheck::decode)?);
+
         let read = Self {
             datacenter: object.take_text(&["Datacenter"])?,
             id: object.take_text(&["ID"])?,
@@ -251,6 +252,7 @@ impl RegistrationBody {
             service: object.take_nested(&["Service"], NodeService::decode)?,
             checks,
         };
+
         object.skip_fields(&["WriteRequest", "Token"])?;
         object.refuse_unsupported(&["PeerName"], "cluster peering is not supported by Tribune; remove this field")?;
         object.refuse_enterprise()?;
@@ -279,6 +281,7 @@ impl NodeService {
             proxy: mesh.proxy,
             ..Self::default()
         };
+
         // Ignore response-only fields, ours and Consul's, so that clients can write back what they read.
         object.skip_fields(&["CreateIndex", "ModifyIndex", "LocallyRegisteredAsSidecar"])?;
         object.refuse_unsupported(&["PeerName"], "cluster peering is not supported by Tribune; remove this field")?;

@@ -115,10 +115,12 @@ mod tests {
             per_second: 0.5,
             ..ServiceClientBody::default()
         };
+
         let report =
             |clients| RequestedServiceBody { service: "web".to_owned(), clients, ..RequestedServiceBody::default() };
         let mut body = ClientsBody::default();
         body.add(vec![report(vec![client("10.0.0.1", 1, "2026-01-01T00:00:05Z")])]);
+
         let others = vec![client("10.0.0.2", 3, "2026-01-01T00:00:01Z"), client("10.0.0.1", 1, "2026-01-01T00:00:02Z")];
         body.add(vec![report(others)]);
         let shown: Vec<_> =

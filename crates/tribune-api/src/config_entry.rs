@@ -98,6 +98,7 @@ impl<'a> From<&'a Versioned<ConfigEntry>> for ConfigEntryJson<'a> {
                 ConfigContentJson::ExportedServices { services: exports.0.iter().map(Into::into).collect() }
             }
         };
+
         Self {
             kind: kind_name(entry.kind()),
             name: &entry.name,
@@ -157,6 +158,7 @@ pub fn list_effective_exports(view: View<'_>) -> Vec<EffectiveExport> {
             peers.extend(export.consumers.iter().map(|peer| peer.as_str()));
         }
     }
+
     let exports = by_service.into_values().map(|(service, peers)| EffectiveExport {
         service: service.to_owned(),
         consumers: ExportConsumers { peers: peers.into_iter().map(str::to_owned).collect() },

@@ -67,9 +67,11 @@ impl ServiceSpec {
         if body.name.is_empty() {
             return Err(ApiError::bad_request("Missing service name"));
         }
+
         let weights = convert_weights(body.weights)
             .map_err(|reason| ApiError::bad_request(format!("Invalid Weights: {reason}")))?;
         validate_meta(&body.meta).map_err(|reason| ApiError::bad_request(format!("Invalid Service Meta: {reason}")))?;
+
         let name = ServiceName::new(&body.name).map_err(|reason| invalid_name("service name", &body.name, reason))?;
         let id = if body.id.is_empty() { &body.name } else { &body.id };
         let id = InstanceId::new(id).map_err(|reason| invalid_name("service ID", id, reason))?;
@@ -230,10 +232,12 @@ fn catalog_service(body: catalog::NodeService, node: &NodeName) -> Result<Servic
     validate_meta(&body.meta).map_err(|reason| {
         ApiError::bad_request(format!("Invalid Service Meta for node {node} and serviceID {id}: {reason}"))
     })?;
+
     // Clients that do not support weights send zeros.
     let given = Some(body.weights).filter(|weights| (weights.passing, weights.warning) != (0, 0));
     let has_port = body.port != 0 || !body.socket_path.is_empty();
     validate_role(&body.kind, body.proxy.as_ref(), has_port)?;
+
     let (port, named_ports) = convert_ports(body.port, body.ports)?;
     Ok(ServiceInstance {
         id: InstanceId::new(id).map_err(|reason| invalid_name("service ID", id, reason))?,
@@ -258,21 +262,25 @@ fn catalog_check(body: HealthCheck, node: &NodeName) -> Result<Check, ApiError> 
         let text = format!("check node {:?} does not match node {:?}", body.node, node.as_str());
         return Err(ApiError::bad_request(text));
     }
+
     let id = if body.check_id.is_empty() { &body.name } else { &body.check_id };
     let service_id = match body.service_id.as_str() {
         "" => None,
         id => Some(InstanceId::new(id).map_err(|reason| invalid_name("service ID", id, reason))?),
     };
     validate_check_owner(id, service_id.as_ref())?;
+
     let status = match body.status.as_str() {
         "" => HealthStatus::Critical,
         text => parse_check_status(text)?,
     };
+
     let definition = Some(body.definition).filter(|definition| *definition != Probe::default());
     let kind = match (&definition, body.kind.as_str()) {
         (Some(definition), "") => definition.kind().map_or("", CheckKind::as_str).into(),
         (_, kind) => kind.into(),
     };
+
     Ok(Check {
         id: CheckId::new(id).map_err(|reason| invalid_name("check ID", id, reason))?,
         interval: GoDuration::text_of(definition.as_ref().and_then(|definition| definition.interval)),
@@ -324,6 +332,7 @@ fn convert_ports(port: u16, ports: Vec<PortBody>) -> Result<(u16, Box<[NamedPort
     if ports.iter().filter(|it| it.default).count() > 1 {
         return Err(ApiError::bad_request("Invalid Ports: only one port can be the Default"));
     }
+
     let default = ports.iter().find(|it| it.default).unwrap_or(first).port;
     if port != 0 && port != default {
         return Err(ApiError::bad_request("Invalid Ports: Port must be omitted or equal the default port"));
@@ -357,6 +366,7 @@ pub fn validate_meta_pair(key: &str, value: &str) -> Result<(), String> {
     if key.len() > META_KEY_BYTES_MAX {
         return Err(format!("Key is too long (limit: {META_KEY_BYTES_MAX} characters)"));
     }
+
     if key.starts_with(META_RESERVED_PREFIX) {
         return Err(format!("Key prefix '{META_RESERVED_PREFIX}' is reserved for internal use"));
     }

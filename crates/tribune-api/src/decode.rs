@@ -179,6 +179,7 @@ impl ObjectDecoder {
             if !self.left.iter().any(|(name, _)| name.len() == key.len()) {
                 continue;
             }
+
             let mut matching = None;
             let mut is_ambiguous = false;
             self.left.retain_mut(|(name, value)| {
@@ -188,6 +189,7 @@ impl ObjectDecoder {
                 }
                 !matches
             });
+
             if is_ambiguous {
                 return Err(
                     DecodeError::from_reason(DecodeReason::Ambiguous { name: keys[0] }).with_parent_key(keys[0])

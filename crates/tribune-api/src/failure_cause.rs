@@ -36,6 +36,7 @@ impl FailureCause {
         let Some((target, rest)) = probed else {
             return Self { cause: first_line(output).to_owned(), target: String::new() };
         };
+
         let cause = match rest.split_once(" Output:") {
             Some((status, body)) => describe_response(status, first_line(body)),
             None => describe_error(first_line(rest)),
@@ -88,10 +89,12 @@ mod tests {
              Connection refused (os error 111)",
             "connection refused (GET http://127.0.0.1:9000/)",
         );
+
         check(
             "HTTP GET http://a/x: 503 Service Unavailable Output: \npool exhausted\nmore",
             "503: pool exhausted (GET http://a/x)",
         );
+
         check("HTTP GET http://a/: 502 Bad Gateway Output: <html>", "502 Bad Gateway (GET http://a/)");
         check("HTTP GET http://a/: 503 Service Unavailable Output: ", "503 Service Unavailable (GET http://a/)");
         check("HTTP GET http://a/: error sending request", "error sending request (GET http://a/)");

@@ -134,6 +134,7 @@ fn describe_details(datacenter: &DatacenterStatus, local_primary: Option<&Datace
         LinkState::Local => local_primary.map(ToString::to_string).unwrap_or_default(),
         _ => list_distinct(servers().filter_map(|server| server.primary.as_ref()).map(DatacenterName::as_str)),
     };
+
     let versions = list_distinct(servers().filter_map(|server| server.tags.get(VERSION_TAG)).map(String::as_str));
     DatacenterDetails {
         reason: printable(&datacenter.reason),

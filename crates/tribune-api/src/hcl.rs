@@ -35,6 +35,7 @@ pub fn parse(text: &str, source: &str, format: ConfigFormat) -> Result<ConfigNod
     if format == ConfigFormat::Json {
         serde_json::from_str::<serde::de::IgnoredAny>(text).map_err(|error| json_error(&source, &error))?;
     }
+
     let mut reader = ConfigParser { rest: text, source, line: 1, column: 1, format };
     reader.skip_blank()?;
     let location = reader.current_location();
@@ -42,6 +43,7 @@ pub fn parse(text: &str, source: &str, format: ConfigFormat) -> Result<ConfigNod
     if format == ConfigFormat::Json && !is_block {
         return Err(reader.error_here("expected a JSON object starting with '{'"));
     }
+
     let entries = reader.parse_entries(is_block, 1)?;
     reader.skip_blank()?;
     match reader.rest.chars().next() {
@@ -89,9 +91,11 @@ impl ConfigParser<'_> {
         if depth > DEPTH_MAX {
             return Err(self.error_here(format!("blocks are nested more than {DEPTH_MAX} levels deep")));
         }
+
         let location = self.current_location();
         let key = self.parse_key()?;
         self.skip_blank()?;
+
         let value = if self.take_char('=') || self.take_char(':') {
             self.skip_blank()?;
             self.parse_value(depth)?.value
@@ -127,6 +131,7 @@ impl ConfigParser<'_> {
         if depth > DEPTH_MAX {
             return Err(self.error_here(format!("lists are nested more than {DEPTH_MAX} levels deep")));
         }
+
         let location = self.current_location();
         let value = match self.rest.chars().next() {
             Some('"') => ConfigValue::Text(self.parse_string()?),
@@ -279,23 +284,27 @@ impl ConfigParser<'_> {
         if marker.is_empty() || !self.take_char('\n') {
             return Err(start.diagnostic("expected a marker and a line break after <<, as in <<EOF"));
         }
+
         loop {
             if self.rest.is_empty() {
                 let text = format!("unterminated heredoc <<{marker}; end it with {marker} on its own line");
                 return Err(start.diagnostic(text));
             }
+
             let line = self.rest.split('\n').next().unwrap_or_default();
             if line.trim() == marker {
                 let length = line.len();
                 self.skip_bytes(length);
                 break;
             }
+
             let length = line.len();
             let line = line.trim_end_matches('\r').to_owned();
             self.skip_bytes(length);
             self.take_char('\n');
             lines.push(line);
         }
+
         let indent = if is_indented { common_indent(&lines) } else { 0 };
         Ok(lines.iter().map(|line| format!("{}\n", line.get(indent..).unwrap_or_default())).collect())
     }

@@ -110,6 +110,7 @@ impl CacheControl {
             Ok(seconds) => Ok(Some(Duration::from_secs(seconds))),
             Err(_) => Err(ApiError::bad_request("Invalid Cache-Control header.")),
         };
+
         let mut control = Self::default();
         for directive in header.split(',') {
             let (name, value) = directive.split_once('=').unwrap_or((directive, ""));

@@ -87,6 +87,7 @@ impl HealthCheck {
                 .unwrap_or_default(),
             ..Self::default()
         };
+
         // Ignore server-set response fields so that clients can write back what they read.
         object.skip_fields(&["ServiceName", "ServiceTags", "CreateIndex", "ModifyIndex"])?;
         object.skip_fields(&["Interval", "Timeout", "ExposedPort"])?;
@@ -113,6 +114,7 @@ impl Serialize for HealthCheck {
         ] {
             entry.write_text(key, value)?;
         }
+
         let definition = Some(&self.definition).filter(|definition| **definition != CheckDefinition::default());
         let definition = definition.map(|_| CheckDefinitionJson(definition, SecretVisibility::Exposed));
         entry.write_some("Definition", definition)?;
@@ -130,6 +132,7 @@ pub(crate) fn decode_check_definition(object: &mut ObjectDecoder) -> Result<Chec
         let rule = "Invalid check: MaxOutputMaxSize must be positive".to_owned();
         return Err(DecodeError::from_reason(DecodeReason::Invalid(rule)));
     }
+
     Ok(CheckDefinition {
         http: object.take_text(&["HTTP"])?.into(),
         header: header.into_iter().map(|(name, values)| (name.into(), to_boxed_texts(values))).collect(),

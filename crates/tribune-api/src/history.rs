@@ -373,6 +373,7 @@ mod tests {
                 + r#""Service":"web","ServiceID":"web-7","CheckID":"service:web-7","CheckName":"HTTP","From":"passing","#
                 + r#""To":"critical","Output":"503"}"#
         );
+
         let key = Change::Key {
             key: KvKey::new("a/b").unwrap(),
             what: KeyChange::Removed,

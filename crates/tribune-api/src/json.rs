@@ -108,6 +108,7 @@ impl<F: Formatter> Formatter for GoFormatter<F> {
                     continue;
                 }
             };
+
             writer.write_all(&bytes[start..at])?;
             writer.write_all(escape)?;
             at += width;

@@ -99,6 +99,7 @@ impl MeshFields {
             proxy: object.take_nested(&["Proxy"], ProxyBody::decode)?.filter(|proxy| *proxy != ProxyBody::default()),
             ..Self::default()
         };
+
         let connect = object.take_nested(&["Connect"], |value| {
             let mut connect = ObjectDecoder::new(value)?;
             let is_native = connect.take_bool(&["Native"])?.unwrap_or(false);
@@ -128,6 +129,7 @@ impl ProxyBody {
             mesh_gateway: object.take_nested(&["MeshGateway", "mesh_gateway"], decode_gateway)?.unwrap_or_default(),
             expose: object.take_nested(&["Expose"], decode_expose)?.unwrap_or_default(),
         };
+
         // These configure processes that the mesh runs, and Tribune runs none.
         object.skip_fields(&["EnvoyExtensions", "envoy_extensions", "AccessLogs", "access_logs"])?;
         object.finish(read)

@@ -148,6 +148,7 @@ impl<'a> From<&'a PreparedQueryDefinition> for PreparedQueryJson<'a> {
             regexp: &template.regexp,
             remove_empty_tags: template.remove_empty_tags,
         });
+
         let service = &query.service;
         let list = |list: &'a [String]| (!list.is_empty()).then_some(list);
         let targets =

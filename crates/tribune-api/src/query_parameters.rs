@@ -164,11 +164,13 @@ impl QueryParameters {
             (false, true) => Some(ReadConsistency::Consistent),
             (false, false) => self.has_flag("leader").then_some(ReadConsistency::Default),
         };
+
         let cached = self.has_flag("cached");
         if cached && consistency == Some(ReadConsistency::Consistent) {
             let text = "Cannot specify ?cached with ?consistent, conflicting semantics.";
             return Err(ApiError::bad_request(text));
         }
+
         Ok(ReadOptions {
             consistency,
             max_stale,
@@ -374,6 +376,7 @@ mod tests {
         ] {
             assert_eq!(options(raw).unwrap_err(), message, "{raw}");
         }
+
         assert!(options("ns=default&partition=&ns=foo").is_ok());
         assert!(options(&"a&".repeat(300)).unwrap_err().contains("more than 256"));
     }

@@ -79,6 +79,7 @@ mod tests {
             format!("{{\"{long}\":\"value\"}}"),
             pairs,
         ];
+
         let fields = "Name Address Tags Meta Notes AnyOther";
         for field in fields.split_ascii_whitespace() {
             for form in &forms {

@@ -58,6 +58,7 @@ impl Serialize for ServiceJson<'_> {
         if let Some(role) = service.mesh.as_deref().filter(|role| !role.kind.is_empty()) {
             out.serialize_field("Kind", &role.kind)?;
         }
+
         out.serialize_field("ID", service.id.as_str())?;
         out.serialize_field("Service", service.name.as_str())?;
         out.serialize_field("Tags", &service.tags)?;
@@ -65,6 +66,7 @@ impl Serialize for ServiceJson<'_> {
         if !service.tagged_addresses.is_empty() {
             out.serialize_field("TaggedAddresses", &tagged_addresses_json(&service.tagged_addresses))?;
         }
+
         out.serialize_field("Meta", &NullablePairsJson(&service.meta))?;
         out.serialize_field("Port", &self.1.service_port(service))?;
         if !service.named_ports.is_empty() {
@@ -73,6 +75,7 @@ impl Serialize for ServiceJson<'_> {
         if !service.socket_path.is_empty() {
             out.serialize_field("SocketPath", &service.socket_path)?;
         }
+
         out.serialize_field("Weights", &WeightsBody::from(service.weights))?;
         out.serialize_field("EnableTagOverride", &service.enable_tag_override)?;
         out.serialize_field("Proxy", &ProxyJson(service))?;
@@ -113,6 +116,7 @@ impl Serialize for CatalogServiceJson<'_> {
         if !service.tagged_addresses.is_empty() {
             out.serialize_field("ServiceTaggedAddresses", &tagged_addresses_json(&service.tagged_addresses))?;
         }
+
         out.serialize_field("ServiceWeights", &WeightsBody::from(service.weights))?;
         out.serialize_field("ServiceMeta", &MapJson::new(service.meta.iter()))?;
         out.serialize_field("ServicePort", &self.addresses.service_port(service))?;
@@ -122,6 +126,7 @@ impl Serialize for CatalogServiceJson<'_> {
         if !service.socket_path.is_empty() {
             out.serialize_field("ServiceSocketPath", &service.socket_path)?;
         }
+
         out.serialize_field("ServiceEnableTagOverride", &service.enable_tag_override)?;
         out.serialize_field("ServiceProxy", &ProxyJson(service))?;
         out.serialize_field("ServiceConnect", &connect_json(service))?;
@@ -227,9 +232,11 @@ impl Serialize for CheckJson<'_> {
         if !check.interval.is_empty() {
             out.serialize_field("Interval", &check.interval)?;
         }
+
         if !check.timeout.is_empty() {
             out.serialize_field("Timeout", &check.timeout)?;
         }
+
         out.serialize_field("Definition", &CheckDefinitionJson(check.definition.as_deref(), self.secrets))?;
         out.serialize_field("CreateIndex", &self.indexes.0)?;
         out.serialize_field("ModifyIndex", &self.indexes.1)?;
@@ -276,6 +283,7 @@ impl Serialize for AgentServiceJson<'_> {
         if let Some(role) = role {
             out.serialize_field("Kind", &role.kind)?;
         }
+
         out.serialize_field("ID", service.id.as_str())?;
         out.serialize_field("Service", service.name.as_str())?;
         out.serialize_field("Tags", &service.tags)?;
@@ -284,6 +292,7 @@ impl Serialize for AgentServiceJson<'_> {
         if !service.named_ports.is_empty() {
             out.serialize_field("Ports", &ports_json(service))?;
         }
+
         out.serialize_field("Address", &service.address)?;
         if !service.socket_path.is_empty() {
             out.serialize_field("SocketPath", &service.socket_path)?;
@@ -291,11 +300,13 @@ impl Serialize for AgentServiceJson<'_> {
         if !service.tagged_addresses.is_empty() {
             out.serialize_field("TaggedAddresses", &tagged_addresses_json(&service.tagged_addresses))?;
         }
+
         out.serialize_field("Weights", &WeightsBody::from(service.weights))?;
         out.serialize_field("EnableTagOverride", &service.enable_tag_override)?;
         if role.is_some() {
             out.serialize_field("Proxy", &ProxyJson(service))?;
         }
+
         if service.connect_native {
             out.serialize_field("Connect", &connect_json(service))?;
         }
@@ -382,11 +393,13 @@ pub(crate) fn write_check_definition<M: SerializeMap>(
     entry.write_some("OutputMaxSize", it.output_max_size)?;
     entry.write_duration("Timeout", it.timeout)?;
     entry.write_duration("DeregisterCriticalServiceAfter", it.deregister_critical_service_after)?;
+
     let url = (!it.http.is_empty()).then_some(&it.http);
     match secrets {
         SecretVisibility::Masked => entry.write_some("HTTP", url.map(DisplayJson))?,
         SecretVisibility::Exposed => entry.write_some("HTTP", url.map(SecretUrl::expose_secret))?,
     }
+
     entry.write_text("TLSServerName", &it.tls_server_name)?;
     entry.write_flag("TLSSkipVerify", it.tls_skip_verify)?;
     if !it.header.expose_secret().is_empty() {
@@ -397,6 +410,7 @@ pub(crate) fn write_check_definition<M: SerializeMap>(
             }
         }
     }
+
     entry.write_text("Method", &it.method)?;
     entry.write_text("Body", &it.body)?;
     entry.write_flag("DisableRedirects", it.disable_redirects)?;
@@ -404,6 +418,7 @@ pub(crate) fn write_check_definition<M: SerializeMap>(
     entry.write_flag("TCPUseTLS", it.tcp_use_tls)?;
     entry.write_text("UDP", &it.udp)?;
     entry.write_text("H2PING", &it.h2ping)?;
+
     // An absent field means true, so false must be explicit.
     entry.write_some("H2PingUseTLS", (!it.h2ping.is_empty()).then_some(it.h2ping_use_tls))?;
     entry.write_text("OSService", &it.os_service)?;

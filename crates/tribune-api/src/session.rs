@@ -116,6 +116,7 @@ impl Serialize for SessionJson<'_> {
         out.serialize_field("LockDelay", &GoDuration::from(session.lock_delay).0)?;
         out.serialize_field("Behavior", behavior_text(session.behavior))?;
         out.serialize_field("TTL", &session.ttl_text)?;
+
         let ids = session.node_checks.as_ref();
         out.serialize_field("NodeChecks", &ids.map(|ids| ids.iter().map(CheckId::as_str).collect::<Vec<_>>()))?;
         let ids = session.service_checks.as_ref();
@@ -203,6 +204,7 @@ mod tests {
             let delay = read(&format!(r#"{{"lockdelay":{given}}}"#)).lock_delay;
             assert_eq!(delay, Duration::from_nanos(nanos), "{given}");
         }
+
         let error = SessionCreateRequest::from_body(br#"{"LockDelay":"x"}"#).unwrap_err();
         assert_eq!(error.to_string(), "time: invalid duration \"x\"");
     }
@@ -237,6 +239,7 @@ mod tests {
         assert_eq!(read(""), defaults);
         assert_eq!(read("{}"), defaults);
         assert_eq!(read(r#"{"checks":[],"later":1}"#).checks, Some(vec![]));
+
         let body = r#"{"ServiceChecks":[{"ID":"c"}],"NodeChecks":["n"],"TTL":"90s"}"#;
         let named = read(body);
         assert_eq!(named.service_checks, Some(vec!["c".to_owned()]));

@@ -61,6 +61,7 @@ mod tests {
         ] {
             assert_eq!(parse_rfc3339(text), millis.map(Timestamp), "{text}");
         }
+
         assert_eq!(format_rfc3339_millis(Timestamp(951_782_400_120)), "2000-02-29T00:00:00.12Z");
         assert_eq!(format_rfc3339_millis(Timestamp(951_782_400_000)), "2000-02-29T00:00:00Z");
     }

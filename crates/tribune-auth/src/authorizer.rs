@@ -116,6 +116,7 @@ impl CatalogAuthorizer {
             self.cache_hits.increment(1);
             return is_valid(&token).then_some(Authority::Token(token));
         }
+
         self.cache_misses.increment(1);
         let found = state.authorize(secret, &self.scope, Timestamp::from(SystemTime::now()))?;
         let strict = (self.scope.default == DefaultPolicy::Allow).then(|| {
@@ -161,6 +162,7 @@ impl Authorizer for CatalogAuthorizer {
         else {
             return std::future::pending().await;
         };
+
         let mut seen = *acl_index;
         loop {
             let now = Timestamp::from(SystemTime::now());

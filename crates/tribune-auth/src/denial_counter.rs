@@ -103,6 +103,7 @@ impl DenialCounter {
                 self.tokens.invalidate(&*accessor);
                 continue;
             }
+
             let granted = token.map(|token| state.acl().rules_of(token, scope.datacenter.as_str())).unwrap_or_default();
             let rights = |default| Rights::new(default, granted.iter().flat_map(|granted| granted.rules.iter()));
             let strict = rights(DefaultPolicy::Deny);
@@ -153,12 +154,14 @@ impl TokenRefusals {
             row.count(name);
             return false;
         }
+
         let _changing = self.changing.lock();
         let rows = self.rows.load_full();
         if let Some(row) = rows.iter().find(is_same) {
             row.count(name);
             return false;
         }
+
         let row = Arc::new(RefusalRow::new(resource, access, is_dry_run));
         row.count(name);
         self.rows.store(Arc::new(rows.iter().cloned().chain([row]).collect()));

@@ -23,6 +23,7 @@ pub(crate) async fn guarded_request(method: Method, url: &str, authorities: &str
         "http" => false,
         other => return Err(format!("unsupported protocol scheme {other:?}")),
     };
+
     let host = parsed.host_str().ok_or("the URL has no host")?.to_owned();
     let addresses = resolve(&host, parsed.port_or_known_default().unwrap_or_default(), is_encrypted).await?;
     let client = Client::builder()

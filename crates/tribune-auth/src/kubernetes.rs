@@ -67,6 +67,7 @@ pub async fn review_token(config: &TokenReviewConfig, token: &str) -> Result<Ser
     if token.len() > TOKEN_BYTES_MAX {
         return Err(Rejected("the bearer token is too long"));
     }
+
     let review = async {
         let cluster = review_cluster(config).await.map_err(Unavailable)?;
         let spec = json!({"token": token, "audiences": config.audiences});
@@ -85,6 +86,7 @@ pub async fn review_token(config: &TokenReviewConfig, token: &str) -> Result<Ser
         }
         Ok(claims)
     };
+
     let too_late = |_| Unavailable(format!("no response within {} seconds", REVIEW_TIMEOUT.as_secs()));
     timeout(REVIEW_TIMEOUT, review).await.map_err(too_late)?
 }
@@ -106,6 +108,7 @@ fn read_review(status: &Value, audiences: &[String]) -> Result<ServiceAccountCla
     if !audiences.is_empty() && !confirmed.any(|confirmed| audiences.iter().any(|expected| confirmed == expected)) {
         return Err("the bearer token was issued for another audience");
     }
+
     let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
     let user = status["user"]["username"].as_str().and_then(|user| user.strip_prefix("system:serviceaccount:"));
     let account = user.and_then(|user| user.split_once(':')).filter(|(space, name)| is_name(space) && is_name(name));

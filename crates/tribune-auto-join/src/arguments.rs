@@ -49,6 +49,7 @@ pub(crate) fn split_words(text: &str) -> Result<Vec<String>, String> {
             _ => word.get_or_insert_default().push(letter),
         }
     }
+
     if is_quoted {
         return Err("a double quote is not closed".to_owned());
     }

@@ -78,11 +78,13 @@ impl AwsInstances {
             Some("public_v6") => first_ipv6_address,
             Some(_) => return Err("addr_type must be private_v4, public_v4 or public_v6".to_owned()),
         };
+
         if arguments.take("service").is_some_and(|service| service != "ec2") {
             return Err(
                 "only service=ec2 is built in; use \"exec=discover -q addrs provider=aws …\" instead".to_owned()
             );
         }
+
         let id = arguments.take("access_key_id");
         let secret = arguments.take("secret_access_key");
         if id.is_some() != secret.is_some() {
@@ -107,6 +109,7 @@ impl AwsInstances {
                 request.map_err(|error| format!("invalid endpoint or region: {error}"))?.into_parts();
             let signed = signer.sign_request(&context, &mut head, Some(&credential), None).await;
             signed.map_err(|error| format!("failed to sign the request: {error}"))?;
+
             let response = context.http_send_as_string(http::Request::from_parts(head, body)).await;
             let response = response.map_err(|error| format!("DescribeInstances: {error}"))?;
             if !response.status().is_success() {
@@ -114,6 +117,7 @@ impl AwsInstances {
                 let code = response.body().split_once("<Code>").and_then(|(_, rest)| rest.split_once('<'));
                 return Err(format!("DescribeInstances: {} {}", response.status(), code.unwrap_or_default().0));
             }
+
             next = self.read_page(response.body(), &mut addresses)?;
             if next.is_empty() || addresses.len() >= ADDRESSES_MAX {
                 return Ok(addresses);

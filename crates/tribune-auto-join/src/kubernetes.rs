@@ -35,11 +35,13 @@ impl KubernetesPods {
                 "provider=k8s works only in a pod; use this instead: exec=tribune-kubernetes discover {flags}"
             ));
         }
+
         let [_, namespace, label_selector, field_selector, host_network] = values;
         let namespace = namespace.unwrap_or_else(|| "default".to_owned());
         if !namespace.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
             return Err(format!("{namespace:?} is not a valid namespace"));
         }
+
         let uses_host_network = host_network.map_or(Ok(false), |text| text.to_lowercase().parse());
         Ok(Self {
             namespace,

@@ -45,6 +45,7 @@ impl JoinSource {
         if let Some(command) = text.trim_start().strip_prefix("exec=") {
             return Ok(Some(Self(DiscoveryProvider::Program(program::parse_command(command)?))));
         }
+
         let mut arguments = JoinStringPairs::parse(text)?;
         let provider = match arguments.require("provider")?.as_str() {
             "aws" => DiscoveryProvider::Aws(AwsInstances::parse(&mut arguments)?),

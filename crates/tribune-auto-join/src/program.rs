@@ -35,6 +35,7 @@ pub(crate) async fn run(command: &[String]) -> Result<Vec<String>, String> {
     let program = &command[0];
     let mut builder = Command::new(program);
     builder.args(&command[1..]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+
     let mut group = ProgramGroup(builder.spawn().map_err(|error| format!("failed to run {program}: {error}"))?);
     let child = &mut group.0;
     let outputs = tokio::try_join!(read_output(child.stdout.take()), read_output(child.stderr.take()));

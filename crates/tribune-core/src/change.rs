@@ -376,6 +376,7 @@ mod tests {
             let rights = Arc::new(Rights::new(DefaultPolicy::Deny, &rules));
             Authority::Token(Arc::new(TokenAuthority::configured(TokenSecret::new("s"), rights)))
         };
+
         let node = NodeName::new("n").unwrap();
         let service = ServiceName::new("web").unwrap();
         let check = Change::Check {
@@ -390,6 +391,7 @@ mod tests {
         assert!(check.is_visible_to(&may_read(&[(Resource::Node, "n"), (Resource::Service, "web")])));
         assert!(!check.is_visible_to(&may_read(&[(Resource::Node, "n"), (Resource::Service, "api")])));
         assert!(!check.is_visible_to(&may_read(&[(Resource::Service, "web")])));
+
         let id = SessionId::new("c0477fcc-d9d7-9872-067c-d1cbf7cf237c").unwrap();
         let session = Change::Session { session: id, name: "".into(), node, ended: None };
         assert!(!session.is_visible_to(&may_read(&[(Resource::Node, "n")])));

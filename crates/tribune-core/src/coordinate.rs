@@ -283,6 +283,7 @@ mod tests {
                 }
             }
         }
+
         for a in 0..nodes.len() {
             for b in (0..nodes.len()).filter(|&b| b != a) {
                 let estimated = nodes[a].coordinate().distance_to(&nodes[b].coordinate()).as_secs_f64();
@@ -290,6 +291,7 @@ mod tests {
                 assert!((estimated - real).abs() < 0.2 * real + 0.001, "{a}-{b}: {estimated} for {real}");
             }
         }
+
         let from = nodes[0].coordinate();
         let near = nodes[1].coordinate();
         let far = nodes[3].coordinate();

@@ -131,6 +131,7 @@ pub fn resolve_prepared_query(question: &DnsQuestion, zone: &Zone) -> Option<Dns
     if matches!(question.record_type, RecordType::AXFR | RecordType::IXFR | RecordType::SOA | RecordType::NS) {
         return None;
     }
+
     let target =
         parse_subject(&labels, question.record_type).filter(|it| matches!(it.subject, DnsSubject::Query(_)))?;
     let datacenter = match target.location {
@@ -138,6 +139,7 @@ pub fn resolve_prepared_query(question: &DnsQuestion, zone: &Zone) -> Option<Dns
         SubjectLocation::Default => zone.datacenter.clone(),
         SubjectLocation::Search(_) => return None,
     };
+
     let nothing = State::default();
     let unrestricted = Authority::unrestricted();
     let lookup = DnsLookup { question, domain, zone, view: nothing.view(&unrestricted), depth: 0, budget: None };
@@ -179,16 +181,19 @@ fn resolve_at_depth(
     if matches!(question.record_type, RecordType::AXFR | RecordType::IXFR) {
         return DnsResolution::NotImplemented;
     }
+
     let lookup = DnsLookup { question, domain, zone, view, depth, budget };
     match question.record_type {
         RecordType::SOA => return DnsResolution::Answer(lookup.answer_soa()),
         RecordType::NS => return DnsResolution::Answer(lookup.answer_ns()),
         _ => {}
     }
+
     let unknown = || lookup.nx_domain(DraftDependencies::Topics(Vec::new()));
     let Some(target) = parse_subject(&labels, question.record_type) else {
         return DnsResolution::Answer(unknown());
     };
+
     let subject = target.subject;
     let is_local = target.location.is_local(&zone.datacenter);
     let needs_no_records = matches!(subject, DnsSubject::Address(_) | DnsSubject::Unsupported);

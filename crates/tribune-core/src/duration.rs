@@ -67,15 +67,18 @@ impl FromStr for GoDuration {
         if rest == "0" {
             return Ok(Self(0));
         }
+
         if rest.is_empty() {
             return Err(malformed());
         }
+
         let mut total: u64 = 0;
         while !rest.is_empty() {
             let (part, after) = parse_term(rest, text)?;
             total = total.checked_add(part).filter(|&sum| sum <= 1 << 63).ok_or_else(malformed)?;
             rest = after;
         }
+
         match (negative, i64::try_from(total)) {
             (false, Ok(nanos)) => Ok(Self(nanos)),
             (true, Ok(nanos)) => Ok(Self(-nanos)),
@@ -94,9 +97,11 @@ fn parse_term<'a>(rest: &'a str, text: &str) -> Result<(u64, &'a str), InvalidDu
     if let Some(dotted) = after.strip_prefix('.') {
         (fraction, after) = dotted.split_at(digits_end(dotted));
     }
+
     if whole.is_empty() && fraction.is_empty() {
         return Err(malformed());
     }
+
     let unit_end = after.bytes().position(|byte| byte == b'.' || byte.is_ascii_digit()).unwrap_or(after.len());
     let (unit_text, after) = after.split_at(unit_end);
     let unit = match unit_text {
@@ -109,6 +114,7 @@ fn parse_term<'a>(rest: &'a str, text: &str) -> Result<(u64, &'a str), InvalidDu
         "h" => HOUR,
         other => return Err(InvalidDuration::UnknownUnit { unit: other.to_owned(), text: text.to_owned() }),
     };
+
     let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| malformed())? };
     let nanos = whole.checked_mul(unit).ok_or_else(malformed)?;
     nanos.checked_add(fraction_of(fraction, unit)).map(|nanos| (nanos, after)).ok_or_else(malformed)
@@ -131,6 +137,7 @@ impl fmt::Display for GoDuration {
         if self.0 < 0 {
             f.write_str("-")?;
         }
+
         match nanos {
             0 => f.write_str("0s"),
             n if n < MICROSECOND => write!(f, "{n}ns"),

@@ -126,6 +126,7 @@ impl EndpointSubject {
         let Some(parsed) = DomainName::parse(name) else {
             return service(name, None, false, None, EndpointScope::Default);
         };
+
         let within = zone.split_name(&parsed).map(|(_, labels)| labels).filter(|labels| !labels.is_empty());
         let labels = within.unwrap_or_else(|| parsed.labels().collect());
         match parse_subject(&labels, RecordType::SRV).map(|found| (found.subject, found.location)) {
@@ -160,6 +161,7 @@ impl EndpointRequest {
             if port == 0 || weight == 0 {
                 continue;
             }
+
             let Ok(ip) = host.parse::<IpAddr>() else {
                 selected.omitted_host.get_or_insert_with(|| host.into());
                 continue;
@@ -185,6 +187,7 @@ impl EndpointRequest {
         if !uses_wan {
             return (instance.address(), port);
         }
+
         let tagged = |tag: &str| service.tagged_addresses.get(tag).map(|tagged| tagged.address.as_str());
         match WanAddressUse::AnyRecord.select(&service.address, tagged) {
             "" => (WanAddressUse::AnyRecord.select(&node.address, |tag| text(&node.tagged_addresses, tag)), port),
@@ -230,6 +233,7 @@ mod tests {
         for name in ["web", "web.service", "web.service.consul", "web.consul."] {
             assert_eq!(describe(name), "web [] None Default");
         }
+
         assert_eq!(describe("v1.web.service.query.port.dc2"), r#"web ["v1"] Some("query") Datacenter("dc2")"#);
         assert_eq!(describe("near.query"), r#"Query("near", None)"#);
         assert_eq!(
@@ -262,6 +266,7 @@ mod tests {
             let registration = Registration { service: Some(service), checks: vec![check], ..Registration::new(node) };
             state.apply(Index(state.index().0 + 1), &registration.into());
         }
+
         let found = FoundRecords::new(zone().datacenter, Arc::new(state), Authority::Unrestricted);
         let select = |name| {
             let subject = EndpointSubject::parse(name, &zone());

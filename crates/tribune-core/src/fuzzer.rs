@@ -60,9 +60,11 @@ impl<F: FnMut(&[u8]) -> bool> Fuzzer<F> {
         for edit in edits.as_chunks::<6>().0.iter().take(1 + count.trailing_zeros() as usize) {
             self.edit(&mut input, *edit);
         }
+
         if input == *seed {
             return;
         }
+
         let is_accepted = catch_unwind(AssertUnwindSafe(|| (self.check)(&input))).unwrap_or_else(|panic| {
             eprintln!("failing input: {}", input.escape_ascii());
             resume_unwind(panic)

@@ -90,6 +90,7 @@ impl LeaseTimers {
         if state.index() < self.known_at {
             return;
         }
+
         self.known_at = state.index();
         let table = state.lease_table().clone();
         let seen = std::mem::replace(&mut self.known, table.clone());
@@ -103,6 +104,7 @@ impl LeaseTimers {
                 imbl::ordmap::DiffItem::Remove(lease, _) => self.forget_lease(lease),
             }
         }
+
         if std::mem::replace(&mut self.restored_at, state.restored().at) != state.restored().at {
             self.restart_all(now);
         }
@@ -296,11 +298,13 @@ mod tests {
         leases.follow_state(&datacenter.0, Duration::ZERO);
         assert_eq!(leases.renew_session(&id(1), SECOND * 19), SessionRenewal::Renewed);
         assert_eq!(leases.renew_session(&id(2), SECOND * 19), SessionRenewal::Unknown);
+
         // Following the same state again restarts no timer.
         leases.follow_state(&datacenter.0, SECOND * 20);
         assert_eq!(leases.next_deadline(), Some(SECOND * 39));
         assert_eq!(leases.take_expired(SECOND * 39, 9).sessions, [id(1)]);
         assert_eq!(leases.renew_session(&id(1), SECOND * 39), SessionRenewal::TooLate);
+
         // If the expiry fails to commit, it is proposed again and the session still cannot be renewed.
         leases.retry_expired(SECOND * 40);
         assert_eq!(leases.renew_session(&id(1), SECOND * 40), SessionRenewal::TooLate);

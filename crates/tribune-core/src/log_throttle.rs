@@ -37,6 +37,7 @@ impl<T: Copy + Sub<Output = Duration>, K: Ord> LogThrottle<T, K> {
             self.window_start = Some(now);
             self.lines.clear();
         }
+
         let has_room = self.lines.len() < self.subjects_max || self.lines.contains_key(&subject);
         let lines = has_room.then(|| self.lines.entry(subject).or_default());
         match lines.filter(|lines| **lines < self.lines_max) {

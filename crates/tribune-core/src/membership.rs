@@ -93,6 +93,7 @@ pub fn reconcile_members(
         if known.is_some_and(|known| !is_node_of_agent(&known, member)) {
             continue;
         }
+
         match member.liveness {
             // Registering an ID under another name removes the node that has it, with its services. Never do that to a
             // live or external node.
@@ -124,9 +125,11 @@ pub fn reconcile_members(
             Liveness::Unconfirmed => {}
         }
     }
+
     if unknown_nodes != UnknownNodes::Remove {
         return Ok(commands);
     }
+
     let present: BTreeSet<FoldedName> = members.iter().map(|member| member.node.name.folded()).collect();
     for node in view.nodes().filter(|node| !present.contains(&node.name().folded())) {
         if has_liveness_check(&node) {
@@ -172,11 +175,13 @@ fn register_member(member: &Member, known: Option<NodeView<'_>>) -> Result<Optio
     let same_service = service.as_ref().is_none_or(|service| {
         known.and_then(|known| known.instance(SERVER_INSTANCE)).is_some_and(|it| it.service.value == *service)
     });
+
     // The check of another node with the same name does not apply to this one.
     let same_check = known.is_some_and(|known| known.node().value.id == member.node.id && is_marked_alive(&known));
     if same_node && same_service && same_check {
         return Ok(None);
     }
+
     Ok(Some(Command::from(Registration {
         node: member.node.clone(),
         // Metadata and tagged addresses are written by the node itself; once it is registered they are left alone,
@@ -342,6 +347,7 @@ mod tests {
         settle(&mut state, &[member("a", Liveness::Alive)]);
         let mut replacement = member("a", Liveness::Alive);
         replacement.node.id = "another".into();
+
         // While the holder is a member too, it keeps the name.
         let all = Authority::unrestricted();
         let both = [member("a", Liveness::Alive), replacement.clone()];
@@ -349,6 +355,7 @@ mod tests {
             state.apply(Index(state.index().0 + 1), &command);
         }
         assert_eq!(state.view(&all).node("a").unwrap().node().value.id, "id-of-a");
+
         // A node at another address must wait until all members are known.
         let mut elsewhere = replacement.clone();
         elsewhere.node.address = "10.0.0.2".into();

@@ -59,6 +59,7 @@ pub fn reconcile_node(desired: &DesiredNode<'_>, view: View<'_>) -> ReconcilePla
     if !remote.is_some_and(|remote| is_same_node(desired.node, &remote.node().value)) {
         plan.commands.push(registration_command(desired.node, false, None, Vec::new()));
     }
+
     let mut changed = changed_checks(desired, remote);
     for service in &desired.services {
         let known = remote.and_then(|remote| remote.instance(service.id.as_str()));
@@ -72,6 +73,7 @@ pub fn reconcile_node(desired: &DesiredNode<'_>, view: View<'_>) -> ReconcilePla
             plan.commands.push(registration_command(desired.node, true, Some(expected), checks));
         }
     }
+
     let rest: Vec<Check> = changed.into_values().flatten().collect();
     for chunk in rest.chunks(CHECKS_PER_COMMAND) {
         plan.commands.push(registration_command(desired.node, true, None, chunk.to_vec()));
@@ -139,6 +141,7 @@ fn removal_commands<'a>(
     let services: BTreeSet<FoldedName> = desired.services.iter().map(|service| service.id.folded()).collect();
     let checks: BTreeSet<FoldedName> = desired.checks.iter().map(|check| check.check.id.folded()).collect();
     let node = remote.name();
+
     let gone: Vec<_> = remote
         .instances()
         .map(|instance| &instance.service.value.id)
@@ -152,6 +155,7 @@ fn removal_commands<'a>(
         let is_kept = leaders || awaits_adoption(check) || checks.contains(&check.id.folded());
         !is_kept && !owner.is_some_and(|owner| removed_instances.contains(&owner))
     });
+
     let targets = gone.into_iter().map(|id| AgentDeregistrationTarget::Instance(id.clone()));
     let targets = targets.chain(stray.map(|check| AgentDeregistrationTarget::Check(check.id.clone())));
     targets.map(move |target| AgentCommand::Deregister { node: node.clone(), target })

@@ -67,6 +67,7 @@ impl fmt::Display for SecretUrl {
         if !scheme.is_empty() {
             write!(f, "{scheme}://")?;
         }
+
         let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
         match authority.rsplit_once('@') {
             // Without a password the user name may be a token.
@@ -76,6 +77,7 @@ impl fmt::Display for SecretUrl {
             },
             None => f.write_str(authority)?,
         }
+
         let Some((path, query)) = rest.split_once('?') else { return f.write_str(rest) };
         f.write_str(path)?;
         for (at, pair) in query.split('&').enumerate() {

@@ -148,6 +148,7 @@ impl State {
             Command::SetTakeover(next) => return self.set_takeover(*next),
             Command::SetDatacenterLink { datacenter, is_cut } => return self.set_datacenter_link(datacenter, *is_cut),
         };
+
         let (touched, changes) = change.finish();
         let outcome = match refused {
             Some(refusal) => CommandOutcome::Refused(refusal),

@@ -121,6 +121,7 @@ impl Watch<'_> {
             Some(state) if consistency != ReadConsistency::Consistent => state,
             Some(_) | None => catalog.read(&topics.subject, consistency, caller).await?,
         };
+
         // After the read, so that the rights are not older than the state.
         Ok(WatchOutcome { state, authority: authorizer.renew(caller).await? })
     }

@@ -78,6 +78,7 @@ impl BatchQueue {
             // It is applied again after the restart.
             return;
         }
+
         if waiting.is_cut || waiting.weight > QUEUE_BYTES_MAX {
             waiting.is_cut = true;
             return;

@@ -79,6 +79,7 @@ impl History {
         if !has_directory {
             config.bytes_max = config.bytes_max.min(MEMORY_BYTES_MAX);
         }
+
         let recorder = Recorder::open(config, states, now, timeline.clone(), progress.clone())?;
         let (opened, opening) = watch::channel(());
         let writer = match has_directory {

@@ -94,6 +94,7 @@ impl Timeline {
         if after < self.floor {
             return Err(HistoryReadError::Gone { oldest: self.floor });
         }
+
         let mut page = PageBuilder::new(filter, limit);
         let mut files = 0;
         for segment in self.closed.iter().filter(|segment| segment.summary.end > after) {
@@ -109,6 +110,7 @@ impl Timeline {
                 return Ok(page.finish_forwards(stopped, false));
             }
         }
+
         let newest = self.newest.iter().skip(self.newest_after(after)).map(Arc::as_ref);
         if let Some(stopped) = page.add_after(after, newest)? {
             return Ok(page.finish_forwards(stopped, false));
@@ -136,10 +138,12 @@ impl Timeline {
             if segment.summary.last_gap.is_none() && !segment_may_match(segment, filter) {
                 continue;
             }
+
             if files == FILES_PER_PAGE {
                 older = Some(segment.summary.end);
                 break;
             }
+
             files += 1;
             older = match segment.records() {
                 Ok(records) => page.add_before(before, records.iter().rev().map(Arc::as_ref)),
@@ -148,6 +152,7 @@ impl Timeline {
                 Err(error) => return Err(error.into()),
             };
         }
+
         let trimmed = self.closed.front().filter(|oldest| oldest.summary.start > HistoryCursor::default());
         let retained_since = trimmed.map(|oldest| oldest.summary.last_time);
         Ok(HistoryPage { changes: page.changes, cursor: self.end, older, retained_since, is_latest: true })

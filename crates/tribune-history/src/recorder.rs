@@ -94,6 +94,7 @@ impl Recorder {
             fs::create_dir_all(&directory)?;
             recorder.read_segments(&directory)?;
         }
+
         recorder.publish();
         Ok(recorder)
     }
@@ -142,6 +143,7 @@ impl Recorder {
         });
         let known = known.unwrap_or_default();
         self.status_file_end = known;
+
         let timeline = self.timeline.clone();
         for segment in timeline.closed.iter().filter(|segment| segment.summary.end > known) {
             match segment.records() {
@@ -149,6 +151,7 @@ impl Recorder {
                 Err(error) => warn!(%error, "failed to read history segment"),
             }
         }
+
         self.follow_statuses(timeline.newest.iter().map(Arc::as_ref), known);
         self.publish();
     }
@@ -177,6 +180,7 @@ impl Recorder {
                 self.close_segment();
             }
         }
+
         self.write_records();
         self.has_lost |= is_cut;
         self.publish();
@@ -258,6 +262,7 @@ impl Recorder {
             self.next_number += 1;
             self.file = Some(file);
         }
+
         let Some(file) = &mut self.file else { return Ok(()) };
         if self.is_file_behind {
             let time = self.summary.last_time;
@@ -300,9 +305,11 @@ impl Recorder {
                 return;
             }
         };
+
         // Records missing from the file are now lost.
         self.timeline.floor = self.timeline.floor.max(summary.last_gap.unwrap_or_default());
         self.timeline.closed.push_back(Arc::new(ClosedSegment { summary, content, bytes }));
+
         let is_newer = |segment: &&Arc<ClosedSegment>| segment.summary.end > self.status_file_end;
         let since = self.timeline.closed.iter().rev().take_while(is_newer).count();
         let interval = SEGMENTS_PER_STATUS_FILE.max(self.timeline.status_times.check_count() / CHECKS_PER_SEGMENT);

@@ -85,10 +85,12 @@ pub(crate) fn read_records<T: DeserializeOwned>(path: &Path) -> io::Result<(Vec<
         tracing::warn!(path = %path.display(), "ignoring a history file that is damaged or has an unknown format");
         return Ok((records, 0));
     };
+
     while let Some((record, after)) = split_record(rest) {
         records.push(record);
         rest = after;
     }
+
     let offset = bytes.len() - rest.len();
     if !rest.is_empty() {
         tracing::warn!(path = %path.display(), offset, "ignoring the end of a history file that is truncated or damaged");

@@ -48,6 +48,7 @@ impl Authorized<ServerContext> {
             body: Bytes::new(),
             ..call.clone()
         };
+
         let deadline = tokio::time::Instant::now() + REPLICATION_WAIT_MAX;
         let forwarded = self.forward_read_unless_primary(call).await;
         if matches!(&forwarded, Err(Error::Forwarded(response)) if response.status().is_success()) {
@@ -86,6 +87,7 @@ impl Authorized<ServerContext> {
             );
             return Err(ApiError::server_error(text).into());
         }
+
         call.show_token(&self.authority);
         call.add_flag(FOR_PRIMARY);
         self.forward_unless_local(primary.as_str(), call).await

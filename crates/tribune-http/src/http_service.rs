@@ -88,6 +88,7 @@ impl HttpService {
         if let Some(client) = gzip_for.filter(|_| is_worth_compressing(&response)) {
             response = Box::pin(compress_response(response, &client)).await;
         }
+
         self.insert_common_headers(response.headers_mut(), entered_here);
         response
     }
@@ -102,6 +103,7 @@ impl HttpService {
         let origin = self.context.origin_with_writer(request.method(), request.extensions());
         let limit = BodyLimit::of(&routed_path(request.uri().path()), &origin.settings);
         request.extensions_mut().insert(origin);
+
         let mut response = match limit.check_announced_length(request.body()) {
             Ok(()) => forward(request).await,
             Err(error) => {
@@ -109,6 +111,7 @@ impl HttpService {
                 error_response(error)
             }
         };
+
         // A datacenter that runs Consul adds this header according to its own configuration.
         response.headers_mut().remove(TRANSLATE_ADDRESSES);
         self.insert_common_headers(response.headers_mut(), entered_here);
@@ -123,6 +126,7 @@ impl HttpService {
             // The policy of the server that decided takes precedence.
             headers.entry(DEFAULT_ACL_POLICY).or_insert(HeaderValue::from_static(policy.as_str()));
         }
+
         if !entered_here {
             return;
         }
@@ -157,6 +161,7 @@ impl HttpService {
             NormalizedPath::Clean(path) if path == uri.path() && !path.ends_with('/') => {}
             NormalizedPath::Clean(path) => *request.uri_mut() = routed_uri(&path, uri.query())?,
         }
+
         if request.method() == Method::HEAD {
             // axum routes HEAD to the GET handlers, but Consul rejects HEAD. No route handles TRACE.
             *request.method_mut() = Method::TRACE;
@@ -211,6 +216,7 @@ async fn handle_unknown_path(mut routes: Router, mut request: Request) -> Result
             return Ok(redirect_response(request.method(), &with_slash, request.uri().query())?);
         }
     }
+
     Ok(error_response(ApiError::not_found(if path.starts_with("/v1/") {
         "Invalid URL path: not a recognized HTTP API endpoint"
     } else {

@@ -162,6 +162,7 @@ impl RequestedService {
         if let Some(client) = clients.iter().find(is_same) {
             return Some(client.clone());
         }
+
         if clients.len() == CLIENTS_MAX {
             let silent = clients.iter().enumerate().filter(|(_, client)| client.waiting() == 0);
             let (longest, _) = silent.min_by_key(|(_, client)| client.last_request())?;

@@ -92,6 +92,7 @@ pub(crate) async fn run(arguments: &InitArguments) -> anyhow::Result<()> {
         write_certificate(arguments, &CertificateAndKey { certificate, key })
             .with_context(|| format!("Secret {name}"))?;
     }
+
     let gossip_key = || Ok([base64::engine::general_purpose::STANDARD.encode(rand::random::<[u8; 32]>())]);
     let [key] = secrets.read_or_create(&arguments.gossip_secret, ["key"], gossip_key).await?;
     let mut config = json!({"encrypt": key.trim()});
@@ -100,6 +101,7 @@ pub(crate) async fn run(arguments: &InitArguments) -> anyhow::Result<()> {
     if let Some(token) = management.filter(|_| !arguments.secondary) {
         config["acl"]["tokens"]["initial_management"] = token.into();
     }
+
     if let Some(token) = secrets.token(arguments.dns_token_secret.as_deref()).await? {
         config["acl"]["tokens"]["dns"] = token.into();
     }
@@ -140,6 +142,7 @@ impl DatacenterSecrets<'_> {
                 secret.with_context(|| format!("Secret {name} is missing{}", refusal.unwrap_or_default()))?
             }
         };
+
         // A server without data cannot tell a new datacenter from one that has lost its Secrets while it was down.
         let generated = secret.annotations().get(GENERATED_KEY).and_then(|text| text.parse::<Timestamp>().ok());
         if generated.zip(self.data_created()?).is_some_and(|(it, data)| SystemTime::from(it) > data + CLOCK_SKEW) {
@@ -148,6 +151,7 @@ impl DatacenterSecrets<'_> {
                  its annotation {GENERATED_KEY} to use it anyway"
             );
         }
+
         let data = secret.data.unwrap_or_default();
         let values = keys.map(|key| data.get(key).map(|value| String::from_utf8_lossy(&value.0).into_owned()));
         let values = values.map(Option::unwrap_or_default);

@@ -83,9 +83,11 @@ pub(crate) async fn run(arguments: &SyncArguments) -> anyhow::Result<()> {
     let node = SyncNode::new(registry.clone(), arguments.node());
     let is_logged_in = watch::Sender::new(arguments.registry.login_method.is_none());
     let context = SyncContext { arguments, registry, cluster, cache, node, status, is_logged_in };
+
     // In a task of their own, so that decoding a large list does not delay the writes.
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(watches);
+
     let work = async {
         if arguments.dry_run || arguments.remove {
             return timeout(ONE_SHOT_TIMEOUT, context.run_once()).await.context("gave up after the errors above")?;
@@ -123,6 +125,7 @@ impl SyncContext<'_> {
             self.wait_for_login().await;
             self.node.keep_lease(self.arguments.lease, &self.status).await
         };
+
         let mut session = None;
         let outcome = tokio::select! {
             rejected = Box::pin(self.write_whenever_locked(&mut session)) => Err(rejected),
@@ -134,6 +137,7 @@ impl SyncContext<'_> {
             _ = terminate.recv() => Ok(()),
             _ = interrupt.recv() => Ok(()),
         };
+
         if let Some(session) = session {
             info!("stopping; the registrations stay");
             let _elapsed = timeout(RELEASE_TIMEOUT, self.registry.destroy_session(&session)).await;
@@ -146,6 +150,7 @@ impl SyncContext<'_> {
         self.node.identify_cluster(&self.cluster).await;
         self.cache.wait_until_listed().await;
         self.wait_for_login().await;
+
         loop {
             let error = match self.node.claim().await {
                 Err(ClaimError::Rejected(reason)) => return anyhow::anyhow!(reason),
@@ -165,6 +170,7 @@ impl SyncContext<'_> {
         if let Some(previous) = session.as_deref() {
             self.registry.destroy_session(previous).await?;
         }
+
         let prefix = format!("tribune/kubernetes/{}", self.arguments.cluster);
         let settings = LockSettings {
             name: "Kubernetes sync".to_owned(),
@@ -180,6 +186,7 @@ impl SyncContext<'_> {
         lock.acquire().await?;
         info!(node = self.node.name, "acquired the lock; syncing");
         self.status.is_active.store(true, Relaxed);
+
         let mirror = async {
             match ServiceMirror::new(self) {
                 Some(mirror) => mirror.run().await,
@@ -204,6 +211,7 @@ impl SyncContext<'_> {
             Ok(LoginRequest { auth_method: method.clone(), bearer_token: token.trim().to_owned(), meta })
         };
         let on_token = |_: &str| _ = self.is_logged_in.send_replace(true);
+
         // A token keeps the grants from the time of its login, but the binding rules may have changed since.
         let mut backoff = Backoff::new(RELOGIN_PAUSE_MIN, RELOGIN_PAUSE_MAX);
         loop {

@@ -128,6 +128,7 @@ impl AgentApi {
         if let Some(token) = token {
             request = request.header(headers::TOKEN, token.expose_secret());
         }
+
         let response = self.host.call_api(request.body(body).map_err(|error| Error::Invalid(error.to_string()))?).await;
         let reason = || String::from_utf8_lossy(response.body()).lines().next().unwrap_or_default().to_owned();
         match response.status() {

@@ -110,6 +110,7 @@ impl ClaimTable {
                 services.remove(service);
             }
         }
+
         if self.instances.get(&key).is_some_and(|claims| claims.connections.last() == Some(&connection)) {
             self.forget(id);
             return true;
@@ -149,12 +150,14 @@ impl ClaimTable {
             // The last heartbeat may have arrived just before this step, so the step does not count yet.
             let silence = heartbeat.silence;
             heartbeat.silence += elapsed;
+
             let is_only_claim = claims.connections.is_empty();
             if silence >= heartbeat.timeouts.remove_after {
                 claims.heartbeat = None;
                 expired.extend(is_only_claim.then(|| HeartbeatExpiry::Removed(claims.id.clone())));
                 return !is_only_claim;
             }
+
             if silence >= heartbeat.timeouts.critical_after && is_only_claim && !heartbeat.is_critical {
                 heartbeat.is_critical = true;
                 expired.push(HeartbeatExpiry::Critical(claims.id.clone()));

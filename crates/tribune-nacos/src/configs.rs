@@ -56,6 +56,7 @@ impl ConfigName {
         if content.is_empty() {
             return Err(Error::missing("content"));
         }
+
         let conflict = || Error::Failed("casMd5 does not match the configuration; read it again and retry".to_owned());
         let mut target = self.path();
         if !expected_md5.is_empty() {
@@ -66,6 +67,7 @@ impl ConfigName {
             }
             target = format!("{target}?cas={}", current.modify_index);
         }
+
         let is_stored: bool = api.write(Method::PUT, &target, caller, content.into()).await?.decode()?;
         if is_stored { Ok(()) } else { Err(conflict()) }
     }

@@ -59,6 +59,7 @@ impl FollowedSubject for ServiceSource {
         if entries.is_empty() {
             refuse_hidden_service(&api.authorize(token).await?, &service, &response)?;
         }
+
         let hosts = HostList::new(&entries, |node| matches!(self, Self::Local(_)) && api.host.has_long_failed(node));
         // A provisional catalog has no leader that would remove the instances of failed agents.
         Ok((
@@ -86,6 +87,7 @@ async fn request_instances(
     let blocking = after.map_or_else(String::new, |after| {
         format!("&index={}{}", after.index, if after.depends_on_time { "&wait=5s" } else { "" })
     });
+
     let target = match source {
         ServiceSource::Local(service) if after.is_none() => {
             return api.get_latest(&health_path(service.as_str()), token).await;

@@ -51,11 +51,13 @@ async fn route(server: &NacosServer, request: Request<RequestBody>) -> Result<Ht
         collect_body(body, BODY_BYTES_MAX, BODY_TIMEOUT).await.map_err(|error| Error::Invalid(error.to_string()))?;
     let parameters = &RequestParameters::new(&head, &body)?;
     drop(body);
+
     let method = head.method.as_str();
     let path = head.uri.path();
     if method == "POST" && LOGIN_PATHS.contains(&path) {
         return log_in(server, parameters).await;
     }
+
     let caller =
         &NacosCaller { token: server.api.parse_token(parameters.text_or_header("accessToken"))?, address, connection };
     let change = async |action| naming::change_instance(server, caller, action, parameters).await;

@@ -91,6 +91,7 @@ impl NacosInstance {
         if !(0.0..=WEIGHT_MAX).contains(&weight) {
             return Err(Error::Invalid(format!("weight must be between 0 and {WEIGHT_MAX}")));
         }
+
         let fields = [
             (CLUSTER_KEY, cluster.to_owned()),
             (ENABLED_KEY, enabled.to_string()),
@@ -107,6 +108,7 @@ impl NacosInstance {
             weights: ServiceWeights { passing: dns_weight, warning: dns_weight },
             ..ServiceInstance::new(id.clone(), service.clone())
         };
+
         // Built in any case, so that a name that is too long for it is rejected before the instance has to be disabled.
         let disabled = self.disabled_check(&id)?;
         let checks = [Some(self.liveness_check(&id)?), (weight == 0.0 || !enabled).then_some(disabled)];

@@ -171,6 +171,7 @@ mod tests {
         ] {
             assert_eq!(NacosService::new(namespace, group, service).unwrap().source(), expected);
         }
+
         for service in ["", "pay@@", "a\nb", &"x".repeat(513)] {
             assert!(NacosService::new("", "", service).is_err(), "{service:?}");
         }

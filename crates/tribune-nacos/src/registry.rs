@@ -146,6 +146,7 @@ impl InstanceRegistry {
         if claims.count_others(connection, &service.folded()) + registrations.len() > CONNECTION_INSTANCES_MAX {
             return Err(Error::Invalid(format!("a connection can have at most {CONNECTION_INSTANCES_MAX} instances")));
         }
+
         registrations.iter().try_for_each(|it| self.check_replacement(authority, it))?;
         // Claim the instances even if one fails below, so that those before it are removed with the connection.
         let ids = registrations.iter().map(|it| it.instance.id.clone()).collect();
@@ -196,9 +197,11 @@ impl InstanceRegistry {
                 holders.push(result.map(|()| server)?);
             }
         }
+
         if action == InstanceAction::HeartbeatOrRegister && holders.is_empty() && !self.holds(&id) {
             self.restore_settings(&mut change, &id).await;
         }
+
         let authority = self.api.authorize(change.token.as_ref()).await?;
         let is_outranked = holders.iter().any(|server| server.as_str() < self.api.host.node_name());
         match self.held_instance(&authority, &change.service, &id)? {
@@ -296,6 +299,7 @@ impl InstanceRegistry {
         if was_ephemeral == Some(!is_ephemeral(&new.instance)) {
             return Err(Error::Invalid(format!("deregister instance {id} before changing whether it is ephemeral")));
         }
+
         let mut existing = new.checks.iter().filter_map(|check| snapshot.check(check.id.as_str()));
         match existing.find(|check| check.spec.service_id.as_ref().is_none_or(|owner| owner.folded() != id.folded())) {
             Some(check) => Err(Error::Invalid(format!(
@@ -353,6 +357,7 @@ impl InstanceRegistry {
         if !is_ephemeral(&registration.instance) {
             return Ok(Some(registration));
         }
+
         if *action != InstanceAction::Update {
             claims.beat(&registration.instance);
         }

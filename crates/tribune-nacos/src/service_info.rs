@@ -136,6 +136,7 @@ impl HostList {
             service_name: grouped_name,
             host,
         });
+
         ServiceInfo {
             name,
             group_name: group,

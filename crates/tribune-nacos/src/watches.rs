@@ -130,6 +130,7 @@ impl<S: FollowedSubject> SharedWatches<S> {
         if let Some(states) = running.get(&key) {
             return Ok(WatchSubscription { states: states.subscribe(), _memory: memory });
         }
+
         let (sender, states) = watch::channel(WatchState { result: None, earliest_ms: 0 });
         let task = WatchTask {
             _permit: self.quota.try_acquire(caller.address, subject.cost())?,
@@ -138,6 +139,7 @@ impl<S: FollowedSubject> SharedWatches<S> {
             states: sender.clone(),
             payer: caller.connection.clone(),
         };
+
         running.insert(key, sender);
         self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(task.run(self.running.clone())));
         Ok(WatchSubscription { states, _memory: memory })

@@ -11,6 +11,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let agent = arguments.next().unwrap_or_else(|| "http://127.0.0.1:8500".to_owned());
     let own = arguments.next().unwrap_or_else(|| "127.0.0.1:8600".to_owned());
+
     // The workspace uses a single rustls crypto provider.
     drop(rustls::crypto::ring::default_provider().install_default());
     let client = reqwest::Client::new();
@@ -26,6 +27,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         sessions: Default::default(),
         session_ttl: std::time::Duration::from_secs(3600),
     };
+
     let api = Api::new(move |request| forward(client.clone(), agent.clone(), request));
     let listener = tokio::net::TcpListener::bind(own).await?;
     println!("http://{}/ui/", listener.local_addr()?);
@@ -46,6 +48,7 @@ fn forward(client: reqwest::Client, agent: String, request: Request<Bytes>) -> B
             *response.headers_mut() = headers;
             Ok::<_, reqwest::Error>(response)
         };
+
         upstream.await.unwrap_or_else(|error| {
             let mut response = Response::new(Bytes::from(error.to_string()));
             *response.status_mut() = StatusCode::BAD_GATEWAY;

@@ -99,6 +99,7 @@ async fn list_page(request: &PageRequest, section: &str, create: Option<&str>, b
     const SECTIONS: [(&str, &str); 4] =
         [("tokens", "Tokens"), ("policies", "Policies"), ("roles", "Roles"), ("check", "Check a permission")];
     let may_write = create.is_some() && request.api.may_write("acl", "").await;
+
     let body = html! {
         div.heading {
             h1 { "Access" }
@@ -134,6 +135,7 @@ async fn object_actions(request: &PageRequest, section: &str, is_global: bool, c
             div.buttons { button.danger { "Delete permanently" } (cancel_button("delete")) }
         }
     };
+
     html! {
         @if request.api.may_write("acl", "").await {
             a.button.primary href={ (request.link_in(&home, &["access", section, request.name()])) "?edit" } {

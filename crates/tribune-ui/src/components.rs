@@ -147,6 +147,7 @@ impl StatusCounts {
         let bad = width(self.critical);
         let warn = width(self.warning);
         let maint = width(self.maintenance);
+
         html! {
             svg.share viewBox={ "0 0 " (WIDTH) " 6" } preserveAspectRatio="none" aria-hidden="true" {
                 rect.ok width=(WIDTH) height="6" {}

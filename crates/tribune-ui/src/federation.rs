@@ -48,9 +48,11 @@ impl FederationState {
             Ok(response) => return Self { body: response.value, failure: None },
             Err(failure) => failure,
         };
+
         let mut names: Vec<String> = own.get_or_default(ApiTarget::new("/v1/catalog/datacenters")).await;
         names.retain(|name| *name != own.datacenter);
         names.insert(0, own.datacenter);
+
         let named = |name| DatacenterBody { name, state: "unknown".to_owned(), ..DatacenterBody::default() };
         let body = FederationBody { datacenters: names.into_iter().map(named).collect(), problems: Vec::new() };
         Self { body, failure: Some(failure) }

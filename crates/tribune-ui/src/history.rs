@@ -65,10 +65,12 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     if let Some(known) = request.known.as_deref().filter(|_| older.is_none()) {
         wait_for_change(&request.api, known, &chosen, FOLLOW_WAIT).await?;
     }
+
     let path = older.into_iter().fold(newest(PAGE_CHANGES, &chosen), |path, cursor| path.parameter("before", cursor));
     let response = request.api.get::<PastChanges>(path).await?;
     let page = response.value;
     let shows_authors = request.api.may_read_acls().await;
+
     let body = html! {
         div.heading {
             h1 { "History" }
@@ -168,11 +170,13 @@ fn filters(request: &PageRequest, shows_authors: bool) -> Markup {
         ("leader,datacenter", "Cluster"),
         ("acl", "Access"),
     ];
+
     let get = |name| request.query.get(name).unwrap_or_default();
     // Key pages link here with `key`. Otherwise, filtering by prefix is more useful.
     let key = if get("key").is_empty() { ("prefix", "Key prefix") } else { ("key", "Key") };
     let mut authors = vec![("", "All changes"), ("any", "Audit trail")];
     authors.extend(Some((get("author"), "One token")).filter(|(author, _)| !["", "any"].contains(author)));
+
     html! {
         form.filters {
             @for (name, label) in [("service", "Service"), ("node", "Node"), key] {
@@ -192,6 +196,7 @@ pub(crate) fn change_list(request: &PageRequest, changes: &[ChangeEntry], lines_
     let today = request.now.strftime("%A, %-d %B").to_string();
     let mut lines = rollout::fold(changes);
     lines.truncate(lines_max);
+
     html! {
         ol.changes {
             @for lines in lines.chunk_by(|a, b| day_of(a) == day_of(b)) {

@@ -29,11 +29,13 @@ pub(crate) async fn content(request: &PageRequest, name: &str) -> Result<Content
     if let Some(known) = &request.known {
         history::wait_for_change(&request.api, known, &about, FOLLOW_WAIT).await?;
     }
+
     // The history is read first, so that a later write wakes the next request.
     let (page, may_write) =
         tokio::join!(history::read(&request.api, CHANGES_MAX, &about), request.api.may_write("key", name));
     let found = find(request, name).await?;
     let changes = page.as_ref().map_or(&[][..], |page| &page.changes);
+
     let body = html! {
         (path(request, name))
         div.heading {
@@ -96,6 +98,7 @@ fn value_view(request: &PageRequest, entry: &KvPair) -> Markup {
     let format = html! {
         @if structure.is_some() { (choice(request, "Format", "as", if is_raw { "text" } else { "" }, &[("", "Formatted"), ("text", "Raw")])) }
     };
+
     let value = html! {
         @match (structure, text) {
             (Some(lines), _) if !is_raw => pre.value { (lines) },
@@ -160,6 +163,7 @@ fn actions(request: &PageRequest, entry: &KvPair) -> Markup {
             }
         }
     };
+
     let delete = html! {
         form method="post" action=(request.link_below("kv-delete", &entry.key)) {
             (request.form_token.field())

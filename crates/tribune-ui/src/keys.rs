@@ -38,17 +38,20 @@ async fn prefix_listing(request: &PageRequest, prefix: &str) -> Result<Content, 
         None => request.api.get_latest::<Vec<String>>(path).await,
         known => request.api.follow(path, known, FOLLOW_WAIT).await,
     };
+
     // The API returns 404 for an empty prefix.
     let (names, version) = match response {
         Ok(response) => (response.value, Some((response.index, response.age))),
         Err(failure) if failure.status == StatusCode::NOT_FOUND => (Vec::new(), None),
         Err(failure) => return Err(failure),
     };
+
     let names = match searched {
         Some(text) => search(request, prefix, names, text).await?,
         None => names,
     };
     let pages = Pages::of(request, names.len(), PAGE_LINES);
+
     let body = html! {
         (key::path(request, prefix))
         div.heading {
@@ -140,6 +143,7 @@ async fn actions(request: &PageRequest, prefix: &str, names: &[String]) -> Marku
     const ENTRIES_CHECKED: usize = 32;
     let checked: Vec<_> = [prefix].into_iter().chain(names.iter().take(ENTRIES_CHECKED).map(String::as_str)).collect();
     let may_write = !request.api.may_write_each("key", &checked).await.is_empty();
+
     let create = html! {
         form method="post" action=(request.link(&["kv-open"])) {
             (request.form_token.field())
@@ -151,6 +155,7 @@ async fn actions(request: &PageRequest, prefix: &str, names: &[String]) -> Marku
             div.buttons { button.primary { "Continue" } (cancel_button("create")) }
         }
     };
+
     let import = html! {
         form method="post" action=(request.link(&["kv-import"])) {
             (request.form_token.field())

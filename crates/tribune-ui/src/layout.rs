@@ -236,6 +236,7 @@ fn notices(request: &PageRequest, content: &Content, context: &LayoutContext) ->
     let name = &request.api.datacenter;
     let cut_off = context.federation.datacenter(name).filter(|it| it.is_cut_off());
     let is_about_all = matches!(content.tab, Tab::Matrix | Tab::Datacenters);
+
     html! {
         @if (cut_off.is_some() && !is_about_all) || content.is_cached() {
             p.notice.warn role="status" {
@@ -321,6 +322,7 @@ pub(crate) fn failure(request: &PageRequest, failure: &ApiFailure, is_cut_off: b
         _ => ("Request failed", "Go back and try again."),
     };
     let is_refused = matches!(failure.status, StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED);
+
     let body = html! {
         section.empty data-retry=[is_transient.then_some("")] {
             h1 { (title) }

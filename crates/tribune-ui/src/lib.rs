@@ -106,6 +106,7 @@ pub fn router(api: Api, config: Config) -> Router {
         form_secret: Default::default(),
         render_limiter: Default::default(),
     });
+
     let pages = Router::new()
         .route("/assets/{name}", get(assets::get_asset))
         .route("/login", get(session::show_login).post(session::log_in))

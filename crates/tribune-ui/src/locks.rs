@@ -33,9 +33,11 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     for lock in locks.iter().flat_map(|response| &response.value) {
         held.entry(&lock.session).or_default().push(&lock.key);
     }
+
     let mut sessions = sessions?.value;
     sessions.sort_by_cached_key(|it| (!held.contains_key(it.id.as_str()), it.name.clone(), it.node.clone()));
     let pages = Pages::of(request, sessions.len(), PAGE_LINES);
+
     let body = html! {
         div.heading { h1 { "Sessions" } p.muted { (counted(sessions.len(), "session", "sessions")) " visible to your token" } }
         section.panel {

@@ -58,6 +58,7 @@ impl LoginSessions {
         let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key).ok()?);
         let mut sealed = secret.as_bytes().to_vec();
         key.seal_in_place_append_tag(Nonce::assume_unique_for_key(NONCE), Aad::empty(), &mut sealed).ok()?;
+
         let mut sessions = self.0.lock();
         let now = Instant::now();
         sessions.retain(|_, session| now < session.expires);

@@ -84,8 +84,10 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         None => return Err(ApiFailure::new(StatusCode::NOT_FOUND, format!("there is no instance {}", target.name()))),
     };
     request.api.require_write(resource, name).await?;
+
     let is_on = target.is_in_maintenance(&node.checks);
     let label = if is_on { "End maintenance" } else { "Start maintenance" };
+
     let body = html! {
         div.heading { h1 { (label) " of " (target.name()) "?" } }
         form.panel.form method="post" action=(target.link(request)) {
@@ -115,6 +117,7 @@ async fn consequences(request: &PageRequest, affected: &[&HealthEntry], is_node:
         leaving > 0 && leaving >= StatusCounts::of(service).usable()
     };
     let lost: Vec<_> = services.iter().flat_map(|it| &it.value).filter(is_lost).map(|it| it.name.as_str()).collect();
+
     html! {
         p {
             "This removes " @if is_node { "all instances on the node" } @else { "the instance" }
@@ -139,6 +142,7 @@ pub(crate) async fn submit(request: PageRequest, body: Bytes) -> Response {
         let path = ApiTarget::new(&with_parameters("/v1/tribune/maintenance", &pairs));
         Ok(decode::<MaintenanceBody>(&request.api.call(Method::PUT, path, Bytes::new()).await?)?.value)
     };
+
     let body = html! {
         section.empty {
             h1 { "Saved, but not confirmed by the agent" }

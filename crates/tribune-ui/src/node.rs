@@ -64,6 +64,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let mut services: Vec<_> = instances.iter().map(|instance| instance.service.service.as_str()).collect();
     services.sort_unstable();
     services.dedup();
+
     let (timeline, may_write, writable, removal) = tokio::join!(
         StateTimeline::of_node(request, checks.iter().filter_map(|check| since.of(check)).min()),
         request.api.may_write("node", name),
@@ -71,6 +72,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         removal(request, &own, instances.len()),
     );
     let of_node = combined_condition(own.iter().map(HealthCheck::condition));
+
     let body = html! {
         nav.path aria-label="Breadcrumb" { a rel="up" href=(request.link(&["nodes"])) { "Nodes" } }
         div.heading {
@@ -92,6 +94,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
             }
         }
     };
+
     let version = format!("{index}/{}", federation::refresh_period());
     Ok(Content::new(Tab::Nodes, name, body).following(version, age).polled_if(timeline.lags_behind(index)))
 }
@@ -163,6 +166,7 @@ async fn removal(request: &PageRequest, node_checks: &[HealthCheck], instances: 
         Some(Removable::AgentIsGone) => !request.api.is_remote && request.api.may_write("operator", "").await,
         None => false,
     };
+
     let form = html! {
         form method="post" action=(request.link(&["nodes", request.name(), "remove"])) {
             (request.form_token.field())
@@ -187,6 +191,7 @@ pub(crate) async fn remove(request: PageRequest, body: Bytes) -> Response {
         } else {
             request.api.get(ApiTarget::new("/v1/agent/members")).await?.value
         };
+
         // A node without an agent exists only in the catalog.
         if members.iter().any(|member| member.name == name) {
             request

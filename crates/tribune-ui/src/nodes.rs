@@ -34,6 +34,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let mut nodes = response.value;
     let search_term = request.query.get("filter").unwrap_or_default().to_lowercase();
     nodes.retain(|node| node.node.to_lowercase().contains(&search_term) || node.address.contains(&search_term));
+
     let mut lines: Vec<&NodeSummary> = nodes.iter().collect();
     lines.sort_by_key(|node| std::cmp::Reverse((condition_of(node), problems.worst(node).map(weight))));
     let unhealthy = lines.iter().take_while(|node| condition_of(node) != Condition::Passing).count();
@@ -41,6 +42,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let has_cells = nodes.len() > LINES_MAX;
     lines.truncate(if has_cells { unhealthy.min(LINES_MAX) } else { LINES_MAX });
     let pages = Pages::of(request, nodes.len(), PAGE_CELLS);
+
     let body = html! {
         div.heading {
             h1 { "Nodes" }

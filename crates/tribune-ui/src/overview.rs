@@ -81,10 +81,12 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         history::wait_for_change(&request.api, &signals.cursor, &[], "1s").await?;
         signals = ChangeSignals::read(request).await;
     }
+
     let live = |body, age| Content::new(Tab::Overview, "Overview", body).following(&signals.version, age);
     if is_known(&signals) {
         return Ok(live(html! {}, None));
     }
+
     let count_others = async {
         if signals.federation.is_federated() { signals.federation.count_services(request).await } else { Vec::new() }
     };
@@ -100,6 +102,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     {
         return Ok(live(body, services.age));
     }
+
     let overview = OverviewData { services: services.value, causes, changes, datacenters, signals: &signals };
     let is_loading = overview.datacenters.iter().any(DatacenterHealth::is_loading);
     Ok(live(overview.render(request).await, services.age).polled_if(is_loading))
@@ -123,6 +126,7 @@ impl OverviewData<'_> {
         let unhealthy: Vec<_> = self.services.iter().filter(is_listed).collect();
         let instances: usize = self.services.iter().map(ServiceSummary::instances).sum();
         let all_unhealthy = html! { a href={ (request.link(&["services"])) "?status=unhealthy" } { "View all" } };
+
         html! {
             div.heading {
                 (headline::render(request, &self, &unhealthy).await)
@@ -167,6 +171,7 @@ impl OverviewData<'_> {
         let counts = StatusCounts::of(service);
         let since = service.since.as_deref().and_then(|since| since.parse().ok());
         let causes = group_causes(self.causes.own.get(&service.name).into_iter().flatten());
+
         html! {
             li data-key={ "service " (service.name) } {
                 (counts.condition().sign())
@@ -187,6 +192,7 @@ impl OverviewData<'_> {
         const NAMED_MAX: usize = 5;
         let is_lost = |it: &&ServiceSummary| it.passing + it.warning == 0 && node.affected.contains(&it.name);
         let lost: Vec<_> = self.services.iter().filter(is_lost).collect();
+
         html! {
             li data-key={ "node " (node.node()) } {
                 (node.check.condition().sign())

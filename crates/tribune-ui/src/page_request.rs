@@ -68,6 +68,7 @@ impl FromRequestParts<Arc<Site>> for PageRequest {
         let reader = parts.extensions.get::<ReaderAddress>().copied().unwrap_or_default();
         let (login, token) = session::find_login(site, &parts.headers, reader.0).unzip();
         let form_token = site.form_secret.token_for(login.as_ref());
+
         let api = ApiSession {
             reader,
             page_permit: site.render_limiter.begin(reader).await,
@@ -78,6 +79,7 @@ impl FromRequestParts<Arc<Site>> for PageRequest {
             is_remote: datacenter.as_ref().is_some_and(|datacenter| *datacenter != site.config.datacenter),
             datacenter: datacenter.unwrap_or_else(|| site.config.datacenter.clone()),
         };
+
         let query = parts.uri.query().and_then(|query| QueryParameters::parse(query).ok()).unwrap_or_default();
         let known = parts.headers.get(VERSION).and_then(|value| Some(value.to_str().ok()?.to_owned()));
         Ok(Self {
@@ -259,6 +261,7 @@ pub(crate) fn compress(mut response: Response, body: Bytes, request_headers: &He
         .get(ACCEPT_ENCODING)
         .and_then(|value| value.to_str().ok())
         .is_some_and(|it| it.contains("gzip"));
+
     response.headers_mut().insert(VARY, HeaderValue::from_static("accept-encoding"));
     response.headers_mut().remove(CONTENT_LENGTH);
     if takes_gzip && body.len() >= COMPRESSED_BYTES_MIN {
@@ -269,6 +272,7 @@ pub(crate) fn compress(mut response: Response, body: Bytes, request_headers: &He
             return response;
         }
     }
+
     *response.body_mut() = Body::from(body);
     response
 }

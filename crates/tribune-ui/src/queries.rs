@@ -25,6 +25,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let mut queries = response.value;
     queries.sort_by(|a, b| a.name.cmp(&b.name));
     let pages = Pages::of(request, queries.len(), PAGE_LINES);
+
     let body = html! {
         div.heading { h1 { "Prepared queries" } p.muted { (counted(queries.len(), "query", "queries")) " visible to your token" } }
         section.panel {

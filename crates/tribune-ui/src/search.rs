@@ -34,6 +34,7 @@ pub(crate) async fn show(request: PageRequest) -> Response {
     let federation = FederationState::load(&request).await;
     let mut members: Vec<_> = federation.members().collect();
     members.sort_by_key(|member| member.name != request.api.datacenter);
+
     let mut results = SearchResults { found: Vec::new(), failed: Vec::new() };
     for (member, result) in
         members.iter().zip(join_all(members.iter().map(|it| search(&request, it, search_term))).await)
@@ -43,6 +44,7 @@ pub(crate) async fn show(request: PageRequest) -> Response {
             Err(failure) => results.failed.push((&member.name, failure)),
         }
     }
+
     match results.only_link(&request).filter(|_| !search_term.is_empty() && results.failed.is_empty()) {
         Some(link) => see_other(&link),
         None => request.respond(Ok(Content::new(Tab::None, "Search", results.render(&request, search_term)))).await,
@@ -91,10 +93,12 @@ impl SearchResults<'_> {
         for (datacenter, service) in self.all(|it| &it.services) {
             services.entry(&service.name).or_default().push((datacenter, service));
         }
+
         let services: Vec<_> = services.into_values().collect();
         let nodes = self.all(|it| &it.nodes);
         let instances = self.all(|it| &it.instances);
         let keys = self.all(|it| &it.keys);
+
         html! {
             div.heading { h1 { "Results for “" (search_term) "”" } }
             @for (datacenter, failure) in &self.failed {

@@ -56,6 +56,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let autopilot = state.as_ref().ok().map(|it| &it.value);
     let backup =
         format!("tribune snapshot save {} backup.snap", shell_word(&format!("-datacenter={}", api.datacenter)));
+
     let body = html! {
         div.heading { h1 { "Servers" } p.muted { (tolerance(autopilot, servers.len())) } }
         section.panel {
@@ -94,13 +95,16 @@ fn line(request: &PageRequest, server: &ServerBody, state: Option<&AutopilotStat
     let lag = report
         .filter(|it| it.status != "leader")
         .map(|it| reports().map(|it| it.last_index).max().unwrap_or_default() - it.last_index);
+
     let condition = match (server.alive, report.is_none_or(|report| report.healthy)) {
         (false, _) => Condition::Critical,
         (true, false) => Condition::Warning,
         (true, true) => Condition::Passing,
     };
+
     let liveness =
         HealthCheck { node: server.name.clone(), check_id: LIVENESS_CHECK.to_owned(), ..HealthCheck::default() };
+
     html! {
         tr data-key={ "server " (server.name) } {
             td.name { (condition.sign()) a.row-link href=(request.link(&["nodes", &server.name])) { (server.name) } }
@@ -177,6 +181,7 @@ fn gossip_keys(pools: &[KeyringPool]) -> Markup {
         .filter(|pool| !pool.wan)
         .flat_map(|pool| pool.keys.iter().map(move |(key, count)| (pool, key, count)))
         .collect();
+
     let table = html! {
         table.list {
             thead { tr { th { "Key" } th { "Pool" } th { "Installed on" } } }

@@ -43,6 +43,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let request = &request.after_wait();
     let mut instances = response.value;
     instances.sort_by(|a, b| b.condition().cmp(&a.condition()).then_with(|| a.service.id.cmp(&b.service.id)));
+
     let (since, federation) = tokio::join!(FailingSince::load(&request.api), FederationState::load(request));
     let failing = instances.iter().filter(|it| it.condition().is_failure()).filter_map(|it| it.worst_check(&since));
     let first_failure = failing.filter_map(|check| Some((since.of(check)?, check))).min_by_key(|(time, _)| *time);
@@ -59,12 +60,14 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
         let text = format!("datacenter {} has no instance of {name} visible to your token", request.api.datacenter);
         return Err(ApiFailure::new(StatusCode::NOT_FOUND, text));
     }
+
     let suspects = match first_failure {
         Some((time, check)) => before_failure(request, changes, time, check).await,
         None => html! {},
     };
     let is_incomplete = timeline.lags_behind(response.index) || others.is_loading() || is_discovery_late;
     let pages = Pages::of(request, instances.len(), PAGE_LINES);
+
     let body = html! {
         nav.path aria-label="Breadcrumb" { a rel="up" href=(request.link(&["services"])) { "Services" } }
         (heading(request, &instances, &since, &others))
@@ -78,6 +81,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
             aside { (others.section(request)) (discovery) (clients) }
         }
     };
+
     let version = format!("{}/{}", response.index, federation::refresh_period());
     Ok(Content::new(Tab::Services, name, body).following(version, response.age).polled_if(is_incomplete))
 }
@@ -190,6 +194,7 @@ async fn before_failure(
         }
         Ok(page) => history::change_list(request, &page.changes, SUSPECTS_MAX),
     };
+
     let title = format!("Changes before the failure at {}", time.strftime("%H:%M:%S"));
     panel(&title, history::view_all(request, &filters[1..2]), body)
 }

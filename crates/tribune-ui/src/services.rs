@@ -51,11 +51,13 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     {
         return Ok(Content::new(Tab::Services, "Services", body).following(response.index, response.age));
     }
+
     let mut services = response.value;
     let search_term = request.query.get("filter").unwrap_or_default().to_lowercase();
     services.retain(|service| is_selected(service, &search_term, request.query.get("status").unwrap_or_default()));
     sort(&mut services, request.query.get("sort").unwrap_or_default());
     let pages = Pages::of(request, services.len(), PAGE_LINES);
+
     let body = html! {
         div.heading {
             h1 { "Services" }
@@ -72,6 +74,7 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
             (pages.links(request))
         }
     };
+
     // The cached short form has no index to wait on.
     Ok(Content::new(Tab::Services, "Services", body)
         .following(response.index, response.age)
@@ -158,6 +161,7 @@ fn line(request: &PageRequest, service: &ServiceSummary, rate: f64) -> Markup {
     let counts = StatusCounts::of(service);
     let since = service.since.as_deref().and_then(|since| since.parse().ok());
     let condition = (counts.total() > 0).then(|| counts.condition());
+
     html! {
         tr data-key={ "service " (service.name) } {
             td.name { (Condition::optional_sign(condition)) a.row-link href=(request.link(&["services", &service.name])) { (service.name) } }

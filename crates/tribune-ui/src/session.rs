@@ -162,10 +162,12 @@ pub(crate) async fn log_in(request: PageRequest, headers: HeaderMap, body: Bytes
             return request.respond(Ok(Content::new(Tab::None, "Log in", form))).await;
         }
     };
+
     metrics::counter!("tribune.ui.logins").increment(1);
     if let Some(previous) = &request.api.login {
         previous.end();
     }
+
     let base = &request.site.config.content_path;
     let from = fields.get("from").filter(|from| from.starts_with(base.as_str()) && !from.contains(['\\', '\n']));
     redirect_with_cookie(&request.site, from.unwrap_or(base), &headers, &cookie, "")

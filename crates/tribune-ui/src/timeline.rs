@@ -47,9 +47,11 @@ impl StateTimeline {
                     nodes.insert(&change.node);
                 }
             }
+
             if nodes.is_empty() {
                 return Ok(page);
             }
+
             let mut filters = vec![("kind", "check,node"), ("node-level", "")];
             filters.extend(nodes.into_iter().map(|node| ("node", node)));
             let of_nodes = history::read(&request.api, CHANGES_MAX, &filters).await?;
@@ -105,6 +107,7 @@ impl StateTimeline {
         let former = in_range.filter(|it| !it.service_id.is_empty() && !is_current(&it.node, &it.service_id));
         let former: BTreeSet<_> = former.map(|change| (change.service_id.as_str(), change.node.as_str())).collect();
         let rows: Vec<_> = former.iter().take(ROWS_MAX).map(|(id, node)| (*id, row(node, id, None))).collect();
+
         html! {
             div.timeline {
                 @for instance in shown {
@@ -147,6 +150,7 @@ impl StateTimeline {
             .map(|(from, _, it)| format!("{} from {}", it.status_text(), from.strftime("%H:%M:%S")));
         let summary = summary.collect::<Vec<_>>().join(", before that ");
         spans.sort_by_key(|(.., state)| *state);
+
         html! {
             svg.states role="img" aria-label=(summary) {
                 @for (from, to, state) in spans {

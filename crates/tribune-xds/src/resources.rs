@@ -133,6 +133,7 @@ mod tests {
         };
         let datacenters = datacenters.iter().enumerate().map(datacenter).collect();
         let encoded = assignment("web", &EndpointSet { datacenters, ..EndpointSet::default() }, zone);
+
         let line = |it: endpoint::LocalityLbEndpoints| {
             let locality = it.locality.unwrap();
             let weight = it.load_balancing_weight.unwrap().value;

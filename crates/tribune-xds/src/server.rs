@@ -90,6 +90,7 @@ impl XdsServer {
         if request.version() != Version::HTTP_2 || request.uri().path() != ADS_PATH {
             return Status::unimplemented("this port serves only StreamAggregatedResources of xDS v3").into_http();
         }
+
         let connection = request.body().connection();
         let Some(memory) = connection.try_reserve(STREAM_BYTES) else { return out_of_memory().into_http() };
         let charge = RequestBufferCharge { pending: 0, charged: STREAM_BYTES, reservations: vec![memory] };
@@ -109,10 +110,12 @@ impl XdsServer {
                 buffer.lock().add(bytes, &connection).and(frame)
             }))
         });
+
         let open = service_fn(move |request: tonic::Request<Streaming<AdsRequest>>| {
             let stream = AdsStream::new(self.clone(), client.clone(), request.into_inner());
             std::future::ready(Ok(tonic::Response::new(stream.into_responses())))
         });
+
         let codec = ProstCodec::<DiscoveryResponse, AdsRequest>::default();
         Grpc::new(codec).max_decoding_message_size(REQUEST_BYTES_MAX).streaming(open, request).await
     }

@@ -119,6 +119,7 @@ impl AdsStream {
                 let nonce = self.nonce.to_string();
                 return Ok(Some(DiscoveryResponse { version_info, resources, type_url, nonce, ..Default::default() }));
             }
+
             let request = {
                 let subscriptions = self.assignments.values_mut().chain(&mut self.all_clusters);
                 let mut changes: FuturesUnordered<_> = subscriptions.map(|it| it.updates.changed()).collect();
@@ -147,10 +148,12 @@ impl AdsStream {
         if resource_names.len() > NAMES_MAX {
             return Err(Status::resource_exhausted(format!("a stream may subscribe to at most {NAMES_MAX} names")));
         }
+
         resource_names.iter().chain([&type_url]).try_for_each(|name| check_length("a resource name", name))?;
         if let Some(error) = error_detail {
             self.report_rejection(&type_url, &error.message);
         }
+
         match [LISTENER, CLUSTER, ASSIGNMENT].into_iter().find(|known| *known == type_url) {
             Some(known) => self.subscribe(known, resource_names.into_iter().collect())?,
             // There are no resources of other types. Only the first request for one has no nonce.
@@ -179,6 +182,7 @@ impl AdsStream {
         if known == Some(&names) {
             return Ok(());
         }
+
         let memory = self.client.connection.try_reserve(names.len() * NAME_BYTES).ok_or_else(out_of_memory)?;
         if type_url == ASSIGNMENT {
             self.assignments.retain(|name, _| names.contains(name));
@@ -190,6 +194,7 @@ impl AdsStream {
         } else {
             self.due.insert(type_url.to_owned());
         }
+
         if type_url == CLUSTER {
             self.all_clusters = names.contains(WILDCARD).then(|| self.watch(None)).transpose()?;
         }
@@ -212,15 +217,18 @@ impl AdsStream {
             None if self.all_clusters.is_some() => drop(self.due.remove(CLUSTER)),
             None => {}
         }
+
         let type_url = if self.due.remove(CLUSTER) { Some(CLUSTER.to_owned()) } else { self.due.pop_first() };
         let Some(type_url) = type_url else { return self.due_assignments() };
         let Some((&known, (names, _))) = self.subscribed.get_key_value(type_url.as_str()) else {
             return Some((type_url, Vec::new()));
         };
+
         let listed = services.iter().flat_map(|update| &update.set.services).map(|name| name.as_str());
         let mut listed = listed.filter(|name| name.len() <= NAME_BYTES_MAX);
         let names = names.iter().map(String::as_str).chain(listed.by_ref().take(NAMES_MAX));
         let names: BTreeSet<_> = names.filter(|it| *it != WILDCARD).collect();
+
         if listed.next().is_some() && !std::mem::replace(&mut self.has_too_many_clusters, true) {
             warn!(
                 client = %self.client.address,
@@ -228,6 +236,7 @@ impl AdsStream {
                 "omitting clusters above the limit: give the xDS client a token that can read fewer services"
             );
         }
+
         self.last_names.insert(known, names.first().copied().unwrap_or_default().to_owned());
         let build = if known == CLUSTER { resources::cluster } else { resources::listener };
         Some((type_url, names.into_iter().map(build).collect()))
@@ -238,6 +247,7 @@ impl AdsStream {
         let zone = self.zone.as_ref()?.as_deref();
         let mut changed = Vec::new();
         let mut bytes = 0;
+
         // Start after the previous response's first name, so that a busy name cannot starve the others.
         let previous = self.last_names.get(ASSIGNMENT).cloned().unwrap_or_default();
         let (earlier, later): (Vec<_>, Vec<_>) = self.assignments.iter_mut().partition(|(name, _)| **name <= previous);
@@ -251,6 +261,7 @@ impl AdsStream {
             if changed.is_empty() {
                 self.last_names.insert(ASSIGNMENT, name.clone());
             }
+
             bytes += assignment.value.len();
             changed.push(Any::clone(&assignment));
             if bytes >= RESPONSE_BYTES {

@@ -112,6 +112,7 @@ impl EndpointWatches {
         let mut agent_tokens = self.host.token_changes();
         let mut published = None;
         let mut has_reported_host = false;
+
         // The delay that followed the previous lookup, if it failed.
         let mut retry_pause: Option<Duration> = None;
         loop {
@@ -120,6 +121,7 @@ impl EndpointWatches {
                 sleep(RETRY_PAUSE).await;
                 continue;
             };
+
             // After a failure, the lookup starts again with a read, which does not block.
             let request = self.host.endpoint_request(name);
             let known = published.filter(|_| retry_pause.is_none());
@@ -128,6 +130,7 @@ impl EndpointWatches {
                 let _permit = if known.is_none() { reads.acquire().await.ok() } else { None };
                 self.source.wait_for_endpoints(&request, known, &secret).await
             };
+
             let result = tokio::select! {
                 result = lookup => result,
                 Ok(()) = agent_tokens.changed(), if token.is_none() => {
@@ -140,6 +143,7 @@ impl EndpointWatches {
             {
                 info!(name, %error, "failed to look up endpoints for xDS clients");
             }
+
             let changed;
             (changed, retry_pause) = match result {
                 Ok(changed) => (changed, None),
@@ -152,6 +156,7 @@ impl EndpointWatches {
                 // Clients keep what they have.
                 Err(_) => (None, Some(RETRY_PAUSE)),
             };
+
             if let Some(set) = changed.filter(|set| Some(set.version) != published) {
                 let omitted = set.datacenters.iter().find_map(|it| it.omitted_host.as_deref());
                 if let Some(address) = omitted.filter(|_| !has_reported_host) {

@@ -88,6 +88,7 @@ impl AuthMethodBody {
         if name.len() > NAME_BYTES_MAX || !name.bytes().all(is_name_char) {
             return Err(invalid(&format!("invalid Name. {NAME_CHARS}")));
         }
+
         let kind = match old {
             Some(old) if self.kind.is_empty() => old.kind.as_str(),
             Some(old) if self.kind != old.kind => {
@@ -98,6 +99,7 @@ impl AuthMethodBody {
         if !AuthMethodConfig::TYPES.contains(&kind) {
             return Err(invalid(&format!("Type should be one of: [{}]", AuthMethodConfig::TYPES.join(" "))));
         }
+
         let token_locality = match self.token_locality.as_str() {
             "" => None,
             "local" => Some(TokenLocality::Local),
@@ -109,6 +111,7 @@ impl AuthMethodBody {
             let least = GoDuration::from(TOKEN_TTL_MIN);
             return Err(ApiError::server_error(format!("MaxTokenTTL {ttl} cannot be less than {least}")));
         }
+
         restore_redacted(&mut self.config, old).map_err(|reason| invalid(&reason))?;
         let config = AuthMethodConfig::decode(kind, &self.config).map_err(|reason| invalid(&reason))?;
         let method = AuthMethod {
@@ -207,6 +210,7 @@ mod tests {
             let refused = method(body, None).unwrap_err();
             assert!(refused.starts_with(expected), "{body}: {refused}");
         }
+
         let old = method(r#"{"Name":"j","Type":"jwt","Config":CONFIG}"#, None).unwrap();
         let refused = method(r#"{"Name":"x"}"#, Some(&old));
         assert_eq!(refused, Err("400 AuthMethod Name in URL and payload do not match".to_owned()));

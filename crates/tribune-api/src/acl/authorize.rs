@@ -46,6 +46,7 @@ pub fn decode_authorizations(body: &[u8]) -> Result<Vec<AuthorizationRequest>, A
             fields.finish(texts)
         })
     };
+
     let requested = read().map_err(|error| match error.reason {
         DecodeReason::WrongType { found, .. } if error.path == "list" => {
             ApiError::bad_request(format!("Failed to decode request body: json: cannot unmarshal {found} into a list"))
@@ -56,6 +57,7 @@ pub fn decode_authorizations(body: &[u8]) -> Result<Vec<AuthorizationRequest>, A
         let text = format!("Refusing to process more than {AUTHORIZATIONS_MAX} authorizations at once");
         return Err(ApiError::bad_request(text));
     }
+
     requested
         .into_iter()
         .map(|(resource, segment, access)| AuthorizationRequest::parse(&resource, segment, access))

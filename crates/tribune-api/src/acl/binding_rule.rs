@@ -96,22 +96,26 @@ impl BindingRuleBody {
         if self.bind_type.is_empty() {
             return Err(invalid("no BindType is set"));
         }
+
         let bind_type = BindType::ALL.into_iter().find(|kind| kind.as_str() == self.bind_type);
         let bind_type = bind_type.ok_or_else(|| invalid(&format!("unknown BindType {:?}", self.bind_type)))?;
         if self.bind_name.is_empty() {
             return Err(invalid("no BindName is set"));
         }
+
         let config = AuthMethodConfig::of_method(method).map_err(|reason| invalid(&reason))?;
         if !self.selector.is_empty() {
             config.validate_selector(&self.selector).map_err(|error| {
                 ApiError::server_error(format!("invalid Binding Rule: Selector is invalid: {error}"))
             })?;
         }
+
         let check = |kind, text: &str| {
             let valid = BindName { kind, text }.validate(|value| config.has_variable(value));
             valid.map_err(|reason| invalid(&reason.to_string()))
         };
         check(bind_type, &self.bind_name)?;
+
         let template = PolicyTemplate::parse(&self.bind_name).filter(|_| bind_type == BindType::TemplatedPolicy);
         match template.is_some_and(PolicyTemplate::needs_name) {
             true if self.template_variable.is_empty() => {
@@ -121,6 +125,7 @@ impl BindingRuleBody {
             false if self.template_variable.is_empty() => {}
             false => return Err(invalid("BindVars are only valid for templated policies that take a name")),
         }
+
         Ok(BindingRule {
             id,
             description: self.description,
@@ -226,6 +231,7 @@ mod tests {
             let refused = rule(&format!("{{{fields}}}")).unwrap_err();
             assert!(refused.starts_with(expected), "{fields}: {refused}");
         }
+
         let body = BindingRuleBody::decode(br#"{"BindType":"node","BindName":"n"}"#).unwrap();
         let refused = body.clone().into_changed("x", state().acl()).unwrap_err();
         assert_eq!(refused.message, "Binding Rule ID invalid UUID");

@@ -162,10 +162,12 @@ fn merge_services(services: &[(String, Vec<String>)], owner: GrantOwner) -> Resu
         if !is_identity_name(name) {
             return Err(ApiError::server_error(format!("Service identity {name:?} has an invalid name. {NAME_CHARS}")));
         }
+
         if owner == (GrantOwner::Token { is_local: true }) && !datacenters.is_empty() {
             let text = format!("Service identity {name:?} cannot specify a list of datacenters on a local token");
             return Err(ApiError::server_error(text));
         }
+
         let new = datacenters.iter().map(SmolStr::from);
         match merged.get_mut(name.as_str()) {
             Some(known) if known.is_empty() || datacenters.is_empty() => known.clear(),
@@ -176,6 +178,7 @@ fn merge_services(services: &[(String, Vec<String>)], owner: GrantOwner) -> Resu
             None => drop(merged.insert(name, new.collect())),
         }
     }
+
     Ok(merged
         .into_iter()
         .map(|(service, datacenters)| ServiceIdentity { service: service.into(), datacenters })

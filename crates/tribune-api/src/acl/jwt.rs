@@ -49,10 +49,12 @@ impl JwtConfig {
             format!("error decoding config: {reason}")
         })?;
         let keys = fields.key_source()?;
+
         let algorithms = match fields.algorithms.as_slice() {
             [] => vec![JwtAlgorithm::Rs256],
             names => names.iter().map(|name| parse_algorithm(name)).collect::<Result<_, _>>()?,
         };
+
         check_names("ClaimMappings", &fields.value_claims)?;
         check_names("ListClaimMappings", &fields.list_claims)?;
         Ok(Self {
@@ -85,6 +87,7 @@ impl JwtConfig {
         if !is_of_provider || !self.issuer.is_empty() && issuer != self.issuer {
             return refuse("invalid issuer claim (iss)");
         }
+
         let audiences = audiences_of(claims)?;
         if self.audiences.is_empty() && !audiences.is_empty() {
             return refuse("audience claim found in JWT but no audiences are bound");
@@ -109,6 +112,7 @@ impl JwtConfig {
         if now.saturating_add(self.clock_skew) < begin {
             return refuse("token not valid yet (nbf)");
         }
+
         if now.saturating_sub(self.clock_skew) > end {
             return refuse("token is expired (exp)");
         }
@@ -127,6 +131,7 @@ impl JwtConfig {
                 read.values.insert(name.into(), scalar_text(value).ok_or_else(refusal)?);
             }
         }
+
         for (claim, name) in &self.list_claims {
             if let Some(value) = find_claim(claims, claim) {
                 let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
@@ -298,6 +303,7 @@ mod tests {
             let refused = config(fields.clone()).unwrap_err();
             assert!(refused.starts_with(expected), "{fields}: {refused}");
         }
+
         let alone = JwtConfig::decode(&json!({"jwksurl": "https://x", "JWKSCACert": "pem"})).unwrap();
         assert_eq!(alone.keys, JwtKeySource::KeySet { url: "https://x".into(), authorities: "pem".into() });
         assert_eq!(alone.algorithms, [JwtAlgorithm::Rs256]);

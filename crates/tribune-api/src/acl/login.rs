@@ -49,6 +49,7 @@ impl LoginBody {
             description.push_str(": ");
             description.push_str(&String::from_utf8_lossy(&meta));
         }
+
         Ok(AclToken {
             accessor,
             secret: secret.into(),

@@ -106,9 +106,11 @@ fn decode_kubernetes(config: &Value) -> Result<TokenReviewConfig, String> {
     if given.iter().all(String::is_empty) {
         return Ok(TokenReviewConfig { cluster: None, audiences });
     }
+
     if let Some((key, _)) = KEYS.iter().zip(&given).find(|(_, value)| value.is_empty()) {
         return Err(format!("Config.{key} is required"));
     }
+
     let [host, authorities, token] = given;
     let cluster = KubernetesCluster { host, authorities, token: TokenSecret::new(token.trim()) };
     Ok(TokenReviewConfig { cluster: Some(cluster), audiences })

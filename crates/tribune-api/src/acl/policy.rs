@@ -109,6 +109,7 @@ impl PolicyBody {
         if self.name != old.name {
             check_name(&self.name)?;
         }
+
         if is_builtin(&id) {
             let refuse = |subject: &str| {
                 let text = format!("Changing the {subject} the builtin {} policy is not permitted", old.name);
@@ -121,6 +122,7 @@ impl PolicyBody {
                 return refuse("Datacenters of");
             }
         }
+
         if acl.policy_named(&self.name).is_some_and(|holder| holder.id != id) {
             return Err(invalid(&format!("A policy with name {:?} already exists", self.name)));
         }

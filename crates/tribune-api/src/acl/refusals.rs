@@ -87,6 +87,7 @@ impl RefusalsBody {
             known.names.dedup();
             known.names.truncate(NAMES_MAX);
         }
+
         self.refusals.sort_by_key(|refusal| Reverse(refusal.last.clone()));
         self.refusals.truncate(REFUSALS_MAX);
     }

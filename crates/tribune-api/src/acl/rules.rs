@@ -130,6 +130,7 @@ impl RuleReader {
             let found = node.value.kind_name();
             return Err(broken_text(&node.location, &format!("{kind} requires a name and a block, not {found}")));
         };
+
         for (name, node) in names {
             match &node.value {
                 ConfigValue::Map(_) => self.read_block(kind, resource, is_prefix, name, node)?,
@@ -164,11 +165,13 @@ impl RuleReader {
                 _ => self.warn(node, unknown_field(&field, resource)),
             }
         }
+
         let text = fields.get("policy").map_or(Ok(String::new()), |node| level_text("policy", node))?;
         let refusal =
             |subject: &str, text: &str| InvalidRules(format!("Invalid {subject} policy: {text:?} for {name:?}"));
         let level = parse_level(&text, resource == Resource::Key).ok_or_else(|| refusal(kind, &text))?;
         self.push_rule(resource, name, is_prefix, level, block);
+
         if let Some(node) = fields.get("intentions") {
             let text = level_text("intentions", node)?;
             if !text.is_empty() {
@@ -206,6 +209,7 @@ impl RuleReader {
             let level = strongest.entry(about(rule)).or_insert(rule.level);
             *level = rule.level.max(*level);
         }
+
         for (rule, location) in &self.rules {
             let counts = strongest[&about(rule)];
             if rule.level != counts {
@@ -298,10 +302,12 @@ mod tests {
         check(r#"SERVICE web { Policy = "WRITE" intentions = "read", }"#, web);
         check(r#"operator = "read" # c"#, &[r#"operator = "read""#]);
         check(r#"key_prefix "" { policy = "list" }"#, &[r#"key_prefix "" { policy = "list" }"#]);
+
         check(
             r#"key "a" { policy = "read" } key "a" { policy = "deny" }"#,
             &[r#"key "a" { policy = "read" }"#, r#"key "a" { policy = "deny" }"#],
         );
+
         check(r#"{"key":{"${a}":{"policy":"read"}}}"#, &[r#"key "${a}" { policy = "read" }"#]);
         for nothing in ["", "# x", "// x\n", "{}", "bogus = 1", r#"acl = """#, r#"key { policy = "read" }"#] {
             check(nothing, &[]);
@@ -316,6 +322,7 @@ mod tests {
         for text in [r#"key "a" {}"#, r#"key "a" { policy = "" }"#, r#"key "a" "b" { policy = "read" }"#] {
             refuse(text, "Invalid key policy: ");
         }
+
         refuse(r#"service_prefix "x" { policy = "x" }"#, "Invalid service_prefix policy: ");
         refuse(r#"service "a" { intentions = "read" }"#, "Invalid service policy: ");
         refuse(r#"service "x" { policy = "read" intentions = "list" }"#, "Invalid service intentions policy: ");
@@ -337,6 +344,7 @@ mod tests {
             r#"servcie "web" { policy = "read" }"#,
             &["x:1:1: unknown name \"servcie\" has no effect; did you mean \"service\""],
         );
+
         warn("key \"a\" {\n policy = \"read\"\n polcy = \"write\"\n}", &["x:3:2: unknown name \"polcy\""]);
         warn(r#"key { policy = "read" } acl = "read""#, &["write key \"<name>\" { policy = … }"]);
         warn(r#"key "a" { policy = "read" sentinel { code = "" } }"#, &["sentinel is a Consul Enterprise"]);
@@ -345,6 +353,7 @@ mod tests {
             r#"key "a" { policy = "write" } key "a" { policy = "deny" }"#,
             &["x:1:5: this has no effect: another rule for the same name specifies \"deny\""],
         );
+
         warn("", &["x:1:1: this policy has no rule"]);
         warn(r#"key_prefix "" { policy = "read" } mesh = "read""#, &[]);
     }

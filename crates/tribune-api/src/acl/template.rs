@@ -143,6 +143,7 @@ pub(super) fn write_rules(rules: &[Rule]) -> String {
         let resource = rule.resource;
         let level = rule.level.as_str();
         let kind = if rule.is_prefix { "_prefix" } else { "" };
+
         // Writing to a `String` cannot fail.
         let _ = match resource.has_names() {
             true => write!(text, "{resource}{kind} {:?} {{\n  policy = {level:?}\n", rule.name),
@@ -153,6 +154,7 @@ pub(super) fn write_rules(rules: &[Rule]) -> String {
         {
             let _ = writeln!(text, "  intentions = {:?}", intention.level.as_str());
         }
+
         if resource.has_names() {
             text.push_str("}\n");
         }

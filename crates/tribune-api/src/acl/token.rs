@@ -138,6 +138,7 @@ impl TokenBody {
         if !self.auth_method.is_empty() {
             return Err(ApiError::server_error("AuthMethod field is disallowed outside of Login"));
         }
+
         let expires = self.expiry(now)?;
         let owner = GrantOwner::Token { is_local: self.is_local };
         Ok(AclToken {
@@ -214,6 +215,7 @@ impl TokenBody {
         if expires < now {
             return Err(ApiError::server_error("ExpirationTime cannot be before CreateTime"));
         }
+
         let left = expires.duration_since(now);
         if left < TOKEN_TTL_MIN {
             let least = GoDuration::from(TOKEN_TTL_MIN);
@@ -231,12 +233,14 @@ pub(super) fn check_new_ids(accessor: &AclId, secret: &TokenSecret, acl: &AclTab
     let Ok(secret_as_accessor) = AclId::new(secret.expose_secret()) else {
         return Err(invalid("SecretID is not a valid UUID"));
     };
+
     if accessor.is_reserved() || secret_as_accessor.is_reserved() {
         return Err(invalid("UUIDs with the prefix \"00000000-0000-0000-0000-0000000000\" are reserved"));
     }
     if acl.token(accessor).is_some() || acl.token_by_secret(&accessor_as_secret).is_some() {
         return Err(invalid("AccessorID is already in use"));
     }
+
     if acl.token_by_secret(secret).is_some() || acl.token(&secret_as_accessor).is_some() {
         return Err(invalid("SecretID is already in use"));
     }
@@ -343,6 +347,7 @@ impl<'a> ExpandedTokenJson<'a> {
                 expanded_policies.push(policy);
             }
         }
+
         let roles = stored.roles.iter().filter_map(|id| acl.object(&AclKey::Role(id.clone())));
         Self {
             expanded_policies,

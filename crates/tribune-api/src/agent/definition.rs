@@ -137,12 +137,14 @@ impl ServiceDefinition {
         let mut checks = object.take_blocks(&["Check"], origin.is_file(), check)?;
         // Some clients send an empty check instead of omitting it.
         checks.retain(|check| *check != AgentCheckDefinition::default());
+
         let alone = checks.len();
         checks.extend(object.take_list(&["Checks"], check)?);
         if origin.is_file() {
             // Checks without an ID are numbered, and in files the single `check` comes last.
             checks.rotate_left(alone);
         }
+
         let missing_weight = i64::from(origin.is_file());
         let mesh = MeshFields::decode(&mut object, origin)?;
         let read = Self {
@@ -164,6 +166,7 @@ impl ServiceDefinition {
             proxy: mesh.proxy,
             sidecar: mesh.sidecar.map(Box::new),
         };
+
         object.refuse_enterprise()?;
         object.finish(read)
     }
@@ -219,6 +222,7 @@ impl AgentCheckDefinition {
             probe: decode_check_definition(&mut object)?,
             ..Self::default()
         };
+
         object.refuse_unsupported(
             &["ProxyHTTP", "ProxyGRPC"],
             "the service mesh is not supported by Tribune; remove this field",
@@ -229,6 +233,7 @@ impl AgentCheckDefinition {
                 "a script given as a single string is not supported; use `args` with the command and its arguments",
             )?;
         }
+
         object.refuse_enterprise()?;
         object.finish(read)
     }
@@ -242,6 +247,7 @@ fn decode_host(value: Value) -> Result<HostCheck, DecodeError> {
     let warning_percent = object.take_count(&["WarningPercent", "warning_percent"], 100)?;
     let critical_percent = object.take_count(&["CriticalPercent", "critical_percent"], 100)?;
     object.finish(())?;
+
     let resource = match name.as_str() {
         "cpu" => HostResource::Cpu,
         "memory" => HostResource::Memory,
@@ -263,6 +269,7 @@ impl Serialize for ServiceDefinition {
         entry.write_text("ID", &self.id)?;
         entry.write_some("Tags", (!self.tags.is_empty()).then_some(&self.tags))?;
         entry.write_text("Address", &self.address)?;
+
         let addresses = &self.tagged_addresses;
         entry.write_some("TaggedAddresses", (!addresses.is_empty()).then_some(addresses))?;
         entry.write_some("Port", (self.port != 0).then_some(self.port))?;
@@ -270,6 +277,7 @@ impl Serialize for ServiceDefinition {
         entry.write_some("Meta", (!self.meta.is_empty()).then_some(&self.meta))?;
         entry.write_some("Weights", self.weights)?;
         entry.write_flag("EnableTagOverride", self.enable_tag_override)?;
+
         let checks: Vec<_> = self.checks.iter().map(ServiceCheckJson).collect();
         entry.write_some("Checks", (!checks.is_empty()).then_some(checks))?;
         entry.write_some("Ports", (!self.ports.is_empty()).then_some(&self.ports))?;

@@ -74,6 +74,7 @@ fn decode_group(mut object: ObjectDecoder) -> Result<SamenessGroup, DecodeError>
     if listed.is_empty() && !includes_local {
         return Err(invalid("a sameness group must have Members or set IncludeLocal"));
     }
+
     if listed.iter().skip(1).any(Option::is_none) {
         return Err(invalid(
             "Members: only the first member may be the local Partition; elsewhere, name this datacenter as a Peer",
@@ -91,6 +92,7 @@ fn decode_member(value: Value) -> Result<Option<SmolStr>, DecodeError> {
     let peer = object.take_text(&["Peer"])?;
     let partition = object.take_text(&["Partition"])?;
     object.finish(())?;
+
     match (peer.as_str(), partition.as_str()) {
         ("", DEFAULT) => Ok(None),
         (peer, "" | DEFAULT) if peer == WILDCARD || is_label(peer, PEER_BYTES_MAX) => {
@@ -122,9 +124,11 @@ fn decode_export(value: Value) -> Result<ServiceExport, DecodeError> {
     if service != WILDCARD && service.contains(WILDCARD) {
         return Err(invalid(format!("Services: Name must be one service or \"*\", not the pattern {service:?}")));
     }
+
     if consumers.is_empty() {
         return Err(invalid(format!("Services: {service:?} must have at least one consumer")));
     }
+
     check_count("Consumers", consumers.len(), CONSUMERS_MAX)?;
     Ok(ServiceExport { service: service.into(), consumers })
 }

@@ -58,6 +58,7 @@ fn to_json_with_lists(node: &ConfigNode) -> Value {
         Value::Array(items) => items,
         one => vec![one],
     };
+
     let mut object = Map::new();
     for (key, node) in entries {
         let value = match (object.remove(key), to_json_with_lists(node)) {

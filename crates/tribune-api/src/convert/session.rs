@@ -22,6 +22,7 @@ impl SessionCreateRequest {
             "" => node.clone(),
             name => NodeName::new(name).map_err(|reason| invalid_name("node name", name, reason))?,
         };
+
         let ttl = parse_ttl(&self.ttl, ttl_min)?;
         let (node_checks, service_checks) = select_checks(self.node_checks, self.service_checks, self.checks);
         Ok(Session {

@@ -25,6 +25,7 @@ pub(super) fn sidecar_spec(
     if sidecar.sidecar.is_some() {
         return Err(ApiError::bad_request("A SidecarService cannot have a nested SidecarService"));
     }
+
     sidecar.id = format!("{id}-sidecar-proxy");
     sidecar.kind = CONNECT_PROXY.to_owned();
     set_if_empty(&mut sidecar.name, || format!("{}-sidecar-proxy", owner.name));
@@ -34,6 +35,7 @@ pub(super) fn sidecar_spec(
     if sidecar.meta.is_empty() {
         sidecar.meta.clone_from(&owner.meta);
     }
+
     let proxy = sidecar.proxy.get_or_insert_default();
     set_if_empty(&mut proxy.destination_service_name, || owner.name.clone());
     set_if_empty(&mut proxy.destination_service_id, || id.to_string());
@@ -41,9 +43,11 @@ pub(super) fn sidecar_spec(
     if proxy.local_service_port == 0 {
         proxy.local_service_port = owner.port;
     }
+
     if sidecar.checks.is_empty() {
         sidecar.checks = default_checks(sidecar.port, id).into();
     }
+
     let mut spec = ServiceSpec::from_definition(sidecar)?;
     if let Some(role) = &mut spec.instance.mesh {
         Arc::make_mut(role).is_sidecar = true;

@@ -60,6 +60,7 @@ pub fn decode_transaction(body: &[u8], value_bytes_max: usize) -> Result<TxnRequ
         let text = format!("Transaction contains too many operations ({} > {OPERATIONS_MAX})", items.len());
         return Err(ApiError::new(413, text));
     }
+
     let mut operations = Vec::with_capacity(items.len());
     let mut failures = Vec::new();
     let mut is_late = true;
@@ -76,6 +77,7 @@ pub fn decode_transaction(body: &[u8], value_bytes_max: usize) -> Result<TxnRequ
             }
         }
     }
+
     if failures.is_empty() {
         return Ok(Ok(Transaction(operations.into_iter().map(|(_, op)| op).collect())));
     }
@@ -186,6 +188,7 @@ fn decode_node_op(value: Value) -> Result<Result<TxnOp, ApiError>, DecodeError> 
         node.finish((read, maps, Index(index)))
     })?;
     object.finish(())?;
+
     let ((id, name, address), (tagged_addresses, meta), index) = read.unwrap_or_default();
     let named = NodeReference { name: name.as_str().into(), id: id.to_ascii_lowercase().into() };
     let key = || {
@@ -193,6 +196,7 @@ fn decode_node_op(value: Value) -> Result<Result<TxnOp, ApiError>, DecodeError> 
         let is_identified = verb == "get" && !id.is_empty();
         if is_identified { Ok(named.clone()) } else { node_name(&name).map(|_| named.clone()) }
     };
+
     let node = || {
         validate_uuid(&id).map_err(|reason| ApiError::server_error(format!("Bad node ID: {reason}")))?;
         Ok(Node {

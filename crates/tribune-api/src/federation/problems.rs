@@ -29,9 +29,11 @@ pub fn primary_disagreement(status: &FederationStatus) -> Option<String> {
             unconfigured.extend(server.is_primary_by_default.then_some(entry.name.as_str()));
         }
     }
+
     if followers.len() < 2 {
         return None;
     }
+
     let primaries = followers.into_iter().map(|(primary, names)| format!("{primary} for {}", list_distinct(names)));
     let primaries = primaries.collect::<Vec<_>>().join("; ");
     if !unconfigured.is_empty() {
@@ -41,6 +43,7 @@ pub fn primary_disagreement(status: &FederationStatus) -> Option<String> {
             list_distinct(unconfigured)
         ));
     }
+
     Some(format!(
         "Datacenters disagree about the primary: it is {primaries}. Set the same primary_datacenter everywhere, or run \
          `tribune federation primary NAME` in the right one; a datacenter that does not follow that promotion needs \

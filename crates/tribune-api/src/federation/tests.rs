@@ -27,9 +27,11 @@ fn datacenter(text: &str, state: LinkState, reason: &str) -> DatacenterStatus {
         primary: Some(name("dc1")),
         is_primary_by_default: false,
     };
+
     let mut entry = DatacenterEntry::new(name(text));
     entry.cluster = Some(ClusterId(format!("id-{text}").into()));
     entry.servers.insert("s1".into(), server);
+
     let since = Timestamp(NOW * 1000);
     DatacenterStatus { entry, state, since, reason: reason.to_owned(), round_trip: None, cache_age: None }
 }

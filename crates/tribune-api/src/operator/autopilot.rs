@@ -53,6 +53,7 @@ pub fn decode_autopilot_configuration(body: &[u8]) -> Result<Config, ApiError> {
             disable_upgrade_migration: object.take_bool(&["DisableUpgradeMigration"])?.unwrap_or(false),
             upgrade_version_tag: object.take_text(&["UpgradeVersionTag"])?.into(),
         };
+
         for index in ["CreateIndex", "ModifyIndex"] {
             object.take_count(&[index], u64::MAX)?;
         }
@@ -229,6 +230,7 @@ impl AutopilotState {
             let meta = instance.service.value.meta.iter();
             Some(meta.map(|(key, value)| (key.to_string(), value.to_string())).collect())
         };
+
         let ids = |predicate: fn(&ServerHealth) -> bool| {
             report.servers.iter().filter(|it| predicate(it)).map(|it| it.id.to_string()).collect()
         };
@@ -254,6 +256,7 @@ impl AutopilotServer {
             (false, true) => "voter",
             (false, false) => "non-voter",
         };
+
         Self {
             id: health.id,
             name: health.name,

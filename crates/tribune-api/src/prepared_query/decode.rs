@@ -25,6 +25,7 @@ pub fn decode_prepared_query(body: &[u8]) -> Result<PreparedQueryDefinition, Api
     if query.name.is_empty() && template_type.is_empty() && query.session.is_empty() {
         return Err(invalid("Must be bound to a session".to_owned()));
     }
+
     if query.token == REDACTED {
         return Err(invalid(format!(
             "Bad Token '{REDACTED}', it looks like a query definition with a redacted token was submitted"
@@ -33,9 +34,11 @@ pub fn decode_prepared_query(body: &[u8]) -> Result<PreparedQueryDefinition, Api
     if query.service.service.is_empty() {
         return Err(invalid("Must provide a Service name to query".to_owned()));
     }
+
     query.service.nearest_n =
         u64::try_from(nearest_n).map_err(|_| invalid(format!("Bad NearestN '{nearest_n}', must be >= 0")))?;
     validate_failover(&query.service).map_err(|reason| invalid(reason.to_owned()))?;
+
     let ttl = match query.dns_ttl.as_str() {
         "" => GoDuration::default(),
         text => text.parse().map_err(|error| invalid(format!("Bad DNS TTL '{text}': {error}")))?,
@@ -43,6 +46,7 @@ pub fn decode_prepared_query(body: &[u8]) -> Result<PreparedQueryDefinition, Api
     if ttl.0 < 0 {
         return Err(invalid(format!("DNS TTL '{}', must be >=0", ttl.0)));
     }
+
     query.dns_ttl_span = ttl.to_positive_duration().unwrap_or_default();
     match template_type.as_str() {
         "" => query.template = None,
@@ -71,6 +75,7 @@ fn decode_body(body: &[u8]) -> Result<DecodedQuery, DecodeError> {
     let mut object = ObjectDecoder::new(parse_body(body)?)?;
     // Clients may send back a query they have read; its indexes are ignored.
     object.skip_fields(&["CreateIndex", "ModifyIndex"])?;
+
     let (template_type, template) = object.take_nested(&["Template"], decode_template)?.unwrap_or_default();
     let (nearest_n, service) = object.take_nested(&["Service"], decode_service_query)?.unwrap_or_default();
     let query = PreparedQueryDefinition {
@@ -99,6 +104,7 @@ fn decode_service_query(value: Value) -> Result<(i64, ServiceQuery), DecodeError
     let mut object = ObjectDecoder::new(value)?;
     object.refuse_unsupported(&["Peer"], PEERING_UNSUPPORTED)?;
     object.refuse_enterprise()?;
+
     let (nearest_n, datacenters, targets) = object.take_nested(&["Failover"], decode_failover)?.unwrap_or_default();
     let query = ServiceQuery {
         service: object.take_text(&["Service"])?,
@@ -170,6 +176,7 @@ mod tests {
             let rendered = to_vec(&PreparedQueryJson::from(&query), Layout::Compact).unwrap();
             assert_eq!(decode_prepared_query(&rendered), Ok(query));
         }
+
         for (fields, expected) in [
             (r#""Failover":{"NearestN":1,"Targets":[{"Peer":"a"}]}"#, "Targets cannot be populated with NearestN"),
             (r#""SamenessGroup":"g","Failover":{"Datacenters":["a"]}"#, "SamenessGroup cannot be populated"),
@@ -205,6 +212,7 @@ mod tests {
             let error = decode_prepared_query(body.as_bytes()).unwrap_err();
             assert_eq!((error.status, error.message.as_str()), (500, text));
         }
+
         let unknown = decode_prepared_query(br#"{"Foo":1}"#).unwrap_err();
         assert_eq!(unknown.message, "Request decode failed: json: unknown field \"Foo\"");
     }

@@ -31,9 +31,11 @@ fn fuzz_snapshot_record() {
     let service = ServiceInstance::new(InstanceId::new("web-8080").unwrap(), ServiceName::new("web").unwrap());
     let mut state = State::default();
     state.apply(Index(1), &Command::from(Registration { service: Some(service), ..Registration::new(node) }));
+
     let seeds = state.records().map(|record| rmp_serde::to_vec_named(&record).unwrap());
     let mut files = unpacked(&archive());
     files.retain(|(name, _)| name != STATE_FILE);
+
     fuzz_target!(seeds, "", |record| {
         let content = [STATE_MAGIC, (record.len() as u32).to_le_bytes().as_slice(), record].concat();
         let files = [files.clone(), vec![(STATE_FILE.to_owned(), content)]].concat();

@@ -153,6 +153,7 @@ fn unpack_files(archive: impl Read, read_state: &mut StateReader<'_>) -> Result<
         }
         files.read_file(&name, &mut entry, read_state)?;
     }
+
     // Read to the end, where gzip's own checksum is.
     io::copy(&mut tar.into_inner(), &mut io::sink()).map_err(convert_read_error)?;
     Ok(files)
@@ -180,6 +181,7 @@ impl ArchiveFiles {
         if self.found.contains_key(known) {
             return Err(invalid_archive(format!("duplicate file {name:?} in snapshot")));
         }
+
         let mut file = HashingReader { file, hasher: Sha256::new() };
         match known {
             STATE_FILE => read_state(&mut file)?,
@@ -191,6 +193,7 @@ impl ArchiveFiles {
             }
             _ => self.sums = Some(String::from_utf8_lossy(&read_up_to(&mut file, TEXT_BYTES_MAX)?).into_owned()),
         }
+
         self.found.insert(known, to_hex(&file.hasher.finalize()));
         Ok(())
     }
@@ -210,6 +213,7 @@ impl ArchiveFiles {
                 return Err(unsound(format!("hash check failed for {name:?}")));
             }
         }
+
         let meta = self.meta.unwrap_or_default();
         if meta.version != ARCHIVE_VERSION {
             return Err(invalid_archive(format!(
@@ -242,6 +246,7 @@ fn read_records(file: &mut dyn Read, take: &mut dyn FnMut(SnapshotRecord, usize)
             _ => "the state was written by neither Tribune nor Consul".to_owned(),
         }));
     }
+
     while let Some(length) = read_record_length(file)? {
         if length > RECORD_BYTES_MAX {
             return Err(invalid_archive(format!("a record of {length} bytes is larger than {RECORD_BYTES_MAX} bytes")));

@@ -90,10 +90,12 @@ fn modified_archive_is_rejected() {
         change(&mut files);
         refused(&packed(&files))
     };
+
     let unsound = "failed to read snapshot file: failed checking integrity of snapshot:";
     let text = with(&|files| *files[1].1.last_mut().unwrap() ^= 1);
     assert!(text.starts_with("failed to read snapshot file:"), "{text}");
     assert_eq!(with(&|files| files[0].1.push(b' ')), format!("{unsound} hash check failed for \"meta.json\""));
+
     let text = with(&|files| files.push(("foo".into(), vec![])));
     let expected = "failed to read snapshot file: unexpected file \"foo\" in snapshot, after reading ";
     assert!(text.starts_with(expected), "{text}");
@@ -125,6 +127,7 @@ fn foreign_state_formats_are_detected() {
     assert!(with_state(b"tribune state\x02\x03\x00\x00\x00abc").contains("a record is corrupt"));
     assert!(with_state(b"tribune state\x02\xff\xff\xff\xff").contains("is larger than"));
     assert!(with_state(b"tribune state\x02\x03\x00").contains("unexpected EOF"));
+
     let mut files = unpacked(&archive());
     files[0].1 = br#"{"Version":2,"Index":1}"#.to_vec();
     assert!(refused(&packed(&summed(files))).contains("has version 2"));
@@ -141,6 +144,7 @@ fn decompressed_size_is_limited() {
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     gzip.write_all(header.as_bytes()).unwrap();
     assert!(refused(&gzip.finish().unwrap()).contains("is larger than"));
+
     let mut header = tar::Header::new_gnu();
     header.set_path(META_FILE).unwrap();
     header.set_size(64 << 20);

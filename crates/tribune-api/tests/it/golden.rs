@@ -85,12 +85,14 @@ fn catalog_lists() {
         "catalog-nodes.json",
         pretty_list(view.nodes().map(|node| NodeJson::new(&node, DC, AddressTranslation::Off))),
     );
+
     // The reference version gives tags in no particular order.
     let tags = |text: &str| -> BTreeMap<String, BTreeSet<String>> { serde_json::from_str(text).unwrap() };
     let actual = render_services(view.services(), Layout::Compact).expect("JSON");
     let actual = String::from_utf8(actual).expect("text");
     assert_eq!(tags(&actual), tags(&golden("catalog-services.json")));
     assert_eq!(actual, r#"{"mesh":[],"web":["\u003c\u0026\u003e","primary","v1"]}"#);
+
     for service in ["web", "mesh", "unknown"] {
         let instances = view.instances(service);
         let entries = instances.map(|instance| CatalogServiceJson {
@@ -112,12 +114,14 @@ fn catalog_nodes() {
             .iter()
             .flat_map(|node| node.instances().map(|instance| ServiceJson(instance.service, AddressTranslation::Off)))
             .collect();
+
         let body = node.map(|node| NodeServicesJson {
             node: NodeJson::new(&node, DC, AddressTranslation::Off),
             services: &services,
         });
         let text = json::to_vec(&body, Layout::Pretty).expect("JSON");
         assert_golden(&format!("catalog-node-{name}.json"), text);
+
         if name != "alpha" {
             let text = json::to_vec(&NodeServiceListJson(body), Layout::Pretty).expect("JSON");
             assert_golden(&format!("catalog-node-services-{name}.json"), text);
@@ -135,6 +139,7 @@ fn health_lists() {
     }
     let of_web = view.checks().filter(|check| check.service.is_some_and(|s| s.name.as_str() == "web"));
     assert_golden("health-checks-web.json", pretty_list(of_web.map(CheckJson::from)));
+
     let critical = view.checks().filter(|check| check.check.value.status == HealthStatus::Critical);
     assert_golden("health-state-critical.json", pretty_list(critical.map(CheckJson::from)));
     let entries = view.instances("web").map(|instance| HealthEntryJson {
@@ -157,6 +162,7 @@ fn check_secrets_are_visible_only_to_external_check_runners() {
         let command = Command::try_from(RegistrationBody::from_body(body.as_bytes()).unwrap()).unwrap();
         state.apply(Index(index), &command);
     }
+
     let view = state.view(EVERYTHING);
     let shown = |node: &str| {
         let checks: Vec<_> = view.node(node).unwrap().checks().map(CheckJson::from).collect();
@@ -196,12 +202,14 @@ fn agent_checks() {
         .map(|(spec, service)| (spec.to_check(spec.kind().expect("a kind"), spec.status, "".into()), service))
         .collect();
     checks.sort_by(|a, b| a.0.id.cmp(&b.0.id));
+
     let shown = checks.iter().map(|(check, service)| {
         let service = *service;
         let secrets = SecretVisibility::Masked;
         (check.id.as_str(), CheckJson { node: "n1", check, service, indexes: (0, 0), secrets })
     });
     assert_golden("agent-checks.json", json::object_to_vec(shown, Layout::Pretty).expect("JSON"));
+
     let unknown = ServiceHealthJson { status: "critical", service: None, checks: None };
     assert_golden("agent-health-unknown.json", json::to_vec(&unknown, Layout::Pretty).expect("JSON"));
 }
@@ -223,10 +231,12 @@ fn client_types_decode_server_responses() {
     assert_eq!(entries[0].service.tagged_addresses["wan"].port, 80);
     assert_eq!(entries[0].checks[1].definition.http.expose_secret(), "http://10.0.0.11:8080/health?a=1&b=2");
     assert!(entries[1].service.tags.is_empty() && entries[1].service.meta.is_empty());
+
     let nodes: Vec<catalog::NodeBody> = serde_json::from_str(&golden("catalog-nodes.json")).unwrap();
     assert_eq!(nodes[0].tagged_addresses["wan"], "192.0.2.1");
     let listed: Vec<catalog::CatalogService> = serde_json::from_str(&golden("catalog-service-web.json")).unwrap();
     assert_eq!(listed[0].service_port, 8080);
+
     let on_node: catalog::NodeServices = serde_json::from_str(&golden("catalog-node-beta.json")).unwrap();
     assert_eq!(on_node.services["native"].port, 9000);
     let checks: Vec<health::HealthCheck> = serde_json::from_str(&golden("health-node-gamma.json")).unwrap();

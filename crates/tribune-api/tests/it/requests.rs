@@ -82,6 +82,7 @@ fn malformed_bodies_return_go_errors() {
         ),
     ];
     assert_refused(service, &cases);
+
     let deep = "[".repeat(200);
     assert!(service(&deep).unwrap_err().message.contains("recursion limit exceeded"));
 }
@@ -93,6 +94,7 @@ fn invalid_services_return_consul_errors() {
         r#"{{"Name":"x","Meta":{}}}"#,
         json!((0..65).map(|n| (format!("k{n}"), "v")).collect::<BTreeMap<_, _>>())
     );
+
     let cases = [
         ("null", "Missing service name"),
         ("{}", "Missing service name"),
@@ -193,6 +195,7 @@ fn keys_match_in_any_case_and_in_both_spellings() {
     assert!(instance.enable_tag_override);
     assert_eq!(instance.tags.len(), 2);
     assert_eq!(instance.weights, tribune_core::ServiceWeights { passing: 3, warning: 0 });
+
     let tagged: Vec<String> =
         instance.tagged_addresses.iter().map(|(tag, it)| format!("{tag}={}:{}", it.address, it.port)).collect();
     assert_eq!(tagged, ["lan=1.2.3.4:5", "lan_ipv4=192.0.2.9:7", "wan_ipv4=192.0.2.9:7"]);
@@ -244,6 +247,7 @@ fn invalid_standalone_checks_return_consul_errors() {
         ),
     ];
     assert_refused(check, &cases);
+
     let read = check(r#"{"Name":"c","service_id":"w","args":["a","b"],"interval":"5s","slow_warning":"1s"}"#).unwrap();
     assert_eq!(read.kind(), Ok(CheckKind::Script));
     assert_eq!(read.service_id.as_ref().map(|id| id.as_str()), Some("w"));
@@ -296,6 +300,7 @@ fn catalog_registration_accepts_response_fields() {
     assert!(registration.skip_node_update);
     assert_eq!(registration.node.id, "aaaaaaaa-0000-4000-8000-00000000000f");
     assert_eq!(registration.service.unwrap().weights, tribune_core::ServiceWeights::default());
+
     let checks: Vec<_> = registration.checks.iter().map(|check| (check.id.as_str(), check.status)).collect();
     assert_eq!(checks, [("c1", HealthStatus::Passing), ("d", HealthStatus::Critical)]);
     assert_eq!(registration.checks[0].definition, None);
@@ -369,6 +374,7 @@ fn request_bodies_round_trip() {
         slow_critical: Some(Duration::from_secs(2)),
         ..Default::default()
     };
+
     let service = ServiceDefinition {
         name: "web".to_owned(),
         tags: vec!["a".to_owned()],
@@ -384,6 +390,7 @@ fn request_bodies_round_trip() {
     };
     let body = tribune_api::json::to_vec(&service, Layout::Compact).unwrap();
     assert_eq!(ServiceDefinition::from_body(&body), Ok(service));
+
     let registration = RegistrationBody {
         node: "n".to_owned(),
         address: "h".to_owned(),

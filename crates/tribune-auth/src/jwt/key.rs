@@ -89,12 +89,14 @@ impl VerificationKey {
         if key.r#use.is_some_and(|purpose| purpose != "sig") {
             return None;
         }
+
         let decode = |text: &str| BASE64_URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok();
         let point = |bytes: usize| {
             let x = decode(&key.x)?;
             let y = decode(&key.y)?;
             (x.len() == bytes && y.len() == bytes).then(|| [&[4], x.as_slice(), &y].concat())
         };
+
         let material = match (key.kty.as_str(), key.crv.as_str()) {
             ("RSA", _) => KeyMaterial::rsa(&decode(&key.n)?, &decode(&key.e)?),
             ("EC", "P-256") => KeyMaterial::P256(point(32)?),

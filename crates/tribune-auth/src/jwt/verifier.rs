@@ -87,12 +87,14 @@ impl JwtVerifier {
         let usable = newest.as_ref().filter(|newest| newest.fetched.elapsed() < KEYS_USABLE);
         let mut verdict =
             usable.map_or(SignatureVerdict::OfUnknownKey, |usable| token.verify(&usable.keys, algorithms));
+
         // A source may be slow, so while one login refetches the keys, the others use the cached ones.
         let is_current = usable.is_some_and(|usable| usable.fetched.elapsed() < KEYS_FRESH);
         if verdict == SignatureVerdict::OfUnknownKey || !is_current && known.last_fetch.try_lock().is_ok() {
             let newer = self.fetch_newer(source, &known, newest.map(|newest| newest.fetched)).await?;
             verdict = token.verify(&newer.keys, algorithms);
         }
+
         match verdict {
             SignatureVerdict::Genuine(claims) => Ok(claims),
             SignatureVerdict::OfUnknownKey | SignatureVerdict::Forged => Err(Error::UnknownSignature),
@@ -116,6 +118,7 @@ impl JwtVerifier {
         if let Some(newest) = newest.as_ref().filter(|newest| Some(newest.fetched) != newer_than) {
             return Ok(Arc::clone(newest));
         }
+
         if last_fetch.as_ref().is_none_or(|(fetched_at, _)| fetched_at.elapsed() >= FETCH_INTERVAL_MIN) {
             // Record the attempt first, so that a canceled fetch still counts toward the rate limit.
             let given_up = KeysUnavailable("the key fetch was canceled".to_owned());
@@ -131,6 +134,7 @@ impl JwtVerifier {
                 Err(error) => warn!(%error, "failed to fetch auth method keys"),
             }
         }
+
         let failure = last_fetch.as_ref().and_then(|(_, failure)| failure.clone());
         let failure = || failure.unwrap_or_else(|| KeysUnavailable("no keys are available".to_owned()));
         newest.filter(|newest| newest.fetched.elapsed() < KEYS_USABLE).ok_or_else(failure)

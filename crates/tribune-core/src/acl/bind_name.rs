@@ -90,6 +90,7 @@ fn interpolate<'v>(text: &str, value: impl Fn(&str) -> Option<&'v str>) -> Resul
         filled.push_str(&found.to_ascii_lowercase());
         rest = after;
     }
+
     filled.push_str(rest);
     Ok(filled)
 }

@@ -126,6 +126,7 @@ impl<'a> StepPlanner<'a> {
         if let Some(learner) = self.other_peers().filter(dead).find(|peer| !peer.voter) {
             return Some(self.removal_step(learner));
         }
+
         let voters: Vec<&AutopilotPeer> = self.other_peers().filter(|peer| peer.voter).filter(dead).collect();
         let first = *voters.first()?;
         let after = self.votes.without_voter(is_healthy(self.histories, first));

@@ -24,6 +24,7 @@ impl Dc {
             heartbeat_interval: Duration::from_millis(50),
             peers: Vec::new(),
         };
+
         let mut dc = Self {
             autopilot: Autopilot::default(),
             members: Vec::new(),
@@ -37,6 +38,7 @@ impl Dc {
             dc.join(&id);
             dc.cluster.peers.push(peer(&id, true));
         }
+
         dc.run_round();
         dc
     }
@@ -175,12 +177,14 @@ fn stabilization_is_skipped_while_voters_are_missing() {
     dc.join("s2");
     dc.join("s3");
     dc.join("s4");
+
     let steps: Vec<AutopilotStep> = (0..20).filter_map(|_| dc.after(1)).collect();
     let all: Vec<String> = steps.iter().map(|step| format!("{step:?}")).collect();
     assert_eq!(
         &all[..5],
         ["AddLearner(\"s2\")", "AddLearner(\"s3\")", "AddLearner(\"s4\")", "Promote(\"s2\")", "Promote(\"s3\")"]
     );
+
     // The fourth waits until it has been seen for the stabilisation time.
     assert_eq!(all.len(), 6);
     assert_eq!(all[5], "Promote(\"s4\")");
@@ -367,12 +371,14 @@ fn report_includes_failure_tolerance() {
     assert_eq!(report.servers[0].name, "node-s1");
     assert!(report.servers[0].leader && !report.servers[1].leader);
     assert_eq!(report.servers[1].stable_since, Timestamp(100 * SECOND));
+
     dc.now.0 += 5 * SECOND;
     dc.live("s4", Liveness::Failed);
     dc.forget("s5");
     let report = dc.run_round().report;
     assert_eq!((report.healthy, report.failure_tolerance), (false, 0));
     assert_eq!(report.servers[3].stable_since, Timestamp(105 * SECOND));
+
     let unknown = &report.servers[4];
     assert_eq!((unknown.liveness, unknown.name.as_str(), unknown.address.as_str()), (None, "", "10.9.9.9:8300"));
     dc.live("s3", Liveness::Failed);
@@ -388,6 +394,7 @@ fn every_step_keeps_a_healthy_majority() {
         for number in 0..4_u32 {
             dc.live(&format!("s{}", number + 2), states[pattern / 3_usize.pow(number) % 3]);
         }
+
         for _ in 0..120 {
             let before = dc.run_round().report;
             let step = dc.after(5);

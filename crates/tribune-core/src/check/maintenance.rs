@@ -49,6 +49,7 @@ impl MaintenanceRequest {
         };
         let mut spec = CheckSpec::new(CheckId::new(id)?, name, CheckDefinition::default());
         spec.service_id = instance.cloned();
+
         spec.notes = match reason {
             "" => format!(
                 "Maintenance mode is enabled for this {subject}, but no reason was provided. This is a default message."

@@ -227,12 +227,14 @@ impl CheckSpec {
         if self.fault.is_some() {
             return Ok(CheckKind::Invalid);
         }
+
         let probe = self.definition.kinds().find(|kind| kind.is_probed());
         let probe = probe.or(self.host.is_some().then_some(CheckKind::Host));
         let alias = self.definition.kinds().any(|kind| kind == CheckKind::Alias);
         let interval = self.definition.interval.is_some_and(|interval| !interval.is_zero());
         let ttl = self.definition.ttl.is_some_and(|ttl| !ttl.is_zero());
         self.validate_thresholds()?;
+
         match probe {
             _ if interval && ttl => Err(InvalidCheck::IntervalAndTtl),
             Some(_) if !interval => Err(InvalidCheck::MissingInterval),
@@ -319,6 +321,7 @@ mod tests {
         });
         assert_eq!(http.kind(), Ok(CheckKind::Http));
         assert_eq!(spec(|spec| spec.definition.ttl = SECOND).kind(), Ok(CheckKind::Ttl));
+
         let docker = spec(|spec| {
             spec.definition.script_args = ["true".into()].into();
             spec.definition.docker_container_id = "c1".into();
@@ -338,6 +341,7 @@ mod tests {
             spec.definition.interval = SECOND;
         });
         assert_eq!(both.kind(), Err(InvalidCheck::IntervalAndTtl));
+
         let alias = spec(|spec| {
             spec.definition.alias_service = "web".into();
             spec.definition.ttl = SECOND;

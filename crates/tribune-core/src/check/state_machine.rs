@@ -105,6 +105,7 @@ impl CheckMachine {
             CheckSchedule::Ttl(ttl) => Some(now.saturating_add(ttl)),
             CheckSchedule::Reported => None,
         };
+
         let mut machine = Self {
             schedule,
             thresholds: CheckThresholds::from_spec(spec),
@@ -182,6 +183,7 @@ impl CheckMachine {
                 CheckSchedule::Reported => {}
             }
         }
+
         let removal = self.removal.as_mut()?;
         if removal.at.is_some_and(|at| at <= now) {
             removal.at = Some(next_removal_check(now.saturating_add(Duration::from_millis(1))));

@@ -117,6 +117,7 @@ impl EncodedDraft {
             [only] => only,
             several => &several[random.next_below(several.len())],
         };
+
         let limits = DnsResponseLimits::for_request(&request, zone, self);
         let aliases = set.iter().take_while(|bundle| bundle.answer.is_alias()).count();
         let available = set.len().min(self.records_max.saturating_add(aliases));
@@ -145,6 +146,7 @@ impl EncodedDraft {
         if !self.shuffled {
             return (0..kept as u32).collect();
         }
+
         let mut order: Vec<u32> = (0..count as u32).collect();
         let mut group_ends = self.group_ends.iter().copied();
         let mut end = 0;
@@ -155,6 +157,7 @@ impl EncodedDraft {
             let other = at + random.next_below(end - at);
             order.swap(at, other);
         }
+
         order.truncate(kept);
         order
     }
@@ -183,6 +186,7 @@ impl DnsResponseLimits {
                 accepts_more: false,
             };
         }
+
         let offered = request.edns.map_or(0, |edns| usize::from(edns.payload_bytes)).max(PLAIN_UDP_BYTES);
         let payload = offered.min(UDP_BYTES_MAX);
         let is_plain_udp = payload == PLAIN_UDP_BYTES;
@@ -254,6 +258,7 @@ impl DnsAnswer<'_> {
         if used > bytes_max {
             return None;
         }
+
         let mut seen = WrittenRecords::new(self.draft.repeats_additional);
         for (count, unit) in self.chosen_bundles().enumerate() {
             let extras = unit.additional.iter().filter(|extra| self.additional.includes(extra));
@@ -283,6 +288,7 @@ impl DnsAnswer<'_> {
                 self.header_only = true;
             }
         }
+
         self.dropped += before - self.chosen.len();
         // Aliases without their addresses are as useless as an empty answer.
         let useless = if before > self.aliases { self.aliases } else { 0 };
@@ -315,6 +321,7 @@ impl DnsAnswer<'_> {
             MessageSection::Answer => 1,
             MessageSection::Authority => 2,
         };
+
         let mut targets = Vec::with_capacity(self.chosen.len());
         for (section, fixed) in [(1, &self.draft.answer), (2, &self.draft.authority)] {
             for fragment in fixed {
@@ -326,6 +333,7 @@ impl DnsAnswer<'_> {
                 counts[section] += targets.len() as u16;
             }
         }
+
         let mut seen = WrittenRecords::new(self.draft.repeats_additional);
         for (unit, target) in self.chosen_bundles().zip(targets) {
             for extra in unit.additional.iter().filter(|extra| self.additional.includes(extra)) {
@@ -335,6 +343,7 @@ impl DnsAnswer<'_> {
                 }
             }
         }
+
         if self.additional == AdditionalSelection::All {
             for fragment in &self.draft.additional {
                 writer.write_record(fragment, 0);
@@ -354,11 +363,13 @@ impl DnsAnswer<'_> {
         let bit = |set: bool, at: u8| u8::from(set) << at;
         let mut header = [0; HEADER_BYTES];
         header[..2].copy_from_slice(&request.id.to_be_bytes());
+
         header[2] = bit(true, 7)
             | (request.opcode & 0x0f) << 3
             | bit(authoritative, 2)
             | bit(self.truncated, 1)
             | bit(request.recursion_desired, 0);
+
         header[3] = bit(request.recursion_available, 7) | bit(request.checking_disabled, 4) | (code as u8 & 0x0f);
         for (at, count) in counts.iter().enumerate() {
             header[4 + 2 * at..6 + 2 * at].copy_from_slice(&count.to_be_bytes());
@@ -419,6 +430,7 @@ fn write_edns(edns: &Edns<'_>, draft: &EncodedDraft, out: &mut Vec<u8>) {
     if let Some(error) = draft.extended_error {
         write_option(EXTENDED_ERROR_OPTION, &(error as u16).to_be_bytes(), out);
     }
+
     let Some(subnet) = edns.subnet else { return };
     write_option(SUBNET_OPTION, subnet, out);
     let at = out.len() - subnet.len();

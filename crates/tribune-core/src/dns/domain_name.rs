@@ -102,6 +102,7 @@ impl fmt::Display for DomainName {
         if self.0.len() == 1 {
             return f.write_str(".");
         }
+
         for label in self.labels() {
             for &byte in label {
                 match byte {

@@ -95,6 +95,7 @@ impl From<&AnswerDraft> for EncodedDraft {
             }
             sets.push(set);
         }
+
         let first = draft.sets.iter().flatten().next();
         Self {
             code: draft.code,
@@ -153,6 +154,7 @@ fn encode_additional<'r>(
                 _ => None,
             };
         }
+
         let next = identities.len();
         let identity = *identities.entry(record).or_insert(next);
         prepared.push(AdditionalRecord {
@@ -172,11 +174,13 @@ impl EncodedRecord {
             RecordOwner::Name(name) if Some(name) == target => EncodedOwner::Target(name.as_wire().into()),
             RecordOwner::Name(name) => EncodedOwner::Name(name.as_wire().into()),
         };
+
         let mut rest = Vec::with_capacity(64);
         rest.extend_from_slice(&record.data.record_type().0.to_be_bytes());
         rest.extend_from_slice(&CLASS_IN.to_be_bytes());
         rest.extend_from_slice(&record.ttl.to_be_bytes());
         rest.extend_from_slice(&[0, 0]);
+
         let data_at = rest.len();
         let (target_at, serial_at) = write_data(&record.data, &mut rest);
         let length = (rest.len() - data_at) as u16;

@@ -17,6 +17,7 @@ impl DnsLookup<'_> {
         if !matches!(&subject, DnsSubject::Service { name, .. } if !name.eq_ignore_ascii_case(SERVER_SERVICE)) {
             return self.resolve_locally(subject);
         }
+
         let state = self.view.state();
         let answer_locally = || {
             let draft = self.answer_subject(&subject);

@@ -156,11 +156,13 @@ impl<'a> DnsLookup<'a> {
         let near = NearNode::resolve(self.view, &query.service.near, &origin);
         topics.extend(near.as_ref().map(|_| Topic::Coordinates));
         let depends = DraftDependencies::on_topics(state, topics);
+
         // Without a reference node, the order is shuffled per client when the answer is rendered.
         let instances = select_instances(self.view, &query.service, near.as_ref(), 0);
         if instances.is_empty() {
             return self.nx_domain(depends);
         }
+
         let ttl = match query.dns_ttl.as_str() {
             "" => self.zone.service_ttl.ttl_of(&query.service.service),
             _ => u32::try_from(query.dns_ttl_span.as_secs()).unwrap_or(u32::MAX),
@@ -209,10 +211,12 @@ impl<'a> DnsLookup<'a> {
                 Some(IpOrHost::Ip(_)) | None => {}
             }
         }
+
         if !units.is_empty() {
             let records_max = if self.zone.a_record_limit > 0 { self.zone.a_record_limit } else { usize::MAX };
             return AnswerDraft { records_max, ..AnswerDraft::shuffled(units, depends) };
         }
+
         aliases.sort();
         aliases.dedup();
         let mut sets = Vec::new();
@@ -287,6 +291,7 @@ impl<'a> DnsLookup<'a> {
             let topics = [Topic::Node(FoldedName::new(name)), Topic::Nodes];
             return self.nx_domain(DraftDependencies::on_topics(self.view.state(), topics));
         };
+
         let topics = [Topic::Node(node.name().folded()), Topic::Node(FoldedName::new(name)), Topic::Nodes];
         let depends = DraftDependencies::on_topics(self.view.state(), topics);
         let node = &node.node().value;
@@ -298,9 +303,11 @@ impl<'a> DnsLookup<'a> {
             RecordType::A | RecordType::AAAA | RecordType::ANY => draft = self.answer_node_address(node, draft),
             _ => {}
         }
+
         if draft.sets.iter().all(Vec::is_empty) {
             draft.authority.push(self.zone.soa_record(self.domain));
         }
+
         let is_alias = draft.sets.iter().flatten().any(|unit| unit.answer.data.record_type() == RecordType::CNAME);
         match self.question.record_type {
             // A name with an alias has no other records.
@@ -363,6 +370,7 @@ impl<'a> DnsLookup<'a> {
         if self.depth >= ALIAS_DEPTH_MAX || !budget.try_spend(1) {
             return (Vec::new(), None, no_more);
         }
+
         let question = DnsQuestion { name: host.clone(), record_type: RecordType::ANY };
         let is_complete = |draft: &AnswerDraft| !draft.external_names().iter().any(|name| self.zone.contains(name));
         match super::resolve_at_depth(&question, self.view, self.zone, self.depth + 1, self.budget) {
@@ -554,6 +562,7 @@ mod tests {
         };
         state.apply(Index(1), &query("plain", ""));
         state.apply(Index(2), &query("own", "secret"));
+
         let rights = Arc::new(Rights::new(DefaultPolicy::Allow, []));
         let secret = TokenSecret::new("caller");
         let token = TokenAuthority::configured(secret, rights);
@@ -564,6 +573,7 @@ mod tests {
             let resolution = crate::dns::resolve_question(&question, state.view(caller), &zone);
             matches!(resolution, DnsResolution::AskRemote { .. })
         };
+
         let caller = Authority::Token(Arc::new(token));
         assert_eq!(["plain", "own"].map(|name| is_executed(name, &caller)), [false, true]);
         assert!(!is_executed("own", &Authority::Anonymous), "tokens are ignored when ACLs are disabled");

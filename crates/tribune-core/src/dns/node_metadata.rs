@@ -16,6 +16,7 @@ fn metadata_text(key: &str, value: &str) -> String {
     if key.as_bytes().get(..8).is_some_and(|start| start.eq_ignore_ascii_case(b"rfc1035-")) {
         return value.to_owned();
     }
+
     let inner = key.trim_matches([' ', '\t']);
     let leading = key.len() - key.trim_start_matches([' ', '\t']).len();
     let mut text = String::with_capacity(key.len() + value.len() + 1);
@@ -26,6 +27,7 @@ fn metadata_text(key: &str, value: &str) -> String {
         }
         text.push(letter);
     }
+
     text.push('=');
     text.push_str(&value.replace('`', "``"));
     text

@@ -51,10 +51,12 @@ pub fn draft_from_records(
             drafts.pop()
         }
     };
+
     let mut draft = found.unwrap_or_else(|| AnswerDraft {
         authority: vec![zone.soa_record(domain)],
         ..AnswerDraft::empty(ResponseCode::NxDomain, DraftDependencies::Everything)
     });
+
     // Resolvers cache a negative answer whatever its extended error, so only current data may give one.
     if draft.code == ResponseCode::NxDomain && (!records.unreachable.is_empty() || records.age().is_some()) {
         return Some(AnswerDraft::unreachable());
@@ -62,6 +64,7 @@ pub fn draft_from_records(
     if !records.unreachable.is_empty() {
         draft.mark(ExtendedDnsError::NoReachableAuthority);
     }
+
     if records.age().is_some() {
         draft.mark(ExtendedDnsError::StaleAnswer);
     }
@@ -77,6 +80,7 @@ fn unite(drafts: Vec<(AnswerDraft, bool)>) -> Option<AnswerDraft> {
     let Some(records_max) = listing.first().map(|(draft, _)| draft.records_max) else {
         return others.into_iter().map(|(draft, _)| draft).min_by_key(|draft| draft.sets.is_empty());
     };
+
     let mut bundles = Vec::new();
     let mut group_ends = Vec::new();
     let mut seen = BTreeSet::new();

@@ -92,6 +92,7 @@ pub(crate) fn parse_subject(labels: &[&[u8]], kind: RecordType) -> Option<Locate
     if labels.is_empty() {
         return Some(LocatedSubject { subject: DnsSubject::Apex, location: SubjectLocation::Default });
     }
+
     for (at, label) in labels.iter().enumerate().rev() {
         let keyword = label.to_ascii_lowercase();
         if is_port_name(&labels, at) {
@@ -189,6 +190,7 @@ fn parse_location(after: &[&str]) -> Option<SubjectLocation> {
         _ if after.len() % 2 == 1 => return None,
         _ => {}
     }
+
     let mut location = SubjectLocation::Default;
     for pair in after.chunks(2) {
         let value = pair[0];

@@ -139,6 +139,7 @@ impl DatacenterEntry {
             self.is_removed = other.is_removed;
             self.open_until = other.open_until;
         }
+
         self.is_removed |= other.is_removed;
         self.open_until = self.open_until.max(other.open_until);
         if self.is_removed {

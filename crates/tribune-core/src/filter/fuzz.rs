@@ -12,6 +12,7 @@ fn fuzz_filter() {
         r#"value.name matches `^a(n|m)+$` or "x\x41" not in value and value.b is not empty"#,
         r#"list.groups not contains dev.eu"#,
     ];
+
     let claims = LoginClaims {
         values: [("name".into(), "ann".into())].into(),
         lists: [("groups".into(), vec!["ops".into()])].into(),

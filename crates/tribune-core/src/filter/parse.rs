@@ -120,6 +120,7 @@ impl<'a> FilterParser<'a> {
             };
             return Ok(FieldMatch { selector, operator: MatchOperator::Contains(value), negated });
         }
+
         let Operand::Selector(selector, _) = operand else {
             return Err(self.expected("\"in\" or \"not in\" after a value"));
         };
@@ -137,12 +138,14 @@ impl<'a> FilterParser<'a> {
         if negated {
             return Err(self.expected("\"in\", \"contains\" or \"matches\" after \"not\""));
         }
+
         if self.take_sign("==") {
             return Ok((MatchOperator::Equals(self.parse_value()?), false));
         }
         if self.take_sign("!=") {
             return Ok((MatchOperator::Equals(self.parse_value()?), true));
         }
+
         if self.take_word("is") {
             let negated = self.take_word("not");
             return if self.take_word("empty") {

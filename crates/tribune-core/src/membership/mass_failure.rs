@@ -93,6 +93,7 @@ fn mark_kept(node: NodeView<'_>, instances: &[InstanceView<'_>]) -> Result<Vec<C
         let check = Check::new(check_id, "Node Unreachable", HealthStatus::Critical);
         checks.push(Check { service_id: Some(id.clone()), output: super::NOT_ALIVE_OUTPUT.into(), ..check });
     }
+
     let register = |checks: &[Check]| {
         let registration = Registration::new(node.node().value.clone());
         Command::from(Registration { skip_node_update: true, checks: checks.to_vec(), ..registration })
@@ -149,6 +150,7 @@ mod tests {
         };
         round(state).iter().for_each(|command| apply(state, command));
         assert_eq!(round(state), []);
+
         let instances = ["db", "web"].into_iter().flat_map(|service| state.view(&all).instances(service));
         let healthy = instances.filter(|instance| instance.status() == HealthStatus::Passing);
         let healthy: Vec<_> = healthy.map(|it| format!("{}@{}", it.service.value.name, it.node.value.name)).collect();

@@ -48,11 +48,13 @@ impl Member {
             }
             return contradicts;
         };
+
         let record = known.node().value.clone();
         if has_same_id_and_address(&record, &self.node) {
             self.node = record;
             return false;
         }
+
         // While not all members may be known yet, only the same address proves that the node's agent is gone.
         let is_certain = unknown_nodes != UnknownNodes::Keep || record.address == self.node.address;
         let is_gone = is_certain && has_liveness_check(&known) && self.liveness != Liveness::Unconfirmed;

@@ -104,6 +104,7 @@ pub fn failover_datacenters(
     if !query.sameness_group.is_empty() {
         return Some(state.sameness_group(&query.sameness_group)?.failover_order(own, others));
     }
+
     let nearest = others.iter().take(usize::try_from(query.nearest_n).unwrap_or(usize::MAX));
     let targets = query.targets.iter().flat_map(|target| [&target.peer, &target.datacenter]);
     let named = query.datacenters.iter().chain(targets);

@@ -48,11 +48,13 @@ impl QueryTemplate {
         if name.len() > TEMPLATE_NAME_BYTES_MAX {
             return Err(QueryRefusal::FilledTooLong);
         }
+
         let groups = self.regexp.as_ref().and_then(|regexp| regexp.captures(name));
         let group = |number: usize| {
             let found = groups.as_ref().and_then(|groups| groups.get(number));
             found.map_or("", |found| found.as_str())
         };
+
         let mut bytes_left = TEXT_BYTES_MAX;
         let mut fill = |text: &str| -> Result<String, QueryRefusal> {
             let mut filled = String::new();
@@ -78,6 +80,7 @@ impl QueryTemplate {
         if self.remove_empty_tags {
             tags.retain(|tag| !tag.is_empty());
         }
+
         let mut pairs = |pairs: &SmallMap| -> Result<SmallMap, QueryRefusal> {
             pairs.iter().map(|(key, value)| Ok((key.clone(), fill(value)?.into()))).collect()
         };
@@ -87,6 +90,7 @@ impl QueryTemplate {
         for target in &service.targets {
             targets.push(FailoverTarget { peer: fill(&target.peer)?, datacenter: fill(&target.datacenter)? });
         }
+
         Ok(ServiceQuery {
             service: fill(&service.service)?,
             datacenters,
@@ -114,10 +118,12 @@ fn template_texts(service: &ServiceQuery) -> Vec<(String, &str)> {
         let list = list.iter().enumerate();
         texts.extend(list.map(|(at, text)| (format!("Service.{name}[{at}]"), text.as_str())));
     }
+
     for (at, target) in service.targets.iter().enumerate() {
         texts.push((format!("Service.Failover.Targets[{at}].Peer"), &target.peer));
         texts.push((format!("Service.Failover.Targets[{at}].Datacenter"), &target.datacenter));
     }
+
     texts.push(("Service.SamenessGroup".to_owned(), &service.sameness_group));
     texts.push(("Service.Near".to_owned(), &service.near));
     for (name, pairs) in [("NodeMeta", &service.node_meta), ("ServiceMeta", &service.service_meta)] {
@@ -160,6 +166,7 @@ fn parse_parts(text: &str) -> Result<Vec<TemplatePart<'_>>, TemplateError> {
         parts.push(parse_variable(inside.trim())?);
         rest = behind;
     }
+
     parts.push(TemplatePart::Text(rest));
     Ok(parts)
 }
@@ -259,6 +266,7 @@ mod tests {
             tags: vec!["${match(1)}".to_owned(); times],
             ..ServiceQuery::default()
         };
+
         let name = "x".repeat(TEMPLATE_NAME_BYTES_MAX);
         let fill = |times, name: &str| {
             let (template, service) = template("", "(.*)", service(times)).unwrap();
@@ -267,6 +275,7 @@ mod tests {
         assert_eq!(fill(32, &name).unwrap().service.len(), TEXT_BYTES_MAX / 2);
         assert_eq!(fill(33, &name), Err(QueryRefusal::FilledTooLong));
         assert_eq!(fill(1, &format!("{name}x")), Err(QueryRefusal::FilledTooLong));
+
         let query = PreparedQueryDefinition { service: service(3_000), ..PreparedQueryDefinition::default() };
         assert_eq!(query.compile_template().unwrap_err(), QueryRefusal::TooLong);
     }

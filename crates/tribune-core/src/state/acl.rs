@@ -295,6 +295,7 @@ impl StateChange<'_> {
                     (false, None) => return Err(AclRefusal::Missing(key)),
                     _ => {}
                 }
+
                 if let Some(refusal) = self.state.acl.conflict(object) {
                     return Err(refusal);
                 }

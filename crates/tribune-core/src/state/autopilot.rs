@@ -47,12 +47,14 @@ mod tests {
             let stored = state.autopilot().map(|stored| (stored.created.0, stored.modified.0));
             (effect.outcome, stored, state.index_of(&Topic::Autopilot).0, state.index_of(&Topic::Catalog).0)
         };
+
         let moved = CommandOutcome::Refused(CommandRefusal::AutopilotMoved);
         assert_eq!(put(2, 1, Some(0)), (moved.clone(), None, 0, 0));
         assert_eq!(put(3, 1, None), (CommandOutcome::Applied, Some((3, 3)), 3, 0));
         assert_eq!(put(4, 1, None), (CommandOutcome::Unchanged, Some((3, 3)), 3, 0));
         assert_eq!(put(5, 2, Some(2)), (moved, Some((3, 3)), 3, 0));
         assert_eq!(put(6, 2, Some(3)), (CommandOutcome::Applied, Some((3, 6)), 6, 0));
+
         let again = State::from_records(state.records()).unwrap();
         assert_eq!(again, state);
     }

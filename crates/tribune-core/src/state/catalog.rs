@@ -71,6 +71,7 @@ impl<'a> StateChange<'a> {
         if !(registration.skip_node_update && self.state.nodes.contains_key(&key)) {
             self.put_node(node);
         }
+
         let checks = last_of_each_id(&registration.checks);
         if let Some(service) = &registration.service {
             if self.state.is_new_instance(&key, service, &checks) {
@@ -79,6 +80,7 @@ impl<'a> StateChange<'a> {
             }
             self.put_instance(&key, service);
         }
+
         for check in checks {
             self.put_check(&key, check);
         }
@@ -115,17 +117,20 @@ impl<'a> StateChange<'a> {
         if old.is_some_and(|old| old.node.value == *node) && has_its_id() {
             return;
         }
+
         let mut node = node.clone();
         if let Some(old) = old
             && node.id.is_empty()
         {
             node.id = old.node.value.id.clone();
         }
+
         self.move_node_id(&node, &key);
         let old = self.state.nodes.get(&key);
         if old.is_some_and(|old| old.node.value == node) {
             return;
         }
+
         self.state.addresses.replace_node(old.map(|old| &**old), &node);
         self.recorder.record_node(&node, if old.is_some() { RecordChange::Changed } else { RecordChange::Added });
         let created = old.map_or(self.index, |old| old.node.created);
@@ -138,6 +143,7 @@ impl<'a> StateChange<'a> {
         if !entry.checks.is_empty() {
             self.touched.insert(Topic::Checks);
         }
+
         self.touched.extend([Topic::Nodes, Topic::Node(key.clone())]);
         self.state.nodes.insert(key, Arc::new(entry));
     }
@@ -153,6 +159,7 @@ impl<'a> StateChange<'a> {
         if node.id.is_empty() {
             return;
         }
+
         if let Some(other) = self.state.node_ids.insert(FoldedName::new(&node.id), key.clone())
             && other != *key
         {
@@ -170,12 +177,14 @@ impl<'a> StateChange<'a> {
         let mut checks_by_id: Vec<_> =
             checks.iter().map(|&check| Arc::new(Versioned { value: check.clone(), created, modified })).collect();
         checks_by_id.sort_by_key(|check| check.value.id.folded());
+
         let instance = self.store_in_service(node_key, InstanceRow { service: stored, checks: checks_by_id.into() });
         let Some(node) = self.state.nodes.get_mut(node_key).map(Arc::make_mut) else { return };
         node.checks.extend(instance.checks.iter().map(|check| (check.value.id.folded(), Arc::clone(check))));
         node.instances.insert(service.id.folded(), instance);
         self.state.addresses.put_instance(&node.node.value, service);
         self.recorder.record_put_instance(node, None, service);
+
         for check in checks {
             self.recorder.record_put_check(node, None, check);
             self.touched.insert(Topic::Checks);
@@ -190,12 +199,14 @@ impl<'a> StateChange<'a> {
         if old.as_ref().is_some_and(|old| old.service.value == *service) {
             return;
         }
+
         if let Some(old) = &old {
             self.note_relabelled_checks(old, service);
             if old.service.value.name.folded() != service.name.folded() {
                 self.remove_from_service(node_key, old);
             }
         }
+
         self.state.index_address(node_key, old.as_deref(), Some(service));
         let created = old.as_ref().map_or(self.index, |old| old.service.created);
         let stored = Versioned { value: service.clone(), created, modified: self.index };
@@ -222,6 +233,7 @@ impl<'a> StateChange<'a> {
         if old.as_ref().is_some_and(|old| old.value == *check) {
             return;
         }
+
         self.recorder.record_put_check(node, old.as_ref().map(|old| &old.value), check);
         if let Some(old) = &old
             && old.value.service_id.as_ref().map(InstanceId::folded)
@@ -229,6 +241,7 @@ impl<'a> StateChange<'a> {
         {
             self.detach_check(node_key, old);
         }
+
         let created = old.map_or(self.index, |old| old.created);
         let stored = Arc::new(Versioned { value: check.clone(), created, modified: self.index });
         self.edit_node(node_key, |node| {
@@ -237,6 +250,7 @@ impl<'a> StateChange<'a> {
                 node.own_checks.insert(id, stored.clone());
             }
         });
+
         self.touched.extend([Topic::Checks, Topic::Node(node_key.clone())]);
         match &check.service_id {
             Some(instance) => self.edit_instance(node_key, &instance.folded(), |old| old.with_check(stored)),
@@ -281,6 +295,7 @@ impl<'a> StateChange<'a> {
         if let Some(node) = self.state.nodes.get(node_key) {
             self.recorder.record_instance(&node.node.value, &instance.service.value, RecordChange::Removed);
         }
+
         self.remove_from_service(node_key, &instance);
         self.state.index_address(node_key, Some(&instance), None);
         self.edit_node(node_key, |node| {
@@ -289,6 +304,7 @@ impl<'a> StateChange<'a> {
                 node.checks.remove(&check.value.id.folded());
             }
         });
+
         if !instance.checks.is_empty() {
             self.touched.insert(Topic::Checks);
         }
@@ -302,6 +318,7 @@ impl<'a> StateChange<'a> {
             self.remove_from_service(node_key, instance);
             self.state.addresses.remove_instance(&node.node.value, &instance.service.value);
         }
+
         self.state.node_ids.remove(&FoldedName::new(&node.node.value.id));
         self.state.addresses.remove_node(&node.node.value);
         self.forget_coordinate(node_key);
@@ -461,6 +478,7 @@ impl State {
         if *skip_node_update || node.id.is_empty() {
             return Ok(());
         }
+
         let Some(holder) = self.nodes.get(&node.name.folded()) else { return Ok(()) };
         let held = &holder.node.value;
         let liveness = holder.own_checks.get(FoldedName::new(LIVENESS_CHECK).as_str());
@@ -468,6 +486,7 @@ impl State {
         if held.id.is_empty() || held.id == node.id || !is_alive {
             return Ok(());
         }
+
         Err(CommandRefusal::NodeNameTaken {
             name: node.name.clone(),
             holder: held.id.clone(),

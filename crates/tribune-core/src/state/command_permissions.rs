@@ -170,6 +170,7 @@ impl CommandAuthorizer<'_> {
         if let Some(on) = on.filter(|_| service.id.folded().as_str() == SERVER_INSTANCE) {
             self.write(Resource::Node, on.node.value.name.as_str())?;
         }
+
         // Lookups ignore case, so the existing spelling of the name must be writable too.
         let others = self.state.services.get(&service.name.folded()).and_then(|service| service.name());
         others.map_or(Ok(()), |name| self.write(Resource::Service, name.as_str()))?;
@@ -178,6 +179,7 @@ impl CommandAuthorizer<'_> {
         {
             self.write(Resource::Service, &role.destination)?;
         }
+
         match on.and_then(|on| on.instances.get(&service.id.folded())) {
             Some(old) => self.write_on(on, old.service.value.name.as_str()),
             None => Ok(()),
@@ -403,6 +405,7 @@ pub(super) fn retain_visible(records: &mut Vec<SnapshotRecord>, authority: &Auth
     if !matches!(authority, Authority::Token(_)) {
         return;
     }
+
     let mut can_read_node = true;
     let mut hidden = BTreeSet::new();
     records.retain(|record| match record {

@@ -29,6 +29,7 @@ impl State {
                 DiffItem::Remove(_, old) => recorder.record_node(&old.node.value, RecordChange::Removed),
             }
         }
+
         for entry in old.keys.entries.diff(&self.keys.entries) {
             match entry {
                 DiffItem::Add(_, new) => recorder.record_key(None, Some(&new.value)),
@@ -39,6 +40,7 @@ impl State {
                 DiffItem::Remove(_, old) => recorder.record_key(Some(&old.value), None),
             }
         }
+
         for session in old.sessions.by_id.diff(&self.sessions.by_id) {
             match session {
                 DiffItem::Add(_, new) => recorder.record_session(&new.value, None),
@@ -46,6 +48,7 @@ impl State {
                 DiffItem::Remove(_, old) => recorder.record_session(&old.value, Some(SessionEnd::Restored)),
             }
         }
+
         for object in old.acl.objects.diff(&self.acl.objects) {
             match object {
                 DiffItem::Add(_, new) => recorder.record_acl(&self.acl, None, Some(&new.value)),
@@ -75,6 +78,7 @@ fn compare_contents(recorder: &mut ChangeRecorder, old: &NodeRow, new: &NodeRow)
             }
         }
     }
+
     let is_removed_with_instance = |check: &Arc<Versioned<Check>>| {
         check.value.service_id.as_ref().is_some_and(|id| !new.instances.contains_key(&id.folded()))
     };

@@ -65,9 +65,11 @@ impl StateChange<'_> {
         if expected.is_some_and(|expected| expected != old.map_or(Index(0), |old| old.modified)) {
             return Err(ConfigRefusal::Modified);
         }
+
         if old.map(|old| &old.value) == new {
             return Ok(());
         }
+
         match new {
             Some(entry) => {
                 let default = self.state.default_failover_group().filter(|group| Some(*group) != old);
@@ -82,6 +84,7 @@ impl StateChange<'_> {
             }
             None => drop(self.state.config.entries.remove(&key)),
         }
+
         self.touched.insert(Topic::Config);
         Ok(())
     }

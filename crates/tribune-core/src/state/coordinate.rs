@@ -59,6 +59,7 @@ mod tests {
         let mut state = State::default();
         let node = Node::new(name("A"), "10.0.0.1");
         state.apply(Index(1), &Command::from(Registration::new(node)));
+
         let catalog = state.index_of(&Topic::Catalog);
         assert_eq!(state.apply(Index(2), &put("b", 0.1)).outcome, CommandOutcome::Unchanged);
         assert_eq!(state.apply(Index(3), &put("a", 0.1)).touched, [Topic::Coordinates]);
@@ -67,6 +68,7 @@ mod tests {
         assert_eq!(state.index_of(&Topic::Coordinates), Index(3));
         assert_eq!(state.index_of(&Topic::Catalog), catalog);
         assert_eq!(state.coordinate("a").unwrap().height, 0.1);
+
         let slice =
             State::from_records(state.view(&Authority::Unrestricted).slice(&Topic::Node(name("a").folded()))).unwrap();
         assert_eq!(slice.coordinate("a"), state.coordinate("a"));

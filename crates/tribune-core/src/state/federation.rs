@@ -58,6 +58,7 @@ impl FederationTable {
         for ban in archived.values().filter(|entry| entry.is_removed && !is_own(&entry.name)) {
             self.edit_entry(&ban.name, |entry| entry.merge(ban));
         }
+
         let is_same_name =
             |new: &DatacenterIdentity| old.identity.as_ref().is_none_or(|it| it.datacenter == new.datacenter);
         self.identity = self.identity.take().filter(is_same_name).or_else(|| old.identity.clone());
@@ -65,6 +66,7 @@ impl FederationTable {
         if let Some(running) = old.promotion.as_ref().filter(|it| Some(&it.origin) == self.acl_origin.as_ref()) {
             self.promote(running);
         }
+
         if self.index.max(old.index) > Index(0) {
             self.index = index;
         }
@@ -131,6 +133,7 @@ impl StateChange<'_> {
                 table.acl_origin = Some(origin.clone());
             }
         }
+
         if *table != old {
             self.touched.insert(Topic::Federation);
         }

@@ -41,6 +41,7 @@ impl State {
                     imported.splice(1..1, node.into_iter().chain(liveness));
                 }
             }
+
             let topics = [Topic::Node(name), Topic::Service(FoldedName::new(SERVER_INSTANCE))];
             imported.extend(topics.map(|topic| SnapshotRecord::Topic(topic, self.index)));
         }

@@ -107,6 +107,7 @@ impl StateChange<'_> {
             KvPutMode::Release(session) if held == Some(session) => (None, locked),
             KvPutMode::Release(_) => return Err(KvRefusal::NotHeld),
         };
+
         let KvPut { key, value, flags, .. } = put;
         self.store_key(KvEntry { key: key.clone(), value: value.clone(), flags: *flags, lock_index, session });
         Ok(())
@@ -139,12 +140,14 @@ impl StateChange<'_> {
         if old.as_ref().is_some_and(|old| old.value == entry) {
             return;
         }
+
         let before = old.as_ref().and_then(|old| old.value.session.as_ref());
         self.state.sessions.set_key_holder(&entry.key, before, entry.session.as_ref());
         let is_first_change = self.touched.insert(Topic::Key(entry.key.clone()));
         if is_first_change && old.is_none() {
             self.new_keys.push(entry.key.clone());
         }
+
         self.recorder.record_key(old.as_ref().map(|old| &old.value), Some(&entry));
         let created = old.map_or(self.index, |old| old.created);
         let key = entry.key.clone();

@@ -77,6 +77,7 @@ impl StateChange<'_> {
         if !is_new && old.is_none() {
             return Err(QueryRefusal::Unknown(query.id.clone()));
         }
+
         let name = FoldedName::new(&query.name);
         if query.name.is_empty() {
             if query.template.is_some() && queries.is_taken(&name, &key) {
@@ -87,6 +88,7 @@ impl StateChange<'_> {
         } else if queries.by_id.contains_key(&name) {
             return Err(QueryRefusal::NameIsId(query.name.clone()));
         }
+
         let is_there = |id: SessionId| self.state.sessions.by_id.contains_key(&id);
         if !query.session.is_empty() && !SessionId::new(&query.session).is_ok_and(is_there) {
             return Err(QueryRefusal::NoSession(query.session.clone()));
@@ -94,6 +96,7 @@ impl StateChange<'_> {
         if old.is_some_and(|old| old.value == *query) {
             return Ok(());
         }
+
         let created = old.map_or(self.index, |old| old.created);
         let stored = Versioned { value: query.clone(), created, modified: self.index };
         self.state.queries.insert_query(stored);
@@ -200,6 +203,7 @@ mod tests {
         let mut log = Log(State::default());
         assert_eq!(log.put(query("1", "Web", "web", false), true), Ok(CommandOutcome::Applied));
         assert_eq!(log.put(query("1", "Web", "web", false), false), Ok(CommandOutcome::Unchanged));
+
         let taken = |name: &str| Err(QueryRefusal::NameTaken(name.into()));
         assert_eq!(log.put(query("2", "WEB", "x", false), true), taken("WEB"));
         assert_eq!(log.put(query("2", "web", "x", true), true), taken("web"));
@@ -208,6 +212,7 @@ mod tests {
         assert_eq!(log.put(query("1", "other", "web", false), false), Ok(CommandOutcome::Applied));
         assert_eq!(log.service("web"), None);
         assert_eq!((log.service("OTHER"), log.service("1")), (Some("web".into()), Some("web".into())));
+
         let bound = PreparedQueryDefinition { session: "s".into(), ..query("3", "", "x", false) };
         assert_eq!(log.put(bound, true), Err(QueryRefusal::NoSession("s".into())));
         let gone = log.0.apply(Index(99), &Command::DeleteQuery("1".into()));
@@ -223,6 +228,7 @@ mod tests {
         let mut log = Log(State::default());
         log.0.apply(Index(1), &Command::from(Registration::new(node)));
         log.0.apply(Index(2), &Command::Session(Box::new(SessionChange::Create(session.clone()))));
+
         let bound = |id: &str, session: &str| PreparedQueryDefinition {
             session: session.into(),
             ..query(id, "", "web", false)
@@ -230,10 +236,12 @@ mod tests {
         assert_eq!(log.put(bound("q1", &session.id.as_str().to_uppercase()), true), Ok(CommandOutcome::Applied));
         assert_eq!(log.put(bound("q2", session.id.as_str()), true), Ok(CommandOutcome::Applied));
         assert_eq!(log.put(bound("q3", ""), true), Ok(CommandOutcome::Applied));
+
         // A query that was unbound before the session ended is kept.
         assert_eq!(log.put(bound("q2", ""), false), Ok(CommandOutcome::Applied));
         let mut again = State::from_records(log.0.records()).unwrap();
         assert_eq!(again, log.0);
+
         for state in [&mut log.0, &mut again] {
             let end = SessionChange::Destroy(session.id.clone());
             let ended = state.apply(Index(9), &Command::Session(Box::new(end)));
@@ -253,6 +261,7 @@ mod tests {
         {
             assert_eq!(log.put(query(id, name, service, true), true), Ok(CommandOutcome::Applied));
         }
+
         log.put(query("4", "geo-db-exact", "exact", false), true).unwrap();
         for (name, service) in [
             ("x", "all-x"),
@@ -266,6 +275,7 @@ mod tests {
             assert_eq!(log.service(name).as_deref(), Some(service), "{name}");
         }
         assert_eq!(log.put(query("5", "", "x", true), true), Err(QueryRefusal::CatchAllTaken));
+
         let again = State::from_records(log.0.records()).unwrap();
         assert_eq!(again, log.0);
         assert_eq!(again.find_prepared_query("geo-a"), log.0.find_prepared_query("geo-a"));

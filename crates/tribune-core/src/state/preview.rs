@@ -40,6 +40,7 @@ impl State {
         if !is_same_node || !checks.iter().filter_map(|check| check.service_id.as_ref()).all(of_service) {
             return false;
         }
+
         let is_new_instance = service.as_ref().is_some_and(|service| {
             held.instances.get(&service.id.folded()).is_none_or(|old| old.service.value != *service)
         });

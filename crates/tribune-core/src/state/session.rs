@@ -216,6 +216,7 @@ impl StateChange<'_> {
         self.touch_session(session);
         self.recorder.record_session(session, Some(reason));
         self.end_bound_queries(id);
+
         let length = session.lock_delay.min(LOCK_DELAY_MAX);
         for key in self.state.sessions.keys_held_by(id) {
             self.release_key(&key, session.behavior);
@@ -279,6 +280,7 @@ impl StateChange<'_> {
             let ids = sessions.by_node.get(node).into_iter().flat_map(|on| on.ids.iter().cloned());
             return ids.map(|id| (id, SessionEnd::NodeRemoved)).collect();
         };
+
         let is_valid_check = |check: &FoldedName| {
             entry.checks.get(check).is_some_and(|check| check.value.status != HealthStatus::Critical)
         };

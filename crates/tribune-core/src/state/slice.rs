@@ -53,6 +53,7 @@ impl View<'_> {
             let checks = on_node[0].node_checks().chain(on_node.iter().flat_map(InstanceView::own_checks));
             records.extend(checks.map(|check| SnapshotRecord::Check(Arc::new(check.clone()))));
         }
+
         records.push(self.index_record(Topic::Service(FoldedName::new(&query.service))));
         let Some(near) = NearNode::resolve(self, &query.near, origin) else { return records };
         let named = |record: &SnapshotRecord| {
@@ -65,6 +66,7 @@ impl View<'_> {
             Some(client) => records.extend(client_placeholder(client, near.coordinate).into_iter().flatten()),
             None => drop(nodes.insert(near.node)),
         }
+
         records.extend(nodes.iter().filter_map(|key| self.state().coordinate_record(key)));
         records
     }

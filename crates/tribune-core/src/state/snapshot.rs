@@ -185,6 +185,7 @@ impl State {
         if old.takeover.version > 0 {
             self.takeover = old.takeover;
         }
+
         self.federation.take_over_from(&old.federation, index);
         if self.config.index.max(old.config.index) > Index(0) {
             self.config.index = index;
@@ -192,6 +193,7 @@ impl State {
         if self.acl.index.max(old.acl.index) > Index(0) {
             self.acl.index = index;
         }
+
         self.keys.tombstones.floor = index;
         let sessions = &mut self.sessions;
         sessions.lease_term = old.sessions.lease_term;
@@ -267,6 +269,7 @@ impl State {
             node_floor: self.sessions.node_tombstones.floor,
             term: self.sessions.lease_term,
         };
+
         let is_unused = self.keys == KvTable::default() && self.sessions == SessionTable::default();
         let marks = (!is_unused).then_some(marks);
         let keys = self.keys.entries.values().map(|entry| SnapshotRecord::Kv((**entry).clone()));
@@ -298,6 +301,7 @@ impl State {
         let on_nodes = self.sessions.by_node.iter();
         let on_nodes = on_nodes.map(|(node, on_node)| (Topic::NodeSessions(node.clone()), on_node.index));
         let gone_nodes = self.sessions.node_tombstones.topics(Topic::NodeSessions);
+
         let gone = self
             .sessions
             .tombstones
@@ -325,6 +329,7 @@ impl State {
             (Topic::Coordinates, self.topics.coordinates),
             (Topic::Queries, self.queries.index),
         ];
+
         let nodes = self.nodes.iter().map(|(key, node)| (Topic::Node(key.clone()), node.index));
         let services = self.services.iter().map(|(key, held)| (Topic::Service(key.clone()), held.index));
         let gone_nodes = self.topics.node_tombstones.topics(Topic::Node);
@@ -343,6 +348,7 @@ impl State {
         let mut state = State { index, ..State::default() };
         state.topics.node_tombstones.floor = node_floor;
         state.topics.service_tombstones.floor = service_floor;
+
         let mut current: Option<NodeRow> = None;
         for record in records {
             match record {
@@ -398,6 +404,7 @@ impl State {
                 }
             }
         }
+
         state.insert_node(current);
         Ok(state)
     }
@@ -452,6 +459,7 @@ impl NodeRow {
                 Arc::make_mut(instance).put_check(check.clone());
             }
         }
+
         self.checks.insert(id, check);
         Ok(())
     }

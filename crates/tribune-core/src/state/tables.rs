@@ -145,6 +145,7 @@ impl ServiceRow {
                 None => drop(self.tag_counts.insert(tag.clone(), 1)),
             }
         }
+
         for tag in distinct_tags(before) {
             match self.tag_counts.get_mut(tag.as_str()) {
                 Some(count) if *count > 1 => *count -= 1,

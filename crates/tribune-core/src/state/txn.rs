@@ -28,6 +28,7 @@ impl State {
         let before = self.clone();
         let mut change = StateChange::new(self, index, recorder);
         change.reader = reader;
+
         let mut results = TxnResults::default();
         let mut errors = Vec::new();
         for (at, op) in transaction.0.iter().enumerate() {
@@ -36,6 +37,7 @@ impl State {
                 Err(why) => errors.push(TxnError { op: at, why }),
             }
         }
+
         if !errors.is_empty() {
             *self = before;
             return CommandEffect {
@@ -44,6 +46,7 @@ impl State {
                 changes: Vec::new(),
             };
         }
+
         let (touched, changes) = change.finish();
         let outcome = CommandOutcome::Transacted { changed: !touched.is_empty(), results: results.all };
         CommandEffect { outcome, touched, changes }
@@ -216,6 +219,7 @@ impl StateChange<'_> {
                 return Err(TxnRefusal::Stale { item, deletes: record.is_none() });
             }
         }
+
         if let Some(record) = record {
             let registration = registration(self, record)?;
             self.register(&registration).map_err(wrap_refusal)?;
@@ -333,11 +337,13 @@ mod tests {
             let key = KvKey::new(key).unwrap();
             KvChange::Put(KvPut { key, value, flags: 0, mode: KvPutMode::Always })
         };
+
         let value = KvValue::from(vec![7; 64 << 10]);
         for number in 0..100 {
             let put = put(format!("large/{number}"), value.clone());
             state.apply(Index(number + 1), &Command::Kv(Box::new(put)));
         }
+
         let everything = TxnOp::KvRead(KvRead::GetTree("".into()));
         let once = Transaction(vec![everything.clone()]);
         assert!(
@@ -351,6 +357,7 @@ mod tests {
         };
         too_much(state.read_transaction(&Transaction(ops.clone()), &Authority::Unrestricted));
         ops.insert(0, TxnOp::Kv(put("new".to_owned(), KvValue::default())));
+
         let command = Command::Transaction(Box::new(Transaction(ops)));
         too_much(state.preview(&command));
         let CommandOutcome::Transacted { changed: true, results } = state.apply(Index(200), &command).outcome else {

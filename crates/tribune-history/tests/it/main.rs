@@ -151,10 +151,12 @@ fn cursors_are_independent_of_batching() {
     let mut other = Server::start(HistoryConfig::default());
     one.apply(1, &commands, 1);
     other.apply(1, &commands, 37);
+
     let seen = one.all_after(None, &everything());
     let expected = other.all_after(None, &everything());
     assert_same(&seen, &expected);
     assert!(seen.len() > 400, "{}", seen.len());
+
     for past in &seen {
         // A client that resumes on another server gets exactly the remaining changes.
         let rest = seen.iter().filter(|later| later.cursor > past.cursor).count();
@@ -184,6 +186,7 @@ fn large_replay_creates_no_gap() {
     let directory = tempfile::tempdir().unwrap();
     let mut server = Server::in_directory(directory.path());
     server.apply(1, &status_flips(100), 10);
+
     let before = server.all_after(None, &everything());
     let mut server = server.restart();
     let key = KvKey::new("large").unwrap();
@@ -204,6 +207,7 @@ fn torn_segment_is_recovered_and_completed_from_the_log() {
     let commands = status_flips(100);
     let mut whole = Server::start(HistoryConfig::default());
     whole.apply(1, &commands, 1);
+
     for cut in [1, 9, 200, 1000] {
         let directory = tempfile::tempdir().unwrap();
         let mut server = Server::in_directory(directory.path());
@@ -239,6 +243,7 @@ fn only_a_foreign_snapshot_creates_a_gap() {
     };
     let oldest = gone(&server);
     assert_eq!(oldest, HistoryCursor::behind(Index(40)));
+
     let known = server.all_after(Some(oldest), &everything());
     assert!(known.first().is_some_and(|first| first.index == Index(41)));
     let backwards = server.all_before(&everything());
@@ -261,13 +266,16 @@ fn retention_enforces_size_and_age_limits() {
     };
     let mut server = Server::start(config);
     server.apply(1, &status_flips(3000), 10);
+
     let stored = || segment_files(directory.path()).iter().map(|file| fs::metadata(file).unwrap().len()).sum::<u64>();
     assert!((16 << 10..=64 << 10).contains(&stored()), "{} bytes", stored());
+
     let gone = server.history.read_after(Some(HistoryCursor::default()), &everything(), 9);
     let Err(HistoryReadError::Gone { oldest }) = gone else { panic!("{gone:?}") };
     let all = server.all_after(None, &everything());
     assert_same(&all, &server.all_after(Some(oldest), &everything()));
     assert!(all.len() > 50 && all.last().unwrap().index == Index(3000));
+
     let mut backwards = server.all_before(&everything());
     backwards.reverse();
     assert_same(&backwards, &all);
@@ -292,6 +300,7 @@ fn filters_match_across_segments() {
     commands.insert(500, instance("rare", "Single", HealthStatus::Critical));
     server.apply(1, &commands, 10);
     assert!(segment_files(directory.path()).len() > 5);
+
     let everywhere = server.all_after(None, &everything());
     let matching = |filter: &HistoryFilter| {
         let found = server.all_after(None, filter);
@@ -303,10 +312,12 @@ fn filters_match_across_segments() {
         assert_same(&found, &expected);
         found.len()
     };
+
     let folded = |name| ServiceName::new(name).unwrap().folded();
     assert_eq!(matching(&HistoryFilter { service: Some(folded("SINGLE")), ..everything() }), 2);
     assert_eq!(matching(&HistoryFilter { nodes: vec![folded("rare")], ..everything() }), 3);
     assert!(matching(&HistoryFilter { kinds: vec![tribune_core::ChangeKind::Node], ..everything() }) == 4);
+
     let key = KeySelection::One(KvKey::new("none").unwrap());
     assert_eq!(matching(&HistoryFilter { key: Some(key), ..everything() }), 0);
     let late = HistoryFilter { not_before: Some(Timestamp(HOUR + 990)), ..everything() };
@@ -323,12 +334,14 @@ fn status_time_outlives_history_retention() {
     let critical = instance("ill", "web", HealthStatus::Critical);
     server.apply(1, std::slice::from_ref(&critical), 1);
     server.apply(2, &status_flips(2000), 10);
+
     let Command::Register(critical) = critical else { panic!("a registration") };
     let name = NodeName::new("ill").unwrap();
     let stored = |value: Check| Versioned { value, created: Index(1), modified: Index(1) };
     let check = stored(critical.checks[0].clone());
     let since = |server: &Server| server.history.since(&name, &check, Timestamp(0));
     assert_eq!(since(&server), StatusSince::At(Timestamp(HOUR + 1)));
+
     let is_recorded =
         |past: &PastChange| matches!(&past.event, PastEvent::Change(Change::Check { node, .. }) if *node == name);
     assert!(!server.all_after(None, &everything()).iter().any(is_recorded));
@@ -364,12 +377,14 @@ fn status_times_are_checkpointed_lazily_and_survive_a_crash() {
         next += commands.len() as u64 + 1;
     };
     apply(std::slice::from_ref(&critical));
+
     let first = segment_files(directory.path()).remove(0);
     let mut commands = status_flips(2000).into_iter();
     while segment_files(directory.path()).len() < 3 {
         apply(&[commands.next().unwrap()]);
     }
     assert!(!directory.path().join("status-times").exists());
+
     while first.exists() {
         assert!(segment_files(directory.path()).len() < 16, "the segment count would trigger a checkpoint");
         apply(&[commands.next().unwrap()]);
@@ -397,6 +412,7 @@ fn sixty_thousand_changes_per_second_are_recorded() {
         let entries: Vec<_> = entries.collect();
         batches.push(AppliedChanges { through: entries.last().unwrap().index, time: Timestamp(HOUR), entries });
     }
+
     let count: usize = batches.iter().flat_map(|batch| &batch.entries).map(|entry| entry.changes.len()).sum();
     let started = std::time::Instant::now();
     batches.into_iter().for_each(|batch| server.history.record(batch));

@@ -45,6 +45,7 @@ pub(crate) fn authorize_request<'a>(
     if let Some(authorized) = authorize_cached(service, access, request) {
         return Either::Left(ready(authorized));
     }
+
     let authorizer = service.authorizer_for(request.uri().path());
     let token = request_token(request.uri(), request.headers());
     Either::Right(async move {

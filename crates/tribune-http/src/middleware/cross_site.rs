@@ -60,6 +60,7 @@ impl CrossSiteGuard {
                 "{name:?} is not a name of this agent: use localhost, or add the name to http_config.allowed_hosts"
             ));
         }
+
         let only_reads = [Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method());
         if only_reads {
             let is_refused = self.allowed_origin.is_none() && is_cross_site_fetch(request.headers());
@@ -69,6 +70,7 @@ impl CrossSiteGuard {
                     .to_owned()
             });
         }
+
         let origin = request.headers().get(ORIGIN)?;
         (!self.may_write(origin, host().as_ref())).then(|| {
             format!(
@@ -166,6 +168,7 @@ mod tests {
             // Remote clients may use host names that the agent does not know.
             check(host, "10.0.0.7", false);
         }
+
         for host in [
             "localhost:8500",
             "LOCALHOST",
@@ -203,6 +206,7 @@ mod tests {
             check(method.clone(), "http://127.0.0.1:8500", "127.0.0.1:8500", false);
             check(method.clone(), "https://registry.example", "127.0.0.1:8500", false);
         }
+
         check(Method::POST, "https://10.0.0.1", "10.0.0.1", false);
         check(Method::GET, "http://evil.example", "127.0.0.1:8500", false);
     }

@@ -164,6 +164,7 @@ mod tests {
             "session.rs",
             "unsupported.rs",
         ];
+
         let missing: Vec<_> = routes_with_rest(&files)
             .into_iter()
             // An agent handles the first itself, and rejects all other paths below the second.

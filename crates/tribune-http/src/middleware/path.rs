@@ -60,6 +60,7 @@ fn clean_segments(path: &str) -> String {
             other => segments.push(other),
         }
     }
+
     let mut clean = String::with_capacity(path.len());
     for segment in &segments {
         clean.push('/');
@@ -97,6 +98,7 @@ mod tests {
             assert_eq!(normalize_path(path), Ok(NormalizedPath::Clean(Cow::Borrowed(path))));
         }
         assert_eq!(normalize_path("/v1/kv/a%20b%c3%a4"), Ok(NormalizedPath::Clean("/v1/kv/a bä".into())));
+
         for (raw, moved) in [
             ("/v1//kv", "/v1/kv"),
             ("/v1/./kv/", "/v1/kv/"),

@@ -63,6 +63,7 @@ impl Service<Request> for GuardedRoute {
             access: RouteAccess::of(request.method(), route),
             metrics: Arc::new(RouteMetrics::new(request.method(), route)),
         });
+
         let service = ServiceContext::of(request.extensions());
         let access = profile.access;
         if request.body().is_end_stream()
@@ -72,6 +73,7 @@ impl Service<Request> for GuardedRoute {
             request.extensions_mut().insert(authority);
             return self.handle(request);
         }
+
         let route = self.clone();
         Box::pin(async move { Ok(route.authorize_and_handle(&service, access, request).await.into_response()) })
     }
@@ -97,6 +99,7 @@ impl GuardedRoute {
             request = collect_request(request, limit).await?;
             authority = authorize_again(service, authorizer, access, &authority).await?;
         }
+
         let is_guarded_read = request.method() == Method::GET && access.needs_permission();
         request.extensions_mut().insert(authority.clone());
         let Ok(response) = self.handle(request).await;

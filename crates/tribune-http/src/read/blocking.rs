@@ -228,9 +228,11 @@ impl DatacenterContext {
         if shared.is_cache_hit {
             query.note_cached_access(&caller);
         }
+
         if let Some(counters) = &query.counters {
             counters.record(&shared.rendered.json.plain);
         }
+
         let has_new_data = shared.rendered.index > known && !shared.rendered.was_current_at(known);
         if known == Index(0) || has_new_data || shared.rights_index > known {
             return Ok(shared);
@@ -307,6 +309,7 @@ impl DatacenterContext {
             if *caller != entry.key().authority || state.is_provisional() != entry.key().is_provisional {
                 entry = self.cache_entry(query, entry.key().query.clone(), caller.clone(), &state).await?;
             }
+
             // Never 0, which clients interpret as a non-blocking query.
             match entry.lookup(query.topics.data_index(state.view(caller)).max(Index(1))) {
                 ResponseLookup::Hit(rendered) => break (rendered, true),
@@ -337,6 +340,7 @@ impl DatacenterContext {
                 }
             }
         };
+
         let rights_index = query.topics.rights_index(state.view(caller));
         let index = rendered.index.max(rights_index);
         let is_behind = index < read_options.index && !state.has_reached(read_options.index);
@@ -389,6 +393,7 @@ impl DatacenterContext {
         let headers = response.headers_mut();
         self.insert_read_headers(headers, shared.index, read_options);
         mark_provisional(headers, shared.entry.key().is_provisional);
+
         // Do not reveal to anonymous callers that results were filtered.
         if shared.rendered.is_filtered && read_options.authority.secret().is_some() {
             headers.insert(RESULTS_FILTERED, HeaderValue::from_static("true"));

@@ -207,10 +207,12 @@ impl DatacenterRead {
         if self.query.addresses() == AddressTranslation::Wan {
             query.add_parameter("under", "wan");
         }
+
         let of_peer = self.query.get_non_empty("peer").is_some();
         if of_peer {
             query.add_parameter("peer", "");
         }
+
         let render = move |view: View<'_>| match of_peer {
             // This cluster has no peers, so there is no imported data.
             true => render(State::default().view(&Authority::Unrestricted), layout),

@@ -46,12 +46,14 @@ impl<K: Ord, T: QueuedWork> FairQueue<K, T> {
         if queue.waiting.iter().any(|(_, waiting)| *waiting == work) {
             return Ok(());
         }
+
         if queue.waiting.len() >= self.per_client_max {
             queue.waiting.retain(|(_, waiting)| waiting.has_waiter());
         }
         if queue.waiting.len() >= self.per_client_max {
             return Err(ClientQueueFull);
         }
+
         self.arrival_count += 1;
         queue.waiting.push_back((self.arrival_count, work));
         Ok(())
@@ -64,12 +66,14 @@ impl<K: Ord, T: QueuedWork> FairQueue<K, T> {
                 queue.waiting.pop_front();
             }
         }
+
         let waiting = self.client_queues.values_mut().filter(|queue| !queue.waiting.is_empty());
         let next = waiting.min_by_key(|queue| (queue.start_tag, queue.waiting.front().map(|(arrival, _)| *arrival)));
         let Some(queue) = next else {
             self.client_queues.clear();
             return None;
         };
+
         let work = queue.waiting.pop_front();
         self.virtual_time = self.virtual_time.max(queue.start_tag);
         queue.start_tag += 1;

@@ -70,6 +70,7 @@ impl FederatedScope {
                 Self::Cached(name.ok_or_else(|| ApiError::server_error(NO_PATH_TO_DATACENTER))?)
             }
         };
+
         read.query.refuse_unsupported()?;
         Ok(Some(scope))
     }
@@ -103,9 +104,11 @@ impl FederatedResponse {
             let version = part.version.unwrap_or_else(|| read.dc.jitter.next_random());
             stable_hash((before, &part.datacenter, &part.authority, version))
         });
+
         let authority = parts.first().map_or(&read.context.authority, |part| &part.authority).clone();
         let is_provisional = parts.iter().any(|part| part.state.is_provisional());
         let key = ResponseKey { authority, query: query.key.clone(), is_provisional };
+
         let prepare = move || {
             let bytes =
                 |part: &FoundRecords| part.state.estimated_bytes(query.topics.subject(), RENDERED_INLINE_BYTES_MAX);

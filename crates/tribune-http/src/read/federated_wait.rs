@@ -129,13 +129,16 @@ where
             state = read.read_state().await?;
             continue;
         }
+
         if !describes_content(known, hash) || *first_hash.get_or_insert(hash) != hash {
             let tick = read.dc.index_clock.tick_at(SystemTime::now());
             return Ok((output, next_content_index(known, tick, hash)));
         }
+
         if is_over || Instant::now() >= until {
             return Ok((output, known));
         }
+
         // A waiting query must not keep old states alive.
         drop(output);
         waiting.get_or_insert_with(|| read.dc.count_waiting());
@@ -170,10 +173,12 @@ where
         if federated.age.is_some_and(|age| !read.accepts_stale(age)) {
             return Err(ApiError::server_error(REMOTE_DC_UNREACHABLE).into());
         }
+
         let index = cached_index(read, &federated, index);
         if waiting.is_none() && index > known {
             return Ok(cached_response(read, federated, index).await);
         }
+
         let wait = waiting.get_or_insert_with(|| RemoteCacheWait::new(read));
         let until = wait.deadline(index);
         if wait.is_new(&federated.shared.rendered.json, index) || Instant::now() >= until {

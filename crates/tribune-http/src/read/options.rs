@@ -48,6 +48,7 @@ impl EffectiveReadOptions {
         let settings = &context.origin.settings;
         let header = |name: &str| request.headers.get(name)?.to_str().ok();
         headers::refuse_namespace(header(headers::NAMESPACE))?;
+
         let path = request.uri.path();
         let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
         let default_bound = settings.discovery_max_stale.filter(|_| is_below(&DISCOVERY_PATHS));
@@ -56,6 +57,7 @@ impl EffectiveReadOptions {
             (None, Some(bound)) => (ReadConsistency::Stale, Some(bound)),
             (None, None) => (ReadConsistency::Default, None),
         };
+
         Ok(Self {
             consistency,
             max_stale,

@@ -83,6 +83,7 @@ impl ReadPlan {
             client: service.rendering_client(request.extensions()),
             authority,
         };
+
         Some(RepeatedRead {
             plan: self.clone(),
             entry: plan.entry.upgrade()?,

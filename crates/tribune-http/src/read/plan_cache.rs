@@ -102,6 +102,7 @@ impl PlanCache {
         if request.method() != Method::GET || !request.body().is_end_stream() || !allows_plan(request.headers()) {
             return None;
         }
+
         let started = Instant::now();
         let authority = authorize_cached(service, RouteAccess::ByName, request)?.ok()?;
         let url = request.uri().path_and_query()?.as_str();
@@ -110,6 +111,7 @@ impl PlanCache {
         if *cached.url != *url || cached.settings != *settings || *cached.route.plan.authority() != authority {
             return None;
         }
+
         let read = cached.route.plan.repeat(service, authority, request)?;
         Some(Box::pin(async move {
             let response = read.respond().await.into_response();

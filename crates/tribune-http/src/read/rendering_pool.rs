@@ -120,6 +120,7 @@ impl RenderingPool {
                 }
             }
         }
+
         state.queue.push(client, task).map_err(|_| {
             let text = format!("{WAITING_PER_CLIENT_MAX} large responses are already queued for this client");
             ApiError::new(429, text)

@@ -280,6 +280,7 @@ impl RenderedResponse {
         let digest = hash_bytes(&plain);
         let (before, mut late) = previous.map(Rendering::last_response).unwrap_or_default();
         late.truncate(EARLIER_INDEXES_MAX);
+
         let Some(before) = before.filter(|before| before.json.equals_bytes(digest, &plain)) else {
             return Self {
                 index,
@@ -289,6 +290,7 @@ impl RenderedResponse {
                 late_renderings: late,
             };
         };
+
         let mut earlier = before.earlier_indexes;
         let mut remember = |index| {
             earlier.rotate_right(1);
@@ -301,6 +303,7 @@ impl RenderedResponse {
                 late.push(Arc::clone(rendering));
             }
         }
+
         remember(before.index);
         Self { index, json: Arc::clone(&before.json), is_filtered, earlier_indexes: earlier, late_renderings: late }
     }
@@ -426,8 +429,10 @@ mod tests {
             }
         };
         fetch(&cache, 5, render).await.unwrap();
+
         let (newer, _) = receiver.recv().unwrap().unwrap();
         assert!(newer.was_current_at(Index(5)) && !newer.was_current_at(Index(4)));
+
         let (newest, _) = show(&cache, 7, "b").await.unwrap();
         assert!(newest.was_current_at(Index(5)) && newest.was_current_at(Index(6)));
         assert!(newest.late_renderings.is_empty());
@@ -478,11 +483,13 @@ mod tests {
             let (encoding, first) = body(cache.to_body(&slot, &rendered.json, &client, true).await).await;
             let (_, second) = body(cache.to_body(&slot, &rendered.json, &client, true).await).await;
             assert_eq!(first.as_ptr(), second.as_ptr(), "{length}");
+
             if length < GZIP_BYTES_MIN {
                 assert_eq!((encoding, first.len()), (None, length));
                 continue;
             }
             assert_eq!(encoding.as_deref(), Some("gzip"));
+
             let mut unpacked = String::new();
             GzDecoder::new(&first[..]).read_to_string(&mut unpacked).unwrap();
             assert!(unpacked == text, "{length}");

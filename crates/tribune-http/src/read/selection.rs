@@ -102,14 +102,17 @@ impl ListSelection {
         for tag in &self.tags {
             query.add_parameter("tag", tag);
         }
+
         for (key, value) in &self.node_meta {
             query.add_parameter("meta", key);
             query.add_parameter("is", value);
         }
+
         if let Some(near) = &self.near {
             query.add_parameter("near", near.as_str());
             query.topics.add_topic(Topic::Coordinates);
         }
+
         if let Some(filter) = &self.filter {
             query.add_parameter("filter", filter);
             // Compiling a regular expression may take tens of milliseconds, however short the list is.

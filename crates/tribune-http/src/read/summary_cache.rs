@@ -61,6 +61,7 @@ pub(crate) fn summarize_service(view: View<'_>, service: &ServiceView<'_>, histo
         *count += 1;
         *since = since.take().into_iter().chain(failing_since(causes, &instance.node.value.name, history)).min();
     }
+
     summary.since = if summary.warning + summary.critical > 0 { failing } else { planned }.map(format_rfc3339);
     summary
 }

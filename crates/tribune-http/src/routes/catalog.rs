@@ -99,10 +99,12 @@ async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
         }
         return list_federated_services(&read, scope, query).await;
     }
+
     if selection.selects_instances() {
         query.topics.add_topic(Topic::Nodes);
         query.covered_by = Some(Topic::Catalog);
     }
+
     let datacenter = read.dc.config.name.clone();
     read.respond_with_plan(query, move |view, layout| {
         if selection.selects_instances() {
@@ -144,6 +146,7 @@ async fn list_instances(name: PathTail, read: DatacenterRead, in_mesh: bool) -> 
     if !in_mesh && let Some(scope) = FederatedScope::of(&read)? {
         return list_federated_instances(&read, scope, InstanceForm::Catalog, name, selection, query).await;
     }
+
     query.counters = (!in_mesh).then(|| read.dc.lookup_labels.catalog_counters(&name));
     let datacenter = read.dc.config.name.clone();
     read.respond_with_plan(query, move |view, layout| {

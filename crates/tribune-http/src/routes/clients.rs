@@ -41,6 +41,7 @@ async fn list_clients(
     let own = readable.map(|name| describe(&name, &clients.of(&name), named.is_some(), now)).collect();
     let mut body = ClientsBody::default();
     body.add(own);
+
     for (server, report) in context.query_other_servers::<ClientsBody>(&query, call, INTERACTIVE_QUERY_TIMEOUT).await {
         match report {
             Ok(report) => body.add(report.services),

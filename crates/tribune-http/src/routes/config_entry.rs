@@ -91,6 +91,7 @@ async fn get_entry(read: &DatacenterRead, kind: ConfigKind, name: &str) -> Resul
     if let Some(resource) = required_resource(kind) {
         query = query.needing(resource, "", Access::Read);
     }
+
     let render = move |view: View<'_>, layout| {
         json::found_to_vec(view.state().config_entry(kind, folded.as_str()).map(ConfigEntryJson::from), layout)
     };

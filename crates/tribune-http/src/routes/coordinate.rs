@@ -51,6 +51,7 @@ async fn list_node_coordinates(read: DatacenterRead) -> Result<Response, Error> 
     if segment {
         query.add_parameter("segment", "");
     }
+
     read.respond(query, move |view, layout| {
         let selected = view.nodes().filter(|node| !segment && selection.matches_node(&node.node().value));
         json::list_to_vec(selected.filter_map(|node| coordinate_entry(view, &node)), layout)
@@ -70,6 +71,7 @@ async fn get_node_coordinate(name: PathTail, read: DatacenterRead) -> Result<Res
     if !is_known {
         return Err(ApiError::not_found("").into());
     }
+
     let name = FoldedName::new(name);
     let mut query = CacheableQuery::new("/v1/coordinate/node/", name.as_str(), Topic::Coordinates);
     query.covered_by = Some(Topic::Node(name.clone()));

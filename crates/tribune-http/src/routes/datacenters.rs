@@ -59,6 +59,7 @@ async fn list_service_datacenters(
     let service = FoldedName::new(&name);
     let mut others = context.other_datacenters();
     others.sort();
+
     let results = match context.server.remote_catalogs() {
         Some(remote) => {
             let reads: Vec<_> = others.iter().map(|other| remote.read_service(other, &service, caller)).collect();
@@ -66,9 +67,11 @@ async fn list_service_datacenters(
         }
         None => Vec::new(),
     };
+
     // The token may have changed during the wait for other datacenters.
     let caller = context.dc.authorizer.renew(caller).await?;
     caller.require(Resource::Service, &name, Access::Read)?;
+
     let state = context.dc.discovery.state();
     let here = ServicePresence::count(context.dc.name(), &state, &caller, &service);
     let there = results.iter().flatten().filter_map(|found| {
@@ -77,6 +80,7 @@ async fn list_service_datacenters(
     });
     let mut response = JsonBody::from(json::list_to_vec(here.into_iter().chain(there), query.layout)?).into_response();
     mark_provisional(response.headers_mut(), state.is_provisional());
+
     let unconfirmed = others.iter().zip(&results).filter(|(_, result)| match result {
         Ok(found) => found.age.is_some(),
         Err(error) => !matches!(error, CallError::Refused(_) | CallError::Denied(_)),

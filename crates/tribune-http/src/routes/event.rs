@@ -72,6 +72,7 @@ async fn fire_event(
     query.refuse_unsupported()?;
     let name = name.require("Missing name")?;
     events.authority.require(Resource::Event, name, Access::Write)?;
+
     let text = |name| query.get(name).unwrap_or_default().to_owned();
     let event = Event {
         id: uuid::Uuid::new_v4().to_string().into(),
@@ -83,6 +84,7 @@ async fn fire_event(
         ltime: 0,
     };
     event.validate().map_err(invalid_event_error)?;
+
     let sent = events.fire_event(event).await?;
     // As in Consul the response has no Lamport time: the event may not have arrived anywhere yet.
     let shown = Shown { ltime: 0, ..Shown::from(&sent) };
@@ -123,6 +125,7 @@ async fn list_received_events(
             let body = JsonBody::from(json::list_to_vec(shown, query.layout)?);
             return Ok(([(INDEX, HeaderValue::from(index))], body).into_response());
         }
+
         let wait = async {
             tokio::select! {
                 changed = timeout_at(until, log.changed()) => !matches!(changed, Ok(Ok(()))),

@@ -59,6 +59,7 @@ async fn admit_datacenter(
     let state = context.dc.replica.confirmed_state().await?;
     let replaces_acls = context.admission_replaces_acls(&state, &datacenter, is_forced);
     drop(state);
+
     if replaces_acls {
         context.authority.require(Resource::Acl, "", Access::Write)?;
         // Only the leader replicates, and so learns the origin of the primary.
@@ -67,6 +68,7 @@ async fn admit_datacenter(
     } else if is_forced {
         return Err(bad_request(format!("{REPLACE_ACLS} applies only to the primary datacenter, with ACLs enabled")));
     }
+
     let until = Timestamp::from(SystemTime::now()).saturating_add(TAKEOVER_PERIOD);
     context.change_federation(FederationChange::Admit { datacenter: datacenter.clone(), until }).await?;
     if replaces_acls {
@@ -87,9 +89,11 @@ async fn remove_datacenter(
             "{datacenter} is the primary datacenter: first promote another one with `tribune federation primary NAME`"
         )));
     }
+
     if state.federation().datacenter(&datacenter).is_none() {
         return Err(ApiError::not_found(format!("datacenter {datacenter} is not known")).into());
     }
+
     context.change_federation(FederationChange::Remove(datacenter.clone())).await?;
     if context.is_primary() && state.acl().admission(&datacenter).is_some() {
         // This follows from the removal, so it needs no permission of its own.
@@ -174,6 +178,7 @@ impl Authorized<ServerContext> {
                 tokio::time::sleep(PRIMARY_RETRY_PAUSE).await;
             }
         };
+
         tokio::time::timeout(PRIMARY_WAIT_MAX, fetch).await.map_err(|_| {
             let status = status();
             let reason = status.as_ref().and_then(|it| it.current_error()).unwrap_or("it reported no ACL origin");
@@ -192,10 +197,12 @@ impl Authorized<ServerContext> {
         if self.dc.authorizer.default_policy().is_none() {
             return Err(bad_request("ACLs are disabled, so there is no primary datacenter".to_owned()));
         }
+
         if !self.may_see_shared_secrets() {
             let text = "Permission denied: a promotion affects all datacenters, so it requires a global token";
             return Err(ApiError::new(403, text).into());
         }
+
         if !state.acl().management_tokens(SystemTime::now().into()).any(|token| token.value.is_global()) {
             return Err(bad_request(format!(
                 "{datacenter} has no global management token: promote a datacenter that has replicated the ACLs"

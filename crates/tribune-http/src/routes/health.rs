@@ -45,6 +45,7 @@ fn respond_with_health(
     if !in_mesh && let Some(scope) = FederatedScope::of(read)? {
         return Ok(list_federated_instances(read, scope, InstanceForm::Health, name, selection, query));
     }
+
     query.counters = (!in_mesh).then(|| read.dc.lookup_labels.health_counters(&name));
     let datacenter = read.dc.config.name.clone();
     Ok(read.respond_with_plan(query, move |view, layout| {
@@ -93,6 +94,7 @@ async fn list_checks_by_status(status: PathTail, read: DatacenterRead) -> Result
     if !selection.node_meta.is_empty() {
         query.topics.add_topic(Topic::Nodes);
     }
+
     read.respond_with_plan(query, move |view, layout| {
         let filter = selection.compile_filter::<CheckJson<'_>>()?;
         let is_selected = |check: &CheckView<'_>| {

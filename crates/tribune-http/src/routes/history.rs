@@ -50,6 +50,7 @@ async fn read_history(context: Authorized<ServerContext>, query: Query, headers:
     query.refuse_unsupported()?;
     // A server without data would report an empty history.
     context.dc.replica.read(ReadConsistency::Stale).await?;
+
     let filter = parse_filter(&context, &context.authority, &query)?;
     let after = parse_cursor(query.get_non_empty("after"))?;
     let consistency = query.read_options(context.dc.config.waits)?.consistency.unwrap_or_default();
@@ -58,6 +59,7 @@ async fn read_history(context: Authorized<ServerContext>, query: Query, headers:
         let after = parse_cursor(last)?.or(after);
         return Ok(stream_events(HistoryFollower { context, query, filter, consistency, after, limit: STREAM_PAGE }));
     }
+
     let limit = query.parse_change_limit()?;
     let page = if query.has_flag("reverse") {
         if after.is_some() || query.get_non_empty("wait").is_some() {
@@ -93,10 +95,12 @@ fn parse_filter(context: &ServerContext, caller: &Authority, query: &Query) -> R
         (None, Some(prefix)) => Some(KeySelection::Below(prefix.into())),
         (None, None) => None,
     };
+
     let nodes: Vec<_> = query.get_all("node").filter(|node| !node.is_empty()).map(FoldedName::new).collect();
     if nodes.len() > NODES_MAX {
         return Err(ApiError::bad_request(format!("Cannot specify ?node more than {NODES_MAX} times")).into());
     }
+
     let mut kinds = query.parse_change_kinds()?;
     let listed = match &key {
         Some(KeySelection::One(_)) => None,
@@ -114,6 +118,7 @@ fn parse_filter(context: &ServerContext, caller: &Authority, query: &Query) -> R
             kinds = ChangeKind::ALL.into_iter().filter(|kind| *kind != ChangeKind::Key).collect();
         }
     }
+
     Ok(HistoryFilter {
         authority: caller.clone(),
         kinds,
@@ -148,6 +153,7 @@ fn respond_page(page: Result<HistoryPage, HistoryReadError>, layout: Layout) -> 
         }
         Err(error @ HistoryReadError::Io(_)) => return Err(ApiError::server_error(error.to_string()).into()),
     };
+
     let body = HistoryBody {
         cursor: page.cursor.to_string(),
         older: page.older.map(|older| older.to_string()),
@@ -190,16 +196,19 @@ impl HistoryFollower {
             let caller = self.context.dc.authorizer.renew(&self.filter.authority).await?;
             let not_before = self.filter.not_before;
             self.filter = HistoryFilter { not_before, ..parse_filter(&self.context, &caller, &self.query)? };
+
             let last_poll = Instant::now();
             let page = match self.read_page().await? {
                 Ok(page) => page,
                 Err(error) => return Ok(Err(error)),
             };
             self.after = Some(page.cursor);
+
             let is_over = page.is_latest && (Instant::now() >= until || history.is_closing());
             if is_over || !page.changes.is_empty() {
                 return Ok(Ok(page));
             }
+
             if page.is_latest {
                 waiting.get_or_insert_with(|| self.context.dc.count_waiting());
                 let dc = &self.context.dc;
@@ -239,6 +248,7 @@ fn stream_events(mut follower: HistoryFollower) -> Response {
         };
         Some((Ok::<_, Infallible>(text), should_continue.then_some(follower)))
     });
+
     let headers = [(CONTENT_TYPE, EVENT_STREAM), (CACHE_CONTROL, HeaderValue::from_static("no-store"))];
     (headers, Body::from_stream(events)).into_response()
 }
@@ -274,6 +284,7 @@ async fn list_since(context: Authorized<ServerContext>, query: Query) -> Result<
         let mut found: Vec<_> =
             checks.map(|seen| (history.since(&seen.node.value.name, seen.check, now), seen)).collect();
         found.sort_by_key(|(since, seen)| (std::cmp::Reverse(seen.check.value.status), since.time()));
+
         let bodies = found.iter().map(|(since, seen)| {
             let service = seen.service.map(|service| service.name.as_str());
             let is_exact = matches!(since, StatusSince::At(_));

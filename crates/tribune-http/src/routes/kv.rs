@@ -40,10 +40,12 @@ async fn get_key(PathTail(path): PathTail, read: DatacenterRead) -> Result<Respo
     if read.query.has_flag("recurse") {
         return get_subtree(read, path).await;
     }
+
     let key = kv::parse_key(&path)?;
     if read.query.has_flag("raw") {
         return get_raw_value(read, key).await;
     }
+
     let query = CacheableQuery::new("/v1/kv/", key.as_str(), Topic::Key(key.clone()));
     let query = query.needing(Resource::Key, key.as_str(), Access::Read);
     let render = move |view: View<'_>, layout| match view.kv_entry(&key) {
@@ -70,6 +72,7 @@ async fn get_raw_value(read: DatacenterRead, key: KvKey) -> Result<Response, Err
         let entry = view.kv_entry(&key).map(|entry| entry.value.value.as_bytes());
         Ok(entry.map_or_else(Vec::new, |value| [&[VALUE_PRESENT], value].concat()))
     };
+
     read.respond_with(query, value, |found: Bytes| {
         if found.is_empty() {
             return StatusCode::NOT_FOUND.into_response();

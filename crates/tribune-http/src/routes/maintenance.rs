@@ -76,6 +76,7 @@ async fn change_and_wait(
                 let _ = timeout_at(deadline, context.server.request_full_sync(target.node.name())).await;
             }
         }
+
         let seen = state.index_of(&topic);
         if Instant::now() >= deadline {
             return Ok(false);

@@ -61,6 +61,7 @@ async fn set_ttl(
     let node = state.view(&Authority::Unrestricted).node(name);
     let caller = context.dc.current_authority(&state, &context.authority).await?;
     caller.require(Resource::Node, name, Access::Write)?;
+
     let node = node.ok_or_else(|| ApiError::not_found(format!("Node {name:?} not found: register it first")))?;
     caller.require(Resource::Node, node.name().as_str(), Access::Write)?;
     if ttl.is_some() && node.check(LIVENESS_CHECK).is_some() {

@@ -110,16 +110,19 @@ async fn put_query(
                     token was submitted";
         return Err(ApiError::server_error(text).into());
     }
+
     let query = Box::new(query);
     query.validate().map_err(|refusal| ApiError::from(CommandRefusal::Query(refusal)))?;
     let command = Command::PutQuery { query: query.clone(), is_new };
     let session = SessionId::new(&query.session).ok().filter(|_| query.is_unnamed());
     let Some(session) = session else { return context.apply(command).await };
+
     // A caller without the permission must not delay others.
     let state = context.dc.replica.confirmed_state().await?;
     if state.view(&Authority::Unrestricted).session(&session).is_none() {
         return Err(ApiError::from(CommandRefusal::Query(QueryRefusal::NoSession(query.session))).into());
     }
+
     state.permit(&context.authority, &command)?;
     // One at a time, so that concurrent requests cannot all pass the check.
     let _permit = context.dc.session_query_permit.acquire().await;
@@ -165,9 +168,11 @@ async fn get_query(read: &DatacenterRead, id: String) -> Result<Response, Error>
         let text = "failed prepared query lookup: index error: UUID must be 36 characters";
         return Err(ApiError::server_error(text).into());
     }
+
     let state = read.read_state().await?;
     let Some(found) = state.prepared_query(&id) else { return Err(query_not_found()) };
     require_read(&read.context.authority, &found.value)?;
+
     let mut query = CacheableQuery::new("/v1/query/", &id, Topic::Queries);
     let tokens = shown_tokens(read, &mut query);
     let list = move |view: View<'_>, layout| {

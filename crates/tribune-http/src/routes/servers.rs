@@ -32,6 +32,7 @@ async fn list_servers(
         context.authority = context.dc.current_authority(&context.dc.replica.state(), &context.authority).await?;
         disks.retain(|_| context.authority.allows(Resource::Operator, "", Access::Read));
     }
+
     let mut body = context.server.list_servers(&context.authority);
     for server in &mut body.servers {
         server.disk = disks.iter().find(|(name, _)| *name == server.name).map(|(_, disk)| *disk);

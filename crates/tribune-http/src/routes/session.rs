@@ -59,6 +59,7 @@ async fn renew_session(context: Authorized<ServerContext>, id: PathTail, query: 
     let session = state.view(&Authority::Unrestricted).session(&id).ok_or_else(gone)?;
     let caller = context.dc.current_authority(&state, &context.authority).await?;
     caller.require(Resource::Session, session.value.node.as_str(), Access::Write)?;
+
     if session.value.ttl.is_some() {
         let response = context.dc.replica.ask_leader(SessionRenewal::encode_request(&id).into()).await?;
         match SessionRenewal::from_bytes(&response) {

@@ -33,6 +33,7 @@ async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
             "Permission denied: a snapshot contains the secrets of global tokens, so a local token is not sufficient";
         return Err(ApiError::new(403, text).into());
     }
+
     let replica = &read.dc.replica;
     let saved = match read.options.consistency {
         ReadConsistency::Stale => {
@@ -42,6 +43,7 @@ async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
         }
         ReadConsistency::Default | ReadConsistency::Consistent => replica.admin().save_state().await?,
     };
+
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let millis = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
     let servers = saved.servers.iter().map(|it| ArchiveServer {
@@ -68,6 +70,7 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     }
     // Restore one at a time. The permit is taken after the body has arrived, so that a slow sender delays no one.
     let _permit = context.dc.restore_permit.acquire().await;
+
     // Decoding a large archive takes seconds and would block a runtime thread.
     let read = tokio::task::spawn_blocking(move || snapshot::read_archive(body.as_ref())).await;
     let ArchiveContents { mut records, consul, .. } =
@@ -75,12 +78,14 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     if let Some(origin) = consul.as_ref().filter(|_| !query.has_flag("force")) {
         refuse_lossy_import(origin, &records, context.dc.authorizer.default_policy().is_some())?;
     }
+
     // Reauthorize: the request may have waited for other restores, and the leader does not check a restore's token.
     let state = context.dc.replica.confirmed_state().await?;
     match &context.authority {
         Authority::Bearer(secret) => bootstrap_from_archive(&context, secret, &records).await?,
         caller => context.dc.current_authority(&state, caller).await?.require(Resource::Acl, "", Access::Write)?,
     }
+
     if consul.is_some() {
         state.complete_import(&mut records);
     }
@@ -120,6 +125,7 @@ async fn bootstrap_from_archive(
     if !context.is_primary() && !context.dc.config.consul_datacenters.contains(&primary) {
         return Err(denied("a secondary datacenter gets its first tokens from the primary").into());
     }
+
     let archived = State::with_acl_of(records);
     let now = SystemTime::now().into();
     let accessor = archived.acl().management_accessor(secret, now).cloned();

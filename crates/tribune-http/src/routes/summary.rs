@@ -35,9 +35,11 @@ async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
     if read.query.has_flag("indexes") {
         return Box::pin(list_service_indexes(read)).await;
     }
+
     let dc = read.context.dc.clone();
     let is_brief = read.query.has_flag("brief");
     let query = CacheableQuery::new("/v1/tribune/services", if is_brief { "brief" } else { "" }, Topic::Catalog);
+
     let render = move |view: View<'_>, layout| {
         let summaries = dc.summary_cache.summarize(view, dc.replica.history());
         match is_brief {
@@ -161,6 +163,7 @@ fn summarize_node(node: &NodeView<'_>, history: &History) -> NodeSummary {
         None if in_maintenance.is_empty() => (HealthStatus::Passing.as_str(), None),
         None => (MAINTENANCE, failing_since(checks().filter(|check| is_maintenance(check)), node.name(), history)),
     };
+
     NodeSummary {
         node: node.name().to_string(),
         address: node.node().value.address.to_string(),

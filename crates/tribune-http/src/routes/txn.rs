@@ -45,6 +45,7 @@ async fn run_transaction(
             if transaction.is_read_only() {
                 return read_transaction(read?, transaction).await;
             }
+
             let is_large = transaction.reads_trees();
             let (transaction, positions) = transaction.readable_part(&context.authority);
             let outcome = context.propose(Command::Transaction(Box::new(transaction))).await?;
@@ -55,6 +56,7 @@ async fn run_transaction(
             if !is_large {
                 return Ok(write()?.into_response());
             }
+
             // A committed write must not get a 429, however many large responses this client has in progress.
             let written = tokio::task::spawn_blocking(write).await;
             let gone = |_| ApiError::server_error("the transaction was processed, but the server is shutting down");
@@ -75,6 +77,7 @@ async fn find_denials(
     if denials.is_empty() {
         return Ok(denials);
     }
+
     let current = match read.filter(|_| transaction.is_read_only()) {
         Some(read) => read.read_state().await?,
         None => context.dc.replica.confirmed_state().await?,
@@ -124,8 +127,10 @@ async fn read_transaction(read: DatacenterRead, transaction: Transaction) -> Res
     };
     let written = if is_large { read.options.client.run_in_pool(write).await? } else { write() };
     metrics::histogram!("txn.read").record(started.elapsed().as_secs_f64() * 1e3);
+
     let mut response = written?.into_response();
     read.insert_read_headers(&mut response, Index(0));
+
     // Several reads have no common index to block on.
     response.headers_mut().remove(INDEX);
     Ok(response)

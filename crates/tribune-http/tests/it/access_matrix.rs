@@ -303,6 +303,7 @@ impl Matrix {
             rules,
             datacenters: Vec::new(),
         };
+
         let token = AclToken {
             accessor: id.clone(),
             secret: TokenSecret::new(secret).into(),
@@ -349,6 +350,7 @@ impl Matrix {
         put("/v1/kv/a/1", "v").await;
         put("/v1/event/fire/deploy", "").await;
         self.restore_session().await;
+
         let named = r#"{"Name":"named","Service":{"Service":"db"}}"#;
         // It already exists after the first call.
         self.request("POST /v1/query", named, Some(ROOT)).await;
@@ -379,6 +381,7 @@ impl Matrix {
             Refused => was_refused != is_open,
             Hidden(marker) => !was_refused && text.contains(marker) == is_open,
         };
+
         self.cases += 1;
         if !is_right {
             let shown: String = text.chars().take(160).collect();
@@ -396,6 +399,7 @@ impl Matrix {
         let number = self.tokens.load(Ordering::Relaxed);
         let secret = |kind: &str| format!("{number}-{kind}");
         self.put_token(&secret("expired"), rules.clone(), Some(Timestamp(1))).await;
+
         let deleted = self.put_token(&secret("deleted"), rules.clone(), None).await;
         self.change(AclChange::Remove(vec![tribune_core::acl::AclKey::Token(deleted)])).await;
         for unknown in ["unknown", "expired", "deleted"] {
@@ -406,11 +410,13 @@ impl Matrix {
                     writeln!(self.failures, "{request} by an {unknown} token: {} {}", response.status, response.text());
             }
         }
+
         for at in 0..rules.len() {
             let mut without_one = rules.clone();
             let missing = without_one.remove(at);
             self.put_token(&secret(&format!("lacks-{at}")), without_one.clone(), None).await;
             self.check(row, &format!("somebody without {missing}"), Some(&secret(&format!("lacks-{at}"))), false).await;
+
             if missing.level == AccessLevel::Write {
                 without_one.push(Rule { level: AccessLevel::Read, ..missing.clone() });
                 self.put_token(&secret(&format!("reads-{at}")), without_one.clone(), None).await;
@@ -423,6 +429,7 @@ impl Matrix {
                 .await;
                 without_one.pop();
             }
+
             if missing.resource.has_names() {
                 without_one.push(Rule {
                     name: format!("{}x", missing.name).into(),
@@ -433,6 +440,7 @@ impl Matrix {
                 self.check(row, "the owner of another name", Some(&secret(&format!("other-{at}"))), false).await;
             }
         }
+
         self.put_token(&secret("allowed"), rules, None).await;
         self.check(row, "somebody with all rights", Some(&secret("allowed")), true).await;
         self.restore_subjects().await;
@@ -484,6 +492,7 @@ async fn every_route_enforces_its_permissions() {
         covered.entry(route_of(&routes, path).unwrap()).or_default().insert(method);
         matrix.check_row(row).await;
     }
+
     let id = matrix.query_id().await;
     for (method, body, rights) in [
         ("GET", "", "query:named r"),
@@ -497,9 +506,11 @@ async fn every_route_enforces_its_permissions() {
         matrix.put_token(request, parse_rules(rights), None).await;
         matrix.check(row, "somebody with all rights", Some(request), true).await;
     }
+
     for (method, route) in ABOUT_THE_TOKEN {
         covered.entry(route).or_default().insert(method);
     }
+
     for route in routes {
         let path = route.replace(['{', '*', '}'], "");
         let response = matrix.request(&format!("OPTIONS {path}"), "", Some(ROOT)).await;
@@ -510,6 +521,7 @@ async fn every_route_enforces_its_permissions() {
             }
         }
     }
+
     println!("{} cases", matrix.cases);
     assert!(matrix.failures.is_empty(), "\n{}", matrix.failures);
 }

@@ -111,11 +111,13 @@ async fn bootstrap_succeeds_once_unless_reset() {
     assert_eq!(refused.status_and_text(), (400, "Request decoding failed: json: unknown field \"Secret\""));
     let refused = node.put("/v1/acl/bootstrap", r#"{"BootstrapSecret":"x"}"#).await;
     assert_eq!(refused.status_and_text(), (500, "Invalid Token: SecretID is not a valid UUID"));
+
     let first = node.put("/v1/acl/bootstrap", &json!({"BootstrapSecret": UNKNOWN}).to_string()).await;
     assert_eq!(
         shape(&first),
         r#"{"ID":*,"AccessorID":*,"SecretID":*,"Description":"Bootstrap Token (Global Management)","Policies":[{"ID":*,"Name":"global-management"}],"Local":false,"CreateTime":*,"Hash":*,"CreateIndex":*,"ModifyIndex":*}"#
     );
+
     let first = first.json();
     assert_eq!((&first["ID"], &first["SecretID"]), (&json!(UNKNOWN), &json!(UNKNOWN)));
     let index = first["CreateIndex"].as_u64().unwrap();
@@ -146,6 +148,7 @@ async fn policies_are_written_read_and_removed() {
         shape(&created),
         r#"{"ID":*,"Name":"ops","Description":"d","Rules":"key \"a\" { policy = \"read\" }","Datacenters":["dc1"],"Hash":*,"CreateIndex":*,"ModifyIndex":*}"#
     );
+
     let created = created.json();
     let id = created["ID"].as_str().unwrap();
     for path in [format!("acl/policy/{id}"), "acl/policy/name/OPS".to_owned()] {
@@ -153,6 +156,7 @@ async fn policies_are_written_read_and_removed() {
         assert_eq!(read.json(), created);
         assert!(read.index() >= created["ModifyIndex"].as_u64().unwrap());
     }
+
     // A response is accepted as an update, and omitted fields are cleared.
     assert_eq!(root.put(&format!("acl/policy/{id}"), created.clone()).await.json(), created);
     let emptied = root.put(&format!("acl/policy/{id}"), json!({"name": "team/ops"})).await.json();
@@ -176,6 +180,7 @@ async fn invalid_policies_return_consul_errors() {
     let node = start().await;
     let root = bootstrap(&node).await;
     root.put("acl/policy", json!({"Name": "ops"})).await.json();
+
     let api = root.put("acl/policy", json!({"Name": "api"})).await.json();
     let api = format!("acl/policy/{}", api["ID"].as_str().unwrap());
     let name = "Invalid Policy: invalid Name. Only alphanumeric characters, '-' and '_' are allowed";
@@ -199,6 +204,7 @@ async fn invalid_policies_return_consul_errors() {
     ] {
         assert_eq!(root.put(path, body.clone()).await.status_and_text(), expected, "{path} {body}");
     }
+
     let refused = root.request("DELETE", &management, "").await;
     assert_eq!(
         refused.status_and_text(),
@@ -221,6 +227,7 @@ async fn tokens_are_written_read_and_removed() {
     let root = bootstrap(&node).await;
     root.put("acl/policy", json!({"Name": "ops"})).await.json();
     root.put("acl/role", json!({"Name": "r", "Policies": [{"Name": "ops"}]})).await.json();
+
     let body = json!({
         "Description": "x", "Policies": [{"Name": "ops"}, {"Name": "OPS"}], "Roles": [{"Name": "r"}], "ExpirationTTL": "1h",
         "ServiceIdentities": [{"ServiceName": "web"}, {"ServiceName": "web", "Datacenters": ["dc2"]},
@@ -231,6 +238,7 @@ async fn tokens_are_written_read_and_removed() {
     let created = root.put("acl/token", body).await;
     let expected = r#"{"AccessorID":*,"SecretID":*,"Description":"x","Policies":[{"ID":*,"Name":"ops"}],"Roles":[{"ID":*,"Name":"r"}],"ServiceIdentities":[{"ServiceName":"api","Datacenters":["dc2","dc1"]},{"ServiceName":"web"}],"NodeIdentities":[{"NodeName":"n","Datacenter":"dc1"}],"TemplatedPolicies":[{"TemplateID":"00000000-0000-0000-0000-000000000005","TemplateName":"builtin/dns"}],"Local":false,"ExpirationTime":*,"CreateTime":*,"Hash":*,"CreateIndex":*,"ModifyIndex":*}"#;
     assert_eq!(shape(&created), expected);
+
     let created = created.json();
     let path = format!("acl/token/{}", created["AccessorID"].as_str().unwrap());
     assert_eq!(root.get(&path).await.json(), created);
@@ -269,11 +277,13 @@ async fn lists_of_tokens_are_filtered_and_hide_secrets() {
     let all = reader.get("acl/tokens").await.json();
     assert_eq!(all.as_array().unwrap().len(), 3);
     assert!(all.as_array().unwrap().iter().all(|token| token["SecretID"] == "<hidden>"));
+
     let own = reader.get("acl/token/self").await.json();
     assert_eq!(own["SecretID"], json!(reader.token));
     let path = format!("acl/token/{}", own["AccessorID"].as_str().unwrap());
     assert_eq!(reader.get(&path).await.json()["SecretID"], "<hidden>");
     assert_eq!(root.get(&path).await.json(), own);
+
     let linked = root.get(&format!("acl/tokens?policy={}", own["Policies"][0]["ID"].as_str().unwrap())).await.json();
     assert_eq!(linked, json!([own]));
     assert_eq!(root.get("acl/tokens?policy=x").await.text(), "[]");
@@ -364,6 +374,7 @@ async fn immutable_token_fields_cannot_be_updated() {
     ] {
         assert_eq!(root.put(path, body.clone()).await.status_and_text(), (status, text), "{path} {body}");
     }
+
     let own = root.get("acl/token/self").await.json()["AccessorID"].as_str().unwrap().to_owned();
     for (id, text) in [
         ("x", "Accessor ID is missing or an invalid UUID"),
@@ -385,12 +396,14 @@ async fn roles_are_written_read_and_removed() {
         shape(&created),
         r#"{"ID":*,"Name":"r","Description":"","Policies":[{"ID":*,"Name":"ops"}],"Hash":*,"CreateIndex":*,"ModifyIndex":*}"#
     );
+
     let created = created.json();
     let path = format!("acl/role/{}", created["ID"].as_str().unwrap());
     assert_eq!(root.get(&path).await.json(), created);
     assert_eq!(root.get("acl/role/name/R").await.json(), created);
     assert_eq!(root.get(&format!("acl/roles?policy={policy}")).await.json(), json!([created]));
     assert_eq!(root.get(&format!("acl/roles?policy={UNKNOWN}")).await.text(), "[]");
+
     for (path, body, status, text) in [
         ("acl/role", json!({"Name": "R"}), 500, "Invalid Role: A Role with Name \"R\" already exists"),
         ("acl/role", json!({"ID": UNKNOWN}), 400, "Role ID in URL and payload do not match"),
@@ -405,6 +418,7 @@ async fn roles_are_written_read_and_removed() {
     ] {
         assert_eq!(root.put(path, body.clone()).await.status_and_text(), (status, text), "{path} {body}");
     }
+
     // Deleting an object removes the links to it.
     root.request("DELETE", &format!("acl/policy/{policy}"), "").await;
     assert_eq!(root.get(&path).await.json().get("Policies"), None);

@@ -17,6 +17,7 @@ async fn authorize_reports_the_callers_permissions() {
         )
         .await;
     let send = async |body: Value| caller.request("POST", "internal/acl/authorize", body).await;
+
     let requested = json!([
         {"Resource": "key", "Segment": "a/c", "Access": "WRITE"},
         {"Resource": "key", "Segment": "a/b", "Access": "list"},
@@ -27,6 +28,7 @@ async fn authorize_reports_the_callers_permissions() {
     let response = send(requested).await;
     let expected = r#"[{"Resource":"key","Segment":"a/c","Access":"WRITE","Allow":true},{"Resource":"key","Segment":"a/b","Access":"list","Allow":true},{"Resource":"key","Segment":"a/","Access":"write-prefix","Allow":false},{"Resource":"acl","Access":"read","Allow":false},{"Resource":"operator","Segment":"x","Access":"read","Allow":true}]"#;
     assert_eq!(response.status_and_text(), (200, expected));
+
     for (body, text) in [
         (json!([{"Resource": "x", "Access": "read"}]), "Invalid ACL resource requested: \"x\""),
         (json!([{"Resource": "key", "Access": "x"}]), "Invalid access level for key resource: x"),
@@ -49,12 +51,14 @@ async fn explaining_another_token_requires_acl_access() {
     let requested =
         |accessor: &Value| json!({"Accessor": accessor, "Resource": "key", "Segment": "a/b", "Access": "write"});
     let explained = caller.request("POST", "tribune/acl/explain", requested(&Value::Null)).await.json();
+
     let expected = json!({
         "Allowed": false, "Rule": "key_prefix \"a/\" { policy = \"read\" }", "DefaultPolicy": "deny",
         "GrantedBy": [{"Policy": own["Policies"][0]}], "Change": {"Add": "key \"a/b\" { policy = \"write\" }"},
     });
     assert_eq!(explained, expected);
     assert_eq!(root.request("POST", "tribune/acl/explain", requested(&own["AccessorID"])).await.json(), expected);
+
     let others = root.get("acl/token/self").await.json()["AccessorID"].clone();
     assert_eq!(caller.request("POST", "tribune/acl/explain", requested(&others)).await.status, 403);
     let anonymous =
@@ -68,6 +72,7 @@ async fn would_be_denials_are_counted_under_default_allow() {
     let root = bootstrap(&node).await;
     let reader = root.with_rules("reader", "key \"b\" { policy = \"read\" }").await;
     assert_eq!(root.request("PUT", "kv/b", "1").await.status, 200);
+
     let nothing = root.put("acl/token", json!({"Description": "CI"})).await.json();
     let unauthorized = Caller { node: &node, token: nothing["SecretID"].as_str().unwrap().to_owned() };
     // A full list is rendered once for all callers with equal rights, but is counted for each of them.
@@ -77,6 +82,7 @@ async fn would_be_denials_are_counted_under_default_allow() {
     }
     assert_eq!(reader.request("PUT", "kv/a", "1").await.status, 200);
     assert_eq!(reader.get("kv/b?raw").await.text(), "1");
+
     let refusals = async || root.get("tribune/acl/refusals").await.json();
     let rows = |report: &Value| -> Vec<String> {
         let row = |it: &Value| format!("{} {}:{} {}", it["Description"], it["Resource"], it["Access"], it["Names"]);
@@ -84,10 +90,12 @@ async fn would_be_denials_are_counted_under_default_allow() {
         rows.sort_unstable();
         rows.into_iter().map(|row| row.replace('"', "")).collect()
     };
+
     let report = refusals().await;
     assert_eq!(report["DefaultPolicy"], "allow");
     assert_eq!(report["Unanswered"], json!(["node-s2: down"]));
     assert!(report["Refusals"].as_array().unwrap().iter().all(|it| it["DryRun"] == true), "{report}");
+
     let reported_rows = rows(&report);
     for expected in [" key:write [a]", "Anonymous Token node:read [", "CI node:read [", "CI service:read ["] {
         assert!(reported_rows.iter().any(|row| row.starts_with(expected)), "{expected}: {reported_rows:?}");

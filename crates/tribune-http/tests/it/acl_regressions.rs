@@ -29,6 +29,7 @@ pub(crate) async fn put_manager(node: &TestNode, is_local: bool) -> Caller<'_> {
         rules: rules.into(),
         datacenters: Vec::new(),
     };
+
     let secret = id("b").as_str().to_owned();
     let token = AclToken {
         accessor: id("c"),
@@ -72,6 +73,7 @@ async fn recursive_delete_requires_write_on_the_whole_subtree() {
     for key in ["a/1", "a/kept", "a/b/1", "apart", "other"] {
         assert_eq!(manager.put(&format!("kv/{key}"), json!(1)).await.status, 200);
     }
+
     for tree in ["a", "", "a/", "a/k"] {
         let refused = writer.request("DELETE", &format!("kv/{tree}?recurse"), "").await;
         assert_eq!(refused.status, 403, "{tree}: {}", refused.text());
@@ -103,6 +105,7 @@ async fn id_reuse_cannot_overwrite_another_service() {
                     "Check": {"CheckID": "alive", "ServiceID": "x", "Status": "passing"}});
     assert_eq!(manager.put("catalog/register", db).await.status, 200);
     assert_eq!(manager.put("agent/service/register", json!({"ID": "y", "Name": "db"})).await.status, 200);
+
     let before = manager.get("health/service/db").await.json();
     let web =
         manager.with_rules("web", r#"service "web" { policy = "write" } node_prefix "" { policy = "read" }"#).await;
@@ -124,6 +127,7 @@ async fn id_reuse_cannot_overwrite_another_service() {
             refused.text()
         );
     }
+
     for (path, body) in [
         ("catalog/register", json!({"Node": "far", "SkipNodeUpdate": true, "Service": {"ID": "x", "Service": "web"}})),
         ("catalog/deregister", json!({"Node": "far", "ServiceID": "x"})),
@@ -132,6 +136,7 @@ async fn id_reuse_cannot_overwrite_another_service() {
     ] {
         assert_eq!(web.put(path, body).await.status, 403, "{path}");
     }
+
     let after = manager.get("health/service/db").await.json();
     assert_eq!((&after, after.as_array().unwrap().len()), (&before, before.as_array().unwrap().len()));
 }
@@ -145,6 +150,7 @@ async fn names_with_metacharacters_are_rejected() {
         let body = json!({"Node": name, "Address": "10.0.0.1"});
         assert!(manager.put("catalog/register", body).await.status >= 400, "{name:?}");
     }
+
     for identity in ["a/b", "a\" or \"b", "*", "A", "a\n"] {
         let service = json!({"ServiceIdentities": [{"ServiceName": identity}]});
         let on_node = json!({"NodeIdentities": [{"NodeName": identity, "Datacenter": "dc1"}]});
@@ -195,6 +201,7 @@ async fn key_is_authorized_after_path_normalization() {
     let manager = bootstrap(&node).await;
     let writer = manager.with_rules("a", r#"key_prefix "a/" { policy = "write" }"#).await;
     assert_eq!(manager.request("PUT", "kv/b", "hidden").await.status, 200);
+
     for path in ["a/../b", "a/%2e%2e/b", "a%2f..%2fb", "a/%2E%2E%2Fb", "a/..%2fb", "./b", "a/b/../../b"] {
         for method in ["GET", "PUT", "DELETE"] {
             let response = writer.request(method, &format!("kv/{path}?raw"), "taken").await;
@@ -217,6 +224,7 @@ async fn an_auth_method_reads_no_local_file() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("keys");
     std::fs::write(&file, "s3cret of this host").unwrap();
+
     let path = file.to_str().unwrap();
     let url = format!("file://{}", file.display());
     for (at, config) in [
@@ -255,6 +263,7 @@ async fn local_management_token_cannot_read_global_secrets() {
             assert_eq!(response.text().contains(&manager.token), is_shown, "{path}");
         }
     }
+
     assert!(local.get("acl/tokens").await.text().contains(&local.token), "local secrets are visible");
     assert_eq!((manager.get("snapshot").await.status, local.get("snapshot").await.status), (200, 403));
 }
@@ -283,6 +292,7 @@ async fn secrets_never_appear_in_logs_or_responses() {
     let subscriber =
         tracing_subscriber::fmt().with_max_level(tracing::Level::DEBUG).with_writer(move || writer.clone());
     let _logged = tracing::subscriber::set_default(subscriber.finish());
+
     // With a single subscriber, tracing disables the call sites that another thread reaches first.
     let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
     let node = start().await;
@@ -295,6 +305,7 @@ async fn secrets_never_appear_in_logs_or_responses() {
             if path.starts_with("/v1/acl/token") || path == "/v1/snapshot" {
                 continue;
             }
+
             for method in ["GET", "PUT", "POST", "DELETE"] {
                 let by_header = Request::builder().method(method).uri(&path).header("x-consul-token", &caller.token);
                 let by_parameter = Request::builder().method(method).uri(format!("{path}?token={}", caller.token));
@@ -306,6 +317,7 @@ async fn secrets_never_appear_in_logs_or_responses() {
             }
         }
     }
+
     node.replica.read(ReadConsistency::Consistent).await.unwrap();
     let log = String::from_utf8_lossy(&log.0.lock().unwrap()).into_owned();
     assert!(log.contains("HTTP request rejected"), "the log must be captured");

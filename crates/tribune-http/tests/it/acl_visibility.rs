@@ -53,6 +53,7 @@ async fn filters_do_not_leak_hidden_objects() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     put_hidden_service(&manager).await;
+
     let reader =
         manager.with_rules("r", r#"service "web" { policy = "read" } node_prefix "" { policy = "read" }"#).await;
     for [path, right, wrong] in [
@@ -96,6 +97,7 @@ async fn token_deleted_during_blocking_query_is_denied() {
     let manager = bootstrap(&node).await;
     assert_eq!(manager.request("PUT", "kv/a", "1").await.status, 200);
     assert_eq!(manager.request("PUT", "event/fire/deploy", "one").await.status, 200);
+
     let rules = r#"key "a" { policy = "read" } event "deploy" { policy = "read" }"#;
     for (name, path, change) in [("k", "kv/a?raw", "kv/a"), ("e", "event/list?name=deploy", "event/fire/deploy")] {
         let reader = manager.with_rules(name, rules).await;
@@ -133,6 +135,7 @@ async fn blocking_query_follows_permission_changes() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     put_hidden_service(&manager).await;
+
     let rules = r#"service "topsecret" { policy = "read" } node_prefix "" { policy = "read" }"#;
     let less = r#"node_prefix "" { policy = "read" }"#;
     let reader = manager.with_rules("r", rules).await;
@@ -140,6 +143,7 @@ async fn blocking_query_follows_permission_changes() {
     let policy = manager.get("acl/policy/name/r").await.json()["ID"].as_str().unwrap().to_owned();
     let index = reader.get("health/service/topsecret").await.index();
     assert_eq!(manager.put("catalog/register", json!({"Node": "new", "Address": "10.0.0.9"})).await.status, 200);
+
     let hidden = other.get("health/service/topsecret").await;
     let waiting = format!("health/service/topsecret?index={index}&wait=1s");
     let policy = format!("acl/policy/{policy}");
@@ -162,6 +166,7 @@ async fn hidden_objects_are_indistinguishable_from_absent_ones() {
                      "Service": {"ID": "web", "Service": "shown"}});
     assert_eq!(manager.put("catalog/register", far).await.status, 200);
     assert_eq!(manager.put("kv/hidden", json!(1)).await.status, 200);
+
     let rules = r#"service_prefix "" { policy = "read" } service "topsecret" { policy = "deny" }
                    node_prefix "" { policy = "read" } node "hidden" { policy = "deny" } node "absent" { policy = "deny" }
                    service "absent" { policy = "deny" } session_prefix "" { policy = "write" }"#;
@@ -176,22 +181,26 @@ async fn hidden_objects_are_indistinguishable_from_absent_ones() {
     ] {
         assert_indistinguishable(&caller, "PUT", ["txn", &transaction(operation)], services).await;
     }
+
     let checks = ["secret-check", "none"];
     let get = transaction(json!({"Check": {"Verb": "get", "Check": {"Node": "far", "CheckID": "*"}}}));
     assert_indistinguishable(&caller, "PUT", ["txn", &get], checks).await;
     let ids = ["6ba7b810-9dad-11d1-80b4-00c04fd430c8", "6ba7b810-9dad-11d1-80b4-00c04fd430c9"];
     let get = transaction(json!({"Node": {"Verb": "get", "Node": {"ID": "*"}}}));
     assert_indistinguishable(&caller, "PUT", ["txn", &get], ids).await;
+
     let names = ["hidden", "absent"];
     for operation in
         [json!({"Node": {"Verb": "get", "Node": {"Node": "*"}}}), json!({"KV": {"Verb": "get", "Key": "*"}})]
     {
         assert_indistinguishable(&caller, "PUT", ["txn", &transaction(operation)], names).await;
     }
+
     // An invalid operation also causes the others to be evaluated.
     let tried = json!([{"KV": {"Verb": "none", "Key": "x"}}, {"KV": {"Verb": "get", "Key": "*"}},
                        {"KV": {"Verb": "check-not-exists", "Key": "*"}}]);
     assert_indistinguishable(&caller, "PUT", ["txn", &tried.to_string()], names).await;
+
     for kind in ["Checks", "NodeChecks", "ServiceChecks"] {
         let here = ["here-check", "none"];
         let there = checks;
@@ -202,6 +211,7 @@ async fn hidden_objects_are_indistinguishable_from_absent_ones() {
         assert_indistinguishable(&caller, "PUT", ["session/create", &body("n1")], here).await;
         assert_indistinguishable(&caller, "PUT", ["session/create", &body("far")], there).await;
     }
+
     for path in ["catalog/service/*", "health/service/*", "health/checks/*", "catalog/connect/*"] {
         assert_indistinguishable(&caller, "GET", [path, ""], ["topsecret", "absent"]).await;
     }
@@ -250,6 +260,7 @@ async fn filtered_header_is_sent_only_to_authenticated_callers() {
     let manager = bootstrap(&node).await;
     put_hidden_service(&manager).await;
     assert_eq!(manager.put("kv/a/1", json!(1)).await.status, 200);
+
     let reader = manager.with_rules("r", r#"service_prefix "w" { policy = "read" }"#).await;
     let unauthorized = Caller { node: &node, token: "anonymous".to_owned() };
     let is_filtered = async |caller: &Caller<'_>, path: &str| {
@@ -261,6 +272,7 @@ async fn filtered_header_is_sent_only_to_authenticated_callers() {
         assert_eq!(is_filtered(&reader, path).await.as_deref(), Some("true"), "{path}");
         assert_eq!(is_filtered(&unauthorized, path).await, None, "{path}");
     }
+
     assert_eq!(is_filtered(&reader, "health/service/web-none").await, None);
     assert_eq!(is_filtered(&reader, "health/service/none").await.as_deref(), Some("true"));
 }
@@ -275,6 +287,7 @@ async fn name_case_does_not_bypass_acl() {
                    session "FAR" { policy = "write" }"#;
     let caller = manager.with_rules("r", rules).await;
     assert_eq!(manager.put("kv/a", json!(1)).await.status, 200);
+
     for path in ["catalog/service/TopSecret", "health/service/TopSecret", "catalog/node/FAR", "health/node/FAR"] {
         let response = caller.get(path).await;
         assert!(
@@ -284,6 +297,7 @@ async fn name_case_does_not_bypass_acl() {
         );
     }
     assert_eq!(caller.get("kv/a").await.status, 403);
+
     for (path, body) in [
         ("catalog/register", json!({"Node": "FAR", "Address": "10.0.0.1"})),
         ("catalog/deregister", json!({"Node": "FAR"})),

@@ -17,6 +17,7 @@ async fn registered_services_and_checks_are_listed() {
     assert_eq!(node.get("/v1/health/service/web?passing").await.text(), "[]");
     node.put_ok("/v1/agent/check/pass/service:web?note=fine", "").await;
     assert_eq!(node.get("/v1/agent/checks").await.json()["service:web"]["Output"], "fine");
+
     node.put_ok("/v1/agent/check/update/service:web", r#"{"Status":"warning","Output":"slow"}"#).await;
     assert_eq!(node.get("/v1/agent/checks?filter=Status%3D%3Dwarning").await.json()["service:web"]["Output"], "slow");
     assert_eq!(node.get("/v1/agent/services?filter=Port%3D%3D81").await.text(), "{}");
@@ -63,6 +64,7 @@ async fn invalid_agent_requests_return_consul_errors() {
         assert_eq!(response.status, status, "{uri}: {}", response.text());
         assert!(response.text().contains(text), "{uri}: {}", response.text());
     }
+
     assert_eq!(node.get("/v1/agent/service/x").await.status_and_text(), (404, "unknown service ID: x"));
     assert_eq!(node.get("/v1/agent/monitor?loglevel=loud").await.status_and_text(), (400, "Unknown log level: loud"));
     assert_eq!(node.get("/v1/agent/metrics?format=prometheus").await.status, 415);
@@ -75,6 +77,7 @@ async fn service_health_maps_to_status_code() {
     assert_eq!(missing.status_and_text(), (404, r#"{"AggregatedStatus":"critical","Service":null,"Checks":null}"#));
     assert_eq!(missing.headers["x-consul-reason"], "ServiceId web not found");
     assert_eq!(node.get("/v1/agent/health/service/name/web").await.status_and_text(), (404, "[]"));
+
     let text = node.get("/v1/agent/health/service/id/web?format=text").await;
     assert_eq!(text.status_and_text(), (404, "ServiceId web not found"));
     node.put_ok(
@@ -82,6 +85,7 @@ async fn service_health_maps_to_status_code() {
         r#"{"Name":"web","Checks":[{"CheckID":"c","TTL":"10m","Status":"passing"}]}"#,
     )
     .await;
+
     for (set, status, reason) in [
         ("/v1/agent/check/pass/c", 200, "passing"),
         ("/v1/agent/check/warn/c", 429, "warning"),
@@ -160,6 +164,7 @@ async fn check_runs_on_demand() {
     node.put_ok("/v1/agent/check/register", r#"{"Name":"own","TTL":"1h"}"#).await;
     assert_eq!(node.get("/v1/agent/checks").await.json()["port"]["Output"], "");
     node.put_ok("/v1/agent/check/run/port", "").await;
+
     let has_run = async {
         while node.get("/v1/agent/checks").await.json()["port"]["Output"] == "" {
             // The probe runs on this thread too.

@@ -22,6 +22,7 @@ async fn writes_and_deletes_compare_the_index() {
     assert_eq!(node.put("/v1/config?cas=0", &group("europe", "ams")).await.status_and_text(), (200, "false"));
     assert_eq!(node.put("/v1/config?cas=x", &group("europe", "ams")).await.status, 400);
     assert_eq!(node.put("/v1/config", &group("asia", "sin")).await.status, 400, "a second default");
+
     let stored = node.get(EUROPE).await;
     let index = stored.json()["ModifyIndex"].as_u64().unwrap();
     assert_eq!(node.put(&format!("/v1/config?cas={index}"), stored.text()).await.status_and_text(), (200, "true"));

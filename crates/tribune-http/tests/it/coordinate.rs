@@ -41,6 +41,7 @@ async fn coordinates_are_updated_and_listed() {
     assert_eq!((empty.index(), empty.json()), (1, json!([])));
     assert_eq!(node.get("/v1/coordinate/node/a").await.status_and_text(), (404, ""));
     register_at_distances(&node, &[("a", Some(4.0)), ("b", None)]).await;
+
     let coord = json!({"Vec": [0.004, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 0.00001});
     let entry = json!([{"Node": "a", "Segment": "", "Coord": coord}]);
     let all = node.get("/v1/coordinate/nodes").await;
@@ -52,6 +53,7 @@ async fn coordinates_are_updated_and_listed() {
     assert_eq!(node.get("/v1/coordinate/node/b").await.status_and_text(), (404, ""));
     assert_eq!(node.get("/v1/coordinate/node/a?segment=x").await.status_and_text(), (404, ""));
     assert_eq!(node.get("/v1/coordinate/nodes?segment=x").await.json(), json!([]));
+
     let put = async |body: &str| node.put("/v1/coordinate/update", body).await;
     assert_eq!(put(&update("a", json!([1, 2]))).await.status_and_text(), (500, "incompatible coordinate"));
     assert_eq!(put(&update("nobody", json!([0, 0, 0, 0, 0, 0, 0, 0]))).await.status_and_text(), (200, ""));
@@ -76,6 +78,7 @@ async fn coordinate_update_is_forwarded_to_its_datacenter() {
     assert_eq!(put("DC2").await.status_and_text(), (200, ""));
     assert_eq!(node.others.take_calls(), ["dc2: PUT /v1/coordinate/update"]);
     assert_eq!(put("dc9").await.status_and_text(), (500, "No path to datacenter"));
+
     node.others.take_calls();
     assert_eq!(put("DC1").await.status_and_text(), (200, ""));
     assert!(node.others.take_calls().is_empty());
@@ -99,6 +102,7 @@ async fn near_sorts_by_distance() {
     let node = TestNode::start().await;
     let nodes = [("a", Some(30.0)), ("b", None), ("c", Some(1.0)), ("d", Some(10.0)), ("e", Some(0.0))];
     register_at_distances(&node, &nodes).await;
+
     for (uri, expected) in [
         ("/v1/catalog/nodes?near=e", "e c d a b"),
         ("/v1/catalog/nodes?near=E", "e c d a b"),

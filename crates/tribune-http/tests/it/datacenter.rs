@@ -45,9 +45,11 @@ async fn lists_can_be_filtered() {
             list.as_array().unwrap().iter().map(|entry| entry["Service"]["Port"].as_u64().unwrap()).collect();
         assert_eq!(found, ports, "{query}");
     }
+
     let list = node.get("/v1/catalog/service/web?tag=v2").await.json();
     assert_eq!(list.as_array().unwrap().len(), 2);
     assert_eq!(list[0]["ServicePort"], 81);
+
     let checks = node.get("/v1/health/checks/web").await.json();
     assert_eq!(checks.as_array().unwrap().len(), 2);
     assert_eq!(node.get("/v1/health/state/warning").await.json()[0]["CheckID"], "c2");
@@ -92,6 +94,7 @@ async fn reads_return_consistency_headers() {
         assert!(response.index() > 0 && response.headers.get("x-cache").is_none());
     }
     assert_eq!(node.get("/v1/catalog/services?cached").await.headers["x-cache"], "MISS");
+
     let hit = node.get("/v1/catalog/services?cached").await;
     assert_eq!((&hit.headers["x-cache"], &hit.headers["age"]), (&"HIT".parse().unwrap(), &"0".parse().unwrap()));
     let uncached = TestNode::with(EntrySettings { use_cache: false, ..EntrySettings::default() }, |_| {}).await;
@@ -99,6 +102,7 @@ async fn reads_return_consistency_headers() {
     assert_eq!(node.get("/v1/catalog/datacenters").await.headers.get("x-consul-index"), None);
     assert_eq!(node.get("/v1/status/leader").await.text(), r#""127.0.0.1:8300""#);
     assert_eq!(node.get("/v1/status/peers").await.text(), r#"["127.0.0.1:8300"]"#);
+
     let discovery_max_stale = Some(Duration::from_secs(5));
     let stale = TestNode::with(EntrySettings { discovery_max_stale, ..EntrySettings::default() }, |_| {}).await;
     let mode = |response: crate::node::TestResponse| response.headers["x-consul-effective-consistency"].clone();

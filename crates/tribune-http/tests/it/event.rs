@@ -37,10 +37,12 @@ async fn events_are_sent_and_listed() {
     let node = TestNode::start().await;
     let empty = node.get("/v1/event/list").await;
     assert_eq!((empty.index(), empty.json()), (1, json!([])));
+
     let sent = node.put("/v1/event/fire/deploy?node=n.&service=web&tag=a", "hello").await.json();
     assert_eq!(sent["Payload"], json!("aGVsbG8="));
     assert_eq!((&sent["Version"], &sent["LTime"]), (&json!(1), &json!(0)));
     node.put_ok("/v1/event/fire/other", "").await;
+
     let all = node.get("/v1/event/list").await.json();
     assert_eq!((&all[0]["ID"], &all[0]["LTime"]), (&sent["ID"], &json!(2)));
     assert_eq!(
@@ -48,6 +50,7 @@ async fn events_are_sent_and_listed() {
         json!({"ID": all[1]["ID"], "Name": "other", "Payload": null, "NodeFilter": "", "ServiceFilter": "",
                "TagFilter": "", "Version": 1, "LTime": 3})
     );
+
     let named = node.get("/v1/event/list?name=deploy").await;
     assert_eq!(named.json().as_array().unwrap().len(), 1);
     let event = Event { id: sent["ID"].as_str().unwrap().into(), ..Event::default() };
@@ -59,6 +62,7 @@ async fn event_list_supports_blocking() {
     let node = TestNode::start().await;
     let first = node.get("/v1/event/list?name=a").await.index();
     let waiting = async { node.get(&format!("/v1/event/list?name=a&index={first}&wait=60s")).await };
+
     let sending = async {
         tokio::task::yield_now().await;
         node.put_ok("/v1/event/fire/b", "").await;
@@ -66,6 +70,7 @@ async fn event_list_supports_blocking() {
     };
     let (response, ()) = tokio::join!(waiting, sending);
     assert_eq!(response.json()[0]["Name"], json!("a"));
+
     // Any outdated index returns immediately, whether it is larger or smaller.
     assert_ne!(node.get("/v1/event/list?name=a&index=5&wait=60s").await.index(), first);
     let same = format!("/v1/event/list?name=a&index={}&wait=10ms", response.index());

@@ -159,6 +159,7 @@ async fn a_cached_read_equals_the_response_of_its_datacenter() {
     register(&node, "near", "passing").await;
     register(&far, "ill", "critical").await;
     catalogs.store("dc2", &far, None);
+
     for uri in [
         "/v1/health/service/web?cached",
         "/v1/health/service/web?cached&passing&pretty",
@@ -178,6 +179,7 @@ async fn a_cached_read_equals_the_response_of_its_datacenter() {
             assert_eq!(marks(&response), expected_marks, "{uri}");
         }
     }
+
     let change = async {
         register(&far, "ill", "passing").await;
         catalogs.store("dc2", &far, None);
@@ -194,6 +196,7 @@ async fn a_stale_read_is_marked_and_bounded_by_the_client() {
     let response = node.get(&format!("{uri}dc2")).await;
     assert_eq!(marks(&response), ["HIT", "30", "dc2"]);
     assert_eq!(response.headers["x-consul-knownleader"], "false");
+
     for (control, status) in [
         ("max-age=60", 200),
         ("max-age=10", 500),
@@ -204,6 +207,7 @@ async fn a_stale_read_is_marked_and_bounded_by_the_client() {
         let response = node.request(Request::get(format!("{uri}dc2")).header("cache-control", control), "").await;
         assert_eq!(response.status, status, "{control}");
     }
+
     assert_eq!(
         node.get(&format!("{uri}dc3")).await.status_and_text(),
         (500, "Remote DC has no server currently reachable")
@@ -237,6 +241,7 @@ async fn a_group_fails_over_to_the_first_healthy_match() {
     assert_eq!(locations(&node.get(uri).await.json()), "far@dc2");
     assert_eq!(locations(&node.get(&format!("{uri}&tag=near")).await.json()), "near@dc1");
     assert_eq!(locations(&after_change(&node, uri, register(&node, "near", "warning")).await.json()), "near@dc1");
+
     for parameter in ["passing", "tag=far", "filter=Node.Node==far"] {
         assert_eq!(locations(&node.get(&format!("{uri}&{parameter}")).await.json()), "far@dc2", "{parameter}");
     }
@@ -253,6 +258,7 @@ async fn a_prepared_query_fails_over_to_cached_instances() {
     let failover = json!({"Datacenters": ["dc9", "dc3", "dc2"]});
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});
     node.request(Request::post("/v1/query"), query.to_string()).await.json();
+
     let uri = "/v1/query/q/execute?limit=1";
     let outcome = |response: &TestResponse| {
         let body = response.json();
@@ -261,6 +267,7 @@ async fn a_prepared_query_fails_over_to_cached_instances() {
     catalogs.store("dc2", &far, Some(30));
     let response = node.get(uri).await;
     assert_eq!((outcome(&response), marks(&response)), (json!(["far@dc2", "dc2", 2]), ["", "30", "dc3,dc2"]));
+
     let change = async {
         register(&far, "far", "critical").await;
         catalogs.store("dc2", &far, None);
@@ -269,6 +276,7 @@ async fn a_prepared_query_fails_over_to_cached_instances() {
     assert_eq!((outcome(&response), marks(&response)), (json!(["", "dc1", 2]), ["", "", "dc3"]));
     let response = after_change(&node, uri, register(&node, "a", "passing")).await;
     assert_eq!(outcome(&response), json!(["a@dc1", "dc1", 0]));
+
     // The shuffle does not count as a change.
     register(&node, "b", "passing").await;
     let index = node.get(uri).await.index();

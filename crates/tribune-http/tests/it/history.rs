@@ -40,10 +40,12 @@ async fn changes_are_listed_in_order() {
     node.put_ok("/v1/kv/a/1", "old").await;
     node.put_ok("/v1/kv/a/1?flags=7", "new").await;
     assert_eq!(node.delete("/v1/kv/a/1").await.status, 200);
+
     let of_service = node.get("/v1/tribune/history?service=WEB").await.json();
     assert_eq!(change_summaries(&of_service), ["instance added", "check added", "check changed"]);
     let mut transition = of_service["Changes"][2].clone();
     assert_eq!(transition["Author"]["AccessorID"], "");
+
     for varies in ["Cursor", "Index", "Time", "Author"] {
         transition.as_object_mut().unwrap().remove(varies);
     }
@@ -76,12 +78,14 @@ async fn blocking_history_query_wakes_only_on_matching_changes() {
     let seen = node.get("/v1/tribune/history").await.json();
     let uri = format!("/v1/tribune/history?service=web&wait=1m&after={}", seen["Cursor"].as_str().unwrap());
     let waits = async { node.get(&uri).await.json() };
+
     let writes = async {
         node.put_ok("/v1/kv/other", "x").await;
         set_check(&node, "critical").await;
     };
     let (response, ()) = tokio::join!(waits, writes);
     assert_eq!(change_summaries(&response), ["check changed"]);
+
     let uri = format!("/v1/tribune/history?service=web&wait=10ms&after={}", response["Cursor"].as_str().unwrap());
     let nothing = node.get(&uri).await.json();
     assert_eq!(change_summaries(&nothing), [""; 0]);
@@ -101,6 +105,7 @@ async fn invalid_parameters_and_expired_cursors_are_rejected() {
         let response = node.get(&format!("/v1/tribune/history?{query}")).await;
         assert!(response.status == 400 && response.text().contains(message), "{query}: {}", response.text());
     }
+
     node.replica.history().note_replaced_state(Index(1000), Timestamp(0));
     let missing = node.get("/v1/tribune/history?after=1.0").await;
     assert_eq!(missing.status, 410);
@@ -133,6 +138,7 @@ async fn stream_sends_new_changes_and_resumes_from_a_cursor() {
     };
     let mut stream = open("").await;
     set_check(&node, "critical").await;
+
     let event = next_event(&mut stream).await;
     let (id, data) = event.split_once("\ndata: ").unwrap();
     let change: Value = serde_json::from_str(data.split('\n').next().unwrap()).unwrap();
@@ -178,6 +184,7 @@ async fn lagging_stream_ends_when_its_token_is_deleted() {
     for number in 0..250 {
         root.put(&format!("kv/pub/{number}"), json!("x")).await;
     }
+
     let reader = root.with_rules("reader", r#"key_prefix "pub/" { policy = "read" }"#).await;
     let request = Request::get("/v1/tribune/history?kind=key&after=0.0").header("accept", "text/event-stream");
     let mut request = request.header("x-consul-token", &reader.token).body(Body::empty()).unwrap();
@@ -185,6 +192,7 @@ async fn lagging_stream_ends_when_its_token_is_deleted() {
     let mut seen = next_event(&mut stream).await.matches("data: ").count();
     let own = reader.get("acl/token/self").await.json();
     root.request("DELETE", &format!("acl/token/{}", own["AccessorID"].as_str().unwrap()), "").await;
+
     while let Some(frame) = timeout(TIMEOUT, stream.frame()).await.unwrap() {
         let text = String::from_utf8(frame.unwrap().into_data().unwrap().to_vec()).unwrap();
         seen += text.matches("data: ").count();
@@ -201,6 +209,7 @@ async fn service_summaries_follow_changes() {
     )
     .await;
     set_check(&node, "passing").await;
+
     let lines = async || {
         let all = node.get("/v1/tribune/services").await.json();
         let line = |service: &Value| {
@@ -210,6 +219,7 @@ async fn service_summaries_follow_changes() {
         all.as_array().unwrap().iter().map(line).collect::<Vec<_>>()
     };
     assert_eq!(lines().await, ["db [1, 0] false", "web [1, 0] false"]);
+
     set_check(&node, "critical").await;
     assert_eq!(lines().await, ["db [1, 0] false", "web [0, 1] true"]);
     node.put_ok("/v1/catalog/register", r#"{"Node":"a","Address":"10.0.0.9","Service":{"Service":"cache"}}"#).await;

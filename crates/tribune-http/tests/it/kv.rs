@@ -69,6 +69,7 @@ async fn prefixes_list_entries_and_names() {
     assert_eq!(keys("web/?keys&separator=/").await, json!(["web/a/", "web/b"]));
     assert_eq!(keys("?keys&separator=/").await, json!(["other", "web", "web/", "webs"]));
     assert_eq!(keys("?keys&seperator=/&recurse").await, json!(["other", "web", "web/", "webs"]));
+
     let tree = keys("web/?recurse&raw").await;
     let names: Vec<_> = tree.as_array().unwrap().iter().map(|entry| entry["Key"].as_str().unwrap()).collect();
     assert_eq!(names, ["web/a/x", "web/a/y", "web/b"]);

@@ -66,6 +66,7 @@ async fn login_applies_binding_rules_and_logout_deletes_the_token() {
     root.put("acl/auth-method", issuer.method("j")).await.json();
     let ann = issuer.sign(json!({"aud": "tribune", "name": "Ann", "groups": ["eng"]}));
     assert_eq!(log_in(&node, "j", &ann).await.status_and_text(), (403, "Permission denied"), "no binding rule matches");
+
     root.put("acl/role", json!({"Name": "Dev"})).await.json();
     for (selector, bind_type, name) in [
         ("\"eng\" in list.groups", "service", "web-${value.user}"),
@@ -75,11 +76,13 @@ async fn login_applies_binding_rules_and_logout_deletes_the_token() {
         let rule = json!({"AuthMethod": "j", "Selector": selector, "BindType": bind_type, "BindName": name});
         root.put("acl/binding-rule", rule).await.json();
     }
+
     let created = log_in(&node, "j", &ann).await;
     assert_eq!(
         shape(&created),
         r#"{"AccessorID":*,"SecretID":*,"Description":"token created via login: {\"a\":\"\\u003c2\\u003e\",\"b\":\"1\"}","Roles":[{"ID":*,"Name":"Dev"}],"ServiceIdentities":[{"ServiceName":"web-ann"}],"Local":true,"AuthMethod":"j","ExpirationTime":*,"CreateTime":*,"Hash":*,"CreateIndex":*,"ModifyIndex":*}"#
     );
+
     let created = created.json();
     let own = Caller { node: &node, token: created["SecretID"].as_str().unwrap().to_owned() };
     assert_eq!(own.get("acl/token/self").await.json(), created);
@@ -98,6 +101,7 @@ async fn invalid_login_creates_no_token() {
     root.put("acl/auth-method", issuer.method("j")).await.json();
     let rule = json!({"AuthMethod": "j", "BindType": "node", "BindName": "n-${value.user}"});
     root.put("acl/binding-rule", rule).await.json();
+
     let claims = json!({"aud": "tribune", "name": "al ice"});
     for (method, bearer_token, text) in [
         ("x", issuer.sign(claims.clone()), "ACL not found"),
@@ -110,6 +114,7 @@ async fn invalid_login_creates_no_token() {
     ] {
         assert_eq!(log_in(&node, method, &bearer_token).await.status_and_text(), (403, text));
     }
+
     let request = Request::post("/v1/acl/login");
     let refused = node.request(request, r#"{"X":1}"#).await;
     assert_eq!(refused.status_and_text(), (400, "Failed to decode request body: json: unknown field \"X\""));
@@ -159,6 +164,7 @@ async fn login_configuration_requires_acl_write() {
     let root = bootstrap(&node).await;
     let reader = root.with_rules("reader", "acl = \"read\"").await;
     assert_eq!(reader.get("acl/auth-methods").await.text(), "[]");
+
     // No URL is fetched for an unauthorized caller.
     let elsewhere = json!({"Name": "k", "Type": "jwt", "Config": {"JWKSURL": "http://127.0.0.1:1/keys"}});
     for (method, path, body) in [
@@ -171,12 +177,14 @@ async fn login_configuration_requires_acl_write() {
         let refused = reader.request(method, path, body).await;
         assert!(refused.status == 403 && refused.text().contains("lacks permission 'acl:write'"), "{refused:?}");
     }
+
     for list in ["/v1/acl/auth-methods", "/v1/acl/binding-rules"] {
         assert_eq!(node.get(list).await.status, 403, "{list}");
     }
     let refused = root.put("acl/auth-method", elsewhere).await;
     assert_eq!(refused.status, 500);
     assert!(refused.text().starts_with("Invalid Auth Method: error checking JWKSURL: "), "{}", refused.text());
+
     let file = json!({"Name": "k", "Type": "jwt", "Config": {"JWKSURL": "file:///etc/passwd"}});
     let refused = root.put("acl/auth-method", file).await;
     assert!(refused.text().ends_with("unsupported protocol scheme \"file\""), "{}", refused.text());

@@ -189,9 +189,11 @@ impl TestNode {
         let started = LocalAgent::start(local, catalog, || 1, FileDefinitions::default()).await;
         let (agent, running) = started.unwrap();
         replica.set_leader_service(Arc::new(Renewals));
+
         let mut config = DatacenterApiConfig::new(DatacenterName::new("dc1").unwrap(), 7);
         config.acl_resolved_by = name.to_string();
         change(&mut config);
+
         let own = Arc::new(OriginAgent { node: name.clone(), datacenter: config.name.clone(), settings, writer: None });
         let others = Arc::new(Others::default());
         let node = AgentApiConfig { name, waits: config.waits, seed: 7 };

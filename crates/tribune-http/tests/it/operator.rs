@@ -226,6 +226,7 @@ async fn raft_configuration_is_listed_and_changed() {
         ], "Index": 7})
     );
     assert!(!response.headers.contains_key("x-consul-index"));
+
     let delete = async |query: &str| node.request(Request::delete(format!("/v1/operator/raft/peer{query}")), "").await;
     let neither =
         "Bad request: Must specify either ?id with the server's ID or ?address with IP:port of peer to remove";
@@ -241,6 +242,7 @@ async fn raft_configuration_is_listed_and_changed() {
     );
     assert_eq!(delete("?address=10.0.0.2:8300").await.status_and_text(), (200, ""));
     assert_eq!(delete("?id=s2").await.status_and_text(), (200, ""));
+
     let transfer = "/v1/operator/raft/transfer-leader";
     assert_eq!(node.request(Request::post(transfer), "").await.status_and_text(), (200, "{\"Success\":true}"));
     assert_eq!(node.request(Request::post(format!("{transfer}?id=s2")), "").await.status, 200);
@@ -276,9 +278,11 @@ async fn autopilot_health_lists_servers() {
                "Version": "1.8.7", "Leader": false, "LastContact": "35ms", "LastTerm": 4, "LastIndex": 99,
                "Healthy": true, "Voter": true, "StableSince": "2026-11-25T15:01:24Z"})
     );
+
     others.is_unhealthy.store(true, Ordering::Relaxed);
     let response = node.get("/v1/operator/autopilot/health").await;
     assert_eq!(response.status, 429);
+
     let second = &serde_json::from_slice::<Value>(&response.body).unwrap()["Servers"][1];
     assert_eq!((&second["SerfStatus"], &second["LastContact"]), (&json!("none"), &json!("-1ns")));
     let state = node.get("/v1/operator/autopilot/state").await.json();
@@ -295,6 +299,7 @@ async fn autopilot_configuration_is_stored_in_the_log() {
     assert_eq!(node.get(path).await.status_and_text(), (500, "autopilot config not initialized yet"));
     let body = r#"{"CleanupDeadServers":true,"LastContactThreshold":"300ms","MaxTrailingLogs":200}"#;
     assert_eq!(node.put(path, body).await.status_and_text(), (200, "true"));
+
     let shown = node.get(path).await.json();
     assert_eq!((&shown["LastContactThreshold"], &shown["MaxTrailingLogs"]), (&json!("300ms"), &json!(200)));
     assert_eq!(shown["ServerStabilizationTime"], json!("0s"));
@@ -302,6 +307,7 @@ async fn autopilot_configuration_is_stored_in_the_log() {
     assert_eq!(node.put(&format!("{path}?cas={}", index + 1), "{}").await.status_and_text(), (200, "false"));
     assert_eq!(node.put(&format!("{path}?cas={index}"), "{}").await.status_and_text(), (200, "true"));
     assert_eq!(node.get(path).await.json()["MaxTrailingLogs"], json!(0));
+
     for (query, body, text) in [
         ("?cas=x", "{}", "Error parsing cas value: strconv.ParseUint: parsing \"x\": invalid syntax"),
         ("", "", "Error parsing autopilot config: EOF"),
@@ -322,11 +328,13 @@ async fn keyring_is_listed_and_changed() {
         json!({"WAN": true, "Datacenter": "dc1", "Segment": "", "Keys": {"a2V5": 2}, "PrimaryKeys": {},
                "NumNodes": 2})
     );
+
     let body = r#"{"Key":"a2V5"}"#;
     assert_eq!(node.request(Request::post(path), body).await.status_and_text(), (200, ""));
     assert_eq!(node.put(path, body).await.status_and_text(), (200, ""));
     assert_eq!(node.request(Request::delete(path), body).await.status_and_text(), (200, ""));
     assert_eq!(others.take_calls(), ["List", "Install(\"a2V5\")", "Use(\"a2V5\")", "Remove(\"a2V5\")"]);
+
     for (query, text) in [
         ("relay-factor=6", "Invalid relay-factor: Relay factor must be in range: [0, 5]"),
         ("relay-factor=x", "Error parsing relay factor: strconv.Atoi: parsing \"x\": invalid syntax"),
@@ -335,6 +343,7 @@ async fn keyring_is_listed_and_changed() {
         let response = node.get(&format!("{path}?{query}")).await;
         assert_eq!(response.status_and_text(), (400, format!("Bad request: {text}").as_str()));
     }
+
     let refused = node.put(&format!("{path}?local-only=true"), body).await;
     assert!(refused.text().ends_with("local-only can only be set for list requests"));
     assert_eq!(node.put(path, "").await.status_and_text(), (400, "Bad request: Request decode failed: EOF"));
@@ -351,12 +360,14 @@ async fn failing_checks_are_listed_with_their_transition_time() {
     let failing = node.get("/v1/tribune/since").await.json();
     let names: Vec<_> = failing.as_array().unwrap().iter().map(|it| it["Node"].as_str().unwrap()).collect();
     assert_eq!(names, ["b", "c"], "the worst comes first");
+
     let mut services = node.get("/v1/tribune/services").await.json();
     assert!(services[0].as_object_mut().unwrap().remove("Since").is_some());
     assert_eq!(
         services,
         json!([{"Name": "web", "Tags": ["x", "y"], "Passing": 1, "Warning": 1, "Critical": 1, "Maintenance": 0}])
     );
+
     let nodes = node.get("/v1/tribune/nodes").await.json();
     let since = &nodes[1]["Since"];
     let (seconds, _) = failing[0]["Since"].as_str().unwrap().split_at("2026-12-20T10:00:00".len());

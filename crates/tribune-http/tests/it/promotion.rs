@@ -19,6 +19,7 @@ async fn a_promoted_datacenter_writes_acls_itself_and_stays_closed_to_bootstrap(
     let local = put_manager(&node, true).await;
     assert_eq!(manager.request("PUT", "tribune/datacenters/dc3/primary", "").await.status, 400);
     assert_eq!(local.request("PUT", "tribune/datacenters/dc2/primary", "").await.status, 403);
+
     for _ in 0..2 {
         assert_eq!(
             manager.request("PUT", "tribune/datacenters/dc2/primary", "").await.status_and_text(),
@@ -53,6 +54,7 @@ async fn only_a_known_datacenter_that_is_neither_local_nor_primary_is_removed() 
     ] {
         assert_eq!(manager.request(method, &format!("tribune/datacenters/{path}"), "").await.status, status, "{path}");
     }
+
     let state = node.replica.state();
     assert!(state.federation().datacenter(&DatacenterName::new("dc3").unwrap()).unwrap().is_removed);
     assert_eq!(state.federation().acl_origin(), None, "a plain admission lets the primary replace a replica");

@@ -30,6 +30,7 @@ async fn queries_are_created_updated_and_deleted() {
     let node = TestNode::start().await;
     let empty = node.get("/v1/query").await;
     assert_eq!((empty.index(), empty.json()), (1, json!([])));
+
     let id = create(&node, json!({"Name": "q1", "Service": {"Service": "web"}, "Token": "secret"})).await;
     let one = node.get(&format!("/v1/query/{id}")).await;
     let index = one.index();
@@ -42,6 +43,7 @@ async fn queries_are_created_updated_and_deleted() {
                             "NodeMeta": null, "ServiceMeta": null, "Connect": false},
                 "DNS": {"TTL": ""}, "CreateIndex": index, "ModifyIndex": index}])
     );
+
     let change = json!({"Name": "q1", "Service": {"Service": "api"}, "DNS": {"TTL": "10s"}}).to_string();
     assert_eq!(node.put(&format!("/v1/query/{id}"), &change).await.status_and_text(), (200, ""));
     let list = node.get("/v1/query").await;
@@ -50,6 +52,7 @@ async fn queries_are_created_updated_and_deleted() {
     assert!(list.index() > index);
     let delete = async |id: &str| node.request(Request::delete(format!("/v1/query/{id}")), "").await;
     assert_eq!(delete(&id).await.status_and_text(), (200, ""));
+
     let missing = format!("Cannot modify non-existent prepared query: '{id}'");
     assert_eq!(delete(&id).await.status_and_text(), (500, missing.as_str()));
     assert_eq!(node.put(&format!("/v1/query/{id}"), &change).await.status_and_text(), (500, missing.as_str()));
@@ -63,6 +66,7 @@ async fn invalid_queries_are_rejected() {
     let node = TestNode::start().await;
     create(&node, json!({"Name": "q1", "Service": {"Service": "web"}})).await;
     create(&node, json!({"Name": "", "Template": {"Type": "name_prefix_match"}, "Service": {"Service": "x"}})).await;
+
     let session = "e4eb0c64-29ce-4ee4-44ad-f7894a96ba0b";
     for (body, status, text) in [
         (json!({"Name": "Q1", "Service": {"Service": "web"}}), 500, "name 'Q1' aliases an existing query name"),
@@ -100,6 +104,7 @@ async fn execute_returns_matching_instances() {
     register(&node, "a", "web", "passing", &["v1"]).await;
     register(&node, "b", "web", "warning", &["v2", "Blue"]).await;
     register(&node, "c", "web", "critical", &["v3"]).await;
+
     for (name, service, expected) in [
         ("plain", json!({}), "a b"),
         ("passing", json!({"OnlyPassing": true}), "a"),
@@ -115,8 +120,10 @@ async fn execute_returns_matching_instances() {
         create(&node, json!({"Name": name, "Service": service})).await;
         assert_eq!(nodes(&node, &format!("/v1/query/{name}/execute")).await, expected, "{name}");
     }
+
     assert_eq!(nodes(&node, "/v1/query/plain/execute?connect").await, "");
     assert_eq!(node.get("/v1/query/plain/execute?limit=1").await.json()["Nodes"].as_array().unwrap().len(), 1);
+
     let bad = node.get("/v1/query/plain/execute?limit=x").await;
     assert_eq!(bad.status_and_text(), (500, "Bad limit: strconv.Atoi: parsing \"x\": invalid syntax"));
     let empty = node.get("/v1/query/of-version/execute").await;
@@ -136,6 +143,7 @@ async fn execute_sorts_by_distance() {
         let coord = json!({"Vec": [distance, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 1e-5});
         node.put_ok("/v1/coordinate/update", &json!({"Node": name, "Coord": coord}).to_string()).await;
     }
+
     create(&node, json!({"Name": "near", "Service": {"Service": "web", "Near": "b"}})).await;
     let order = async |uri: &str| {
         let response = node.get(uri).await.json();
@@ -188,6 +196,7 @@ async fn addresses_are_translated_for_remote_clients() {
                                   "TaggedAddresses": {"wan": {"Address": "203.0.113.1", "Port": 8080}}}});
     node.put_ok("/v1/catalog/register", &body.to_string()).await;
     create(&node, json!({"Name": "q", "Service": {"Service": "web"}})).await;
+
     let own = json!(["10.0.0.1", "10.9.9.9", 80]);
     let wan = json!(["198.51.100.1", "203.0.113.1", 8080]);
     // The two forms are cached separately, and filters apply to the stored addresses.
@@ -200,6 +209,7 @@ async fn addresses_are_translated_for_remote_clients() {
         assert_eq!(show(&health["Node"], &health["Service"], ""), *shown);
         let catalog = &get("/v1/catalog/service/web").await[0];
         assert_eq!(show(catalog, catalog, "Service"), *shown);
+
         let found = &get("/v1/query/q/execute").await["Nodes"][0];
         assert_eq!(show(&found["Node"], &found["Service"], ""), *shown);
         let node = get("/v1/catalog/node/far").await;
@@ -210,6 +220,7 @@ async fn addresses_are_translated_for_remote_clients() {
         let far = nodes.as_array().unwrap().iter().find(|node| node["Node"] == "far").unwrap();
         assert_eq!(far["Address"], shown[0]);
     }
+
     let filtered = node.get("/v1/catalog/nodes?addresses=wan&filter=Address==%2210.0.0.1%22").await.json();
     assert_eq!(filtered[0]["Address"], wan[0]);
 }

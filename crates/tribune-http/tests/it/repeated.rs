@@ -41,6 +41,7 @@ async fn each_client_is_counted_also_for_a_url_that_is_older_than_its_service() 
     for host in 3..=5 {
         assert_eq!(request_from(host).await.status, 200);
     }
+
     let report = node.get("/v1/tribune/clients?service=web").await.json();
     let clients = report["Services"][0]["Clients"].as_array().unwrap();
     let mut addresses: Vec<_> = clients.iter().map(|client| client["Address"].as_str().unwrap()).collect();
@@ -65,6 +66,7 @@ async fn repeated_requests_use_current_permissions() {
     let node = start().await;
     let manager = bootstrap(&node).await;
     manager.put("catalog/register", registration("web", 80)).await;
+
     let reader =
         manager.with_rules("reader", r#"service_prefix "" { policy = "read" } node "far" { policy = "read" }"#);
     let unauthorized = manager.with_rules("stranger", r#"service "db" { policy = "read" }"#);
@@ -76,6 +78,7 @@ async fn repeated_requests_use_current_permissions() {
         assert_eq!(reader.get(path).await.json().as_array().unwrap().len(), 1);
         assert_eq!(unauthorized.get(path).await.text(), "[]");
     }
+
     let policy = manager.get("acl/policy/name/reader").await.json()["ID"].as_str().unwrap().to_owned();
     let changed = json!({"ID": policy, "Name": "reader", "Rules": r#"service "web" { policy = "deny" }"#});
     assert_eq!(manager.put(&format!("acl/policy/{policy}"), changed).await.status, 200);

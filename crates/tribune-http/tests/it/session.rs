@@ -38,6 +38,7 @@ async fn sessions_are_created_read_and_destroyed() {
     }]);
     assert_eq!(response.json(), expected);
     assert!(response.headers.contains_key("x-consul-lastcontact"));
+
     for list in ["list", "node/n1", "node/N1"] {
         assert_eq!(node.get(&format!("/v1/session/{list}")).await.json(), expected, "{list}");
     }
@@ -46,6 +47,7 @@ async fn sessions_are_created_read_and_destroyed() {
     for _ in 0..2 {
         assert_eq!(node.put(&format!("/v1/session/destroy/{id}"), "").await.status_and_text(), (200, "true"));
     }
+
     let missing = node.get(&format!("/v1/session/info/{id}")).await;
     assert_eq!(missing.status_and_text(), (200, "[]"));
     assert!(missing.index() > index);
@@ -66,6 +68,7 @@ async fn invalid_sessions_return_consul_errors() {
     ] {
         assert_eq!(node.put("/v1/session/create", body).await.status_and_text(), (status, text), "{body}");
     }
+
     const NO_ID: &str = "failed session lookup: index error: UUID must be 36 characters";
     for (response, expected) in [
         (node.get("/v1/session/info/").await, (400, "Missing session")),
@@ -78,6 +81,7 @@ async fn invalid_sessions_return_consul_errors() {
         assert_eq!(response.status_and_text(), expected);
     }
     assert_eq!(node.put(&format!("/v1/session/destroy/{UUID}"), "").await.status_and_text(), (200, "true"));
+
     health(&node, "critical").await;
     assert_eq!(node.put("/v1/session/create", "").await.text(), "Check 'serfHealth' is in critical state");
     create(&node, r#"{"Checks":[]}"#).await;
@@ -93,6 +97,7 @@ async fn lock_has_one_holder() {
     assert_eq!(node.put(&format!("/v1/kv/lock?acquire={two}"), "2").await.text(), "false");
     assert_eq!(node.put(&format!("/v1/kv/lock?release={two}"), "2").await.text(), "false");
     assert_eq!((held().await["Session"].as_str(), held().await["LockIndex"].as_u64()), (Some(one.as_str()), Some(1)));
+
     let index = node.get("/v1/kv/lock").await.index();
     let waiting = format!("/v1/kv/lock?index={index}&wait=1m");
     let end = format!("/v1/session/destroy/{one}");

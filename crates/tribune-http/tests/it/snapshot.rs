@@ -30,6 +30,7 @@ async fn snapshot_is_saved_and_restored() {
     node.put_ok("/v1/catalog/register", OTHER).await;
     let before = node.get("/v1/catalog/service/web").await;
     assert_eq!(before.json().as_array().unwrap().len(), 2);
+
     let watcher = format!("/v1/catalog/service/web?index={}&wait=60s", before.index());
     let restore = async {
         tokio::task::yield_now().await;
@@ -38,6 +39,7 @@ async fn snapshot_is_saved_and_restored() {
     let (watched, restored) = tokio::join!(node.get(&watcher), restore);
     assert_eq!(restored.status_and_text(), (200, ""));
     assert!(watched.index() > before.index());
+
     let after = node.get("/v1/catalog/service/web").await;
     let names: Vec<_> = after.json().as_array().unwrap().iter().map(|node| node["Node"].clone()).collect();
     assert_eq!(names, [json!("web1")]);
@@ -57,6 +59,7 @@ async fn invalid_snapshot_changes_nothing() {
         put(b"no archive".to_vec()).await.status_and_text(),
         (500, "failed to decompress snapshot: gzip: invalid header")
     );
+
     let stale = node.request(Request::put("/v1/snapshot?stale"), "x").await;
     assert_eq!(stale.status_and_text(), (500, "stale not allowed for restore"));
     let mut cut = node.get("/v1/snapshot").await.body.to_vec();
@@ -64,6 +67,7 @@ async fn invalid_snapshot_changes_nothing() {
     let expected =
         format!("failed to read snapshot file: unexpected EOF, after reading {} bytes of the archive", cut.len());
     assert_eq!(put(cut).await.status_and_text(), (500, expected.as_str()));
+
     // A body over the general size limit is rejected only because it is not an archive.
     assert_eq!(put(vec![b'x'; 3 << 20]).await.status, 500);
     assert_eq!(node.get("/v1/catalog/service/web").await.index(), before);

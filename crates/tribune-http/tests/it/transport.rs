@@ -57,6 +57,7 @@ async fn large_responses_are_compressed_if_accepted() {
         let body = format!("{{\"Name\":\"web\",\"ID\":\"web{n}\",\"Port\":{n}}}");
         node.put_ok("/v1/agent/service/register", &body).await;
     }
+
     for uri in ["/v1/health/service/web", "/v1/agent/services"] {
         let plain = node.get(uri).await;
         let packed = node.request(Request::get(uri).header("accept-encoding", "gzip"), "").await;
@@ -67,6 +68,7 @@ async fn large_responses_are_compressed_if_accepted() {
         assert_eq!(unpacked, plain.text());
         assert!(packed.body.len() * 4 < plain.body.len());
     }
+
     let short = node.request(Request::get("/v1/status/leader").header("accept-encoding", "gzip"), "").await;
     assert!(short.headers.get("content-encoding").is_none());
 }
@@ -100,6 +102,7 @@ async fn a_stopped_replica_reports_no_leader() {
         let response = node.request(Request::builder().method(method).uri(uri), body).await;
         assert_eq!(response.status_and_text(), (500, "No cluster leader"), "{method} {uri}");
     }
+
     let read = Catalog::read(&node.replica, &Topic::Nodes, ReadConsistency::Default, &Authority::Unrestricted).await;
     assert_eq!(read.err(), Some(CallError::NotSent("No cluster leader".to_owned())));
 }

@@ -27,6 +27,7 @@ async fn all_operations_are_done_in_order() {
     .await;
     let results = response.json()["Results"].clone();
     assert_eq!(response.json()["Errors"], json!(null));
+
     let index = &results[0]["KV"]["ModifyIndex"];
     let entry = |value: Value| json!({"KV": {"LockIndex": 0, "Key": "t/a", "Flags": 5, "Value": value, "CreateIndex": index, "ModifyIndex": index}});
     assert_eq!((&results[0], &results[1]), (&entry(json!(null)), &entry(json!("YQ=="))));
@@ -56,6 +57,7 @@ async fn failed_operation_rolls_back_the_transaction() {
     )
     .await;
     assert_eq!(response.status, 409);
+
     let body: Value = serde_json::from_slice(&response.body).unwrap();
     let errors = json!([
         {"OpIndex": 1, "What": "failed to set key \"k\", index is stale"},
@@ -106,6 +108,7 @@ async fn requests_beyond_the_limits_are_refused() {
         assert_eq!(response.status_and_text(), expected);
     }
     assert_eq!(transact(&node, json!(many[..128])).await.status, 409);
+
     let wrong = transact(&node, json!([{"KV": {"Verb": "get-or-else", "Key": "a"}}, {"KV": {"Verb": "set"}}])).await;
     assert_eq!(wrong.status, 409);
     let body: Value = serde_json::from_slice(&wrong.body).unwrap();

@@ -34,6 +34,7 @@ impl<'a> ServiceOptions<'a> {
         if let Some(text) = annotation(service, "sync").filter(|text| parse_bool(text).is_none()) {
             return Err(format!("{PREFIX}sync must be true or false, not {text:?}"));
         }
+
         let weight = annotation(service, "weight").map_or(Some(1), |text| text.parse().ok().filter(|it| *it > 0));
         let weight = weight.ok_or_else(|| format!("{PREFIX}weight must be a number between 1 and 65535"))?;
         let suffix = service.namespace().filter(|_| rules.namespace_suffix).map(|namespace| format!("-{namespace}"));

@@ -43,6 +43,7 @@ pub(super) fn find_backends<'a>(
     let ports =
         |of: fn(&ServicePort) -> Option<i32>| spec.ports.iter().flatten().take(PORTS_MAX).map(of).collect::<Vec<_>>();
     let endpoints = || objects.slices.iter().flat_map(|slice| &slice.endpoints);
+
     // Without a selector or slices, Kubernetes knows nothing about the health behind the address.
     let is_unmanaged = spec.selector.is_none() && objects.slices.is_empty();
     let best = endpoints().map(readiness_of).min();
@@ -55,6 +56,7 @@ pub(super) fn find_backends<'a>(
         endpoint: None,
         is_pod: false,
     };
+
     let backends: Vec<_> = match spec.type_.as_deref().unwrap_or("ClusterIP") {
         "ClusterIP" if !rules.cluster_ip_services => Vec::new(),
         _ if spec.external_ips.iter().flatten().next().is_some() => {
@@ -79,6 +81,7 @@ pub(super) fn find_backends<'a>(
         }
         _ => pod_backends(spec, objects),
     };
+
     let mut by_address: BTreeMap<_, ServiceBackend<'_>> = BTreeMap::new();
     // An address that stands for several endpoints is as ready as the best of them.
     for backend in backends {

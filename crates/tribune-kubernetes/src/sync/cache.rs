@@ -61,6 +61,7 @@ impl ClusterCache {
         let cache = Self { services, slices, nodes, changes: watch::Sender::new(()) };
         let follower =
             ObjectFollower { client: client.clone(), changes: cache.changes.clone(), status: status.clone() };
+
         let keep_addresses = |node: &mut Node| {
             let addresses = node.status.take().and_then(|status| status.addresses);
             node.spec = None;
@@ -68,6 +69,7 @@ impl ClusterCache {
             node.metadata.annotations = None;
             node.status = Some(NodeStatus { addresses, ..NodeStatus::default() });
         };
+
         let watches = async move {
             tokio::join!(
                 Box::pin(follower.follow(service_writer, |_| {})),
@@ -103,6 +105,7 @@ impl ClusterCache {
         let mut all: BTreeMap<_, _> = self.services.state().into_iter().map(entry).collect();
         let mut slices = self.slices.state();
         slices.sort_by(|one, other| one.metadata.name.cmp(&other.metadata.name));
+
         for slice in slices {
             let key = slice.namespace().zip(slice.labels().get(SERVICE_NAME_LABEL).cloned());
             if let Some(objects) = key.and_then(|key| all.get_mut(&key)) {

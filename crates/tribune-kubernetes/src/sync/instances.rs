@@ -58,6 +58,7 @@ impl DesiredService {
             if ports.len() > PORTS_MAX {
                 return Err(format!("the Service has more than {PORTS_MAX} ports"));
             }
+
             let default = DefaultPort::parse(options.port, ports)?;
             let build = |(hash, backend): &(String, &ServiceBackend<'_>)| {
                 let id = format!("{}-{hash}", options.name);
@@ -67,6 +68,7 @@ impl DesiredService {
             };
             hashed.iter().map(build).collect()
         });
+
         let backends = hashed.into_iter().map(|(hash, it)| (hash, (it.address.to_owned(), it.readiness))).collect();
         Self { backends, instances }
     }
@@ -94,6 +96,7 @@ fn validate(record: &NodeService, count: usize) -> Result<(), String> {
     if texts.clone().map(|text| text.len() + 4).sum::<usize>() > INSTANCE_BYTES_MAX {
         return Err(format!("the tags and metadata exceed {INSTANCE_BYTES_MAX} bytes"));
     }
+
     let texts = texts.chain(record.ports.iter().map(|port| &port.name));
     if texts.map(|text| text.len() + TEXT_OVERHEAD).sum::<usize>() * count > SERVICE_BYTES_MAX {
         let limit = SERVICE_BYTES_MAX >> 20;
@@ -144,6 +147,7 @@ impl DefaultPort {
         if let Some(port) = default.filter(|port| !has(&named, *port)) {
             named.insert(0, PortBody { name: format!("port-{port}"), port, default: false });
         }
+
         // Ports can share a number, such as 53 for UDP and TCP, but only one may be the default.
         let first = named.iter_mut().find(|it| Some(it.port) == default);
         first.into_iter().for_each(|it| it.default = true);
@@ -168,10 +172,13 @@ fn build_record(
         ("external-k8s-node-name", backend.endpoint.and_then(|endpoint| endpoint.node_name.clone())),
         (KUBERNETES_ZONE_KEY, backend.endpoint.and_then(|endpoint| endpoint.zone.clone())),
     ];
+
     let mut meta = options.meta.clone();
     meta.extend(own.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))));
+
     let room = META_PAIRS_MAX.saturating_sub(meta.len());
     meta.extend(ports.iter().take(room).map(|it| (format!("port-{}", it.name), it.port.to_string())));
+
     let tagged = |address: &str| {
         let tag = if address.contains(':') { "lan_ipv6" } else { "lan_ipv4" };
         (tag.to_owned(), TaggedAddress { address: address.to_owned(), port })

@@ -68,6 +68,7 @@ impl<'a> ServiceMirror<'a> {
                 self.services = BTreeMap::new();
                 resynced = Instant::now();
             }
+
             match self.read_services().await {
                 Ok(is_new)
                     if is_new || changes.has_changed().unwrap_or(true) || written.elapsed() >= ROUND_INTERVAL =>
@@ -109,18 +110,21 @@ impl<'a> ServiceMirror<'a> {
         self.services.retain(|name, _| indexes.contains_key(name));
         let has_removals = self.services.len() != before;
         indexes.retain(|name, index| !matches!(self.services.get(name), Some(Some((known, _))) if known == index));
+
         let foreign =
             format!("({CLUSTER_KEY:?} not in Node.Meta or Node.Meta[{CLUSTER_KEY:?}] != {:?})", node.cluster_id());
         let filter = match arguments.mirror.to_filter.trim() {
             "" => foreign,
             given => format!("{foreign} and ({given})"),
         };
+
         let reads = stream::iter(indexes).map(|(name, index)| {
             let query = health::service(&name).filter(&filter).consistent();
             async move {
                 (name, registry.query(&query).await.map(|it| (index, MirroredService::new(&it.value, it.is_filtered))))
             }
         });
+
         let mut has_changes = has_removals;
         let mut failure = None;
         for (name, read) in reads.buffer_unordered(READS_MAX).collect::<Vec<_>>().await {
@@ -131,6 +135,7 @@ impl<'a> ServiceMirror<'a> {
                 read => drop(self.services.insert(name, read.map_err(|error| failure = Some(error)).ok())),
             }
         }
+
         match failure {
             Some(error) if self.services.values().all(Option::is_none) => return Err(error),
             Some(error) => warn!(%error, "failed to read a service of the registry; keeping its Service"),
@@ -160,6 +165,7 @@ impl<'a> ServiceMirror<'a> {
         let mut empty_since = BTreeMap::new();
         let mut retry_at = self.retry_at.clone();
         retry_at.retain(|_, at| Instant::now() < *at);
+
         let desired = self.desired_services();
         let none = MirroredService::default();
         let unwanted = existing.keys().filter(|label| !self.is_partial && !desired.contains_key(*label));
@@ -168,6 +174,7 @@ impl<'a> ServiceMirror<'a> {
             if old.is_some_and(|old| !is_mirrored(&old.service.metadata)) {
                 continue;
             }
+
             let since = self.empty_since.get(label).copied().unwrap_or_else(Instant::now);
             empty_since.extend((!desired.contains_key(label)).then(|| (label.clone(), since)));
             let outcome = match (desired.get(label), old) {
@@ -196,6 +203,7 @@ impl<'a> ServiceMirror<'a> {
                 }
             }
         }
+
         self.empty_since = empty_since;
         self.retry_at = retry_at;
     }

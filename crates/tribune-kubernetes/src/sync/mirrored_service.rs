@@ -89,12 +89,14 @@ impl MirroredService {
         if ports.is_empty() && service.port > 0 {
             ports.insert("default".to_owned(), service.port.into());
         }
+
         let Some(ip) = routable_ip(address).filter(|_| !ports.is_empty()) else { return };
         let meta = |key: &str| service.meta.get(key).map(String::as_str);
         let default = ports.iter().find(|(_, port)| **port == i32::from(service.port)).map(|(name, _)| name.clone());
         let number = meta(PORT_KEY).and_then(|text| text.parse::<u16>().ok()).filter(|number| *number > 0);
         self.chosen_port = self.chosen_port.take().or(default.zip(number.map(i32::from)));
         self.app_protocol = self.app_protocol.take().or_else(|| to_protocol(meta("protocol")?));
+
         let ready = Some(checks.iter().all(|check| check.status != "critical"));
         let endpoint = Endpoint {
             addresses: vec![ip.to_string()],
@@ -102,6 +104,7 @@ impl MirroredService {
             zone: instance_zone(meta, |key| node.meta.get(key).map(String::as_str)).map(str::to_owned),
             ..Endpoint::default()
         };
+
         let same_shape =
             self.endpoints.entry((if ip.is_ipv4() { "IPv4" } else { "IPv6" }.to_owned(), ports)).or_default();
         if ready == Some(true) || !same_shape.contains_key(&ip.to_string()) {
@@ -120,6 +123,7 @@ impl MirroredService {
         if lowest.is_empty() {
             return service;
         }
+
         let known = spec.ports.iter().flatten().map(|it| (it.name.clone().unwrap_or_default(), it.port));
         let known = known.filter(|(name, _)| self.is_partial || lowest.contains_key(name));
         let mut numbers = BTreeMap::new();
@@ -128,6 +132,7 @@ impl MirroredService {
             let free = (desired..=65535).chain(1..desired).find(|number| !numbers.values().any(|it| it == number));
             numbers.entry(name).or_insert(free.unwrap_or(desired));
         }
+
         let to_port = |(name, port)| ServicePort {
             name: Some(name),
             port,
@@ -153,6 +158,7 @@ impl MirroredService {
             slice.endpoints = std::mem::take(&mut slice.endpoints).into_iter().filter_map(current).collect();
             slices.push((shape, slice));
         }
+
         let mut names: BTreeSet<_> = old.iter().map(|slice| slice.name_any()).collect();
         for (shape, endpoint) in unplaced.iter().flat_map(|(shape, all)| all.values().map(move |it| (shape, it))) {
             let has_room =
@@ -163,6 +169,7 @@ impl MirroredService {
             });
             slices[at].1.endpoints.push(endpoint.clone());
         }
+
         let finish = |((_, ports), mut slice): (SliceShape, EndpointSlice)| {
             let protocol = Some("TCP".to_owned());
             let app_protocol = &self.app_protocol;

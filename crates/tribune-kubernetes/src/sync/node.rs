@@ -141,6 +141,7 @@ impl SyncNode {
                 }
                 Ok::<_, tribune_client::Error>(true)
             };
+
             // One slow request must not use up the lease.
             let outcome = tokio::time::timeout(interval * 2, renewal).await;
             let outcome =

@@ -77,6 +77,7 @@ impl RegisteredInstances {
         let mut changes = Vec::new();
         let mut desired_keys = HashSet::new();
         let mut frozen = HashMap::new();
+
         // Adopted instances have other IDs. They stay while their addresses are ready and cannot be registered anew.
         let mut irreplaceable = HashSet::new();
         for (owner, service) in desired {
@@ -96,6 +97,7 @@ impl RegisteredInstances {
                 }
             }
         }
+
         for (key, old) in self.0.iter().filter(|(key, _)| !desired_keys.contains(*key)) {
             let (owner, result) = match key.rsplit('-').next().and_then(|hash| frozen.get(hash)) {
                 Some((_, readiness)) if old.readiness == Some(*readiness) => continue,
@@ -107,6 +109,7 @@ impl RegisteredInstances {
             };
             changes.push(InstanceChange { key: key.clone(), owner, record: None, result });
         }
+
         // A change of readiness is the most urgent.
         changes.sort_by_key(|change| (change.result.is_none(), change.record.is_some()));
         changes
@@ -144,6 +147,7 @@ impl InstanceChange<'_> {
         let Some(RegisteredInstance { id, readiness: Some(readiness), .. }) = &self.result else {
             return vec![TxnOperation::delete_service(node, &self.key)];
         };
+
         let (status, output) = status_and_output(*readiness);
         let check = HealthCheck {
             node: node.to_owned(),
@@ -154,6 +158,7 @@ impl InstanceChange<'_> {
             service_id: id.clone(),
             ..HealthCheck::default()
         };
+
         let record = self.record.map(|record| TxnOperation::set_service(node, record));
         record.into_iter().chain([TxnOperation::set_check(&check)]).collect()
     }

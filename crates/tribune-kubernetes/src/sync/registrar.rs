@@ -91,6 +91,7 @@ impl<'a> ServiceRegistrar<'a> {
             let started = Instant::now();
             let written = status.transactions.load(Relaxed);
             changes.mark_unchanged();
+
             match self.run_round(fence).await {
                 Ok(()) => {}
                 Err(RoundError::Fenced(error)) => return error,
@@ -102,6 +103,7 @@ impl<'a> ServiceRegistrar<'a> {
                     continue;
                 }
             }
+
             let current = self.failures();
             status.failed_services.store(current.len() as u64, Relaxed);
             status.instances.store(self.registered.count() as u64, Relaxed);
@@ -130,6 +132,7 @@ impl<'a> ServiceRegistrar<'a> {
         if self.last_read.is_some_and(|(known, _)| known == index) {
             return Ok(false);
         }
+
         let found = registry
             .query(&catalog::node(&node.name).consistent())
             .await?
@@ -172,11 +175,13 @@ impl<'a> ServiceRegistrar<'a> {
         if rejections.retry_at.is_some_and(|at| at <= Instant::now()) {
             *rejections = RegistryRejections::default();
         }
+
         // A rejection changes the plan, because the Service must then keep its old instances.
         'plan: loop {
             let services = desired.iter().map(|(key, (_, desired))| (key, desired));
             let mut changes = registered.plan(services, |key| rejections.services.contains_key(key));
             changes.retain(|change| !rejections.instances.contains(&change.key));
+
             let mut rest = &changes[..];
             while !rest.is_empty() {
                 let (operations, origins) = next_transaction(fence, &context.node.name, &mut rest);
@@ -217,6 +222,7 @@ impl<'a> ServiceRegistrar<'a> {
                 rows.push([source, record.service.clone(), record.address.clone(), record.port.to_string(), readiness]);
             }
         }
+
         let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or_default();
         let widths = [0, 1, 2, 3].map(width);
         for [a, b, c, d, e] in &rows {

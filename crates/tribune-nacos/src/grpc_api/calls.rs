@@ -79,6 +79,7 @@ pub(super) async fn handle(
         request_id: common.as_ref().map_or("", |it| text(&it.request_id)).to_owned(),
         response_type: known.map_or("ErrorResponse", |(_, response)| response),
     };
+
     let result = match (known, common) {
         (None, _) => Err(Error::Unsupported(request_type)),
         (Some(_), Err(error)) => Err(error),
@@ -99,9 +100,11 @@ impl UnaryCall<'_> {
         if request_type == "HealthCheckRequest" {
             return Ok(self.success(()));
         }
+
         // Unknown tokens are rejected before lists are decoded.
         self.caller.token = api.parse_token(token)?;
         api.authorize(self.caller.token.as_ref()).await?;
+
         match request_type {
             "InstanceRequest" => self.change_instance(None).await,
             "PersistentInstanceRequest" => self.change_instance(Some(false)).await,
@@ -121,6 +124,7 @@ impl UnaryCall<'_> {
         let InstanceFields { operation, instance, .. } = decode_bounded("the request", &self.json)?;
         let mut instance = instance.ok_or_else(|| Error::missing("instance"))?;
         instance.ephemeral = ephemeral.or(instance.ephemeral);
+
         let registry = &self.server.registry;
         let caller = &self.caller;
         let service = &self.fields::<ServiceFields>()?.service()?;
@@ -218,6 +222,7 @@ impl UnaryCall<'_> {
             names.for_each(|name| stream.unsubscribe(&PushSubject::Config(name)));
             return Ok(self.success(json!({"changedConfigs": []})));
         }
+
         let subscribe = |name| async move { self.server.configs.subscribe(&name, &self.caller).await };
         let mut listeners = ConfigListeners::subscribe(entries, subscribe).await;
         let changed = listeners.changed().await;
@@ -254,6 +259,7 @@ impl UnaryCall<'_> {
             Error::Invalid(_) => (400, "ErrorResponse"),
             Error::NotFound(_) | Error::Failed(_) => (500, "ErrorResponse"),
         };
+
         let request_id = self.request_id.as_str();
         let mut fields = json!({"message": error.to_string()});
         if response_type == "ServiceListResponse" {

@@ -105,6 +105,7 @@ impl NacosStream {
                 Ok(None) => return Status::ok(""),
                 Err(status) => return status,
             };
+
             // Acknowledgements count only as activity, because the Go client sends some with the wrong type.
             self.is_active.store(true, Ordering::Relaxed);
             let has_abilities = |setup: SetupBody| setup.ability_table.is_some();
@@ -140,6 +141,7 @@ pub(super) fn open(
     if !server.registry.open_connection(connection) {
         return Err(Status::already_exists("this connection already has a stream"));
     }
+
     server.streams.streams.lock().insert(connection, stream.clone());
     server.streams.opened.notify_waiters();
     let (ending, ended) = oneshot::channel();
@@ -177,6 +179,7 @@ fn merge_pushes(
             has_ended = true;
             return Poll::Ready(Some(Err(status.unwrap_or_else(|_| Status::unavailable("the agent is stopping")))));
         }
+
         while let Poll::Ready(Some(pushes)) = added.poll_recv(cx) {
             subscriptions.push(pushes);
         }

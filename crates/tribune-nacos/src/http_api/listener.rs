@@ -34,6 +34,7 @@ pub(super) async fn listen(
     };
     let deadline = Instant::now() + Duration::from_millis(wait).min(WAIT_MAX).saturating_sub(WAIT_MARGIN);
     server.api.authorize(caller.token.as_ref()).await?;
+
     let subscribe = |name| async move { server.configs.poll(&name, caller).await };
     let mut listeners = ConfigListeners::subscribe(entries, subscribe).await;
     loop {

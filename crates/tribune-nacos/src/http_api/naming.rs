@@ -59,12 +59,14 @@ pub(super) async fn beat(
         }
         None => (InstanceAction::Heartbeat, instance(parameters)?),
     };
+
     let service = service(parameters)?;
     let interval = HeartbeatTimeouts::of(&instance.to_registration(&service.writable_name()?)?.instance).interval;
     let code = match server.registry.change(caller, action, &service, instance).await {
         Err(Error::NotFound(_)) => BEAT_UNKNOWN,
         result => result.map(|()| BEAT_ACCEPTED)?,
     };
+
     // Without light beats, every heartbeat describes its instance, so any server can take it over.
     json_response(&json!({"clientBeatInterval": interval.as_millis(), "code": code, "lightBeatEnabled": false}))
 }

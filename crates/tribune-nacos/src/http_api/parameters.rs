@@ -29,6 +29,7 @@ impl<'a> RequestParameters<'a> {
         } else if [query, body].into_iter().any(|form| percent_decode(form).decode_utf8().is_err()) {
             return Err(Error::Invalid("parameters must be encoded in UTF-8".to_owned()));
         }
+
         for (count, (name, value)) in form_urlencoded::parse(query).chain(form_urlencoded::parse(body)).enumerate() {
             if count == PARAMETERS_MAX {
                 return Err(Error::Invalid(format!("a request can have at most {PARAMETERS_MAX} parameters")));

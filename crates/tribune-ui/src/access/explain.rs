@@ -51,6 +51,7 @@ async fn explanation(request: &PageRequest) -> Result<Markup, ApiFailure> {
     if !get("accessor").is_empty() {
         body["AccessorID"] = json!(get("accessor"));
     }
+
     let explanation: AclExplanation =
         request.api.send_json(Method::POST, ApiTarget::new("/v1/tribune/acl/explain"), &body).await?;
     let source = |by: &AclRuleSource| {
@@ -58,6 +59,7 @@ async fn explanation(request: &PageRequest) -> Result<Markup, ApiFailure> {
         let role = by.role.as_ref().map(|role| format!(", through role {}", role.name));
         format!("{}{}", policy.unwrap_or_default(), role.unwrap_or_default())
     };
+
     Ok(html! {
         section.panel.padded role="status" {
             h2 { @if explanation.allowed { (Condition::Passing.sign()) "Allowed" } @else { (Condition::Critical.sign()) "Denied" } }

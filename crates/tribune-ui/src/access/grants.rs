@@ -30,11 +30,13 @@ pub(super) fn from_form(request: &PageRequest, fields: &QueryParameters) -> Gran
         node_name,
         datacenter: if datacenters.is_empty() { request.api.datacenter.clone() } else { datacenters.join(",") },
     };
+
     let template = |(text, datacenters): (String, _)| {
         let (template, name) = text.split_once('=').map_or((&*text, None), |(template, name)| (template, Some(name)));
         let template_variables = name.map(|name| TemplatedPolicyVariables { name: name.to_owned() });
         TemplatedPolicyEntry { template_name: template.to_owned(), template_variables, datacenters }
     };
+
     let service = |(service_name, datacenters)| ServiceIdentityBody { service_name, datacenters };
     GrantsEntry {
         policies: links("policy"),
@@ -59,6 +61,7 @@ pub(super) async fn form_fields(
             label { input type="checkbox" name=(name) value=(link.id) checked[chosen.iter().any(|it| it.id == link.id)]; (link.name) }
         } } } } }
     };
+
     let [services, nodes, templates] = identities(grants).map(|words| words.join(" "));
     Ok(html! {
         (boxes("Policies", "policy", &policies, &grants.policies))
@@ -90,6 +93,7 @@ pub(super) fn list(grants: &GrantsEntry, request: &PageRequest) -> Markup {
         .map(|it| ("policy", "policies", it))
         .chain(grants.roles.iter().map(|it| ("role", "roles", it)));
     let identities = identities(grants);
+
     html! {
         span.tags {
             @for (kind, section, link) in links.clone() {

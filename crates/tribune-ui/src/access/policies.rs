@@ -84,6 +84,7 @@ pub(super) async fn show(request: PageRequest) -> Response {
         if wants_form(&request).await? {
             return Ok(page(&request, &policy, form(&request, &policy, None)));
         }
+
         let body = html! {
             section.panel { div.padded { dl.pairs {
                 dt { "ID" } dd { code { (policy.id) } }
@@ -93,6 +94,7 @@ pub(super) async fn show(request: PageRequest) -> Response {
             (panel("Rules", html! {}, html! { pre.value { (rules_of(&policy).trim()) } }))
             (tokens::users(&request, "policy", &policy.id).await?)
         };
+
         let consequence = "Every token and role with this policy loses its permissions at once.";
         Ok(object_page(
             &request,
@@ -131,6 +133,7 @@ pub(super) async fn save(request: PageRequest, body: Bytes) -> Response {
         Ok(loaded) => loaded,
         Err(failure) => return respond(&request, Err(failure)).await,
     };
+
     let policy = PolicyEntry {
         id: current.id.clone(),
         name: field(&fields, "name"),
@@ -142,6 +145,7 @@ pub(super) async fn save(request: PageRequest, body: Bytes) -> Response {
         hash: current.hash.clone(),
         ..PolicyEntry::default()
     };
+
     let done = async {
         require_unchanged(&fields, &current.hash)?;
         if fields.has_flag("confirmed") {
@@ -164,6 +168,7 @@ async fn review(request: &PageRequest, current: &PolicyEntry, policy: &PolicyEnt
     let changes: Vec<TokenRightsChange> = request.api.send_json(Method::PUT, path.clone(), &body).await?;
     let checked = request.api.put(path.parameter("strict", ""), body.to_string()).await;
     let warnings = checked.err().filter(|failure| failure.status == StatusCode::BAD_REQUEST);
+
     let confirmation = html! {
         (difference(&if request.name() == NEW { String::new() } else { text(current) }, &text(policy)))
         @if changes.is_empty() { p { "No token gains or loses permissions in " (request.api.datacenter) "." } } @else {

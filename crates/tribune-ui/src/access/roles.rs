@@ -52,6 +52,7 @@ pub(super) async fn show(request: PageRequest) -> Response {
         if wants_form(&request).await? {
             return form(&request, &role, None).await;
         }
+
         let body = html! {
             section.panel { div.padded { dl.pairs {
                 dt { "ID" } dd { code { (role.id) } }
@@ -60,6 +61,7 @@ pub(super) async fn show(request: PageRequest) -> Response {
             } } }
             (tokens::users(&request, "role", &role.id).await?)
         };
+
         let actions =
             object_actions(&request, "roles", true, "Every token with this role loses its permissions at once.").await;
         Ok(object_page(&request, "roles", &role.name, actions, body))

@@ -50,8 +50,10 @@ fn details(expanded: &ExpandedTokenEntry, request: &PageRequest) -> Markup {
             dt { "Permissions from" } dd { (grants::list(&token.grants, request)) }
         } }
     };
+
     let rules: Vec<_> =
         expanded.expanded_policies.iter().filter_map(|policy| policy.rules.as_deref()).map(str::trim).collect();
+
     html! {
         section.panel { (details) }
         @if !rules.is_empty() { (panel("Effective rules", html! {}, html! { pre.value { (rules.join("\n\n")) } })) }
@@ -135,6 +137,7 @@ pub(super) async fn show(request: PageRequest) -> Response {
         if wants_form(&request).await? {
             return form(&request, token, "", None).await;
         }
+
         let filter = [("author", token.accessor_id.as_str())];
         let changes = history::recent(&request.api, &filter).await;
         let actions = object_actions(
@@ -144,6 +147,7 @@ pub(super) async fn show(request: PageRequest) -> Response {
             "Every client that uses this token loses its access at once.",
         )
         .await;
+
         let body = html! {
             div.columns {
                 div { (details(&expanded, &request)) }

@@ -96,6 +96,7 @@ impl ApiSession {
         if let Ok(response) = timeout(first, &mut fresh).await {
             return self.accept_read(response);
         }
+
         let cached = match timeout(then, self.release_permit_if_slow(select(&mut fresh, start(ANY_AGE)?))).await {
             Ok(Either::Left((response, _))) => return self.accept_read(response),
             Ok(Either::Right((response, _))) => self.accept_read(response),

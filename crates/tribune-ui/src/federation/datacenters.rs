@@ -17,6 +17,7 @@ pub(crate) async fn show(request: PageRequest) -> Response {
     let federation = FederationState::load(&request).await;
     let datacenters = federation.count_services(&request).await;
     let removed = federation.body.datacenters.iter().filter(|it| it.removed);
+
     let body = html! {
         div.heading {
             h1 { "Datacenters" }

@@ -31,6 +31,7 @@ pub(crate) fn render(request: &PageRequest, datacenters: &[DatacenterHealth<'_>]
     let points = compute_positions(&links);
     let is_detailed = links.len() <= DETAILED_MAX;
     let point_of = |name| links.iter().position(|link| link.name == name).map_or(CENTER, |at| points[at]);
+
     html! {
         div.map.large[!is_detailed].small[links.len() <= 3] {
             svg role="group" aria-label="Map of the federation" {
@@ -51,9 +52,11 @@ fn compute_positions(links: &[&DatacenterBody]) -> Vec<MapPoint> {
     let others = 1..links.len();
     let distance = |at: usize| links[at].round_trip.map_or(f64::INFINITY, |seconds| (seconds * 1000.0).ln_1p());
     let relay = |at: usize| others.clone().find(|other| relay_of(links[at]) == Some(&links[*other].name));
+
     // Names give an order that does not change with each measurement.
     let mut order: Vec<_> = others.clone().collect();
     order.sort_by_key(|at| (&links[relay(*at).unwrap_or(*at)].name, relay(*at).is_some()));
+
     let furthest = others.clone().map(distance).filter(|it| it.is_finite()).fold(1.0, f64::max);
     let mut points = vec![CENTER; links.len()];
     for (slot, at) in order.iter().copied().enumerate() {
@@ -98,9 +101,11 @@ fn marker(request: &PageRequest, datacenter: &DatacenterHealth<'_>, point: MapPo
     let mut notes =
         vec![(if condition.is_some_and(|it| it.is_failure()) { class } else { "muted" }, datacenter.summary())];
     notes.extend(certificate_note(request, link).map(|note| ("warn", note)));
+
     let about = notes.iter().fold(format!("{}: {}", link.name, link.state), |all, (_, note)| format!("{all}, {note}"));
     notes.truncate(if is_detailed { notes.len() } else { 0 });
     let first_line = if point.1 < CENTER.1 - 1.0 { -20 - LINE_HEIGHT * notes.len() as i32 } else { 29 };
+
     html! {
         svg x=(percent(point.0)) y=(percent(point.1)) {
             a href=(request.link_in(&link.name, &[])) {

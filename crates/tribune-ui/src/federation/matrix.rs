@@ -62,6 +62,7 @@ pub(crate) async fn show(request: PageRequest) -> Response {
     let pages =
         Pages::of(&request, selected.len(), (PAGE_CELLS / columns.len().max(1)).clamp(PAGE_ROWS.0, PAGE_ROWS.1));
     let has_room = columns.len() <= map::DETAILED_MAX;
+
     let body = html! {
         div.heading { h1 { "All services" } p.muted { "Passing and total instances in each datacenter" } }
         (totals(&all, &columns, federation.failure.is_none()))
@@ -109,6 +110,7 @@ fn rows<'a>(columns: &[MatrixColumn<'a>]) -> Vec<MatrixRow<'a>> {
             row.severity.iter_mut().zip(rank).for_each(|(count, is)| *count += usize::from(is && column.is_current));
         }
     }
+
     rows.sort_by_key(|row| (Reverse(row.severity), row.name));
     rows
 }
@@ -122,6 +124,7 @@ fn totals(rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>], has_link_status:
     let tile = |condition: Condition, count: usize, label: &str| {
         html! { div { dt { (label) } dd.(if count > 0 { condition.class() } else { "muted" }) { (known(has_data, count)) } } }
     };
+
     html! {
         dl.totals {
             div { dt { "Services" } dd { (grouped(rows.len())) @if has_data { small { (counted(instances, "instance", "instances")) } } } }
@@ -142,6 +145,7 @@ fn table(request: &PageRequest, columns: &[MatrixColumn<'_>], rows: &[&MatrixRow
         link_bytes += if is_selected { link.len() + "<a href=''></a>".len() } else { 0 };
         (is_selected && link_bytes <= LINK_BYTES_MAX).then_some(link)
     };
+
     html! {
         table.matrix.compact[is_compact] {
             thead { tr { th scope="col" { "Service" } @for column in columns { (column_heading(request, column)) } } }
@@ -196,6 +200,7 @@ fn outages(request: &PageRequest, rows: &[MatrixRow<'_>], columns: &[MatrixColum
         let names = row.current(columns).filter(|(_, counts)| is_selected(*counts)).map(|(name, _)| name.to_owned());
         names.collect::<Vec<_>>()
     };
+
     let list = html! {
         ul.problems { @for row in down.iter().take(PROBLEMS_MAX) {
             @let failed = datacenters_where(row, |it| it.condition() == Condition::Critical);

@@ -190,6 +190,7 @@ impl ChangeEntry {
             other => (other, None),
         };
         let name = if self.object_name.is_empty() { &self.object_id } else { &self.object_name };
+
         html! {
             (label) " "
             @match section.filter(|_| self.what != "removed") {
@@ -210,9 +211,11 @@ impl ChangeEntry {
                 @else { " left maintenance" }
             };
         }
+
         if self.check_id == LIVENESS_CHECK {
             return html! { "Agent on " (subject) " " (liveness_text(&self.from, &self.to)) };
         }
+
         let to = Condition::of_status(&self.to);
         let cause = FailureCause::of(&self.output);
         html! {

@@ -37,6 +37,7 @@ pub(super) fn fold(changes: &[ChangeEntry]) -> Vec<HistoryLine<'_>> {
             pause.is_some_and(|pause| pause <= PAUSE_MAX)
                 && (is_step || rollout.starting.contains(&instance) && is_startup(change))
         });
+
         let line = match continued.map(|rollout| rollout.line) {
             Some(line) => line,
             None => {
@@ -50,6 +51,7 @@ pub(super) fn fold(changes: &[ChangeEntry]) -> Vec<HistoryLine<'_>> {
         if is_step {
             lines[line].0 = position;
         }
+
         lines[line].1.0.push(change);
         match open.get_mut(change.service.as_str()) {
             Some(rollout) if is_step => drop(rollout.starting.insert(instance)),
@@ -58,6 +60,7 @@ pub(super) fn fold(changes: &[ChangeEntry]) -> Vec<HistoryLine<'_>> {
             _ => {}
         }
     }
+
     lines.sort_by_key(|(position, _)| *position);
     lines.into_iter().map(|(_, line)| line).collect()
 }
@@ -84,6 +87,7 @@ impl HistoryLine<'_> {
             0 => format!("{} {action}", counted(*count, "instance", "instances")),
             _ => format!("{count} {action}"),
         });
+
         html! {
             li data-key={ "change " (first.cursor) } {
                 (clock(self.newest()))

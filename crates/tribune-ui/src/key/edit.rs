@@ -76,6 +76,7 @@ pub(crate) async fn save(request: PageRequest, body: Bytes) -> Response {
                 return Ok(None);
             }
         }
+
         // A deleted key is restored with the flags that it had.
         let flags = fields.get("flags").and_then(|flags| flags.parse().ok()).unwrap_or_default();
         let current = find(&request, name).await?.unwrap_or(KvPair { flags, ..KvPair::default() });
@@ -98,6 +99,7 @@ fn review(request: &PageRequest, current: &KvPair, value: &[u8], has_moved: bool
         input type="hidden" name="index" value=(current.modify_index);
         input type="hidden" name="flags" value=(current.flags);
     };
+
     html! {
         @if has_moved {
             p.notice.warn role="alert" {
@@ -164,6 +166,7 @@ pub(crate) async fn copy(request: PageRequest, body: Bytes) -> Response {
             let text = format!("{to:?} is not a valid name: no part between slashes may be empty, \".\" or \"..\"");
             return Err(ApiFailure::new(StatusCode::BAD_REQUEST, text));
         }
+
         let entry = find(&request, name).await?.ok_or_else(modified_concurrently)?;
         // Index 0 only creates the key, so a typo cannot overwrite an existing one.
         let mut operations = vec![json!({"KV": {"Verb": "cas", "Key": to, "Index": 0,
@@ -171,6 +174,7 @@ pub(crate) async fn copy(request: PageRequest, body: Bytes) -> Response {
         if fields.get("do") == Some("rename") {
             operations.push(json!({"KV": {"Verb": "delete-cas", "Key": name, "Index": entry.modify_index}}));
         }
+
         match request.api.put(ApiTarget::new("/v1/txn"), json!(operations).to_string()).await {
             Err(failure) if failure.status == StatusCode::CONFLICT && !is_permission_denied(&failure.text) => Err(
                 ApiFailure::new(failure.status, format!("{to} already exists, or {name} was modified concurrently")),

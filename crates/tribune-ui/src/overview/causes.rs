@@ -64,6 +64,7 @@ impl Causes {
                 own.entry(check.service_name.clone()).or_default().push(check.clone());
             }
         }
+
         let mut nodes: Vec<_> = nodes.into_values().collect();
         nodes.sort_by_key(|check| std::cmp::Reverse((!is_expected(check), check.condition(), check.is_liveness())));
         let unusable: HashSet<_> =
@@ -71,6 +72,7 @@ impl Causes {
         let nodes_left_out = nodes.iter().skip(NODES_MAX).filter(|check| !is_expected(check)).count();
         let mut nodes =
             join_all(nodes.into_iter().take(NODES_MAX).map(|it| UnhealthyNode::load(api, it, &unusable))).await;
+
         // A server that is down reduces the failure tolerance, planned or not.
         nodes.retain(|node| !is_expected(&node.check) || node.is_gone() && node.is_server);
         Self { own, nodes, nodes_left_out, planned: planned.into_iter().cloned().collect(), since }

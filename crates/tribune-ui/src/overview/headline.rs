@@ -27,6 +27,7 @@ pub(super) async fn render(
     problems.extend(of_federation(request, overview));
     problems.sort_by_key(|(condition, _)| std::cmp::Reverse(*condition));
     let is_unknown = overview.services.iter().any(|service| service.instances() == 0);
+
     html! {
         @match &problems[..] {
             [] if is_unknown => h1 { "The health of the services is unknown" },
@@ -91,6 +92,7 @@ fn of_federation(request: &PageRequest, overview: &OverviewData<'_>) -> Vec<Head
     if !overview.signals.has_leader {
         problems.push((Condition::Critical, html! { (request.site.config.datacenter) " has no leader" }));
     }
+
     let cut_off: Vec<_> = federation.members().filter(|it| it.is_cut_off()).collect();
     let links = match cut_off[..] {
         [] if federation.body.problems.is_empty() => None,
@@ -99,6 +101,7 @@ fn of_federation(request: &PageRequest, overview: &OverviewData<'_>) -> Vec<Head
         _ => Some(html! { (cut_off.len()) " datacenters cannot be reached" }),
     };
     problems.extend(links.map(|label| (Condition::Warning, label)));
+
     let others = overview.datacenters.iter().filter(|it| it.link.name != request.api.datacenter && it.is_current());
     let outages: usize = others.map(|it| it.count(Condition::Critical)).sum();
     if outages > 0 {

@@ -31,6 +31,7 @@ pub(super) async fn section(request: &PageRequest, instances: &[HealthEntry]) ->
     let is_late = failover.as_ref().is_some_and(|(_, found)| found.as_ref().is_err_and(ApiFailure::is_late));
     let (dns_name, curl) = commands(request);
     let passing = instances.iter().filter(|instance| instance.condition() == Condition::Passing).count();
+
     let body = html! {
         div.padded {
             (copyable(&dns_name))
@@ -91,6 +92,7 @@ fn dns_lines(request: &PageRequest, instances: &[HealthEntry]) -> String {
         // Writing to a `String` cannot fail.
         let _ = writeln!(text, "{:<6} {}", instance.service.port, instance.address_without_port());
     }
+
     match instances.len() {
         0 => text.push_str("no usable instance is visible"),
         all if all > RECORDS_MAX => text.push_str(&format!("… and {} more", all - RECORDS_MAX)),

@@ -59,6 +59,7 @@ fn line(request: &PageRequest, datacenter: &DatacenterHealth<'_>, counts: Option
     let link = datacenter.link;
     let counts = counts.filter(|counts| counts.total() > 0);
     let condition = counts.filter(|_| datacenter.is_current()).map(StatusCounts::condition);
+
     html! {
         tr data-key={ "datacenter " (link.name) } aria-current=[(link.name == request.api.datacenter).then_some("true")] {
             td.name { (Condition::optional_sign(condition)) a href=(request.link_elsewhere(&link.name)) { (link.name) } }

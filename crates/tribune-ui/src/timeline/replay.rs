@@ -117,6 +117,7 @@ impl<'a> ReplayedInstance<'a> {
         {
             Self::set_check(&mut checks, change, &change.from);
         }
+
         let exists = changes.iter().find(|change| change.kind == "instance").is_none_or(|first| first.what != "added");
         Self { exists, is_known: is_intact || checks.values().any(|(_, is_own)| *is_own), checks }
     }
@@ -177,6 +178,7 @@ mod tests {
                 ..ChangeEntry::default()
             }
         };
+
         let check = |status: &str| HealthCheck {
             check_id: "http".into(),
             service_id: "web".into(),
@@ -207,6 +209,7 @@ mod tests {
             &["5 instance added", "5 check added http >critical", "7 check changed http critical>passing"],
             "0 not registered, 5 critical, 7 passing",
         );
+
         check(
             Some("passing"),
             &[

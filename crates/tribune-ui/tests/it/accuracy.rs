@@ -101,12 +101,14 @@ async fn editing_keeps_every_restriction_and_detects_concurrent_changes() {
             "NodeIdentities": [{"NodeName": "n1", "Datacenter": "dc2"}],
             "TemplatedPolicies": [{"TemplateName": "builtin/service", "TemplateVariables": {"Name": "a"}, "Datacenters": ["dc3"]}]})
     }
+
     let site = Site::over(&[
         ("/v1/internal/acl/authorize", || json!([{"Allow": true}])),
         ("/v1/acl/token/t", token),
         ("/v1/acl/policy/p", || json!({"ID": "p", "Name": "n", "Hash": "h1", "Datacenters": ["dc2"]})),
         ("/v1/acl/", || json!([])),
     ]);
+
     let submit = async |path: &str, hash: &str| {
         let page = site.get(&format!("{path}?edit")).await.text;
         let inputs = page.split("<input ").filter_map(|input| {
@@ -120,10 +122,12 @@ async fn editing_keeps_every_restriction_and_detects_concurrent_changes() {
         assert!(submit(path, "h0").await.text.contains("Someone else changed this"));
     }
     assert!(!site.has_requested("PUT"));
+
     submit("/ui/dc1/access/tokens/t", "h1").await;
     for field in ["Local", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"] {
         assert_eq!(body_of(&site, "PUT /v1/acl/token/t")[field], token()[field]);
     }
+
     submit("/ui/dc1/access/policies/p", "h1").await;
     assert_eq!(body_of(&site, "PUT /v1/acl/policy/p")["Datacenters"], json!(["dc2"]));
 }
@@ -145,6 +149,7 @@ async fn a_replica_is_never_the_base_of_an_edit() {
         assert_eq!(site.get(&format!("{path}?edit")).await.status, StatusCode::CONFLICT);
         assert_eq!(site.send(Request::post(&path), &body).await.status, StatusCode::CONFLICT);
     }
+
     assert!(!site.has_requested("PUT"));
     assert_eq!(site.get("/ui/dc1/access/tokens/local?edit").await.status, StatusCode::OK);
 }

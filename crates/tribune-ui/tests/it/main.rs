@@ -53,6 +53,7 @@ impl Site {
             let is_waiting = query.contains("&wait=") && query.contains("=quiet") || query.ends_with("dc=silent");
             Box::pin(async move { if is_waiting { std::future::pending().await } else { response } })
         });
+
         let config = Config {
             content_path: "/ui/".to_owned(),
             datacenter: "dc1".to_owned(),
@@ -198,6 +199,7 @@ async fn untrusted_text_is_escaped() {
                 "{path} does not show the escaped text"
             );
             assert!(page.text.contains("&lt;script&gt;"), "{path} does not show the escaped text");
+
             let own_script = "<script src=\"/ui/assets/live.js?v=";
             assert_eq!(
                 page.text.matches("<script").count(),
@@ -220,6 +222,7 @@ async fn pages_set_a_strict_content_security_policy() {
         assert!(!policy.contains("unsafe"), "{policy}");
         assert_eq!(page.headers["cache-control"], "no-store");
     }
+
     for (path, page) in [("services/web/instances", "services/web"), ("nodes/n1/health-checks", "nodes/n1")] {
         let old = site.get(&format!("/ui/dc1/{path}")).await;
         assert_eq!(old.headers[LOCATION], format!("/ui/dc1/{page}"));
@@ -253,6 +256,7 @@ async fn cross_site_forms_are_rejected() {
         }
     }
     assert!(!site.has_requested("PUT") && !site.has_requested("DELETE"));
+
     let body = format!("form_token={}&value=new&confirmed=1&index=3", form_token(&site).await);
     let saved = site.send(Request::post("/ui/dc1/kv-save/a/b"), &body).await;
     assert_eq!((saved.status, &saved.headers[LOCATION]), (StatusCode::SEE_OTHER, &"/ui/dc1/kv/a/b".parse().unwrap()));
@@ -375,6 +379,7 @@ async fn unhealthy_node_is_reported_as_one_problem() {
             || json!({"Node": {"Node": "n7"}, "Services": {"a-1": {"Service": "a"}, "b-1": {"Service": "b"}}}),
         ),
     ];
+
     let text = read_text(&Site::over(RESPONSES).get("/ui/dc1").await);
     assert!(text.starts_with("Node n7 needs attention web is degraded"), "{text}");
     assert_eq!(text.matches("disk full").count(), 1, "{text}");
@@ -408,6 +413,7 @@ async fn unreachable_datacenter_appears_in_the_headline() {
                  "Primary": "dc1", "Version": "0.1.0", "ClusterID": "x"}]})
         }),
     ];
+
     let site = Site::over(RESPONSES);
     let page = site.get("/ui/dc1").await;
     assert!(page.text.contains("Check the network."), "{}", page.text);
@@ -422,6 +428,7 @@ async fn user_without_access_is_not_shown_a_healthy_status() {
         ("/v1/tribune/services", || json!([])),
         ("/v1/acl/token/self", || json!({"AccessorID": "00000000-0000-0000-0000-000000000002"})),
     ];
+
     const UNPRIVILEGED: StubResponses =
         &[("/v1/tribune/services", || json!([])), ("/v1/acl/token/self", || json!({"AccessorID": "1"}))];
     for path in ["/ui/dc1", "/ui/dc1/services"] {
@@ -452,9 +459,11 @@ async fn a_service_without_instances_still_has_its_history() {
                  "From": "passing", "To": "critical", "Time": "2026-12-20T08:30:00Z"}]})
         }),
     ];
+
     let page = Site::over(RESPONSES).get("/ui/dc1/services/orders").await;
     let text = read_text(&page);
     assert!(page.status == StatusCode::OK && text.contains("No instances"), "{text}");
+
     let unreachable_at = text.find("Agent on h9 is unreachable");
     let registered = text.find("orders-1 was registered on h9");
     assert!(unreachable_at.is_some() && unreachable_at < registered && !text.contains("other-1"), "{text}");
@@ -491,6 +500,7 @@ async fn blocked_pages_do_not_exhaust_the_render_limit() {
         ("/v1/tribune/services", || json!([{"Name": "web"}])),
         ("/v1/tribune/history", || json!({"Changes": [{"Cursor": "quiet"}]})),
     ];
+
     for path in ["/ui/dc1", "/ui/dc1/services", "/ui/dc1/history"] {
         let site = Site::over(RESPONSES);
         let overview = site.get("/ui/dc1").await.headers["x-tribune-version"].clone();

@@ -39,12 +39,14 @@ fn read_token(fields: RecordFields<'_>) -> Result<AclToken, RecordError> {
     if secret.is_empty() {
         return Err(RecordError::rejected("it has no secret"));
     }
+
     let mut grants = read_grants(fields)?;
     let roles: Vec<_> = read_links(fields, "Roles")?;
     // As in Consul, the legacy type counts only on a token without other grants.
     if fields.text("Type")? == "management" && grants.is_empty() && roles.is_empty() {
         grants.policies.push(GLOBAL_MANAGEMENT);
     }
+
     Ok(AclToken {
         accessor: fields.parsed("AccessorID", AclId::new)?,
         secret: TokenSecret::new(secret).into(),
@@ -102,6 +104,7 @@ fn read_auth_method(fields: RecordFields<'_>) -> Result<AuthMethod, RecordError>
     if !AuthMethodConfig::TYPES.contains(&kind.as_str()) {
         return Err(RecordError::Unsupported("Tribune has only the types jwt and kubernetes"));
     }
+
     AuthMethodConfig::decode(&kind, &config).map_err(RecordError::Rejected)?;
     let locality = fields.text("TokenLocality")?;
     Ok(AuthMethod {
@@ -166,6 +169,7 @@ fn write_grants<'a>(grants: &'a Grants, acl: &'a AclTable) -> ConsulValue<'a> {
         record! {"ServiceName": &it.service, "Datacenters": ConsulValue::from_list(&it.datacenters)}
     });
     let nodes = grants.node_identities.iter().map(|it| record! {"NodeName": &it.node, "Datacenter": &it.datacenter});
+
     let templated = grants.templated_policies.iter().map(|it| {
         record! {
             "TemplateName": it.template.as_str(),
@@ -173,6 +177,7 @@ fn write_grants<'a>(grants: &'a Grants, acl: &'a AclTable) -> ConsulValue<'a> {
             "Datacenters": ConsulValue::from_list(&it.datacenters),
         }
     });
+
     record! {
         "Policies": ConsulValue::from_list(policies),
         "ServiceIdentities": ConsulValue::from_list(services),

@@ -71,6 +71,7 @@ impl SavedCheck {
             if fields.text("Source")? == "local" || fields.get("ChkType").is_zero() {
                 return Ok(None);
             }
+
             let settings = fields.nested("ChkType")?;
             let spec = CheckSpec {
                 notes: check.notes,

@@ -38,6 +38,7 @@ pub(super) fn read_instance(fields: RecordFields<'_>) -> Result<ServiceInstance,
     if let Some(role) = &mut mesh {
         role.is_sidecar = fields.flag("LocallyRegisteredAsSidecar")?;
     }
+
     Ok(ServiceInstance {
         id: fields.parsed("ID", |id| InstanceId::new(id))?,
         name: fields.parsed("Service", |name| ServiceName::new(name))?,
@@ -92,6 +93,7 @@ pub(super) fn read_check(fields: RecordFields<'_>) -> Result<Check, RecordError>
         "" => Ok::<_, RecordError>(GoDuration::text_of(duration)),
         text => Ok(text.into()),
     };
+
     Ok(Check {
         id: fields.parsed("CheckID", |id| CheckId::new(id))?,
         name: fields.string("Name")?,

@@ -76,6 +76,7 @@ impl ForeignRecords {
                 Ok(())
             })
         })?;
+
         let secrets = imported.acl().objects().filter_map(|object| match &object.value {
             AclObject::Token(token) => Some((token.accessor.clone(), token.secret.plaintext()?.clone())),
             _ => None,
@@ -118,12 +119,14 @@ pub fn export_archive(
     writer.encoded.extend_from_slice(&foreign.encoded);
     writer.write_catalog(state, datacenter);
     state.records().for_each(|record| writer.write_record(&record, state.acl(), foreign));
+
     // These come last, because Consul sets indexes while it restores the other records.
     let everything = Authority::unrestricted();
     let services = state.view(&everything).services().map(|service| format!("service.{}", service.name()));
     for name in TABLES.into_iter().map(str::to_owned).chain(services) {
         writer.put(record_type::INDEX, &record! {"Key": &name, "Value": index});
     }
+
     // A secondary must not look bootstrapped, because it would then refuse to replicate after another import.
     let owns_acls = state.acl().bootstrapped() > Index(0) || state.federation().promotion().is_some();
     if let Some(Index(bootstrapped)) = state.acl().bootstrap_reset_index(now).filter(|_| owns_acls) {
@@ -160,12 +163,14 @@ impl StateWriter {
                 self.put_counted(kind, record_type::REGISTRATION, registration, stored);
             };
             put("Nodes", ConsulValue::Nil);
+
             for instance in view.instances().map(|it| it.service) {
                 put(
                     "Service instances",
                     record! {"Service": catalog::write_instance(&instance.value).with_indexes(instance)},
                 );
             }
+
             for check in view.checks().map(|it| it.check) {
                 put("Checks", record! {"Check": catalog::write_check(&stored.value, &check.value).with_indexes(check)});
             }

@@ -16,6 +16,7 @@ fn fuzz_consul_record() {
         Ok(())
     })
     .unwrap();
+
     fuzz_target!(seeds, "", |records| {
         let Ok((state, _)) = import(&with_state(&[STATE_PREFIX, &[1], records].concat())) else { return false };
         let export = export_archive(&state, "dc1", &ForeignRecords::default(), Timestamp(0)).unwrap();

@@ -282,6 +282,7 @@ impl ConsulImport {
                 keep("Checks", is_owned, check.id.as_str())
             });
         }
+
         sessions.retain(|_, it| keep("Sessions", nodes.contains_key(&it.value.node.folded()), &it.value.name));
         let has_session = |id: &str| SessionId::new(id).is_ok_and(|id| sessions.contains_key(&id));
         queries.retain(|_, Versioned { value: query, .. }| {
@@ -302,10 +303,12 @@ impl ConsulImport {
         let methods: BTreeSet<AclKey> =
             acl.keys().filter(|key| matches!(key, AclKey::AuthMethod(_))).cloned().collect();
         let has_method = |name: &str| methods.contains(&AclKey::AuthMethod(FoldedName::new(name)));
+
         let without_method = |name: &str| match skipped_methods.contains(&FoldedName::new(name)) {
             true => (Skipped, "their auth method was not imported"),
             false => (Rejected, LOST),
         };
+
         // Roles sort before tokens.
         acl.retain(|_, object| {
             let lacks = |grants: &Grants, roles: &[AclId]| {
@@ -342,6 +345,7 @@ impl ConsulImport {
             let caveat = "listed in the catalog, but Tribune does not configure proxies";
             report.note("Proxies and gateways", Converted, caveat, instance.value.id.as_str());
         }
+
         report.count("Checks", self.nodes.values().map(|node| node.checks.len()).sum());
         report.count("Keys", self.keys.len());
         report.count("Sessions", self.sessions.len());
@@ -364,6 +368,7 @@ impl ConsulImport {
             records.extend(instances.into_values().map(|instance| SnapshotRecord::Instance(Box::new(instance))));
             records.extend(checks.into_values().map(|check| SnapshotRecord::Check(Arc::new(check))));
         }
+
         topics.extend(self.sessions.values().map(|session| Topic::NodeSessions(session.value.node.folded())));
         records.extend(self.autopilot.map(SnapshotRecord::Autopilot));
         records.extend(self.coordinates.into_values().map(SnapshotRecord::Coordinate));

@@ -38,6 +38,7 @@ pub(super) fn read_session(fields: RecordFields<'_>) -> Result<Session, RecordEr
             node_checks.push(legacy);
         }
     }
+
     let service_checks: Vec<SmolStr> = fields.each("ServiceChecks", |check| check.string("ID"))?;
     let ttl = fields.parsed("TTL", |text| if text.is_empty() { Ok(GoDuration(0)) } else { text.parse() })?;
     Ok(Session {

@@ -38,6 +38,7 @@ impl<'a> MsgpackDecoder<'a> {
         if depth > DEPTH_MAX {
             return Err(MsgpackError::Invalid("it is nested too deeply"));
         }
+
         let marker = Marker::from_u8(self.take(1)?[0]);
         let argument = self.argument(marker)?;
         let length = usize::try_from(argument).unwrap_or(usize::MAX);
@@ -112,6 +113,7 @@ pub(super) fn encode(value: &ConsulValue<'_>, out: &mut Vec<u8>) {
         out.push(marker.to_u8());
         out.extend_from_slice(argument);
     };
+
     let mut put_length = |length: usize, short_max: usize, short: fn(u8) -> Marker, long: Marker| match length {
         _ if length <= short_max => put(short(length as u8), &[]),
         _ => put(long, &(length as u32).to_be_bytes()),

@@ -55,15 +55,18 @@ impl ConsulPatch {
         {
             return Err("ACLs, prepared queries or Autopilot settings have changed");
         }
+
         let everything = Authority::unrestricted();
         let old = old.view(&everything);
         let new = new.view(&everything);
         if new.sessions().any(|session| old.session(&session.value.id).is_none()) {
             return Err("a session has been created");
         }
+
         let ended = old.sessions().map(|session| &session.value.id).filter(|id| new.session(id).is_none());
         let mut patch = Self { ended_sessions: ended.cloned().collect(), ..Self::default() };
         patch.add_keys(old, new);
+
         let removed = old.nodes().filter(|node| new.node(node.name().as_str()).is_none());
         patch.deregistrations.extend(removed.map(|node| json!({"Node": node.name().as_str()})));
         for node in new.nodes() {
@@ -72,6 +75,7 @@ impl ConsulPatch {
                 patch.add_node(old.node(node.name().as_str()), node, datacenter);
             }
         }
+
         let requests = patch.ended_sessions.len() + patch.deregistrations.len() + patch.registrations.len();
         if requests + patch.keys.len() > REQUESTS_MAX { Err("too much has changed") } else { Ok(patch) }
     }
@@ -86,6 +90,7 @@ impl ConsulPatch {
             if before.is_some_and(|before| before.modified == stored.modified) {
                 continue;
             }
+
             let entry = &stored.value;
             let before = before.map(|before| &before.value);
             let holder = before.and_then(|before| before.session.as_ref());
@@ -93,6 +98,7 @@ impl ConsulPatch {
                 old.session(holder).is_some_and(|session| session.value.behavior == SessionBehavior::Release)
                     && before.is_some_and(|it| KvEntry { session: None, ..it.clone() } == *entry)
             };
+
             let (verb, session) = match (&entry.session, holder) {
                 (Some(session), Some(holder)) if session == holder && entry.lock_index == 0 => ("set", None),
                 (Some(session), _) => ("lock", Some(session)),
@@ -100,6 +106,7 @@ impl ConsulPatch {
                 (None, Some(holder)) if is_released_with(holder) => continue,
                 (None, _) => ("set", None),
             };
+
             let operation = json!({"KV": {
                 "Verb": verb,
                 "Key": entry.key.as_str(),
@@ -107,6 +114,7 @@ impl ConsulPatch {
                 "Flags": entry.flags,
                 "Session": session.map_or("", SessionId::as_str),
             }});
+
             let holder = entry.session.as_ref().map(SessionId::to_string).unwrap_or_default();
             self.keys.push(KeyPatch { operation, expected: Some((entry.lock_index, holder)) });
         }
@@ -119,11 +127,13 @@ impl ConsulPatch {
                 self.deregistrations.push(json!({"Node": node.name.as_str(), "ServiceID": id}));
             }
         }
+
         for id in old.iter().flat_map(NodeView::checks).map(|it| it.check.value.id.as_str()) {
             if new.check(id).is_none() {
                 self.deregistrations.push(json!({"Node": node.name.as_str(), "CheckID": id}));
             }
         }
+
         let mut register = |part| self.registrations.push(catalog::write_node(datacenter, node).with(part).to_json());
         if old.is_none_or(|old| old.node().value != *node) {
             register(ConsulValue::Nil);
@@ -133,6 +143,7 @@ impl ConsulPatch {
                 register(record! {"Service": catalog::write_instance(instance)});
             }
         }
+
         for check in new.checks().map(|it| &it.check.value) {
             if old.and_then(|old| old.check(check.id.as_str())).is_none_or(|it| it.check.value != *check) {
                 register(record! {"Check": catalog::write_check(node, check)});

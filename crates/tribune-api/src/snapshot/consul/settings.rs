@@ -15,6 +15,7 @@ pub(super) fn read_query(fields: RecordFields<'_>) -> Result<PreparedQueryDefini
     if !service.text("Peer")?.is_empty() {
         return Err(RecordError::Unsupported("Tribune has no cluster peering"));
     }
+
     let spec =
         QueryTemplateSpec { regexp: template.string("Regexp")?, remove_empty_tags: template.flag("RemoveEmptyTags")? };
     let ttl = dns.parsed("TTL", |text| if text.is_empty() { Ok(GoDuration(0)) } else { text.parse() })?;

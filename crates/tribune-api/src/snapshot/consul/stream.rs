@@ -32,6 +32,7 @@ pub(super) fn read_records(
             invalid_archive(format!("invalid record at byte {position} of {STATE_FILE}: {reason}"))
         };
         let pending = &buffer[start..];
+
         // The header has no type byte.
         let type_bytes = usize::from(position > 0);
         match msgpack::decode(pending.get(type_bytes..).unwrap_or_default()) {
@@ -51,6 +52,7 @@ pub(super) fn read_records(
             }
             Err(MsgpackError::Incomplete) => {}
         }
+
         buffer.drain(..std::mem::take(&mut start));
         // Doubling keeps the cost of decoding a large record again linear in its size.
         let read_bytes = buffer.len().max(READ_BYTES) as u64;

@@ -65,6 +65,7 @@ fn every_record_of_consul_is_imported_or_reported() {
     assert!(!format!("{report:?}").contains("22222222"), "a report has no secrets");
     assert_eq!((entry(&state, "app/limit").flags, entry(&state, "app/empty").value.is_empty()), (u64::MAX, true));
     assert!(entry(&state, "app/lock").session.is_some() && state.acl().bootstrapped() > Index(0));
+
     let scope = AccessScope { datacenter: DatacenterName::new("dc1").unwrap(), default: DefaultPolicy::Deny };
     let token = state.authorize(&TokenSecret::new("22222222-2222-4222-8222-222222222222"), &scope, Timestamp(0));
     let may_write = |key| token.as_ref().unwrap().rights.allows(Resource::Key, key, Access::Write);
@@ -77,12 +78,14 @@ fn export_round_trips_and_keeps_consul_only_records() {
     let foreign = ForeignRecords::read(ARCHIVE, &state).unwrap();
     let export = export_archive(&state, "dc1", &foreign, Timestamp(0)).unwrap();
     let (again, second_report) = import(&export.archive).unwrap();
+
     // An export has a higher index, which is all that the leasing record holds.
     let records = |state: &State| {
         let data = state.records().filter(|record| !matches!(record, SnapshotRecord::Leasing { .. }));
         data.map(|record| record.rebased_to(Index(500))).collect::<Vec<_>>()
     };
     assert_eq!(records(&again), records(&state));
+
     let mut expected = summary(&report);
     expected.retain(|row| !row.contains("Consul servers"));
     let sorted = |mut rows: Vec<String>| {
@@ -90,6 +93,7 @@ fn export_round_trips_and_keeps_consul_only_records() {
         rows
     };
     assert_eq!(sorted(summary(&second_report)), sorted(expected));
+
     // Consul rejects any padding after the two empty blocks.
     let mut tar = Vec::new();
     std::io::copy(&mut flate2::read::GzDecoder::new(export.archive.as_slice()), &mut tar).unwrap();
@@ -120,6 +124,7 @@ fn a_truncated_or_corrupt_archive_is_rejected_with_a_position() {
         let text = import(&archive[..length]).unwrap_err().0;
         assert!(text.contains(&format!("after reading {length} bytes")), "{length}: {text}");
     }
+
     // The first ten bytes are gzip's header, part of which is unused.
     let whole = import(&archive).unwrap();
     for at in 10..archive.len() {
@@ -130,6 +135,7 @@ fn a_truncated_or_corrupt_archive_is_rejected_with_a_position() {
             Err(ArchiveError(text)) => assert!(text.contains("after reading"), "byte {at}: {text}"),
         }
     }
+
     for length in (10..ARCHIVE.len()).step_by(211) {
         assert!(import(&ARCHIVE[..length]).is_err(), "{length}");
     }
@@ -146,6 +152,7 @@ fn an_invalid_record_is_rejected_with_its_position() {
         let text = import(&with_state(&state[..length])).unwrap_err().0;
         assert!(text.contains("invalid record at byte 20 of state.bin: unexpected EOF"), "{text}");
     }
+
     let raw = |record: &[u8]| with_state(&[&encode([])[..], record].concat());
     for (archive, expected) in [
         (from_json(&[(2, json!({"Key": {"a": 1}}))]), "at byte 12 of state.bin: Key is not a string"),
@@ -176,10 +183,12 @@ fn records_of_later_versions_are_imported_in_any_order() {
         (99, json!({"Any": [true]})),
     ]))
     .unwrap();
+
     let expected = "1 Nodes Converted, 1 Service instances Converted, 1 Checks Converted, 1 Keys Converted, \
         1 ACL tokens Converted, 1 Virtual IPs Skipped, 1 Catalog records of peers Skipped, 1 Peering records Skipped, \
         1 Other records Skipped, 1 Locks Skipped";
     assert_eq!(summary(&report).join(", "), expected);
+
     let everything = Authority::unrestricted();
     let instance = state.view(&everything).instances("web").next().unwrap();
     assert_eq!((instance.service.value.port, instance.own_checks().next().unwrap().value.interval.as_str()), (2, "5s"));
@@ -221,6 +230,7 @@ fn a_patch_has_the_changes_that_the_api_can_express() {
         ConsulPatch::between(&old, &new, "dc1")
     };
     assert_eq!(ConsulPatch::between(&old, &old, "dc1"), Ok(ConsulPatch::default()));
+
     let deleted = patch(Command::Kv(Box::new(KvChange::DeleteTree("app/l".into())))).unwrap();
     let keys: Vec<_> = deleted.keys.iter().map(|key| key.operation["KV"]["Key"].clone()).collect();
     assert_eq!(keys, ["app/limit", "app/lock"]);

@@ -98,6 +98,7 @@ impl KeyServer {
             let Ok(byte) = stream.read_u8().await else { return };
             request.push(byte);
         }
+
         self.requests.fetch_add(1, Ordering::SeqCst);
         let request = String::from_utf8(request).unwrap();
         let path = request.split(' ').nth(1).unwrap();
@@ -164,6 +165,7 @@ async fn key_fetches_are_single_flight_and_rate_limited() {
     let [old, new, unknown] = ["old", "new", "unknown"].map(|id| Signer::new(id, JwtAlgorithm::Es384));
     let (server, url) = KeyServer::start(None).await;
     server.publish("/keys", &json!({"keys": [old.to_jwk()]}));
+
     let verifier = Arc::new(JwtVerifier::default());
     let source = key_set(&url);
     let claims = json!({});
@@ -174,6 +176,7 @@ async fn key_fetches_are_single_flight_and_rate_limited() {
         let token = old.sign(&claims);
         logins.spawn(async move { verifier.verify(&token, &source, ALL).await });
     }
+
     assert!(logins.join_all().await.iter().all(Result::is_ok));
     assert_eq!(server.requests.load(Ordering::SeqCst), 1);
 
@@ -198,6 +201,7 @@ async fn discovery_document_must_match_its_provider() {
     let source = |issuer: &str| JwtKeySource::Discovery { issuer: issuer.to_owned(), authorities: String::new() };
     let verifier = JwtVerifier::default();
     assert!(verifier.verify(&signer.sign(&json!({})), &source(&url), ALL).await.is_ok());
+
     for document in [
         json!({"issuer": "https://other", "jwks_uri": format!("{url}/keys")}),
         json!({"issuer": url, "jwks_uri": "file:///etc/passwd"}),
@@ -225,9 +229,11 @@ async fn fetches_enforce_size_limit_and_server_certificate() {
         .unwrap();
     let (server, url) = KeyServer::start(Some(TlsAcceptor::from(Arc::new(config)))).await;
     server.publish("/keys", &json!({"keys": [signer.to_jwk()]}));
+
     let source = |authorities: String| JwtKeySource::KeySet { url: format!("{url}/keys"), authorities };
     let verifier = JwtVerifier::default();
     assert_eq!(verifier.check_source(&source(certified.cert.pem())).await, Ok(()));
+
     let other = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
     for untrusted_ca in [String::new(), other.cert.pem()] {
         let refused = verifier.check_source(&source(untrusted_ca)).await.unwrap_err().to_string();

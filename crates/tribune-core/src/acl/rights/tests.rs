@@ -45,6 +45,7 @@ fn tree_delete_requires_write_on_the_whole_subtree() {
     use DefaultPolicy::{Allow, Deny as DenyAll};
     check(DenyAll, &[("a/*", Write)], "a/", true);
     check(DenyAll, &[("a/*", Write)], "a/b", true);
+
     // CVE-2019-12291
     check(DenyAll, &[("a/*", Write)], "a", false);
     check(DenyAll, &[("a/*", Write)], "", false);
@@ -97,6 +98,7 @@ fn rules_restrict_in_any_case_and_grant_in_exact_case() {
             "-"
         };
         assert_eq!(most, expected, "{name} under {rules:?}");
+
         let deciding = rights.deciding_rule(resource, name);
         assert!(deciding.as_ref().is_none_or(|rule| rules.contains(rule)), "{deciding:?}");
         assert_eq!(deciding.is_some_and(|rule| rule.level.includes(Access::Write)), expected == "w");
@@ -117,6 +119,7 @@ fn rules_restrict_in_any_case_and_grant_in_exact_case() {
         check(resource, &[exact("Bank", Write)], "bank", "-");
         check(resource, &[exact("bank", Write)], "Bank", "-");
     }
+
     let keys = [Rule::prefix(Resource::Key, "", Write), Rule::exact(Resource::Key, "bank", Deny)];
     check(Resource::Key, &keys, "BANK", "w");
 }

@@ -76,6 +76,7 @@ impl AclTable {
             [] => name.to_owned(),
             some => format!("{name} in {}", some.join(", ")),
         };
+
         for id in &grants.policies {
             text.add("policy", name_or_id(self.policy(id).map(|policy| &policy.name), id));
         }
@@ -85,6 +86,7 @@ impl AclTable {
         for identity in &grants.node_identities {
             text.add("node identity", &format!("{} in {}", identity.node, identity.datacenter));
         }
+
         for policy in &grants.templated_policies {
             let name = format!("{} {}", policy.template.as_str(), policy.name);
             text.add("templated policy", &within(name.trim_end(), &policy.datacenters));

@@ -78,10 +78,12 @@ impl AclTable {
         let created = Index(0);
         let modified = Index(0);
         after.insert_object(Versioned { value: AclObject::Policy(policy.clone()), created, modified });
+
         let tokens = self.objects().filter_map(|object| match &object.value {
             AclObject::Token(token) if token.expires.is_none_or(|expires| now < expires) => Some(token),
             _ => None,
         });
+
         let rights = |table: &Self, token: &AclToken| {
             let granted = table.rules_of(token, scope.datacenter.as_str());
             Rights::new(scope.default, granted.iter().flat_map(|granted| granted.rules.iter()))
@@ -130,6 +132,7 @@ fn compare_rights<'a>(token: &'a AclToken, rules: &[&Rule], before: &Rights, aft
         if rule.is_prefix {
             probe.push(ANY_REST);
         }
+
         for access in [Access::Read, Access::List, Access::Write] {
             if access == Access::List && rule.resource != Resource::Key {
                 continue;
@@ -144,6 +147,7 @@ fn compare_rights<'a>(token: &'a AclToken, rules: &[&Rule], before: &Rights, aft
             changed.push(ChangedAccess { permission, is_prefix: rule.is_prefix });
         }
     }
+
     for list in [&mut change.gained, &mut change.lost] {
         list.sort();
         list.dedup();
@@ -184,6 +188,7 @@ mod tests {
             created: Timestamp(0),
             expires: None,
         };
+
         let mut table = AclTable::default();
         for value in [AclObject::Policy(policy(rules)), AclObject::Token(token)] {
             table.insert_object(Versioned { value, created: Index(1), modified: Index(1) });

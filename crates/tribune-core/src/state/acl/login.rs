@@ -21,6 +21,7 @@ impl AclTable {
         for rule in self.binding_rules_of(method).filter(|rule| rule.applies_to(claims)) {
             self.add_binding(&mut login, rule, claims, datacenter)?;
         }
+
         login.roles.sort();
         login.roles.dedup();
         login.grants.policies.sort();
@@ -101,6 +102,7 @@ mod tests {
             description: String::new(),
             grants: Grants::default(),
         }));
+
         for (at, (selector, bind_type, bind_name)) in rules.iter().enumerate() {
             put(AclObject::BindingRule(BindingRule {
                 id: id(at),
@@ -160,6 +162,7 @@ mod tests {
         ];
         let LoginGrants { roles, grants } = login(&rules, "Ann").unwrap();
         assert_eq!(roles, [id(99)]);
+
         let names: Vec<_> = grants.identities_in("dc1").map(|(template, name)| (template, name.as_str())).collect();
         assert_eq!(
             names,

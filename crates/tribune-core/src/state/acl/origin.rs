@@ -55,6 +55,7 @@ impl AclTable {
         for id in self.names.values() {
             roles.extend(self.role(id).filter(|role| links(&role.grants, &policies)).map(|role| &role.id));
         }
+
         let is_management = move |token: &AclToken| {
             token.expires.is_none_or(|expires| now < expires)
                 && (links(&token.grants, &policies) || token.roles.iter().any(|id| roles.contains(id)))

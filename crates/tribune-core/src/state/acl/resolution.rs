@@ -54,6 +54,7 @@ impl State {
             }
             None => self.acl.token(&ANONYMOUS_TOKEN),
         };
+
         // The secret plays no part in the decision.
         let authority = Authority::Token(Arc::new(self.acl.resolve(token, TokenSecret::ANONYMOUS, &caller.scope)));
         self.permit(&authority, command).map_err(TokenRevoked::Denied)
@@ -85,9 +86,11 @@ impl AclTable {
             let policies = self.role(id).and_then(|role| of_policies(&role.grants));
             modified(AclKey::Role(id.clone())).max(policies.unwrap_or_default())
         };
+
         let stored = self.object(&AclKey::Token(token.accessor.clone()))?;
         let latest =
             token.roles.iter().map(of_role).chain(of_policies(&token.grants)).fold(stored.modified, Index::max);
+
         // The anonymous token is in use before a secondary datacenter has copied it, with its policies.
         let is_copied_late =
             token.accessor == ANONYMOUS_TOKEN && (token.grants != Grants::default() || !token.roles.is_empty());

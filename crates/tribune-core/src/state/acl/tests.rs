@@ -74,6 +74,7 @@ fn rights_index_tracks_only_linked_objects() {
     log.put(AclObject::Token(token(9, "s", &[1]))).unwrap();
     log.put(AclObject::Token(token(8, "other", &[1]))).unwrap();
     assert_eq!(caller(&log).rights_index(&log.0), Index(0), "an unchanged token leaves indexes as they are");
+
     let before = log.0.clone();
     log.put(AclObject::Policy(policy(1, "a", keys("b/", AccessLevel::Read)))).unwrap();
     let changed = log.0.index();
@@ -92,6 +93,7 @@ fn token_rights_follow_linked_policies_and_roles() {
     log.put(AclObject::Token(AclToken { roles: vec![id(3)], ..token(9, "s", &[1]) })).unwrap();
     assert_eq!((log.may_write("s", "a/x"), log.may_write("s", "b/x")), (Some(true), Some(true)));
     assert_eq!((log.may_write("s", "c"), log.may_write("S", "a/x")), (Some(false), None));
+
     // Updating the rules updates the rights.
     log.put(AclObject::Policy(policy(1, "a", keys("a/", AccessLevel::Read)))).unwrap();
     assert_eq!(log.may_write("s", "a/x"), Some(false));
@@ -172,6 +174,7 @@ fn auth_method_delete_cascades_to_rules_and_tokens() {
         token_locality: None,
         config: "{}".into(),
     };
+
     let rule = BindingRule {
         id: id(1),
         description: String::new(),
@@ -181,8 +184,10 @@ fn auth_method_delete_cascades_to_rules_and_tokens() {
         bind_name: "web".into(),
         template_variable: String::new(),
     };
+
     let missing = Err(AclRefusal::Missing(AclKey::AuthMethod(FoldedName::new("m"))));
     assert_eq!(log.put(AclObject::BindingRule(rule.clone())), missing);
+
     let of_login = |number, secret| AclToken { auth_method: Some("m".into()), ..token(number, secret, &[]) };
     assert_eq!(log.put(AclObject::Token(of_login(2, "s"))), missing);
     for display_name in ["old", "new"] {
@@ -190,6 +195,7 @@ fn auth_method_delete_cascades_to_rules_and_tokens() {
         log.change(AclChange::Put { object, is_new: true }).unwrap();
     }
     assert_eq!(log.0.acl().auth_method("M").unwrap().display_name, "new");
+
     log.put(AclObject::BindingRule(rule)).unwrap();
     log.put(AclObject::Token(of_login(2, "s"))).unwrap();
     log.put(AclObject::Token(token(3, "t", &[]))).unwrap();
@@ -238,11 +244,13 @@ fn an_admission_by_token_ends_with_the_token() {
         primary: dc("dc1"),
         admission: crate::acl::DatacenterAdmission { datacenter: dc(name), token },
     };
+
     let mut log = Log::default();
     let trusted = |log: &Log| ["dc1", "dc2", "dc3"].map(|name| log.0.trusts(&dc(name), Some(&dc("dc1"))));
     assert_eq!(trusted(&log), [true, false, false], "without admissions, only the primary is trusted");
     assert!(log.0.trusts(&dc("dc2"), None), "without ACLs, no admission is needed");
     assert!(log.change(admit("dc2", Some(id(9)))).is_err());
+
     log.put(AclObject::Token(token(9, "replication", &[]))).unwrap();
     log.change(admit("dc2", Some(id(9)))).unwrap();
     assert_eq!(trusted(&log), [true, true, false]);

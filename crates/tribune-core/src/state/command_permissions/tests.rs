@@ -113,6 +113,7 @@ fn reserved_check_ids_require_node_write() {
     ] {
         writes(id, owner).iter().for_each(|command| check_command(rules, command, expected));
     }
+
     let mut state = datacenter();
     let mark = check("tribune-unreachable:x", Some("x"));
     state.apply(Index(2), &register("n", None, vec![mark.clone()]));
@@ -158,6 +159,7 @@ fn all_denied_transaction_operations_are_reported() {
             mode: crate::kv::KvPutMode::Always,
         }))
     };
+
     let transaction = Transaction(vec![
         put("a/1"),
         put("b"),
@@ -167,9 +169,11 @@ fn all_denied_transaction_operations_are_reported() {
         TxnOp::KvRead(KvRead::Get(key("b"))),
         TxnOp::Kv(KvChange::DeleteTree("a".into())),
     ]);
+
     let caller = caller("key_prefix:a/ w, service:web w");
     let refused = datacenter().refused_operations(&caller, &transaction);
     assert_eq!(refused.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [1, 2, 3, 4, 6]);
+
     let (readable, positions) = transaction.readable_part(&caller);
     assert_eq!((readable.0.len(), positions), (6, vec![0, 1, 2, 3, 4, 6]));
 }
@@ -202,6 +206,7 @@ fn service_name_case_does_not_bypass_acl() {
     };
     assert_eq!(seen("node_prefix: r, service:DB r"), "evil");
     assert_eq!(seen("node_prefix: r, service:db r"), "x");
+
     let session = |node: &str| {
         let id = crate::session::SessionId::new("6ba7b810-9dad-11d1-80b4-00c04fd430c8").unwrap();
         let session = crate::session::Session::new(id, NodeName::new(node).unwrap());

@@ -37,6 +37,7 @@ impl PrefixTrie {
                 node.own = Some(index);
                 return;
             };
+
             match node.children.binary_search_by_key(first, |child| child.label[0]) {
                 Err(at) => {
                     node.children.insert(at, Arc::new(PrefixTrieNode::new_leaf(rest, index)));
@@ -116,6 +117,7 @@ impl PrefixTrieNode {
                 }
             }
         }
+
         let below = self.children.iter().map(|child| child.newest).max();
         self.newest = self.own.max(below).unwrap_or_default();
     }

@@ -98,6 +98,7 @@ fn unreachable_instances_serve_only_while_no_other_passes() {
         assert_eq!(passing(&catalog), expected, "{failed} failed");
         assert_eq!(catalog.observe_members(&members(failed)), []);
     }
+
     // No state in between is without an instance.
     for (command, expected) in [
         (register("a", "web", HealthStatus::Critical), "db@c web@b"),
@@ -135,12 +136,14 @@ fn the_log_matches_once_it_has_the_changes_and_agrees_with_gossip() {
     changes.iter().for_each(|command| drop(catalog.apply(command)));
     catalog.observe_members(&members("b"));
     commit(&mut log, &register("b", "other", HealthStatus::Passing));
+
     for (command, differing) in changes.iter().zip([2, 2, 1]) {
         assert_eq!(catalog.differing_nodes(&log), differing);
         assert!(!catalog.is_matched_by(&log, &members("")));
         commit(&mut log, command);
     }
     assert!(!catalog.is_matched_by(&log, &members("b")));
+
     commit_members(&mut log, "b");
     assert!(catalog.is_matched_by(&log, &members("b")) && !catalog.is_matched_by(&log, &members("")));
 }

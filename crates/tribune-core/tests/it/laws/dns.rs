@@ -85,6 +85,7 @@ fn cyclic_alias_resolution_is_bounded() {
             ServiceInstance { tags: tags.collect::<Vec<_>>().into(), address, ..instance(&number.to_string(), "s") };
         register(&mut state, node("n"), service);
     }
+
     let zone = Zone::new(DomainName::parse("consul").unwrap(), DatacenterName::new("dc1").unwrap());
     for kind in [RecordType::A, RecordType::ANY, RecordType::SRV] {
         let question = DnsQuestion { name: DomainName::parse("s.service.consul").unwrap(), record_type: kind };
@@ -106,6 +107,7 @@ fn questions() -> impl Strategy<Value = DnsQuestion> {
         Just("1.0.0.10.in-addr.arpa"),
         Just("7f000001.addr.consul"),
     ];
+
     let kinds = prop_oneof![
         Just(RecordType::A),
         Just(RecordType::AAAA),

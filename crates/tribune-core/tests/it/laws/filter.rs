@@ -13,6 +13,7 @@ fn expression() -> impl Strategy<Value = String> {
     let index = "[^\"\\\\`]{0,4}".prop_map(|key| format!("[{key:?}]"));
     let step = prop_oneof![key.clone().prop_map(|key| format!(".{key}")), index];
     let selector = ("[a-zA-Z][a-zA-Z0-9_/]{0,4}", vec(step, 0..3)).prop_map(|(name, steps)| name + &steps.concat());
+
     let value = prop_oneof![
         key,
         "-?[1-9][0-9]{0,3}",
@@ -20,12 +21,14 @@ fn expression() -> impl Strategy<Value = String> {
         "[^\"\\\\]{0,6}".prop_map(|text| format!("\"{text}\"")),
         select(&[r#""\n\t\"\\""#, r#""\x41\u00e4""#][..]).prop_map(str::to_owned),
     ];
+
     let operator = select(&["==", "!=", "contains", "not contains", "matches", "not matches"][..]);
     let found = prop_oneof![
         (selector.clone(), operator, value.clone()).prop_map(|(s, op, v)| format!("{s} {op} {v}")),
         (value, select(&["in", "not in"][..]), selector.clone()).prop_map(|(v, op, s)| format!("{v} {op} {s}")),
         (selector, select(&["is empty", "is not empty"][..])).prop_map(|(s, op)| format!("{s} {op}")),
     ];
+
     found.prop_recursive(5, 24, 3, |inner| {
         prop_oneof![
             vec(inner.clone(), 2..4).prop_map(|terms| terms.join(" or ")),

@@ -33,6 +33,7 @@ impl Follower {
                 seen.checks.insert((name.clone(), check.id.folded()), (owner, check.status));
             }
         }
+
         for entry in view.keys_under("").map(|entry| &entry.value) {
             seen.keys.insert(entry.key.clone(), (entry.value.clone(), entry.session.clone()));
         }

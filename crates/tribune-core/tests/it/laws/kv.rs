@@ -143,6 +143,7 @@ fn operation() -> impl Strategy<Value = TxnOp> {
         (key(), proptest::option::of(session_id())).prop_map(|(key, id)| KvRead::CheckSession(key, id)),
         key().prop_map(KvRead::CheckNotExists),
     ];
+
     let named = |name: NodeName| NodeReference { name: name.as_str().into(), id: "".into() };
     prop_oneof![
         8 => kv().prop_map(TxnOp::Kv),
@@ -177,15 +178,18 @@ fn topic_results(state: &State) -> BTreeMap<Topic, String> {
     for key in KEYS.map(|key| KvKey::new(key).expect("a valid name")) {
         topic_results.insert(Topic::Key(key.clone()), format!("{:?}", view.kv_entry(&key)));
     }
+
     for prefix in PREFIXES {
         let under: Vec<_> = view.keys_under(prefix).collect();
         topic_results.insert(Topic::Prefix(prefix.into()), format!("{under:?}"));
     }
+
     topic_results.insert(Topic::Sessions, format!("{:?}", view.sessions().collect::<Vec<_>>()));
     for number in 0..4 {
         let id = SessionId::new(&format!("00000000-0000-0000-0000-00000000000{number}")).expect("a valid name");
         topic_results.insert(Topic::Session(id.clone()), format!("{:?}", view.session(&id)));
     }
+
     for name in NODES {
         let on_node: Vec<_> = view.sessions_on(name).collect();
         topic_results.insert(Topic::NodeSessions(FoldedName::new(name)), format!("{on_node:?}"));
@@ -206,6 +210,7 @@ fn check_invariants(state: &State) {
             assert!(state.leases().all(|(lease, _)| *lease != delayed), "{} is held and delayed", entry.value.key);
         }
     }
+
     for session in view.sessions().map(|session| &session.value) {
         let node = view.node(session.node.as_str()).expect("a session is on a node");
         for check in session.checks() {

@@ -91,9 +91,11 @@ fn topic_results(state: &State) -> BTreeMap<Topic, String> {
     topic_results.insert(Topic::Nodes, format!("{nodes:?}"));
     let services: Vec<_> = view.services().map(|held| (held.name(), held.tags().collect::<Vec<_>>())).collect();
     topic_results.insert(Topic::Services, format!("{services:?}"));
+
     let label = |service: Option<&ServiceInstance>| service.map(|held| (held.name.clone(), held.tags.clone()));
     let checks: Vec<_> = view.checks().map(|seen| (seen.node, seen.check, label(seen.service))).collect();
     topic_results.insert(Topic::Checks, format!("{checks:?}"));
+
     for name in NODES {
         let node = view.node(name).map(|node| {
             let instances: Vec<_> = node.instances().map(|held| held.service).collect();
@@ -102,6 +104,7 @@ fn topic_results(state: &State) -> BTreeMap<Topic, String> {
         });
         topic_results.insert(Topic::Node(FoldedName::new(name)), format!("{node:?}"));
     }
+
     for name in SERVICES {
         let instances: Vec<_> = view
             .instances(name)
@@ -109,6 +112,7 @@ fn topic_results(state: &State) -> BTreeMap<Topic, String> {
             .collect();
         topic_results.insert(Topic::Service(FoldedName::new(name)), format!("{instances:?}"));
     }
+
     let everything = format!("{topic_results:?}");
     topic_results.insert(Topic::Catalog, everything);
     topic_results

@@ -128,6 +128,7 @@ fn register(words: &str) -> Command {
             ServiceName::new(name).expect(WELL_FORMED),
         )
     });
+
     let checks = words.split(' ').filter_map(|word| word.strip_prefix("check=")).map(check).collect();
     Command::from(Registration {
         node: Node {

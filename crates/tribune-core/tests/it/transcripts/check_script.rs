@@ -19,6 +19,7 @@ impl Script for CheckScript {
         if let Some(rest) = words.strip_prefix("new ") {
             return self.begin(rest);
         }
+
         let (at, rest) = words.split_once(' ').expect("a time and a step");
         let now = Timestamp(at.parse::<u64>().expect("seconds") * 1000);
         let machine = self.0.as_mut().expect("a machine");
@@ -56,12 +57,14 @@ impl CheckScript {
         let mut spec = CheckSpec::new(CheckId::new("c").expect("an id"), "c", definition);
         spec.service_id = Some(InstanceId::new("web").expect("an id"));
         spec.status = status(word(words, "status").unwrap_or("critical"));
+
         let count = |key| number(words, key).map_or(0, |count| count as u32);
         spec.success_before_passing = count("success");
         spec.failures_before_warning = count("warning");
         spec.failures_before_critical = count("critical");
         spec.slow_warning = number(words, "slow_warning").map(Duration::from_millis);
         spec.slow_critical = number(words, "slow_critical").map(Duration::from_millis);
+
         let kind = spec.kind().expect("a usable check");
         let machine = CheckMachine::new(&spec, kind, Timestamp(0), seconds("offset").unwrap_or_default());
         let output = describe(&machine);

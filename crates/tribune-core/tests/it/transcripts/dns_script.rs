@@ -159,6 +159,7 @@ impl DnsScript {
         let mut wire_question = question.name.as_wire().to_vec();
         wire_question.extend_from_slice(&question.record_type.0.to_be_bytes());
         wire_question.extend_from_slice(&1u16.to_be_bytes());
+
         let subnet = flag("subnet").then_some(&[0, 1, 24, 24, 10, 1, 1][..]);
         let edns = word(words, "edns").map(|size| Edns { payload_bytes: number(size), subnet });
         let request = DnsRequest {
@@ -174,6 +175,7 @@ impl DnsScript {
         let answer = prepared.render(request, &self.zone, word(words, "salt").map_or(0, number));
         let mut out = Vec::new();
         answer.write(NOW, &mut out);
+
         let mut text = String::new();
         if flag("sizes") {
             let dropped = answer.dropped_records();
@@ -203,6 +205,7 @@ fn query(words: &str) -> Command {
         only_passing: words.split(' ').any(|word| word == "passing"),
         ..ServiceQuery::default()
     };
+
     let template = word(words, "template");
     let query = PreparedQueryDefinition {
         id: format!("id-of-{}", text("name")).into(),
@@ -261,6 +264,7 @@ fn register(words: &str) -> Command {
             .map(|(key, value)| (key.into(), value.into()))
             .collect(),
     };
+
     let service = word(words, "service").map(|name| service(words, name));
     let service_id = service.as_ref().map(|service| service.id.clone());
     let id = CheckId::new(service_id.as_ref().map_or("node", InstanceId::as_str)).expect(WELL_FORMED);
@@ -276,6 +280,7 @@ fn service(words: &str, name: &str) -> ServiceInstance {
         ("wan", "wan_of_service"),
         ("wan_ipv6", "wan_ipv6_of_service"),
     ];
+
     let weights = word(words, "weights").map(|pair| pair.split_once('/').expect(WELL_FORMED));
     let port = word(words, "port").map_or(80, number);
     let port_of = |tag: &str| if tag == "wan" { word(words, "wan_port").map_or(port, number) } else { port };

@@ -96,6 +96,7 @@ fn records() -> [TestRecord; 2] {
         addresses: [("lan".into(), lan)].into_iter().collect(),
         checks: vec![("passing", vec!["a".into()]), ("critical", vec![])],
     };
+
     let two = TestRecord {
         name: "two",
         port: 0,

@@ -69,6 +69,7 @@ impl KvScript {
             _ => None,
         });
         let topics: Vec<_> = topics.collect();
+
         let outcome = match &effect.outcome {
             CommandOutcome::Transacted { changed, .. } => format!("Transacted changed: {changed}"),
             other => format!("{other:?}"),
@@ -195,6 +196,7 @@ fn operation(words: &str) -> TxnOp {
     if let Some(change) = kv(words) {
         return TxnOp::Kv(change);
     }
+
     let (verb, rest) = words.split_once(' ').unwrap_or((words, ""));
     let (first, second) = rest.split_once(' ').unwrap_or((rest, ""));
     TxnOp::KvRead(match verb {

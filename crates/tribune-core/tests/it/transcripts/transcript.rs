@@ -20,6 +20,7 @@ pub(crate) fn run<S: Script>(directory: &str, fresh: impl Fn() -> S) {
         fs::read_dir(&directory).expect(WELL_FORMED).map(|entry| entry.expect(WELL_FORMED).path()).collect();
     files.sort();
     assert!(!files.is_empty(), "no transcripts in {}", directory.display());
+
     let mut differing = Vec::new();
     for file in files {
         let expected = fs::read_to_string(&file).expect(WELL_FORMED);

@@ -27,6 +27,7 @@ fn the_reference_lists_every_route_with_its_permission() {
             _ => expected += line,
         }
     }
+
     unlisted.dedup();
     expected.extend(unlisted.iter().map(|route| render_row("GET", route, "")));
     if std::env::var_os("UPDATE").is_some() {
@@ -37,6 +38,7 @@ fn the_reference_lists_every_route_with_its_permission() {
         let added: Vec<_> = expected.lines().filter(|line| missing_in(&page, line)).collect();
         assert!(page == expected, "routes.md is out of date; UPDATE=1 replaces {removed:#?} with {added:#?}");
     }
+
     let incomplete: Vec<_> = expected.lines().filter(|line| line.ends_with("|  |")).collect();
     assert!(incomplete.is_empty(), "complete these rows of routes.md and move them to a section: {incomplete:#?}");
 }

@@ -45,6 +45,7 @@ async fn put(dc: &DatacenterContext, service: &str, port: u16, output: &str) {
         kind: "ttl".into(),
         ..Check::new(CheckId::new(format!("service:{service}")).unwrap(), "alive", HealthStatus::Passing)
     };
+
     let node = Node::new(NodeName::new("n1").unwrap(), "10.0.0.1");
     let registration = Registration { service: Some(instance), checks: vec![check], ..Registration::new(node) };
     let outcome = dc.replica.propose(&Authority::unrestricted(), Command::from(registration)).await.unwrap();
@@ -108,6 +109,7 @@ async fn different_authorities_never_share_a_response() {
         let render = move |_: View<'_>| Ok(text.clone().into_bytes());
         dc.execute_query(&mut query(), &read_options, state, Arc::new(render)).await.unwrap()
     };
+
     let index = dc.replica.state().index().0;
     for index in [0, 0, index] {
         for authority in [Authority::anonymous(), Authority::unrestricted()] {
@@ -152,10 +154,12 @@ async fn unchanged_response_does_not_wake_watchers() {
         let dc = Arc::clone(&dc);
         async move { blocking_read(&dc, index, TIMEOUT).await }
     });
+
     for round in 0..50 {
         put(&dc, SERVICE, 80, &format!("output {round}")).await;
         put(&dc, "other", 1000 + round, "").await;
     }
+
     let early = tokio::time::timeout(Duration::from_millis(100), &mut waiting).await;
     assert!(early.is_err(), "woken although the response is unchanged");
     put(&dc, SERVICE, 81, "").await;
@@ -173,10 +177,12 @@ async fn future_index_blocks_until_the_server_catches_up() {
         let dc = Arc::clone(&dc);
         async move { blocking_read(&dc, ahead, TIMEOUT).await }
     });
+
     tokio::task::yield_now().await;
     for round in 0..3 {
         put(&dc, SERVICE, 80, &format!("output {round}")).await;
     }
+
     let woken = tokio::time::timeout(TIMEOUT, waiting).await.unwrap().unwrap();
     assert!(woken.rendered.index.0 > ahead);
 }
@@ -212,6 +218,7 @@ async fn watchers_reach_the_last_change_without_duplicates() {
     for _ in 0..50 {
         followers.spawn(follow(Arc::clone(&dc), CHANGES));
     }
+
     for port in 2..=CHANGES {
         put(&dc, SERVICE, port, "").await;
         put(&dc, SERVICE, port, "only the output").await;
@@ -227,6 +234,7 @@ async fn ten_thousand_watchers_cost_one_rendering() {
     const WATCHERS: usize = 10_000;
     let dc = datacenter().await;
     put(&dc, SERVICE, 80, "").await;
+
     let index = blocking_read(&dc, 0, TIMEOUT).await.rendered.index.0;
     let renderings = Arc::new(AtomicUsize::new(0));
     let parked = Arc::new(AtomicUsize::new(0));
@@ -246,6 +254,7 @@ async fn ten_thousand_watchers_cost_one_rendering() {
             dc.execute_query(&mut query(), &read_options, state, Arc::new(render)).await.unwrap().text()
         });
     }
+
     while parked.load(Ordering::Relaxed) < WATCHERS {
         tokio::task::yield_now().await;
     }

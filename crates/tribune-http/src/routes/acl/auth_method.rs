@@ -81,6 +81,7 @@ async fn put_method(
         AuthMethodConfig::Kubernetes(review) => Box::pin(check_review_config(review)).await,
     };
     checked.map_err(|reason| ApiError::server_error(format!("Invalid Auth Method: {reason}")))?;
+
     let render = |stored: &_, _: &_, layout| json::found_to_vec(AuthMethodJson::from_stored(stored, true), layout);
     context.put_acl_object(AclObject::AuthMethod(method), true, query.layout, render).await
 }

@@ -35,6 +35,7 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
         let text = format!("ACL bootstrap must be run in the primary datacenter, {:?}", primary.as_str());
         return Err(ApiError::server_error(text).into());
     }
+
     // An operator who has lost all tokens authorizes another bootstrap with a file on the leader's disk.
     context.forward_unless_leader(&query, call).await?;
     let state = context.dc.replica.confirmed_state().await?;
@@ -44,15 +45,18 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
         let text = format!("Invalid bootstrap reset index (specified {reset}, reset index: {done})");
         return Err(ApiError::server_error(text).into());
     }
+
     if let Some(done) = done.filter(|_| reset.is_none()) {
         return Err(ApiError::from(CommandRefusal::Acl(AclRefusal::Bootstrapped(done))).into());
     }
+
     if state.acl().policy(&GLOBAL_MANAGEMENT).is_none() {
         // The first leader is about to create this policy. If it already has, this write is rejected.
         let [object, _] = builtin_policies().map(AclObject::Policy);
         let change = Command::Acl(Box::new(AclChange::Put { object, is_new: true }));
         context.dc.replica.propose(&Authority::Unrestricted, change).await?;
     }
+
     let token = bootstrap_token(request, new_token_ids(), state.acl(), now())?;
     let key = AclKey::Token(token.accessor.clone());
     let command = Command::Acl(Box::new(AclChange::Bootstrap { token, reset }));
@@ -60,9 +64,11 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
     if let CommandOutcome::Refused(refusal) = context.propose_unrestricted(command).await? {
         return Err(ApiError::from(refusal).into());
     }
+
     if reset.is_some() {
         context.server.remove_bootstrap_reset().await;
     }
+
     let state = context.state_after_write().await;
     let acl = state.acl();
     let stored = acl.object(&key).and_then(|stored| TokenJson::from_stored(stored, acl, true));

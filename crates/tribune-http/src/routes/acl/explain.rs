@@ -27,6 +27,7 @@ async fn explain(context: Authorized<ServerContext>, query: Query, body: Bytes) 
     if accessor != own {
         context.dc.current_authority(&state, &context.authority).await?.require(Resource::Acl, "", Access::Read)?;
     }
+
     let token = find_token(state.acl(), &accessor, now());
     // The anonymous token might not exist.
     if token.is_none() && accessor != ANONYMOUS_TOKEN {

@@ -97,6 +97,7 @@ async fn log_in(
         let text = "creating global tokens via auth methods is only permitted in the primary datacenter";
         return Err(ApiError::server_error(text).into());
     }
+
     let claims = verify_bearer_token(&login_state.verifier, method, &body.bearer_token, now()).await?;
     let token = make_token(&context, method, body, &claims).await?;
     let key = AclKey::Token(token.accessor.clone());
@@ -107,6 +108,7 @@ async fn log_in(
         CommandOutcome::Refused(refusal) => return Err(ApiError::from(refusal).into()),
         CommandOutcome::Applied | CommandOutcome::Unchanged | CommandOutcome::Transacted { .. } => {}
     }
+
     let state = context.state_after_write().await;
     let acl = state.acl();
     let stored = acl.object(&key).and_then(|stored| TokenJson::from_stored(stored, acl, true));
@@ -128,6 +130,7 @@ async fn verify_bearer_token(
     if bearer_token.is_empty() {
         return Err(ApiError::new(403, "missing jwt"));
     }
+
     let config = match AuthMethodConfig::of_method(method).map_err(ApiError::server_error)? {
         AuthMethodConfig::Jwt(config) => config,
         AuthMethodConfig::Kubernetes(config) => return Box::pin(review_bearer_token(&config, bearer_token)).await,
@@ -187,9 +190,11 @@ async fn log_out(context: Authorized<ServerContext>, query: Query, call: Forward
     if token.auth_method.is_none() {
         return Err(ApiError::new(403, "Permission denied").into());
     }
+
     if !token.is_local {
         context.forward_unless_primary(call).await?;
     }
+
     let command = Command::Acl(Box::new(AclChange::Remove(vec![AclKey::Token(accessor.clone())])));
     context.propose_unrestricted(command).await?;
     Ok(json::to_vec(&true, query.layout)?.into())

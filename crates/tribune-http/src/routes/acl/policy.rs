@@ -114,6 +114,7 @@ async fn put_policy(
     if !is_dry_run {
         context.forward_unless_primary(call).await?;
     }
+
     let state = context.dc.replica.confirmed_state().await?;
     let policy = match id {
         Some(id) => body.into_changed(id, state.acl())?,
@@ -124,6 +125,7 @@ async fn put_policy(
         let body = json::list_to_vec(changes.iter().map(RightsChangeJson::from), query.layout)?;
         return Ok(JsonBody::from(body).into_response());
     }
+
     let name = policy.name.clone();
     let stored = context.put_acl_object(AclObject::Policy(policy), id.is_none(), query.layout, |stored, _, layout| {
         json::found_to_vec(PolicyJson::from_stored(stored), layout)

@@ -49,6 +49,7 @@ pub(super) async fn respond_with_primary_secrets(
     if !tokens_in(&mut body).iter().any(|token| token[SECRET_FIELD] == HIDDEN) {
         return Ok(response);
     }
+
     let Some(mut secrets) = fetch_secrets(read, call).await else { return Ok(response) };
     for token in tokens_in(&mut body).iter_mut().filter(|token| token[SECRET_FIELD] == HIDDEN) {
         if let Some(secret) = token[ACCESSOR_FIELD].as_str().and_then(|accessor| secrets.remove(accessor)) {

@@ -86,6 +86,7 @@ async fn list_tokens(read: DatacenterRead, call: ForwardedCall) -> Result<Respon
         service: parameter("servicename"),
     };
     filter.check()?;
+
     let state = read.read_state().await?;
     let now = now();
     let mut query = acl_query("/v1/acl/tokens", "");
@@ -97,6 +98,7 @@ async fn list_tokens(read: DatacenterRead, call: ForwardedCall) -> Result<Respon
     ] {
         query.add_parameter(name, value.as_deref().unwrap_or_default());
     }
+
     // Tokens expire in order, so the count identifies the expired tokens that are hidden until they are deleted.
     query.add_parameter("expired", &state.acl().expired_tokens(now).count().to_string());
     let secrets = ShownSecrets::for_caller(&read, &mut query);
@@ -113,6 +115,7 @@ async fn list_tokens(read: DatacenterRead, call: ForwardedCall) -> Result<Respon
     if secrets.of_shared_tokens && needs_primary_secrets(&read) {
         return respond_with_primary_secrets(&read, query, list, call).await;
     }
+
     let mut response = read.respond_from(state, query, list).await?;
     response.headers_mut().remove(crate::read::blocking::EFFECTIVE_CONSISTENCY);
     Ok(response)
@@ -150,6 +153,7 @@ async fn respond_with_token(
     if read.read_state().await?.acl().token(&accessor).is_some_and(|token| !is_valid(token, now)) {
         query.add_parameter("expired", "");
     }
+
     let scope = access_scope(&read.context);
     let down_policy = read.dc.config.acl_down_policy.clone();
     let node = read.dc.config.acl_resolved_by.clone();
@@ -170,6 +174,7 @@ async fn respond_with_token(
         }
         json::to_vec(&ExpandedTokenJson::new(shown, token, acl, &scope, &down_policy, &node), layout)
     };
+
     let missing = ApiError::new(403, format!("token does not exist: {ACL_NOT_FOUND}"));
     match call.filter(|_| secrets.of_shared_tokens && needs_primary_secrets(read)) {
         Some(call) => Ok(refuse_if_empty(respond_with_primary_secrets(read, query, render, call).await?, missing)),
@@ -220,6 +225,7 @@ async fn update_or_clone_token(
     if !is_clone {
         body.require_accessor(id)?;
     }
+
     let accessor = parse_acl_id(id)?;
     forward_unless_local_token(&context, &accessor, call).await?;
     let state = context.dc.replica.confirmed_state().await?;
@@ -228,6 +234,7 @@ async fn update_or_clone_token(
         let old = old.ok_or_else(|| ApiError::new(403, ACL_NOT_FOUND))?;
         return put_token(&context, body.into_clone(old, new_token_ids(), now())?, true, &query).await;
     }
+
     let old = old.ok_or_else(|| ApiError::server_error(format!("Cannot find token \"{accessor}\"")))?;
     put_token(&context, body.into_changed(old, state.acl())?, false, &query).await
 }

@@ -93,6 +93,7 @@ async fn get_health_by_name(
         let reason = format!("ServiceName {name} Not Found");
         return Ok(health_response(wants_text(&query, &headers), StatusCode::NOT_FOUND, &reason, body));
     };
+
     let checks: Vec<_> = all.iter().map(|health| health.checks_json(&context)).collect();
     let entries = all.iter().zip(&checks).map(|(health, checks)| health.to_json(checks));
     let body = json::list_to_vec(entries, query.layout)?;

@@ -147,6 +147,7 @@ mod tests {
         let config = Config::new(Node::new(name.clone(), "10.0.0.1"), StoreLocation::Memory);
         let server = ServerInfo { id: "a".to_owned(), name: name.clone(), address: "127.0.0.1:8300".parse().unwrap() };
         let replica = Replica::start(tribune_raft::Config::new(ReplicaStorage::Memory, server)).await.unwrap();
+
         let definitions = FileDefinitions {
             services: vec![(service("x", "db"), vec![check("alive", None)]), (service("w", "web"), Vec::new())],
             checks: vec![check("disk", None)],
@@ -168,6 +169,7 @@ mod tests {
             let refused = access.put_service(&taken, &checks).unwrap_err();
             assert_eq!(refused.permission.to_string(), "'service:write' on \"x\"");
         }
+
         for (spec, lacks) in [
             (check("new", None), "'node:write' on \"n1\""),
             (check("new", Some("gone")), "'node:write' on \"n1\""),
@@ -180,8 +182,10 @@ mod tests {
         ] {
             assert_eq!(access.put_check(&spec).unwrap_err().permission.to_string(), lacks);
         }
+
         assert!(access.put_check(&check("new", Some("w"))).is_ok());
         assert!(access.change_service("unknown").is_ok() && access.change_check("unknown").is_ok());
+
         let seen: Vec<_> = access.services().map(|service| service.instance.name.as_str()).collect();
         assert_eq!((seen, access.checks().count()), (vec!["web"], 0));
     }

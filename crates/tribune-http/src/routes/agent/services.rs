@@ -54,6 +54,7 @@ async fn get_service(
     let id = InstanceId::new(id.as_str()).map_err(|_| unknown())?;
     let mut found = agent.snapshot().service(id.as_str()).cloned().ok_or_else(unknown)?;
     context.authority.require(Resource::Service, found.instance.name.as_str(), Access::Read)?;
+
     if let Some(seen) = query.get_non_empty("hash")
         && content_hash(&found.instance)? == seen
     {
@@ -64,6 +65,7 @@ async fn get_service(
         found = changed.unwrap_or_else(|| agent.snapshot().service(id.as_str()).cloned()).ok_or_else(unknown)?;
         authority.require(Resource::Service, found.instance.name.as_str(), Access::Read)?;
     }
+
     let hash = content_hash(&found.instance)?;
     let shown = AgentServiceJson { service: &found.instance, content_hash: Some(&hash) };
     let value = HeaderValue::from_str(&hash).unwrap_or(HeaderValue::from_static(""));
@@ -78,11 +80,13 @@ async fn register_service(context: Authorized<AgentContext>, query: Query, body:
         Some(text) => tribune_core::parse_bool(text)
             .ok_or_else(|| ApiError::bad_request("Invalid value for replace-existing-checks"))?,
     };
+
     let access = context.registration_access();
     access.put_service(&service.instance, &service.checks)?;
     if let Some(sidecar) = &service.sidecar {
         access.put_service(&sidecar.instance, &sidecar.checks)?;
     }
+
     let registrar = context.registrar();
     registrar.register_service(service.instance, service.checks, replace).await?;
     match service.sidecar {

@@ -45,6 +45,7 @@ async fn change_keyring(
         let text = "Bad request: Invalid use of local-only: local-only can only be set for list requests";
         return Err(ApiError::bad_request(text).into());
     }
+
     context.server.run_keyring_command(&operation(key)).await?;
     let others = context.server.remote_catalogs().map(|catalogs| catalogs.nearest()).unwrap_or_default();
     let mut names: Vec<&str> = others.iter().map(DatacenterName::as_str).collect();

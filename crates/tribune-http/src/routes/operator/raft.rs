@@ -45,6 +45,7 @@ async fn remove_peer(context: Authorized<ServerContext>, query: Query, call: For
         }
     };
     context.forward_unless_leader(&query, call).await?;
+
     let servers = context.server.raft_membership().servers;
     let is_target =
         |server: &&RaftServerBody| if parameter == "id" { server.id == name } else { server.address == name };

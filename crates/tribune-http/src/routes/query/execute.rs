@@ -104,6 +104,7 @@ pub(super) async fn execute_query(read: &DatacenterRead, call: ForwardedCall, na
         let until = Instant::now() + read.dc.jitter.add_to(read.options.wait);
         let topics = query_topics(&query);
         let _waiting = read.dc.count_waiting();
+
         // The query may run with a token of its own. A change of either token ends the wait.
         let watch = Box::pin(read.dc.watch(&topics, &read.options, &authority, seen, until));
         let (outcome, renewed) = reauthorize_after(&*read.dc.authorizer, &caller, watch).await?;
@@ -111,13 +112,16 @@ pub(super) async fn execute_query(read: &DatacenterRead, call: ForwardedCall, na
             Some(outcome) => outcome?.state,
             None => read.read_state().await?,
         };
+
         caller = read.dc.current_authority(&state, &renewed).await?;
         query = find_query_for(&state, name, &read.query)?;
         authority = executing_authority(read, &query, &caller).await?;
     }
+
     if !stays_local(read, &state, &query)? {
         return Box::pin(execute_with_failover(read, &call, name, state)).await;
     }
+
     let index = query_topics(&query).visible_index(state.view(&authority));
     let node = call.origin.node_in(&read.dc.config.name).map(NodeName::folded);
     let is_provisional = state.is_provisional();

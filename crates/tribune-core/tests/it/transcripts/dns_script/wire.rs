@@ -92,6 +92,7 @@ impl Reader<'_> {
                 }
             }
         }
+
         self.at = end.unwrap_or(at + 1);
         if name.is_empty() { ".".to_owned() } else { name }
     }
@@ -103,10 +104,12 @@ impl Reader<'_> {
         let ttl = self.u32();
         let length = usize::from(self.u16());
         let end = self.at + length;
+
         if kind == RecordType(41) {
             let options = self.bytes(length).to_vec();
             return format!("OPT {class} bytes, {ttl:08x}, options {options:?}");
         }
+
         let data = match kind {
             RecordType::A => Ipv4Addr::from_bits(self.u32()).to_string(),
             RecordType::AAAA => {
