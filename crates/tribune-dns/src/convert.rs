@@ -108,12 +108,12 @@ impl<'p> DnsQuery<'p> {
             DnsTransport::Tcp => Protocol::Tcp,
         };
         let request = HickoryRequest::from_bytes(packet.to_vec(), peer, protocol).ok()?;
-        let asked = request.queries.queries().first()?.original();
-        let name = DomainName::from_labels(asked.name().iter())?;
-        let kind = RecordType(u16::from(asked.query_type()));
+        let original = request.queries.queries().first()?.original();
+        let name = DomainName::from_labels(original.name().iter())?;
+        let kind = RecordType(u16::from(original.query_type()));
         let mut question = name.as_wire().to_vec();
         question.extend_from_slice(&kind.0.to_be_bytes());
-        question.extend_from_slice(&u16::from(asked.query_class()).to_be_bytes());
+        question.extend_from_slice(&u16::from(original.query_class()).to_be_bytes());
         let edns = request.edns.as_ref().map(|edns| ClientEdns {
             version: edns.version(),
             payload_bytes: edns.max_payload(),

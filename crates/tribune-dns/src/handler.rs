@@ -172,9 +172,9 @@ impl DnsHandler {
         if query.kind != RecordType::PTR {
             return self.answer_query(&reply, cache, packet, peer, out);
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let outcome = self.answer_query(&reply, cache, packet, peer, out);
-        self.reverse_time.record(begun.elapsed().as_secs_f64() * 1e3);
+        self.reverse_time.record(started.elapsed().as_secs_f64() * 1e3);
         outcome
     }
 
@@ -241,21 +241,21 @@ impl DnsHandler {
         out: &mut Vec<u8>,
     ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
         let Config { zone, authority, is_authorized, .. } = &*reply.context.config;
-        let asked = resolve_prepared_query(&question, zone);
+        let lookup = resolve_prepared_query(&question, zone);
         let topic = needed_topic(&question, zone);
         let note_questions = |count| {
             if let Some(Topic::Service(service)) = &topic {
                 self.note_questions(service, reply, count);
             }
         };
-        let state = match (asked, &topic) {
+        let state = match (lookup, &topic) {
             (None, None) => self.empty_state.clone(),
             // The catalog may contain the name, but it is not loaded yet or the DNS token is not authorized.
             _ if self.sources.has_whole_catalog || !is_authorized => {
                 return Ok(reply.write_code(ResponseCode::ServFail, out));
             }
-            (Some(asked), _) => {
-                return self.execute_plan(asked, reply, slot, question, &self.empty_state, out);
+            (Some(lookup), _) => {
+                return self.execute_plan(lookup, reply, slot, question, &self.empty_state, out);
             }
             (None, Some(topic)) => match self.sources.catalog.cached(topic, authority) {
                 Some(state) => state,
@@ -365,9 +365,9 @@ impl DnsHandler {
                 let answer = crate::proxy::exchange(*target, &deferred.packet, deferred.transport).await;
                 answer.map_or(DeferredOutcome::Failed, DeferredOutcome::Packet)
             }
-            DeferredLookup::AskServers { question, topic } => self.ask_servers(deferred, question, topic).await,
-            DeferredLookup::AskRemote(asked) => {
-                finish_or_resolve(deferred, self.ask_remote(deferred, asked).await, asked.question.record_type)
+            DeferredLookup::AskServers { question, topic } => self.query_servers(deferred, question, topic).await,
+            DeferredLookup::AskRemote(lookup) => {
+                finish_or_resolve(deferred, self.query_remote(deferred, lookup).await, lookup.question.record_type)
             }
             DeferredLookup::ResolveNames { draft, names, kind } => {
                 self.resolve_names(deferred, draft.clone(), names, *kind).await
@@ -391,7 +391,7 @@ impl DnsHandler {
     }
 
     /// Answers from a slice fetched from a server in the local datacenter.
-    async fn ask_servers(&self, deferred: &DeferredQuery, question: &DnsQuestion, topic: &Topic) -> DeferredOutcome {
+    async fn query_servers(&self, deferred: &DeferredQuery, question: &DnsQuestion, topic: &Topic) -> DeferredOutcome {
         let Config { zone, authority, .. } = &*deferred.config;
         let fetched = self.sources.catalog.read(topic, ReadConsistency::Stale, authority).await;
         let Ok(state) = fetched else { return DeferredOutcome::Failed };
@@ -414,8 +414,8 @@ impl DnsHandler {
             DnsResolution::UnknownAddress(draft) => DeferredOutcome::Draft(draft),
             // The service fails over.
             DnsResolution::AskRemote { target, unknown } => {
-                let asked = RemoteDnsQuestion { question: question.clone(), target, unknown };
-                finish_or_resolve(deferred, self.ask_remote(deferred, &asked).await, question.record_type)
+                let lookup = RemoteDnsQuestion { question: question.clone(), target, unknown };
+                finish_or_resolve(deferred, self.query_remote(deferred, &lookup).await, question.record_type)
             }
             DnsResolution::OutsideZone | DnsResolution::NotImplemented => DeferredOutcome::Failed,
         }

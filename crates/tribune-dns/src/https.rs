@@ -26,8 +26,8 @@ pub(crate) fn read_request(request: &Request<Bytes>) -> Result<Bytes, RefusedReq
             let mut parameters = request.uri().query().unwrap_or_default().split('&');
             let encoded = parameters.find_map(|parameter| parameter.strip_prefix("dns="));
             let decoded = encoded.and_then(|text| URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok());
-            let why = "the dns parameter must be a base64url-encoded DNS message";
-            decoded.map(Bytes::from).ok_or((StatusCode::BAD_REQUEST, why))
+            let reason = "the dns parameter must be a base64url-encoded DNS message";
+            decoded.map(Bytes::from).ok_or((StatusCode::BAD_REQUEST, reason))
         }
         _ => Err((StatusCode::METHOD_NOT_ALLOWED, "use GET or POST")),
     }
@@ -57,8 +57,8 @@ fn shortest_ttl(answer: &[u8]) -> u32 {
     records.iter().map(|record| record.ttl).min().unwrap_or(0)
 }
 
-pub(crate) fn refusal_response((status, why): RefusedRequest) -> Response<Bytes> {
-    let mut response = Response::new(Bytes::from_static(why.as_bytes()));
+pub(crate) fn refusal_response((status, reason): RefusedRequest) -> Response<Bytes> {
+    let mut response = Response::new(Bytes::from_static(reason.as_bytes()));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     if status == StatusCode::METHOD_NOT_ALLOWED {
@@ -78,13 +78,13 @@ mod tests {
 
     #[test]
     fn query_is_read_from_get_parameter_or_post_body() {
-        let asked = Ok(Bytes::from_static(b"asked"));
+        let decoded = Ok(Bytes::from_static(b"asked"));
         for (method, uri, kind, expected) in [
-            ("POST", "/dns-query", MESSAGE_TYPE, asked.clone()),
-            ("POST", "/dns-query?x=1", "Application/DNS-message; x=y", asked.clone()),
+            ("POST", "/dns-query", MESSAGE_TYPE, decoded.clone()),
+            ("POST", "/dns-query?x=1", "Application/DNS-message; x=y", decoded.clone()),
             ("POST", "/dns-query", "application/json", Err(415)),
-            ("GET", "/dns-query?ct&dns=YXNrZWQ", "", asked.clone()),
-            ("GET", "/dns-query?dns=YXNrZWQ=", "", asked),
+            ("GET", "/dns-query?ct&dns=YXNrZWQ", "", decoded.clone()),
+            ("GET", "/dns-query?dns=YXNrZWQ=", "", decoded),
             ("GET", "/dns-query?dns=YXNr+2Q", "", Err(400)),
             ("GET", "/dns-query", "", Err(400)),
             ("PUT", "/dns-query", MESSAGE_TYPE, Err(405)),

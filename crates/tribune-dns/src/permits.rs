@@ -41,8 +41,8 @@ pub(crate) struct DnsPermit {
 }
 
 impl DnsPermits {
-    pub(crate) fn new(places_max: usize, counter: &'static str) -> Arc<Self> {
-        Arc::new(Self { permits_max: places_max, counter, table: Mutex::default() })
+    pub(crate) fn new(capacity: usize, counter: &'static str) -> Arc<Self> {
+        Arc::new(Self { permits_max: capacity, counter, table: Mutex::default() })
     }
 
     /// A permit for `client`, revoked from the client with the most if none is free.
@@ -81,7 +81,7 @@ impl PermitTable {
     fn revoke_from_greediest(&mut self) {
         let idlest = |held: &BTreeMap<u64, _>| held.first_key_value().map(|(last_use, _)| *last_use);
         let held = self.clients.iter().filter_map(|(client, held)| Some((held.len(), idlest(held)?, *client)));
-        let greediest = held.max_by_key(|(places, last_use, _)| (*places, std::cmp::Reverse(*last_use)));
+        let greediest = held.max_by_key(|(count, last_use, _)| (*count, std::cmp::Reverse(*last_use)));
         if let Some(revoked) = greediest.and_then(|(_, last_use, client)| self.remove(client, last_use)) {
             revoked.cancel();
         }

@@ -90,24 +90,24 @@ impl RecursorClient {
     ) -> Option<Vec<u8>> {
         let (mut recursors, silent) = self.recursor_order(config);
         recursors.extend(silent);
-        let mut answer = self.ask_once(config, client, recursors, packet, transport).await?;
+        let mut answer = self.query_once(config, client, recursors, packet, transport).await?;
         if transport == DnsTransport::Udp && answer.len() > UDP_BYTES_MAX {
             truncate_answer(&mut answer);
         }
         Some(answer)
     }
 
-    /// Resolves a host name to the address records relevant to a query of type `asked`, or none on failure. They only
-    /// supplement a local answer, so recursors that timed out recently are skipped.
+    /// Resolves a host name to the address records relevant to a query of type `record_type`, or none on failure. They
+    /// only supplement a local answer, so recursors that timed out recently are skipped.
     pub(crate) async fn resolve_addresses(
         &self,
         config: &Config,
         client: IpAddr,
         name: &DomainName,
-        asked: RecordType,
+        record_type: RecordType,
     ) -> Vec<DnsRecord> {
         let mut records = Vec::new();
-        let kinds: &[RecordType] = match asked {
+        let kinds: &[RecordType] = match record_type {
             RecordType::A => &[RecordType::A],
             RecordType::AAAA => &[RecordType::AAAA],
             _ => &[RecordType::A, RecordType::AAAA],
@@ -118,7 +118,7 @@ impl RecursorClient {
             packet.extend_from_slice(&kind.0.to_be_bytes());
             packet.extend_from_slice(&[0, 1]);
             let (recursors, _) = self.recursor_order(config);
-            let answer = self.ask_once(config, client, recursors, &packet, DnsTransport::Udp).await;
+            let answer = self.query_once(config, client, recursors, &packet, DnsTransport::Udp).await;
             for record in answer.map(|answer| address_records(&answer)).unwrap_or_default() {
                 if !records.contains(&record) {
                     records.push(record);
@@ -143,7 +143,7 @@ impl RecursorClient {
     }
 
     /// Queries the recursors, unless the same packet is already in flight or has just failed.
-    async fn ask_once(
+    async fn query_once(
         &self,
         config: &Config,
         client: IpAddr,
@@ -158,8 +158,8 @@ impl RecursorClient {
         // With unresponsive recursors, a loop is too slow to detect. A retry therefore starts with the next recursor.
         let first = flight.failures % recursors.len();
         recursors.rotate_left(first);
-        let ask = self.ask_recursors(config, &flight, &recursors, packet, transport);
-        let mut answer = self.flights.wait_for_answer(&flight, ask).await?;
+        let lookup = self.query_recursors(config, &flight, &recursors, packet, transport);
+        let mut answer = self.flights.wait_for_answer(&flight, lookup).await?;
         // The answer may be that to another client's packet, with another id and letter case.
         let question = HEADER_BYTES..HEADER_BYTES + question_length(&packet[HEADER_BYTES..]);
         answer[..2].copy_from_slice(&packet[..2]);
@@ -167,7 +167,7 @@ impl RecursorClient {
         Some(answer)
     }
 
-    async fn ask_recursors(
+    async fn query_recursors(
         &self,
         config: &Config,
         flight: &RecursorFlight,
@@ -231,9 +231,9 @@ pub(crate) fn usable_recursors<'a>(config: &'a Config, own: &'a [SocketAddr]) ->
 
 fn is_own_address(recursor: SocketAddr, own: &[SocketAddr]) -> bool {
     own.iter().any(|own| {
-        let here = own.ip() == recursor.ip()
+        let is_local = own.ip() == recursor.ip()
             || (own.ip().is_unspecified() && (recursor.ip().is_loopback() || recursor.ip().is_unspecified()));
-        here && own.port() == recursor.port()
+        is_local && own.port() == recursor.port()
     })
 }
 
@@ -280,16 +280,16 @@ async fn exchange_tcp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<u
 
 /// Whether `answer` has the id and repeats the question of `question`, in any letter case.
 fn is_answer_to(answer: &[u8], question: &[u8]) -> bool {
-    let (Some(head), Some(asked)) = (answer.first_chunk::<HEADER_BYTES>(), question.get(HEADER_BYTES..)) else {
+    let (Some(head), Some(record_type)) = (answer.first_chunk::<HEADER_BYTES>(), question.get(HEADER_BYTES..)) else {
         return false;
     };
-    let end = question_length(asked);
+    let end = question_length(record_type);
     let repeated = answer.get(HEADER_BYTES..HEADER_BYTES + end);
     head[..2] == question[..2]
         && head[2] & 0x80 != 0
         && head[4..6] == [0, 1]
         && end > 0
-        && repeated.is_some_and(|repeated| repeated.eq_ignore_ascii_case(&asked[..end]))
+        && repeated.is_some_and(|repeated| repeated.eq_ignore_ascii_case(&record_type[..end]))
 }
 
 /// Length of the question at the beginning of `bytes`, or 0 when it is not well-formed.

@@ -95,9 +95,9 @@ impl DnsServer {
         };
         let mut cache = DnsAnswerCache::new(CONNECTION_BYTES_MAX);
         let peer = SocketAddr::new(client, 0);
-        let begun = Instant::now();
+        let started = Instant::now();
         let answer = tcp::answer_packet(&self.handler, &mut cache, &packet, peer).await;
-        QueryMetrics::new("https").record_questions(1, begun);
+        QueryMetrics::new("https").record_questions(1, started);
         match answer {
             Some(answer) => https::answer_response(answer),
             None => https::refusal_response((StatusCode::BAD_REQUEST, "the message is not a DNS query")),

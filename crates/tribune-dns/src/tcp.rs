@@ -81,9 +81,9 @@ async fn answer_questions(
             return Ok(());
         };
         permit.mark_used();
-        let begun = Instant::now();
+        let started = Instant::now();
         let answer = answer_packet(handler, &mut cache, &packet, peer).await;
-        metrics.record_questions(1, begun);
+        metrics.record_questions(1, started);
         let Some(answer) = answer else { return Ok(()) };
         tokio::time::timeout(idle, write_message(&mut stream, &answer)).await??;
     }

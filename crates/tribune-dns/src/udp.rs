@@ -74,7 +74,7 @@ impl UdpWorker {
         if questions == 0 {
             return Ok(());
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let context = self.handler.context();
         for (packet, sender) in inbox.packets() {
             let Some((address, peer)) = sender.and_then(|address| Some((address, socket_addr(&address)?))) else {
@@ -87,7 +87,7 @@ impl UdpWorker {
             }
         }
         outbox.send(&self.socket);
-        self.metrics.record_questions(questions, begun);
+        self.metrics.record_questions(questions, started);
         Ok(())
     }
 

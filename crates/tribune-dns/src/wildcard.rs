@@ -57,14 +57,14 @@ impl UdpWorker {
                 return Ok(());
             };
             let Some(peer) = socket_addr(&path.peer) else { return Ok(()) };
-            let begun = Instant::now();
+            let started = Instant::now();
             answer.clear();
             let context = worker.handler.context();
             let reply_later = move |socket: &UdpSocket, answer: &[u8]| path.send_reply(socket, answer);
             if worker.answer_packet(&context, &packet[..length], peer, &mut answer, reply_later) {
                 path.send_reply(&worker.socket, &answer);
             }
-            worker.metrics.record_questions(1, begun);
+            worker.metrics.record_questions(1, started);
             Ok(())
         });
     }

@@ -17,13 +17,13 @@ use crate::engine::CHANGES_PER_REQUEST_MAX;
 use crate::member::{GossipPeer, MemberKey, MemberMetadata};
 use crate::version::GossipVersion;
 use crate::wire::{
-    FACTS_AT_ONCE, GossipBroadcast, GossipRequest, GossipResponse, MEMBERS_MAX, PeerRecord, PeerState, PushPullPurpose,
-    PushPullRequest, decode_message, encode_message,
+    GossipBroadcast, GossipRequest, GossipResponse, MEMBERS_MAX, METADATA_BATCH_MAX, PeerRecord, PeerState,
+    PushPullPurpose, PushPullRequest, decode_message, encode_message,
 };
 use crate::{Config, GossipPool, GossipTasks, GossipTiming, MemberStatus, UserEvent, start_lan_pool};
 
 /// The longest that anything on loopback may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A century in milliseconds, less a day: just below the horizon.
 const NEARLY_TOO_FAR: u64 = (100 * 365 - 1) * 24 * 3600 * 1000;
@@ -71,10 +71,10 @@ async fn cluster_with<const N: usize>(names: [&str; N], change: fn(&mut Config))
     nodes.try_into().ok().unwrap()
 }
 
-async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+async fn eventually(description: &str, condition: impl AsyncFn() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
     while !condition().await {
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
+        assert!(Instant::now() < deadline, "not within {TIMEOUT:?}: {description}");
         sleep(Duration::from_millis(10)).await;
     }
 }
@@ -89,30 +89,30 @@ impl AttackedNode {
         self.pool.members().iter().any(|it| it.name == name && *it.tags == *tags && is_so(it.status))
     }
 
-    async fn ask(&self, request: &GossipRequest) -> GossipResponse {
+    async fn call(&self, request: &GossipRequest) -> GossipResponse {
         let crypto = &self.pool.shared.stream_client.crypto;
         let (frame, nonce) = crypto.seal_request(&encode_message(request));
-        let answer = self.pool.receive_request(frame).await;
-        decode_message(&crypto.open_answer(nonce, &answer).unwrap()).unwrap()
+        let response = self.pool.receive_request(frame).await;
+        decode_message(&crypto.open_response(nonce, &response).unwrap()).unwrap()
     }
 
-    async fn tell(&self, facts: Vec<MemberMetadata>, events: Vec<UserEvent>) {
-        assert_eq!(self.ask(&GossipRequest::Tell { facts, events }).await, GossipResponse::Noted);
+    async fn push(&self, metadata: Vec<MemberMetadata>, events: Vec<UserEvent>) {
+        assert_eq!(self.call(&GossipRequest::Push { metadata, events }).await, GossipResponse::Noted);
     }
 
     /// The node's own identity.
     async fn peer(&self) -> GossipPeer {
         let target = MemberKey::of(&self.pool.shared.name, &self.pool.shared.name);
-        match self.ask(&GossipRequest::Ping { target, suspected: None }).await {
+        match self.call(&GossipRequest::Ping { target, suspected: None }).await {
             GossipResponse::Pong { peer } => peer,
             other => panic!("{other:?}"),
         }
     }
 
     /// Returns the node's copy of a member's metadata.
-    async fn facts(&self, name: &str) -> Option<MemberMetadata> {
-        match self.ask(&GossipRequest::Fetch { keys: vec![MemberKey::of(name, name)] }).await {
-            GossipResponse::Facts { facts } => facts.into_iter().next(),
+    async fn metadata(&self, name: &str) -> Option<MemberMetadata> {
+        match self.call(&GossipRequest::Fetch { keys: vec![MemberKey::of(name, name)] }).await {
+            GossipResponse::Metadata { metadata } => metadata.into_iter().next(),
             other => panic!("{other:?}"),
         }
     }
@@ -121,20 +121,20 @@ impl AttackedNode {
     async fn sync(&self, records: Vec<PeerRecord>) -> Vec<PeerRecord> {
         let request = PushPullRequest {
             purpose: PushPullPurpose::Periodic,
-            from: ghost(0),
-            facts: facts("ghost-0", 1),
+            from: forged_peer(0),
+            metadata: metadata("ghost-0", 1),
             records,
             lamport: u64::MAX,
             events: Vec::new(),
         };
-        match self.ask(&GossipRequest::Sync(Box::new(request))).await {
-            GossipResponse::Sync(answer) => answer.records,
+        match self.call(&GossipRequest::Sync(Box::new(request))).await {
+            GossipResponse::Sync(response) => response.records,
             other => panic!("{other:?}"),
         }
     }
 }
 
-fn facts(name: &str, version: u64) -> MemberMetadata {
+fn metadata(name: &str, version: u64) -> MemberMetadata {
     MemberMetadata {
         name: name.into(),
         id: name.into(),
@@ -145,7 +145,7 @@ fn facts(name: &str, version: u64) -> MemberMetadata {
     }
 }
 
-fn ghost(number: usize) -> GossipPeer {
+fn forged_peer(number: usize) -> GossipPeer {
     let name = format!("ghost-{number}");
     let address = SocketAddr::from(([127, 0, 0, 1], 1));
     GossipPeer { key: MemberKey::of(&name, &name), address, generation: GossipVersion::new(1) }
@@ -155,8 +155,8 @@ fn ghost(number: usize) -> GossipPeer {
 async fn forged_version_does_not_block_metadata_updates() {
     let [a, b] = cluster(["a", "b"]).await;
     for version in [u64::MAX, u64::MAX - 1, 1 << 63] {
-        let forged = ["a", "b"].map(|name| MemberMetadata { leaving: true, ..facts(name, version) });
-        a.tell(forged.into(), Vec::new()).await;
+        let forged = ["a", "b"].map(|name| MemberMetadata { leaving: true, ..metadata(name, version) });
+        a.push(forged.into(), Vec::new()).await;
     }
     let tags = BTreeMap::from([("role".to_owned(), "consul".to_owned())]);
     a.pool.set_tag("role", Some("consul".to_owned())).await.unwrap();
@@ -168,9 +168,9 @@ async fn forged_version_does_not_block_metadata_updates() {
 async fn member_refutes_forged_leaving_flag() {
     let [a, b, c] = cluster(["a", "b", "c"]).await;
     let version = a.peer().await.generation.get() + NEARLY_TOO_FAR;
-    a.tell(vec![MemberMetadata { leaving: true, ..facts("b", version) }], Vec::new()).await;
+    a.push(vec![MemberMetadata { leaving: true, ..metadata("b", version) }], Vec::new()).await;
     eventually("all believe b itself", async || {
-        let at_a = a.facts("b").await.unwrap();
+        let at_a = a.metadata("b").await.unwrap();
         at_a.version > GossipVersion::new(version) && !at_a.leaving && a.alive() == 3 && c.alive() == 3
     })
     .await;
@@ -184,7 +184,7 @@ async fn member_refutes_forged_leave_with_later_generation() {
     let left = |generation| {
         let generation = GossipVersion::new(generation);
         let peer = GossipPeer { generation, ..own };
-        PeerRecord { peer, incarnation: 0, life: PeerState::Left, version: generation, seconds: 1 }
+        PeerRecord { peer, incarnation: 0, state: PeerState::Left, version: generation, seconds: 1 }
     };
     // More often than members have other reasons for a push-pull after a join, and further each time than one gets by
     // taking the next generation again and again.
@@ -204,9 +204,9 @@ async fn invalid_events_are_dropped() {
     let [a, b] = cluster(["a", "b"]).await;
     let event = |time, bytes| UserEvent { lamport_time: time, ..UserEvent::new("id", "evil", vec![0; bytes]) };
     for time in 1..=5 {
-        a.tell(Vec::new(), vec![event(time, 1 << 20)]).await;
+        a.push(Vec::new(), vec![event(time, 1 << 20)]).await;
     }
-    a.tell(Vec::new(), vec![event((1 << 63) - 2, 1), event(u64::MAX, 1)]).await;
+    a.push(Vec::new(), vec![event((1 << 63) - 2, 1), event(u64::MAX, 1)]).await;
     assert_eq!(a.pool.events().len(), 0);
     let fired = a.pool.fire_event(UserEvent::new("id", "deploy", Vec::new())).await.unwrap();
     assert_eq!(fired.lamport_time, 1);
@@ -230,11 +230,11 @@ async fn exhausted_saved_event_clock_is_reset() {
 fn packet(to: GossipPeer, numbers: std::ops::Range<usize>, broadcast: Option<&GossipBroadcast>) -> Vec<u8> {
     let mut codec = PostcardCodec;
     let mut packet = Vec::new();
-    let header = Header { src: ghost(0), src_incarnation: 0, dst: to, message: Message::Gossip };
+    let header = Header { src: forged_peer(0), src_incarnation: 0, dst: to, message: Message::Gossip };
     codec.encode_header(&header, &mut packet).unwrap();
     packet.extend((numbers.len() as u16).to_be_bytes());
     for number in numbers {
-        codec.encode_member(&foca::Member::new(ghost(number), 0, State::Alive), &mut packet).unwrap();
+        codec.encode_member(&foca::Member::new(forged_peer(number), 0, State::Alive), &mut packet).unwrap();
     }
     if let Some(broadcast) = broadcast.map(encode_message) {
         packet.extend((broadcast.len() as u16).to_be_bytes());
@@ -252,9 +252,9 @@ async fn forged_members_from_packets_are_bounded() {
     for first in (1..400 * PER_PACKET).step_by(PER_PACKET) {
         a.pool.receive_packet(&crypto.seal_packet(&packet(to, first..first + PER_PACKET, None)));
     }
-    let last = GossipBroadcast::Facts(facts("last", 1));
+    let last = GossipBroadcast::Metadata(metadata("last", 1));
     a.pool.receive_packet(&crypto.seal_packet(&packet(to, 0..0, Some(&last))));
-    eventually("all packets are read", async || a.facts("last").await.is_some()).await;
+    eventually("all packets are read", async || a.metadata("last").await.is_some()).await;
     let known = a.sync(Vec::new()).await.len();
     assert!((1000..1100).contains(&known), "{known} members");
     assert!(a.sees("b", &BTreeMap::new()) && b.sees("a", &BTreeMap::new()));
@@ -263,9 +263,9 @@ async fn forged_members_from_packets_are_bounded() {
 #[tokio::test]
 async fn orphan_metadata_does_not_block_joins() {
     let a = start("a", |_| {}).await;
-    for first in (0..MEMBERS_MAX).step_by(FACTS_AT_ONCE) {
-        let invented = (first..first + FACTS_AT_ONCE).map(|number| facts(&format!("nobody-{number}"), 1));
-        a.tell(invented.collect(), Vec::new()).await;
+    for first in (0..MEMBERS_MAX).step_by(METADATA_BATCH_MAX) {
+        let invented = (first..first + METADATA_BATCH_MAX).map(|number| metadata(&format!("nobody-{number}"), 1));
+        a.push(invented.collect(), Vec::new()).await;
     }
     let b = start("b", |_| {}).await;
     assert_eq!(b.pool.join(&[a.address]).await.joined, 1);
@@ -276,9 +276,9 @@ async fn orphan_metadata_does_not_block_joins() {
 async fn member_changes_per_request_are_bounded() {
     let a = start("a", |_| {}).await;
     let record = |number| PeerRecord {
-        peer: ghost(number),
+        peer: forged_peer(number),
         incarnation: 0,
-        life: PeerState::Alive,
+        state: PeerState::Alive,
         version: GossipVersion::default(),
         seconds: 0,
     };

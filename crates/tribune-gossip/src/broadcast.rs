@@ -1,5 +1,5 @@
-//! Broadcasts other than membership updates: facts, user events and force-leaves. Deduplicates them so that this node
-//! queues each one once; foca owns the queue itself. Performs no I/O.
+//! Broadcasts other than membership updates: metadata, user events and force-leaves. Deduplicates them so that this
+//! node queues each one once; foca owns the queue itself. Performs no I/O.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -14,36 +14,36 @@ use crate::member::{GossipPeer, MemberKey, MemberMetadata};
 use crate::version::GossipVersion;
 use crate::wire::{GossipBroadcast, MEMBERS_MAX, decode_message};
 
-/// Facts up to this size are broadcast in full. For larger ones only the version is broadcast, and peers fetch them.
-pub(crate) const FACTS_BYTES_IN_PACKET: usize = 700;
+/// Metadata up to this size is broadcast in full. Above it, only the version is broadcast, and peers fetch it.
+pub(crate) const METADATA_BYTES_IN_PACKET: usize = 700;
 
 /// An action that the engine loop must take in response to a broadcast.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum BroadcastEffect {
-    /// A member's facts changed.
-    FactsChanged(MemberKey),
+    /// A member's metadata changed.
+    MetadataChanged(MemberKey),
     /// The tags of a known member changed.
     TagsChanged,
-    /// Newer facts must be fetched, preferably from the member that announced them.
-    FetchFacts { key: MemberKey, from: MemberKey },
-    /// Another member holds conflicting facts about this node, with a version at least as high as the local one.
-    RefuteFacts { version: GossipVersion },
-    /// The facts would change a member's role, so that member must confirm them.
-    DisputeFacts(Box<MemberMetadata>),
+    /// Newer metadata must be fetched, preferably from the member that announced them.
+    FetchMetadata { key: MemberKey, from: MemberKey },
+    /// Another member holds conflicting metadata about this node, with a version at least as high as the local one.
+    RefuteMetadata { version: GossipVersion },
+    /// The metadata would change a member's role, so that member must confirm them.
+    DisputeMetadata(Box<MemberMetadata>),
     /// A new event was stored.
     EventAdded,
     /// A failed member was forced to leave.
     ForceLeave { peer: GossipPeer, prune: bool },
 }
 
-/// The changes to a member's facts that require confirmation by that member.
+/// The changes to a member's metadata that require confirmation by that member.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct GuardedFacts {
+pub(crate) struct GuardedMetadata {
     pub(crate) role_tags: &'static [&'static str],
     pub(crate) departures: bool,
 }
 
-impl GuardedFacts {
+impl GuardedMetadata {
     fn are_changed(self, known: &MemberMetadata, claimed: &MemberMetadata) -> bool {
         (&known.name, &known.datacenter) != (&claimed.name, &claimed.datacenter)
             || self.role_tags.iter().any(|tag| known.tags.get(*tag) != claimed.tags.get(*tag))
@@ -54,10 +54,10 @@ impl GuardedFacts {
 /// The local state of all broadcast data.
 #[derive(Debug)]
 pub(crate) struct BroadcastStore {
-    own_facts: Arc<MemberMetadata>,
+    own_metadata: Arc<MemberMetadata>,
     own_key: MemberKey,
-    pub(crate) guarded: GuardedFacts,
-    facts: BTreeMap<MemberKey, Arc<MemberMetadata>>,
+    pub(crate) guarded: GuardedMetadata,
+    metadata: BTreeMap<MemberKey, Arc<MemberMetadata>>,
     /// Versions that were announced but not yet fetched.
     announced_versions: BTreeMap<MemberKey, GossipVersion>,
     /// The newest generation of a member that was forced to leave, and whether it was pruned.
@@ -74,9 +74,9 @@ impl BroadcastStore {
     pub(crate) fn new(own: MemberMetadata, clock: u64, horizon: GossipVersion) -> Self {
         Self {
             own_key: own.key(),
-            own_facts: Arc::new(own),
-            guarded: GuardedFacts::default(),
-            facts: BTreeMap::new(),
+            own_metadata: Arc::new(own),
+            guarded: GuardedMetadata::default(),
+            metadata: BTreeMap::new(),
             announced_versions: BTreeMap::new(),
             force_left: BTreeMap::new(),
             horizon,
@@ -86,20 +86,20 @@ impl BroadcastStore {
         }
     }
 
-    pub(crate) fn own_facts(&self) -> &Arc<MemberMetadata> {
-        &self.own_facts
+    pub(crate) fn own_metadata(&self) -> &Arc<MemberMetadata> {
+        &self.own_metadata
     }
 
-    pub(crate) fn set_own_facts(&mut self, facts: MemberMetadata) {
-        self.own_facts = Arc::new(facts);
+    pub(crate) fn set_own_metadata(&mut self, metadata: MemberMetadata) {
+        self.own_metadata = Arc::new(metadata);
     }
 
-    pub(crate) fn facts(&self, key: MemberKey) -> Option<&Arc<MemberMetadata>> {
-        if key == self.own_key { Some(&self.own_facts) } else { self.facts.get(&key) }
+    pub(crate) fn metadata(&self, key: MemberKey) -> Option<&Arc<MemberMetadata>> {
+        if key == self.own_key { Some(&self.own_metadata) } else { self.metadata.get(&key) }
     }
 
-    pub(crate) fn facts_version(&self, key: MemberKey) -> GossipVersion {
-        self.facts(key).map_or_else(GossipVersion::default, |facts| facts.version)
+    pub(crate) fn metadata_version(&self, key: MemberKey) -> GossipVersion {
+        self.metadata(key).map_or_else(GossipVersion::default, |metadata| metadata.version)
     }
 
     pub(crate) fn event_log(&self) -> &UserEventLog {
@@ -117,60 +117,60 @@ impl BroadcastStore {
 
     /// Returns the number of other members tracked, measured as the size of the largest map.
     pub(crate) fn len(&self) -> usize {
-        self.facts.len().max(self.announced_versions.len()).max(self.force_left.len())
+        self.metadata.len().max(self.announced_versions.len()).max(self.force_left.len())
     }
 
     /// Removes all data about a member.
     pub(crate) fn forget_member(&mut self, key: MemberKey) {
-        self.facts.remove(&key);
+        self.metadata.remove(&key);
         self.announced_versions.remove(&key);
         self.force_left.remove(&key);
     }
 
     /// Removes all data about members for which `known` returns false.
     pub(crate) fn retain_members(&mut self, known: impl Fn(MemberKey) -> bool) {
-        self.facts.retain(|key, _| known(*key));
+        self.metadata.retain(|key, _| known(*key));
         self.announced_versions.retain(|key, _| known(*key));
         self.force_left.retain(|key, _| known(*key));
     }
 
-    /// Stores facts from any source, unless they need confirmation by their member. Returns whether they are new.
-    pub(crate) fn take_facts(&mut self, facts: MemberMetadata) -> bool {
-        let older = self.facts.get(&facts.key()).filter(|known| known.version < facts.version);
-        if !older.is_some_and(|known| self.guarded.are_changed(known, &facts)) {
-            return self.take_confirmed_facts(facts);
+    /// Stores metadata from any source, unless it needs confirmation by their member. Returns whether it is new.
+    pub(crate) fn accept_metadata(&mut self, metadata: MemberMetadata) -> bool {
+        let older = self.metadata.get(&metadata.key()).filter(|known| known.version < metadata.version);
+        if !older.is_some_and(|known| self.guarded.are_changed(known, &metadata)) {
+            return self.accept_confirmed_metadata(metadata);
         }
-        if facts.version <= self.horizon && facts.check_size().is_ok() {
-            self.effects.push(BroadcastEffect::DisputeFacts(Box::new(facts)));
+        if metadata.version <= self.horizon && metadata.check_size().is_ok() {
+            self.effects.push(BroadcastEffect::DisputeMetadata(Box::new(metadata)));
         }
         false
     }
 
-    /// Stores facts that need no confirmation. Returns whether they are new.
-    pub(crate) fn take_confirmed_facts(&mut self, facts: MemberMetadata) -> bool {
-        let key = facts.key();
-        if facts.version > self.horizon {
+    /// Stores metadata that needs no confirmation. Returns whether it is new.
+    pub(crate) fn accept_confirmed_metadata(&mut self, metadata: MemberMetadata) -> bool {
+        let key = metadata.key();
+        if metadata.version > self.horizon {
             return false;
         }
         if key == self.own_key {
-            if facts.version >= self.own_facts.version && facts != *self.own_facts {
-                self.effects.push(BroadcastEffect::RefuteFacts { version: facts.version });
+            if metadata.version >= self.own_metadata.version && metadata != *self.own_metadata {
+                self.effects.push(BroadcastEffect::RefuteMetadata { version: metadata.version });
             }
             return false;
         }
-        let unknown = !self.facts.contains_key(&key);
-        if facts.version <= self.facts_version(key)
-            || facts.check_size().is_err()
-            || (unknown && self.facts.len() >= MEMBERS_MAX)
+        let unknown = !self.metadata.contains_key(&key);
+        if metadata.version <= self.metadata_version(key)
+            || metadata.check_size().is_err()
+            || (unknown && self.metadata.len() >= MEMBERS_MAX)
         {
             return false;
         }
-        if self.facts.get(&key).is_some_and(|known| known.tags != facts.tags) {
+        if self.metadata.get(&key).is_some_and(|known| known.tags != metadata.tags) {
             self.effects.push(BroadcastEffect::TagsChanged);
         }
-        self.facts.insert(key, Arc::new(facts));
+        self.metadata.insert(key, Arc::new(metadata));
         self.announced_versions.remove(&key);
-        self.effects.push(BroadcastEffect::FactsChanged(key));
+        self.effects.push(BroadcastEffect::MetadataChanged(key));
         true
     }
 
@@ -186,22 +186,22 @@ impl BroadcastStore {
     fn receive_broadcast(&mut self, broadcast: GossipBroadcast, from: MemberKey) -> Option<BroadcastKey> {
         let topic = broadcast.broadcast_key();
         let new = match broadcast {
-            GossipBroadcast::Facts(facts) => self.take_facts(facts),
+            GossipBroadcast::Metadata(metadata) => self.accept_metadata(metadata),
             GossipBroadcast::Newer { version, .. } if version > self.horizon => false,
             GossipBroadcast::Newer { key, version } if key == self.own_key => {
                 // The announcement is false, because this node is the authority on its own version.
-                if version > self.own_facts.version {
-                    self.effects.push(BroadcastEffect::RefuteFacts { version });
+                if version > self.own_metadata.version {
+                    self.effects.push(BroadcastEffect::RefuteMetadata { version });
                 }
                 false
             }
             GossipBroadcast::Newer { key, version } => {
                 let noticed = self.announced_versions.get(&key).copied().unwrap_or_default();
                 let newer =
-                    version > self.facts_version(key).max(noticed) && self.announced_versions.len() < MEMBERS_MAX;
+                    version > self.metadata_version(key).max(noticed) && self.announced_versions.len() < MEMBERS_MAX;
                 if newer {
                     self.announced_versions.insert(key, version);
-                    self.effects.push(BroadcastEffect::FetchFacts { key, from });
+                    self.effects.push(BroadcastEffect::FetchMetadata { key, from });
                 }
                 newer
             }
@@ -239,7 +239,7 @@ impl BroadcastStore {
         self.force_left.get(&peer.key).is_some_and(|(generation, prune)| *prune && peer.generation <= *generation)
     }
 
-    /// Returns the members for which a newer version of their facts was announced.
+    /// Returns the members for which a newer version of their metadata was announced.
     pub(crate) fn announced_members(&self) -> impl Iterator<Item = MemberKey> {
         self.announced_versions.keys().copied()
     }
@@ -259,8 +259,8 @@ impl BroadcastStore {
 impl GossipBroadcast {
     fn broadcast_key(&self) -> BroadcastKey {
         match self {
-            Self::Facts(facts) => BroadcastKey::Facts(facts.key(), facts.version),
-            Self::Newer { key, version } => BroadcastKey::Facts(*key, *version),
+            Self::Metadata(metadata) => BroadcastKey::Metadata(metadata.key(), metadata.version),
+            Self::Newer { key, version } => BroadcastKey::Metadata(*key, *version),
             Self::Event(event) => BroadcastKey::Event(event.key()),
             Self::ForceLeave { peer, .. } => BroadcastKey::ForceLeave(peer.key, peer.generation),
         }
@@ -270,7 +270,7 @@ impl GossipBroadcast {
 /// The subject of a broadcast. A newer broadcast with the same subject replaces it in the queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum BroadcastKey {
-    Facts(MemberKey, GossipVersion),
+    Metadata(MemberKey, GossipVersion),
     Event(u64),
     ForceLeave(MemberKey, GossipVersion),
 }
@@ -278,7 +278,7 @@ pub(crate) enum BroadcastKey {
 impl Invalidates for BroadcastKey {
     fn invalidates(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Facts(one, version), Self::Facts(two, older)) => one == two && version >= older,
+            (Self::Metadata(one, version), Self::Metadata(two, older)) => one == two && version >= older,
             (Self::ForceLeave(one, generation), Self::ForceLeave(two, older)) => one == two && generation >= older,
             (Self::Event(one), Self::Event(two)) => one == two,
             _ => false,
@@ -322,7 +322,7 @@ mod tests {
     use super::*;
     use crate::wire::encode_message;
 
-    fn facts(name: &str, version: u64) -> MemberMetadata {
+    fn metadata(name: &str, version: u64) -> MemberMetadata {
         let datacenter = DatacenterName::new("dc1").unwrap();
         MemberMetadata {
             name: name.into(),
@@ -343,7 +343,7 @@ mod tests {
     }
 
     fn reader() -> BroadcastReceiver {
-        let store = BroadcastStore::new(facts("me", 10), 0, GossipVersion::new(1 << 42));
+        let store = BroadcastStore::new(metadata("me", 10), 0, GossipVersion::new(1 << 42));
         BroadcastReceiver { store: Arc::new(Mutex::new(store)), received: Histogram::noop() }
     }
 
@@ -353,7 +353,7 @@ mod tests {
         reader.store.lock().event_log_mut().record_join(0);
         let sender = peer("b", 1);
         let broadcasts = [
-            GossipBroadcast::Facts(facts("a", 2)),
+            GossipBroadcast::Metadata(metadata("a", 2)),
             GossipBroadcast::Newer { key: MemberKey::of("c", "1"), version: GossipVersion::new(7) },
             GossipBroadcast::Event(UserEvent { lamport_time: 1, ..UserEvent::new("id", "deploy", b"x".to_vec()) }),
             GossipBroadcast::ForceLeave { peer: peer("d", 3), prune: false },
@@ -364,27 +364,27 @@ mod tests {
             assert_eq!(reader.receive_item(&bytes, Some(&sender)).unwrap(), None, "{item:?}");
         }
         assert_eq!(reader.store.lock().take_effects().len(), 4);
-        let older = encode_message(&GossipBroadcast::Facts(facts("a", 1)));
+        let older = encode_message(&GossipBroadcast::Metadata(metadata("a", 1)));
         assert_eq!(reader.receive_item(&older, Some(&sender)).unwrap(), None);
-        let newer = encode_message(&GossipBroadcast::Facts(facts("a", 3)));
+        let newer = encode_message(&GossipBroadcast::Metadata(metadata("a", 3)));
         assert!(reader.receive_item(&newer, Some(&sender)).unwrap().is_some());
     }
 
     #[test]
     fn forged_own_metadata_is_refuted() {
         let mut reader = reader();
-        let mut forged = facts("me", 11);
+        let mut forged = metadata("me", 11);
         forged.leaving = true;
-        let bytes = encode_message(&GossipBroadcast::Facts(forged));
+        let bytes = encode_message(&GossipBroadcast::Metadata(forged));
         assert_eq!(reader.receive_item(&bytes, Some(&peer("b", 1))).unwrap(), None);
         let mut broadcasts = reader.store.lock();
-        assert_eq!(broadcasts.take_effects(), [BroadcastEffect::RefuteFacts { version: GossipVersion::new(11) }]);
-        assert!(!broadcasts.own_facts().leaving);
+        assert_eq!(broadcasts.take_effects(), [BroadcastEffect::RefuteMetadata { version: GossipVersion::new(11) }]);
+        assert!(!broadcasts.own_metadata().leaving);
     }
 
     #[test]
     fn forged_force_leave_does_not_block_real_one() {
-        let mut broadcasts = BroadcastStore::new(facts("me", 10), 0, GossipVersion::new(1 << 42));
+        let mut broadcasts = BroadcastStore::new(metadata("me", 10), 0, GossipVersion::new(1 << 42));
         assert!(!broadcasts.take_force_leave(peer("a", u64::MAX), true));
         assert!(broadcasts.take_force_leave(peer("a", 1 << 41), true));
         let again = broadcasts.force_leave_target(peer("a", 5));
@@ -398,10 +398,10 @@ mod tests {
         for bytes in [&[][..], &[9, 9, 9], &[0, 200]] {
             assert_eq!(reader.receive_item(bytes, Some(&peer("b", 1))).unwrap(), None);
         }
-        let mut huge = facts("a", 2);
+        let mut huge = metadata("a", 2);
         huge.name = "n".repeat(600);
         assert_eq!(
-            reader.receive_item(&encode_message(&GossipBroadcast::Facts(huge)), Some(&peer("b", 1))).unwrap(),
+            reader.receive_item(&encode_message(&GossipBroadcast::Metadata(huge)), Some(&peer("b", 1))).unwrap(),
             None
         );
     }
@@ -410,8 +410,8 @@ mod tests {
     fn newer_broadcast_invalidates_older_of_same_key() {
         let key = MemberKey::of("a", "1");
         let [one, two] = [1, 2].map(GossipVersion::new);
-        assert!(BroadcastKey::Facts(key, two).invalidates(&BroadcastKey::Facts(key, one)));
-        assert!(!BroadcastKey::Facts(key, one).invalidates(&BroadcastKey::Facts(key, two)));
-        assert!(!BroadcastKey::Facts(key, one).invalidates(&BroadcastKey::ForceLeave(key, one)));
+        assert!(BroadcastKey::Metadata(key, two).invalidates(&BroadcastKey::Metadata(key, one)));
+        assert!(!BroadcastKey::Metadata(key, one).invalidates(&BroadcastKey::Metadata(key, two)));
+        assert!(!BroadcastKey::Metadata(key, one).invalidates(&BroadcastKey::ForceLeave(key, one)));
     }
 }

@@ -38,12 +38,12 @@ pub(crate) fn is_hang_up(error: &io::Error) -> bool {
 
 /// Returns whether a Consul agent is listening for gossip at this address, by pinging it in Consul's protocol.
 pub async fn is_consul_agent(address: SocketAddr) -> bool {
-    let asked = async {
+    let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         stream.write_all(PING).await?;
         stream.read_u8().await
     };
-    matches!(timeout(PING_TIMEOUT, asked).await, Ok(Ok(first)) if MESSAGE_TYPES.contains(&first))
+    matches!(timeout(PING_TIMEOUT, exchange).await, Ok(Ok(first)) if MESSAGE_TYPES.contains(&first))
 }
 
 #[cfg(test)]
@@ -64,12 +64,12 @@ mod tests {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut request = [0; PING.len()];
             stream.read_exact(&mut request).await.unwrap();
-            let answer: &[u8] = match (has_key, request == PING) {
+            let response: &[u8] = match (has_key, request == PING) {
                 (true, _) => b"\x0a\x00\x00\x00\x70\x01\x9c",
                 (false, true) => b"\x09\x82\xa4Algo",
                 (false, false) => b"",
             };
-            stream.write_all(answer).await.unwrap();
+            stream.write_all(response).await.unwrap();
         }
     }
 
@@ -80,9 +80,9 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let to = listener.local_addr().unwrap();
             let server = tokio::spawn(serve_like_consul(listener, has_key));
-            let answer = transport.send_request(to, Bytes::from_static(&[7; 64])).await;
-            let Err(CallError::Unknown(why)) = answer else { panic!("{answer:?}") };
-            assert_eq!(why, ConsulAgentFound.to_string(), "with a key: {has_key}");
+            let response = transport.send_request(to, Bytes::from_static(&[7; 64])).await;
+            let Err(CallError::Unknown(reason)) = response else { panic!("{response:?}") };
+            assert_eq!(reason, ConsulAgentFound.to_string(), "with a key: {has_key}");
             server.abort();
         }
     }

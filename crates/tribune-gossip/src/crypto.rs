@@ -12,9 +12,9 @@
 //!
 //! Replay protection: a response is bound to the nonce of its request. Replayed packets and requests are harmless
 //! because their content is idempotent: probes are numbered and acknowledged only to the identity's own address; member
-//! state applies to one generation and incarnation, and the highest wins; facts are versioned; user events are
+//! state applies to one generation and incarnation, and the highest wins; metadata is versioned; user events are
 //! identified by Lamport time and id. An old packet could resurrect a removed member, but it stays hidden until its
-//! facts are fetched from a member that has them. Only keyring changes are not idempotent, so they require a single-use
+//! metadata is fetched from a member that has it. Only keyring changes are not idempotent, so they require a single-use
 //! challenge (see `rotation.rs`).
 
 use std::sync::Arc;
@@ -45,7 +45,7 @@ const REASON_BYTES_MAX: usize = 1024;
 
 const PACKET: u8 = b'p';
 const REQUEST: u8 = b'q';
-const ANSWER: u8 = b'a';
+const RESPONSE: u8 = b'a';
 const PROOF: u8 = b'm';
 
 /// The label that identifies a pool in each of its packets and frames.
@@ -131,11 +131,11 @@ fn other_pool(ours: &str, theirs: &str) -> String {
 /// A decrypted request and the parameters for encrypting its response.
 pub(crate) struct OpenedRequest {
     pub(crate) body: Vec<u8>,
-    pub(crate) envelope: AnswerBinding,
+    pub(crate) envelope: ResponseBinding,
 }
 
 /// The nonce and key that bind a response to its request.
-pub(crate) struct AnswerBinding {
+pub(crate) struct ResponseBinding {
     nonce: [u8; NONCE_LEN],
     /// The key that decrypted the request. The response uses the same key, because a member that missed a rotation has
     /// no other.
@@ -144,7 +144,7 @@ pub(crate) struct AnswerBinding {
     pub(crate) old_key: bool,
 }
 
-impl AnswerBinding {
+impl ResponseBinding {
     /// Whether the request was encrypted.
     pub(crate) fn is_encrypted(&self) -> bool {
         self.key.is_some()
@@ -269,7 +269,7 @@ impl GossipCrypto {
     pub(crate) fn open_request(&self, frame: &[u8]) -> Result<OpenedRequest, GossipRefusal> {
         let parts = self.split_frame(frame)?;
         self.check_mode(VERSION, parts.mode)?;
-        let mut envelope = AnswerBinding { nonce: parts.nonce, key: None, old_key: false };
+        let mut envelope = ResponseBinding { nonce: parts.nonce, key: None, old_key: false };
         if parts.mode == PLAIN {
             return Ok(OpenedRequest { body: parts.body.to_vec(), envelope });
         }
@@ -283,14 +283,14 @@ impl GossipCrypto {
 
     /// Encrypts the response to a request. If the request's key has since been removed, returns a rejection: the peer
     /// may have no other key, and the response must never be sent in plaintext.
-    pub(crate) fn seal_answer(&self, envelope: &AnswerBinding, body: &[u8]) -> Bytes {
+    pub(crate) fn seal_response(&self, envelope: &ResponseBinding, body: &[u8]) -> Bytes {
         let Some(wanted) = envelope.key.as_deref() else {
-            return self.seal_frame(ANSWER, None, self.random_nonce(), &envelope.nonce, body);
+            return self.seal_frame(RESPONSE, None, self.random_nonce(), &envelope.nonce, body);
         };
         let keyring = self.keyring.load();
         let key = keyring.as_ref().and_then(|ring| ring.find_key(wanted));
         match key {
-            Some(key) => self.seal_frame(ANSWER, Some(key), self.random_nonce(), &envelope.nonce, body),
+            Some(key) => self.seal_frame(RESPONSE, Some(key), self.random_nonce(), &envelope.nonce, body),
             None => self.encode_refusal(&GossipRefusal::Undecryptable),
         }
     }
@@ -307,7 +307,7 @@ impl GossipCrypto {
     }
 
     /// Decrypts the response to the request with this nonce.
-    pub(crate) fn open_answer(&self, request: [u8; NONCE_LEN], frame: &[u8]) -> Result<Vec<u8>, GossipRefusal> {
+    pub(crate) fn open_response(&self, request: [u8; NONCE_LEN], frame: &[u8]) -> Result<Vec<u8>, GossipRefusal> {
         if let [VERSION, REFUSAL, ..] = frame {
             return Err(GossipRefusal::RefusedByOther(refusal_reason(frame)));
         }
@@ -318,7 +318,7 @@ impl GossipCrypto {
             let was_encrypted = self.encrypts() && self.keyring.load().is_some();
             return if was_encrypted { Err(GossipRefusal::Plaintext) } else { Ok(parts.body.to_vec()) };
         }
-        let aad = self.associated_data(ANSWER, &request);
+        let aad = self.associated_data(RESPONSE, &request);
         Ok(decrypt(&*self.require_keyring()?, parts.nonce, &aad, parts.body)?.0)
     }
 

@@ -40,7 +40,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 use tribune_core::LogThrottle;
 
-use crate::broadcast::{BroadcastEffect, BroadcastReceiver, BroadcastStore, FACTS_BYTES_IN_PACKET, GuardedFacts};
+use crate::broadcast::{BroadcastEffect, BroadcastReceiver, BroadcastStore, GuardedMetadata, METADATA_BYTES_IN_PACKET};
 use crate::config::{Config, GossipTiming};
 use crate::lifeguard::{Awareness, IsolationDetector};
 use crate::member::{GossipPeer, MemberKey, MemberMetadata};
@@ -109,7 +109,7 @@ struct EngineLogThrottles {
 /// Progress of this node's graceful leave.
 struct LeaveProgress {
     waiting: Vec<oneshot::Sender<()>>,
-    begun: bool,
+    started: bool,
     done: bool,
 }
 
@@ -131,8 +131,8 @@ pub(crate) struct GossipEngine {
     disputes: DisputeQueue,
     /// Upper bound on accepted versions.
     horizon: VersionHorizon,
-    /// Number of members without facts: the last count plus those added by packets since.
-    without_facts: usize,
+    /// Number of members without metadata: the last count plus those added by packets since.
+    without_metadata: usize,
     leaving: LeaveProgress,
     exchanges: JoinSet<CompletedExchange>,
     rng: StdRng,
@@ -167,12 +167,12 @@ impl GossipEngine {
         state_file: Option<StateFile>,
     ) -> Self {
         let now = Instant::now();
-        let facts = own_facts(config);
-        let own = GossipPeer { key: facts.key(), address: config.address, generation: facts.version };
+        let metadata = own_metadata(config);
+        let own = GossipPeer { key: metadata.key(), address: config.address, generation: metadata.version };
         let horizon = VersionHorizon::new(config.generation, now);
         let clock = state_file.as_ref().map_or(0, StateFile::event_clock);
-        let mut broadcasts = BroadcastStore::new(facts, clock, horizon.at(now));
-        broadcasts.guarded = GuardedFacts { role_tags: config.role_tags, departures: config.confirms_departures };
+        let mut broadcasts = BroadcastStore::new(metadata, clock, horizon.at(now));
+        broadcasts.guarded = GuardedMetadata { role_tags: config.role_tags, departures: config.confirms_departures };
         let broadcasts = Arc::new(Mutex::new(broadcasts));
         let mut rng = StdRng::seed_from_u64(config.seed);
         let protocol_rng = StdRng::from_rng(&mut rng);
@@ -197,8 +197,8 @@ impl GossipEngine {
             refutation: Refutation::default(),
             disputes: DisputeQueue::default(),
             horizon,
-            without_facts: 0,
-            leaving: LeaveProgress { waiting: Vec::new(), begun: false, done: false },
+            without_metadata: 0,
+            leaving: LeaveProgress { waiting: Vec::new(), started: false, done: false },
             exchanges: JoinSet::new(),
             rng,
             seeds: state_file.as_ref().map(|it| it.seed_addresses().collect()).unwrap_or_default(),
@@ -241,7 +241,7 @@ impl GossipEngine {
                 }
                 Some(packet) = self.channels.packets.recv() => self.handle_packets(packet, Instant::now()),
             }
-            self.finish_turn(Instant::now());
+            self.finish_iteration(Instant::now());
         }
         self.exchanges.shutdown().await;
         self.save_state().await;
@@ -276,18 +276,19 @@ impl GossipEngine {
     }
 
     fn handle_protocol_timer(&mut self, timer: Timer<GossipPeer>, now: Instant) {
-        let gossip_begun = matches!(timer, Timer::PeriodicGossip(_)).then(Instant::now);
+        let gossip_started = matches!(timer, Timer::PeriodicGossip(_)).then(Instant::now);
         let probe_over = matches!(timer, Timer::ProbeRandomMember(_));
         self.lifeguard.probe_failed = false;
         if let Err(error) = self.foca.handle_timer(timer, &mut self.runtime) {
             debug!(%error, "protocol timer failed");
         }
         self.drain_protocol(now);
-        if let Some(begun) = gossip_begun {
-            metrics::histogram!("memberlist.gossip", "network" => "lan").record(begun.elapsed().as_secs_f64() * 1000.0);
+        if let Some(started) = gossip_started {
+            metrics::histogram!("memberlist.gossip", "network" => "lan")
+                .record(started.elapsed().as_secs_f64() * 1000.0);
         }
         if probe_over && !self.lifeguard.probe_failed {
-            self.lifeguard.awareness.probe_answered();
+            self.lifeguard.awareness.record_probe_ack();
         }
     }
 
@@ -378,23 +379,23 @@ impl GossipEngine {
             return;
         }
         self.dirty = true;
-        let spoken = self.throttles.lost.admit((), now);
+        let admitted = self.throttles.lost.admit((), now);
         metrics::counter!("memberlist.msg.dead", "network" => "lan").increment(1);
-        if self.broadcasts.lock().facts(peer.key).is_some_and(|facts| facts.leaving) {
-            if let Some(more) = spoken {
+        if self.broadcasts.lock().metadata(peer.key).is_some_and(|metadata| metadata.leaving) {
+            if let Some(more) = admitted {
                 info!(member = %self.member_name(peer.key), address = %peer.address, more, "member left");
             }
             metrics::counter!("serf.member.left", "network" => "lan").increment(1);
             return;
         }
-        if let Some(more) = spoken {
+        if let Some(more) = admitted {
             warn!(member = %self.member_name(peer.key), address = %peer.address, more, "member failed");
         }
         metrics::counter!("serf.member.failed", "network" => "lan").increment(1);
     }
 
     /// Applies the effects of received broadcasts and publishes changes. Runs at the end of each loop iteration.
-    fn finish_turn(&mut self, now: Instant) {
+    fn finish_iteration(&mut self, now: Instant) {
         let mut broadcasts = self.broadcasts.lock();
         broadcasts.set_horizon(self.horizon.at(now));
         let effects = broadcasts.take_effects();
@@ -411,15 +412,15 @@ impl GossipEngine {
 
     fn apply_broadcast_effect(&mut self, effect: BroadcastEffect, now: Instant) {
         match effect {
-            BroadcastEffect::FactsChanged(_) => self.dirty = true,
+            BroadcastEffect::MetadataChanged(_) => self.dirty = true,
             BroadcastEffect::TagsChanged => {
                 metrics::counter!("serf.member.update", "network" => "lan").increment(1);
             }
-            BroadcastEffect::FetchFacts { key, from } => self.fetch_facts_from(from, vec![key]),
-            BroadcastEffect::RefuteFacts { version } => self.refute_facts(version),
-            BroadcastEffect::DisputeFacts(facts) => self.dispute_facts(*facts),
+            BroadcastEffect::FetchMetadata { key, from } => self.fetch_metadata_from(from, vec![key]),
+            BroadcastEffect::RefuteMetadata { version } => self.refute_metadata(version),
+            BroadcastEffect::DisputeMetadata(metadata) => self.dispute_metadata(*metadata),
             BroadcastEffect::EventAdded => {
-                let list = self.broadcasts.lock().event_log().shown_events();
+                let list = self.broadcasts.lock().event_log().visible_events();
                 self.shared.events.store(Arc::new(list));
                 self.shared.event_changes.send_modify(|count| *count += 1);
                 metrics::counter!("serf.events", "network" => "lan").increment(1);
@@ -428,20 +429,23 @@ impl GossipEngine {
         }
     }
 
-    /// Updates this node's facts and broadcasts them.
-    fn update_own_facts(&mut self, facts: MemberMetadata) {
-        self.broadcasts.lock().set_own_facts(facts.clone());
-        self.broadcast_facts(&facts);
+    /// Updates this node's metadata and broadcasts it.
+    fn update_own_metadata(&mut self, metadata: MemberMetadata) {
+        self.broadcasts.lock().set_own_metadata(metadata.clone());
+        self.broadcast_metadata(&metadata);
         self.dirty = true;
     }
 
-    /// Broadcasts facts in full, or only their version if they are large.
-    fn broadcast_facts(&mut self, facts: &MemberMetadata) {
-        let whole = encode_message(&GossipBroadcast::Facts(facts.clone()));
-        if whole.len() <= FACTS_BYTES_IN_PACKET {
+    /// Broadcasts metadata in full, or only its version if it is large.
+    fn broadcast_metadata(&mut self, metadata: &MemberMetadata) {
+        let whole = encode_message(&GossipBroadcast::Metadata(metadata.clone()));
+        if whole.len() <= METADATA_BYTES_IN_PACKET {
             self.queue_broadcast(&whole);
         } else {
-            self.queue_broadcast(&encode_message(&GossipBroadcast::Newer { key: facts.key(), version: facts.version }));
+            self.queue_broadcast(&encode_message(&GossipBroadcast::Newer {
+                key: metadata.key(),
+                version: metadata.version,
+            }));
         }
     }
 
@@ -454,14 +458,14 @@ impl GossipEngine {
 
     /// Returns a member's name for logging.
     fn member_name(&self, key: MemberKey) -> String {
-        self.broadcasts.lock().facts(key).map_or_else(|| format!("{key:?}"), |facts| facts.name.clone())
+        self.broadcasts.lock().metadata(key).map_or_else(|| format!("{key:?}"), |metadata| metadata.name.clone())
     }
 
     /// Publishes the current member list and wakes watchers.
     fn publish_members(&mut self, now: Instant) {
         self.published = now;
         self.dirty = false;
-        let VisibleMembers { conflicts, other_clusters: strangers, .. } = self.store_visible_members();
+        let VisibleMembers { conflicts, other_clusters: foreign_servers, .. } = self.store_visible_members();
         self.publish_suspicions();
         self.shared.changes.send_modify(|count| *count += 1);
         for conflict in conflicts {
@@ -472,12 +476,12 @@ impl GossipEngine {
                 warn!(%name, %shown, %hidden, more, "Node name conflicts: two live agents have this name; change node_name on one of them");
             }
         }
-        if let Some(stranger) = strangers.first()
+        if let Some(foreign) = foreign_servers.first()
             && let Some(more) = self.other_cluster_throttle.admit((), now)
         {
-            let name = &stranger.name;
-            let address = stranger.address;
-            let count = strangers.len();
+            let name = &foreign.name;
+            let address = foreign.address;
+            let count = foreign_servers.len();
             warn!(%name, %address, count, more, "ignoring a server of another cluster in this pool: an agent has joined both clusters; correct its \
                  retry_join, or stop the server");
         }
@@ -520,7 +524,7 @@ impl LifeguardState {
     }
 }
 
-fn own_facts(config: &Config) -> MemberMetadata {
+fn own_metadata(config: &Config) -> MemberMetadata {
     MemberMetadata {
         name: config.name.clone(),
         id: config.id.clone(),

@@ -148,8 +148,9 @@ impl UserEventLog {
         if too_late || event.lamport_time <= self.floor || !event.is_small() {
             return false;
         }
-        let place = |known: &Arc<UserEvent>| (known.lamport_time, known.id.as_str()) < (event.lamport_time, &event.id);
-        let at = self.events.partition_point(place);
+        let sort_key =
+            |known: &Arc<UserEvent>| (known.lamport_time, known.id.as_str()) < (event.lamport_time, &event.id);
+        let at = self.events.partition_point(sort_key);
         let known = self.events.get(at).is_some_and(|it| it.lamport_time == event.lamport_time && it.id == event.id);
         if known {
             return false;
@@ -166,7 +167,7 @@ impl UserEventLog {
     }
 
     /// Returns the events visible on this node.
-    pub(crate) fn shown_events(&self) -> Arc<[Arc<UserEvent>]> {
+    pub(crate) fn visible_events(&self) -> Arc<[Arc<UserEvent>]> {
         let from = self.events.partition_point(|event| Some(event.lamport_time) <= self.joined_at);
         self.events.range(from..).cloned().collect()
     }
@@ -212,7 +213,7 @@ mod tests {
         assert!(log.insert_event(event(1, "a")));
         assert!(log.insert_event(event(3, "b")), "two nodes may fire at one time");
         assert!(!log.insert_event(event(3, "c")) && !log.insert_event(event(1, "a")));
-        let order: Vec<String> = log.shown_events().iter().map(|event| event.id.clone()).collect();
+        let order: Vec<String> = log.visible_events().iter().map(|event| event.id.clone()).collect();
         assert_eq!(order, ["a", "b", "c"]);
         assert_eq!(log.next_time(), 4);
     }
@@ -223,10 +224,10 @@ mod tests {
         for time in 1..=300 {
             assert!(log.insert_event(event(time, "x")));
         }
-        assert_eq!(log.shown_events().len(), EVENTS_MAX);
+        assert_eq!(log.visible_events().len(), EVENTS_MAX);
         assert!(!log.insert_event(event(44, "x")), "dropped and replayed");
         assert!(!log.insert_event(event(10, "other")));
-        assert_eq!(log.shown_events()[0].lamport_time, 45);
+        assert_eq!(log.visible_events()[0].lamport_time, 45);
     }
 
     #[test]
@@ -246,7 +247,7 @@ mod tests {
         assert!(!log.insert_event(event((1 << 63) - 2, "evil")) && log.insert_event(event(CLOCK_MAX, "evil")));
         let next = log.next_time();
         assert!(log.insert_event(event(next, "ours")) && log.insert_event(event(next + 1, "theirs")));
-        assert_eq!(log.shown_events().last().unwrap().id, "theirs");
+        assert_eq!(log.visible_events().last().unwrap().id, "theirs");
         assert_eq!(new_log((1 << 63) - 2).next_time(), 1);
     }
 
@@ -267,7 +268,7 @@ mod tests {
     fn events_before_join_are_relayed_but_hidden() {
         let mut log = new_log(1);
         assert!(
-            log.insert_event(event(1, "own")) && log.shown_events().len() == 1,
+            log.insert_event(event(1, "own")) && log.visible_events().len() == 1,
             "own events are visible before a join"
         );
         log.record_join(u64::MAX);
@@ -276,7 +277,7 @@ mod tests {
         for time in 1..=3 {
             assert!(log.insert_event(event(time, "x")));
         }
-        assert_eq!(log.shown_events().iter().map(|event| event.lamport_time).collect::<Vec<_>>(), [3]);
+        assert_eq!(log.visible_events().iter().map(|event| event.lamport_time).collect::<Vec<_>>(), [3]);
         assert_eq!((log.event_keys().len(), log.missing_events(&[]).len(), log.next_time()), (4, 4, 8));
     }
 

@@ -72,13 +72,13 @@ impl GossipTransport for LanTransport {
             let length = read_length(&mut stream, EXCHANGE_BYTES_MAX).await?;
             read_body(&mut stream, length).await
         };
-        let answer = match exchange.await {
+        let response = match exchange.await {
             Err(error) if consul::is_hang_up(&error) && consul::is_consul_agent(to).await => {
                 Err(io::Error::other(ConsulAgentFound))
             }
-            answer => answer,
+            response => response,
         };
-        answer.map_err(|error| CallError::Unknown(error.to_string()))
+        response.map_err(|error| CallError::Unknown(error.to_string()))
     }
 }
 
@@ -162,8 +162,8 @@ async fn serve_connection(
         let length = timeout(FIRST_BYTES_TIMEOUT, read_length(&mut stream, REQUEST_BYTES_MAX)).await??;
         let request = read_body(&mut stream, length).await?;
         slot.mark_request_received();
-        let answer = pool.receive_request(request).await;
-        write_frame(&mut stream, &answer).await
+        let response = pool.receive_request(request).await;
+        write_frame(&mut stream, &response).await
     };
     let served = tokio::select! {
         () = slot.revoked.cancelled() => {

@@ -23,7 +23,7 @@ pub(crate) struct Awareness {
 
 impl Awareness {
     /// Records an acknowledged probe, which proves connectivity in both directions.
-    pub(crate) fn probe_answered(&mut self) {
+    pub(crate) fn record_probe_ack(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
 
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!((awareness.score(), awareness.scale_timeout(time)), (8, time * 9));
         awareness.increase_score();
         for _ in 0..8 {
-            awareness.probe_answered();
+            awareness.record_probe_ack();
         }
         assert_eq!(awareness.scale_timeout(time), time);
     }

@@ -1,9 +1,9 @@
-//! Member types: the compact identity sent in every packet, the rarely sent facts, and the public view that combines
+//! Member types: the compact identity sent in every packet, the rarely sent metadata, and the public view that combines
 //! them.
 //!
 //! An identity accompanies every state change, so it contains only a key, an address and a generation. Name, id and
-//! tags are *facts* (memberlist's metadata): they are versioned separately, broadcast, and fetched over a stream by
-//! members that learn of a newer version. A member becomes visible once its facts are known.
+//! tags are its *metadata*, which is versioned separately, broadcast, and fetched over a stream by
+//! members that learn of a newer version. A member becomes visible once its metadata is known.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -188,7 +188,7 @@ impl MemberMetadata {
         self.name.len() + self.id.len() + self.datacenter.as_str().len() + tags + FRAME_BYTES
     }
 
-    /// Checks that the facts are within the size limits.
+    /// Checks that the metadata is within the size limits.
     pub(crate) fn check_size(&self) -> Result<(), String> {
         check_name_and_id(&self.name, &self.id).and_then(|()| check_tags(&self.tags))
     }

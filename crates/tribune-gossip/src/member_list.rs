@@ -14,7 +14,7 @@ use crate::version::GossipVersion;
 /// The inverse weight of a new sample in the smoothed round-trip time.
 const ROUND_TRIP_WEIGHT: u32 = 4;
 
-/// A member's protocol state, without its facts.
+/// A member's protocol state, without its metadata.
 #[derive(Debug, Clone)]
 pub(crate) struct MemberEntry {
     pub(crate) peer: GossipPeer,
@@ -34,7 +34,7 @@ impl MemberEntry {
         (self.known_since, self.peer.generation)
     }
 
-    /// Returns the member's status. `leaving` comes from its facts.
+    /// Returns the member's status. `leaving` comes from its metadata.
     pub(crate) fn status(&self, leaving: bool) -> MemberStatus {
         match (self.active, self.left || leaving) {
             (true, _) if leaving => MemberStatus::Leaving,
@@ -167,11 +167,11 @@ impl MemberList {
         left: Duration,
     ) -> Vec<GossipPeer> {
         let overdue = |entry: &&MemberEntry| {
-            let leaving = broadcasts.facts(entry.peer.key).is_some_and(|facts| facts.leaving);
-            let away = now.duration_since(entry.since);
+            let leaving = broadcasts.metadata(entry.peer.key).is_some_and(|metadata| metadata.leaving);
+            let downtime = now.duration_since(entry.since);
             match entry.status(leaving) {
-                MemberStatus::Failed => away >= failed,
-                MemberStatus::Left => away >= left,
+                MemberStatus::Failed => downtime >= failed,
+                MemberStatus::Left => downtime >= left,
                 MemberStatus::Alive | MemberStatus::Leaving => false,
             }
         };
@@ -180,29 +180,30 @@ impl MemberList {
 
     /// Returns the departed members that can be removed because a live member has their name.
     pub(crate) fn replaced_peers(&self, broadcasts: &BroadcastStore) -> Vec<GossipPeer> {
-        let facts = |entry: &MemberEntry| broadcasts.facts(entry.peer.key).cloned();
-        let living = self.iter().filter(|it| it.active).filter_map(facts).map(|it| FoldedName::new(&it.name));
-        let living: std::collections::BTreeSet<FoldedName> = living.collect();
-        let away = self.iter().filter(|it| !it.active);
-        away.filter(|it| facts(it).is_some_and(|facts| living.contains(&FoldedName::new(&facts.name))))
+        let metadata = |entry: &MemberEntry| broadcasts.metadata(entry.peer.key).cloned();
+        let live = self.iter().filter(|it| it.active).filter_map(metadata).map(|it| FoldedName::new(&it.name));
+        let live: std::collections::BTreeSet<FoldedName> = live.collect();
+        let downtime = self.iter().filter(|it| !it.active);
+        downtime
+            .filter(|it| metadata(it).is_some_and(|metadata| live.contains(&FoldedName::new(&metadata.name))))
             .map(|it| it.peer)
             .collect()
     }
 
-    /// Builds the published list. Omits members without facts. Of several members with the same name, includes only the
-    /// live one, or the most senior live one. Omits servers of another cluster, introduced by an agent that joined
+    /// Builds the published list. Omits members without metadata. Of several members with the same name, includes only
+    /// the live one, or the most senior live one. Omits servers of another cluster, introduced by an agent that joined
     /// both, so that they are not mistaken for ours.
     pub(crate) fn visible_members(&self, broadcasts: &BroadcastStore) -> VisibleMembers {
         let mut by_name: BTreeMap<FoldedName, (&MemberEntry, GossipMember)> = BTreeMap::new();
         let mut shown = VisibleMembers::default();
         for entry in self.iter() {
-            let Some(facts) = broadcasts.facts(entry.peer.key) else { continue };
-            if broadcasts.own_facts().conflicting_clusters(facts).is_some() {
-                shown.other_clusters.extend(entry.active.then(|| build_member(entry, facts)));
+            let Some(metadata) = broadcasts.metadata(entry.peer.key) else { continue };
+            if broadcasts.own_metadata().conflicting_clusters(metadata).is_some() {
+                shown.other_clusters.extend(entry.active.then(|| build_member(entry, metadata)));
                 continue;
             }
-            let candidate = (entry, build_member(entry, facts));
-            let name = FoldedName::new(&facts.name);
+            let candidate = (entry, build_member(entry, metadata));
+            let name = FoldedName::new(&metadata.name);
             let Some(holder) = by_name.remove(&name) else {
                 by_name.insert(name, candidate);
                 continue;
@@ -244,14 +245,14 @@ fn is_present(member: &GossipMember) -> bool {
     matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving)
 }
 
-fn build_member(entry: &MemberEntry, facts: &MemberMetadata) -> GossipMember {
+fn build_member(entry: &MemberEntry, metadata: &MemberMetadata) -> GossipMember {
     GossipMember {
-        name: facts.name.clone(),
-        id: facts.id.clone(),
-        datacenter: facts.datacenter.clone(),
+        name: metadata.name.clone(),
+        id: metadata.id.clone(),
+        datacenter: metadata.datacenter.clone(),
         address: entry.peer.address,
-        tags: facts.tags.clone(),
-        status: entry.status(facts.leaving),
+        tags: metadata.tags.clone(),
+        status: entry.status(metadata.leaving),
         since: entry.since,
         round_trip: entry.round_trip,
     }
@@ -266,7 +267,7 @@ mod tests {
 
     const HORIZON: GossipVersion = GossipVersion::new(1 << 42);
 
-    fn facts(name: &str, id: &str) -> MemberMetadata {
+    fn metadata(name: &str, id: &str) -> MemberMetadata {
         let datacenter = DatacenterName::new("dc1").unwrap();
         MemberMetadata {
             name: name.into(),
@@ -290,12 +291,12 @@ mod tests {
 
     #[test]
     fn member_is_visible_once_metadata_arrives() {
-        let mut broadcasts = BroadcastStore::new(facts("me", "0"), 0, HORIZON);
+        let mut broadcasts = BroadcastStore::new(metadata("me", "0"), 0, HORIZON);
         let mut member_list = MemberList::default();
         member_list.mark_up(peer("me", "0", 1), Instant::now());
         member_list.mark_up(peer("a", "1", 1), Instant::now());
         assert_eq!(statuses(&member_list, &broadcasts), ["me 0 alive"]);
-        broadcasts.take_facts(facts("a", "1"));
+        broadcasts.accept_metadata(metadata("a", "1"));
         assert_eq!(statuses(&member_list, &broadcasts), ["a 1 alive", "me 0 alive"]);
         assert_eq!(member_list.active_count(), 2);
     }
@@ -303,10 +304,10 @@ mod tests {
     #[test]
     fn left_and_failed_members_are_distinguished() {
         let now = Instant::now();
-        let mut broadcasts = BroadcastStore::new(facts("me", "0"), 0, HORIZON);
+        let mut broadcasts = BroadcastStore::new(metadata("me", "0"), 0, HORIZON);
         let mut member_list = MemberList::default();
         for (name, leaving) in [("a", false), ("b", true), ("c", false)] {
-            broadcasts.take_facts(MemberMetadata { leaving, ..facts(name, "1") });
+            broadcasts.accept_metadata(MemberMetadata { leaving, ..metadata(name, "1") });
             member_list.mark_up(peer(name, "1", 1), now);
         }
         assert_eq!(statuses(&member_list, &broadcasts), ["a 1 alive", "b 1 leaving", "c 1 alive"]);
@@ -326,10 +327,10 @@ mod tests {
     #[test]
     fn live_member_replaces_failed_one_of_same_name() {
         let now = Instant::now();
-        let mut broadcasts = BroadcastStore::new(facts("me", "0"), 0, HORIZON);
+        let mut broadcasts = BroadcastStore::new(metadata("me", "0"), 0, HORIZON);
         let mut member_list = MemberList::default();
         for (id, generation) in [("1", 1), ("2", 2)] {
-            broadcasts.take_facts(facts("web", id));
+            broadcasts.accept_metadata(metadata("web", id));
             member_list.mark_up(peer("web", id, generation), now);
         }
         let shown = member_list.visible_members(&broadcasts);
@@ -343,10 +344,10 @@ mod tests {
 
     #[test]
     fn duplicate_name_at_same_address_is_no_conflict() {
-        let mut broadcasts = BroadcastStore::new(facts("me", "0"), 0, HORIZON);
+        let mut broadcasts = BroadcastStore::new(metadata("me", "0"), 0, HORIZON);
         let mut member_list = MemberList::default();
         for (id, generation) in [("9", 1), ("2", 2)] {
-            broadcasts.take_facts(facts("web", id));
+            broadcasts.accept_metadata(metadata("web", id));
             let address = SocketAddr::from(([10, 0, 0, 1], 8301));
             member_list.mark_up(GossipPeer { address, ..peer("web", id, generation) }, Instant::now());
         }
@@ -356,14 +357,14 @@ mod tests {
 
     #[test]
     fn registered_address_wins_name_conflict() {
-        let mut broadcasts = BroadcastStore::new(facts("me", "0"), 0, HORIZON);
+        let mut broadcasts = BroadcastStore::new(metadata("me", "0"), 0, HORIZON);
         let now = Instant::now();
         let mut member_list = MemberList::default();
         let later = GossipPeer { address: SocketAddr::from(([10, 0, 0, 2], 1)), ..peer("web", "2", 1) };
         member_list.mark_up(peer("web", "1", 9), now);
         member_list.mark_up(later, now + Duration::from_secs(1));
-        broadcasts.take_facts(facts("web", "1"));
-        broadcasts.take_facts(facts("web", "2"));
+        broadcasts.accept_metadata(metadata("web", "1"));
+        broadcasts.accept_metadata(metadata("web", "2"));
         assert_eq!(statuses(&member_list, &broadcasts), ["web 1 alive"]);
         member_list.set_registered_addresses([(FoldedName::new("web"), later.address.ip())].into());
         assert_eq!(statuses(&member_list, &broadcasts), ["web 2 alive"]);
@@ -373,14 +374,14 @@ mod tests {
     fn server_of_another_cluster_is_excluded_without_conflict() {
         let server = |name: &str, id: &str, cluster: &str| {
             let tags = std::collections::BTreeMap::from([(CLUSTER_TAG.to_owned(), cluster.to_owned())]);
-            MemberMetadata { tags: tags.into(), ..facts(name, id) }
+            MemberMetadata { tags: tags.into(), ..metadata(name, id) }
         };
         let mut broadcasts = BroadcastStore::new(server("me", "0", "aa"), 0, HORIZON);
         let mut member_list = MemberList::default();
-        let members = [server("web", "1", "bb"), server("web", "2", "aa"), facts("agent", "3")];
+        let members = [server("web", "1", "bb"), server("web", "2", "aa"), metadata("agent", "3")];
         for (member, generation) in members.into_iter().zip(1..) {
             member_list.mark_up(peer(&member.name, &member.id, generation), Instant::now());
-            broadcasts.take_facts(member);
+            broadcasts.accept_metadata(member);
         }
         assert_eq!(statuses(&member_list, &broadcasts), ["agent 3 alive", "web 2 alive"]);
         let shown = member_list.visible_members(&broadcasts);
@@ -389,7 +390,7 @@ mod tests {
             ("1", 1, vec![])
         );
         // A node without a cluster sees all.
-        broadcasts.set_own_facts(facts("me", "0"));
+        broadcasts.set_own_metadata(metadata("me", "0"));
         assert_eq!(member_list.visible_members(&broadcasts).other_clusters, []);
     }
 

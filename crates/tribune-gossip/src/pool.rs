@@ -19,7 +19,7 @@ use tribune_core::{DatacenterName, FoldedName, LogThrottle};
 use crate::allowed_networks::AllowedNetworks;
 use crate::blocking::run_off_runtime;
 use crate::config::Config;
-use crate::crypto::{AnswerBinding, GossipCrypto, GossipRefusal, PoolLabel};
+use crate::crypto::{GossipCrypto, GossipRefusal, PoolLabel, ResponseBinding};
 use crate::engine::{EngineChannels, GossipEngine};
 use crate::error::Error;
 use crate::event::{UserEvent, UserEventError};
@@ -269,16 +269,16 @@ impl GossipPool {
         for some in addresses.chunks(JOINS_AT_ONCE) {
             let mut waiting = Vec::with_capacity(some.len());
             for address in some {
-                let (reply, answer) = oneshot::channel();
+                let (reply, response) = oneshot::channel();
                 let sent = self.shared.commands.send(EngineCommand::Join { address: *address, reply }).await;
-                waiting.push((*address, sent.is_ok().then_some(answer)));
+                waiting.push((*address, sent.is_ok().then_some(response)));
             }
-            for (address, answer) in waiting {
-                let answer = match answer {
-                    Some(answer) => answer.await.ok(),
+            for (address, response) in waiting {
+                let response = match response {
+                    Some(response) => response.await.ok(),
                     None => None,
                 };
-                match answer.unwrap_or_else(|| Err(STOPPED.into())) {
+                match response.unwrap_or_else(|| Err(STOPPED.into())) {
                     Ok(PushPullOutcome::Joined) => outcome.joined += 1,
                     Ok(PushPullOutcome::OwnAddress) => outcome.own += 1,
                     Err(reason) => outcome.failures.push((address, reason)),
@@ -291,26 +291,26 @@ impl GossipPool {
     /// Leaves the pool gracefully: other members see this node as leaving and then as left, not as failed. Returns once
     /// the leave has been broadcast.
     pub async fn leave(&self) {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         if self.shared.commands.send(EngineCommand::Leave { reply }).await.is_ok() {
-            let _ = answer.await;
+            let _ = response.await;
         }
     }
 
     /// Forces a failed member to leave: marks it as left, or removes it immediately if `prune` is set. Returns whether
     /// a member with that name exists. Live members are unaffected.
     pub async fn force_leave(&self, name: &str, prune: bool) -> bool {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let command = EngineCommand::ForceLeave { name: name.to_owned(), prune, reply };
-        self.shared.commands.send(command).await.is_ok() && answer.await.unwrap_or(false)
+        self.shared.commands.send(command).await.is_ok() && response.await.unwrap_or(false)
     }
 
     /// Sets or removes one tag of this node, and leaves the others as they are. Fails if the tags would exceed their
     /// limits. Does nothing once the pool has stopped.
     pub async fn set_tag(&self, name: &str, value: Option<String>) -> Result<(), Error> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let _ = self.shared.commands.send(EngineCommand::SetTag { name: name.to_owned(), value, reply }).await;
-        answer.await.unwrap_or(Ok(())).map_err(Error::Config)
+        response.await.unwrap_or(Ok(())).map_err(Error::Config)
     }
 
     /// Sets name-to-address mappings from a more authoritative source than gossip. An agent at its registered address
@@ -321,13 +321,13 @@ impl GossipPool {
 
     /// Broadcasts an event to all members. Returns the event with its Lamport time set.
     pub async fn fire_event(&self, event: UserEvent) -> Result<UserEvent, UserEventError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.shared
             .commands
             .send(EngineCommand::FireEvent { event, reply })
             .await
             .map_err(|_| UserEventError::Stopped)?;
-        answer.await.unwrap_or(Err(UserEventError::Stopped))
+        response.await.unwrap_or(Err(UserEventError::Stopped))
     }
 
     /// Returns the most recent events, oldest first.
@@ -381,8 +381,8 @@ impl GossipPool {
                 return crypto.encode_refusal(&refusal);
             }
         };
-        let answer = self.dispatch_request(request, envelope.is_encrypted(), envelope.old_key).await;
-        crypto.seal_answer(&envelope, &encode_message(&answer))
+        let response = self.dispatch_request(request, envelope.is_encrypted(), envelope.old_key).await;
+        crypto.seal_response(&envelope, &encode_message(&response))
     }
 
     async fn dispatch_request(&self, request: GossipRequest, sealed: bool, old_key: bool) -> GossipResponse {
@@ -396,20 +396,20 @@ impl GossipPool {
                 GossipResponse::Noted
             }
             request => {
-                let (reply, answer) = oneshot::channel();
+                let (reply, response) = oneshot::channel();
                 let command = EngineCommand::HandleRequest { request, old_key, reply };
-                let asked = async {
+                let requests = async {
                     self.shared.commands.send(command).await.ok()?;
-                    answer.await.ok()
+                    response.await.ok()
                 };
-                let answer = timeout(self.shared.exchange_timeout, asked).await.ok().flatten();
-                answer.unwrap_or_else(|| GossipResponse::Refused(STOPPED.into()))
+                let response = timeout(self.shared.exchange_timeout, requests).await.ok().flatten();
+                response.unwrap_or_else(|| GossipResponse::Refused(STOPPED.into()))
             }
         }
     }
 }
 
-fn read_request(crypto: &GossipCrypto, request: &[u8]) -> Result<(GossipRequest, AnswerBinding), GossipRefusal> {
+fn read_request(crypto: &GossipCrypto, request: &[u8]) -> Result<(GossipRequest, ResponseBinding), GossipRefusal> {
     let opened = crypto.open_request(request)?;
     let request = decode_message(&opened.body).ok_or(GossipRefusal::Malformed)?;
     Ok((request, opened.envelope))
@@ -443,19 +443,19 @@ impl PoolShared {
     }
 
     /// Counts rejected messages and logs them at most once per interval.
-    pub(crate) fn report_refused(&self, refusal: &GossipRefusal, what: &'static str) {
+    pub(crate) fn report_refused(&self, refusal: &GossipRefusal, description: &'static str) {
         metrics::counter!("memberlist.refused", "network" => "lan", "reason" => refusal.reason()).increment(1);
-        let spoken = self.refusal_throttle.lock().admit((), Instant::now());
-        if let Some(more) = spoken {
-            warn!(what, reason = %refusal, more, "rejected gossip message");
+        let admitted = self.refusal_throttle.lock().admit((), Instant::now());
+        if let Some(more) = admitted {
+            warn!(what = description, reason = %refusal, more, "rejected gossip message");
         }
     }
 }
 
 fn cluster_mismatch(ours: &MemberMetadata, theirs: &MemberMetadata) -> Option<String> {
-    let (here, there) = ours.conflicting_clusters(theirs)?;
+    let (local, remote) = ours.conflicting_clusters(theirs)?;
     Some(format!(
-        "servers of different clusters cannot join: '{}' belongs to cluster {here}, '{}' to cluster {there}; \
+        "servers of different clusters cannot join: '{}' belongs to cluster {local}, '{}' to cluster {remote}; \
          correct the address (retry_join, start_join), or, to move a server to the other cluster, stop it, move its \
          data_dir aside and restart it without bootstrap or bootstrap_expect = 1",
         ours.name, theirs.name

@@ -42,7 +42,7 @@ pub struct KeyringReport {
     /// Number of members contacted, including this one.
     pub nodes: usize,
     /// Number of members that applied the operation.
-    pub answered: usize,
+    pub responded: usize,
     /// Number of members that have each key (base64) after the operation.
     pub keys: BTreeMap<String, usize>,
     /// Number of members that use each key as their primary.
@@ -158,8 +158,8 @@ impl GossipPool {
             let reason = format!("{}: {used}/{} members use it as their primary key", KeyError::Primary, report.nodes);
             return Err(KeyringError::Refused { reason, report });
         }
-        if report.answered < report.nodes {
-            let silent = report.nodes - report.answered;
+        if report.responded < report.nodes {
+            let silent = report.nodes - report.responded;
             let reason = format!(
                 "{silent}/{} members did not report their keys, and would be locked out if this is their primary \
                  key: retry when they respond, or stop and force-leave them",
@@ -174,7 +174,7 @@ impl GossipPool {
     /// Runs an operation on all live members. Fails unless it succeeds on all of them.
     async fn run_on_all(&self, operation: GossipKeyringOperation) -> Result<KeyringReport, KeyringError> {
         let report = self.run_keyring_operation(operation).await?;
-        match report.nodes - report.answered {
+        match report.nodes - report.responded {
             0 => Ok(report),
             failed => Err(KeyringError::Partial { failed, report }),
         }
@@ -188,21 +188,22 @@ impl GossipPool {
         let mut report = KeyringReport::default();
         report.add_member(&self.shared.name, self.shared.change_keyring(operation.clone()).await);
         let members = self.members();
-        let there = |member: &&GossipMember| {
+        let is_eligible = |member: &&GossipMember| {
             matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving) && member.name != self.shared.name
         };
-        let mut asked = JoinSet::new();
-        for member in members.iter().filter(there) {
-            if asked.len() >= MEMBERS_AT_ONCE {
-                report.add_result(asked.join_next().await);
+        let mut requests = JoinSet::new();
+        for member in members.iter().filter(is_eligible) {
+            if requests.len() >= MEMBERS_AT_ONCE {
+                report.add_result(requests.join_next().await);
             }
             let pool = self.clone();
             let member = member.clone();
             let operation = operation.clone();
-            asked.spawn(async move { (member.name.clone(), pool.run_keyring_operation_on(&member, operation).await) });
+            requests
+                .spawn(async move { (member.name.clone(), pool.run_keyring_operation_on(&member, operation).await) });
         }
-        while !asked.is_empty() {
-            report.add_result(asked.join_next().await);
+        while !requests.is_empty() {
+            report.add_result(requests.join_next().await);
         }
         Ok(report)
     }
@@ -260,7 +261,7 @@ impl GossipPool {
 impl PoolShared {
     /// Changes this node's keyring, on disk first.
     async fn change_keyring(&self, operation: GossipKeyringOperation) -> Result<KeyringState, String> {
-        let _turn = self.keyring_change.lock().await;
+        let _guard = self.keyring_change.lock().await;
         let keyring = self.stream_client.crypto.keyring().ok_or("encryption is not enabled on this agent")?;
         let mut keyring = Keyring::clone(&keyring);
         let changed = match &operation {
@@ -285,7 +286,7 @@ impl PoolShared {
 
     /// Adopts the keys, including the primary, from a rotation that this node missed.
     async fn adopt_keyring(&self, keys: &[String]) {
-        let _turn = self.keyring_change.lock().await;
+        let _guard = self.keyring_change.lock().await;
         let (Some(keyring), Some(primary)) = (self.stream_client.crypto.keyring(), keys.first()) else {
             return;
         };
@@ -316,7 +317,7 @@ impl KeyringReport {
         self.nodes += 1;
         match state {
             Ok(state) => {
-                self.answered += 1;
+                self.responded += 1;
                 if let Some(primary) = state.keys.first() {
                     *self.primary_keys.entry(primary.clone()).or_default() += 1;
                 }

@@ -85,8 +85,8 @@ impl StateFile {
 
     /// Returns the addresses of the saved members, unless the node had left and must not rejoin.
     pub(crate) fn seed_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        let away = self.state.left && !self.rejoin_after_leave;
-        self.state.members.iter().filter(move |_| !away).map(|member| member.address)
+        let has_left = self.state.left && !self.rejoin_after_leave;
+        self.state.members.iter().filter(move |_| !has_left).map(|member| member.address)
     }
 
     /// Serializes `state` for writing. Returns `None` if it is unchanged since the last write.

@@ -31,20 +31,20 @@ impl StreamClient {
             _ => self.crypto.seal_request(&encode_message(request)),
         };
         metrics::counter!("memberlist.tcp.sent", "network" => "lan").increment(frame.len() as u64);
-        let answer = match timeout(wait, self.transport.send_request(to, frame)).await {
-            Ok(answer) => answer.map_err(|error| error.reason().to_owned())?,
+        let response = match timeout(wait, self.transport.send_request(to, frame)).await {
+            Ok(response) => response.map_err(|error| error.reason().to_owned())?,
             Err(_) => return Err(format!("no response within {wait:?}")),
         };
-        let length = answer.len();
+        let length = response.len();
         metrics::counter!("memberlist.tcp.received", "network" => "lan").increment(length as u64);
         let crypto = self.crypto.clone();
-        let read = move || crypto.open_answer(nonce, &answer).map(|body| decode_message(&body));
+        let read = move || crypto.open_response(nonce, &response).map(|body| decode_message(&body));
         let Some(read) = run_off_runtime(length, read).await else {
             return Err("this agent is stopping".into());
         };
         match read.map_err(|refusal| refusal.to_string())? {
             Some(GossipResponse::Refused(reason)) => Err(reason),
-            Some(answer) => Ok(answer),
+            Some(response) => Ok(response),
             None => Err("failed to decode the response: the peer uses another protocol version".into()),
         }
     }

@@ -1,4 +1,4 @@
-//! Version numbers for member generations and facts, and the upper bound that honest nodes can have reached.
+//! Version numbers for member generations and metadata, and the upper bound that honest nodes can have reached.
 //!
 //! Any pool member can send any number for any member. The only value ever computed from a received number is therefore
 //! its successor, and numbers beyond the [`VersionHorizon`] are rejected. The horizon advances by 1,000 per second, so

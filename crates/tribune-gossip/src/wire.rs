@@ -14,9 +14,9 @@ use crate::version::GossipVersion;
 /// Maximum number of members in a push-pull and in a pool.
 pub(crate) const MEMBERS_MAX: usize = 16_384;
 
-/// Maximum number of members whose facts are sent or requested at once; the rest take further requests. Even with the
+/// Maximum number of members whose metadata is sent or requested at once; the rest take further requests. Even with the
 /// largest tags, they fit in one request along with all events.
-pub(crate) const FACTS_AT_ONCE: usize = 256;
+pub(crate) const METADATA_BATCH_MAX: usize = 256;
 
 pub(crate) use bounded::at_most;
 
@@ -27,14 +27,14 @@ pub(crate) enum GossipRequest {
     Sync(Box<PushPullRequest>),
     /// Probes the member. If a suspected incarnation is given, the member refutes it.
     Ping { target: MemberKey, suspected: Option<u16> },
-    /// Pushes facts and events that the peer lacks.
-    Tell {
+    /// Pushes metadata and events that the peer lacks.
+    Push {
         #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
-        facts: Vec<MemberMetadata>,
+        metadata: Vec<MemberMetadata>,
         #[serde(deserialize_with = "at_most::<_, _, EVENTS_MAX>")]
         events: Vec<UserEvent>,
     },
-    /// Requests the facts of these members.
+    /// Requests the metadata of these members.
     Fetch {
         #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
         keys: Vec<MemberKey>,
@@ -51,15 +51,15 @@ pub(crate) enum GossipRequest {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum GossipResponse {
     /// The responder's state, where it differs from the request.
-    Sync(Box<PushPullAnswer>),
+    Sync(Box<PushPullResponse>),
     /// The ack to a probe.
     Pong { peer: GossipPeer },
-    /// The requested facts.
-    Facts {
+    /// The requested metadata.
+    Metadata {
         #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
-        facts: Vec<MemberMetadata>,
+        metadata: Vec<MemberMetadata>,
     },
-    /// The facts and events, or the request for a sync, were received.
+    /// The metadata and events, or the request for a sync, were received.
     Noted,
     /// A challenge for one keyring operation.
     Challenge(u128),
@@ -82,7 +82,7 @@ pub(crate) enum PushPullPurpose {
 pub(crate) struct PushPullRequest {
     pub(crate) purpose: PushPullPurpose,
     pub(crate) from: GossipPeer,
-    pub(crate) facts: MemberMetadata,
+    pub(crate) metadata: MemberMetadata,
     /// All known members except the sender.
     #[serde(deserialize_with = "at_most::<_, _, MEMBERS_MAX>")]
     pub(crate) records: Vec<PeerRecord>,
@@ -94,16 +94,16 @@ pub(crate) struct PushPullRequest {
 
 /// The responder's state, where it differs from the request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct PushPullAnswer {
+pub(crate) struct PushPullResponse {
     pub(crate) from: GossipPeer,
-    pub(crate) facts: MemberMetadata,
+    pub(crate) metadata: MemberMetadata,
     /// The members whose records differ from those in the request.
     #[serde(deserialize_with = "at_most::<_, _, MEMBERS_MAX>")]
     pub(crate) records: Vec<PeerRecord>,
-    /// Facts that were older in the request.
+    /// Metadata that was older in the request.
     #[serde(deserialize_with = "at_most::<_, _, MEMBERS_MAX>")]
-    pub(crate) newer_facts: Vec<MemberMetadata>,
-    /// Members whose facts were newer in the request.
+    pub(crate) newer_metadata: Vec<MemberMetadata>,
+    /// Members whose metadata was newer in the request.
     #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
     pub(crate) wanted: Vec<MemberKey>,
     pub(crate) lamport: u64,
@@ -123,8 +123,8 @@ pub(crate) struct PushPullAnswer {
 pub(crate) struct PeerRecord {
     pub(crate) peer: GossipPeer,
     pub(crate) incarnation: u16,
-    pub(crate) life: PeerState,
-    /// Version of its facts; 0 when they are not known.
+    pub(crate) state: PeerState,
+    /// Version of its metadata; 0 when it is not known.
     pub(crate) version: GossipVersion,
     /// Seconds since it failed or left.
     pub(crate) seconds: u32,
@@ -164,9 +164,9 @@ pub(crate) struct KeyringState {
 /// A gossip broadcast other than a membership update.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum GossipBroadcast {
-    /// A member's facts.
-    Facts(MemberMetadata),
-    /// The version of a member's newest facts, which are too large for a packet.
+    /// A member's metadata.
+    Metadata(MemberMetadata),
+    /// The version of a member's newest metadata, which is too large for a packet.
     Newer { key: MemberKey, version: GossipVersion },
     /// A user event.
     Event(UserEvent),
@@ -199,7 +199,7 @@ mod tests {
     fn metadata_encoding_is_stable() {
         let tags = BTreeMap::from([("role".to_owned(), "consul".to_owned()), ("vsn".to_owned(), "2".to_owned())]);
         let plain = encode_message(&("a", "1", "dc1", &tags, true, 1_800_000_000_000_u64));
-        let facts = MemberMetadata {
+        let metadata = MemberMetadata {
             name: "a".into(),
             id: "1".into(),
             datacenter: DatacenterName::new("dc1").unwrap(),
@@ -207,8 +207,8 @@ mod tests {
             leaving: true,
             version: GossipVersion::new(1_800_000_000_000),
         };
-        assert_eq!(encode_message(&facts), plain);
-        assert_eq!(decode_message(&plain), Some(facts));
+        assert_eq!(encode_message(&metadata), plain);
+        assert_eq!(decode_message(&plain), Some(metadata));
     }
 
     #[test]

@@ -149,11 +149,11 @@ impl LocalAgent {
 
     /// Waits until the sync has tried to send all earlier changes. Without a leader that can take indefinitely.
     pub async fn wait_for_sync(&self) {
-        let begun = self.state.round_begun.load(Ordering::SeqCst);
+        let started = self.state.round_started.load(Ordering::SeqCst);
         let mut ended = self.state.round_ended.subscribe();
         self.state.sync_wanted.notify_one();
         // `self.state` owns the sender, so the channel cannot close.
-        let _ = ended.wait_for(|ended| *ended > begun).await;
+        let _ = ended.wait_for(|ended| *ended > started).await;
     }
 
     /// Registers a node check or a service check.

@@ -53,7 +53,7 @@ pub(crate) struct AgentState {
     /// Makes the next round of the sync a full sync.
     pub(crate) full_sync_wanted: AtomicBool,
     /// The numbers of the sync's last round that has begun, and of the last that has ended.
-    pub(crate) round_begun: AtomicU64,
+    pub(crate) round_started: AtomicU64,
     pub(crate) round_ended: watch::Sender<u64>,
     pub(crate) pause_count: AtomicUsize,
     /// Set while the registrations may be incomplete, or another registry is in charge.
@@ -122,7 +122,7 @@ impl AgentState {
             timers_changed: Notify::new(),
             sync_wanted: Notify::new(),
             full_sync_wanted: AtomicBool::new(false),
-            round_begun: AtomicU64::new(0),
+            round_started: AtomicU64::new(0),
             round_ended: watch::Sender::new(0),
             pause_count: AtomicUsize::new(0),
             sync_failed: AtomicBool::new(false),
@@ -279,8 +279,8 @@ impl AgentState {
         for (spec, _) in orphans {
             let service = spec.service_id.as_ref().map_or("", |id| id.as_str());
             tracing::warn!(check = %spec.id, service, "skipping check: service_id does not match a service on this agent");
-            let why = format!("service_id {service:?} does not match a service on this agent");
-            reasons.insert(format!("check {}", spec.id), why);
+            let reason = format!("service_id {service:?} does not match a service on this agent");
+            reasons.insert(format!("check {}", spec.id), reason);
         }
         self.orphaned_checks.store(Arc::new(reasons));
         known
@@ -339,7 +339,7 @@ impl AgentState {
         changed: bool,
         saving: PendingWrite,
     ) -> Result<(), Error> {
-        let told = async {
+        let synced = async {
             let keys = if changed { BTreeSet::from([key.clone()]) } else { BTreeSet::new() };
             tokio::select! {
                 biased;
@@ -349,7 +349,7 @@ impl AgentState {
                 () = self.wait_for_long_outage() => {}
             }
         };
-        let (saved, ()) = tokio::join!(saving.wait(), told);
+        let (saved, ()) = tokio::join!(saving.wait(), synced);
         if saved.is_err() {
             self.update_registry(|registry, _| registry.unsaved.insert(key));
         }

@@ -118,7 +118,7 @@ impl Prober {
         }
         let program = matches!(check.kind, CheckKind::Script | CheckKind::Docker | CheckKind::OsService);
         let limit = if program { &self.programs } else { &self.connections };
-        let _place = limit.acquire().await;
+        let _permit = limit.acquire().await;
         let default = if program { PROGRAM_TIMEOUT_DEFAULT } else { TIMEOUT_DEFAULT };
         let time = spec.definition.timeout.filter(|time| !time.is_zero()).unwrap_or(default);
         let start = Instant::now();
@@ -158,10 +158,10 @@ impl Prober {
         }
     }
 
-    fn to_observation(&self, spec: &CheckSpec, result: ProbeResult, took: Duration) -> ProbeObservation {
+    fn to_observation(&self, spec: &CheckSpec, result: ProbeResult, elapsed: Duration) -> ProbeObservation {
         let bytes_max = spec.output_bytes_max(self.output_bytes_max) + PROBE_TEXT_BYTES;
         let output = truncate_output(&result.output, bytes_max);
-        ProbeObservation { status: result.status, output: Arc::from(&*output), took }
+        ProbeObservation { status: result.status, output: Arc::from(&*output), took: elapsed }
     }
 }
 

@@ -380,19 +380,20 @@ mod tests {
         let key = check.id.folded();
         let now = Timestamp(1);
         registry.put_check(check, CheckKind::Tcp, &Registrar::client(None), now, &mut PutResult::default());
-        let mut news = |status, output: &str| {
+        let mut logged = |status, output: &str| {
             let seen = ProbeObservation { status, output: output.into(), took: Duration::ZERO };
             registry.apply_probe_result(&key, 1, seen, now);
-            let told = registry.take_effects().status_changes;
-            told.iter()
+            let changes = registry.take_effects().status_changes;
+            changes
+                .iter()
                 .map(|(check, before)| format!("{before:?} {} {}", check.status, check.output))
                 .collect::<String>()
         };
-        assert_eq!(news(HealthStatus::Critical, ""), "None critical ");
-        assert_eq!(news(HealthStatus::Critical, "refused"), "");
-        assert_eq!(news(HealthStatus::Passing, "ok"), "Some(Critical) passing ok");
-        assert_eq!(news(HealthStatus::Passing, "fine"), "");
-        assert_eq!(news(HealthStatus::Warning, "slow"), "Some(Passing) warning slow");
+        assert_eq!(logged(HealthStatus::Critical, ""), "None critical ");
+        assert_eq!(logged(HealthStatus::Critical, "refused"), "");
+        assert_eq!(logged(HealthStatus::Passing, "ok"), "Some(Critical) passing ok");
+        assert_eq!(logged(HealthStatus::Passing, "fine"), "");
+        assert_eq!(logged(HealthStatus::Warning, "slow"), "Some(Passing) warning slow");
     }
 
     /// Registers and removes unique names while no server is reachable.

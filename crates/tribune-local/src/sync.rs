@@ -90,15 +90,15 @@ impl AgentState {
         let mut failed = None;
         let reader = &self.authorizer.reader();
         for commands in in_write_order(self.build_commands(&node, &unsynced.keys)) {
-            let mut answers = stream::iter(commands)
+            let mut responses = stream::iter(commands)
                 .map(|sync| async move {
-                    let answer = self.propose_with_token(&self.catalog, reader, &sync).await;
-                    (sync.command, answer)
+                    let response = self.propose_with_token(&self.catalog, reader, &sync).await;
+                    (sync.command, response)
                 })
                 .buffer_unordered(PROPOSALS_MAX);
-            while let Some((command, answer)) = answers.next().await {
+            while let Some((command, response)) = responses.next().await {
                 let keys = keys_of(&command);
-                match answer {
+                match response {
                     Ok(outcome) => {
                         self.restart_outage_timer();
                         self.denied.note(&command, None);
@@ -141,7 +141,7 @@ impl AgentState {
     ) -> Result<CommandOutcome, CallError> {
         let denied = match self.propose(target, &sync.command, &sync.token).await {
             Err(error) if error.is_denied() => error,
-            answer => return answer,
+            response => return response,
         };
         match &sync.command {
             AgentCommand::Deregister { .. } if sync.token != SyncToken::Agent => {
@@ -337,9 +337,9 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
             continue;
         }
         let is_wanted = state.full_sync_wanted.swap(false, Ordering::AcqRel);
-        let begun = Instant::now();
-        let number = state.round_begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let round = run_round(state, is_wanted || full_at <= begun);
+        let started = Instant::now();
+        let number = state.round_started.fetch_add(1, Ordering::SeqCst) + 1;
+        let round = run_round(state, is_wanted || full_at <= started);
         let Some(synced) = stop.run_until_cancelled(round).await else { return };
         state.round_ended.send_replace(number);
         match synced {
@@ -350,12 +350,12 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
                     backoff.reset();
                 }
                 let interval = add_jitter(state, state.scale_interval(state.config.checks.ae_interval));
-                full_at = state.restart_grace.next_full_sync(begun, Instant::now() + interval);
+                full_at = state.restart_grace.next_full_sync(started, Instant::now() + interval);
             }
             Err(error) => {
                 warn!(error = error.reason(), "failed to sync remote state");
                 full_at = Instant::now() + add_jitter(state, backoff.delay());
-                early_retry_at = Some(begun + state.scale_interval(RETRY_MIN));
+                early_retry_at = Some(started + state.scale_interval(RETRY_MIN));
             }
         }
     }

@@ -137,7 +137,7 @@ impl Acceptor {
         stop: impl Future<Output = ()> + Send,
     ) {
         if let Some(tls) = &mut self.tls {
-            tls.speak_only(protocol);
+            tls.offer_only(protocol);
         }
         self.stream_handler = Some(handler);
         // This service is never called.
@@ -254,12 +254,13 @@ impl AcceptLoop {
         metrics::counter!("tribune.http.connections_refused").increment(1);
         self.refusal_log.log_refusal(client, exceeded);
         // An HTTP rejection needs a permit, and cannot be sent before a TLS handshake.
-        let place = Arc::clone(&self.refusal_permits).try_acquire_owned().ok().filter(|_| server.tls.is_none());
-        if let Some(place) = place {
+        let refusal_permit =
+            Arc::clone(&self.refusal_permits).try_acquire_owned().ok().filter(|_| server.tls.is_none());
+        if let Some(refusal_permit) = refusal_permit {
             let text = server.limits.limit_exceeded_text;
             tasks.spawn(async move {
                 refusal::send_refusal(stream, exceeded, text).await;
-                drop(place);
+                drop(refusal_permit);
             });
         }
     }
@@ -433,8 +434,8 @@ impl ConnectionServer {
         let _in_use = permit.activity.start_request();
         let enough = self.wait_until_over(changes, Some(identity.clone()), &permit);
         let ping_interval = self.limits.keep_alive_interval;
-        let asked = run_reverse_connection(stream, identity.clone(), client, transport, ping_interval, enough);
-        if let Err(error) = Box::pin(asked).await {
+        let tunnel = run_reverse_connection(stream, identity.clone(), client, transport, ping_interval, enough);
+        if let Err(error) = Box::pin(tunnel).await {
             debug!(%client, %error, "reverse tunnel failed");
         }
     }
@@ -494,7 +495,7 @@ impl ConnectionServer {
                 biased;
                 ended = self.http.serve(&mut stream, &service, &closing) => ConnectionEnd::Finished(ended),
                 Some(end) = signals.next() => end,
-                () = wait_for_stall(limits.answer_stall_max) => ConnectionEnd::Stalled,
+                () = wait_for_stall(limits.response_stall_max) => ConnectionEnd::Stalled,
             }
         });
         serving.await.log(client);

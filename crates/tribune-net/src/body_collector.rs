@@ -81,12 +81,12 @@ mod tests {
     const TIME_MAX: Duration = Duration::from_secs(30);
 
     /// A body of unknown length. A silent one never ends.
-    struct Pieces {
+    struct ChunkedTestBody {
         left: &'static [&'static str],
         is_silent: bool,
     }
 
-    impl Body for Pieces {
+    impl Body for ChunkedTestBody {
         type Data = Bytes;
         type Error = Infallible;
 
@@ -94,11 +94,11 @@ mod tests {
             mut self: Pin<&mut Self>,
             _cx: &mut Context<'_>,
         ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-            let Some((piece, left)) = self.left.split_first() else {
+            let Some((chunk, left)) = self.left.split_first() else {
                 return if self.is_silent { Poll::Pending } else { Poll::Ready(None) };
             };
             self.left = left;
-            Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(piece.as_bytes())))))
+            Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(chunk.as_bytes())))))
         }
     }
 
@@ -113,7 +113,7 @@ mod tests {
             (&["ab"], true, Err(CollectError::TimedOut)),
         ];
         for (left, is_silent, expected) in cases {
-            let collected = collect_body(Pieces { left, is_silent }, 4, TIME_MAX).await;
+            let collected = collect_body(ChunkedTestBody { left, is_silent }, 4, TIME_MAX).await;
             assert_eq!(collected, expected.map(Bytes::from), "{left:?}");
         }
         let announced = collect_body(Full::new(Bytes::from("abcdef")), 4, TIME_MAX).await;

@@ -51,4 +51,4 @@ pub use response_markers::{
 pub use reverse_tunnel::ReverseTunnel;
 pub(crate) use reverse_tunnel::run_reverse_connection;
 pub use silence::{WAN_SILENCE_MAX, wait_for_silence};
-pub use transport::{ANSWER_BYTES_MAX, NodeTransport, TwoWayTransport};
+pub use transport::{NodeTransport, RESPONSE_BYTES_MAX, TwoWayTransport};

@@ -112,9 +112,9 @@ impl AsyncWrite for ClientStream {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        pieces: &[io::IoSlice<'_>],
+        chunks: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.writer().poll_write_vectored(cx, pieces)
+        self.writer().poll_write_vectored(cx, chunks)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -158,8 +158,8 @@ mod tests {
         {
             for length in 0..=sent.len() {
                 let (first, rest) = sent.as_bytes().split_at(length);
-                let pieces = tokio::io::join(first.chain(rest), tokio::io::sink());
-                let mut stream = ClientStream::new(Box::new(pieces), ConnectionActivity::new());
+                let chunks = tokio::io::join(first.chain(rest), tokio::io::sink());
+                let mut stream = ClientStream::new(Box::new(chunks), ConnectionActivity::new());
                 assert_eq!(stream.speaks_http2().await.unwrap(), is_http2, "{sent:?} after {length}");
                 let mut read = Vec::new();
                 stream.read_to_end(&mut read).await.unwrap();

@@ -149,7 +149,7 @@ impl ConnectionActivity {
 
     /// Returns whether hyper has flushed since the last response ended. It may buffer a response for a while without
     /// writing.
-    pub(crate) fn has_sent_all_answers(&self) -> bool {
+    pub(crate) fn has_sent_all_responses(&self) -> bool {
         self.is_flushed() && !self.was_busy_at_flush.load(Relaxed)
     }
 }

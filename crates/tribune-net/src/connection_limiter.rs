@@ -103,15 +103,15 @@ impl ConnectionLimiter {
 
     /// Acquires a permit for a new connection from `client`, or returns the exceeded limit.
     pub(crate) fn try_acquire(&self, client: IpAddr) -> Result<ConnectionPermit, ConnectionLimitExceeded> {
-        let places = &self.0;
+        let limiter = &self.0;
         let client = client_network(client);
-        let limit = places.per_client_max.filter(|_| places.loopback_limited || !client.is_loopback());
-        let mut open = places.open.lock();
+        let limit = limiter.per_client_max.filter(|_| limiter.loopback_limited || !client.is_loopback());
+        let mut open = limiter.open.lock();
         let count = open.clients.get(&client).map_or(0, |it| it.connections.len());
         if limit.is_some_and(|limit| count >= limit) {
             return Err(ConnectionLimitExceeded::Client);
         }
-        if open.total >= places.total_max && !open.evict_one(Some(count)) {
+        if open.total >= limiter.total_max && !open.evict_one(Some(count)) {
             return Err(ConnectionLimitExceeded::Total);
         }
         // Recount, because the evicted connection may have belonged to this client.
@@ -121,7 +121,7 @@ impl ConnectionLimiter {
         let new = || ClientConnections {
             connections: BTreeMap::new(),
             next_search: 0,
-            memory: places.memory.part(places.memory_per_client_max),
+            memory: limiter.memory.part(limiter.memory_per_client_max),
         };
         let entry = open.clients.entry(client).or_insert_with(new);
         entry.connections.insert(number, Arc::clone(&activity));

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum_core::body::Body as AnswerBody;
+use axum_core::body::Body as ResponseBody;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -61,24 +61,24 @@ where
     type Body = B;
 }
 
-type AnswerRequest = dyn Fn(Request<RequestBody>) -> BoxFuture<'static, Response<AnswerBody>> + Send + Sync;
+type HandleRequest = dyn Fn(Request<RequestBody>) -> BoxFuture<'static, Response<ResponseBody>> + Send + Sync;
 
 /// A type-erased handler, so that the HTTP code is compiled once rather than per listener.
 #[derive(Clone)]
-pub(crate) struct SharedHandler(Arc<AnswerRequest>);
+pub(crate) struct SharedHandler(Arc<HandleRequest>);
 
 impl SharedHandler {
     /// Wraps a handler. It must always be ready, as axum's routers are, because `poll_ready` is never called.
     pub(crate) fn new(handler: impl RequestHandler) -> Self {
         Self(Arc::new(move |request| {
-            let answer = handler.clone().call(request);
-            Box::pin(answer.map(|Ok(response)| response.map(AnswerBody::new)))
+            let reply = handler.clone().call(request);
+            Box::pin(reply.map(|Ok(response)| response.map(ResponseBody::new)))
         }))
     }
 }
 
 /// A response as passed to hyper.
-pub(crate) type OutgoingResponse = Response<OutgoingBody<AnswerBody>>;
+pub(crate) type OutgoingResponse = Response<OutgoingBody<ResponseBody>>;
 
 /// A pending response.
 pub(crate) type ResponseFuture = BoxFuture<'static, Result<OutgoingResponse, Infallible>>;
@@ -115,10 +115,10 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
             request.extensions_mut().insert(clear_text);
         }
         let body = |frames| RequestBody::new(frames, Arc::clone(&held), self.upload_interval);
-        let answer = has_room.then(|| (self.handler.0)(request.map(body)));
+        let reply = has_room.then(|| (self.handler.0)(request.map(body)));
         Box::pin(async move {
-            let Some(answer) = answer else { return Ok(memory_exceeded(memory, in_flight)) };
-            let response = answer.await;
+            let Some(reply) = reply else { return Ok(memory_exceeded(memory, in_flight)) };
+            let response = reply.await;
             drop(held);
             let bytes = usize::try_from(response.body().size_hint().lower()).unwrap_or(usize::MAX);
             let response = match memory.has_room(bytes) {

@@ -29,7 +29,7 @@ impl HttpServer {
             .max_headers(limits.header_fields_max)
             .max_buf_size(limits.header_bytes_max)
             .half_close(false);
-        let http2 = http2_builder(StreamExecutor { stall_max: limits.answer_stall_max }, limits);
+        let http2 = http2_builder(StreamExecutor { stall_max: limits.response_stall_max }, limits);
         Self { http1, http2, is_long_poll }
     }
 

@@ -74,7 +74,7 @@ pub struct AcceptorLimits {
     /// Memory budget for all clients together, in bytes.
     pub memory_bytes_max: usize,
     /// Timeout for a client to read the next 32 kB chunk of its response.
-    pub answer_stall_max: Duration,
+    pub response_stall_max: Duration,
     /// Interval in which an unfinished request body must grow by [`UPLOAD_BYTES_MIN`](crate::UPLOAD_BYTES_MIN).
     pub upload_interval: Duration,
 }
@@ -100,7 +100,7 @@ impl AcceptorLimits {
             handshake_timeout: Duration::from_secs(5),
             memory_per_client_bytes_max: MEMORY_PER_CLIENT_BYTES_MAX,
             memory_bytes_max: MEMORY_BYTES_MAX,
-            answer_stall_max: Duration::from_secs(30),
+            response_stall_max: Duration::from_secs(30),
             upload_interval: Duration::from_secs(10),
         }
     }

@@ -49,7 +49,7 @@ enum LongPollPhase {
     /// hyper has read the request and may still be sending the previous response.
     Received(LongPoll),
     /// hyper is about to read the stand-in request.
-    Answered(Box<OutgoingResponse>),
+    Responded(Box<OutgoingResponse>),
     /// hyper has the response.
     Sending,
 }
@@ -78,7 +78,7 @@ impl<'a> LongPollService<'a> {
         while Box::pin(self.serve_until_parked(library, stream, closing)).await? {
             let phase = std::mem::take(&mut *self.phase.lock());
             let goes_on = match phase {
-                LongPollPhase::Received(long_poll) => self.wait_for_answer(long_poll, stream, closing).await,
+                LongPollPhase::Received(long_poll) => self.wait_for_response(long_poll, stream, closing).await,
                 _ => self.wait_for_request(stream, closing).await,
             };
             if !goes_on {
@@ -122,15 +122,17 @@ impl<'a> LongPollService<'a> {
     /// Returns whether the connection can be parked. It cannot while hyper has unsent bytes, which would be lost.
     fn can_park(&self) -> bool {
         match *self.phase.lock() {
-            LongPollPhase::None | LongPollPhase::Answered(_) => false,
+            LongPollPhase::None | LongPollPhase::Responded(_) => false,
             LongPollPhase::Received(_) => self.service.activity.is_flushed(),
-            LongPollPhase::Sending => !self.is_pipelining.load(Relaxed) && self.service.activity.has_sent_all_answers(),
+            LongPollPhase::Sending => {
+                !self.is_pipelining.load(Relaxed) && self.service.activity.has_sent_all_responses()
+            }
         }
     }
 
     /// Waits for the response, then queues it and the stand-in for hyper. Returns `false` if the client disconnected
     /// first.
-    async fn wait_for_answer(
+    async fn wait_for_response(
         &self,
         LongPoll { response, version, keeps_alive }: LongPoll,
         stream: &mut ClientStream,
@@ -144,7 +146,7 @@ impl<'a> LongPollService<'a> {
         };
         self.is_pipelining.store(stream.has_unread(), Relaxed);
         stream.put_back(stand_in(version, keeps_alive && !closing.is_cancelled()));
-        *self.phase.lock() = LongPollPhase::Answered(Box::new(response));
+        *self.phase.lock() = LongPollPhase::Responded(Box::new(response));
         true
     }
 
@@ -169,7 +171,7 @@ impl Service<Request<Incoming>> for LongPollService<'_> {
 
     fn call(&self, mut request: Request<Incoming>) -> ResponseFuture {
         let mut phase = self.phase.lock();
-        if let LongPollPhase::Answered(response) = std::mem::take(&mut *phase) {
+        if let LongPollPhase::Responded(response) = std::mem::take(&mut *phase) {
             *phase = LongPollPhase::Sending;
             return Box::pin(ready(Ok(*response)));
         }

@@ -26,17 +26,17 @@ const SHARED_BYTES_MIN: usize = 16 * 1024;
 #[derive(Debug)]
 pub(crate) struct MemoryShare {
     id: u64,
-    whole: Option<Arc<Self>>,
+    parent: Option<Arc<Self>>,
     /// The budget for all children of this share together.
     bytes_max: usize,
     parts: AtomicUsize,
     held: AtomicUsize,
     /// Large responses by memory address.
-    answers: Mutex<HashMap<usize, SharedAnswer>>,
+    responses: Mutex<HashMap<usize, SharedResponseBytes>>,
 }
 
 #[derive(Debug)]
-struct SharedAnswer {
+struct SharedResponseBytes {
     holders: usize,
     bytes: usize,
 }
@@ -53,12 +53,12 @@ impl MemoryShare {
         Self::within(Some(Arc::clone(self)), bytes_max)
     }
 
-    fn within(whole: Option<Arc<Self>>, bytes_max: usize) -> Arc<Self> {
+    fn within(parent: Option<Arc<Self>>, bytes_max: usize) -> Arc<Self> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         let parts = AtomicUsize::new(0);
         let held = AtomicUsize::new(0);
-        let answers = Mutex::default();
-        Arc::new(Self { id: NEXT_ID.fetch_add(1, Relaxed), whole, bytes_max, parts, held, answers })
+        let responses = Mutex::default();
+        Arc::new(Self { id: NEXT_ID.fetch_add(1, Relaxed), parent, bytes_max, parts, held, responses })
     }
 
     /// Returns a number that is unique in this process. Each connection has its own share, so it identifies that too.
@@ -69,67 +69,67 @@ impl MemoryShare {
     /// Returns whether `bytes` more may be held. An amount larger than the budget is admitted if the budget is not yet
     /// exhausted.
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
-        let Some(whole) = &self.whole else { return true };
-        let equal_part = whole.bytes_max / whole.parts.load(Relaxed).max(1);
-        let fits = whole.held.load(Relaxed) < whole.bytes_max || self.held.load(Relaxed) + bytes <= equal_part;
-        fits && whole.has_room(bytes)
+        let Some(parent) = &self.parent else { return true };
+        let equal_part = parent.bytes_max / parent.parts.load(Relaxed).max(1);
+        let fits = parent.held.load(Relaxed) < parent.bytes_max || self.held.load(Relaxed) + bytes <= equal_part;
+        fits && parent.has_room(bytes)
     }
 
     /// Counts `bytes` until the reservation is dropped.
     pub(crate) fn reserve(self: &Arc<Self>, bytes: usize) -> MemoryReservation {
         self.add(bytes, None);
-        MemoryReservation { share: Arc::clone(self), bytes: AtomicUsize::new(bytes), answer: None }
+        MemoryReservation { share: Arc::clone(self), bytes: AtomicUsize::new(bytes), response: None }
     }
 
     /// Counts a response until all slices of the result are dropped, including those in hyper's buffers.
-    pub(crate) fn reserve_answer(self: &Arc<Self>, answer: Bytes) -> Bytes {
-        if answer.len() < COUNTED_BYTES_MIN {
-            return answer;
+    pub(crate) fn reserve_response(self: &Arc<Self>, response: Bytes) -> Bytes {
+        if response.len() < COUNTED_BYTES_MIN {
+            return response;
         }
-        let place = (answer.len() >= SHARED_BYTES_MIN).then(|| answer.as_ptr().addr());
-        self.add(answer.len(), place);
-        let bytes = AtomicUsize::new(answer.len());
-        let held = MemoryReservation { share: Arc::clone(self), bytes, answer: place };
-        Bytes::from_owner(HeldAnswer { _held: held, answer })
+        let address = (response.len() >= SHARED_BYTES_MIN).then(|| response.as_ptr().addr());
+        self.add(response.len(), address);
+        let bytes = AtomicUsize::new(response.len());
+        let held = MemoryReservation { share: Arc::clone(self), bytes, response: address };
+        Bytes::from_owner(ReservedResponse { _held: held, response })
     }
 
-    fn add(&self, bytes: usize, answer: Option<usize>) {
-        if let Some(place) = answer {
-            let mut answers = self.answers.lock();
-            let answer = answers.entry(place).or_insert(SharedAnswer { holders: 0, bytes });
-            answer.holders += 1;
-            if answer.holders > 1 {
+    fn add(&self, bytes: usize, response: Option<usize>) {
+        if let Some(address) = response {
+            let mut responses = self.responses.lock();
+            let response = responses.entry(address).or_insert(SharedResponseBytes { holders: 0, bytes });
+            response.holders += 1;
+            if response.holders > 1 {
                 return;
             }
         }
         self.held.fetch_add(bytes, Relaxed);
-        if let Some(whole) = &self.whole {
-            whole.add(bytes, answer);
+        if let Some(parent) = &self.parent {
+            parent.add(bytes, response);
         }
     }
 
-    fn release(&self, mut bytes: usize, answer: Option<usize>) {
-        if let Some(place) = answer {
-            let mut answers = self.answers.lock();
-            let Some(answer) = answers.get_mut(&place) else { return };
-            answer.holders -= 1;
-            if answer.holders > 0 {
+    fn release(&self, mut bytes: usize, response: Option<usize>) {
+        if let Some(address) = response {
+            let mut responses = self.responses.lock();
+            let Some(response) = responses.get_mut(&address) else { return };
+            response.holders -= 1;
+            if response.holders > 0 {
                 return;
             }
-            bytes = answer.bytes;
-            answers.remove(&place);
+            bytes = response.bytes;
+            responses.remove(&address);
         }
         self.held.fetch_sub(bytes, Relaxed);
-        if let Some(whole) = &self.whole {
-            whole.release(bytes, answer);
+        if let Some(parent) = &self.parent {
+            parent.release(bytes, response);
         }
     }
 }
 
 impl Drop for MemoryShare {
     fn drop(&mut self) {
-        if let Some(whole) = &self.whole {
-            whole.parts.fetch_sub(1, Relaxed);
+        if let Some(parent) = &self.parent {
+            parent.parts.fetch_sub(1, Relaxed);
         }
     }
 }
@@ -139,7 +139,7 @@ impl Drop for MemoryShare {
 pub struct MemoryReservation {
     share: Arc<MemoryShare>,
     bytes: AtomicUsize,
-    answer: Option<usize>,
+    response: Option<usize>,
 }
 
 impl MemoryReservation {
@@ -160,20 +160,20 @@ impl MemoryReservation {
 
 impl Drop for MemoryReservation {
     fn drop(&mut self) {
-        self.share.release(*self.bytes.get_mut(), self.answer);
+        self.share.release(*self.bytes.get_mut(), self.response);
     }
 }
 
 /// A response with its reservation. The reservation must drop first, because another response may reuse the freed
 /// address.
-struct HeldAnswer {
+struct ReservedResponse {
     _held: MemoryReservation,
-    answer: Bytes,
+    response: Bytes,
 }
 
-impl AsRef<[u8]> for HeldAnswer {
+impl AsRef<[u8]> for ReservedResponse {
     fn as_ref(&self) -> &[u8] {
-        &self.answer
+        &self.response
     }
 }
 
@@ -210,15 +210,15 @@ mod tests {
         let all = MemoryShare::new(1 << 20);
         let client = all.part(1 << 20);
         let connections = [client.part(0), client.part(0), all.part(0)];
-        let answer = Bytes::from(vec![1; SHARED_BYTES_MIN]);
-        let mut readers: Vec<_> = connections.iter().map(|it| it.reserve_answer(answer.clone())).collect();
-        assert_eq!((held(&client), held(&all)), (answer.len(), answer.len()));
-        let last_piece = readers.remove(0).split_off(answer.len() - 1);
+        let response = Bytes::from(vec![1; SHARED_BYTES_MIN]);
+        let mut readers: Vec<_> = connections.iter().map(|it| it.reserve_response(response.clone())).collect();
+        assert_eq!((held(&client), held(&all)), (response.len(), response.len()));
+        let last_chunk = readers.remove(0).split_off(response.len() - 1);
         drop(readers);
-        assert_eq!((held(&client), held(&all)), (answer.len(), answer.len()), "a piece holds all of it");
-        drop(last_piece);
+        assert_eq!((held(&client), held(&all)), (response.len(), response.len()), "a piece holds all of it");
+        drop(last_chunk);
         assert_eq!((held(&client), held(&all)), (0, 0));
-        assert!(all.answers.lock().is_empty());
+        assert!(all.responses.lock().is_empty());
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::memory::MemoryShare;
 use crate::request_counter::CountedRequest;
 
 /// Maximum chunk size in bytes. Two chunks fill HTTP/2's default window, and the slowest modem can read one per
-/// [`AcceptorLimits::answer_stall_max`](crate::AcceptorLimits).
+/// [`AcceptorLimits::response_stall_max`](crate::AcceptorLimits).
 const CHUNK_BYTES_MAX: usize = 32 * 1024;
 
 tokio::task_local! {
@@ -120,7 +120,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for OutgoingBody<B> {
         match ready!(Pin::new(body).poll_frame(cx)).transpose()? {
             Some(frame) => Poll::Ready(Some(Ok(match frame.into_data() {
                 Ok(data) => {
-                    self.unsent = self.memory.reserve_answer(data);
+                    self.unsent = self.memory.reserve_response(data);
                     self.next_chunk()
                 }
                 Err(trailers) => trailers,
@@ -162,21 +162,21 @@ mod tests {
 
     const STALL_MAX: Duration = Duration::from_secs(30);
 
-    fn answer(bytes: usize) -> OutgoingBody<Full<Bytes>> {
+    fn body_of_length(bytes: usize) -> OutgoingBody<Full<Bytes>> {
         let activity = crate::connection_activity::ConnectionActivity::new();
         let request = activity.start_request();
         OutgoingBody::new(Full::new(Bytes::from(vec![7; bytes])), MemoryShare::new(0).part(0), request)
     }
 
     /// Reads a response, pausing before each chunk, and returns the number of bytes received.
-    async fn taken(mut answer: OutgoingBody<Full<Bytes>>, rest: Duration) -> Option<usize> {
+    async fn taken(mut response: OutgoingBody<Full<Bytes>>, rest: Duration) -> Option<usize> {
         let taking = async {
             let mut taken = 0;
-            while let Some(frame) = answer.frame().await {
+            while let Some(frame) = response.frame().await {
                 taken += frame.unwrap_or_else(|never: Infallible| match never {}).into_data().unwrap().len();
                 sleep(rest).await;
             }
-            drop(answer);
+            drop(response);
             // Any further delay is not caused by the client.
             sleep(STALL_MAX * 2).await;
             taken
@@ -194,20 +194,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stall_timeout_applies_per_chunk() {
         let long = 20 * CHUNK_BYTES_MAX + 1;
-        assert_eq!(taken(answer(long), STALL_MAX * 9 / 10).await, Some(long));
-        assert_eq!(taken(answer(long), STALL_MAX * 11 / 10).await, None);
-        assert_eq!(taken(answer(0), STALL_MAX * 11 / 10).await, Some(0));
+        assert_eq!(taken(body_of_length(long), STALL_MAX * 9 / 10).await, Some(long));
+        assert_eq!(taken(body_of_length(long), STALL_MAX * 11 / 10).await, None);
+        assert_eq!(taken(body_of_length(0), STALL_MAX * 11 / 10).await, Some(0));
     }
 
     #[test]
     fn size_hint_is_exact_after_each_chunk() {
-        let mut answer = answer(CHUNK_BYTES_MAX + 1);
+        let mut response = body_of_length(CHUNK_BYTES_MAX + 1);
         let mut cx = Context::from_waker(std::task::Waker::noop());
         for left in [CHUNK_BYTES_MAX + 1, 1] {
-            assert!(!answer.is_end_stream());
-            assert_eq!(answer.size_hint().exact(), Some(left as u64));
-            assert!(Pin::new(&mut answer).poll_frame(&mut cx).is_ready());
+            assert!(!response.is_end_stream());
+            assert_eq!(response.size_hint().exact(), Some(left as u64));
+            assert!(Pin::new(&mut response).poll_frame(&mut cx).is_ready());
         }
-        assert!(answer.is_end_stream());
+        assert!(response.is_end_stream());
     }
 }

@@ -59,14 +59,14 @@ impl PeerRefusals {
         let mut reasons = self.0.reasons.lock();
         match outcome.map_err(|error| CallError::from(error.clone())) {
             Ok(()) => _ = reasons.remove(&address),
-            Err(CallError::Refused(why)) => {
+            Err(CallError::Refused(reason)) => {
                 reasons.retain(|_, refusal| refusal.is_recent());
                 if reasons.len() < PEERS_MAX || reasons.contains_key(&address) {
-                    reasons.insert(address, PeerRefusal { reason: why.clone(), is_by_peer, at: now });
+                    reasons.insert(address, PeerRefusal { reason: reason.clone(), is_by_peer, at: now });
                 }
                 drop(reasons);
                 if self.0.log.lock().admit(address, now).is_some() {
-                    warn!(%address, %why, "failed to connect to node: connection rejected");
+                    warn!(%address, why = %reason, "failed to connect to node: connection rejected");
                 }
             }
             // An unreachable peer does not invalidate the previous reason.

@@ -27,11 +27,11 @@ impl Default for RefusalLog {
 
 impl RefusalLog {
     /// Logs why a client's connection was rejected: as a warning, or at debug level when throttled.
-    pub(crate) fn log_refusal(&self, client: IpAddr, why: impl fmt::Display) {
+    pub(crate) fn log_refusal(&self, client: IpAddr, reason: impl fmt::Display) {
         let admitted = self.0.lock().admit(client, Instant::now());
         match admitted {
-            Some(left_out) => warn!(%client, %why, left_out, "rejected connection"),
-            None => debug!(%client, %why, "rejected connection"),
+            Some(left_out) => warn!(%client, why = %reason, left_out, "rejected connection"),
+            None => debug!(%client, why = %reason, "rejected connection"),
         }
     }
 }

@@ -100,9 +100,9 @@ impl ConnectionPart {
             Self::RequestLine => Self::Header(0),
             Self::Header(0) if is_empty => Self::RequestLine,
             Self::Header(length) if is_empty => Self::Body(length),
-            Self::Header(length) => match told_length(line) {
+            Self::Header(length) => match declared_length(line) {
                 None => Self::Header(length),
-                Some(told) => told.map_or(Self::Untracked, Self::Header),
+                Some(declared) => declared.map_or(Self::Untracked, Self::Header),
             },
             part @ (Self::Body(_) | Self::Untracked) => part,
         }
@@ -111,7 +111,7 @@ impl ConnectionPart {
 
 /// Parses the body length from a header line. Returns `None` if it declares none, and `Some(None)` if the length is
 /// unknown.
-fn told_length(line: &[u8]) -> Option<Option<u64>> {
+fn declared_length(line: &[u8]) -> Option<Option<u64>> {
     let value_of = |name: &[u8]| {
         let (start, value) = line.split_at_checked(name.len())?;
         start.eq_ignore_ascii_case(name).then_some(value)
@@ -135,9 +135,9 @@ mod tests {
     use super::*;
 
     /// Returns the bytes that hyper receives when the input arrives in chunks of `length`.
-    fn escape_pieces(sent: &[u8], length: usize) -> Vec<u8> {
+    fn escape_chunks(sent: &[u8], length: usize) -> Vec<u8> {
         let mut escaper = RequestLineEscaper::default();
-        sent.chunks(length).flat_map(|piece| escaper.escape(piece).unwrap_or_else(|| piece.to_vec())).collect()
+        sent.chunks(length).flat_map(|chunk| escaper.escape(chunk).unwrap_or_else(|| chunk.to_vec())).collect()
     }
 
     #[test]
@@ -157,8 +157,8 @@ mod tests {
             let sent = fill(sent);
             let expected = fill(expected).replace("ESC", ESCAPED);
             for length in 1..=sent.len() {
-                let given = escape_pieces(sent.as_bytes(), length);
-                assert_eq!(String::from_utf8_lossy(&given), expected, "in pieces of {length}");
+                let escaped = escape_chunks(sent.as_bytes(), length);
+                assert_eq!(String::from_utf8_lossy(&escaped), expected, "in pieces of {length}");
             }
         }
     }

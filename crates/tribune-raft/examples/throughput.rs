@@ -26,9 +26,9 @@ async fn main() -> anyhow::Result<()> {
         address: ([127, 0, 0, 1], 8300).into(),
     };
     let config = Config { bootstrap: true, ..Config::new(ReplicaStorage::Directory(directory), server) };
-    let begun = Instant::now();
+    let started = Instant::now();
     let replica = Replica::start(config).await?;
-    println!("started in {:?} at entry {}", begun.elapsed(), replica.cluster().applied);
+    println!("started in {:?} at entry {}", started.elapsed(), replica.cluster().applied);
     let number = Arc::new(AtomicU32::new(replica.cluster().applied.0 as u32));
     for tasks in tasks {
         measure(&replica, &number, tasks, Duration::from_secs(seconds)).await?;
@@ -38,7 +38,7 @@ async fn main() -> anyhow::Result<()> {
 }
 
 async fn measure(replica: &Replica, number: &Arc<AtomicU32>, tasks: u32, span: Duration) -> anyhow::Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let first = number.load(Ordering::Relaxed);
     let mut writers = tokio::task::JoinSet::new();
     for _ in 0..tasks {
@@ -46,7 +46,7 @@ async fn measure(replica: &Replica, number: &Arc<AtomicU32>, tasks: u32, span: D
         let number = number.clone();
         writers.spawn(async move {
             let mut slowest = Duration::ZERO;
-            while begun.elapsed() < span {
+            while started.elapsed() < span {
                 let sent = Instant::now();
                 let command = registration(number.fetch_add(1, Ordering::Relaxed))?;
                 replica.propose(&Authority::unrestricted(), command).await?;
@@ -60,7 +60,7 @@ async fn measure(replica: &Replica, number: &Arc<AtomicU32>, tasks: u32, span: D
         slowest = slowest.max(writer??);
     }
     let written = f64::from(number.load(Ordering::Relaxed) - first);
-    let per_second = written / begun.elapsed().as_secs_f64();
+    let per_second = written / started.elapsed().as_secs_f64();
     println!("{tasks:>4} tasks: {per_second:>8.0} registrations/s, slowest {slowest:?}");
     Ok(())
 }

@@ -195,15 +195,15 @@ mod tests {
     #[test]
     fn envelope_check_rejects_wrong_sender_or_recipient() {
         let check = |from: &ClusterIdentity, to: &str, at: &ClusterIdentity| {
-            at.check_envelope(&from.wrap_call(to, ())).map_err(|stranger| stranger.to_string())
+            at.check_envelope(&from.wrap_call(to, ())).map_err(|mismatch| mismatch.to_string())
         };
         let one = identity("one", Some("aa"));
         let two = identity("two", Some("aa"));
         assert_eq!(check(&one, "two", &two), Ok(()));
         assert_eq!(check(&one, "two", &identity("two", None)), Ok(()), "a new server is taken in");
-        let refused = |from: &ClusterIdentity, to: &str, at: &ClusterIdentity, why: &str| {
+        let refused = |from: &ClusterIdentity, to: &str, at: &ClusterIdentity, cause: &str| {
             let reason = check(from, to, at).unwrap_err();
-            assert!(reason.contains(why), "{reason}");
+            assert!(reason.contains(cause), "{reason}");
         };
         refused(&identity("new", None), "two", &two, "server new belongs to no cluster yet");
         refused(&one, "three", &two, "the call is for server three, but this is server two");

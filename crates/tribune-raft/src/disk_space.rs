@@ -45,19 +45,19 @@ pub(crate) struct DiskSpace {
     growth: LogGrowth,
     seen: Mutex<DiskUsage>,
     /// Bytes reserved for proposals that are not written yet.
-    under_way: Arc<AtomicU64>,
+    in_flight: Arc<AtomicU64>,
 }
 
 /// Disk space that is reserved for a proposal until this is dropped.
 #[derive(Debug)]
 pub(crate) struct DiskReservation {
     bytes: u64,
-    under_way: Arc<AtomicU64>,
+    in_flight: Arc<AtomicU64>,
 }
 
 impl Drop for DiskReservation {
     fn drop(&mut self) {
-        self.under_way.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.in_flight.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -72,7 +72,7 @@ struct DiskUsage {
 impl DiskSpace {
     pub(crate) fn new(directory: PathBuf, growth: LogGrowth) -> Self {
         let seen = read_disk_usage(&directory);
-        Self { directory, growth, seen: Mutex::new(seen), under_way: Arc::default() }
+        Self { directory, growth, seen: Mutex::new(seen), in_flight: Arc::default() }
     }
 
     /// Reserves space for a client's entry. Fails if the disk is nearly full.
@@ -81,15 +81,15 @@ impl DiskSpace {
         let mut seen = self.seen.lock();
         if seen.at.elapsed() >= USAGE_CHECK_INTERVAL || seen.available < taken + self.required_bytes(&seen) {
             *seen = read_disk_usage(&self.directory);
-            seen.available = seen.available.saturating_sub(self.under_way.load(Ordering::Relaxed));
+            seen.available = seen.available.saturating_sub(self.in_flight.load(Ordering::Relaxed));
         }
         let needed = taken + self.required_bytes(&seen);
         if seen.available < needed {
             return Err(self.disk_full_error(seen.available, needed));
         }
         seen.available -= taken;
-        self.under_way.fetch_add(taken, Ordering::Relaxed);
-        Ok(DiskReservation { bytes: taken, under_way: self.under_way.clone() })
+        self.in_flight.fetch_add(taken, Ordering::Relaxed);
+        Ok(DiskReservation { bytes: taken, in_flight: self.in_flight.clone() })
     }
 
     /// Fails if there is no space for entries replicated from another server.

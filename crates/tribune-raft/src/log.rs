@@ -140,9 +140,9 @@ impl LogStore {
         self.0.leads.clone()
     }
 
-    /// Calls `look` with the sizes of the entries on the disk.
-    pub(crate) fn with_sizes<T>(&self, look: impl FnOnce(&EntrySizes) -> T) -> T {
-        look(&self.0.tail.read().sizes)
+    /// Calls `inspect` with the sizes of the entries on the disk.
+    pub(crate) fn with_sizes<T>(&self, inspect: impl FnOnce(&EntrySizes) -> T) -> T {
+        inspect(&self.0.tail.read().sizes)
     }
 
     /// Returns the status that the log had when it was opened, if one was ever stored.
@@ -328,11 +328,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.write_durably(|done| LogWriteJob::Truncate(first_removed, done)).await
     }
 
-    async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        self.0.tail.write().purge(upto);
-        let begun = Instant::now();
-        let purged = self.write_durably(|done| LogWriteJob::Purge(upto, done)).await;
-        metrics::histogram!("raft.compactLogs").record(begun.elapsed().as_secs_f64() * 1e3);
+    async fn purge(&mut self, up_to: LogId) -> Result<(), io::Error> {
+        self.0.tail.write().purge(up_to);
+        let started = Instant::now();
+        let purged = self.write_durably(|done| LogWriteJob::Purge(up_to, done)).await;
+        metrics::histogram!("raft.compactLogs").record(started.elapsed().as_secs_f64() * 1e3);
         purged
     }
 }
@@ -393,8 +393,8 @@ mod tests {
         let entry = |index| Entry { log_id: log_id(1, index), payload: EntryPayload::Blank };
         let entries = LogWriteJob::Append((0..100).map(entry).collect(), IOFlushed::noop());
         disk.commit_jobs(&[entries], None, None, 1).unwrap();
-        let purge = |upto| {
-            let left = disk.commit_jobs(&[], None, Some(log_id(1, upto)), 30).unwrap().purging;
+        let purge = |up_to| {
+            let left = disk.commit_jobs(&[], None, Some(log_id(1, up_to)), 30).unwrap().purging;
             let held = disk.recover_log(usize::MAX).unwrap();
             (left.is_some(), held.purged.unwrap().index, held.entries.len())
         };

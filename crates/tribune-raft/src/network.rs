@@ -73,10 +73,10 @@ impl RaftClient {
         &self,
         server: &ServerInfo,
         method: RaftMethod,
-        question: Q,
+        request: Q,
         deadline: Instant,
     ) -> Result<A, CallError> {
-        let body = self.encode_call(server, question, BODY_BYTES_MAX);
+        let body = self.encode_call(server, request, BODY_BYTES_MAX);
         let body = body.map_err(|error| self.unsent_error(server, method, &error))?;
         self.send_call(server, method, body, deadline).await
     }
@@ -85,10 +85,10 @@ impl RaftClient {
     fn encode_call<Q: Serialize>(
         &self,
         server: &ServerInfo,
-        question: Q,
+        request: Q,
         bytes_max: usize,
     ) -> Result<Bytes, CodecError> {
-        codec::encode_within(&self.identity.wrap_call(&server.id, question), bytes_max).map(Into::into)
+        codec::encode_within(&self.identity.wrap_call(&server.id, request), bytes_max).map(Into::into)
     }
 
     /// Sends an encoded request, enforcing the deadline even if the transport ignores it.
@@ -100,12 +100,12 @@ impl RaftClient {
         deadline: Instant,
     ) -> Result<A, CallError> {
         let call = self.transport.call(server, method, body, deadline);
-        let answer = match tokio::time::timeout_at(deadline, call).await {
+        let response = match tokio::time::timeout_at(deadline, call).await {
             Ok(Err(CallError::Refused(reason))) => return Err(self.refused_error(server, method, reason)),
             Ok(outcome) => outcome?,
             Err(_) => return Err(CallError::Unknown("the request timed out".to_owned())),
         };
-        wire::decode_body(&answer)
+        wire::decode_body(&response)
             .map_err(|error| CallError::Unknown(format!("failed to decode the response: {error}")))
     }
 
@@ -122,10 +122,10 @@ impl RaftClient {
     }
 
     /// Logs a message about a server unless another one was logged recently.
-    pub(crate) fn report_throttled(&self, id: &str, say: impl FnOnce()) {
+    pub(crate) fn report_throttled(&self, id: &str, log: impl FnOnce()) {
         let admitted = self.log_throttle.lock().admit(id.to_owned(), Instant::now());
         if admitted.is_some() {
-            say();
+            log();
         }
     }
 }
@@ -214,11 +214,11 @@ impl NetworkClient {
     async fn call_server<Q: Serialize, A: DeserializeOwned>(
         &self,
         method: RaftMethod,
-        question: Q,
+        request: Q,
         timeout: Duration,
     ) -> RpcResult<A> {
         let server = self.server_info()?;
-        let called = self.factory.client.call(&server, method, question, Instant::now() + timeout).await;
+        let called = self.factory.client.call(&server, method, request, Instant::now() + timeout).await;
         called.map_err(|error| to_rpc_error(method, error))
     }
 
@@ -226,19 +226,19 @@ impl NetworkClient {
     /// plus the transfer time for its size.
     pub(crate) async fn send_entries(
         &self,
-        mut question: AppendEntriesCall,
+        mut request: AppendEntriesCall,
         timeout: Duration,
     ) -> RpcResult<(usize, AppendEntriesReply)> {
         let server = self.server_info()?;
         let caller = &self.factory.client;
-        self.factory.visible_index.raise(question.commit.map_or(0, |commit| commit.index));
+        self.factory.visible_index.raise(request.commit.map_or(0, |commit| commit.index));
         let appended = async {
             loop {
-                let count = question.entries.len();
+                let count = request.entries.len();
                 let bytes_max = if count > 1 { ENTRIES_BYTES_MAX } else { BODY_BYTES_MAX };
-                let body = match caller.encode_call(&server, &question, bytes_max) {
+                let body = match caller.encode_call(&server, &request, bytes_max) {
                     Err(CodecError::TooLong(_)) if count > 1 => {
-                        question.entries.truncate(count / 2);
+                        request.entries.truncate(count / 2);
                         continue;
                     }
                     encoded => encoded.map_err(|error| caller.unsent_error(&server, self.append_method, &error))?,
@@ -246,7 +246,7 @@ impl NetworkClient {
                 let transfer = Duration::from_secs_f64(body.len() as f64 / BYTES_PER_SECOND_MIN);
                 match caller.send_call(&server, self.append_method, body, Instant::now() + timeout + transfer).await {
                     // The server's disk may have room for a smaller batch.
-                    Err(CallError::Refused(_)) if count > 1 => question.entries.truncate(count / 2),
+                    Err(CallError::Refused(_)) if count > 1 => request.entries.truncate(count / 2),
                     sent => return Ok((count, sent?)),
                 }
             }
@@ -298,12 +298,12 @@ impl NetworkClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        let question = VoteCall {
+        let request = VoteCall {
             vote: (&rpc.vote).into(),
             last: rpc.last_log_id.as_ref().map(Into::into),
             transfer: rpc.leadership_transfer,
         };
-        let VoteReply { vote, granted, last } = self.call_server(method, question, option.soft_ttl()).await?;
+        let VoteReply { vote, granted, last } = self.call_server(method, request, option.soft_ttl()).await?;
         let vote: VoteOf<TypeConfig> = vote.into();
         Ok(VoteResponse::new(vote, last.map(Into::into), granted))
     }
@@ -318,12 +318,12 @@ impl NetworkClient {
         let deadline = Instant::now() + timeout;
         let Snapshot { meta, snapshot: state } = snapshot;
         let position = meta.last_log_id.as_ref().map(Into::into);
-        let place = self.factory.snapshot_location.clone();
+        let location = self.factory.snapshot_location.clone();
         let offload = self.factory.offload;
         let opening = (meta.clone(), state.clone());
         let rewriting = (meta, state);
         let mut outgoing =
-            offload.run_blocking(move || OutgoingSnapshot::open(&place, &opening.0, &opening.1)).await.flatten();
+            offload.run_blocking(move || OutgoingSnapshot::open(&location, &opening.0, &opening.1)).await.flatten();
         let mut offset = 0;
         loop {
             let opened = Arc::new(outgoing.map_err(|error| NetworkError::from_string(error.to_string()))?);
@@ -331,10 +331,10 @@ impl NetworkClient {
             let read = offload.run_blocking(move || source.read_chunk(offset)).await.flatten();
             let (bytes, last) = read.map_err(|error| NetworkError::from_string(error.to_string()))?;
             let total_bytes = opened.total_bytes();
-            let piece = SnapshotChunkCall { vote: (&vote).into(), position, offset, bytes, last, total_bytes };
+            let chunk = SnapshotChunkCall { vote: (&vote).into(), position, offset, bytes, last, total_bytes };
             let left = deadline.saturating_duration_since(Instant::now());
             let timeout = if last { left } else { left.min(CHUNK_TIMEOUT) };
-            let taken: SnapshotChunkReply = self.call_server(RaftMethod::SnapshotChunk, piece, timeout).await?;
+            let taken: SnapshotChunkReply = self.call_server(RaftMethod::SnapshotChunk, chunk, timeout).await?;
             let from_file = matches!(*opened, OutgoingSnapshot::File { .. });
             let opened = Arc::into_inner(opened).ok_or_else(|| io::Error::other("a chunk is still being read"));
             outgoing = match taken {
@@ -394,7 +394,7 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
             _ => option.soft_ttl().max(self.factory.append_timeout_min),
         };
         let previous = rpc.prev_log_id.map(|id| id.index);
-        let question = AppendEntriesCall {
+        let request = AppendEntriesCall {
             vote: (&rpc.vote).into(),
             previous: rpc.prev_log_id.as_ref().map(Into::into),
             entries: rpc.entries.iter().map(EntryRecord::from).collect(),
@@ -404,9 +404,9 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
             lacks_quorum: permit == AppendPermit::WithoutQuorum,
             refill: None,
         };
-        let begun = Instant::now();
-        let (sent, appended) = self.send_entries(question, timeout).await?;
-        self.metrics.record_append(sent, begun.elapsed());
+        let started = Instant::now();
+        let (sent, appended) = self.send_entries(request, timeout).await?;
+        self.metrics.record_append(sent, started.elapsed());
         Ok(match appended {
             AppendEntriesReply::All => {
                 let last = sent.checked_sub(1).and_then(|last| rpc.entries.get(last)).map(|entry| entry.log_id);
@@ -425,10 +425,10 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
-        let begun = Instant::now();
-        let answer = self.request_vote(RaftMethod::Vote, rpc, option).await;
-        metrics::histogram!("raft.candidate.electSelf").record(begun.elapsed().as_secs_f64() * 1e3);
-        answer
+        let started = Instant::now();
+        let response = self.request_vote(RaftMethod::Vote, rpc, option).await;
+        metrics::histogram!("raft.candidate.electSelf").record(started.elapsed().as_secs_f64() * 1e3);
+        response
     }
 
     async fn pre_vote(
@@ -464,12 +464,12 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
-        let question = TransferLeaderCall {
+        let call = TransferLeaderCall {
             vote: request.from_leader().into(),
             to: *request.to_node_id(),
             last: request.last_log_id().map(Into::into),
         };
-        Ok(match self.call_server(RaftMethod::TransferLeader, question, option.soft_ttl()).await? {
+        Ok(match self.call_server(RaftMethod::TransferLeader, call, option.soft_ttl()).await? {
             TransferLeaderReply::Yes => Ok(()),
             TransferLeaderReply::VoteChanged(actual) => {
                 Err(TransferLeaderError::VoteChanged { expected: *request.from_leader(), actual: actual.into() })

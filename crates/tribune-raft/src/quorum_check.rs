@@ -21,7 +21,7 @@ pub(crate) struct QuorumCheck {
     metrics: OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>,
     lease: Duration,
     phase: Duration,
-    asked: Mutex<Option<UnansweredAppends>>,
+    unacked: Mutex<Option<UnackedAppends>>,
 }
 
 /// Whether a leader may send entries and heartbeats.
@@ -35,10 +35,10 @@ pub(crate) enum AppendPermit {
 }
 
 /// The period for which a leader has sent entries or heartbeats without a response from a quorum.
-struct UnansweredAppends {
+struct UnackedAppends {
     term: u64,
     /// When a quorum last responded.
-    answered: Option<InstantOf<TypeConfig>>,
+    last_ack: Option<InstantOf<TypeConfig>>,
     since: Instant,
     last: Instant,
 }
@@ -47,7 +47,7 @@ impl QuorumCheck {
     pub(crate) fn new(config: &Config) -> Self {
         // Slightly longer than a lease plus an election.
         let phase = config.election_timeout_max * 2 + config.heartbeat_interval;
-        Self { metrics: OnceLock::new(), lease: config.election_timeout_max, phase, asked: Mutex::default() }
+        Self { metrics: OnceLock::new(), lease: config.election_timeout_max, phase, unacked: Mutex::default() }
     }
 
     /// Must be called once Raft is running.
@@ -67,7 +67,7 @@ impl QuorumCheck {
     /// Returns whether entries and heartbeats may be sent now.
     pub(crate) fn permit_append(&self) -> AppendPermit {
         let Some(metrics) = self.metrics.get() else { return AppendPermit::WithQuorum };
-        let (term, answered) = {
+        let (term, last_ack) = {
             let metrics = metrics.borrow_watched();
             let is_alone = metrics.membership_config.voter_ids().eq([metrics.id]);
             if metrics.state != ServerState::Leader || is_alone {
@@ -76,18 +76,18 @@ impl QuorumCheck {
             (metrics.current_term, metrics.last_quorum_acked.as_deref().copied())
         };
         let now = Instant::now();
-        let mut asked = self.asked.lock();
+        let mut unacked = self.unacked.lock();
         // Heartbeats are attempted continuously, even while paused.
-        let goes_on = |asked: &&mut UnansweredAppends| {
-            (asked.term, asked.answered) == (term, answered) && now.duration_since(asked.last) < self.lease
+        let goes_on = |unacked: &&mut UnackedAppends| {
+            (unacked.term, unacked.last_ack) == (term, last_ack) && now.duration_since(unacked.last) < self.lease
         };
-        match asked.as_mut().filter(goes_on) {
-            Some(asked) => {
-                asked.last = now;
-                permit_after(now.duration_since(asked.since), self.lease, self.phase)
+        match unacked.as_mut().filter(goes_on) {
+            Some(unacked) => {
+                unacked.last = now;
+                permit_after(now.duration_since(unacked.since), self.lease, self.phase)
             }
             None => {
-                *asked = Some(UnansweredAppends { term, answered, since: now, last: now });
+                *unacked = Some(UnackedAppends { term, last_ack, since: now, last: now });
                 AppendPermit::WithQuorum
             }
         }
@@ -95,8 +95,8 @@ impl QuorumCheck {
 }
 
 /// Alternates between pausing and sending once the lease has expired, starting with a pause.
-fn permit_after(unanswered: Duration, lease: Duration, phase: Duration) -> AppendPermit {
-    match unanswered.checked_sub(lease) {
+fn permit_after(unacked_for: Duration, lease: Duration, phase: Duration) -> AppendPermit {
+    match unacked_for.checked_sub(lease) {
         None => AppendPermit::WithQuorum,
         Some(beyond) if (beyond.as_millis() / phase.as_millis().max(1)) % 2 == 1 => AppendPermit::WithoutQuorum,
         Some(_) => AppendPermit::Paused,
@@ -130,7 +130,7 @@ mod tests {
         let quorum = QuorumCheck::new(&config);
         let mut metrics = RaftMetrics::new_initial(1);
         metrics.state = ServerState::Leader;
-        let (_told, known) = TypeConfig::watch_channel(metrics);
+        let (_sender, known) = TypeConfig::watch_channel(metrics);
         quorum.set_metrics(known);
         let heartbeat = config.heartbeat_interval;
         let beats = (config.election_timeout_max.as_millis() / heartbeat.as_millis()) as u32;

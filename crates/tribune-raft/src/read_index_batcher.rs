@@ -13,34 +13,34 @@ use tokio::sync::Mutex;
 pub(crate) struct ReadIndexBatcher<T> {
     /// Requests sent so far.
     started: AtomicU64,
-    answered: Mutex<BatchAnswer<T>>,
+    latest: Mutex<BatchResult<T>>,
 }
 
 #[derive(Debug)]
-struct BatchAnswer<T> {
+struct BatchResult<T> {
     /// The number of the request that `answer` belongs to.
     number: u64,
-    answer: Option<T>,
+    result: Option<T>,
 }
 
 impl<T: Clone> ReadIndexBatcher<T> {
     pub(crate) fn new() -> Self {
-        Self { started: AtomicU64::new(0), answered: Mutex::new(BatchAnswer { number: 0, answer: None }) }
+        Self { started: AtomicU64::new(0), latest: Mutex::new(BatchResult { number: 0, result: None }) }
     }
 
     /// Returns the response to a request sent after this call, by this caller or another.
-    pub(crate) async fn next_answer<F: Future<Output = T>>(&self, question: impl FnOnce() -> F) -> T {
+    pub(crate) async fn next_result<F: Future<Output = T>>(&self, request: impl FnOnce() -> F) -> T {
         let before = self.started.load(Ordering::SeqCst);
-        let mut answered = self.answered.lock().await;
-        if answered.number > before
-            && let Some(answer) = &answered.answer
+        let mut latest = self.latest.lock().await;
+        if latest.number > before
+            && let Some(result) = &latest.result
         {
-            return answer.clone();
+            return result.clone();
         }
         let number = self.started.fetch_add(1, Ordering::SeqCst) + 1;
-        let answer = question().await;
-        *answered = BatchAnswer { number, answer: Some(answer.clone()) };
-        answer
+        let result = request().await;
+        *latest = BatchResult { number, result: Some(result.clone()) };
+        result
     }
 }
 
@@ -55,41 +55,41 @@ mod tests {
 
     #[tokio::test]
     async fn waiters_share_next_request_instead_of_one_in_flight() {
-        let questions = Arc::new(ReadIndexBatcher::new());
-        let asked = Arc::new(AtomicUsize::new(0));
+        let batcher = Arc::new(ReadIndexBatcher::new());
+        let calls = Arc::new(AtomicUsize::new(0));
         let gate = Arc::new(Semaphore::new(0));
-        let ask = || {
-            let questions = questions.clone();
-            let asked = asked.clone();
+        let spawn_reader = || {
+            let batcher = batcher.clone();
+            let calls = calls.clone();
             let gate = gate.clone();
             tokio::spawn(async move {
-                let question = || async {
-                    let number = asked.fetch_add(1, Ordering::SeqCst) + 1;
+                let request = || async {
+                    let number = calls.fetch_add(1, Ordering::SeqCst) + 1;
                     gate.acquire().await.unwrap().forget();
                     number
                 };
-                questions.next_answer(question).await
+                batcher.next_result(request).await
             })
         };
-        let first = ask();
-        while asked.load(Ordering::SeqCst) == 0 {
+        let first = spawn_reader();
+        while calls.load(Ordering::SeqCst) == 0 {
             tokio::task::yield_now().await;
         }
-        let others: Vec<_> = (0..50).map(|_| ask()).collect();
+        let others: Vec<_> = (0..50).map(|_| spawn_reader()).collect();
         tokio::task::yield_now().await;
         gate.add_permits(2);
         assert_eq!(first.await.unwrap(), 1);
         for other in others {
             assert_eq!(other.await.unwrap(), 2);
         }
-        assert_eq!(asked.load(Ordering::SeqCst), 2);
+        assert_eq!(calls.load(Ordering::SeqCst), 2);
     }
 
     #[tokio::test]
     async fn cancelled_caller_does_not_block_next_request() {
-        let questions = ReadIndexBatcher::new();
-        let never = tokio::time::timeout(std::time::Duration::ZERO, questions.next_answer(std::future::pending));
+        let batcher = ReadIndexBatcher::new();
+        let never = tokio::time::timeout(std::time::Duration::ZERO, batcher.next_result(std::future::pending));
         assert!(never.await.is_err());
-        assert_eq!(questions.next_answer(|| async { 7 }).await, 7);
+        assert_eq!(batcher.next_result(|| async { 7 }).await, 7);
     }
 }

@@ -47,7 +47,7 @@ use crate::recovery::log_recovery::LogRecovery;
 use crate::snapshot::SnapshotStore;
 use crate::snapshot::incoming::IncomingSnapshot;
 use crate::state_hashes::StateHashes;
-use crate::telemetry::raft_calls::AnsweredCallMetrics;
+use crate::telemetry::raft_calls::ServedCallMetrics;
 use crate::telemetry::writes::WriteMetrics;
 use crate::types::{Raft, ServerNode, TypeConfig};
 use crate::watches::TopicWatches;
@@ -108,7 +108,7 @@ pub(crate) struct ReplicaInner {
     leader_service: OnceLock<Arc<dyn LeaderService>>,
     background_tasks: RaftBackgroundTasks,
     write_metrics: WriteMetrics,
-    answered_calls: AnsweredCallMetrics,
+    served_calls: ServedCallMetrics,
     features: CommonFeatures,
     /// The last term in which this server started a leadership transfer, which invalidates its lease for that term.
     revoked_lease_term: AtomicU64,

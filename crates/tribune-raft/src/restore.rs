@@ -50,8 +50,8 @@ pub(crate) struct RestoreStaging(Option<StagedRestore>);
 struct StagedRestore {
     id: String,
     term: u64,
-    begun: u64,
-    pieces: Vec<Bytes>,
+    started: u64,
+    chunks: Vec<Bytes>,
     length: u64,
 }
 
@@ -69,7 +69,7 @@ pub(crate) enum StagingOutcome {
 /// A fully staged restore.
 #[derive(Debug)]
 pub(crate) struct CompleteRestore {
-    pieces: Vec<Bytes>,
+    chunks: Vec<Bytes>,
     mark: RestoreMark,
 }
 
@@ -80,7 +80,7 @@ impl CompleteRestore {
         let index_shift = self.mark.index_shift.max(old.restored().index_shift);
         let mark = RestoreMark { at: Index(position.saturating_add(index_shift)), index_shift, ..self.mark };
 
-        let mut state = file::decode_rebased_chunks(self.pieces, mark.at)?;
+        let mut state = file::decode_rebased_chunks(self.chunks, mark.at)?;
         state.take_over_from(old, mark);
         Ok(state)
     }
@@ -95,7 +95,7 @@ impl RestoreStaging {
     /// Drops an abandoned restore, detected by a new term or too many entries since it began. Must be called for each
     /// applied entry.
     pub(crate) fn drop_overtaken(&mut self, term: u64, index: u64) {
-        self.0.take_if(|staged| staged.term != term || index - staged.begun > ENTRY_SPAN_MAX);
+        self.0.take_if(|staged| staged.term != term || index - staged.started > ENTRY_SPAN_MAX);
     }
 
     /// Applies the step in the entry at `index` in `term`.
@@ -103,13 +103,13 @@ impl RestoreStaging {
         match &**step {
             RestoreStep::Begin { id } => {
                 let id = id.clone();
-                self.0 = Some(StagedRestore { id, term, begun: index, pieces: Vec::new(), length: 0 });
+                self.0 = Some(StagedRestore { id, term, started: index, chunks: Vec::new(), length: 0 });
                 StagingOutcome::Gathered
             }
             RestoreStep::Piece { id, offset, bytes } => match self.find_staged(id) {
                 Some(staged) if staged.length == *offset => {
                     staged.length += bytes.len() as u64;
-                    staged.pieces.push(bytes.clone());
+                    staged.chunks.push(bytes.clone());
                     if staged.length > RESTORE_BYTES_MAX {
                         return self.abort_restore(format!("the state exceeds {RESTORE_BYTES_MAX} bytes"));
                     }
@@ -120,9 +120,9 @@ impl RestoreStaging {
             },
             RestoreStep::End { id, length, mark } => match self.find_staged(id) {
                 Some(staged) if staged.length == *length => {
-                    let pieces = std::mem::take(&mut staged.pieces);
+                    let chunks = std::mem::take(&mut staged.chunks);
                     self.0 = None;
-                    StagingOutcome::Complete(CompleteRestore { pieces, mark: *mark })
+                    StagingOutcome::Complete(CompleteRestore { chunks, mark: *mark })
                 }
                 Some(_) => self.abort_restore("a chunk is missing".to_owned()),
                 None => StagingOutcome::Failed(overtaken_reason()),

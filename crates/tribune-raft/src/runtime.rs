@@ -29,7 +29,7 @@ pub fn seed_randomness(seed: u64) {
 
 fn create_rng() -> StdRng {
     FIXED.with(|fixed| match &mut *fixed.borrow_mut() {
-        Some(dice) => StdRng::seed_from_u64(dice.random()),
+        Some(rng) => StdRng::seed_from_u64(rng.random()),
         None => StdRng::from_rng(&mut rand::rng()),
     })
 }

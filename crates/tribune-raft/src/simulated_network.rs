@@ -36,7 +36,7 @@ struct SimulatedNetworkState {
     /// Messages lost per thousand.
     lost: u32,
     /// Number of upcoming responses to drop, per method.
-    dropped_answers: BTreeMap<RaftMethod, u32>,
+    dropped_responses: BTreeMap<RaftMethod, u32>,
     calls: BTreeMap<RaftMethod, u64>,
     rng: StdRng,
     /// Calls in progress. They continue after the caller times out, as they would on another machine.
@@ -58,7 +58,7 @@ impl SimulatedNetwork {
             delay: Duration::ZERO..Duration::ZERO,
             rate: None,
             lost: 0,
-            dropped_answers: BTreeMap::new(),
+            dropped_responses: BTreeMap::new(),
             calls: BTreeMap::new(),
             rng: StdRng::seed_from_u64(seed),
             processing: JoinSet::new(),
@@ -120,7 +120,7 @@ impl SimulatedNetwork {
         net.lost = 0;
         net.delay = Duration::ZERO..Duration::ZERO;
         net.rate = None;
-        net.dropped_answers.clear();
+        net.dropped_responses.clear();
     }
 
     /// Sets the range of message delays.
@@ -134,8 +134,8 @@ impl SimulatedNetwork {
     }
 
     /// Drops the responses to the next `count` calls of this method. The calls are still processed.
-    pub fn drop_answers(&self, method: RaftMethod, count: u32) {
-        self.0.lock().dropped_answers.insert(method, count);
+    pub fn drop_responses(&self, method: RaftMethod, count: u32) {
+        self.0.lock().dropped_responses.insert(method, count);
     }
 
     /// Returns the number of calls of this method so far.
@@ -157,9 +157,9 @@ impl SimulatedNetwork {
         (!lost && !cut, Duration::from_micros(micros) + Duration::from_secs_f64(carried))
     }
 
-    fn drops_answer(&self, method: RaftMethod) -> bool {
+    fn drops_response(&self, method: RaftMethod) -> bool {
         let mut net = self.0.lock();
-        let Some(left) = net.dropped_answers.get_mut(&method) else { return false };
+        let Some(left) = net.dropped_responses.get_mut(&method) else { return false };
         let swallows = *left > 0;
         *left = left.saturating_sub(1);
         swallows
@@ -176,14 +176,14 @@ impl SimulatedNetwork {
         let replica = net.servers.get(to)?.clone();
         *net.calls.entry(method).or_default() += 1;
         while net.processing.try_join_next().is_some() {}
-        let (answer, answered) = tokio::sync::oneshot::channel();
+        let (sender, receiver) = tokio::sync::oneshot::channel();
         net.processing.spawn(async move {
             let served = replica.serve(method, body).await;
             drop(replica);
             // The caller may have timed out.
-            let _ = answer.send(served.map_err(|error| CallError::Refused(error.to_string())));
+            let _ = sender.send(served.map_err(|error| CallError::Refused(error.to_string())));
         });
-        Some(answered)
+        Some(receiver)
     }
 }
 
@@ -201,26 +201,26 @@ impl RaftTransport for SimulatedTransport {
         body: Bytes,
         deadline: Instant,
     ) -> Result<Bytes, CallError> {
-        let lost = |way: &str| CallError::Unknown(format!("the {way} was lost"));
+        let lost = |direction: &str| CallError::Unknown(format!("the {direction} was lost"));
         let (arrives, delay) = self.fabric.plan_delivery(&self.from, &server.id, body.len());
         tokio::time::sleep(delay).await;
         if !arrives {
             tokio::time::sleep_until(deadline).await;
             return Err(lost("call"));
         }
-        let Some(answered) = self.fabric.process_call(&server.id, method, body) else {
+        let Some(receiver) = self.fabric.process_call(&server.id, method, body) else {
             return Err(CallError::NotSent(format!("server {} is not running", server.id)));
         };
-        let answer = match tokio::time::timeout_at(deadline, answered).await {
-            Ok(Ok(answer)) => answer,
+        let sender = match tokio::time::timeout_at(deadline, receiver).await {
+            Ok(Ok(sender)) => sender,
             Ok(Err(_)) | Err(_) => return Err(lost("answer")),
         };
-        let (arrives, delay) = self.fabric.plan_delivery(&server.id, &self.from, answer.as_ref().map_or(0, Bytes::len));
+        let (arrives, delay) = self.fabric.plan_delivery(&server.id, &self.from, sender.as_ref().map_or(0, Bytes::len));
         tokio::time::sleep(delay).await;
-        if !arrives || self.fabric.drops_answer(method) {
+        if !arrives || self.fabric.drops_response(method) {
             tokio::time::sleep_until(deadline).await;
             return Err(lost("answer"));
         }
-        answer
+        sender
     }
 }

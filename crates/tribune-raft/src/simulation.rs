@@ -149,11 +149,11 @@ impl SimulatedDisk {
 
     /// Cuts the power: any unsynced write may be lost, and open handles can no longer write.
     pub fn cut_power(&self) {
-        let mut platter = self.0.lock();
-        let platter = &mut *platter;
-        platter.generation += 1;
-        platter.log.cut_power(&mut platter.rng);
-        platter.journal.cut_power(&mut platter.rng);
+        let mut disk = self.0.lock();
+        let disk = &mut *disk;
+        disk.generation += 1;
+        disk.log.cut_power(&mut disk.rng);
+        disk.journal.cut_power(&mut disk.rng);
     }
 
     /// Returns a separate disk with the same content, like a backup.
@@ -224,11 +224,11 @@ pub(crate) struct OpenedSimulatedDisk {
 
 impl OpenedSimulatedDisk {
     fn with_content<T>(&self, work: impl FnOnce(&mut DiskContent) -> Result<T, io::Error>) -> Result<T, io::Error> {
-        let mut platter = self.disk.0.lock();
-        if platter.generation != self.generation {
+        let mut disk = self.disk.0.lock();
+        if disk.generation != self.generation {
             return Err(io::Error::other("the power was cut"));
         }
-        work(&mut platter)
+        work(&mut disk)
     }
 
     /// The log's tables.
@@ -245,9 +245,9 @@ impl OpenedSimulatedDisk {
         self.disk.0.lock().snapshot.clone()
     }
 
-    pub(crate) fn store_snapshot(&self, pieces: Vec<Bytes>) -> Result<(), io::Error> {
-        self.with_content(|platter| {
-            platter.snapshot = Some(pieces);
+    pub(crate) fn store_snapshot(&self, chunks: Vec<Bytes>) -> Result<(), io::Error> {
+        self.with_content(|disk| {
+            disk.snapshot = Some(chunks);
             Ok(())
         })
     }
@@ -261,15 +261,15 @@ impl OpenedSimulatedDisk {
     }
 
     pub(crate) fn store_provisional_ceiling(&self, ceiling: Index) -> Result<(), io::Error> {
-        self.with_content(|platter| {
-            platter.provisional_ceiling = ceiling;
+        self.with_content(|disk| {
+            disk.provisional_ceiling = ceiling;
             Ok(())
         })
     }
 
     pub(crate) fn store_cluster(&self, cluster: &str) -> Result<(), io::Error> {
-        self.with_content(|platter| {
-            platter.cluster = Some(cluster.to_owned());
+        self.with_content(|disk| {
+            disk.cluster = Some(cluster.to_owned());
             Ok(())
         })
     }
@@ -277,7 +277,7 @@ impl OpenedSimulatedDisk {
 
 impl OpenedSimulatedFile {
     fn with_file<T>(&self, work: impl FnOnce(&mut SimulatedFile) -> Result<T, io::Error>) -> Result<T, io::Error> {
-        self.disk.with_content(|platter| work(if self.is_journal { &mut platter.journal } else { &mut platter.log }))
+        self.disk.with_content(|disk| work(if self.is_journal { &mut disk.journal } else { &mut disk.log }))
     }
 }
 

@@ -95,14 +95,14 @@ pub(crate) struct ReceivedSnapshot {
     /// Whether it is already on disk. Otherwise storing it needs disk space.
     pub(crate) is_written: bool,
     /// Prevents the next reception from overwriting its file.
-    pub(crate) turn: OwnedMutexGuard<()>,
+    pub(crate) guard: OwnedMutexGuard<()>,
 }
 
 #[derive(Debug)]
 struct NewestSnapshot {
     snapshot: Option<Snapshot>,
     /// When the last snapshot was started, regardless of its outcome.
-    begun: Option<Instant>,
+    started: Option<Instant>,
     /// Whether the next one is due regardless of the interval and of the log's growth.
     is_forced: bool,
 }
@@ -121,7 +121,7 @@ impl SnapshotStore {
             offload,
             interval,
             growth,
-            newest: Mutex::new(NewestSnapshot { snapshot, begun: None, is_forced: false }),
+            newest: Mutex::new(NewestSnapshot { snapshot, started: None, is_forced: false }),
             writing: Arc::default(),
             receiving: Arc::default(),
             received: Arc::default(),
@@ -137,7 +137,7 @@ impl SnapshotStore {
     /// Returns whether a snapshot is due: it was forced, the log has exceeded its budget, or the interval has elapsed
     /// and the log has grown enough to justify one.
     pub(crate) fn is_due(&self) -> bool {
-        let is_old = || self.newest.lock().begun.is_none_or(|begun| begun.elapsed() >= self.interval);
+        let is_old = || self.newest.lock().started.is_none_or(|started| started.elapsed() >= self.interval);
         let is_forced = self.newest.lock().is_forced;
         is_forced || self.growth.is_exceeded() || (self.growth.is_worth_snapshot() && is_old())
     }
@@ -151,7 +151,7 @@ impl SnapshotStore {
     pub(crate) async fn remove_before(&self, index: u64) -> Result<(), io::Error> {
         let SnapshotLocation::Directory(directory) = self.location.clone() else { return Ok(()) };
         self.discard_received().await;
-        let writing = self.take_turn(&self.writing).await?;
+        let writing = self.acquire_lock(&self.writing).await?;
         let remove = move || (file::remove_snapshots_before(&directory, index), writing);
         self.offload.run_blocking(remove).await?.0
     }
@@ -164,14 +164,14 @@ impl SnapshotStore {
     /// Decodes and verifies a snapshot that a leader sends, and writes its bytes to the disk meanwhile, so that
     /// [`Self::store_newest`] need not encode it again.
     async fn receive(&self, [decoded, hashed, written]: [Chunks; 3]) -> ReceptionOutcome {
-        let turn = self.take_turn(&self.receiving).await?;
-        let place = self.location.clone();
+        let guard = self.acquire_lock(&self.receiving).await?;
+        let location = self.location.clone();
         let received = self.received.clone();
         let is_abandoned = self.is_abandoned.clone();
         let receive = move || {
             let decode = || file::decode_arriving_chunks([decoded, hashed]);
-            let SnapshotLocation::Directory(directory) = place else {
-                return decode().map(|snapshot| ReceivedSnapshot { snapshot, is_written: false, turn });
+            let SnapshotLocation::Directory(directory) = location else {
+                return decode().map(|snapshot| ReceivedSnapshot { snapshot, is_written: false, guard });
             };
             *received.lock() = None;
             let (decoded, is_written) = thread::scope(|scope| {
@@ -183,7 +183,7 @@ impl SnapshotStore {
                 Ok(snapshot) if is_written => *received.lock() = Some(snapshot.meta.clone()),
                 _ => file::remove_received(&directory),
             }
-            decoded.map(|snapshot| ReceivedSnapshot { snapshot, is_written, turn })
+            decoded.map(|snapshot| ReceivedSnapshot { snapshot, is_written, guard })
         };
         self.offload.run_blocking(receive).await
     }
@@ -192,7 +192,7 @@ impl SnapshotStore {
     /// is still being received or installed.
     pub(crate) async fn discard_received(&self) {
         let SnapshotLocation::Directory(directory) = self.location.clone() else { return };
-        let Ok(turn) = self.receiving.clone().try_lock_owned() else { return };
+        let Ok(guard) = self.receiving.clone().try_lock_owned() else { return };
         if self.is_abandoned.load(Ordering::Relaxed) {
             return;
         }
@@ -200,50 +200,50 @@ impl SnapshotStore {
         let discard = move || {
             *received.lock() = None;
             file::remove_received(&directory);
-            drop(turn);
+            drop(guard);
         };
         // The closure cannot panic.
         let _ = self.offload.run_blocking(discard).await;
     }
 
     /// Acquires `lock`. Fails once writing is abandoned, because the directory may belong to another replica by then.
-    async fn take_turn(&self, lock: &Arc<tokio::sync::Mutex<()>>) -> Result<OwnedMutexGuard<()>, io::Error> {
-        let turn = lock.clone().lock_owned().await;
-        if self.is_abandoned.load(Ordering::Relaxed) { Err(file::abandoned_error()) } else { Ok(turn) }
+    async fn acquire_lock(&self, lock: &Arc<tokio::sync::Mutex<()>>) -> Result<OwnedMutexGuard<()>, io::Error> {
+        let guard = lock.clone().lock_owned().await;
+        if self.is_abandoned.load(Ordering::Relaxed) { Err(file::abandoned_error()) } else { Ok(guard) }
     }
 
     /// Persists a snapshot and makes it the newest. Ignores one that is older than the current newest.
     pub(crate) async fn store_newest(&self, meta: SnapshotMeta, state: Arc<State>) -> Result<(), io::Error> {
-        let asked = Instant::now();
-        let writing = self.take_turn(&self.writing).await?;
-        self.newest.lock().begun = Some(Instant::now());
+        let requested_at = Instant::now();
+        let writing = self.acquire_lock(&self.writing).await?;
+        self.newest.lock().started = Some(Instant::now());
         self.newest.lock().is_forced = false;
         if self.newest_snapshot().is_some_and(|newest| newest.meta.last_log_id >= meta.last_log_id) {
             return Ok(());
         }
         self.growth.reset_written();
-        let place = self.location.clone();
+        let location = self.location.clone();
         let written = (meta.clone(), state.clone());
-        metrics::histogram!("raft.snapshot.create").record(asked.elapsed().as_secs_f64() * 1e3);
-        let begun = Instant::now();
+        metrics::histogram!("raft.snapshot.create").record(requested_at.elapsed().as_secs_f64() * 1e3);
+        let started = Instant::now();
         let received = self.received.clone();
         let is_abandoned = self.is_abandoned.clone();
         let growth = self.growth.clone();
         let write = move || {
             let mut received = received.lock();
-            if let SnapshotLocation::Directory(directory) = &place
+            if let SnapshotLocation::Directory(directory) = &location
                 && received.take_if(|received| *received == written.0).is_some()
             {
                 return (file::finish_received(directory, &written.0), writing);
             }
             drop(received);
-            (place.write_snapshot(&written.0, &written.1, growth, &is_abandoned), writing)
+            (location.write_snapshot(&written.0, &written.1, growth, &is_abandoned), writing)
         };
         let (outcome, _one_at_a_time) = self.offload.run_in_background(write).await?;
         outcome?;
-        let took = begun.elapsed().as_secs_f64() * 1e3;
-        metrics::histogram!("raft.snapshot.persist").record(took);
-        metrics::histogram!("fsm.persist").record(took);
+        let elapsed = started.elapsed().as_secs_f64() * 1e3;
+        metrics::histogram!("raft.snapshot.persist").record(elapsed);
+        metrics::histogram!("fsm.persist").record(elapsed);
         self.growth.set_snapshot_bytes(self.location.snapshot_bytes(&meta));
         self.newest.lock().snapshot = Some(Snapshot { meta, snapshot: state });
         Ok(())
@@ -271,12 +271,12 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     /// A failed write, such as on a full disk, does not stop the replica: the log is retained, the previous snapshot
     /// remains the newest, and the next attempt follows after the snapshot interval.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let begun = Instant::now();
+        let started = Instant::now();
         if let Err(error) = self.snapshots.store_newest(self.meta.clone(), self.state.clone()).await {
             tracing::error!(%error, "failed to write snapshot; the log grows until one succeeds, check the free disk space");
             metrics::counter!("raft.snapshot.failed").increment(1);
         }
-        metrics::histogram!("raft.snapshot.takeSnapshot").record(begun.elapsed().as_secs_f64() * 1e3);
+        metrics::histogram!("raft.snapshot.takeSnapshot").record(started.elapsed().as_secs_f64() * 1e3);
         let nothing = || Snapshot { meta: SnapshotMeta::default(), snapshot: Arc::default() };
         Ok(self.snapshots.newest_snapshot().unwrap_or_else(nothing))
     }
@@ -302,16 +302,16 @@ mod tests {
         growth.start_tracking(100, 0, SINCE);
         let meta = SnapshotMeta { last_log_id: Some(log_id(1, 5)), ..SnapshotMeta::default() };
         let newest = Snapshot { meta: meta.clone(), snapshot: Arc::default() };
-        let place = SnapshotLocation::Nowhere;
+        let location = SnapshotLocation::Nowhere;
         let offload = BlockingPool::Inline;
-        let snapshots = SnapshotStore::new(place, offload, Duration::ZERO, growth.clone(), Some(newest));
+        let snapshots = SnapshotStore::new(location, offload, Duration::ZERO, growth.clone(), Some(newest));
         snapshots.store_newest(meta, Arc::default()).await.unwrap();
         assert_eq!(growth.next_snapshot_bytes_max(), SINCE);
     }
 
     fn store_in(directory: &Path) -> Arc<SnapshotStore> {
-        let place = SnapshotLocation::Directory(directory.to_owned());
-        Arc::new(SnapshotStore::new(place, BlockingPool::Threads, Duration::ZERO, LogGrowth::default(), None))
+        let location = SnapshotLocation::Directory(directory.to_owned());
+        Arc::new(SnapshotStore::new(location, BlockingPool::Threads, Duration::ZERO, LogGrowth::default(), None))
     }
 
     /// Byte by byte, so that a chunk ends in every place.

@@ -105,7 +105,7 @@ pub(crate) struct StateDivergence {
     pub(crate) index: u64,
     /// Positions in the list of servers: those that differ from the majority, or all with a hash at the index when
     /// there is no majority.
-    pub(crate) odd: Vec<usize>,
+    pub(crate) diverged: Vec<usize>,
     /// Whether a majority of the hashes at the index are equal, so that it is known which servers are wrong.
     pub(crate) decided: bool,
 }
@@ -114,23 +114,23 @@ pub(crate) struct StateDivergence {
 /// several indexes differ, reports the one at which the most servers have a hash.
 pub(crate) fn find_divergence(servers: &[Vec<(u64, String)>]) -> Option<StateDivergence> {
     let mut indexes: BTreeMap<u64, Vec<(usize, &str)>> = BTreeMap::new();
-    for (place, known) in servers.iter().enumerate() {
+    for (position, known) in servers.iter().enumerate() {
         for (index, hash) in known {
-            indexes.entry(*index).or_default().push((place, hash));
+            indexes.entry(*index).or_default().push((position, hash));
         }
     }
-    let voices = |index| indexes.get(&index).map_or(0, Vec::len);
+    let hash_count = |index| indexes.get(&index).map_or(0, Vec::len);
     let differing = indexes.iter().filter_map(|(index, hashes)| compare_at_index(*index, hashes));
-    differing.max_by_key(|divergence| (divergence.decided, voices(divergence.index)))
+    differing.max_by_key(|divergence| (divergence.decided, hash_count(divergence.index)))
 }
 
 fn compare_at_index(index: u64, hashes: &[(usize, &str)]) -> Option<StateDivergence> {
     let count = |hash: &str| hashes.iter().filter(|(_, other)| *other == hash).count();
     let usual = hashes.iter().map(|(_, hash)| *hash).max_by_key(|hash| count(hash))?;
     let decided = count(usual) * 2 > hashes.len();
-    let odd: Vec<usize> =
-        hashes.iter().filter(|(_, hash)| !decided || *hash != usual).map(|(place, _)| *place).collect();
-    (!odd.is_empty()).then_some(StateDivergence { index, odd, decided })
+    let diverged: Vec<usize> =
+        hashes.iter().filter(|(_, hash)| !decided || *hash != usual).map(|(position, _)| *position).collect();
+    (!diverged.is_empty()).then_some(StateDivergence { index, diverged, decided })
 }
 
 /// Returns a hash that is equal for equal states.
@@ -160,7 +160,8 @@ mod tests {
                 .collect()
         };
         let servers: Vec<Vec<(u64, String)>> = servers.iter().map(read).collect();
-        let expected = expected.map(|(index, odd, decided)| StateDivergence { index, odd: odd.to_vec(), decided });
+        let expected =
+            expected.map(|(index, diverged, decided)| StateDivergence { index, diverged: diverged.to_vec(), decided });
         assert_eq!(find_divergence(&servers), expected, "{servers:?}");
     }
 
@@ -168,7 +169,7 @@ mod tests {
     fn large_states_are_hashed_at_fewer_indexes() {
         let hashes = StateHashes::new(4, BlockingPool::Inline);
         let mut state = State::default();
-        let mut hashed = |size: usize, upto: u64| {
+        let mut hashed = |size: usize, up_to: u64| {
             for number in state.record_count()..size {
                 let put = KvPut {
                     key: KvKey::new(format!("{number}")).unwrap(),
@@ -179,7 +180,7 @@ mod tests {
                 state.apply(Index(1), &Command::Kv(Box::new(KvChange::Put(put))));
             }
             let before = hashes.recent_hashes().len();
-            (1..=upto).for_each(|index| hashes.hash_if_due(index, &state));
+            (1..=up_to).for_each(|index| hashes.hash_if_due(index, &state));
             hashes.recent_hashes().split_off(before).into_iter().map(|(index, _)| index).collect::<Vec<_>>()
         };
         assert_eq!(hashed(0, 16), [4, 8, 12, 16]);

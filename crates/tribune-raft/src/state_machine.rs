@@ -99,10 +99,10 @@ impl StateMachine {
                 ApplyResult::Outcome(CommandOutcome::Applied)
             }
             EntryPayload::Normal(LogProposal::Command(command, author)) => {
-                let begun = Instant::now();
+                let started = Instant::now();
                 let author = self.describe_author(author);
                 let effect = self.state.apply(index, &command);
-                self.metrics.record_command(&command, begun.elapsed());
+                self.metrics.record_command(&command, started.elapsed());
                 batch.topics.extend(effect.touched);
                 // An index shift also changes the index of every absent record.
                 batch.all_topics |= self.state.index() != index;
@@ -160,7 +160,7 @@ impl StateMachine {
         self.visible_index.raise(index);
         self.published.store(Arc::new(self.state.clone()));
         let term = self.applied.map_or(0, |id| id.committed_leader_id().term);
-        self.applied_term.send_if_modified(|told| std::mem::replace(told, term) != term);
+        self.applied_term.send_if_modified(|current| std::mem::replace(current, term) != term);
         self.applied_index.send_replace(index);
     }
 
@@ -189,7 +189,7 @@ impl StateMachine {
     }
 
     fn snapshot_builder(&self) -> SnapshotBuilder {
-        let begun = Instant::now();
+        let started = Instant::now();
         let state = match Fault::SnapshotAheadOfItself.is_planted() {
             true => self.before.clone(),
             false => self.state.clone(),
@@ -198,7 +198,7 @@ impl StateMachine {
         if let Some(history) = &self.history {
             history.history.note_snapshot();
         }
-        metrics::histogram!("raft.fsm.snapshot").record(begun.elapsed().as_secs_f64() * 1e3);
+        metrics::histogram!("raft.fsm.snapshot").record(started.elapsed().as_secs_f64() * 1e3);
         SnapshotBuilder { snapshots: self.snapshots.clone(), meta, state: state.into() }
     }
 }
@@ -237,8 +237,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         #[cfg(feature = "testing")]
         self.lapse.wait_delay().await;
         let mut effects = BatchEffects::default();
-        let mut answers = Vec::new();
-        let begun = Instant::now();
+        let mut responses = Vec::new();
+        let started = Instant::now();
         let mut entry_count = 0_u64;
         if Fault::AppliedOutOfOrder.is_planted() {
             return self.apply_out_of_order(entries).await;
@@ -246,10 +246,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some((entry, responder)) = entries.try_next().await? {
             let reply = self.apply_entry(entry, &mut effects).await?;
             entry_count += 1;
-            answers.extend(responder.map(|responder| (responder, reply)));
+            responses.extend(responder.map(|responder| (responder, reply)));
         }
         self.publish_state();
-        for (responder, reply) in answers {
+        for (responder, reply) in responses {
             responder.send(reply);
         }
         match effects.all_topics {
@@ -263,7 +263,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.metrics.batch_entries.set(entry_count as f64);
         self.metrics.applied_index.set(applied as f64);
         if !self.leads.load(Ordering::Relaxed) {
-            self.metrics.follower_batch.record(begun.elapsed().as_secs_f64() * 1e3);
+            self.metrics.follower_batch.record(started.elapsed().as_secs_f64() * 1e3);
         }
         Ok(())
     }
@@ -279,7 +279,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Arc<State>) -> Result<(), io::Error> {
-        let begun = Instant::now();
+        let started = Instant::now();
         self.snapshots.store_newest(meta.clone(), snapshot.clone()).await?;
         self.state = State::clone(&snapshot);
         self.applied = meta.last_log_id;
@@ -292,7 +292,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if !Fault::SnapshotUnannounced.is_planted() {
             self.watches.notify_all();
         }
-        metrics::histogram!("raft.fsm.restore").record(begun.elapsed().as_secs_f64() * 1e3);
+        metrics::histogram!("raft.fsm.restore").record(started.elapsed().as_secs_f64() * 1e3);
         Ok(())
     }
 

@@ -57,7 +57,7 @@ pub enum RaftMethod {
     /// Request the server's current vote.
     CurrentVote,
     /// Call the leader's service.
-    AskLeader,
+    LeaderService,
     /// Request a membership change or a progress report from the leader.
     Admin,
     /// Request the hashes of the server's recent states.
@@ -78,7 +78,7 @@ impl RaftMethod {
         Self::Propose,
         Self::ReadIndex,
         Self::CurrentVote,
-        Self::AskLeader,
+        Self::LeaderService,
         Self::Admin,
         Self::StateHashes,
         Self::DiskSpace,
@@ -96,7 +96,7 @@ impl RaftMethod {
             Self::Propose => "propose",
             Self::ReadIndex => "read-index",
             Self::CurrentVote => "current-vote",
-            Self::AskLeader => "ask",
+            Self::LeaderService => "ask",
             Self::Admin => "admin",
             Self::StateHashes => "hashes",
             Self::DiskSpace => "room",

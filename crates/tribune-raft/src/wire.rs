@@ -198,13 +198,13 @@ pub(crate) struct CurrentVoteReply {
 
 /// A request to the leader's service.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct AskLeaderCall {
-    pub(crate) question: Bytes,
+pub(crate) struct LeaderServiceCall {
+    pub(crate) request: Bytes,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum AskLeaderReply {
-    Answer(Bytes),
+pub(crate) enum LeaderServiceReply {
+    Response(Bytes),
     Failed(String),
     NotLeader,
 }

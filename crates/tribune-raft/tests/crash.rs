@@ -143,9 +143,9 @@ impl Model {
             }
             Operation::Vote(vote) => model.vote = Some(*vote),
             Operation::TruncateFrom(index) => model.entries.retain(|held, _| held < index),
-            Operation::Purge(upto) => {
-                model.entries.retain(|held, _| held > upto);
-                model.purged = Some(*upto);
+            Operation::Purge(up_to) => {
+                model.entries.retain(|held, _| held > up_to);
+                model.purged = Some(*up_to);
             }
         }
         model
@@ -210,8 +210,8 @@ async fn perform(log: &mut LogStore, operation: Operation) -> Option<Acknowledge
             let before = log.try_get_log_entries(index - 1..index).await.unwrap();
             log.truncate_after(before.first().map(|entry| entry.log_id)).await.unwrap();
         }
-        Operation::Purge(upto) => {
-            let entry = log.try_get_log_entries(upto..=upto).await.unwrap();
+        Operation::Purge(up_to) => {
+            let entry = log.try_get_log_entries(up_to..=up_to).await.unwrap();
             log.purge(entry[0].log_id).await.unwrap();
         }
     }
@@ -315,7 +315,7 @@ fn cut_everywhere(recording: Recording) -> (usize, Vec<String>) {
     let Recording { made, moments, models } = recording;
     let mut random = SplitMix64(11);
     let mut images = made.map(|synced| FileImage { synced, unsynced: vec![] });
-    let mut complaints = vec![];
+    let mut violations = vec![];
     let mut tried = 0;
     let end = Moment { file: 0, event: Event::Sync, acknowledged: models.len() - 1 };
     for (at, Moment { file, event, acknowledged }) in moments.iter().chain([&end]).enumerate() {
@@ -332,22 +332,22 @@ fn cut_everywhere(recording: Recording) -> (usize, Vec<String>) {
             disks.push(images.each_ref().map(|image| image.with(image.unsynced.len(), &mut survives)));
         }
         tried += disks.len();
-        let complaint = |disk| verify(disk, *acknowledged, &models).err();
-        complaints.extend(disks.into_iter().filter_map(complaint).map(|text| format!("event {at}: {text}")));
+        let violation = |disk| verify(disk, *acknowledged, &models).err();
+        violations.extend(disks.into_iter().filter_map(violation).map(|text| format!("event {at}: {text}")));
         images[*file].sync();
     }
-    (tried, complaints)
+    (tried, violations)
 }
 
 #[tokio::test]
 async fn acknowledged_writes_survive_power_loss_at_any_point() {
-    let (tried, complaints) = cut_everywhere(record(0..0).await);
+    let (tried, violations) = cut_everywhere(record(0..0).await);
     assert!(tried > 250, "only {tried} disks were tried");
-    assert_eq!(complaints.first(), None, "{} of {tried} disks are wrong", complaints.len());
+    assert_eq!(violations.first(), None, "{} of {tried} disks are wrong", violations.len());
 }
 
 #[tokio::test]
 async fn missing_fsync_is_detected() {
-    let (_, complaints) = cut_everywhere(record(20..22).await);
-    assert!(!complaints.is_empty(), "a log that does not sync passed");
+    let (_, violations) = cut_everywhere(record(20..22).await);
+    assert!(!violations.is_empty(), "a log that does not sync passed");
 }

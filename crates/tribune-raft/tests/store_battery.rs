@@ -15,8 +15,8 @@ use crate::state_hashes::StateHashes;
 use crate::state_machine::StateMachine;
 use crate::types::TypeConfig;
 
-fn machine(place: SnapshotLocation) -> StateMachine {
-    let snapshots = SnapshotStore::new(place, BlockingPool::Threads, Duration::ZERO, LogGrowth::default(), None);
+fn machine(location: SnapshotLocation) -> StateMachine {
+    let snapshots = SnapshotStore::new(location, BlockingPool::Threads, Duration::ZERO, LogGrowth::default(), None);
     let hashes = Arc::new(StateHashes::new(1, BlockingPool::Threads));
     StateMachine::new(Arc::new(snapshots), hashes, BlockingPool::Threads)
 }
@@ -34,10 +34,10 @@ struct OnDisk;
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for OnDisk {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
-        let place = tempfile::tempdir().unwrap();
-        let opened = RaftDataDirectory::open(&place.path().join("raft"), LogOptions::new("server")).unwrap();
+        let location = tempfile::tempdir().unwrap();
+        let opened = RaftDataDirectory::open(&location.path().join("raft"), LogOptions::new("server")).unwrap();
         let log = LogStore::start(opened.disk, opened.tail, BlockingPool::Threads).unwrap();
-        Ok((place, log, machine(SnapshotLocation::Directory(opened.directory.snapshots_path()))))
+        Ok((location, log, machine(SnapshotLocation::Directory(opened.directory.snapshots_path()))))
     }
 }
 

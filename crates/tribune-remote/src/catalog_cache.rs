@@ -429,7 +429,7 @@ pub(crate) async fn request_slice(
     if !topic.is_of_catalog() {
         return Ok(Err(CallError::Refused(format!("a slice contains only nodes, services and checks, not {topic:?}"))));
     }
-    let question = SliceRequest {
+    let request = SliceRequest {
         topic: topic.clone(),
         index: after,
         wait_ms: rpc::wait_ms(wait),
@@ -438,14 +438,14 @@ pub(crate) async fn request_slice(
         with_failover_group: true,
     };
     let kind = if after > Index(0) { RequestKind::Wait(wait) } else { RequestKind::Read };
-    let called = rpc::call_server(transport, datacenter, NodeCall::Slice, &question, kind, authority).await?;
-    let (answer, bytes): (Result<SliceResponse, CallErrorMessage>, _) = called;
-    Ok(answer.map_err(CallError::from).and_then(|answer| {
+    let called = rpc::call_server(transport, datacenter, NodeCall::Slice, &request, kind, authority).await?;
+    let (response, bytes): (Result<SliceResponse, CallErrorMessage>, _) = called;
+    Ok(response.map_err(CallError::from).and_then(|response| {
         let datacenter = datacenter.clone();
-        let state = state_from_records(answer.records)?;
+        let state = state_from_records(response.records)?;
         let records =
             FoundRecords { version: Some(rand::random()), ..FoundRecords::new(datacenter, state, authority.clone()) };
-        Ok(CatalogSlice { index: answer.index, records, version: None, bytes })
+        Ok(CatalogSlice { index: response.index, records, version: None, bytes })
     }))
 }
 
@@ -460,11 +460,11 @@ async fn request_query(
     let kind = if known.is_some() { RequestKind::Wait(QUERY_WAIT) } else { RequestKind::Read };
     let name = name.as_str().to_owned();
     let origin = origin.clone();
-    let question = PreparedQueryRequest { name, origin, known, wait_ms: rpc::wait_ms(QUERY_WAIT) };
-    let called = rpc::call_server(transport, datacenter, NodeCall::Query, &question, kind, authority).await?;
-    let (answer, bytes): (Result<PreparedQueryResponse, CallErrorMessage>, _) = called;
-    Ok(answer.map_err(CallError::from).and_then(|answer| {
-        let PreparedQueryResponse { mark, query, datacenter, records, age } = answer;
+    let request = PreparedQueryRequest { name, origin, known, wait_ms: rpc::wait_ms(QUERY_WAIT) };
+    let called = rpc::call_server(transport, datacenter, NodeCall::Query, &request, kind, authority).await?;
+    let (response, bytes): (Result<PreparedQueryResponse, CallErrorMessage>, _) = called;
+    Ok(response.map_err(CallError::from).and_then(|response| {
+        let PreparedQueryResponse { mark, query, datacenter, records, age } = response;
         let state = state_from_records(records)?;
         let authority = authority.clone();
         let records =

@@ -111,8 +111,8 @@ impl Catalog for RemoteCatalog {
         let kind = RequestKind::Write;
         let called =
             rpc::call_server(transport, &self.datacenter, NodeCall::Propose, &command, kind, authority).await?;
-        let (answer, _): (Result<_, CallErrorMessage>, _) = called;
-        answer.map_err(CallError::from)
+        let (response, _): (Result<_, CallErrorMessage>, _) = called;
+        response.map_err(CallError::from)
     }
 }
 

@@ -22,7 +22,7 @@ use std::time::Duration;
 pub use acl_replication::{AclCopyRequest, AclUpdate};
 pub use admission::AdmissionWriter;
 pub(crate) use call_kind::{body_with_wait, call_kind};
-pub(crate) use client::{answered_at, call_server, send_call, wait_ms};
+pub(crate) use client::{call_server, responded_at, send_call, wait_ms};
 pub use client_report::ServiceClientObserver;
 pub(crate) use client_report::{ClientReport, REPORTED_CLIENTS_MAX, ReportedClient};
 pub(crate) use endpoints::RemoteEndpoints;
@@ -38,7 +38,7 @@ pub use provisional::RemoteProvisionalCatalog;
 pub use server::RpcService;
 
 /// Maximum response size in bytes. A larger slice is rejected rather than truncated.
-pub(crate) const ANSWER_BYTES_MAX: usize = 32 << 20;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// Timeout for receiving a complete response body.
 pub(crate) const COLLECT_MAX: Duration = Duration::from_secs(30);
 /// Maximum wait of a blocking call.

@@ -89,7 +89,7 @@ impl Uplink {
         authorizer: Option<Arc<UplinkAuthorizer>>,
         config: ForwardingConfig,
     ) -> Self {
-        let config = ForwardingConfig { keeps_catalog_answers: true, ..config };
+        let config = ForwardingConfig { caches_catalog_responses: true, ..config };
         let fetcher = Arc::new(ResponseFetcher::new(transport.clone(), config));
         let catalog_config = CatalogCacheConfig { fetch_timeout: SLICE_FETCH_TIMEOUT, ..CatalogCacheConfig::default() };
         let catalogs = CatalogCache::new(transport, catalog_config);
@@ -102,7 +102,7 @@ impl Uplink {
     }
 
     /// Serves an API request as a server would.
-    pub async fn answer<B>(&self, request: Request<B>) -> Response<RemoteBody>
+    pub async fn handle<B>(&self, request: Request<B>) -> Response<RemoteBody>
     where
         B: Body<Data = bytes::Bytes>,
         B::Error: std::error::Error + 'static,
@@ -117,7 +117,7 @@ impl Uplink {
         match named.map(|name| DatacenterName::new(name.to_lowercase())) {
             None => {
                 let client = client_of_cached_read(&forwarded);
-                let response = self.fetcher.answer(&self.transport.own, forwarded).await;
+                let response = self.fetcher.handle(&self.transport.own, forwarded).await;
                 if let Some(client) =
                     client.filter(|_| response.headers().get(headers::CACHE).is_some_and(|it| it == "HIT"))
                 {
@@ -125,7 +125,7 @@ impl Uplink {
                 }
                 response
             }
-            Some(Ok(datacenter)) => self.fetcher.answer(&datacenter, forwarded).await,
+            Some(Ok(datacenter)) => self.fetcher.handle(&datacenter, forwarded).await,
             Some(Err(_)) => ForwardError::UnknownDatacenter.to_response(),
         }
     }

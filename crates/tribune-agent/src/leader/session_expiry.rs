@@ -235,7 +235,7 @@ impl SessionLeases {
 
 #[async_trait]
 impl LeaderService for SessionLeases {
-    async fn ask(&self, question: Bytes) -> Result<Bytes, String> {
+    async fn handle(&self, question: Bytes) -> Result<Bytes, String> {
         match SessionRenewal::decode_request(&question) {
             Some(id) => {
                 let begun = Instant::now();
@@ -308,7 +308,7 @@ mod tests {
         }
 
         async fn ask(&self, session: &SessionId) -> Result<Bytes, tribune_raft::Error> {
-            self.replica.ask_leader(SessionRenewal::encode_request(session).into()).await
+            self.replica.call_leader(SessionRenewal::encode_request(session).into()).await
         }
 
         async fn end(self, task: tokio::task::JoinHandle<()>) {

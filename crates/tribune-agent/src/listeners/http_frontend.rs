@@ -320,7 +320,7 @@ impl Backend {
         }
         match self {
             Self::Server(datacenters, service, _) if datacenters.is_remote(request) => {
-                let forward = async |request| datacenters.answer(request).await;
+                let forward = async |request| datacenters.handle(request).await;
                 Box::pin(service.handle_by_forwarding(take(request), forward)).await
             }
             Self::Client(uplink, service, metrics)
@@ -329,7 +329,7 @@ impl Backend {
                 let method = request.method().clone();
                 let uri = request.uri().clone();
                 let begun = Instant::now();
-                let forward = async |request| uplink.answer(request).await.into_response();
+                let forward = async |request| uplink.handle(request).await.into_response();
                 let response = Box::pin(service.handle_by_forwarding(take(request), forward)).await;
                 metrics.record_response(&method, uri.path(), response.status(), begun.elapsed());
                 response

@@ -142,7 +142,7 @@ impl ServerOperations for RunningNode {
     ) -> Result<Response<Bytes>, OperationError> {
         let federation = self.federation().ok_or_else(|| host_error(NO_PATH_TO_DATACENTER))?;
         let request = build_request(call)?.map(Full::new);
-        let asking = async { collect_response(federation.forwarder.answer(datacenter, request).await).await };
+        let asking = async { collect_response(federation.forwarder.handle(datacenter, request).await).await };
         let answered = tokio::time::timeout(FORWARD_TIMEOUT, asking).await;
         answered.map_err(|_| host_error("the remote datacenter did not respond in time"))?
     }

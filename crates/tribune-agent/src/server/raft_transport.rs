@@ -11,7 +11,7 @@ use tribune_raft::{BODY_BYTES_MAX, RaftMethod, RaftTransport, ServerInfo};
 
 use super::server_addresses::ServerAddresses;
 
-const _: () = assert!(BODY_BYTES_MAX <= tribune_net::ANSWER_BYTES_MAX, "responses must fit");
+const _: () = assert!(BODY_BYTES_MAX <= tribune_net::RESPONSE_BYTES_MAX, "responses must fit");
 
 /// Carries Raft RPCs between the servers of a datacenter. Heartbeats, entries and snapshots use separate connections to
 /// avoid head-of-line blocking. So do calls made to the leader for client requests: their connections run on the
@@ -50,7 +50,7 @@ impl RaftTransport for HttpRaftTransport {
             RaftMethod::TransferLeader | RaftMethod::StateHashes | RaftMethod::DiskSpace => {
                 self.log_client.post(&to, &path, body, deadline).await
             }
-            RaftMethod::Propose | RaftMethod::AskLeader | RaftMethod::Admin => {
+            RaftMethod::Propose | RaftMethod::LeaderService | RaftMethod::Admin => {
                 self.request_client.post(&to, &path, body, deadline).await
             }
         };

@@ -154,7 +154,7 @@ impl RpcServer {
             return Ok(self.issuer()?.respond(request).await?.into_response());
         }
         if request.uri().path() == KEYRING_PATH {
-            return Ok(self.answer_keyring_request(request).await?.into_response());
+            return Ok(self.handle_sealed_keyring_request(request).await?.into_response());
         }
         if request.uri().path() == TAKEOVER_PATH {
             let missing = || (StatusCode::NOT_FOUND, "this server has no takeover.http".to_owned());
@@ -162,16 +162,16 @@ impl RpcServer {
             let call = read_message(request, TAKEOVER_REQUEST_BYTES_MAX).await?;
             return Ok(encode_message(&Box::pin(coordinator.answer(call)).await)?.into_response());
         }
-        Ok(self.rpc_service.answer_call(request).await.into_response())
+        Ok(self.rpc_service.handle_call(request).await.into_response())
     }
 
     /// Gossip keys are never sent in clear text.
-    async fn answer_keyring_request(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+    async fn handle_sealed_keyring_request(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {
         if !self.is_encrypted(&request) {
             return Err((StatusCode::FORBIDDEN, "this call requires TLS; set a certificate on all servers".to_owned()));
         }
         let sealed = read_body(request, KEYRING_REQUEST_BYTES_MAX, BODY_TIMEOUT).await?;
-        self.pool.answer_keyring_request(&sealed).map_err(|why| (StatusCode::FORBIDDEN, why))
+        self.pool.handle_sealed_keyring_request(&sealed).map_err(|why| (StatusCode::FORBIDDEN, why))
     }
 
     fn issuer(&self) -> Result<&CertificateIssuer, RpcRefusal> {

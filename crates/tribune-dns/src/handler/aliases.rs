@@ -50,7 +50,7 @@ impl DnsHandler {
         let until = Instant::now() + RESOLVE_NAMES_TIMEOUT;
         for name in names {
             if !deferred.config.zone.contains(name) {
-                draft.add_external_records(name, &self.ask_recursors(deferred, name, kind, until).await);
+                draft.add_external_records(name, &self.query_recursors(deferred, name, kind, until).await);
                 continue;
             }
             let mut followed = match timeout_at(until, self.follow_alias(deferred, name.clone())).await {
@@ -59,7 +59,7 @@ impl DnsHandler {
                 _ => FollowedAlias { marks: vec![ExtendedDnsError::NoReachableAuthority], ..FollowedAlias::default() },
             };
             if let Some(outside) = followed.outside.filter(|_| deferred.recurses) {
-                followed.records.extend(self.ask_recursors(deferred, &outside, kind, until).await);
+                followed.records.extend(self.query_recursors(deferred, &outside, kind, until).await);
             }
             draft.add_external_records(name, &followed.records);
             for mark in followed.marks {
@@ -70,7 +70,7 @@ impl DnsHandler {
     }
 
     /// Returns the records of a name outside the zone, or none if they do not arrive in time.
-    async fn ask_recursors(
+    async fn query_recursors(
         &self,
         deferred: &DeferredQuery,
         name: &DomainName,
@@ -115,8 +115,8 @@ impl DnsHandler {
         match resolve_prepared_query(question, zone).unwrap_or_else(from_state) {
             DnsResolution::Answer(draft) | DnsResolution::UnknownAddress(draft) => Some(draft),
             DnsResolution::AskRemote { target, unknown } => {
-                let asked = RemoteDnsQuestion { question: question.clone(), target, unknown };
-                Some(self.ask_remote(deferred, &asked).await)
+                let lookup = RemoteDnsQuestion { question: question.clone(), target, unknown };
+                Some(self.query_remote(deferred, &lookup).await)
             }
             // Neither applies to an ANY question about the zone.
             DnsResolution::OutsideZone | DnsResolution::NotImplemented => None,

@@ -35,12 +35,12 @@ impl DnsHandler {
         &self,
         reply: &DnsReply<'_>,
         slot: DnsCacheSlot<'_>,
-        asked: RemoteDnsQuestion,
+        lookup: RemoteDnsQuestion,
         out: &mut Vec<u8>,
     ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
         let config = &*reply.context.config;
         let remote = &self.sources.remote;
-        let cached = match &asked.target {
+        let cached = match &lookup.target {
             RemoteDnsTarget::Datacenter { datacenter, subject } => {
                 let origin = query_origin(&config.zone, datacenter, reply.source());
                 remote.cached(datacenter, subject, &origin, &config.authority).map(single_part)
@@ -52,24 +52,24 @@ impl DnsHandler {
                 return Ok(reply.write_code(ResponseCode::ServFail, out));
             }
             RemoteDnsTarget::Search(search) => {
-                if let Some(service) = asked.unknown.dependencies.service() {
+                if let Some(service) = lookup.unknown.dependencies.service() {
                     self.note_questions(service, reply, 1);
                 }
                 remote.cached_search(search, &config.authority)
             }
         };
-        let Some(records) = cached else { return Err(Box::new(DeferredLookup::AskRemote(asked))) };
+        let Some(records) = cached else { return Err(Box::new(DeferredLookup::AskRemote(lookup))) };
         let records = without_expired(records, config);
-        self.note_prepared_query(&asked, &records, &config.zone, reply.client);
+        self.note_prepared_query(&lookup, &records, &config.zone, reply.client);
         // A prepared query's result also depends on its definition and on the client, which no version covers.
-        let is_kept = !asked.is_prepared_query();
+        let is_kept = !lookup.is_prepared_query();
         let cache = slot.cache;
         let key = slot.key.for_other_datacenter();
         if is_kept && let Some(prepared) = cache.get_remote(&key, &records) {
             return Ok(reply.write_prepared(prepared, out));
         }
-        let draft = draft_remote(config, &asked.question, &records, reply.source());
-        reply.write_draft(draft, asked.question.record_type, out, |prepared, _| {
+        let draft = draft_remote(config, &lookup.question, &records, reply.source());
+        reply.write_draft(draft, lookup.question.record_type, out, |prepared, _| {
             if is_kept {
                 cache.insert_remote(&key, prepared, &records);
             }
@@ -77,10 +77,10 @@ impl DnsHandler {
     }
 
     /// Fetches the remote records and drafts the answer, which is a SERVFAIL if they are unavailable.
-    pub(super) async fn ask_remote(&self, deferred: &DeferredQuery, asked: &RemoteDnsQuestion) -> AnswerDraft {
+    pub(super) async fn query_remote(&self, deferred: &DeferredQuery, lookup: &RemoteDnsQuestion) -> AnswerDraft {
         let config = &*deferred.config;
         let remote = &self.sources.remote;
-        let fetched = match &asked.target {
+        let fetched = match &lookup.target {
             RemoteDnsTarget::Datacenter { datacenter, subject } => {
                 let origin = query_origin(&config.zone, datacenter, deferred.source);
                 remote.fetch(datacenter, subject, &origin, &config.authority).await.map(single_part)
@@ -89,12 +89,12 @@ impl DnsHandler {
         };
         match fetched {
             Ok(records) => {
-                self.note_prepared_query(asked, &records, &config.zone, deferred.peer.ip());
-                draft_remote(config, &asked.question, &without_expired(records, config), deferred.source)
+                self.note_prepared_query(lookup, &records, &config.zone, deferred.peer.ip());
+                draft_remote(config, &lookup.question, &without_expired(records, config), deferred.source)
             }
-            Err(CallError::Refused(_) | CallError::Denied(_)) => asked.unknown.clone(),
+            Err(CallError::Refused(_) | CallError::Denied(_)) => lookup.unknown.clone(),
             Err(CallError::NotSent(_) | CallError::Unknown(_)) => {
-                if asked.is_prepared_query() {
+                if lookup.is_prepared_query() {
                     metrics::counter!("dns.queries_unanswered").increment(1);
                 }
                 AnswerDraft::unreachable()
@@ -103,9 +103,9 @@ impl DnsHandler {
     }
 
     /// Records a question for a prepared query of the local datacenter as one for the query's service.
-    fn note_prepared_query(&self, asked: &RemoteDnsQuestion, records: &FederatedRecords, zone: &Zone, client: IpAddr) {
+    fn note_prepared_query(&self, lookup: &RemoteDnsQuestion, records: &FederatedRecords, zone: &Zone, client: IpAddr) {
         if let Some(query) = records.parts.first().and_then(|part| part.query.as_ref())
-            && matches!(&asked.target, RemoteDnsTarget::Datacenter { datacenter, .. } if *datacenter == zone.datacenter)
+            && matches!(&lookup.target, RemoteDnsTarget::Datacenter { datacenter, .. } if *datacenter == zone.datacenter)
             && let Some(observe) = &self.sources.on_service_query
         {
             observe(&FoldedName::new(&query.service.service), client, 1, SystemTime::now().into());

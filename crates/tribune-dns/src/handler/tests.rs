@@ -20,7 +20,7 @@ use crate::source::NoOtherDatacenters;
 /// A server that has this state.
 fn server(state: Option<Arc<State>>, remote: Arc<dyn RemoteLookup>, config: LiveDnsConfig) -> DnsHandler {
     let cached = state.is_some();
-    let catalog = Servers { state: state.unwrap_or_default(), is_whole: true, cached, are_there: false };
+    let catalog = Servers { state: state.unwrap_or_default(), is_whole: true, cached, are_reachable: false };
     let sources = DnsSources { catalog: Arc::new(catalog), has_whole_catalog: true, remote, on_service_query: None };
     DnsHandler::new(sources, config, Vec::new())
 }
@@ -183,7 +183,7 @@ async fn recursion_flood_evicts_only_its_own_queries() {
     handler.config.replace(Config { recursors, ..Config::clone(&handler.config.load()) });
     let context = handler.context();
     let mut cache = cache();
-    let mut ask = |client: u8, name: &str| {
+    let mut lookup = |client: u8, name: &str| {
         let from = SocketAddr::from(([127, 0, 0, client], 5353));
         let packet = foreign(name);
         match handler.answer_packet(&context, &mut cache, &packet, from, DnsTransport::Udp, &mut Vec::new()) {
@@ -191,9 +191,9 @@ async fn recursion_flood_evicts_only_its_own_queries() {
             DnsPacketOutcome::Reply | DnsPacketOutcome::Ignored => panic!("expected a deferred query"),
         }
     };
-    let elsewhere = ask(1, "web.service.dc2.consul");
-    let mut flood: Vec<_> = (0..1500).map(|number| ask(1, &format!("n{number}.example.org"))).collect();
-    let other = ask(2, "example.org");
+    let elsewhere = lookup(1, "web.service.dc2.consul");
+    let mut flood: Vec<_> = (0..1500).map(|number| lookup(1, &format!("n{number}.example.org"))).collect();
+    let other = lookup(2, "example.org");
     // The oldest questions of the flood are answered at once, without the recursor.
     let given_up = flood.remove(1500 - RECURSIONS_MAX);
     assert_eq!(handler.run_deferred(given_up).await.unwrap()[3] & 0x0f, 2, "SERVFAIL");
@@ -207,11 +207,11 @@ struct Servers {
     /// Whether the whole state is returned instead of only the requested part.
     is_whole: bool,
     cached: bool,
-    are_there: bool,
+    are_reachable: bool,
 }
 
 impl Servers {
-    fn new(cached: bool, are_there: bool) -> Arc<Self> {
+    fn new(cached: bool, are_reachable: bool) -> Arc<Self> {
         use tribune_core::{Command, Index, InstanceId, Node, NodeName, Registration, SmallMap};
         use tribune_core::{ServiceInstance, ServiceName};
         let registration = Registration {
@@ -229,7 +229,7 @@ impl Servers {
         };
         let mut state = State::default();
         state.apply(Index(1), &Command::from(registration));
-        Arc::new(Self { state: Arc::new(state), is_whole: false, cached, are_there })
+        Arc::new(Self { state: Arc::new(state), is_whole: false, cached, are_reachable })
     }
 
     fn slice(&self, topic: &Topic) -> Arc<State> {
@@ -247,11 +247,11 @@ impl Catalog for Servers {
     }
 
     fn is_current(&self, _: &Topic, _: &Authority) -> bool {
-        self.are_there
+        self.are_reachable
     }
 
     async fn read(&self, topic: &Topic, _: ReadConsistency, _: &Authority) -> Result<Arc<State>, CallError> {
-        if self.are_there { Ok(self.slice(topic)) } else { Err(away()) }
+        if self.are_reachable { Ok(self.slice(topic)) } else { Err(unreachable_error()) }
     }
 
     async fn wait_for_change(&self, _: &Topic, _: Index, _: Duration, _: &Authority) -> Result<Arc<State>, CallError> {
@@ -263,7 +263,7 @@ impl Catalog for Servers {
     }
 }
 
-fn away() -> CallError {
+fn unreachable_error() -> CallError {
     CallError::NotSent("no server is reachable".to_owned())
 }
 
@@ -296,7 +296,7 @@ impl RemoteLookup for Servers {
     }
 
     async fn search(&self, _: &ServiceSearch, _: &Authority) -> Result<FederatedRecords, CallError> {
-        Err(away())
+        Err(unreachable_error())
     }
 }
 
@@ -314,11 +314,11 @@ impl Servers {
         let service = tribune_core::prepared_query::ServiceQuery { service: "web".into(), ..Default::default() };
         let query =
             Some(Arc::new(tribune_core::prepared_query::PreparedQueryDefinition { service, ..Default::default() }));
-        let there = DatacenterName::new("dc3").unwrap();
+        let remote = DatacenterName::new("dc3").unwrap();
         match name.as_str() {
             "here" => Ok(records(datacenter, web, query)),
-            "there" => Ok(records(&there, web, query)),
-            "lost" => Err(away()),
+            "there" => Ok(records(&remote, web, query)),
+            "lost" => Err(unreachable_error()),
             _ => Ok(records(datacenter, Arc::default(), None)),
         }
     }
@@ -330,18 +330,18 @@ async fn resolve(handler: &DnsHandler, name: &str) -> (u8, Vec<String>, bool) {
     let context = handler.context();
     let mut out = Vec::new();
     let next = handler.answer_packet(&context, &mut cache(), &packet, PEER, DnsTransport::Udp, &mut out);
-    let asked = matches!(next, DnsPacketOutcome::Deferred(_));
+    let is_deferred = matches!(next, DnsPacketOutcome::Deferred(_));
     if let DnsPacketOutcome::Deferred(deferred) = next {
         out = handler.run_deferred(deferred).await.unwrap();
     }
     let message = Message::from_vec(&out).unwrap();
     let addresses = message.answers.iter().map(|record| record.data.to_string()).collect();
-    (out[3] & 0x0f, addresses, asked)
+    (out[3] & 0x0f, addresses, is_deferred)
 }
 
-fn agent(cached: bool, are_there: bool) -> DnsHandler {
+fn agent(cached: bool, are_reachable: bool) -> DnsHandler {
     let config = Config { translate_wan_addrs: true, ..config() };
-    let servers = Servers::new(cached, are_there);
+    let servers = Servers::new(cached, are_reachable);
     let sources =
         DnsSources { catalog: servers.clone(), has_whole_catalog: false, remote: servers, on_service_query: None };
     DnsHandler::new(sources, LiveDnsConfig::new(config), Vec::new())
@@ -349,60 +349,60 @@ fn agent(cached: bool, are_there: bool) -> DnsHandler {
 
 #[tokio::test]
 async fn client_agent_queries_servers_on_cache_miss() {
-    let home = "10.0.0.1".to_owned();
-    for (cached, asked) in [(true, false), (false, true)] {
+    let local = "10.0.0.1".to_owned();
+    for (cached, is_deferred) in [(true, false), (false, true)] {
         let agent = agent(cached, true);
         for name in ["web.service.consul", "web.service.dc1.consul", "n1.node.consul", "12.node.consul"] {
-            assert_eq!(resolve(&agent, name).await, (0, vec![home.clone()], asked), "{name}");
+            assert_eq!(resolve(&agent, name).await, (0, vec![local.clone()], is_deferred), "{name}");
         }
-        assert_eq!(resolve(&agent, "db.service.consul").await, (3, Vec::new(), asked));
+        assert_eq!(resolve(&agent, "db.service.consul").await, (3, Vec::new(), is_deferred));
         assert_eq!(resolve(&agent, "7f000001.addr.consul").await, (0, vec!["127.0.0.1".to_owned()], false));
         assert_eq!(resolve(&agent, "nonsense.consul").await, (3, Vec::new(), false));
         assert_eq!(resolve(&agent, "example.org").await, (5, Vec::new(), false));
     }
-    let lonely = agent(false, false);
-    assert_eq!(resolve(&lonely, "web.service.consul").await, (2, Vec::new(), true));
-    assert_eq!(resolve(&lonely, "7f000001.addr.consul").await, (0, vec!["127.0.0.1".to_owned()], false));
+    let isolated = agent(false, false);
+    assert_eq!(resolve(&isolated, "web.service.consul").await, (2, Vec::new(), true));
+    assert_eq!(resolve(&isolated, "7f000001.addr.consul").await, (0, vec!["127.0.0.1".to_owned()], false));
 }
 
 #[tokio::test]
 async fn remote_answers_are_cached_and_use_wan_addresses() {
-    for (cached, asked) in [(true, false), (false, true)] {
+    for (cached, is_deferred) in [(true, false), (false, true)] {
         let agent = agent(cached, true);
         let wan = vec!["198.51.100.1".to_owned()];
         for name in ["web.service.dc2.consul", "n1.node.dc2.consul"] {
-            assert_eq!(resolve(&agent, name).await, (0, wan.clone(), asked), "{name}");
+            assert_eq!(resolve(&agent, name).await, (0, wan.clone(), is_deferred), "{name}");
         }
-        assert_eq!(resolve(&agent, "db.service.dc2.consul").await, (3, Vec::new(), asked));
+        assert_eq!(resolve(&agent, "db.service.dc2.consul").await, (3, Vec::new(), is_deferred));
     }
     // The shared cache keeps datacenters separate.
     let agent = agent(true, true);
     let mut cache = cache();
-    let mut ask = |name: &str| {
+    let mut lookup = |name: &str| {
         let mut out = Vec::new();
         let context = agent.context();
         agent.answer_packet(&context, &mut cache, &foreign(name), PEER, DnsTransport::Udp, &mut out);
         Message::from_vec(&out).unwrap().answers[0].data.to_string()
     };
     for _ in 0..3 {
-        assert_eq!(ask("web.service.consul"), "10.0.0.1");
-        assert_eq!(ask("web.service.dc2.consul"), "198.51.100.1");
-        assert_eq!(ask("web.service.dc1.consul"), "10.0.0.1");
+        assert_eq!(lookup("web.service.consul"), "10.0.0.1");
+        assert_eq!(lookup("web.service.dc2.consul"), "198.51.100.1");
+        assert_eq!(lookup("web.service.dc1.consul"), "10.0.0.1");
     }
 }
 
 #[tokio::test]
 async fn client_agent_executes_prepared_queries_on_servers() {
-    let home = vec!["10.0.0.1".to_owned()];
+    let local = vec!["10.0.0.1".to_owned()];
     let wan = vec!["198.51.100.1".to_owned()];
-    for (cached, asked) in [(true, false), (false, true)] {
+    for (cached, is_deferred) in [(true, false), (false, true)] {
         let agent = agent(cached, true);
-        for (name, found) in [("here", &home), ("there", &wan), ("here.query.dc2", &wan)] {
+        for (name, found) in [("here", &local), ("there", &wan), ("here.query.dc2", &wan)] {
             let name = if name.contains('.') { format!("{name}.consul") } else { format!("{name}.query.consul") };
-            assert_eq!(resolve(&agent, &name).await, (0, found.clone(), asked), "{name}");
+            assert_eq!(resolve(&agent, &name).await, (0, found.clone(), is_deferred), "{name}");
         }
-        assert_eq!(resolve(&agent, "there.query.dc1.consul").await, (0, wan.clone(), asked));
-        assert_eq!(resolve(&agent, "absent.query.consul").await, (3, Vec::new(), asked));
+        assert_eq!(resolve(&agent, "there.query.dc1.consul").await, (0, wan.clone(), is_deferred));
+        assert_eq!(resolve(&agent, "absent.query.consul").await, (3, Vec::new(), is_deferred));
         // An unknown result is SERVFAIL, not NXDOMAIN.
         assert_eq!(resolve(&agent, "lost.query.consul").await, (2, Vec::new(), true));
     }
@@ -412,15 +412,15 @@ async fn client_agent_executes_prepared_queries_on_servers() {
 async fn prepared_query_results_do_not_leak_between_questions() {
     let agent = agent(true, true);
     let mut cache = cache();
-    let mut ask = |name: &str| {
+    let mut lookup = |name: &str| {
         let mut out = Vec::new();
         agent.answer_packet(&agent.context(), &mut cache, &foreign(name), PEER, DnsTransport::Udp, &mut out);
         Message::from_vec(&out).unwrap().answers[0].data.to_string()
     };
     for _ in 0..2 {
-        assert_eq!(ask("here.query.consul"), "10.0.0.1");
-        assert_eq!(ask("there.query.consul"), "198.51.100.1");
-        assert_eq!(ask("web.service.dc2.consul"), "198.51.100.1");
+        assert_eq!(lookup("here.query.consul"), "10.0.0.1");
+        assert_eq!(lookup("there.query.consul"), "198.51.100.1");
+        assert_eq!(lookup("web.service.dc2.consul"), "198.51.100.1");
     }
 }
 
@@ -438,10 +438,10 @@ fn with_query(remote: Arc<dyn RemoteLookup>, datacenters: Vec<String>) -> DnsHan
 
 #[tokio::test]
 async fn server_fails_over_prepared_query_without_local_instances() {
-    for (cached, asked) in [(true, false), (false, true)] {
+    for (cached, is_deferred) in [(true, false), (false, true)] {
         let fails_over = with_query(Servers::new(cached, true), vec!["dc3".to_owned()]);
-        let home = vec!["10.0.0.1".to_owned()];
-        assert_eq!(resolve(&fails_over, "there.query.consul").await, (0, home, asked));
+        let local = vec!["10.0.0.1".to_owned()];
+        assert_eq!(resolve(&fails_over, "there.query.consul").await, (0, local, is_deferred));
     }
     let stays = with_query(Servers::new(true, true), Vec::new());
     assert_eq!(resolve(&stays, "there.query.consul").await, (3, Vec::new(), false));

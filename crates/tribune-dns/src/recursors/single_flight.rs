@@ -128,14 +128,14 @@ impl RecursorFlights {
         Some(flight)
     }
 
-    /// Returns the answer of a flight. One client runs its `ask`; if that client is cancelled, another takes over.
+    /// Returns the answer of a flight. One client runs its `lookup`; if that client is cancelled, another takes over.
     pub(super) async fn wait_for_answer(
         &self,
         flight: &RecursorFlight,
-        ask: impl Future<Output = Option<Vec<u8>>>,
+        lookup: impl Future<Output = Option<Vec<u8>>>,
     ) -> Option<Vec<u8>> {
         let run = || async move {
-            let answer = tokio::time::timeout_at(flight.deadline, ask).await.ok().flatten();
+            let answer = tokio::time::timeout_at(flight.deadline, lookup).await.ok().flatten();
             self.table.lock().finish_flight(flight, answer.is_some(), Instant::now());
             answer
         };

@@ -16,7 +16,7 @@ use tribune_core::{
 use tribune_dns::{Config, DnsServer, DnsSockets, DnsSources, LiveDnsConfig, NoOtherDatacenters};
 
 /// Longer than any answer takes, short enough for a failing test.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A catalog that tests change at will.
 #[derive(Default)]
@@ -118,7 +118,7 @@ impl Server {
     /// Stops; fails when anything keeps running.
     pub(crate) async fn stop(mut self) {
         self.shutdown.cancel();
-        tokio::time::timeout(PATIENCE, &mut self.task).await.expect("a server that stops").unwrap().unwrap();
+        tokio::time::timeout(TIMEOUT, &mut self.task).await.expect("a server that stops").unwrap().unwrap();
     }
 
     /// Runs blocking client code beside the server.
@@ -146,7 +146,7 @@ impl Client {
         let loopback: IpAddr = if server.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
         let socket = UdpSocket::bind((loopback, 0)).unwrap();
         socket.connect(server).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self { server, socket }
     }
 
@@ -175,7 +175,7 @@ impl Client {
 
     pub(crate) fn tcp(&self, question: &Message) -> Message {
         let mut stream = TcpStream::connect(self.server).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         send_tcp(&mut stream, &question.to_vec().unwrap());
         Message::from_vec(&receive_tcp(&mut stream).unwrap()).unwrap()
     }

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use harness::{Client, PATIENCE, Server, config, question, receive_tcp, send_tcp, with_edns};
+use harness::{Client, Server, TIMEOUT, config, question, receive_tcp, send_tcp, with_edns};
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::{RData, RecordType};
@@ -34,8 +34,8 @@ async fn srv_answers_include_addresses_over_udp_and_tcp() {
             assert!(plain.metadata.authoritative && !plain.metadata.truncation);
             assert_eq!(plain.metadata.id, 4711);
 
-            let asked = with_edns(question("web.service.consul.", RecordType::SRV), 1232);
-            for answer in [client.udp(&asked), client.tcp(&asked)] {
+            let query = with_edns(question("web.service.consul.", RecordType::SRV), 1232);
+            for answer in [client.udp(&query), client.tcp(&query)] {
                 assert_eq!((answer.answers.len(), answer.additionals.len()), (10, 20));
                 assert_eq!(answer.edns.as_ref().unwrap().max_payload(), 1232);
                 let addresses: BTreeSet<_> = answer.additionals.iter().map(|record| &record.name).collect();
@@ -59,8 +59,8 @@ async fn udp_answers_are_capped_regardless_of_edns_size() {
     server
         .client(|client| {
             for offered in [1232, 4096, 65_535] {
-                let asked = with_edns(question("web.service.consul.", RecordType::A), offered).to_vec().unwrap();
-                let answer = client.exchange(&asked);
+                let query = with_edns(question("web.service.consul.", RecordType::A), offered).to_vec().unwrap();
+                let answer = client.exchange(&query);
                 assert!((1000..=1232).contains(&answer.len()), "{} bytes for {offered}", answer.len());
                 // A client that offered a larger size gets the TC flag, so that it retries over TCP.
                 let message = Message::from_vec(&answer).unwrap();
@@ -75,19 +75,19 @@ async fn udp_answers_are_capped_regardless_of_edns_size() {
 #[tokio::test(flavor = "multi_thread")]
 async fn catalog_and_config_changes_apply_to_next_answer() {
     let server = Server::start(config());
-    let ask = || server.client(|client| client.udp(&question("late.service.consul.", RecordType::A)));
-    assert_eq!(code(&ask().await), ResponseCode::NXDomain);
+    let lookup = || server.client(|client| client.udp(&question("late.service.consul.", RecordType::A)));
+    assert_eq!(code(&lookup().await), ResponseCode::NXDomain);
     server.catalog.register("late", 1, "10.9.0.1");
-    assert_eq!(ask().await.answers.len(), 1);
+    assert_eq!(lookup().await.answers.len(), 1);
     server.catalog.register("late", 2, "10.9.0.2");
-    assert_eq!(ask().await.answers.len(), 2);
+    assert_eq!(lookup().await.answers.len(), 2);
     server.catalog.register("other", 1, "10.9.0.3");
-    assert_eq!(ask().await.answers.len(), 2);
+    assert_eq!(lookup().await.answers.len(), 2);
 
     let mut reloaded = config();
     reloaded.zone.udp_answer_limit = 1;
     server.config.replace(reloaded);
-    assert_eq!(ask().await.answers.len(), 1);
+    assert_eq!(lookup().await.answers.len(), 1);
     server.stop().await;
 }
 
@@ -214,11 +214,11 @@ async fn answers_of_concurrent_questions_never_mix() {
             let client = Client::new(address);
             for round in 0..500u16 {
                 let number = (round + u16::from(offset)) % 20 + 1;
-                let mut asked = question(&format!("svc{number}.service.consul."), RecordType::A);
-                asked.metadata.id = round;
-                let answer = client.udp(&asked);
+                let mut query = question(&format!("svc{number}.service.consul."), RecordType::A);
+                query.metadata.id = round;
+                let answer = client.udp(&query);
                 assert_eq!(answer.metadata.id, round);
-                assert_eq!(answer.queries, asked.queries);
+                assert_eq!(answer.queries, query.queries);
                 let expected = RData::A(Ipv4Addr::new(10, 2, 0, number as u8).into());
                 assert_eq!(answer.answers.iter().map(|record| &record.data).collect::<Vec<_>>(), [&expected]);
             }
@@ -240,7 +240,7 @@ async fn tcp_connection_is_reused_and_closed_when_idle() {
         .client(|client| {
             let connect = || {
                 let stream = TcpStream::connect(client.server).unwrap();
-                stream.set_read_timeout(Some(PATIENCE)).unwrap();
+                stream.set_read_timeout(Some(TIMEOUT)).unwrap();
                 stream
             };
             let mut stream = connect();
@@ -272,7 +272,7 @@ async fn idle_connections_do_not_block_new_ones() {
     server
         .client(|client| {
             let packet = question("web.service.consul.", RecordType::A).to_vec().unwrap();
-            let ask = |stream: &mut TcpStream| {
+            let lookup = |stream: &mut TcpStream| {
                 send_tcp(stream, &packet);
                 receive_tcp(stream).map(|answer| Message::from_vec(&answer).unwrap().answers.len())
             };
@@ -280,17 +280,17 @@ async fn idle_connections_do_not_block_new_ones() {
                 let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
                 socket.bind(&std::net::SocketAddr::from((from, 0)).into()).unwrap();
                 socket.connect(&client.server.into()).unwrap();
-                socket.set_read_timeout(Some(PATIENCE)).unwrap();
+                socket.set_read_timeout(Some(TIMEOUT)).unwrap();
                 TcpStream::from(socket)
             };
             let mut modest = connect([127, 0, 0, 2]);
-            assert_eq!(ask(&mut modest).unwrap(), 10);
+            assert_eq!(lookup(&mut modest).unwrap(), 10);
             let idle: Vec<_> = (0..100).map(|_| connect([127, 0, 0, 1])).collect();
             // New connections from any address succeed, and other clients keep their existing ones.
             for from in [[127, 0, 0, 1], [127, 0, 0, 3]] {
-                assert_eq!(ask(&mut connect(from)).unwrap(), 10);
+                assert_eq!(lookup(&mut connect(from)).unwrap(), 10);
             }
-            assert_eq!(ask(&mut modest).unwrap(), 10);
+            assert_eq!(lookup(&mut modest).unwrap(), 10);
             drop(idle);
         })
         .await;
@@ -300,7 +300,7 @@ async fn idle_connections_do_not_block_new_ones() {
 /// A recursor that answers every question with one address, after `lies` forged answers.
 fn recursor(lies: usize, code: ResponseCode) -> (std::net::SocketAddr, std::thread::JoinHandle<()>) {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let address = socket.local_addr().unwrap();
     let thread = std::thread::spawn(move || {
         let mut buffer = [0; 4096];
@@ -311,12 +311,12 @@ fn recursor(lies: usize, code: ResponseCode) -> (std::net::SocketAddr, std::thre
                 Err(_) => return,
             }
         };
-        let asked = Message::from_vec(&buffer[..length]).unwrap();
-        let mut answer = asked.clone();
+        let query = Message::from_vec(&buffer[..length]).unwrap();
+        let mut answer = query.clone();
         answer.metadata.message_type = hickory_proto::op::MessageType::Response;
         answer.metadata.recursion_available = true;
         answer.metadata.response_code = code;
-        let name = asked.queries[0].name().clone();
+        let name = query.queries[0].name().clone();
         let data = RData::A(Ipv4Addr::new(192, 0, 2, 1).into());
         answer.answers.push(hickory_proto::rr::Record::from_rdata(name, 60, data));
         for _ in 0..lies {
@@ -330,7 +330,7 @@ fn recursor(lies: usize, code: ResponseCode) -> (std::net::SocketAddr, std::thre
 }
 
 /// Two recursors in turn may each take their time, and the client still has its answer.
-fn asking(recursors: Vec<std::net::SocketAddr>) -> tribune_dns::Config {
+fn with_recursors(recursors: Vec<std::net::SocketAddr>) -> tribune_dns::Config {
     tribune_dns::Config { recursors, recursor_timeout: Duration::from_millis(4500), ..config() }
 }
 
@@ -338,7 +338,7 @@ fn asking(recursors: Vec<std::net::SocketAddr>) -> tribune_dns::Config {
 async fn recursors_are_tried_in_order() {
     let (failing, first) = recursor(0, ResponseCode::ServFail);
     let (working, second) = recursor(3, ResponseCode::NoError);
-    let settings = asking(vec![failing, working]);
+    let settings = with_recursors(vec![failing, working]);
     let server = Server::start(settings);
     let answer = server.client(|client| client.udp(&question("www.Example.com.", RecordType::A))).await;
     assert_eq!((answer.metadata.id, code(&answer)), (4711, ResponseCode::NoError));
@@ -354,12 +354,12 @@ async fn external_cnames_are_resolved() {
     // As in Consul, only node lookups pass on the recursor's TTL.
     for (name, ttls) in [("host.service", vec![0, 0]), ("db.node", vec![0, 60]), ("db.service", vec![0, 0, 0])] {
         let (address, thread) = recursor(0, ResponseCode::NoError);
-        let server = Server::start(asking(vec![address]));
+        let server = Server::start(with_recursors(vec![address]));
         server.catalog.register("host", 1, "www.example.com");
         server.catalog.register_node("db", "www.example.com");
         server.catalog.register("db", 1, "db.node.consul");
-        let asked = question(&format!("{name}.consul."), RecordType::A);
-        let answer = server.client(move |client| client.udp(&asked)).await;
+        let query = question(&format!("{name}.consul."), RecordType::A);
+        let answer = server.client(move |client| client.udp(&query)).await;
         assert_eq!(answer.answers.iter().map(|record| record.ttl).collect::<Vec<_>>(), ttls, "{name}");
         assert_eq!(answer.answers.last().unwrap().name.to_ascii(), "www.example.com.");
         thread.join().unwrap();
@@ -371,21 +371,21 @@ async fn external_cnames_are_resolved() {
 #[tokio::test(flavor = "multi_thread")]
 async fn recursion_requires_rd_flag() {
     let recursor = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let server = Server::start(asking(vec![recursor.local_addr().unwrap()]));
+    let server = Server::start(with_recursors(vec![recursor.local_addr().unwrap()]));
     server.catalog.register("host", 1, "www.example.com");
-    let ask = |name: &'static str, kind| {
+    let lookup = |name: &'static str, kind| {
         let mut question = question(name, kind);
         question.metadata.recursion_desired = false;
         server.client(move |client| [client.udp(&question), client.tcp(&question)])
     };
-    for answer in ask("www.example.com.", RecordType::A).await {
+    for answer in lookup("www.example.com.", RecordType::A).await {
         assert_eq!(code(&answer), ResponseCode::Refused);
         assert!(answer.metadata.recursion_available, "recursion is still advertised");
     }
-    for answer in ask("host.service.consul.", RecordType::A).await {
+    for answer in lookup("host.service.consul.", RecordType::A).await {
         assert_eq!(answer.answers.len(), 1, "the alias alone");
     }
-    for answer in ask("9.9.9.10.in-addr.arpa.", RecordType::PTR).await {
+    for answer in lookup("9.9.9.10.in-addr.arpa.", RecordType::PTR).await {
         assert_eq!(code(&answer), ResponseCode::NXDomain);
     }
     recursor.set_nonblocking(true).unwrap();
@@ -399,16 +399,16 @@ async fn recursion_requires_rd_flag() {
 async fn wildcard_listener_replies_from_queried_address() {
     // Some machines that run tests have no IPv6.
     let has_ipv6 = UdpSocket::bind("[::1]:0").is_ok();
-    for (listens, asked) in [("0.0.0.0", "127.0.0.2"), ("::", "127.0.0.2"), ("::", "::1")] {
+    for (listens, query) in [("0.0.0.0", "127.0.0.2"), ("::", "127.0.0.2"), ("::", "::1")] {
         if listens == "::" && !has_ipv6 {
             continue;
         }
         let (address, thread) = recursor(0, ResponseCode::NoError);
-        let settings = asking(vec![address]);
+        let settings = with_recursors(vec![address]);
         let server = Server::start_on(listens.parse().unwrap(), settings, Arc::new(NoOtherDatacenters));
-        let asked = (asked.parse::<IpAddr>().unwrap(), server.address.port());
+        let query = (query.parse::<IpAddr>().unwrap(), server.address.port());
         let answers = tokio::task::spawn_blocking(move || {
-            let client = Client::new(asked.into());
+            let client = Client::new(query.into());
             ["web.service.consul.", "www.example.com."].map(|name| client.udp(&question(name, RecordType::A)))
         });
         let [ours, forwarded] = answers.await.unwrap();
@@ -427,12 +427,12 @@ async fn recursion_fails_on_timeout_or_for_disallowed_client() {
     let mut closed = settings.clone();
     closed.recursion_allowed.clear();
     let server = Server::start(settings);
-    let ask = || server.client(|client| client.udp(&question("www.example.com.", RecordType::A)));
-    let failed = ask().await;
+    let lookup = || server.client(|client| client.udp(&question("www.example.com.", RecordType::A)));
+    let failed = lookup().await;
     assert_eq!(code(&failed), ResponseCode::ServFail);
     assert!(failed.metadata.recursion_available);
     server.config.replace(closed);
-    let refused = ask().await;
+    let refused = lookup().await;
     assert_eq!(code(&refused), ResponseCode::Refused);
     assert!(!refused.metadata.recursion_available);
     server.stop().await;
@@ -448,8 +448,8 @@ async fn rate_limit_drops_or_truncates_udp_answers() {
         .client(|client| {
             let packet = question("web.service.consul.", RecordType::A).to_vec().unwrap();
             client.socket.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
-            let begun = Instant::now();
-            let mut took = Duration::ZERO;
+            let started = Instant::now();
+            let mut elapsed = Duration::ZERO;
             for _ in 0..200 {
                 client.socket.send(&packet).unwrap();
             }
@@ -457,7 +457,7 @@ async fn rate_limit_drops_or_truncates_udp_answers() {
             let mut slipped = 0;
             let mut buffer = [0; 4096];
             while let Ok(length) = client.receive(&mut buffer) {
-                took = begun.elapsed();
+                elapsed = started.elapsed();
                 let answer = Message::from_vec(&buffer[..length]).unwrap();
                 match answer.metadata.truncation {
                     true => slipped += 1,
@@ -466,8 +466,8 @@ async fn rate_limit_drops_or_truncates_udp_answers() {
                 assert!(answer.metadata.truncation != (length > packet.len()));
             }
             // Five for each second of the clock that the flood has touched.
-            let most = 5 * (took.as_secs() as usize + 2);
-            assert!((5..=most).contains(&full), "{full} full answers in {took:?}");
+            let limit = 5 * (elapsed.as_secs() as usize + 2);
+            assert!((5..=limit).contains(&full), "{full} full answers in {elapsed:?}");
             let others = 200 - full;
             assert!((others * 2 / 5..=others / 2).contains(&slipped), "{slipped} hints for {others}");
             assert_eq!(client.tcp(&question("web.service.consul.", RecordType::A)).answers.len(), 10);
@@ -523,8 +523,8 @@ async fn remote_datacenter_names_are_resolved() {
             let answer = client.udp(&question("far.service.dc2.consul.", RecordType::SRV));
             let RData::SRV(srv) = &answer.answers[0].data else { panic!("no SRV record") };
             assert_eq!(srv.target.to_ascii(), "0a070001.addr.dc2.consul.");
-            let away = client.udp(&question("far.service.dc3.consul.", RecordType::SRV));
-            assert_eq!(code(&away), ResponseCode::ServFail);
+            let unreachable = client.udp(&question("far.service.dc3.consul.", RecordType::SRV));
+            assert_eq!(code(&unreachable), ResponseCode::ServFail);
             let unknown = client.udp(&question("far.service.dc4.consul.", RecordType::SRV));
             assert_eq!((code(&unknown), unknown.authorities.len()), (ResponseCode::NXDomain, 1));
         })
@@ -540,14 +540,14 @@ async fn an_alias_to_an_unreachable_datacenter_is_a_failure() {
     }
     server
         .client(|client| {
-            let ask = |name, kind| {
+            let lookup = |name, kind| {
                 let response = client.udp(&question(name, kind));
                 (code(&response), response.answers.len())
             };
-            assert_eq!(ask("to-dc2.service.consul.", RecordType::A), (ResponseCode::NoError, 2));
-            assert_eq!(ask("to-dc3.service.consul.", RecordType::A), (ResponseCode::ServFail, 0));
-            assert_eq!(ask("to-dc3.service.consul.", RecordType::SRV), (ResponseCode::NoError, 1));
-            assert_eq!(ask("to-dc4.service.consul.", RecordType::A), (ResponseCode::NoError, 1));
+            assert_eq!(lookup("to-dc2.service.consul.", RecordType::A), (ResponseCode::NoError, 2));
+            assert_eq!(lookup("to-dc3.service.consul.", RecordType::A), (ResponseCode::ServFail, 0));
+            assert_eq!(lookup("to-dc3.service.consul.", RecordType::SRV), (ResponseCode::NoError, 1));
+            assert_eq!(lookup("to-dc4.service.consul.", RecordType::A), (ResponseCode::NoError, 1));
         })
         .await;
     server.stop().await;

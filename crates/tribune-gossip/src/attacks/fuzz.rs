@@ -22,14 +22,14 @@ impl GossipTransport for BlackholeTransport {
 
 #[test]
 fn fuzz_gossip_packet() {
-    let mut own = ghost(0);
+    let mut own = forged_peer(0);
     attack(async |node| own = node.peer().await);
     let broadcasts = [
         GossipBroadcast::Event(UserEvent::new("id", "deploy", vec![1, 2])),
-        GossipBroadcast::Newer { key: ghost(1).key, version: GossipVersion::new(2) },
-        GossipBroadcast::ForceLeave { peer: ghost(2), prune: true },
+        GossipBroadcast::Newer { key: forged_peer(1).key, version: GossipVersion::new(2) },
+        GossipBroadcast::ForceLeave { peer: forged_peer(2), prune: true },
     ];
-    let start = packet(own, 1..3, Some(&GossipBroadcast::Facts(facts("ghost-0", 1))));
+    let start = packet(own, 1..3, Some(&GossipBroadcast::Metadata(metadata("ghost-0", 1))));
     let seeds = broadcasts.iter().map(encode_message);
     let seeds = seeds.map(|last| [start.clone(), (last.len() as u16).to_be_bytes().to_vec(), last].concat());
     fuzz_target!(seeds, "", |body| {
@@ -40,19 +40,21 @@ fn fuzz_gossip_packet() {
 #[test]
 fn fuzz_gossip_request() {
     let version = GossipVersion::new(1);
-    let records = vec![PeerRecord { peer: ghost(1), incarnation: 0, life: PeerState::Suspect, version, seconds: 1 }];
+    let records =
+        vec![PeerRecord { peer: forged_peer(1), incarnation: 0, state: PeerState::Suspect, version, seconds: 1 }];
     let purpose = PushPullPurpose::Join;
-    let from = ghost(0);
-    let sync = PushPullRequest { purpose, from, facts: facts("ghost-0", 1), records, lamport: 7, events: vec![1] };
+    let from = forged_peer(0);
+    let sync =
+        PushPullRequest { purpose, from, metadata: metadata("ghost-0", 1), records, lamport: 7, events: vec![1] };
     let requests = [
         GossipRequest::Sync(Box::new(sync)),
-        GossipRequest::Tell { facts: vec![facts("a", 2)], events: vec![UserEvent::new("id", "deploy", vec![1])] },
+        GossipRequest::Push { metadata: vec![metadata("a", 2)], events: vec![UserEvent::new("id", "deploy", vec![1])] },
         GossipRequest::Ping { target: MemberKey::of("a", "a"), suspected: Some(u16::MAX) },
     ];
     fuzz_target!(requests.iter().map(encode_message), "", |body| {
         let Some(request) = decode_message::<GossipRequest>(body) else { return false };
         assert_eq!(decode_message::<GossipRequest>(&encode_message(&request)).as_ref(), Some(&request));
-        attack(async |node| drop(node.ask(&request).await));
+        attack(async |node| drop(node.call(&request).await));
         true
     });
 }

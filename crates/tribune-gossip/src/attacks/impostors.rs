@@ -28,7 +28,7 @@ async fn send(to: &AttackedNode, from: GossipPeer, changes: &[(GossipPeer, State
 /// Waits until the node has handled the packets sent so far and published the result, and returns its view of `b`.
 async fn settled_view(node: &AttackedNode, round: usize) -> GossipMember {
     let name = format!("ghost-{round}");
-    send(node, ghost(round), &[], &GossipBroadcast::Facts(facts(&name, 1))).await;
+    send(node, forged_peer(round), &[], &GossipBroadcast::Metadata(metadata(&name, 1))).await;
     eventually("the marker is shown", async || node.pool.members().iter().any(|it| it.name == name)).await;
     node.pool.members().iter().find(|member| member.name == "b").unwrap().clone()
 }
@@ -39,27 +39,27 @@ async fn forged_gossip_cannot_change_live_member() {
     let before = settled_view(&a, 1).await;
     let real = b.peer().await;
     let later = GossipPeer { generation: GossipVersion::new(real.generation.get() + NEARLY_TOO_FAR), ..real };
-    let moved = GossipPeer { address: ghost(0).address, ..later };
-    let demoted = facts("b", later.generation.get());
+    let moved = GossipPeer { address: forged_peer(0).address, ..later };
+    let demoted = metadata("b", later.generation.get());
     let leaving = MemberMetadata { leaving: true, tags: before.tags.clone(), ..demoted.clone() };
-    let record = |peer, life| PeerRecord { peer, incarnation: 0, life, version: later.generation, seconds: 0 };
-    let nothing = GossipBroadcast::Facts(facts("nobody", 1));
+    let record = |peer, state| PeerRecord { peer, incarnation: 0, state, version: later.generation, seconds: 0 };
+    let nothing = GossipBroadcast::Metadata(metadata("nobody", 1));
     for attack in 2..=11 {
         match attack {
             2 => send(&a, moved, &[], &nothing).await,
-            3 => send(&a, ghost(0), &[(moved, State::Alive)], &nothing).await,
-            4 => send(&a, ghost(0), &[(real, State::Down), (moved, State::Alive)], &nothing).await,
-            5 => send(&a, ghost(0), &[], &GossipBroadcast::Facts(demoted.clone())).await,
+            3 => send(&a, forged_peer(0), &[(moved, State::Alive)], &nothing).await,
+            4 => send(&a, forged_peer(0), &[(real, State::Down), (moved, State::Alive)], &nothing).await,
+            5 => send(&a, forged_peer(0), &[], &GossipBroadcast::Metadata(demoted.clone())).await,
             6 => drop(a.sync(vec![record(moved, PeerState::Alive)]).await),
             7 => drop(a.sync(vec![record(later, PeerState::Left)]).await),
             8 => drop(a.sync(vec![record(moved, PeerState::Left)]).await),
-            9 => a.tell(vec![demoted.clone()], Vec::new()).await,
-            10 => a.tell(vec![leaving.clone()], Vec::new()).await,
+            9 => a.push(vec![demoted.clone()], Vec::new()).await,
+            10 => a.push(vec![leaving.clone()], Vec::new()).await,
             // A departure that arrives while a forged suspicion is being probed.
             _ => {
                 let departures = async {
                     for _ in 0..200 {
-                        send(&a, ghost(0), &[(real, State::Down)], &nothing).await;
+                        send(&a, forged_peer(0), &[(real, State::Down)], &nothing).await;
                         tokio::task::yield_now().await;
                     }
                 };

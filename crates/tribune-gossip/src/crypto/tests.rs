@@ -4,7 +4,7 @@ use super::*;
 
 const OLD: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
 const NEW: &str = "AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=";
-const ODD: &str = "AwMDAwMDAwMDAwMDAwMDAwMDAwMDAwMD";
+const OTHER: &str = "AwMDAwMDAwMDAwMDAwMDAwMDAwMDAwMD";
 
 fn dc(name: &str) -> PoolLabel {
     PoolLabel::lan(&DatacenterName::new(name).unwrap())
@@ -17,7 +17,7 @@ fn new_crypto(label: PoolLabel, keys: &[&str]) -> GossipCrypto {
 
 #[test]
 fn packet_decrypts_with_any_installed_key() {
-    for keys in [&[][..], &[OLD], &[NEW], &[ODD]] {
+    for keys in [&[][..], &[OLD], &[NEW], &[OTHER]] {
         let one = new_crypto(dc("dc1"), keys);
         let two = new_crypto(dc("dc1"), keys);
         assert_eq!(two.open_packet(&one.seal_packet(b"hello")), Ok(b"hello".to_vec()));
@@ -68,35 +68,38 @@ fn response_is_bound_to_request_nonce() {
     let (request, nonce) = one.seal_request(b"question");
     let opened = two.open_request(&request).ok().unwrap();
     assert_eq!(opened.body, b"question");
-    let answer = two.seal_answer(&opened.envelope, b"answer");
-    assert_eq!(one.open_answer(nonce, &answer), Ok(b"answer".to_vec()));
+    let response = two.seal_response(&opened.envelope, b"answer");
+    assert_eq!(one.open_response(nonce, &response), Ok(b"answer".to_vec()));
     let (_, other) = one.seal_request(b"another question");
-    assert_eq!(one.open_answer(other, &answer), Err(GossipRefusal::Undecryptable), "a replayed response");
-    assert!(one.open_request(&answer).is_err(), "sent back as a request");
-    assert!(one.open_answer(nonce, &request).is_err());
+    assert_eq!(one.open_response(other, &response), Err(GossipRefusal::Undecryptable), "a replayed response");
+    assert!(one.open_request(&response).is_err(), "sent back as a request");
+    assert!(one.open_response(nonce, &request).is_err());
 }
 
 #[test]
 fn response_is_encrypted_with_key_of_request() {
-    let away = new_crypto(dc("dc1"), &[OLD]);
-    let there = new_crypto(dc("dc1"), &[NEW, OLD]);
-    let (request, nonce) = away.seal_request(b"question");
-    let opened = there.open_request(&request).ok().unwrap();
+    let outdated = new_crypto(dc("dc1"), &[OLD]);
+    let rotated = new_crypto(dc("dc1"), &[NEW, OLD]);
+    let (request, nonce) = outdated.seal_request(b"question");
+    let opened = rotated.open_request(&request).ok().unwrap();
     assert!(opened.envelope.old_key);
-    assert_eq!(away.open_answer(nonce, &there.seal_answer(&opened.envelope, b"answer")), Ok(b"answer".to_vec()));
+    assert_eq!(
+        outdated.open_response(nonce, &rotated.seal_response(&opened.envelope, b"answer")),
+        Ok(b"answer".to_vec())
+    );
 }
 
 #[test]
 fn key_removal_never_causes_plaintext_response() {
-    let away = new_crypto(dc("dc1"), &[OLD]);
-    let there = new_crypto(dc("dc1"), &[NEW, OLD]);
-    let (request, nonce) = away.seal_request(b"question");
-    let opened = there.open_request(&request).ok().unwrap();
-    there.set_keyring(Keyring::new(NEW).unwrap());
-    let answer = there.seal_answer(&opened.envelope, b"secret words");
-    assert!(!answer.windows(6).any(|part| part == b"secret"));
-    let told = GossipRefusal::RefusedByOther(GossipRefusal::Undecryptable.to_string());
-    assert_eq!(away.open_answer(nonce, &answer), Err(told));
+    let outdated = new_crypto(dc("dc1"), &[OLD]);
+    let rotated = new_crypto(dc("dc1"), &[NEW, OLD]);
+    let (request, nonce) = outdated.seal_request(b"question");
+    let opened = rotated.open_request(&request).ok().unwrap();
+    rotated.set_keyring(Keyring::new(NEW).unwrap());
+    let response = rotated.seal_response(&opened.envelope, b"secret words");
+    assert!(!response.windows(6).any(|part| part == b"secret"));
+    let reported = GossipRefusal::RefusedByOther(GossipRefusal::Undecryptable.to_string());
+    assert_eq!(outdated.open_response(nonce, &response), Err(reported));
 }
 
 #[test]
@@ -106,8 +109,8 @@ fn datacenter_mismatch_is_reported_on_both_sides() {
     let (request, nonce) = theirs.seal_request(b"question");
     let refusal = ours.open_request(&request).err().unwrap();
     assert!(refusal.to_string().contains("this agent is in datacenter 'dc1', the other in 'dc2'"), "{refusal}");
-    let told = theirs.open_answer(nonce, &ours.encode_refusal(&refusal)).unwrap_err().to_string();
-    assert!(told.contains("this agent is in datacenter 'dc2', the other in 'dc1'"), "{told}");
+    let reported = theirs.open_response(nonce, &ours.encode_refusal(&refusal)).unwrap_err().to_string();
+    assert!(reported.contains("this agent is in datacenter 'dc2', the other in 'dc1'"), "{reported}");
 }
 
 #[test]
@@ -115,9 +118,9 @@ fn plaintext_rejection_reason_is_sanitized() {
     let ours = new_crypto(dc("dc1"), &[OLD]);
     let (_, nonce) = ours.seal_request(b"question");
     let evil = GossipRefusal::RefusedByOther(format!("\u{1b}[2J{}", "x".repeat(10_000)));
-    let told = ours.open_answer(nonce, &ours.encode_refusal(&evil)).unwrap_err().to_string();
-    assert!(told.len() <= REASON_BYTES_MAX && !told.contains('\u{1b}'));
-    assert_eq!(ours.open_answer(nonce, &[VERSION, REFUSAL]), Err(GossipRefusal::RefusedByOther(String::new())));
+    let reported = ours.open_response(nonce, &ours.encode_refusal(&evil)).unwrap_err().to_string();
+    assert!(reported.len() <= REASON_BYTES_MAX && !reported.contains('\u{1b}'));
+    assert_eq!(ours.open_response(nonce, &[VERSION, REFUSAL]), Err(GossipRefusal::RefusedByOther(String::new())));
     assert_eq!(ours.open_request(&[9, 0, 0, 0]).err(), Some(GossipRefusal::Version(9)));
 }
 
@@ -135,8 +138,8 @@ fn members_in_adjacent_stages_understand_each_other() {
             assert_eq!(to.open_packet(&from.seal_packet(b"x")), Ok(b"x".to_vec()));
             assert_eq!(to.open_proof(&from.seal_proof(b"x")), Ok(b"x".to_vec()));
             let (request, nonce) = from.seal_request(b"x");
-            let answer = to.seal_answer(&to.open_request(&request).unwrap().envelope, b"y");
-            assert_eq!(from.open_answer(nonce, &answer), Ok(b"y".to_vec()));
+            let response = to.seal_response(&to.open_request(&request).unwrap().envelope, b"y");
+            assert_eq!(from.open_response(nonce, &response), Ok(b"y".to_vec()));
         }
     }
     assert_eq!(rollout[3].open_packet(&rollout[1].seal_packet(b"x")), Err(GossipRefusal::Plaintext));
@@ -144,14 +147,14 @@ fn members_in_adjacent_stages_understand_each_other() {
 
 #[test]
 fn keys_never_travel_in_plaintext() {
-    let stranger = new_crypto(dc("dc1"), &[]);
+    let foreign = new_crypto(dc("dc1"), &[]);
     let member = new_crypto(dc("dc1"), &[OLD]).with_stage(EncryptionStage::SendsPlaintext);
-    assert!(stranger.open_request(&member.seal_keyring_request(b"x").0).is_err());
-    assert!(stranger.open_proof(&member.seal_keyring_proof(b"x")).is_err());
-    assert_eq!(member.open_keyring_proof(&stranger.seal_proof(b"x")), Err(GossipRefusal::Plaintext));
+    assert!(foreign.open_request(&member.seal_keyring_request(b"x").0).is_err());
+    assert!(foreign.open_proof(&member.seal_keyring_proof(b"x")).is_err());
+    assert_eq!(member.open_keyring_proof(&foreign.seal_proof(b"x")), Err(GossipRefusal::Plaintext));
 
     // A forged response could otherwise offer keys to a member that encrypts.
     let member = member.with_stage(EncryptionStage::AcceptsPlaintext);
-    let forged = stranger.seal_answer(&stranger.open_request(&stranger.seal_request(b"x").0).unwrap().envelope, b"y");
-    assert_eq!(member.open_answer(member.seal_request(b"x").1, &forged), Err(GossipRefusal::Plaintext));
+    let forged = foreign.seal_response(&foreign.open_request(&foreign.seal_request(b"x").0).unwrap().envelope, b"y");
+    assert_eq!(member.open_response(member.seal_request(b"x").1, &forged), Err(GossipRefusal::Plaintext));
 }

@@ -2,8 +2,8 @@
 //!
 //! All members named in packets and exchanges pass through it. It rejects generations that no honest node can have
 //! reached, and new members when the pool is full. Naming members in packets is cheap for the sender, so only a limited
-//! number are admitted that way until their facts are known. Changes that contradict a known member are deferred until
-//! that member has been probed (see `disputes.rs`).
+//! number are admitted that way until their metadata is known. Changes that contradict a known member are deferred
+//! until that member has been probed (see `disputes.rs`).
 
 use std::collections::BTreeMap;
 
@@ -21,9 +21,10 @@ use crate::member_list::{MemberEntry, MemberList};
 use crate::version::GossipVersion;
 use crate::wire::MEMBERS_MAX;
 
-/// Maximum number of members learned from packets for which only the address is known. Facts are fetched by the hundred
-/// several times a second, so a burst of joins normally stays below this; otherwise a catch-up push-pull adds the rest.
-const WITHOUT_FACTS_MAX: usize = 1024;
+/// Maximum number of members learned from packets for which only the address is known. Metadata is fetched by the
+/// hundred several times a second, so a burst of joins normally stays below this; otherwise a catch-up push-pull adds
+/// the rest.
+const WITHOUT_METADATA_MAX: usize = 1024;
 
 /// Decides which members are passed to the protocol.
 pub(super) struct MemberFilter<'a> {
@@ -71,7 +72,7 @@ impl MemberFilter<'_> {
         let peer = *change.id();
         let is_unexpected_departure = || {
             let broadcasts = self.broadcasts.lock();
-            let stays = broadcasts.facts(peer.key).is_some_and(|facts| !facts.leaving);
+            let stays = broadcasts.metadata(peer.key).is_some_and(|metadata| !metadata.leaving);
             broadcasts.guarded.departures
                 && stays
                 && !self.suspects.get(&peer.key).is_some_and(|suspect| suspect.is_confirmed)
@@ -104,7 +105,10 @@ impl GossipEngine {
     /// Returns the filter for members named in a packet.
     pub(super) fn packet_filter(&self, now: Instant) -> MemberFilter<'_> {
         let filter = self.member_filter(now);
-        MemberFilter { room_left: filter.room_left.min(WITHOUT_FACTS_MAX.saturating_sub(self.without_facts)), ..filter }
+        MemberFilter {
+            room_left: filter.room_left.min(WITHOUT_METADATA_MAX.saturating_sub(self.without_metadata)),
+            ..filter
+        }
     }
 
     /// Passes the changes that the filter admits to the protocol.
@@ -138,8 +142,8 @@ impl GossipEngine {
 
     /// Counts members that are known from packets alone.
     pub(super) fn count_newcomers(&mut self, admitted: usize, refused: usize, now: Instant) {
-        self.without_facts += admitted;
-        if refused > 0 && self.without_facts >= WITHOUT_FACTS_MAX {
+        self.without_metadata += admitted;
+        if refused > 0 && self.without_metadata >= WITHOUT_METADATA_MAX {
             self.plan_catch_up(now);
         }
         self.report_refused_members(refused, now);
@@ -164,11 +168,11 @@ impl GossipEngine {
     }
 
     /// Recounts the members for which only the address is known.
-    pub(super) fn recount_without_facts(&mut self) {
-        if self.without_facts > WITHOUT_FACTS_MAX / 2 {
+    pub(super) fn recount_without_metadata(&mut self) {
+        if self.without_metadata > WITHOUT_METADATA_MAX / 2 {
             let broadcasts = self.broadcasts.lock();
             let members = self.foca.iter_membership_state();
-            self.without_facts = members.filter(|member| broadcasts.facts(member.id().key).is_none()).count();
+            self.without_metadata = members.filter(|member| broadcasts.metadata(member.id().key).is_none()).count();
         }
     }
 }

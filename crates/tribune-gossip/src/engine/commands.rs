@@ -29,7 +29,7 @@ const DIRECT_LEAVE_NOTICES: usize = 3;
 impl GossipEngine {
     pub(super) fn handle_command(&mut self, command: EngineCommand, now: Instant) {
         match command {
-            EngineCommand::Join { reply, .. } if self.leaving.begun => {
+            EngineCommand::Join { reply, .. } if self.leaving.started => {
                 let _ = reply.send(Err("this agent is leaving".into()));
             }
             EngineCommand::Join { address, reply } => self.join_address(address, Some(reply), now),
@@ -53,13 +53,17 @@ impl GossipEngine {
     }
 
     fn set_tag(&mut self, name: String, value: Option<String>) -> Result<(), String> {
-        let facts = MemberMetadata::clone(self.broadcasts.lock().own_facts());
-        let mut tags = BTreeMap::clone(&facts.tags);
+        let metadata = MemberMetadata::clone(self.broadcasts.lock().own_metadata());
+        let mut tags = BTreeMap::clone(&metadata.tags);
         tags.remove(&name);
         tags.extend(value.map(|value| (name, value)));
         check_tags(&tags)?;
-        if *facts.tags != tags {
-            self.update_own_facts(MemberMetadata { tags: Arc::new(tags), version: facts.version.next(), ..facts });
+        if *metadata.tags != tags {
+            self.update_own_metadata(MemberMetadata {
+                tags: Arc::new(tags),
+                version: metadata.version.next(),
+                ..metadata
+            });
         }
         Ok(())
     }
@@ -79,8 +83,9 @@ impl GossipEngine {
     fn force_leave(&mut self, name: &str, prune: bool) -> bool {
         let name = FoldedName::new(name);
         let broadcasts = self.broadcasts.lock();
-        let named =
-            |peer: GossipPeer| broadcasts.facts(peer.key).is_some_and(|facts| FoldedName::new(&facts.name) == name);
+        let named = |peer: GossipPeer| {
+            broadcasts.metadata(peer.key).is_some_and(|metadata| FoldedName::new(&metadata.name) == name)
+        };
         let found: Vec<(GossipPeer, bool)> =
             self.member_list.iter().map(|entry| (entry.peer, entry.active)).filter(|(peer, _)| named(*peer)).collect();
         drop(broadcasts);
@@ -121,12 +126,12 @@ impl GossipEngine {
 
     fn start_leave(&mut self, reply: oneshot::Sender<()>, now: Instant) {
         self.leaving.waiting.push(reply);
-        if self.leaving.begun {
+        if self.leaving.started {
             return self.finish_leave();
         }
-        self.leaving.begun = true;
-        let facts = MemberMetadata::clone(self.broadcasts.lock().own_facts());
-        self.update_own_facts(MemberMetadata { leaving: true, version: facts.version.next(), ..facts });
+        self.leaving.started = true;
+        let metadata = MemberMetadata::clone(self.broadcasts.lock().own_metadata());
+        self.update_own_metadata(MemberMetadata { leaving: true, version: metadata.version.next(), ..metadata });
         if self.member_list.active_count() <= 1 {
             return self.broadcast_leave(0, now);
         }
@@ -136,25 +141,25 @@ impl GossipEngine {
     }
 
     fn announce_leaving(&mut self) {
-        let own = MemberMetadata::clone(self.broadcasts.lock().own_facts());
-        let told: Vec<GossipPeer> =
+        let own = MemberMetadata::clone(self.broadcasts.lock().own_metadata());
+        let recipients: Vec<GossipPeer> =
             self.foca.iter_members().map(|member| *member.id()).sample(&mut self.rng, DIRECT_LEAVE_NOTICES);
-        for peer in told {
-            let request = GossipRequest::Tell { facts: vec![own.clone()], events: Vec::new() };
+        for peer in recipients {
+            let request = GossipRequest::Push { metadata: vec![own.clone()], events: Vec::new() };
             let to = peer.address;
-            self.start_exchange(PendingExchange::PushFacts, to, request, self.timing.stream_timeout);
+            self.start_exchange(PendingExchange::PushMetadata, to, request, self.timing.stream_timeout);
         }
     }
 
     /// Broadcasts the leave over several rounds to tolerate packet loss. The leave is complete after the last round.
     pub(super) fn broadcast_leave(&mut self, remaining: u32, now: Instant) {
-        let said = if self.leaving.done {
+        let announced = if self.leaving.done {
             self.foca.gossip(&mut self.runtime)
         } else {
             self.leaving.done = true;
             self.foca.leave_cluster(&mut self.runtime)
         };
-        if let Err(error) = said {
+        if let Err(error) = announced {
             debug!(%error, "failed to broadcast leave");
         }
         self.drain_protocol(now);

@@ -3,12 +3,12 @@
 //! ```text
 //!  another address ─┐                               ┌─ no reply ──▶ the claim is applied
 //!  another role ────┼─▶ probe at the known address ─┤
-//!  it is gone ──────┘                               └─ reply ─────▶ the claim is dropped, its own facts are taken
+//!  it is gone ──────┘                               └─ reply ─────▶ the claim is dropped, its own metadata is taken
 //! ```
 //!
 //! Anyone with the gossip key can name any member with a higher generation or version, so these numbers only order
-//! updates that could have come from the member itself. The filter in `admission.rs` and `BroadcastStore::take_facts`
-//! route all other updates here, regardless of message type.
+//! updates that could have come from the member itself. The filter in `admission.rs` and
+//! `BroadcastStore::accept_metadata` route all other updates here, regardless of message type.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,7 @@ pub(super) const FINAL_PROBE_TIMEOUT_FACTOR: u32 = 3;
 #[derive(Debug, Default)]
 pub(super) struct MemberClaim {
     state: Option<Member<GossipPeer>>,
-    facts: Option<MemberMetadata>,
+    metadata: Option<MemberMetadata>,
 }
 
 /// A claim whose member is being probed.
@@ -50,7 +50,7 @@ pub(super) struct OpenDispute {
 enum DisputeStep {
     FirstProbe,
     FinalProbe,
-    FetchFacts,
+    FetchMetadata,
 }
 
 /// Pending claims, at most one per member.
@@ -83,23 +83,25 @@ impl GossipEngine {
         }
     }
 
-    /// Queues facts that change the role of a member.
-    pub(super) fn dispute_facts(&mut self, facts: MemberMetadata) {
-        if self.member_list.get(facts.key()).is_none() {
-            return self.take_confirmed_facts(facts);
+    /// Queues metadata that changes the role of a member.
+    pub(super) fn dispute_metadata(&mut self, metadata: MemberMetadata) {
+        if self.member_list.get(metadata.key()).is_none() {
+            return self.accept_confirmed_metadata(metadata);
         }
-        if let Some(claim) = self.disputes.claim_mut(facts.key())
-            && claim.facts.as_ref().is_none_or(|older| older.version <= facts.version)
+        if let Some(claim) = self.disputes.claim_mut(metadata.key())
+            && claim.metadata.as_ref().is_none_or(|older| older.version <= metadata.version)
         {
-            claim.facts = Some(facts);
+            claim.metadata = Some(metadata);
         }
     }
 
     /// Whether `claimant` is at the address that is registered for the name of `holder`, and `holder` is not.
     pub(super) fn has_better_address(&self, claimant: GossipPeer, holder: MemberKey) -> bool {
         let broadcasts = self.broadcasts.lock();
-        let (Some(entry), Some(facts)) = (self.member_list.get(holder), broadcasts.facts(holder)) else { return false };
-        let is_registered = |peer: GossipPeer| self.member_list.is_registered_at(&facts.name, peer.address);
+        let (Some(entry), Some(metadata)) = (self.member_list.get(holder), broadcasts.metadata(holder)) else {
+            return false;
+        };
+        let is_registered = |peer: GossipPeer| self.member_list.is_registered_at(&metadata.name, peer.address);
         is_registered(claimant) && !is_registered(entry.peer)
     }
 
@@ -114,19 +116,19 @@ impl GossipEngine {
         let due: Vec<MemberKey> = due.take(DISPUTE_PROBES_MAX.saturating_sub(*in_flight)).copied().collect();
         for key in due {
             if let (Some(claim), Some(entry)) = (self.disputes.waiting.remove(&key), self.member_list.get(key)) {
-                self.ask_holder(OpenDispute { holder: entry.peer, claim, step: DisputeStep::FirstProbe });
+                self.contact_holder(OpenDispute { holder: entry.peer, claim, step: DisputeStep::FirstProbe });
             }
         }
     }
 
-    fn ask_holder(&mut self, dispute: OpenDispute) {
+    fn contact_holder(&mut self, dispute: OpenDispute) {
         let key = dispute.holder.key;
         let timeout = self.timing.stream_timeout;
         let probe = GossipRequest::Ping { target: key, suspected: None };
         let (request, wait) = match dispute.step {
             DisputeStep::FirstProbe => (probe, timeout),
             DisputeStep::FinalProbe => (probe, timeout * FINAL_PROBE_TIMEOUT_FACTOR),
-            DisputeStep::FetchFacts => (GossipRequest::Fetch { keys: vec![key] }, timeout),
+            DisputeStep::FetchMetadata => (GossipRequest::Fetch { keys: vec![key] }, timeout),
         };
         let to = dispute.holder.address;
         match self.start_exchange(PendingExchange::Dispute(Box::new(dispute)), to, request, wait) {
@@ -139,37 +141,37 @@ impl GossipEngine {
     }
 
     /// Handles the response from a disputed member.
-    pub(super) fn continue_dispute(&mut self, dispute: OpenDispute, answer: Option<GossipResponse>, now: Instant) {
+    pub(super) fn continue_dispute(&mut self, dispute: OpenDispute, response: Option<GossipResponse>, now: Instant) {
         let holder = dispute.holder;
         let step = dispute.step;
         self.disputes.in_flight -= 1;
         self.disputes.busy.remove(&holder.key);
         let entry = self.member_list.get(holder.key).filter(|entry| entry.peer.address == holder.address);
         let Some(is_active) = entry.map(|entry| entry.active) else { return self.resubmit_claim(dispute.claim, now) };
-        match answer {
-            Some(GossipResponse::Pong { peer }) if peer.is_same_agent(holder) => match dispute.claim.facts {
-                Some(_) => self.ask_holder(OpenDispute { step: DisputeStep::FetchFacts, ..dispute }),
+        match response {
+            Some(GossipResponse::Pong { peer }) if peer.is_same_agent(holder) => match dispute.claim.metadata {
+                Some(_) => self.contact_holder(OpenDispute { step: DisputeStep::FetchMetadata, ..dispute }),
                 None => self.reject_claim(&dispute, now),
             },
-            Some(GossipResponse::Facts { facts }) if step == DisputeStep::FetchFacts => {
-                let own = facts.into_iter().find(|facts| facts.key() == holder.key);
-                let claimed = dispute.claim.facts.as_ref().map(|facts| facts.version);
-                if dispute.claim.state.is_some() || own.as_ref().map(|facts| facts.version) < claimed {
+            Some(GossipResponse::Metadata { metadata }) if step == DisputeStep::FetchMetadata => {
+                let own = metadata.into_iter().find(|metadata| metadata.key() == holder.key);
+                let claimed = dispute.claim.metadata.as_ref().map(|metadata| metadata.version);
+                if dispute.claim.state.is_some() || own.as_ref().map(|metadata| metadata.version) < claimed {
                     self.reject_claim(&dispute, now);
                 }
-                own.into_iter().for_each(|facts| self.take_confirmed_facts(facts));
+                own.into_iter().for_each(|metadata| self.accept_confirmed_metadata(metadata));
             }
-            _ if step == DisputeStep::FetchFacts => self.resubmit_claim(dispute.claim, now),
+            _ if step == DisputeStep::FetchMetadata => self.resubmit_claim(dispute.claim, now),
             _ if step == DisputeStep::FirstProbe && is_active && !dispute.is_about_failure() => {
-                self.ask_holder(OpenDispute { step: DisputeStep::FinalProbe, ..dispute });
+                self.contact_holder(OpenDispute { step: DisputeStep::FinalProbe, ..dispute });
             }
             _ => self.accept_claim(dispute, now),
         }
     }
 
     fn accept_claim(&mut self, dispute: OpenDispute, now: Instant) {
-        let MemberClaim { state, facts } = dispute.claim;
-        facts.into_iter().for_each(|facts| self.take_confirmed_facts(facts));
+        let MemberClaim { state, metadata } = dispute.claim;
+        metadata.into_iter().for_each(|metadata| self.accept_confirmed_metadata(metadata));
         state.into_iter().for_each(|state| self.apply_confirmed_change(state, now));
         // Most claims that arrived meanwhile are copies of this one.
         if let Some(later) = self.disputes.waiting.remove(&dispute.holder.key) {
@@ -179,7 +181,7 @@ impl GossipEngine {
 
     /// Re-evaluates a claim against the current state.
     fn resubmit_claim(&mut self, claim: MemberClaim, now: Instant) {
-        self.merge_facts(claim.facts.into_iter().collect());
+        self.merge_metadata(claim.metadata.into_iter().collect());
         self.apply_changes(claim.state, true, now);
     }
 
@@ -201,11 +203,11 @@ impl GossipEngine {
         }
     }
 
-    /// Stores facts that need no further confirmation, and broadcasts them if they are new.
-    pub(super) fn take_confirmed_facts(&mut self, facts: MemberMetadata) {
-        if self.broadcasts.lock().take_confirmed_facts(facts.clone()) {
+    /// Stores metadata that needs no further confirmation, and broadcasts it if it is new.
+    pub(super) fn accept_confirmed_metadata(&mut self, metadata: MemberMetadata) {
+        if self.broadcasts.lock().accept_confirmed_metadata(metadata.clone()) {
             self.dirty = true;
-            self.broadcast_facts(&facts);
+            self.broadcast_metadata(&metadata);
         }
     }
 }
@@ -215,6 +217,6 @@ impl OpenDispute {
     fn is_about_failure(&self) -> bool {
         let has_failed =
             |state: &Member<GossipPeer>| state.state() == State::Down && state.id().is_same_agent(self.holder);
-        self.claim.facts.is_none() && self.claim.state.as_ref().is_some_and(has_failed)
+        self.claim.metadata.is_none() && self.claim.state.as_ref().is_some_and(has_failed)
     }
 }

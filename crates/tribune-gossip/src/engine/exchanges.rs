@@ -16,7 +16,7 @@ use super::requests::PendingPushPull;
 use crate::member::{GossipPeer, MemberKey};
 use crate::pool::PushPullOutcome;
 use crate::timer_queue::TimedTask;
-use crate::wire::{FACTS_AT_ONCE, GossipRequest, GossipResponse, PushPullPurpose};
+use crate::wire::{GossipRequest, GossipResponse, METADATA_BATCH_MAX, PushPullPurpose};
 
 /// Maximum number of concurrent exchanges.
 const EXCHANGES_MAX: usize = 128;
@@ -47,17 +47,17 @@ pub(super) enum PendingExchange {
     ProbeHolder { holder: GossipPeer, held: Box<PendingPushPull>, last: bool },
     /// Request to a member whose address, role or liveness is disputed.
     Dispute(Box<OpenDispute>),
-    /// Request for missing facts.
-    FetchFacts,
-    /// Push of facts and events that the peer lacks.
-    PushFacts,
+    /// Request for missing metadata.
+    FetchMetadata,
+    /// Push of metadata and events that the peer lacks.
+    PushMetadata,
 }
 
 /// A completed exchange.
 pub(super) struct CompletedExchange {
     exchange: PendingExchange,
-    answer: Result<GossipResponse, String>,
-    took: Duration,
+    response: Result<GossipResponse, String>,
+    elapsed: Duration,
 }
 
 impl GossipEngine {
@@ -76,42 +76,43 @@ impl GossipEngine {
         let client = self.shared.stream_client.clone();
         self.exchanges.spawn(async move {
             let start = Instant::now();
-            let answer = client.send_request(to, &request, wait).await;
-            CompletedExchange { exchange, answer, took: start.elapsed() }
+            let response = client.send_request(to, &request, wait).await;
+            CompletedExchange { exchange, response, elapsed: start.elapsed() }
         });
         None
     }
 
     /// Handles the response of a completed exchange.
     pub(super) fn finish_exchange(&mut self, finished: CompletedExchange, now: Instant) {
-        let CompletedExchange { exchange, answer, took } = finished;
+        let CompletedExchange { exchange, response, elapsed } = finished;
         match exchange {
-            PendingExchange::Join { address, reply } => self.finish_join(address, reply, answer, now),
+            PendingExchange::Join { address, reply } => self.finish_join(address, reply, response, now),
             PendingExchange::PushPull { peer } => {
-                metrics::histogram!("memberlist.pushPullNode", "network" => "lan").record(took.as_secs_f64() * 1000.0);
-                let outcome = self.finish_push_pull(answer, now);
+                metrics::histogram!("memberlist.pushPullNode", "network" => "lan")
+                    .record(elapsed.as_secs_f64() * 1000.0);
+                let outcome = self.finish_push_pull(response, now);
                 if let Err(reason) = outcome {
                     debug!(address = %peer.address, %reason, "push-pull failed");
                 }
             }
             PendingExchange::ProbeSuspect { peer, incarnation, last } => {
-                self.finish_suspect_probe(peer, incarnation, last, expect_pong(answer), now);
+                self.finish_suspect_probe(peer, incarnation, last, expect_pong(response), now);
             }
-            PendingExchange::Sweep { peer } => self.finish_sweep_probe(peer, expect_pong(answer).is_ok(), now),
+            PendingExchange::Sweep { peer } => self.finish_sweep_probe(peer, expect_pong(response).is_ok(), now),
             PendingExchange::ProbeHolder { holder, held, last } => {
-                let lives = expect_pong(answer).is_ok_and(|peer| peer.is_same_agent(holder));
+                let lives = expect_pong(response).is_ok_and(|peer| peer.is_same_agent(holder));
                 self.finish_holder_probe(holder, last, lives, *held, now);
             }
-            PendingExchange::Dispute(dispute) => self.continue_dispute(*dispute, answer.ok(), now),
-            PendingExchange::FetchFacts => {
+            PendingExchange::Dispute(dispute) => self.continue_dispute(*dispute, response.ok(), now),
+            PendingExchange::FetchMetadata => {
                 self.fetching = false;
-                if let Ok(GossipResponse::Facts { facts }) = answer {
-                    self.merge_facts(facts);
+                if let Ok(GossipResponse::Metadata { metadata }) = response {
+                    self.merge_metadata(metadata);
                 }
             }
-            PendingExchange::PushFacts => {
-                if let Err(reason) = answer {
-                    debug!(%reason, "failed to push missing facts to member");
+            PendingExchange::PushMetadata => {
+                if let Err(reason) = response {
+                    debug!(%reason, "failed to push missing metadata to member");
                 }
             }
         }
@@ -136,10 +137,10 @@ impl GossipEngine {
         &mut self,
         address: SocketAddr,
         reply: Option<oneshot::Sender<Result<PushPullOutcome, String>>>,
-        answer: Result<GossipResponse, String>,
+        response: Result<GossipResponse, String>,
         now: Instant,
     ) {
-        let outcome = self.finish_push_pull(answer, now);
+        let outcome = self.finish_push_pull(response, now);
         match &outcome {
             Ok(PushPullOutcome::Joined) => {
                 self.remember_seed(address);
@@ -188,7 +189,7 @@ impl GossipEngine {
         for peer in self.choose_failed_members() {
             self.push_pull_with(peer, PushPullPurpose::Reconnect, now);
         }
-        if self.member_list.active_count() <= 1 && !self.leaving.begun {
+        if self.member_list.active_count() <= 1 && !self.leaving.started {
             let seeds: Vec<SocketAddr> = self.seeds.iter().copied().sample(&mut self.rng, SEEDS_AT_ONCE);
             for seed in seeds {
                 self.join_address(seed, None, now);
@@ -200,7 +201,7 @@ impl GossipEngine {
 
     fn choose_failed_members(&mut self) -> Vec<GossipPeer> {
         let broadcasts = self.broadcasts.lock();
-        let leaving = |key: MemberKey| broadcasts.facts(key).is_some_and(|facts| facts.leaving);
+        let leaving = |key: MemberKey| broadcasts.metadata(key).is_some_and(|metadata| metadata.leaving);
         let failed = self.member_list.iter().filter(|it| !it.active && !it.left && !leaving(it.peer.key));
         let mut failed: Vec<_> = failed.map(|it| (it.since, it.peer)).collect();
         drop(broadcasts);
@@ -212,7 +213,7 @@ impl GossipEngine {
     }
 
     pub(super) fn push_pull_with(&mut self, peer: GossipPeer, purpose: PushPullPurpose, now: Instant) {
-        if self.leaving.begun {
+        if self.leaving.started {
             return;
         }
         let request = GossipRequest::Sync(Box::new(self.push_pull_request(purpose, now)));
@@ -224,35 +225,35 @@ impl GossipEngine {
         self.timing.stream_timeout * PUSH_PULL_TIMEOUT_FACTOR
     }
 
-    /// Requests missing facts, alternating between the member itself and a random one.
-    pub(super) fn fetch_missing_facts(&mut self) {
+    /// Requests missing metadata, alternating between the member itself and a random one.
+    pub(super) fn fetch_missing_metadata(&mut self) {
         if self.fetching {
             return;
         }
         let broadcasts = self.broadcasts.lock();
-        let unknown = self.member_list.iter().filter(|it| it.active && broadcasts.facts(it.peer.key).is_none());
+        let unknown = self.member_list.iter().filter(|it| it.active && broadcasts.metadata(it.peer.key).is_none());
         let mut missing: Vec<MemberKey> = unknown.map(|it| it.peer.key).chain(broadcasts.announced_members()).collect();
         drop(broadcasts);
         missing.retain(|key| self.member_list.get(*key).is_some());
         let Some(first) = missing.first().copied() else { return };
-        missing.truncate(FACTS_AT_ONCE);
+        missing.truncate(METADATA_BATCH_MAX);
         self.fetches += 1;
-        let anybody = self.foca.iter_members().choose(&mut self.rng).map(|member| member.id().key);
-        let whom = if self.fetches % 2 == 1 { Some(first) } else { anybody };
-        self.fetch_facts_from(whom.unwrap_or(first), missing);
+        let random_member = self.foca.iter_members().choose(&mut self.rng).map(|member| member.id().key);
+        let target = if self.fetches % 2 == 1 { Some(first) } else { random_member };
+        self.fetch_metadata_from(target.unwrap_or(first), missing);
     }
 
-    pub(super) fn fetch_facts_from(&mut self, whom: MemberKey, keys: Vec<MemberKey>) {
-        let Some(peer) = self.member_list.get(whom).map(|entry| entry.peer) else { return };
+    pub(super) fn fetch_metadata_from(&mut self, target: MemberKey, keys: Vec<MemberKey>) {
+        let Some(peer) = self.member_list.get(target).map(|entry| entry.peer) else { return };
         let to = peer.address;
         let wait = self.timing.stream_timeout;
         self.fetching |=
-            self.start_exchange(PendingExchange::FetchFacts, to, GossipRequest::Fetch { keys }, wait).is_none();
+            self.start_exchange(PendingExchange::FetchMetadata, to, GossipRequest::Fetch { keys }, wait).is_none();
     }
 }
 
-fn expect_pong(answer: Result<GossipResponse, String>) -> Result<GossipPeer, String> {
-    match answer? {
+fn expect_pong(response: Result<GossipResponse, String>) -> Result<GossipPeer, String> {
+    match response? {
         GossipResponse::Pong { peer } => Ok(peer),
         _ => Err("unexpected response type".into()),
     }

@@ -59,8 +59,8 @@ impl GossipEngine {
         self.ticks += 1;
         self.sweep_if_due(now);
         self.publish_suspicions();
-        self.fetch_missing_facts();
-        self.recount_without_facts();
+        self.fetch_missing_metadata();
+        self.recount_without_metadata();
         if self.broadcasts.lock().len() > self.member_list.len() + UNKNOWN_MEMBERS_MAX {
             self.forget_unknown_members();
         }
@@ -178,11 +178,11 @@ impl GossipEngine {
     fn state_to_save(&self) -> SavedPoolState {
         let broadcasts = self.broadcasts.lock();
         let own = self.own_peer().key;
-        let left = self.leaving.begun;
+        let left = self.leaving.started;
         let others = self.member_list.iter().filter(|entry| entry.active && entry.peer.key != own);
         let members = others.filter_map(|entry| {
-            let facts = broadcasts.facts(entry.peer.key)?;
-            Some(SavedMember { name: facts.name.clone(), address: entry.peer.address })
+            let metadata = broadcasts.metadata(entry.peer.key)?;
+            Some(SavedMember { name: metadata.name.clone(), address: entry.peer.address })
         });
         SavedPoolState {
             clock: broadcasts.event_log().lamport_clock(),

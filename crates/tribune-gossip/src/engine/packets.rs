@@ -35,9 +35,9 @@ impl GossipEngine {
             if header.src.address != self.own_peer().address
                 && let Some(more) = self.duplicate_throttle.admit((), now)
             {
-                let here = self.own_peer().address;
-                let there = header.src.address;
-                warn!(%here, %there, more, "another agent is using this agent's node name and node id");
+                let local = self.own_peer().address;
+                let remote = header.src.address;
+                warn!(here = %local, there = %remote, more, "another agent is using this agent's node name and node id");
             }
             return;
         }
@@ -83,8 +83,8 @@ impl GossipEngine {
         let start = packet.len() - rest.len();
         let mut filter = self.packet_filter(now);
         let sender_admitted = filter.admits(&Member::new(header.src, header.src_incarnation, State::Alive));
-        let speaks_of_others = sender_admitted && rest.len() >= 2 && header.message != Message::Broadcast;
-        let count = if speaks_of_others { rest.get_u16() } else { 0 };
+        let mentions_others = sender_admitted && rest.len() >= 2 && header.message != Message::Broadcast;
+        let count = if mentions_others { rest.get_u16() } else { 0 };
         let mut kept: Vec<&[u8]> = Vec::new();
         let mut own_generation = None;
         for _ in 0..count {

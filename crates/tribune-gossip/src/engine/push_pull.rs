@@ -10,7 +10,8 @@ use super::{BROADCASTS_MAX, GossipEngine};
 use crate::member::{GossipPeer, MemberKey, MemberMetadata, MemberStatus};
 use crate::pool::PushPullOutcome;
 use crate::wire::{
-    GossipRequest, GossipResponse, MEMBERS_MAX, PeerRecord, PeerState, PushPullAnswer, PushPullPurpose, PushPullRequest,
+    GossipRequest, GossipResponse, MEMBERS_MAX, PeerRecord, PeerState, PushPullPurpose, PushPullRequest,
+    PushPullResponse,
 };
 
 /// Maximum number of changes from one push-pull to broadcast. Each is compared with the whole queue, so thousands would
@@ -30,11 +31,11 @@ impl GossipEngine {
         let record = |member: &Member<GossipPeer>| {
             let peer = *member.id();
             let entry = self.member_list.get(peer.key);
-            let (life, seconds) = match member.state() {
+            let (state, seconds) = match member.state() {
                 State::Alive => (PeerState::Alive, 0),
                 State::Suspect => (PeerState::Suspect, 0),
                 State::Down => {
-                    let leaving = broadcasts.facts(peer.key).is_some_and(|facts| facts.leaving);
+                    let leaving = broadcasts.metadata(peer.key).is_some_and(|metadata| metadata.leaving);
                     let entry = entry.filter(|entry| !entry.active)?;
                     let left = entry.status(leaving) == MemberStatus::Left;
                     // Round up, because an age that shrinks with each hop would never reach the timeout.
@@ -42,8 +43,8 @@ impl GossipEngine {
                     (if left { PeerState::Left } else { PeerState::Failed }, u32::try_from(seconds).unwrap_or(u32::MAX))
                 }
             };
-            let version = broadcasts.facts_version(peer.key);
-            Some(PeerRecord { peer, incarnation: member.incarnation(), life, version, seconds })
+            let version = broadcasts.metadata_version(peer.key);
+            Some(PeerRecord { peer, incarnation: member.incarnation(), state, version, seconds })
         };
         others.filter_map(record).take(MEMBERS_MAX).collect()
     }
@@ -54,7 +55,7 @@ impl GossipEngine {
         PushPullRequest {
             purpose,
             from: self.own_peer(),
-            facts: MemberMetadata::clone(broadcasts.own_facts()),
+            metadata: MemberMetadata::clone(broadcasts.own_metadata()),
             records,
             lamport: broadcasts.event_log().lamport_clock(),
             events: broadcasts.event_log().event_keys(),
@@ -64,21 +65,30 @@ impl GossipEngine {
     /// Handles the response to a push-pull.
     pub(super) fn finish_push_pull(
         &mut self,
-        answer: Result<GossipResponse, String>,
+        response: Result<GossipResponse, String>,
         now: Instant,
     ) -> Result<PushPullOutcome, String> {
-        let GossipResponse::Sync(answer) = answer? else {
+        let GossipResponse::Sync(response) = response? else {
             return Err("unexpected response type".into());
         };
-        if self.leaving.begun {
+        if self.leaving.started {
             return Err("this agent is leaving".into());
         }
-        if answer.from == self.own_peer() {
+        if response.from == self.own_peer() {
             return Ok(PushPullOutcome::OwnAddress);
         }
-        self.check_answer(&answer)?;
-        let PushPullAnswer { from, facts, records, newer_facts, wanted, lamport, events, events_wanted, keyring } =
-            *answer;
+        self.check_response(&response)?;
+        let PushPullResponse {
+            from,
+            metadata,
+            records,
+            newer_metadata,
+            wanted,
+            lamport,
+            events,
+            events_wanted,
+            keyring,
+        } = *response;
         // A node that is just joining does not rebroadcast, because the other members already have this state.
         let spread = self.member_list.active_count() > 1;
         self.lifeguard.isolation.record_contact(now);
@@ -86,8 +96,8 @@ impl GossipEngine {
             let shared = self.shared.clone();
             self.file_writes.spawn(async move { shared.catch_up_keyring(&keys).await });
         }
-        self.mark_alive(from, facts, now);
-        self.merge_facts(newer_facts);
+        self.mark_alive(from, metadata, now);
+        self.merge_metadata(newer_metadata);
         let mut broadcasts = self.broadcasts.lock();
         match broadcasts.event_log().has_joined() {
             // After a partition, this node receives the events that it missed.
@@ -104,49 +114,49 @@ impl GossipEngine {
     }
 
     /// Checks that this node may share a pool with the peer.
-    fn check_answer(&self, answer: &PushPullAnswer) -> Result<(), String> {
+    fn check_response(&self, response: &PushPullResponse) -> Result<(), String> {
         let broadcasts = self.broadcasts.lock();
-        let own = broadcasts.own_facts();
-        if answer.facts.key() != answer.from.key || answer.facts.check_size().is_err() {
+        let own = broadcasts.own_metadata();
+        if response.metadata.key() != response.from.key || response.metadata.check_size().is_err() {
             return Err("inconsistent push-pull response".into());
         }
-        let refusal = self.shared.allowed_networks.refusal(answer.from.address.ip());
-        refusal.or_else(|| self.shared.incompatibility(own, &answer.facts)).map_or(Ok(()), Err)
+        let refusal = self.shared.allowed_networks.refusal(response.from.address.ip());
+        refusal.or_else(|| self.shared.incompatibility(own, &response.metadata)).map_or(Ok(()), Err)
     }
 
-    /// Sends the facts and events that the peer lacks.
+    /// Sends the metadata and events that the peer lacks.
     fn send_missing(&mut self, to: GossipPeer, wanted: &[MemberKey], events_wanted: &[u64]) {
         let broadcasts = self.broadcasts.lock();
-        let facts: Vec<MemberMetadata> =
-            wanted.iter().filter_map(|key| broadcasts.facts(*key)).map(|it| MemberMetadata::clone(it)).collect();
+        let metadata: Vec<MemberMetadata> =
+            wanted.iter().filter_map(|key| broadcasts.metadata(*key)).map(|it| MemberMetadata::clone(it)).collect();
         let events = broadcasts.event_log().events_by_key(events_wanted);
         drop(broadcasts);
-        if facts.is_empty() && events.is_empty() {
+        if metadata.is_empty() && events.is_empty() {
             return;
         }
         let to = to.address;
         let wait = self.push_pull_timeout();
-        self.start_exchange(PendingExchange::PushFacts, to, GossipRequest::Tell { facts, events }, wait);
+        self.start_exchange(PendingExchange::PushMetadata, to, GossipRequest::Push { metadata, events }, wait);
     }
 
-    /// Marks a push-pull peer as alive and broadcasts its facts if they are new.
-    pub(super) fn mark_alive(&mut self, peer: GossipPeer, facts: MemberMetadata, now: Instant) {
-        if self.broadcasts.lock().take_facts(facts.clone()) {
-            self.broadcast_facts(&facts);
+    /// Marks a push-pull peer as alive and broadcasts its metadata if it is new.
+    pub(super) fn mark_alive(&mut self, peer: GossipPeer, metadata: MemberMetadata, now: Instant) {
+        if self.broadcasts.lock().accept_metadata(metadata.clone()) {
+            self.broadcast_metadata(&metadata);
         }
         self.apply_changes([Member::alive(peer)], true, now);
     }
 
-    /// Merges facts about other members. New facts about a known member are broadcast so that they also reach that
+    /// Merges metadata about other members. New metadata about a known member is broadcast so that it also reaches that
     /// member, which refutes them if they are false.
-    pub(super) fn merge_facts(&mut self, newer_facts: Vec<MemberMetadata>) {
-        for facts in newer_facts {
+    pub(super) fn merge_metadata(&mut self, newer_metadata: Vec<MemberMetadata>) {
+        for metadata in newer_metadata {
             let mut broadcasts = self.broadcasts.lock();
-            let known = broadcasts.facts(facts.key()).is_some();
-            let is_new = broadcasts.take_facts(facts.clone());
+            let known = broadcasts.metadata(metadata.key()).is_some();
+            let is_new = broadcasts.accept_metadata(metadata.clone());
             drop(broadcasts);
             if known && is_new && self.foca.custom_broadcast_backlog() < BROADCASTS_MAX {
-                self.broadcast_facts(&facts);
+                self.broadcast_metadata(&metadata);
             }
         }
     }
@@ -173,14 +183,14 @@ impl GossipEngine {
                 self.refute_record(*record, now);
                 continue;
             }
-            let here = known.get(&peer.key).copied();
-            match (record.life, here) {
+            let local = known.get(&peer.key).copied();
+            match (record.state, local) {
                 (PeerState::Alive | PeerState::Suspect, None)
                     if self.member_list.len() + changes.len() >= MEMBERS_MAX => {}
                 // Skip unchanged records, the common case, because foca would search for each one.
                 (PeerState::Alive, Some(known)) if known == (peer, record.incarnation, State::Alive) => {}
                 (PeerState::Failed | PeerState::Left, Some((same, _, State::Down))) if same == peer => {
-                    left.extend((record.life == PeerState::Left).then_some(peer));
+                    left.extend((record.state == PeerState::Left).then_some(peer));
                 }
                 _ if changes.len() >= changes_max => left_over = true,
                 (PeerState::Alive, None) => {
@@ -197,7 +207,7 @@ impl GossipEngine {
                 }
                 (PeerState::Failed | PeerState::Left, Some(_)) => {
                     changes.push(Member::new(peer, record.incarnation, State::Down));
-                    left.extend((record.life == PeerState::Left).then_some(peer));
+                    left.extend((record.state == PeerState::Left).then_some(peer));
                 }
                 (PeerState::Failed | PeerState::Left, None) => {
                     changes.extend(self.add_departed_member(*record, now));
@@ -222,20 +232,20 @@ impl GossipEngine {
     }
 
     pub(super) fn member_status(&self, key: MemberKey) -> Option<MemberStatus> {
-        let leaving = self.broadcasts.lock().facts(key).is_some_and(|facts| facts.leaving);
+        let leaving = self.broadcasts.lock().metadata(key).is_some_and(|metadata| metadata.leaving);
         self.member_list.get(key).map(|entry| entry.status(leaving))
     }
 
     /// Adds a member that departed before this node learned of it. It is retained no longer than on other nodes.
     fn add_departed_member(&mut self, record: PeerRecord, now: Instant) -> Option<Member<GossipPeer>> {
-        let away = Duration::from_secs(u64::from(record.seconds));
-        let left = record.life == PeerState::Left;
+        let downtime = Duration::from_secs(u64::from(record.seconds));
+        let left = record.state == PeerState::Left;
         let bound = if left { self.left_timeout } else { self.reconnect_timeout };
         let pruned = self.broadcasts.lock().is_pruned(record.peer);
-        if away >= bound || pruned || self.member_list.len() >= MEMBERS_MAX {
+        if downtime >= bound || pruned || self.member_list.len() >= MEMBERS_MAX {
             return None;
         }
-        self.member_list.add_departed(record.peer, left, now.checked_sub(away).unwrap_or(now), now);
+        self.member_list.add_departed(record.peer, left, now.checked_sub(downtime).unwrap_or(now), now);
         self.dirty = true;
         Some(Member::new(record.peer, record.incarnation, State::Down))
     }

@@ -1,4 +1,4 @@
-//! Refutation of claims about this node: that it has failed, or that it has a later generation or newer facts. Such
+//! Refutation of claims about this node: that it has failed, or that it has a later generation or newer metadata. Such
 //! claims predate a restart or are forged. Refutation is always possible, because there is headroom above every version
 //! that a member accepts (see `version.rs`), so the goal is to learn of a claim quickly.
 
@@ -32,7 +32,7 @@ impl GossipEngine {
         if record.peer.generation > own.generation {
             self.raise_generation(record.peer.generation, now);
         } else if record.peer == own {
-            let state = match record.life {
+            let state = match record.state {
                 PeerState::Alive => return,
                 PeerState::Suspect => State::Suspect,
                 PeerState::Failed | PeerState::Left => State::Down,
@@ -78,10 +78,10 @@ impl GossipEngine {
         }
     }
 
-    /// Refutes facts about this node that it did not publish.
-    pub(super) fn refute_facts(&mut self, version: GossipVersion) {
-        let facts = MemberMetadata::clone(self.broadcasts.lock().own_facts());
-        self.update_own_facts(MemberMetadata { version: version.max(facts.version).next(), ..facts });
+    /// Refutes metadata about this node that it did not publish.
+    pub(super) fn refute_metadata(&mut self, version: GossipVersion) {
+        let metadata = MemberMetadata::clone(self.broadcasts.lock().own_metadata());
+        self.update_own_metadata(MemberMetadata { version: version.max(metadata.version).next(), ..metadata });
     }
 }
 

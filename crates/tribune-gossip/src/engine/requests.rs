@@ -14,11 +14,13 @@ use super::exchanges::PendingExchange;
 use super::{CHANGES_PER_REQUEST_MAX, GossipEngine};
 use crate::member::{GossipPeer, MemberKey, MemberMetadata};
 use crate::version::GossipVersion;
-use crate::wire::{FACTS_AT_ONCE, GossipRequest, GossipResponse, PushPullAnswer, PushPullPurpose, PushPullRequest};
+use crate::wire::{
+    GossipRequest, GossipResponse, METADATA_BATCH_MAX, PushPullPurpose, PushPullRequest, PushPullResponse,
+};
 
-/// Maximum bytes of facts in a push-pull response. The response must stay below
+/// Maximum bytes of metadata in a push-pull response. The response must stay below
 /// [`EXCHANGE_BYTES_MAX`](crate::transport::EXCHANGE_BYTES_MAX) or all joins would fail. The peer fetches the rest.
-const NEWER_FACTS_BYTES_MAX: usize = 6 << 20;
+const NEWER_METADATA_BYTES_MAX: usize = 6 << 20;
 
 /// A push-pull request awaiting a response.
 pub(super) struct PendingPushPull {
@@ -50,18 +52,18 @@ impl GossipEngine {
             return;
         }
         self.lifeguard.isolation.record_contact(now);
-        let answer = match request {
+        let response = match request {
             GossipRequest::Sync(request) => {
                 return self.handle_push_pull(PendingPushPull { request, old_key, reply }, now);
             }
-            GossipRequest::Ping { target, suspected } => self.answer_probe(target, suspected, now),
+            GossipRequest::Ping { target, suspected } => self.handle_probe(target, suspected, now),
             GossipRequest::Fetch { keys } => {
                 let broadcasts = self.broadcasts.lock();
-                let known = keys.iter().take(FACTS_AT_ONCE).filter_map(|key| broadcasts.facts(*key));
-                GossipResponse::Facts { facts: known.map(|facts| MemberMetadata::clone(facts)).collect() }
+                let known = keys.iter().take(METADATA_BATCH_MAX).filter_map(|key| broadcasts.metadata(*key));
+                GossipResponse::Metadata { metadata: known.map(|metadata| MemberMetadata::clone(metadata)).collect() }
             }
-            GossipRequest::Tell { facts, events } => {
-                self.merge_facts(facts);
+            GossipRequest::Push { metadata, events } => {
+                self.merge_metadata(metadata);
                 let mut broadcasts = self.broadcasts.lock();
                 for event in events {
                     broadcasts.take_event(event);
@@ -73,10 +75,10 @@ impl GossipEngine {
                 GossipResponse::Refused("unexpected request type".into())
             }
         };
-        let _ = reply.send(answer);
+        let _ = reply.send(response);
     }
 
-    fn answer_probe(&mut self, target: MemberKey, suspected: Option<u16>, now: Instant) -> GossipResponse {
+    fn handle_probe(&mut self, target: MemberKey, suspected: Option<u16>, now: Instant) -> GossipResponse {
         if target != self.own_peer().key {
             return GossipResponse::Refused("a different agent is listening at this address".into());
         }
@@ -128,7 +130,7 @@ impl GossipEngine {
 
     fn refuse_join(&mut self, held: PendingPushPull, reason: String, now: Instant) {
         if let Some(more) = self.refused_join_throttle.admit((), now) {
-            let from = &held.request.facts.name;
+            let from = &held.request.metadata.name;
             let address = held.request.from.address;
             warn!(%from, %address, %reason, more, "rejected join request");
         }
@@ -137,27 +139,27 @@ impl GossipEngine {
     }
 
     fn decide_join(&self, request: &PushPullRequest) -> JoinDecision {
-        let PushPullRequest { from, facts, .. } = request;
+        let PushPullRequest { from, metadata, .. } = request;
         if let Some(reason) = self.shared.allowed_networks.refusal(from.address.ip()) {
             return JoinDecision::Refuse(reason);
         }
-        if facts.key() != from.key || facts.check_size().is_err() {
+        if metadata.key() != from.key || metadata.check_size().is_err() {
             return JoinDecision::Refuse("inconsistent push-pull request".into());
         }
         let broadcasts = self.broadcasts.lock();
-        if let Some(reason) = self.shared.incompatibility(broadcasts.own_facts(), facts) {
+        if let Some(reason) = self.shared.incompatibility(broadcasts.own_metadata(), metadata) {
             return JoinDecision::Refuse(reason);
         }
         let own = self.own_peer();
         if *from == own {
             return JoinDecision::Accept;
         }
-        let wants = |holder: &MemberMetadata| is_same_name_or_id(holder, facts);
-        if wants(broadcasts.own_facts()) {
-            return JoinDecision::Refuse(conflict_text(broadcasts.own_facts(), own, request));
+        let wants = |holder: &MemberMetadata| is_same_name_or_id(holder, metadata);
+        if wants(broadcasts.own_metadata()) {
+            return JoinDecision::Refuse(conflict_text(broadcasts.own_metadata(), own, request));
         }
         let holders = self.member_list.iter().filter(|entry| entry.active && !entry.peer.is_same_agent(*from));
-        let holders = holders.filter(|entry| broadcasts.facts(entry.peer.key).is_some_and(|it| wants(it)));
+        let holders = holders.filter(|entry| broadcasts.metadata(entry.peer.key).is_some_and(|it| wants(it)));
         // An established member must not be locked out by a same-named member that joined later through another node.
         let known = self.member_list.get(from.key).filter(|entry| entry.peer.address == from.address);
         let holders = holders.filter(|entry| known.is_none_or(|known| entry.seniority() <= known.seniority()));
@@ -171,8 +173,8 @@ impl GossipEngine {
 
     fn conflict_reason(&self, holder: GossipPeer, request: &PushPullRequest) -> String {
         let broadcasts = self.broadcasts.lock();
-        match broadcasts.facts(holder.key) {
-            Some(facts) => conflict_text(facts, holder, request),
+        match broadcasts.metadata(holder.key) {
+            Some(metadata) => conflict_text(metadata, holder, request),
             None => "another live agent has this name or id".into(),
         }
     }
@@ -181,12 +183,12 @@ impl GossipEngine {
     fn accept_push_pull(&mut self, held: PendingPushPull, now: Instant) {
         let PendingPushPull { request, old_key, reply } = held;
         if request.from == self.own_peer() {
-            let answer = self.push_pull_answer(&request, old_key, now);
-            let _ = reply.send(GossipResponse::Sync(Box::new(answer)));
+            let response = self.push_pull_response(&request, old_key, now);
+            let _ = reply.send(GossipResponse::Sync(Box::new(response)));
             return;
         }
         let joins = request.purpose == PushPullPurpose::Join;
-        self.mark_alive(request.from, request.facts.clone(), now);
+        self.mark_alive(request.from, request.metadata.clone(), now);
         self.merge_records(&request.records, CHANGES_PER_REQUEST_MAX, true, now);
         let mut broadcasts = self.broadcasts.lock();
         match broadcasts.event_log().has_joined() {
@@ -195,11 +197,11 @@ impl GossipEngine {
             false => broadcasts.event_log_mut().record_join(request.lamport),
         }
         drop(broadcasts);
-        let answer = self.push_pull_answer(&request, old_key, now);
+        let response = self.push_pull_response(&request, old_key, now);
         if joins && let Some(more) = self.throttles.joined.admit((), now) {
-            info!(member = %request.facts.name, address = %request.from.address, more, "accepted join request");
+            info!(member = %request.metadata.name, address = %request.from.address, more, "accepted join request");
         }
-        let _ = reply.send(GossipResponse::Sync(Box::new(answer)));
+        let _ = reply.send(GossipResponse::Sync(Box::new(response)));
     }
 
     /// Replaces only the unresponsive member, because another member may also hold the new agent's name or id.
@@ -211,7 +213,7 @@ impl GossipEngine {
                 info!(member = %self.member_name(gone.key), old = %gone.address, new = %newcomer.address, more, "replacing an unresponsive member with a joining agent");
             }
             if gone.key == newcomer.key {
-                self.take_confirmed_facts(held.request.facts.clone());
+                self.accept_confirmed_metadata(held.request.metadata.clone());
                 self.apply_confirmed_change(Member::alive(newcomer), now);
                 return self.accept_push_pull(held, now);
             }
@@ -222,46 +224,46 @@ impl GossipEngine {
     }
 
     /// Builds the response to a push-pull after its state has been merged.
-    fn push_pull_answer(&self, request: &PushPullRequest, old_key: bool, now: Instant) -> PushPullAnswer {
+    fn push_pull_response(&self, request: &PushPullRequest, old_key: bool, now: Instant) -> PushPullResponse {
         let theirs: std::collections::BTreeMap<MemberKey, _> =
             request.records.iter().map(|it| (it.peer.key, it)).collect();
         let mut records = self.member_records(now);
         let own = self.own_peer();
         let broadcasts = self.broadcasts.lock();
-        let version_there = |key: MemberKey| theirs.get(&key).map_or_else(GossipVersion::default, |it| it.version);
+        let remote_version = |key: MemberKey| theirs.get(&key).map_or_else(GossipVersion::default, |it| it.version);
         let others = records.iter().map(|record| record.peer.key).filter(|key| *key != request.from.key);
-        let newer = others.filter(|key| broadcasts.facts_version(*key) > version_there(*key));
-        // Include facts about the peer that differ from its own, so that it can refute them.
-        let of_them = broadcasts.facts(request.from.key).filter(|facts| ***facts != request.facts);
+        let newer = others.filter(|key| broadcasts.metadata_version(*key) > remote_version(*key));
+        // Include metadata about the peer that differs from its own, so that it can refute it.
+        let of_them = broadcasts.metadata(request.from.key).filter(|metadata| ***metadata != request.metadata);
         let mut bytes = 0;
-        let newer_facts = of_them.into_iter().chain(newer.filter_map(|key| broadcasts.facts(key)));
-        let newer_facts: Vec<MemberMetadata> = newer_facts
-            .take_while(|facts| {
-                bytes += facts.encoded_bytes_max();
-                bytes <= NEWER_FACTS_BYTES_MAX
+        let newer_metadata = of_them.into_iter().chain(newer.filter_map(|key| broadcasts.metadata(key)));
+        let newer_metadata: Vec<MemberMetadata> = newer_metadata
+            .take_while(|metadata| {
+                bytes += metadata.encoded_bytes_max();
+                bytes <= NEWER_METADATA_BYTES_MAX
             })
-            .map(|facts| MemberMetadata::clone(facts))
+            .map(|metadata| MemberMetadata::clone(metadata))
             .collect();
         let horizon = self.horizon.at(now);
         let wanted = theirs.values().filter(|it| {
-            it.version > broadcasts.facts_version(it.peer.key) && it.version <= horizon && it.peer.key != own.key
+            it.version > broadcasts.metadata_version(it.peer.key) && it.version <= horizon && it.peer.key != own.key
         });
-        let wanted = wanted.map(|it| it.peer.key).take(FACTS_AT_ONCE).collect();
+        let wanted = wanted.map(|it| it.peer.key).take(METADATA_BATCH_MAX).collect();
         records.retain(|record| {
             if record.peer.key == request.from.key {
-                return record.life.is_gone() || record.peer != request.from;
+                return record.state.is_gone() || record.peer != request.from;
             }
             theirs
                 .get(&record.peer.key)
-                .is_none_or(|it| (it.peer, it.incarnation, it.life) != (record.peer, record.incarnation, record.life))
+                .is_none_or(|it| (it.peer, it.incarnation, it.state) != (record.peer, record.incarnation, record.state))
         });
         let known = broadcasts.event_log().event_keys();
         let events_wanted = request.events.iter().filter(|key| !known.contains(key)).copied();
-        PushPullAnswer {
+        PushPullResponse {
             from: own,
-            facts: MemberMetadata::clone(broadcasts.own_facts()),
+            metadata: MemberMetadata::clone(broadcasts.own_metadata()),
             records,
-            newer_facts,
+            newer_metadata,
             wanted,
             lamport: broadcasts.event_log().lamport_clock(),
             events: broadcasts.event_log().missing_events(&request.events),
@@ -280,19 +282,19 @@ fn is_same_name_or_id(one: &MemberMetadata, two: &MemberMetadata) -> bool {
 pub(super) fn conflict_text(holder: &MemberMetadata, at: GossipPeer, request: &PushPullRequest) -> String {
     let name = &holder.name;
     let id = &holder.id;
-    let there = at.address;
-    let other_name = &request.facts.name;
-    let other_id = &request.facts.id;
-    let here = request.from.address;
+    let remote = at.address;
+    let other_name = &request.metadata.name;
+    let other_id = &request.metadata.id;
+    let local = request.from.address;
     if FoldedName::new(name) == FoldedName::new(other_name) {
         format!(
-            "Node name conflicts: '{name}' is the live agent {id} at {there}; the agent {other_id} at {here} needs \
+            "Node name conflicts: '{name}' is the live agent {id} at {remote}; the agent {other_id} at {local} needs \
              another node_name, or the existing agent must leave first"
         )
     } else {
         format!(
-            "Member '{name}' has conflicting node ID '{id}' with this agent's ID: it is alive at {there}; give the \
-             agent '{other_name}' at {here} a unique id (-node-id, or remove the node-id file from its data_dir)"
+            "Member '{name}' has conflicting node ID '{id}' with this agent's ID: it is alive at {remote}; give the \
+             agent '{other_name}' at {local} a unique id (-node-id, or remove the node-id file from its data_dir)"
         )
     }
 }
@@ -313,7 +315,7 @@ mod tests {
     fn largest_metadata_batch_fits_request_limit() {
         let tag = |number| (format!("{number:016}"), "v".repeat(4096 / 64 - 16));
         let tags: BTreeMap<String, String> = (0..64).map(tag).collect();
-        let facts = MemberMetadata {
+        let metadata = MemberMetadata {
             name: "n".repeat(512),
             id: "i".repeat(512),
             datacenter: DatacenterName::new("d".repeat(64)).unwrap(),
@@ -321,9 +323,10 @@ mod tests {
             leaving: false,
             version: GossipVersion::new(u64::MAX),
         };
-        facts.check_size().unwrap();
+        metadata.check_size().unwrap();
         let event = UserEvent::new("i".repeat(36), "deploy", vec![0; EVENT_BYTES_MAX]);
-        let told = GossipRequest::Tell { facts: vec![facts; FACTS_AT_ONCE], events: vec![event; EVENTS_MAX] };
-        assert!(encode_message(&told).len() + 1024 < REQUEST_BYTES_MAX);
+        let request =
+            GossipRequest::Push { metadata: vec![metadata; METADATA_BATCH_MAX], events: vec![event; EVENTS_MAX] };
+        assert!(encode_message(&request).len() + 1024 < REQUEST_BYTES_MAX);
     }
 }

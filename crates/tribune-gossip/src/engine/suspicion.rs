@@ -106,14 +106,14 @@ impl GossipEngine {
         now: Instant,
     ) {
         match alive {
-            Ok(answered) if answered.key == peer.key => {
+            Ok(result) if result.key == peer.key => {
                 self.lifeguard.isolation.record_contact(now);
                 self.lifeguard.suspects.remove(&peer.key);
                 // Only a false suspicion counts against this node's health. If dead members did too, losing many at
                 // once would slow down the detection of each.
                 self.lifeguard.awareness.increase_score();
                 // The member raised its incarnation above the suspected one before responding.
-                let state = Member::new(answered, incarnation.saturating_add(1), State::Alive);
+                let state = Member::new(result, incarnation.saturating_add(1), State::Alive);
                 self.apply_changes([state], true, now);
             }
             Ok(_) | Err(_) if last && self.is_suspect(peer, incarnation) => {

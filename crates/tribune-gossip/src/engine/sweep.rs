@@ -83,9 +83,9 @@ impl GossipEngine {
 
     /// Suspects a member that did not respond. The suspicion is broadcast so that the member can refute it if only its
     /// link to this node is down.
-    pub(super) fn finish_sweep_probe(&mut self, peer: GossipPeer, has_answered: bool, now: Instant) {
+    pub(super) fn finish_sweep_probe(&mut self, peer: GossipPeer, has_responded: bool, now: Instant) {
         self.sweep.in_flight -= 1;
-        let silent = self.foca.iter_members().find(|member| !has_answered && *member.id() == peer);
+        let silent = self.foca.iter_members().find(|member| !has_responded && *member.id() == peer);
         if let Some(incarnation) = silent.map(Member::incarnation) {
             self.apply_changes([Member::new(peer, incarnation, State::Suspect)], true, now);
             self.suspect_member(peer, incarnation, now);

@@ -107,7 +107,7 @@ mod tests {
         let newcomers = [200, 201].map(|number| slots.acquire(host(number)).unwrap());
         let ended: Vec<usize> = (0..held.len()).filter(|at| held[*at].revoked.is_cancelled()).collect();
         assert_eq!(ended, [1, CONNECTIONS_PER_CLIENT_MAX], "each time of a client with most");
-        assert!(newcomers.iter().all(|place| !place.revoked.is_cancelled()));
+        assert!(newcomers.iter().all(|slot| !slot.revoked.is_cancelled()));
         assert_eq!(slots.0.lock().connections.len(), CONNECTIONS_MAX);
         drop((held, newcomers));
         assert_eq!(slots.0.lock().connections.len(), 0);

@@ -31,8 +31,8 @@ const CATCH_UP_PAUSE: Duration = Duration::from_millis(500);
 /// The servers of a datacenter, reached over connections that verify their certificates.
 #[async_trait]
 pub trait KeyringServers: Debug + Send + Sync + 'static {
-    /// Sends a request to the servers among `members`, which pass it to [`GossipPool::answer_keyring_request`]. Returns
-    /// the first successful response, or the reason for a failure, within a few seconds.
+    /// Sends a request to the servers among `members`, which pass it to [`GossipPool::handle_sealed_keyring_request`].
+    /// Returns the first successful response, or the reason for a failure, within a few seconds.
     async fn request(&self, members: &[GossipMember], request: Bytes) -> Result<Bytes, String>;
 }
 
@@ -76,7 +76,7 @@ impl Drop for ConfirmableOperation<'_> {
 impl GossipPool {
     /// Handles, on a server, a request that a member sent through [`KeyringServers::request`]. The response may contain
     /// keys, so send it only over TLS.
-    pub fn answer_keyring_request(&self, sealed: &[u8]) -> Result<Vec<u8>, String> {
+    pub fn handle_sealed_keyring_request(&self, sealed: &[u8]) -> Result<Vec<u8>, String> {
         let crypto = &self.shared.stream_client.crypto;
         let keyring = crypto.keyring().ok_or("gossip is not encrypted on this server")?;
         let body = crypto.open_keyring_proof(sealed).map_err(|refusal| refusal.to_string())?;
@@ -102,7 +102,7 @@ impl PoolShared {
     ) -> Result<(), String> {
         let Some(servers) = &self.keyring_servers else { return Ok(()) };
         let sent = SentKeyringOperation { member: self.name.clone(), challenge, operation: operation.clone() };
-        let Err(reason) = self.ask_servers(&**servers, &KeyringServerRequest::Confirm(sent)).await else {
+        let Err(reason) = self.call_servers(&**servers, &KeyringServerRequest::Confirm(sent)).await else {
             return Ok(());
         };
         metrics::counter!("serf.keyring.refused", "network" => "lan").increment(1);
@@ -136,17 +136,21 @@ impl PoolShared {
             sleep(CATCH_UP_PAUSE).await;
             let Some(keyring) = self.stream_client.crypto.keyring() else { return };
             let request = KeyringServerRequest::NewerKeys { known: keyring.keys().map(str::to_owned).collect() };
-            match self.ask_servers(&**servers, &request).await {
+            match self.call_servers(&**servers, &request).await {
                 Ok(keys) => return self.adopt_keyring(&decode_message::<Vec<String>>(&keys).unwrap_or_default()).await,
                 Err(reason) => debug!(%reason, "no server returned newer gossip keys"),
             }
         }
     }
 
-    async fn ask_servers(&self, servers: &dyn KeyringServers, request: &KeyringServerRequest) -> Result<Bytes, String> {
+    async fn call_servers(
+        &self,
+        servers: &dyn KeyringServers,
+        request: &KeyringServerRequest,
+    ) -> Result<Bytes, String> {
         let sealed = self.stream_client.crypto.seal_keyring_proof(&encode_message(request));
         let members = self.members.load_full();
-        let answer = self.stop.run_until_cancelled(servers.request(&members, sealed)).await;
-        answer.unwrap_or_else(|| Err("this agent is stopping".to_owned()))
+        let response = self.stop.run_until_cancelled(servers.request(&members, sealed)).await;
+        response.unwrap_or_else(|| Err("this agent is stopping".to_owned()))
     }
 }

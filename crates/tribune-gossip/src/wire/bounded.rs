@@ -78,32 +78,32 @@ impl<'de, T: Deserialize<'de> + BoundedElement, const MAX: usize> Visitor<'de> f
 mod tests {
     use crate::event::{EVENTS_MAX, UserEvent};
     use crate::member::MemberKey;
-    use crate::wire::{FACTS_AT_ONCE, GossipRequest, decode_message, encode_message};
+    use crate::wire::{GossipRequest, METADATA_BATCH_MAX, decode_message, encode_message};
 
     fn fetch(count: usize) -> GossipRequest {
         GossipRequest::Fetch { keys: vec![MemberKey::of("a", "1"); count] }
     }
 
-    fn tell(events: Vec<UserEvent>) -> GossipRequest {
-        GossipRequest::Tell { facts: Vec::new(), events }
+    fn push(events: Vec<UserEvent>) -> GossipRequest {
+        GossipRequest::Push { metadata: Vec::new(), events }
     }
 
     #[test]
     fn oversized_list_is_rejected() {
-        let longest = fetch(FACTS_AT_ONCE);
+        let longest = fetch(METADATA_BATCH_MAX);
         assert_eq!(decode_message(&encode_message(&longest)), Some(longest));
-        assert_eq!(decode_message::<GossipRequest>(&encode_message(&fetch(FACTS_AT_ONCE + 1))), None);
+        assert_eq!(decode_message::<GossipRequest>(&encode_message(&fetch(METADATA_BATCH_MAX + 1))), None);
         // Two megabytes of minimal metadata records.
-        let facts = [&[2, 0x80, 0x80, 0x10][..], &[0; 2 << 20]].concat();
-        assert_eq!(decode_message::<GossipRequest>(&facts), None);
+        let metadata = [&[2, 0x80, 0x80, 0x10][..], &[0; 2 << 20]].concat();
+        assert_eq!(decode_message::<GossipRequest>(&metadata), None);
         let event = UserEvent::new("id", "deploy", Vec::new());
-        assert_eq!(decode_message::<GossipRequest>(&encode_message(&tell(vec![event; EVENTS_MAX + 1]))), None);
+        assert_eq!(decode_message::<GossipRequest>(&encode_message(&push(vec![event; EVENTS_MAX + 1]))), None);
     }
 
     #[test]
     fn oversized_list_element_is_skipped() {
         let event = |bytes| UserEvent::new("id", "deploy", vec![0; bytes]);
-        let told = tell(vec![event(1), event(2 << 20), event(2)]);
-        assert_eq!(decode_message(&encode_message(&told)), Some(tell(vec![event(1), event(2)])));
+        let request = push(vec![event(1), event(2 << 20), event(2)]);
+        assert_eq!(decode_message(&encode_message(&request)), Some(push(vec![event(1), event(2)])));
     }
 }

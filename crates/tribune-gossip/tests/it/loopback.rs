@@ -10,7 +10,7 @@ use tribune_gossip::{
 };
 
 use crate::support::{
-    KEY_16, KEY_24, KEY_32, Node, cluster, dc, eventually, eventually_asked, is_measured, slow_timing, sockets, start,
+    KEY_16, KEY_24, KEY_32, Node, cluster, dc, eventually, eventually_async, is_measured, slow_timing, sockets, start,
     start_with_key, stop,
 };
 
@@ -186,10 +186,10 @@ async fn join_requires_matching_keys() {
 #[tokio::test]
 async fn join_reports_own_and_unreachable_addresses() {
     let node = start("a", |_| {}).await;
-    let nobody: SocketAddr = "127.0.0.1:1".parse().unwrap();
-    let outcome = node.pool.join(&[node.address(), nobody]).await;
+    let closed: SocketAddr = "127.0.0.1:1".parse().unwrap();
+    let outcome = node.pool.join(&[node.address(), closed]).await;
     assert_eq!((outcome.joined, outcome.own, outcome.failures.len()), (0, 1, 1));
-    assert_eq!(outcome.failures[0].0, nobody);
+    assert_eq!(outcome.failures[0].0, closed);
     assert!(outcome.failures[0].1.contains("refused"), "{outcome:?}");
     stop([node]).await;
 }
@@ -297,7 +297,7 @@ async fn keys_rotate_while_a_member_is_down() {
     let c = start("c", with_file).await;
     c.join(&a).await;
     eventually("c is back", || [&a, &b, &c].iter().all(|node| node.alive() == 3)).await;
-    eventually_asked("c has the new key", || async {
+    eventually_async("c has the new key", || async {
         let listed = b.pool.keyring_list().await;
         listed.is_ok_and(|report| report.primary_keys.get(KEY_24) == Some(&3))
     })

@@ -49,7 +49,7 @@ pub(crate) struct Traffic {
 /// One pool's access to the network.
 struct SimulatedTransport {
     network: SimulatedNetwork,
-    here: SocketAddr,
+    local: SocketAddr,
 }
 
 /// A pool on the network.
@@ -116,7 +116,7 @@ impl SimulatedNetwork {
         config.tags = tags.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         change(&mut config);
         let (pool, running) =
-            start_pool_with_transport(config, Arc::new(SimulatedTransport { network: self.clone(), here: address }))
+            start_pool_with_transport(config, Arc::new(SimulatedTransport { network: self.clone(), local: address }))
                 .await
                 .expect("it starts");
         self.0.lock().pools.insert(address, pool.clone());
@@ -183,7 +183,7 @@ impl GossipTransport for SimulatedTransport {
         });
         self.network.keep(&bytes);
         assert!(bytes.len() <= tribune_gossip::PACKET_BYTES_MAX);
-        if let Some((pool, delay)) = self.network.route(self.here, to, true) {
+        if let Some((pool, delay)) = self.network.route(self.local, to, true) {
             sleep(delay).await;
             pool.receive_packet(&bytes);
         }
@@ -194,20 +194,20 @@ impl GossipTransport for SimulatedTransport {
         // A stream retransmits, so packet loss only delays it.
         let loss = self.network.0.lock().loss;
         let repeats = Duration::from_millis(200).mul_f64(loss * 4.0);
-        let Some((pool, delay)) = self.network.route(self.here, to, false) else {
+        let Some((pool, delay)) = self.network.route(self.local, to, false) else {
             sleep(Duration::from_secs(3600)).await;
             return Err(CallError::NotSent("unreachable".into()));
         };
         sleep(delay * 3 + repeats).await;
-        let answer = pool.receive_request(bytes).await;
-        if self.network.route(to, self.here, false).is_none() {
+        let response = pool.receive_request(bytes).await;
+        if self.network.route(to, self.local, false).is_none() {
             sleep(Duration::from_secs(3600)).await;
         }
         sleep(delay).await;
         self.network.count(|traffic| {
             traffic.exchanges += 1;
-            traffic.exchange_bytes += sent + answer.len() as u64;
+            traffic.exchange_bytes += sent + response.len() as u64;
         });
-        Ok(answer)
+        Ok(response)
     }
 }

@@ -9,13 +9,13 @@ use tribune_gossip::{GossipTiming, Keyring, MemberStatus, UserEvent};
 use crate::network::{Host, SimulatedNetwork};
 use crate::support::{KEY_32, alive, eventually_within, slow_timing, status};
 
-fn all_know(hosts: &[Host], count: usize) -> bool {
+fn has_converged(hosts: &[Host], count: usize) -> bool {
     hosts.iter().filter(|host| host.running.is_some()).all(|host| alive(&host.pool) == count)
 }
 
 async fn settled(hosts: &[Host], seconds: u64) {
     let count = hosts.iter().filter(|host| host.running.is_some()).count();
-    eventually_within(Duration::from_secs(seconds), "membership converges", || all_know(hosts, count)).await;
+    eventually_within(Duration::from_secs(seconds), "membership converges", || has_converged(hosts, count)).await;
 }
 
 async fn stop(hosts: Vec<Host>) {
@@ -53,8 +53,8 @@ async fn fifty_members_converge_and_detect_failure_in_time() {
         network.kill(&mut hosts[victim]);
         let died = Instant::now();
         eventually_within(Duration::from_secs(15), "its death is known", || {
-            let living = hosts.iter().filter(|host| host.running.is_some());
-            living.into_iter().all(|host| status(&host.pool, &name) == Some(MemberStatus::Failed))
+            let live = hosts.iter().filter(|host| host.running.is_some());
+            live.into_iter().all(|host| status(&host.pool, &name) == Some(MemberStatus::Failed))
         })
         .await;
         times.push(died.elapsed().as_secs_f64());
@@ -98,8 +98,8 @@ async fn two_hundred_members_converge_and_detect_failure() {
     network.kill(&mut hosts[100]);
     let died = Instant::now();
     eventually_within(Duration::from_secs(20), "its death is known", || {
-        let living = hosts.iter().filter(|host| host.running.is_some());
-        living.into_iter().all(|host| status(&host.pool, &name) == Some(MemberStatus::Failed))
+        let live = hosts.iter().filter(|host| host.running.is_some());
+        live.into_iter().all(|host| status(&host.pool, &name) == Some(MemberStatus::Failed))
     })
     .await;
     println!("death of one of 200 known everywhere after {:.1} s", died.elapsed().as_secs_f64());
@@ -122,16 +122,16 @@ async fn partitioned_member_receives_missed_events() {
     let network = SimulatedNetwork::new(3);
     let hosts = network.hosts(3, &GossipTiming::lan()).await;
     settled(&hosts, 10).await;
-    let lonely = &hosts[2];
+    let isolated = &hosts[2];
     for other in &hosts[..2] {
-        network.cut(lonely.address, other.address);
-        network.cut(other.address, lonely.address);
+        network.cut(isolated.address, other.address);
+        network.cut(other.address, isolated.address);
     }
-    eventually_within(Duration::from_secs(60), "it is alone", || alive(&lonely.pool) == 1).await;
+    eventually_within(Duration::from_secs(60), "it is alone", || alive(&isolated.pool) == 1).await;
     hosts[0].pool.fire_event(UserEvent::new("id", "deploy", Vec::new())).await.unwrap();
     network.heal();
-    assert_eq!(lonely.pool.join(&[hosts[0].address]).await.joined, 1);
-    eventually_within(Duration::from_secs(60), "it has the event", || lonely.pool.events().len() == 1).await;
+    assert_eq!(isolated.pool.join(&[hosts[0].address]).await.joined, 1);
+    eventually_within(Duration::from_secs(60), "it has the event", || isolated.pool.events().len() == 1).await;
     stop(hosts).await;
 }
 
@@ -149,8 +149,8 @@ async fn failures_and_events_propagate_despite_packet_loss() {
     sleep(Duration::from_secs(5)).await;
     network.kill(&mut hosts[3]);
     eventually_within(Duration::from_secs(60), "death and events are known", || {
-        let mut living = hosts.iter().filter(|host| host.running.is_some());
-        living.all(|host| status(&host.pool, &name) == Some(MemberStatus::Failed) && host.pool.events().len() == 5)
+        let mut live = hosts.iter().filter(|host| host.running.is_some());
+        live.all(|host| status(&host.pool, &name) == Some(MemberStatus::Failed) && host.pool.events().len() == 5)
     })
     .await;
     stop(hosts).await;
@@ -161,9 +161,9 @@ async fn member_without_inbound_traffic_causes_no_false_failures() {
     let network = SimulatedNetwork::new(5);
     let hosts = network.hosts(20, &GossipTiming::lan()).await;
     settled(&hosts, 10).await;
-    let deaf = hosts[0].address;
+    let isolated = hosts[0].address;
     for host in &hosts[1..] {
-        network.cut(host.address, deaf);
+        network.cut(host.address, isolated);
     }
     let seen = false_failures(&hosts[1..], Duration::from_secs(60)).await;
     let victims: BTreeSet<&str> = seen.iter().map(|(_, victim)| victim.as_str()).collect();
@@ -178,15 +178,15 @@ async fn briefly_unreachable_member_keeps_name() {
     let network = SimulatedNetwork::new(14);
     let hosts = network.hosts(3, &GossipTiming::lan()).await;
     settled(&hosts, 10).await;
-    let asked = &hosts[0];
+    let seed = &hosts[0];
     let holder = &hosts[1];
     let newcomer = network.host_with(9, GossipTiming::lan(), |config| config.name = holder.name.clone()).await;
-    network.cut(asked.address, holder.address);
+    network.cut(seed.address, holder.address);
     let moment = async {
         sleep(Duration::from_millis(900)).await;
         network.heal();
     };
-    let seeds = [asked.address];
+    let seeds = [seed.address];
     let (outcome, ()) = tokio::join!(newcomer.pool.join(&seeds), moment);
     assert!(outcome.failures[0].1.starts_with("Node name conflicts"), "{outcome:?}");
     assert_eq!(false_failures(&hosts, Duration::from_secs(20)).await, BTreeSet::new());
@@ -215,7 +215,7 @@ async fn a_split_is_detected_and_heals() {
             network.cut(two.address, one.address);
         }
     }
-    let is_split = || all_know(&hosts[..8], 8) && all_know(&hosts[8..], 12);
+    let is_split = || has_converged(&hosts[..8], 8) && has_converged(&hosts[8..], 12);
     eventually_within(Duration::from_secs(60), "each side has lost the other", is_split).await;
     sleep(Duration::from_secs(30)).await;
     network.heal();
@@ -272,7 +272,7 @@ async fn left_members_are_reaped_before_failed_ones() {
     assert_eq!(seen(&left), BTreeSet::from([None]));
     minutes(50).await;
     assert_eq!(seen(&failed), BTreeSet::from([None]));
-    assert!(all_know(&hosts, 3));
+    assert!(has_converged(&hosts, 3));
     stop(hosts).await;
 }
 

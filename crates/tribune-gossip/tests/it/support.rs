@@ -106,23 +106,23 @@ pub(crate) async fn stop(nodes: impl IntoIterator<Item = Node>) {
 }
 
 /// Waits until something is so.
-pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
-    eventually_within(TIMEOUT, what, condition).await;
+pub(crate) async fn eventually(description: &str, condition: impl Fn() -> bool) {
+    eventually_within(TIMEOUT, description, condition).await;
 }
 
-pub(crate) async fn eventually_within(timeout: Duration, what: &str, condition: impl Fn() -> bool) {
+pub(crate) async fn eventually_within(timeout: Duration, description: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + timeout;
     while !condition() {
-        assert!(Instant::now() < deadline, "not within {timeout:?}: {what}");
+        assert!(Instant::now() < deadline, "not within {timeout:?}: {description}");
         sleep(Duration::from_millis(10)).await;
     }
 }
 
 /// Polls an asynchronous condition until it holds.
-pub(crate) async fn eventually_asked<F: Future<Output = bool>>(what: &str, condition: impl Fn() -> F) {
+pub(crate) async fn eventually_async<F: Future<Output = bool>>(description: &str, condition: impl Fn() -> F) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition().await {
-        assert!(Instant::now() < deadline, "not within {TIMEOUT:?}: {what}");
+        assert!(Instant::now() < deadline, "not within {TIMEOUT:?}: {description}");
         sleep(Duration::from_millis(50)).await;
     }
 }

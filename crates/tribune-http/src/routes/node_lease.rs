@@ -74,7 +74,7 @@ async fn set_ttl(
 }
 
 async fn ask_leader(context: &ServerContext, request: &NodeLeaseRequest) -> Result<Vec<NodeLeaseBody>, Error> {
-    let response = context.dc.replica.ask_leader(json::to_vec(request, Layout::Compact)?.into()).await?;
+    let response = context.dc.replica.call_leader(json::to_vec(request, Layout::Compact)?.into()).await?;
     let invalid = |_| ApiError::server_error("the leader returned an invalid list of leases: try again").into();
     serde_json::from_slice(&response).map_err(invalid)
 }

@@ -61,7 +61,7 @@ async fn renew_session(context: Authorized<ServerContext>, id: PathTail, query: 
     caller.require(Resource::Session, session.value.node.as_str(), Access::Write)?;
 
     if session.value.ttl.is_some() {
-        let response = context.dc.replica.ask_leader(SessionRenewal::encode_request(&id).into()).await?;
+        let response = context.dc.replica.call_leader(SessionRenewal::encode_request(&id).into()).await?;
         match SessionRenewal::from_bytes(&response) {
             Some(SessionRenewal::Renewed) => {}
             Some(SessionRenewal::TooLate | SessionRenewal::Unknown) => return Err(gone().into()),

@@ -52,7 +52,7 @@ struct Renewals;
 
 #[async_trait]
 impl LeaderService for Renewals {
-    async fn ask(&self, request: Bytes) -> Result<Bytes, String> {
+    async fn handle(&self, request: Bytes) -> Result<Bytes, String> {
         if serde_json::from_slice::<tribune_api::node_lease::NodeLeaseRequest>(&request).is_ok() {
             return Ok(Bytes::from_static(b"[]"));
         }

@@ -53,13 +53,13 @@ pub(super) async fn watch_alias(
     let mut known = None;
     loop {
         let wait = until.saturating_duration_since(Instant::now());
-        let answer = match known {
+        let response = match known {
             None => catalog.read(&topic, ReadConsistency::Default, &authority).await,
             Some(index) => catalog.wait_for_change(&topic, index, wait, &authority).await,
         };
         authority = authorizer.writer(&token).await?;
         let is_over = Instant::now() >= until;
-        match answer {
+        match response {
             Ok(state) => {
                 let result = aliased_state(state.view(&authority), &definition.alias_node, &definition.alias_service);
                 let same = result.status == alias.status && result.output == *alias.output;

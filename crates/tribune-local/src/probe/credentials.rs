@@ -96,7 +96,7 @@ impl ServerCertVerifier for ProbeCredentials {
             material.verifier.verify_server_cert(end_entity, intermediates, name, ocsp_response, now)
         };
         let refused = match verify(server_name) {
-            Err(rustls::Error::InvalidCertificate(why)) => why,
+            Err(rustls::Error::InvalidCertificate(reason)) => reason,
             verified => return verified,
         };
         let is_misnamed =

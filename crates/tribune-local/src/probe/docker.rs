@@ -36,9 +36,9 @@ impl DockerProbe {
     pub(super) async fn probe(&self, definition: &CheckDefinition, bytes_max: usize) -> ProbeResult {
         match self.run_program(definition, bytes_max).await {
             Ok((exit_code, output)) => result_of(exit_code, output),
-            Err(why) => {
+            Err(reason) => {
                 let container = &definition.docker_container_id;
-                ProbeResult::critical(format!("cannot run the check in container {container}: {why}"))
+                ProbeResult::critical(format!("cannot run the check in container {container}: {reason}"))
             }
         }
     }
@@ -93,18 +93,18 @@ mod tests {
     use crate::probe::ProbeCredentials;
 
     /// Responds with these documents in turn, and returns the requests.
-    async fn answer(listener: UnixListener, answers: [(&str, &str); 3]) -> Vec<String> {
-        let mut asked = Vec::new();
-        for (status, body) in answers {
+    async fn serve_responses(listener: UnixListener, responses: [(&str, &str); 3]) -> Vec<String> {
+        let mut requests = Vec::new();
+        for (status, body) in responses {
             let (mut client, _) = listener.accept().await.unwrap();
             let mut request = vec![0; 4096];
             let length = client.read(&mut request).await.unwrap();
-            asked.push(String::from_utf8_lossy(&request[..length]).lines().next().unwrap_or_default().to_owned());
+            requests.push(String::from_utf8_lossy(&request[..length]).lines().next().unwrap_or_default().to_owned());
             let length = body.len();
-            let answer = format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}");
-            client.write_all(answer.as_bytes()).await.unwrap();
+            let response = format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}");
+            client.write_all(response.as_bytes()).await.unwrap();
         }
-        asked
+        requests
     }
 
     fn definition() -> CheckDefinition {
@@ -118,13 +118,14 @@ mod tests {
         let socket = directory.path().join("docker.sock");
         let daemon = UnixListener::bind(&socket).unwrap();
         let probe = DockerProbe::new(&ProbeTls::new(ProbeCredentials::default()), &socket).unwrap();
-        let answers = [("201 Created", r#"{"Id":"e1"}"#), ("200 OK", "so\r\nso\r\n"), ("200 OK", r#"{"ExitCode":1}"#)];
+        let responses =
+            [("201 Created", r#"{"Id":"e1"}"#), ("200 OK", "so\r\nso\r\n"), ("200 OK", r#"{"ExitCode":1}"#)];
         let definition = definition();
-        let (result, asked) = tokio::join!(probe.probe(&definition, 100), answer(daemon, answers));
+        let (result, requests) = tokio::join!(probe.probe(&definition, 100), serve_responses(daemon, responses));
         assert_eq!((result.status.as_str(), result.output.as_str()), ("warning", "so\nso\n"));
         let expected =
             ["POST /containers/web%2F1/exec HTTP/1.1", "POST /exec/e1/start HTTP/1.1", "GET /exec/e1/json HTTP/1.1"];
-        assert_eq!(asked, expected);
+        assert_eq!(requests, expected);
     }
 
     #[tokio::test]

@@ -25,7 +25,7 @@ async fn send_ping(definition: &CheckDefinition, tls: &ProbeTls) -> Result<(), S
     let (_requests, mut connection) = h2::client::handshake(stream).await.map_err(|error| error.to_string())?;
     let mut pings = connection.ping_pong().ok_or("the connection does not support pings")?;
     tokio::select! {
-        answer = pings.ping(h2::Ping::opaque()) => answer.map(|_| ()).map_err(|error| error.to_string()),
+        response = pings.ping(h2::Ping::opaque()) => response.map(|_| ()).map_err(|error| error.to_string()),
         ended = &mut connection => match ended {
             Ok(()) => Err("the connection was closed".into()),
             Err(error) => Err(error.to_string()),

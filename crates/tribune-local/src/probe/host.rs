@@ -55,8 +55,8 @@ fn memory_percent() -> Result<f64, String> {
 /// Returns used space as a percentage of the space available to unprivileged processes, as `df` computes it. Runs on a
 /// blocking thread, because a file system can hang.
 async fn disk_percent(path: String) -> Result<f64, String> {
-    let asked = tokio::task::spawn_blocking(move || nix::sys::statvfs::statvfs(path.as_str())).await;
-    let found = asked.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+    let result = tokio::task::spawn_blocking(move || nix::sys::statvfs::statvfs(path.as_str())).await;
+    let found = result.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     let used = found.blocks().saturating_sub(found.blocks_free());
     let usable = used + found.blocks_available();
     if usable == 0 {

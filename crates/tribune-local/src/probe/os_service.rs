@@ -8,24 +8,24 @@ use tokio::process::Command;
 use super::ProbeResult;
 
 pub(super) async fn probe(service: &str) -> ProbeResult {
-    let asked = Command::new("systemctl")
+    let result = Command::new("systemctl")
         .args(["is-active", "--", service])
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output()
         .await;
-    let answer = match asked {
-        Ok(answer) => answer,
+    let response = match result {
+        Ok(response) => response,
         Err(error) if error.kind() == ErrorKind::NotFound => {
             return ProbeResult::critical("systemctl was not found; os_service checks need a host with systemd");
         }
         Err(error) => return ProbeResult::critical(format!("cannot run systemctl: {error}")),
     };
-    let state = String::from_utf8_lossy(&answer.stdout);
-    let trouble = String::from_utf8_lossy(&answer.stderr);
-    let words = [state.trim(), trouble.trim()].into_iter().find(|words| !words.is_empty());
+    let state = String::from_utf8_lossy(&response.stdout);
+    let stderr = String::from_utf8_lossy(&response.stderr);
+    let words = [state.trim(), stderr.trim()].into_iter().find(|words| !words.is_empty());
     let words = words.unwrap_or("no output");
-    match (answer.status.success(), words) {
+    match (response.status.success(), words) {
         (true, _) => ProbeResult::passing(format!("service {service} is {words}")),
         (false, "activating" | "reloading") => ProbeResult::warning(format!("service {service} is {words}")),
         (false, _) => ProbeResult::critical(format!("service {service} is not active: {words}")),

@@ -31,6 +31,6 @@ async fn send_datagram(address: &str) -> std::io::Result<()> {
     let socket = UdpSocket::bind(local).await?;
     socket.connect(target).await?;
     socket.send(&[]).await?;
-    let mut answer = [0; 64];
-    socket.recv(&mut answer).await.map(|_| ())
+    let mut response = [0; 64];
+    socket.recv(&mut response).await.map(|_| ())
 }

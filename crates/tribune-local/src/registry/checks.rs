@@ -65,9 +65,9 @@ impl LocalRegistry {
         }
         let fault = spec.fault.as_ref().map(ToString::to_string);
         let obstacle = fault.or(refusal.map(|refusal| refusal.to_string())).or_else(|| docker::find_obstacle(kind));
-        if let Some(why) = obstacle {
-            warn!(check = %spec.id, %why, "cannot run check, marking it critical");
-            machine.report(now, HealthStatus::Critical, Arc::from(why));
+        if let Some(reason) = obstacle {
+            warn!(check = %spec.id, why = %reason, "cannot run check, marking it critical");
+            machine.report(now, HealthStatus::Critical, Arc::from(reason));
         }
         self.view.owned.insert((owner_key(&spec), key.clone()));
         let status = machine.status();

@@ -64,8 +64,8 @@ impl ProvisionalSync {
         let mut full_at = Instant::now();
         loop {
             changes.mark_unchanged();
-            let begun = Instant::now();
-            let is_full = full_at <= begun;
+            let started = Instant::now();
+            let is_full = full_at <= started;
             if let Err(error) = self.run_round(is_full).await {
                 debug!(error = error.reason(), "failed to sync with a provisional catalog");
                 if self.unsent.len() > STALE_ENTRIES_MAX {
@@ -79,7 +79,7 @@ impl ProvisionalSync {
             if is_full {
                 let interval = self.state.scale_interval(self.state.config.checks.ae_interval);
                 let regular = Instant::now() + add_jitter(&self.state, interval);
-                full_at = self.restart_grace.next_full_sync(begun, regular);
+                full_at = self.restart_grace.next_full_sync(started, regular);
             }
             // Either way the next round is due.
             let _ = timeout_at(full_at, changes.changed()).await;

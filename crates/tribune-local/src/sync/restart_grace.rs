@@ -34,10 +34,10 @@ impl RestartGrace {
         self.has_kept_any.fetch_or(plan.commands.len() < count, Ordering::Relaxed);
     }
 
-    /// Returns when to run the full sync after one that began at `begun`: at `regular`, or as soon as the instances
+    /// Returns when to run the full sync after one that began at `started`: at `regular`, or as soon as the instances
     /// that were kept can be removed.
-    pub(super) fn next_full_sync(&self, begun: Instant, regular: Instant) -> Instant {
-        let ends = self.ends.get().filter(|ends| begun < **ends && self.has_kept_any.load(Ordering::Relaxed));
+    pub(super) fn next_full_sync(&self, started: Instant, regular: Instant) -> Instant {
+        let ends = self.ends.get().filter(|ends| started < **ends && self.has_kept_any.load(Ordering::Relaxed));
         ends.map_or(regular, |ends| regular.min(*ends))
     }
 }

@@ -75,12 +75,12 @@ impl Datacenter {
     }
 
     /// Waits until the catalog is as wished for.
-    pub(crate) async fn eventually(&self, what: &str, is_expected: impl Fn(&Self) -> bool) {
+    pub(crate) async fn eventually(&self, description: &str, is_expected: impl Fn(&Self) -> bool) {
         let mut changes = self.newest.subscribe();
         let until = Instant::now() + Duration::from_secs(300);
         while !is_expected(self) {
             let waited = timeout_at(until, changes.changed()).await;
-            assert!(waited.is_ok(), "timed out waiting for: {what}");
+            assert!(waited.is_ok(), "timed out waiting for: {description}");
         }
     }
 }

@@ -28,8 +28,8 @@ fn stored(catalog: &Datacenter, id: &str) -> Option<Check> {
 #[tokio::test]
 async fn an_adopted_request_is_saved_and_synced_with_the_token_of_its_owner() {
     let catalog = Datacenter::new();
-    let folder = tempfile::tempdir().unwrap();
-    let config = || Config::new(node(), StoreLocation::Directory(folder.path().to_owned()));
+    let directory = tempfile::tempdir().unwrap();
+    let config = || Config::new(node(), StoreLocation::Directory(directory.path().to_owned()));
     let (agent, running) = start(config(), &catalog).await;
     agent.with_token(Some(TokenSecret::new("web"))).register_service(service("Web"), vec![], false).await.unwrap();
     proposals(&catalog);

@@ -116,7 +116,7 @@ async fn http_status_applies_despite_incomplete_body() {
         for closes in [true, false] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
-            let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 100\r\n\r\nfine");
+            let response = format!("HTTP/1.1 {status}\r\ncontent-length: 100\r\n\r\nfine");
             let mut server = JoinSet::new();
             server.spawn(async move {
                 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -124,7 +124,7 @@ async fn http_status_applies_despite_incomplete_body() {
                 loop {
                     let (mut stream, _) = listener.accept().await.unwrap();
                     let _ = stream.read(&mut [0; 1024]).await;
-                    let _ = stream.write_all(answer.as_bytes()).await;
+                    let _ = stream.write_all(response.as_bytes()).await;
                     open.extend((!closes).then_some(stream));
                 }
             });
@@ -272,8 +272,8 @@ async fn serve_tls(own: Arc<CertifiedKey>, client_ca: Option<CertificateDer<'sta
             use tokio::io::{AsyncReadExt, AsyncWriteExt};
             let mut request = [0; 1024];
             let _ = stream.read(&mut request).await;
-            let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\nconnection: close\r\n\r\nfine";
-            let _ = stream.write_all(answer).await;
+            let response = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\nconnection: close\r\n\r\nfine";
+            let _ = stream.write_all(response).await;
             let _ = stream.shutdown().await;
         }
     });
@@ -299,10 +299,12 @@ async fn tls_is_verified_by_default() {
     let tcp_named = CheckDefinition { tls_server_name: "web.test".into(), ..tcp };
     assert_eq!(probe_once(&agent, check("tcp-named", tcp_named)).await.0, HealthStatus::Passing);
     // Old devices have certificates that can hardly be read.
-    let odd = CertifiedKey::new(vec![CertificateDer::from(vec![0; 8])], certificate_for("odd.test").1.key.clone());
-    let (address, _server) = serve_tls(Arc::new(odd), None).await;
-    let odd = CheckDefinition { http: format!("https://{address}/").into(), tls_skip_verify: true, ..every_second() };
-    let (status, output) = probe_once(&agent, check("odd", odd)).await;
+    let malformed =
+        CertifiedKey::new(vec![CertificateDer::from(vec![0; 8])], certificate_for("odd.test").1.key.clone());
+    let (address, _server) = serve_tls(Arc::new(malformed), None).await;
+    let malformed =
+        CheckDefinition { http: format!("https://{address}/").into(), tls_skip_verify: true, ..every_second() };
+    let (status, output) = probe_once(&agent, check("odd", malformed)).await;
     assert_eq!(status, HealthStatus::Passing, "{output}");
     // After the CA changes, the output explains the remedy.
     credentials.replace(trusted(&certificate_for("other.test").0), None);
@@ -388,8 +390,8 @@ async fn grpc_and_h2ping_probes_use_http2() {
     let seen = probe_once(&agent, check("ping", ping)).await;
     assert_eq!(seen, (HealthStatus::Passing, "HTTP2 ping was successful".into()));
     let (plain, _server) = serve(Router::new()).await;
-    let deaf = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = deaf.local_addr().unwrap().to_string();
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = silent.local_addr().unwrap().to_string();
     let ping = CheckDefinition { h2ping: address.into(), timeout: Some(Duration::from_millis(200)), ..every_second() };
     assert_eq!(probe_once(&agent, check("deaf", ping)).await.0, HealthStatus::Critical);
     let wrong = CheckDefinition { grpc: plain.to_string().into(), ..every_second() };
@@ -458,8 +460,8 @@ async fn host_and_os_service_checks_report_status() {
 
 #[tokio::test]
 async fn failures_before_critical_counts_consecutive_failures() {
-    let asked = Arc::new(AtomicUsize::new(0));
-    let count = asked.clone();
+    let requests = Arc::new(AtomicUsize::new(0));
+    let count = requests.clone();
     let (address, _server) = serve(Router::new().route(
         "/",
         get(move || async move {
@@ -478,6 +480,6 @@ async fn failures_before_critical_counts_consecutive_failures() {
     eventually(&agent, "c", |status, _| status == HealthStatus::Passing).await;
     eventually(&agent, "c", |status, _| status == HealthStatus::Critical).await;
     // One good, two bad, one good, three bad: any fewer would have been too few.
-    assert_eq!(asked.load(Ordering::SeqCst), 7);
+    assert_eq!(requests.load(Ordering::SeqCst), 7);
     running.stop().await;
 }

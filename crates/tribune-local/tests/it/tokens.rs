@@ -179,8 +179,8 @@ async fn a_waiting_alias_shows_nothing_after_its_token_is_deleted() {
 #[tokio::test]
 async fn tokens_survive_a_restart() {
     let catalog = Datacenter::new();
-    let folder = tempfile::tempdir().unwrap();
-    let config = || Config::new(node(), StoreLocation::Directory(folder.path().to_owned()));
+    let directory = tempfile::tempdir().unwrap();
+    let config = || Config::new(node(), StoreLocation::Directory(directory.path().to_owned()));
     let (agent, running) = start(config(), &catalog).await;
     bearer(&agent, "a").register_service(service("web"), vec![ttl("c", 600)], false).await.unwrap();
     bearer(&agent, "b").register_check(ttl("disk", 600)).await.unwrap();

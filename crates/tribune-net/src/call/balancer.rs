@@ -94,9 +94,9 @@ pub struct BalancedRequest {
     /// The retry semantics.
     pub kind: RequestKind,
     /// Timeout for the response from a reachable node.
-    pub answer_timeout: Duration,
+    pub response_timeout: Duration,
     /// When the caller made the request.
-    pub begun: Instant,
+    pub started: Instant,
     /// Returns a copy of a blocking query that waits for the given time.
     pub with_wait: fn(&Request<Bytes>, Duration) -> Request<Bytes>,
 }
@@ -104,7 +104,7 @@ pub struct BalancedRequest {
 impl BalancedRequest {
     /// Returns the request to send now. A retried blocking query waits only for its remaining time.
     fn current(&self) -> Cow<'_, Request<Bytes>> {
-        match (self.kind, self.begun.elapsed()) {
+        match (self.kind, self.started.elapsed()) {
             (RequestKind::Wait(wait), elapsed) if elapsed > WAIT_OVERRUN_MAX => {
                 Cow::Owned((self.with_wait)(&self.request, wait.saturating_sub(elapsed)))
             }
@@ -138,7 +138,7 @@ pub struct Balancer {
     /// Set between datacenters.
     liveness: Option<Arc<LivenessChecks>>,
     /// Held by the caller that pings the nodes while all are ejected.
-    recovery_turn: tokio::sync::Mutex<()>,
+    recovery_lock: tokio::sync::Mutex<()>,
 }
 
 /// The node that a request was sent to, the time at which it was sent, and the result.
@@ -166,7 +166,7 @@ impl Balancer {
             probes: Mutex::default(),
             hedge_permits: Semaphore::new(HEDGES_MAX),
             wait_monitors: WaitMonitors::default(),
-            recovery_turn: tokio::sync::Mutex::new(()),
+            recovery_lock: tokio::sync::Mutex::new(()),
         }
     }
 
@@ -220,7 +220,7 @@ impl Balancer {
             let order = self.transport.health.lock().rank(candidates, Instant::now(), salt);
             if order.is_empty() {
                 metrics::counter!("tribune.wan.failed_fast").increment(1);
-                return Err(no_answer());
+                return Err(no_response());
             }
             let silence = self.liveness.as_ref().map(|checks| checks.rule(&order, candidates, contact_timeout));
             let routed = RoutedRequest { request, candidates, contact_timeout, silence };
@@ -268,9 +268,9 @@ impl Balancer {
             && !order.first().is_some_and(|best| self.is_proven(best, routed))
         {
             // Pinging in turn would take one silence limit per dead server.
-            let limit = routed.request.answer_timeout.max(routed.contact_timeout);
+            let limit = routed.request.response_timeout.max(routed.contact_timeout);
             let found = timeout(limit, Box::pin(rule.first_responsive())).await;
-            let responsive = found.ok().flatten().ok_or_else(no_answer)?;
+            let responsive = found.ok().flatten().ok_or_else(no_response)?;
             order.retain(|endpoint| endpoint != responsive);
             order.insert(0, responsive.clone());
         }
@@ -307,7 +307,7 @@ impl Balancer {
                     continue;
                 }
             }
-            let whole = Instant::now() + request.answer_timeout;
+            let whole = Instant::now() + request.response_timeout;
             let deadline = match (&refusal, request.kind) {
                 (Some((_, deadline)), RequestKind::Write) => *deadline,
                 _ => whole,
@@ -324,10 +324,10 @@ impl Balancer {
             (Some((refusal, _)), _) => Ok(refusal),
             // During an election, every server waits for the result.
             (None, Some(endpoint)) => {
-                let sent = self.send_to_endpoint(endpoint, routed, Instant::now() + request.answer_timeout).await;
+                let sent = self.send_to_endpoint(endpoint, routed, Instant::now() + request.response_timeout).await;
                 Ok((endpoint, sent?))
             }
-            (None, None) => Err(no_answer()),
+            (None, None) => Err(no_response()),
         }
     }
 
@@ -361,7 +361,7 @@ impl Balancer {
                     (RequestKind::Write | RequestKind::Watch(_), CallError::Unknown(reason)) => {
                         CallError::Unknown(reason)
                     }
-                    _ => no_answer(),
+                    _ => no_response(),
                 })
             }
         }
@@ -381,14 +381,14 @@ impl Balancer {
 
     /// Returns whether a request that must not be lost can be sent to the node without a ping.
     fn is_proven(&self, endpoint: &NodeEndpoint, routed: &RoutedRequest<'_>) -> bool {
-        let has_answered = self.transport.health.lock().answered_lately(endpoint, Instant::now(), PING_EXEMPTION);
-        has_answered && !routed.silence.as_ref().is_some_and(|rule| rule.is_suspect(endpoint))
+        let has_responded = self.transport.health.lock().responded_recently(endpoint, Instant::now(), PING_EXEMPTION);
+        has_responded && !routed.silence.as_ref().is_some_and(|rule| rule.is_suspect(endpoint))
     }
 
     /// Returns whether the node responds to a ping by `until`, or before it is silent if the request has such a rule.
     async fn is_responsive(&self, endpoint: &NodeEndpoint, routed: &RoutedRequest<'_>, until: Instant) -> bool {
         let Some(rule) = &routed.silence else { return self.ping(endpoint, until).await };
-        timeout(routed.request.answer_timeout, rule.check(endpoint)).await == Ok(ServerLiveness::Responsive)
+        timeout(routed.request.response_timeout, rule.check(endpoint)).await == Ok(ServerLiveness::Responsive)
     }
 
     /// Returns whether the node responds to a ping. If not, it is ejected and probed.
@@ -412,6 +412,6 @@ impl Balancer {
     }
 }
 
-fn no_answer() -> CallError {
+fn no_response() -> CallError {
     CallError::NotSent("no node responded".to_owned())
 }

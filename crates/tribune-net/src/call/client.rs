@@ -20,7 +20,7 @@ use super::http_connection::{KeepAlive, SendError};
 use super::read_clock::ReadClock;
 use super::remote_body::RemoteBody;
 use super::reverse_tunnel::ReverseTunnel;
-use super::transport::{NodeTransport, post_request, read_answer};
+use super::transport::{NodeTransport, post_request, read_response};
 use crate::limits::DATACENTER_TCP_KEEPALIVE;
 use crate::peer_refusals::PeerRefusals;
 use crate::tls::certificates::TlsCredentials;
@@ -160,7 +160,7 @@ impl NodeClient {
     ) -> Result<Bytes, CallError> {
         let is_short = body.len() <= SEQUENTIAL_BYTES_MAX;
         let response = self.send_over(is_short, to, post_request(path, body)?, deadline).await?;
-        read_answer(response, deadline).await
+        read_response(response, deadline).await
     }
 
     /// Posts a MessagePack request and decodes the response.
@@ -168,12 +168,12 @@ impl NodeClient {
         &self,
         to: &NodeEndpoint,
         path: &str,
-        question: &Q,
+        request: &Q,
         deadline: Instant,
     ) -> Result<A, CallError> {
-        let body = rmp_serde::to_vec_named(question).map_err(|error| CallError::Refused(error.to_string()))?;
-        let answer = self.post(to, path, body.into(), deadline).await?;
-        rmp_serde::from_slice(&answer)
+        let body = rmp_serde::to_vec_named(request).map_err(|error| CallError::Refused(error.to_string()))?;
+        let response = self.post(to, path, body.into(), deadline).await?;
+        rmp_serde::from_slice(&response)
             .map_err(|error| CallError::Unknown(format!("failed to decode response: {error}")))
     }
 
@@ -235,8 +235,8 @@ impl NodeTransport for NodeClient {
         self.send_over(false, to, request, deadline).await
     }
 
-    fn last_heard(&self, to: &NodeEndpoint) -> Option<Instant> {
-        self.0.http2.last_heard(to)
+    fn last_received(&self, to: &NodeEndpoint) -> Option<Instant> {
+        self.0.http2.last_received(to)
     }
 
     fn disconnect(&self, to: &NodeEndpoint) {

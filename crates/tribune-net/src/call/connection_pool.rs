@@ -61,8 +61,8 @@ impl ConnectionPool {
     }
 
     /// Returns when a byte last arrived from this endpoint.
-    pub(crate) fn last_heard(&self, to: &NodeEndpoint) -> Option<Instant> {
-        self.connections.lock().get(to)?.last_heard()
+    pub(crate) fn last_received(&self, to: &NodeEndpoint) -> Option<Instant> {
+        self.connections.lock().get(to)?.last_received()
     }
 
     /// Aborts the connection to an endpoint and its requests. A recent connection attempt continues, because it is not
@@ -126,8 +126,8 @@ fn evict_idle(connections: &mut HashMap<NodeEndpoint, Arc<PooledConnection>>) ->
     let quiet = connections.iter().filter_map(|(to, pooled)| Some((pooled.idle_since()?, to)));
     let idle = quiet.min_by_key(|(since, _)| *since).map(|(_, to)| to.clone());
     let Some(pooled) = idle.and_then(|to| connections.remove(&to)) else {
-        let why = "outgoing connection limit reached and all connections are in use; retry shortly";
-        return Err(CallError::Refused(why.to_owned()));
+        let error = "outgoing connection limit reached and all connections are in use; retry shortly";
+        return Err(CallError::Refused(error.to_owned()));
     };
     pooled.close();
     Ok(())
@@ -145,10 +145,10 @@ async fn run_connection(
     match connected.unwrap_or_else(|_| Err(connect_timed_out().into())) {
         Err(error) => {
             connector.refusals.note(to.address, Err(&error));
-            let why = CallError::from(error);
+            let cause = CallError::from(error);
             metrics::counter!("tribune.net.dials_failed").increment(1);
-            tracing::debug!(%to, error = %why, "failed to connect to node");
-            pooled.state.send_replace(ConnectionState::Failed { why, since: Instant::now() });
+            tracing::debug!(%to, error = %cause, "failed to connect to node");
+            pooled.state.send_replace(ConnectionState::Failed { error: cause, since: Instant::now() });
         }
         Ok((connection, driver, identity)) => {
             metrics::counter!("tribune.net.dials").increment(1);
@@ -179,7 +179,7 @@ pub(crate) struct PooledConnection {
 pub(crate) enum ConnectionState {
     Connecting,
     Connected(HttpConnection),
-    Failed { why: CallError, since: Instant },
+    Failed { error: CallError, since: Instant },
     Closed,
 }
 
@@ -191,7 +191,7 @@ impl PooledConnection {
     }
 
     /// Returns when a byte last arrived.
-    pub(crate) fn last_heard(&self) -> Option<Instant> {
+    pub(crate) fn last_received(&self) -> Option<Instant> {
         self.clock.last_read()
     }
 
@@ -234,7 +234,7 @@ impl PooledConnection {
             Ok(Err(_)) => Ok(None),
             Ok(Ok(state)) => match &*state {
                 ConnectionState::Connected(connection) => Ok(Some(connection.request_permit())),
-                ConnectionState::Failed { why, .. } => Err(why.clone()),
+                ConnectionState::Failed { error, .. } => Err(error.clone()),
                 ConnectionState::Connecting | ConnectionState::Closed => Ok(None),
             },
         }
@@ -299,7 +299,7 @@ impl PooledConnection {
         let was_connecting = self.state.send_if_modified(|state| {
             let is_connecting = matches!(state, ConnectionState::Connecting);
             if is_connecting {
-                *state = ConnectionState::Failed { why: connect_timed_out(), since: Instant::now() };
+                *state = ConnectionState::Failed { error: connect_timed_out(), since: Instant::now() };
             }
             is_connecting
         });

@@ -112,8 +112,8 @@ impl NodeConnector {
         clock: &ReadClock,
     ) -> Result<OpenedStream, ConnectError> {
         if alpn == ALPN_REVERSE {
-            let why = "a reverse tunnel needs TLS: set cert_file, key_file and ca_file";
-            return Err(CallError::Refused(why.to_owned()).into());
+            let reason = "a reverse tunnel needs TLS: set cert_file, key_file and ca_file";
+            return Err(CallError::Refused(reason.to_owned()).into());
         }
         let authority = request_authority(&to.address.to_string(), to);
         let stream = Box::new(self.open_tcp(to, clock).await?);

@@ -68,7 +68,7 @@ pub(crate) enum EndpointFailure {
     /// The node is reachable but does not know the local datacenter.
     NotFederated,
     /// The response to a request sent at this time was lost or incomplete.
-    AnswerLost(Instant),
+    ResponseLost(Instant),
 }
 
 /// Health state for all nodes.
@@ -174,14 +174,14 @@ impl EndpointHealth {
 
     /// Returns whether the server recently reported having no leader.
     pub(crate) fn lacks_leader(&self, endpoint: &NodeEndpoint, now: Instant) -> bool {
-        let said = self.scores.get(endpoint).and_then(|score| score.leaderless_at);
-        said.is_some_and(|said| now.saturating_duration_since(said) <= LEADERLESS_TIME)
+        let reported = self.scores.get(endpoint).and_then(|score| score.leaderless_at);
+        reported.is_some_and(|reported| now.saturating_duration_since(reported) <= LEADERLESS_TIME)
     }
 
     fn cost(&self, candidate: &DiscoveredEndpoint, now: Instant, salt: u64) -> f64 {
         let score = self.scores.get(&candidate.endpoint);
-        let told = candidate.round_trip.map(|span| span.as_secs_f64());
-        let measured = score.and_then(|score| score.round_trip).or(told).unwrap_or(UNKNOWN_ROUND_TRIP);
+        let estimate = candidate.round_trip.map(|span| span.as_secs_f64());
+        let measured = score.and_then(|score| score.round_trip).or(estimate).unwrap_or(UNKNOWN_ROUND_TRIP);
         let failures =
             score.map_or(0.0, |score| score.failures * decay_factor(now.saturating_duration_since(score.updated)));
         // Add one millisecond, so that nodes on the same network rank about equally.
@@ -207,7 +207,7 @@ impl EndpointHealth {
     }
 
     /// Returns whether the node responded within `span` and has not since lost a response or reported having no leader.
-    pub(crate) fn answered_lately(&self, endpoint: &NodeEndpoint, now: Instant, span: Duration) -> bool {
+    pub(crate) fn responded_recently(&self, endpoint: &NodeEndpoint, now: Instant, span: Duration) -> bool {
         let is_sound = |score: &&EndpointScore| score.lost_at.is_none() && score.leaderless_at.is_none();
         let score = self.scores.get(endpoint).filter(is_sound);
         let last = score.and_then(|score| score.last_success);
@@ -246,8 +246,8 @@ impl EndpointHealth {
         self.last_contacts.insert(datacenter.clone(), now);
     }
 
-    /// Records a response. `took` is set only for non-blocking responses, because only those reflect latency.
-    pub(crate) fn note_success(&mut self, endpoint: &NodeEndpoint, took: Option<Duration>, now: Instant) {
+    /// Records a response. `elapsed` is set only for non-blocking responses, because only those reflect latency.
+    pub(crate) fn note_success(&mut self, endpoint: &NodeEndpoint, elapsed: Option<Duration>, now: Instant) {
         let score = self.scores.entry(endpoint.clone()).or_insert_with(|| EndpointScore::new(now));
         let weight = 1.0 - decay_factor(now.saturating_duration_since(score.updated)).min(0.75);
         score.decay(now);
@@ -258,8 +258,8 @@ impl EndpointHealth {
         score.is_not_federated = false;
         score.lost_at = None;
         score.failing_since = None;
-        if let Some(took) = took.map(|took| took.as_secs_f64()) {
-            score.round_trip = Some(score.round_trip.map_or(took, |old| old + (took - old) * weight));
+        if let Some(elapsed) = elapsed.map(|elapsed| elapsed.as_secs_f64()) {
+            score.round_trip = Some(score.round_trip.map_or(elapsed, |old| old + (elapsed - old) * weight));
         }
     }
 
@@ -297,7 +297,7 @@ impl EndpointHealth {
         score.is_silent = !matches!(failure, EndpointFailure::Unreachable);
         score.failing_since.get_or_insert(now);
         let is_first = score.lost_at.is_none();
-        if let EndpointFailure::AnswerLost(sent) = failure
+        if let EndpointFailure::ResponseLost(sent) = failure
             && score.ejected_until.is_none()
         {
             let before = *score.lost_at.get_or_insert(now);
@@ -407,24 +407,24 @@ mod tests {
         // Three on one connection, which breaks.
         for after in 1..=3 {
             let broke = now + secs(after);
-            assert!(!peers.note_failure(endpoint, EndpointFailure::AnswerLost(now), broke, 1), "no probe is needed");
+            assert!(!peers.note_failure(endpoint, EndpointFailure::ResponseLost(now), broke, 1), "no probe is needed");
         }
         let later = now + secs(4);
         assert_eq!(peers.rank(&both[..1], later, 1).len(), 1, "the only endpoint is still used");
         assert_eq!(firsts(&mut peers, &both, later), [0, 1000], "another one is preferred");
-        assert!(!peers.answered_lately(endpoint, later, secs(60)), "a write is preceded by a ping");
+        assert!(!peers.responded_recently(endpoint, later, secs(60)), "a write is preceded by a ping");
         assert!(
-            peers.note_failure(endpoint, EndpointFailure::AnswerLost(later), later + secs(1), 1),
+            peers.note_failure(endpoint, EndpointFailure::ResponseLost(later), later + secs(1), 1),
             "sent after the first was lost"
         );
         assert!(peers.rank(&both[..1], later + secs(1), 1).is_empty());
 
         peers.note_success(endpoint, None, later + secs(2));
-        assert!(peers.answered_lately(endpoint, later + secs(2), secs(60)));
+        assert!(peers.responded_recently(endpoint, later + secs(2), secs(60)));
         let sent = later + secs(2);
         let lost = later + secs(3);
         assert!(
-            !peers.note_failure(endpoint, EndpointFailure::AnswerLost(sent), lost, 1),
+            !peers.note_failure(endpoint, EndpointFailure::ResponseLost(sent), lost, 1),
             "a success resets the count"
         );
         assert!(peers.note_failure(endpoint, EndpointFailure::Unreachable, lost, 1), "and one that is gone is gone");
@@ -443,9 +443,9 @@ mod tests {
         let later = now + secs(20);
         peers.note_success(endpoint, None, later);
         assert_eq!(firsts(&mut peers, &both, later), [1000, 0], "the server may have a leader by now");
-        assert!(peers.is_leaderless(endpoint) && !peers.answered_lately(endpoint, later, secs(60)));
+        assert!(peers.is_leaderless(endpoint) && !peers.responded_recently(endpoint, later, secs(60)));
         peers.note_leader(endpoint, true, later);
-        assert!(!peers.is_leaderless(endpoint) && peers.answered_lately(endpoint, later, secs(60)));
+        assert!(!peers.is_leaderless(endpoint) && peers.responded_recently(endpoint, later, secs(60)));
     }
 
     #[test]
@@ -465,14 +465,18 @@ mod tests {
         let mut peers = EndpointHealth::default();
         let mut now = Instant::now();
         let one = [candidate(1, None)];
-        let mut rests = Vec::new();
+        let mut backoffs = Vec::new();
         for _ in 0..8 {
             peers.note_failure(&one[0].endpoint, EndpointFailure::Unreachable, now, 7);
             let next = peers.next_probe(&one[0].endpoint, now, secs(60)).unwrap();
-            rests.push(next - now);
+            backoffs.push(next - now);
             now = next;
         }
-        assert!(rests.is_sorted() && rests[0] >= EJECTION_MIN.mul_f64(0.8) && *rests.last().unwrap() <= EJECTION_MAX);
+        assert!(
+            backoffs.is_sorted()
+                && backoffs[0] >= EJECTION_MIN.mul_f64(0.8)
+                && *backoffs.last().unwrap() <= EJECTION_MAX
+        );
         assert_eq!(peers.next_probe(&one[0].endpoint, now + secs(60), secs(60)), None);
         assert_eq!(peers.rank(&one, now + secs(70), 1).len(), 1, "no longer probed, one request tries it");
         assert!(peers.rank(&one, now + secs(70), 1).is_empty(), "and no other meanwhile");

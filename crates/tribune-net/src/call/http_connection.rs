@@ -108,7 +108,7 @@ impl RequestPermit {
             SendError::NotProcessed(Box::new(request), is_over)
         };
         let mut sent = Request::from_parts(parts.clone(), Full::new(body.clone()));
-        let answered = match sender {
+        let result = match sender {
             HttpSender::Http2(mut http) => {
                 *sent.uri_mut() = origin.absolute_uri(sent.uri());
                 *sent.version_mut() = http::Version::HTTP_2;
@@ -125,7 +125,7 @@ impl RequestPermit {
                 timeout_at(deadline, sending).await
             }
         };
-        match answered {
+        match result {
             Err(_) => Err(SendError::Failed(CallError::Unknown("timed out waiting for a response".to_owned()))),
             Ok(Ok(response)) => Ok(response.map(|body| received_body(body, deadline, in_flight))),
             Ok(Err(error)) if error.message().is_some() => Err(unprocessed(true)),
@@ -162,9 +162,9 @@ impl HttpConnection {
 fn refused_by_peer(error: &hyper::Error) -> Option<bool> {
     let cause = error_causes(error).find_map(|cause| cause.downcast_ref::<h2::Error>())?;
     // A GOAWAY frame names the last stream that may have been processed, and fails only later ones.
-    let said_farewell = cause.is_go_away() && cause.is_remote();
+    let sent_goaway = cause.is_go_away() && cause.is_remote();
     let refused = cause.is_reset() && cause.reason() == Some(h2::Reason::REFUSED_STREAM);
-    (said_farewell || refused).then_some(said_farewell)
+    (sent_goaway || refused).then_some(sent_goaway)
 }
 
 /// Formats an error and its sources on one line.
@@ -217,9 +217,9 @@ pub(crate) async fn open_http2(
         .keep_alive_interval(keep_alive.interval)
         .keep_alive_timeout(keep_alive.timeout)
         .keep_alive_while_idle(true);
-    let begun = builder.handshake(TokioIo::new(stream)).await;
-    let (http, connection) = begun.map_err(|error| match &*protocol.borrow() {
-        PeerProtocol::Refused(why) => why.clone(),
+    let started = builder.handshake(TokioIo::new(stream)).await;
+    let (http, connection) = started.map_err(|error| match &*protocol.borrow() {
+        PeerProtocol::Refused(reason) => reason.clone(),
         _ => ConnectError::Other(CallError::NotSent(describe_error(&error))),
     })?;
     let (connection, driver) = both_ends(HttpSender::Http2(http), origin, Box::pin(connection), tasks);
@@ -231,8 +231,8 @@ pub(crate) async fn open_http1(
     stream: impl IoStream + 'static,
     origin: RequestOrigin,
 ) -> Result<(HttpConnection, ConnectionDriver), CallError> {
-    let begun = http1::handshake(TokioIo::new(stream)).await;
-    let (http, connection) = begun.map_err(|error| CallError::NotSent(describe_error(&error)))?;
+    let started = http1::handshake(TokioIo::new(stream)).await;
+    let (http, connection) = started.map_err(|error| CallError::NotSent(describe_error(&error)))?;
     let sender = HttpSender::Http1(Arc::new(Mutex::new(http)));
     Ok(both_ends(sender, origin, Box::pin(connection), ConnectionTasks::default()))
 }
@@ -256,18 +256,18 @@ impl ConnectionDriver {
         mut protocol: watch::Receiver<PeerProtocol>,
     ) -> Result<(), ConnectError> {
         let spoke = async {
-            let _heard = protocol.wait_for(|protocol| *protocol != PeerProtocol::Undetermined).await;
+            let _result = protocol.wait_for(|protocol| *protocol != PeerProtocol::Undetermined).await;
         };
         let ended = tokio::select! {
             biased;
             () = spoke => Ok(()),
             ended = &mut self.connection => ended,
         };
-        let heard = protocol.borrow().clone();
-        match heard {
+        let negotiated = protocol.borrow().clone();
+        match negotiated {
             PeerProtocol::Http2 => Ok(()),
             PeerProtocol::Other => Err(CallError::Refused("the peer does not support HTTP/2".to_owned()).into()),
-            PeerProtocol::Refused(why) => Err(why),
+            PeerProtocol::Refused(reason) => Err(reason),
             PeerProtocol::Undetermined => Err(ConnectError::Other(CallError::NotSent(match ended {
                 Ok(()) => "the peer closed the connection immediately".to_owned(),
                 Err(error) => describe_error(&error),
@@ -291,7 +291,7 @@ impl ConnectionDriver {
         on_close();
         // hyper's dispatcher exits as soon as the peer sends GOAWAY, while the tasks complete the responses. It must
         // then be dropped, or requests submitted too late would never be returned.
-        let still_asking = match has_ended {
+        let second_sender = match has_ended {
             true => {
                 drop(connection);
                 None
@@ -299,7 +299,7 @@ impl ConnectionDriver {
             false => Some(connection),
         };
         let finishing = async {
-            if let Some(connection) = still_asking {
+            if let Some(connection) = second_sender {
                 let _ended = connection.await;
             }
             tasks.wait_for_all().await;
@@ -310,7 +310,7 @@ impl ConnectionDriver {
             () = sent_requests.wait_until_idle(Duration::ZERO) => {}
         }
         // No requests remain. Send a GOAWAY if the peer is still reading.
-        let _told = tokio::time::timeout(GOAWAY_TIMEOUT, finishing).await;
+        let _result = tokio::time::timeout(GOAWAY_TIMEOUT, finishing).await;
     }
 }
 
@@ -377,10 +377,10 @@ mod tests {
     #[tokio::test]
     async fn permit_used_after_goaway_returns_unprocessed_request() {
         let (local, far) = tokio::io::duplex(1 << 16);
-        let (asked, was_asked) = tokio::sync::oneshot::channel::<()>();
-        let asked = parking_lot::Mutex::new(Some(asked));
+        let (on_request, request_received) = tokio::sync::oneshot::channel::<()>();
+        let on_request = parking_lot::Mutex::new(Some(on_request));
         let service = service_fn(move |_request| {
-            drop(asked.lock().take());
+            drop(on_request.lock().take());
             std::future::pending::<Result<Response<Full<Bytes>>, Infallible>>()
         });
         let serving = server::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(far), service);
@@ -388,7 +388,7 @@ mod tests {
             let mut serving = std::pin::pin!(serving);
             tokio::select! {
                 _ended = serving.as_mut() => return,
-                _asked = was_asked => serving.as_mut().graceful_shutdown(),
+                _result = request_received => serving.as_mut().graceful_shutdown(),
             }
             let _ended = serving.await;
         });

@@ -72,7 +72,7 @@ impl<T: AsyncRead + Unpin> ProtocolSniffer<T> {
     fn read_after_failed_write<R>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<R>>) -> Poll<io::Result<R>> {
         if matches!(polled, Poll::Ready(Err(_))) && self.head.len() < PREFACE_BYTES {
             let mut words = [0; PREFACE_BYTES];
-            let _heard = Pin::new(self).poll_read(cx, &mut ReadBuf::new(&mut words));
+            let _result = Pin::new(self).poll_read(cx, &mut ReadBuf::new(&mut words));
         }
         polled
     }

@@ -18,8 +18,8 @@ pub const WAN_SILENCE_MAX: Duration = Duration::from_secs(3);
 pub async fn wait_for_silence(transport: &dyn NodeTransport, to: &NodeEndpoint, mut since: Instant, silence: Duration) {
     loop {
         sleep_with_grace(since + silence).await;
-        match transport.last_heard(to) {
-            Some(heard) if heard > since => since = heard,
+        match transport.last_received(to) {
+            Some(last_contact) if last_contact > since => since = last_contact,
             _ => return,
         }
     }

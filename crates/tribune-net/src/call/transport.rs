@@ -19,7 +19,7 @@ use crate::body_collector::collect_body;
 use crate::tls::identity::PeerRole;
 
 /// Maximum size of the response to a posted message, in bytes.
-pub const ANSWER_BYTES_MAX: usize = 16 << 20;
+pub const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of reverse tunnels retained per datacenter.
 const REVERSE_CONNECTIONS_MAX: usize = 64;
 
@@ -37,7 +37,7 @@ pub trait NodeTransport: Send + Sync + 'static {
 
     /// Returns when a byte last arrived on the connection or reverse tunnel that [`send`](Self::send) uses for `to`, if
     /// known. Bytes of a handshake count, even if it failed.
-    fn last_heard(&self, _to: &NodeEndpoint) -> Option<Instant> {
+    fn last_received(&self, _to: &NodeEndpoint) -> Option<Instant> {
         None
     }
 
@@ -52,7 +52,7 @@ pub trait NodeTransport: Send + Sync + 'static {
 
     /// Sends `request` and returns the whole body of the response, if its status is 200.
     async fn fetch(&self, to: &NodeEndpoint, request: Request<Bytes>, deadline: Instant) -> Result<Bytes, CallError> {
-        read_answer(self.send(to, request, deadline).await?, deadline).await
+        read_response(self.send(to, request, deadline).await?, deadline).await
     }
 }
 
@@ -61,10 +61,10 @@ pub(crate) fn post_request(path: &str, body: Bytes) -> Result<Request<Bytes>, Ca
 }
 
 /// Reads a response body. For a status other than 200, returns the body as the rejection reason.
-pub(crate) async fn read_answer(response: Response<RemoteBody>, deadline: Instant) -> Result<Bytes, CallError> {
+pub(crate) async fn read_response(response: Response<RemoteBody>, deadline: Instant) -> Result<Bytes, CallError> {
     let status = response.status();
     let time_left = deadline.saturating_duration_since(Instant::now());
-    let body = collect_body(response.into_body(), ANSWER_BYTES_MAX, time_left).await;
+    let body = collect_body(response.into_body(), RESPONSE_BYTES_MAX, time_left).await;
     let body = body.map_err(|error| CallError::Unknown(error.to_string()))?;
     match status {
         StatusCode::OK => Ok(body),
@@ -151,7 +151,7 @@ impl NodeTransport for TwoWayTransport {
         if let Some(connection) = self.reverse_connection(to) {
             match connection.send(request.clone(), deadline).await {
                 Err(error) if error.is_unprocessed() => {}
-                answered => return answered,
+                result => return result,
             }
         }
         match self.client.send(to, request.clone(), deadline).await {
@@ -159,14 +159,14 @@ impl NodeTransport for TwoWayTransport {
                 Some(connection) => connection.send(request, deadline).await,
                 None => Err(error),
             },
-            answered => answered,
+            result => result,
         }
     }
 
-    fn last_heard(&self, to: &NodeEndpoint) -> Option<Instant> {
+    fn last_received(&self, to: &NodeEndpoint) -> Option<Instant> {
         match self.reverse_connection(to) {
-            Some(tunnel) => tunnel.connection.last_heard(),
-            None => self.client.last_heard(to),
+            Some(tunnel) => tunnel.connection.last_received(),
+            None => self.client.last_received(to),
         }
     }
 

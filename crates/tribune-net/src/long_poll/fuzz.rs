@@ -56,8 +56,8 @@ async fn exchange(sent: &[u8], is_long_poll: LongPollPredicate) -> String {
     // The input also selects the size of the writes, and whether the client is faster than the handler.
     let pace: usize = sent.iter().copied().map(usize::from).sum();
     let send = async {
-        for piece in sent.chunks(1 + pace % 61) {
-            let _ = writer.write_all(piece).await;
+        for chunk in sent.chunks(1 + pace % 61) {
+            let _ = writer.write_all(chunk).await;
             sleep(Duration::from_millis([1, 50][pace % 2])).await;
         }
     };

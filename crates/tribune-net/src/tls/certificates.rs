@@ -106,8 +106,8 @@ pub struct TlsError {
 }
 
 impl TlsError {
-    pub(crate) fn new(key: &'static str, path: &Path, why: impl Into<String>) -> Self {
-        Self { key, path: path.to_owned(), why: why.into() }
+    pub(crate) fn new(key: &'static str, path: &Path, reason: impl Into<String>) -> Self {
+        Self { key, path: path.to_owned(), why: reason.into() }
     }
 }
 
@@ -179,8 +179,8 @@ impl TlsCredentials {
             _ => None,
         };
         if let Some(key) = missing {
-            let why = "cannot be removed by a reload, because peers would be rejected; restart the agent instead";
-            return Err(TlsError::new(key, Path::new("(not set)"), why));
+            let reason = "cannot be removed by a reload, because peers would be rejected; restart the agent instead";
+            return Err(TlsError::new(key, Path::new("(not set)"), reason));
         }
         self.replace(material);
         Ok(())
@@ -310,7 +310,7 @@ impl CertificateMaterial {
             bundles.push(PemSource::read("ca_file", path)?);
         }
         if let Some(path) = &files.ca_path {
-            bundles.extend(PemSource::read_folder("ca_path", path)?);
+            bundles.extend(PemSource::read_directory("ca_path", path)?);
         }
         files.check_pair()?;
         let own = match (&files.cert_file, &files.key_file) {
@@ -355,9 +355,9 @@ impl CertificateMaterial {
                 ));
             }
             Err(_) => {
-                let why = "contains a certificate that is not X.509 version 3 and has no names: create one with the \
+                let reason = "contains a certificate that is not X.509 version 3 and has no names: create one with the \
                      host's names (openssl x509 -extfile), or use `tribune tls cert create`";
-                return Err(certificate.error(why));
+                return Err(certificate.error(reason));
             }
         }
         let own_certificate = Some(Arc::new(own));

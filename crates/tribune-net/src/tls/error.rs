@@ -16,8 +16,8 @@ pub(crate) fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
 /// Classifies a failed handshake: TLS errors are rejections, while I/O errors may be transient.
 pub(crate) fn handshake_error(error: &io::Error) -> ConnectError {
     match tls_error(error) {
-        Some(rustls::Error::InvalidCertificate(why)) => {
-            let cause = describe_certificate_error(why);
+        Some(rustls::Error::InvalidCertificate(reason)) => {
+            let cause = describe_certificate_error(reason);
             CallError::Refused(format!("the peer's certificate is not accepted: {cause}")).into()
         }
         Some(rustls::Error::AlertReceived(alert)) => ConnectError::RefusedByPeer(*alert),

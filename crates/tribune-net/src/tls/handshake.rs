@@ -98,7 +98,7 @@ impl AcceptorTls {
     }
 
     /// Offers only this ALPN protocol instead of HTTP.
-    pub(crate) fn speak_only(&mut self, protocol: &'static [u8]) {
+    pub(crate) fn offer_only(&mut self, protocol: &'static [u8]) {
         self.protocols = vec![protocol];
         *self.cached_config.get_mut() = None;
     }
@@ -140,7 +140,7 @@ impl AcceptorTls {
     }
 
     fn build_config(&self, material: &Arc<CertificateMaterial>) -> Result<ServerConfig, TlsError> {
-        let nowhere = |key, why: &str| TlsError::new(key, "(not set)".as_ref(), why);
+        let nowhere = |key, reason: &str| TlsError::new(key, "(not set)".as_ref(), reason);
         let Some(own) = material.own_certificate.clone() else {
             return Err(nowhere("cert_file", "is required, together with key_file, to accept TLS connections"));
         };
@@ -150,8 +150,8 @@ impl AcceptorTls {
             .map_err(|error| nowhere("tls_min_version", &error.to_string()))?;
         let builder = if self.client_auth != ClientAuth::None {
             if material.authorities.is_empty() {
-                let why = "is required to verify client certificates";
-                return Err(nowhere("ca_file", why));
+                let reason = "is required to verify client certificates";
+                return Err(nowhere("ca_file", reason));
             }
             let judge = CertificateVerifier::new(self.client_auth.clone(), &self.tls, Arc::clone(material));
             builder.with_client_cert_verifier(Arc::new(judge))
@@ -183,18 +183,18 @@ pub(crate) async fn speaks_tls(stream: &AcceptedStream, timeout_after: Duration)
 /// Separates rejections, which warrant a warning, from other failures.
 fn classify_error(error: &io::Error) -> HandshakeError {
     match tls::error::tls_error(error) {
-        Some(rustls::Error::InvalidCertificate(why)) => {
-            let why = tls::error::describe_certificate_error(why);
-            HandshakeError::Refused(format!("the client certificate is not accepted: {why}"))
+        Some(rustls::Error::InvalidCertificate(reason)) => {
+            let reason = tls::error::describe_certificate_error(reason);
+            HandshakeError::Refused(format!("the client certificate is not accepted: {reason}"))
         }
         Some(rustls::Error::NoCertificatesPresented) => {
-            let why = "the client presented no certificate; configure one from the cluster's CA with cert_file and \
+            let reason = "the client presented no certificate; configure one from the cluster's CA with cert_file and \
                  key_file, or let servers issue certificates to client agents with auto_encrypt";
-            HandshakeError::Refused(why.to_owned())
+            HandshakeError::Refused(reason.to_owned())
         }
         Some(rustls::Error::AlertReceived(alert)) => {
-            let why = tls::error::describe_alert(*alert);
-            HandshakeError::Refused(format!("the client rejected our certificate ({alert:?}): {why}"))
+            let reason = tls::error::describe_alert(*alert);
+            HandshakeError::Refused(format!("the client rejected our certificate ({alert:?}): {reason}"))
         }
         Some(rustls::Error::InvalidMessage(_)) => HandshakeError::Failed("the client does not use TLS".to_owned()),
         _ => HandshakeError::Failed(error.to_string()),
@@ -229,17 +229,17 @@ pub(crate) async fn connect_tls<S: IoStream>(
     let stream = connector.connect(name, stream).await.map_err(|error| tls::error::handshake_error(&error))?;
     let (_, session) = stream.get_ref();
     if session.alpn_protocol() != Some(alpn) {
-        let spoken = String::from_utf8_lossy(alpn).into_owned();
-        let why = format!("the peer does not support {spoken}: another program is listening on that port");
-        return Err(CallError::Refused(why).into());
+        let negotiated = String::from_utf8_lossy(alpn).into_owned();
+        let reason = format!("the peer does not support {negotiated}: another program is listening on that port");
+        return Err(CallError::Refused(reason).into());
     }
     let shown = session.peer_certificates().and_then(<[_]>::first);
     let identity = shown
         .and_then(|it| identity::single_identity(identity::certificate_claims(it, tls.domain()), expected.as_ref()));
     let identity = identity.or_else(|| tls.host_identity(shown?));
     if identity.as_ref().is_some_and(|it| it.role == PeerRole::Client) {
-        let why = "the peer presented a client agent's certificate, but a server is required";
-        return Err(CallError::Refused(why.to_owned()).into());
+        let reason = "the peer presented a client agent's certificate, but a server is required";
+        return Err(CallError::Refused(reason.to_owned()).into());
     }
     Ok((stream, identity))
 }
@@ -248,13 +248,13 @@ fn client_config(node_tls: &NodeTls, expected: Option<DatacenterName>, alpn: &[u
     let tls = &node_tls.credentials;
     let material = tls.material();
     if material.authorities.is_empty() {
-        let why = "no CA is configured to verify the peer's certificate: set ca_file";
-        return Err(CallError::Refused(why.to_owned()));
+        let reason = "no CA is configured to verify the peer's certificate: set ca_file";
+        return Err(CallError::Refused(reason.to_owned()));
     }
     let own = material.own_certificate.clone().filter(|_| !node_tls.is_anonymous);
     if own.is_none() && !node_tls.is_anonymous && tls.rules().is_some_and(|rules| rules.awaits_certificate) {
-        let why = "no server has issued a certificate to this agent yet (auto_encrypt)";
-        return Err(CallError::NotSent(why.to_owned()));
+        let reason = "no server has issued a certificate to this agent yet (auto_encrypt)";
+        return Err(CallError::NotSent(reason.to_owned()));
     }
     let judge = CertificateVerifier::new(expected, tls, material);
     let builder = ClientConfig::builder_with_provider(Arc::clone(tls.provider()))

@@ -84,11 +84,12 @@ impl TlsCredentials {
 
     /// Activates the certificate that a server issued for this key.
     pub fn install_certificate(&self, key: &AgentKey, chain: Vec<Vec<u8>>) -> Result<(), AuthorityError> {
-        let unusable = |why: String| AuthorityError::Failed(format!("invalid response from the server: {why}"));
+        let unusable = |reason: String| AuthorityError::Failed(format!("invalid response from the server: {reason}"));
         if !(1..=CHAIN_LENGTH_MAX).contains(&chain.len()) {
             return Err(unusable(format!("it contains {} certificates", chain.len())));
         }
-        let private_key = PrivateKeyDer::try_from(key.0.serialize_der()).map_err(|why| unusable(why.to_owned()))?;
+        let private_key =
+            PrivateKeyDer::try_from(key.0.serialize_der()).map_err(|reason| unusable(reason.to_owned()))?;
         let private_key = self.provider().key_provider.load_private_key(private_key);
         let private_key = private_key.map_err(|error| unusable(error.to_string()))?;
         let own = CertifiedKey::new(chain.into_iter().map(CertificateDer::from).collect(), private_key);

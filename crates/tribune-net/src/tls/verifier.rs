@@ -76,19 +76,19 @@ impl ClientAuth {
         };
         let wanted = datacenter.as_ref().map_or("<dc>", DatacenterName::as_str);
         let domain = tls.domain();
-        let why = || {
+        let reason = || {
             let remedy = format!(
                 "the DNS name <role>.{wanted}.{domain} among its subject alternative names (`tribune tls cert \
                  create` adds it)"
             );
             match datacenter.as_ref().and_then(|_| tls.describe_unknown_host(certificate)) {
-                Some(why) => format!("{why}: it needs the name of its node, or {remedy}"),
+                Some(reason) => format!("{reason}: it needs the name of its node, or {remedy}"),
                 None => {
                     format!("the certificate does not identify a {roles} of a single datacenter: it needs {remedy}")
                 }
             }
         };
-        self.identity(certificate, tls).is_none().then(why)
+        self.identity(certificate, tls).is_none().then(reason)
     }
 }
 
@@ -177,11 +177,11 @@ impl ServerCertVerifier for CertificateVerifier<Option<DatacenterName>> {
             let claims = identity::certificate_claims(end_entity, self.tls.domain());
             if !claims.iter().any(is_it) && !self.tls.host_identity(end_entity).as_ref().is_some_and(is_it) {
                 let name = identity::certificate_name(PeerRole::Server, datacenter, self.tls.domain());
-                let why = self.tls.describe_unknown_host(end_entity).filter(|_| claims.is_empty());
-                let why = why.unwrap_or_else(|| {
+                let reason = self.tls.describe_unknown_host(end_entity).filter(|_| claims.is_empty());
+                let reason = reason.unwrap_or_else(|| {
                     "a different node is at that address, or its certificate was issued for another role or datacenter".to_owned()
                 });
-                return Err(rejection_error(format!("the certificate does not carry the DNS name {name}: {why}")));
+                return Err(rejection_error(format!("the certificate does not carry the DNS name {name}: {reason}")));
             }
         }
         Ok(ServerCertVerified::assertion())
@@ -239,7 +239,7 @@ impl ClientCertVerifier for CertificateVerifier<ClientAuth> {
             return if is_needless { Ok(ClientCertVerified::assertion()) } else { Err(error) };
         }
         match self.policy.missing_identity(end_entity, &self.tls) {
-            Some(why) => Err(rejection_error(why)),
+            Some(reason) => Err(rejection_error(reason)),
             None => Ok(ClientCertVerified::assertion()),
         }
     }
@@ -311,8 +311,8 @@ fn system_time(now: UnixTime) -> SystemTime {
 }
 
 /// Builds a certificate error with a custom message.
-fn rejection_error(why: String) -> Error {
-    Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(CertificateRejection(why)))))
+fn rejection_error(reason: String) -> Error {
+    Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(CertificateRejection(reason)))))
 }
 
 /// The reason an authentic certificate was rejected.

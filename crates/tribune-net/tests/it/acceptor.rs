@@ -45,16 +45,16 @@ async fn serve(change: impl FnOnce(&mut AcceptorLimits)) -> Server {
     Server { address, stop: Some(stop), task }
 }
 
-async fn ask(stream: &mut TcpStream, path: &str) -> String {
+async fn fetch(stream: &mut TcpStream, path: &str) -> String {
     stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let mut chunk = [0; 1024];
-    while !answer.ends_with(b"hello") && !answer.ends_with(TEXT.as_bytes()) {
+    while !response.ends_with(b"hello") && !response.ends_with(TEXT.as_bytes()) {
         let read = stream.read(&mut chunk).await.unwrap();
-        assert!(read > 0, "the connection closed without a response: {:?}", String::from_utf8_lossy(&answer));
-        answer.extend_from_slice(&chunk[..read]);
+        assert!(read > 0, "the connection closed without a response: {:?}", String::from_utf8_lossy(&response));
+        response.extend_from_slice(&chunk[..read]);
     }
-    String::from_utf8(answer).unwrap()
+    String::from_utf8(response).unwrap()
 }
 
 async fn rest(stream: &mut TcpStream) -> String {
@@ -73,22 +73,22 @@ async fn client_over_limit_gets_429_until_connections_close() {
     let mut open = Vec::new();
     for _ in 0..2 {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
-        assert!(ask(&mut stream, "/").await.starts_with("HTTP/1.1 200 OK\r\n"));
+        assert!(fetch(&mut stream, "/").await.starts_with("HTTP/1.1 200 OK\r\n"));
         open.push(stream);
     }
     for _ in 0..200 {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
-        let answer = ask(&mut stream, "/").await;
-        assert!(answer.starts_with("HTTP/1.1 429 Too Many Requests\r\n"), "{answer}");
-        assert!(answer.contains("Retry-After: 1\r\n"), "{answer}");
-        assert!(answer.ends_with(TEXT));
+        let response = fetch(&mut stream, "/").await;
+        assert!(response.starts_with("HTTP/1.1 429 Too Many Requests\r\n"), "{response}");
+        assert!(response.contains("Retry-After: 1\r\n"), "{response}");
+        assert!(response.ends_with(TEXT));
         assert_eq!(rest(&mut stream).await, "");
     }
     drop(open);
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
     loop {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
-        if ask(&mut stream, "/").await.starts_with("HTTP/1.1 200") {
+        if fetch(&mut stream, "/").await.starts_with("HTTP/1.1 200") {
             break;
         }
         assert!(tokio::time::Instant::now() < deadline, "the share was not given back");
@@ -110,12 +110,12 @@ async fn unescaped_request_lines_are_accepted_and_bodies_preserved() {
         "GET /echo?end HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".to_owned(),
     ];
     stream.write_all(requests.concat().as_bytes()).await.unwrap();
-    let answers = rest(&mut stream).await;
+    let responses = rest(&mut stream).await;
     let echoed: Vec<&str> =
-        answers.split("\r\n\r\n").skip(1).map(|it| it.split("HTTP/1.1 200").next().unwrap()).collect();
+        responses.split("\r\n\r\n").skip(1).map(|it| it.split("HTTP/1.1 200").next().unwrap()).collect();
     let plain = "<?%22%3Ca%3E%22|>";
     let with_body = format!("<?%22%3Ca%3E%22|{line}>");
-    assert_eq!(echoed, [plain, &with_body, plain, &with_body, "<?end|>"], "{answers}");
+    assert_eq!(echoed, [plain, &with_body, plain, &with_body, "<?end|>"], "{responses}");
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn loopback_is_unlimited_by_default() {
     let mut open = Vec::new();
     for _ in 0..20 {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
-        assert!(ask(&mut stream, "/").await.starts_with("HTTP/1.1 200"));
+        assert!(fetch(&mut stream, "/").await.starts_with("HTTP/1.1 200"));
         open.push(stream);
     }
 }
@@ -133,7 +133,7 @@ async fn loopback_is_unlimited_by_default() {
 async fn header_timeout_spares_idle_connections() {
     let server = serve(|limits| limits.header_timeout = Duration::from_millis(200)).await;
     let mut idle = TcpStream::connect(server.address).await.unwrap();
-    ask(&mut idle, "/").await;
+    fetch(&mut idle, "/").await;
 
     let mut silent = TcpStream::connect(server.address).await.unwrap();
     assert_eq!(rest(&mut silent).await, "");
@@ -141,15 +141,15 @@ async fn header_timeout_spares_idle_connections() {
     slow.write_all(b"GET / HTTP/1.1\r\nHo").await.unwrap();
     assert_eq!(rest(&mut slow).await, "");
     let mut late = TcpStream::connect(server.address).await.unwrap();
-    ask(&mut late, "/").await;
+    fetch(&mut late, "/").await;
     late.write_all(b"GET / HT").await.unwrap();
     assert_eq!(rest(&mut late).await, "");
     let mut preface = TcpStream::connect(server.address).await.unwrap();
     preface.write_all(b"P").await.unwrap();
     assert_eq!(rest(&mut preface).await, "");
 
-    assert!(ask(&mut idle, "/slow").await.starts_with("HTTP/1.1 200"), "slower than the header limit");
-    assert!(ask(&mut idle, "/").await.starts_with("HTTP/1.1 200"), "idle longer than the header limit");
+    assert!(fetch(&mut idle, "/slow").await.starts_with("HTTP/1.1 200"), "slower than the header limit");
+    assert!(fetch(&mut idle, "/").await.starts_with("HTTP/1.1 200"), "idle longer than the header limit");
 }
 
 #[tokio::test]
@@ -160,7 +160,7 @@ async fn idle_timeout_closes_connection() {
     })
     .await;
     let mut idle = TcpStream::connect(server.address).await.unwrap();
-    ask(&mut idle, "/").await;
+    fetch(&mut idle, "/").await;
     assert_eq!(rest(&mut idle).await, "");
 }
 
@@ -173,10 +173,10 @@ async fn oversized_headers_return_431() {
         let request = format!("GET / HTTP/1.1\r\nHost: x\r\n{field}\r\n");
         let (mut reading, mut writing) = stream.split();
         let _sent = writing.write_all(request.as_bytes()).await;
-        let mut answer = [0; 64];
-        let read = reading.read(&mut answer).await.unwrap();
-        let answer = String::from_utf8_lossy(&answer[..read]).into_owned();
-        assert!(answer.starts_with("HTTP/1.1 431"), "{name}: {answer}");
+        let mut response = [0; 64];
+        let read = reading.read(&mut response).await.unwrap();
+        let response = String::from_utf8_lossy(&response[..read]).into_owned();
+        assert!(response.starts_with("HTTP/1.1 431"), "{name}: {response}");
     }
 }
 
@@ -186,7 +186,7 @@ async fn shutdown_drains_in_flight_request() {
     let mut busy = TcpStream::connect(server.address).await.unwrap();
     busy.write_all(b"GET /slow HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     let mut idle = TcpStream::connect(server.address).await.unwrap();
-    ask(&mut idle, "/").await;
+    fetch(&mut idle, "/").await;
     server.stop.take().unwrap().send(()).unwrap();
     assert!(rest(&mut busy).await.ends_with("hello"));
     assert_eq!(rest(&mut idle).await, "");

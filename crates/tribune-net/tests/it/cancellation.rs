@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tribune_net::{Acceptor, AcceptorLimits, NodeClient, NodeEndpoint};
 
-use crate::node::{Node, PATIENCE, ask};
+use crate::node::{Node, TIMEOUT, fetch};
 use crate::pki::dc;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -61,7 +61,7 @@ async fn responds_after_backlog(limits: AcceptorLimits, cancelled: u32) -> bool 
     backlog.extend(frame(HEADERS, END_STREAM_AND_HEADERS, live, &GET_ROOT));
     socket.write_all(&backlog).await.unwrap();
     let _server = Node::start(Acceptor::new(listener, limits));
-    timeout(PATIENCE, next_frame(&mut socket, HEADERS)).await.unwrap() == Some(live)
+    timeout(TIMEOUT, next_frame(&mut socket, HEADERS)).await.unwrap() == Some(live)
 }
 
 #[tokio::test]
@@ -80,7 +80,7 @@ fn start_request(client: &NodeClient, address: SocketAddr) -> JoinSet<bool> {
     let client = client.clone();
     let server = NodeEndpoint { address, datacenter: dc("dc1") };
     let mut request = JoinSet::new();
-    request.spawn(async move { ask(&client, &server, "/").await.is_ok() });
+    request.spawn(async move { fetch(&client, &server, "/").await.is_ok() });
     request
 }
 
@@ -107,5 +107,5 @@ async fn late_responses_to_cancelled_requests_leave_the_connection_open() {
         socket.write_all(&frame(HEADERS, END_STREAM_AND_HEADERS, live_stream, &STATUS_200)).await.unwrap();
         assert!(live.join_next().await.unwrap().unwrap());
     };
-    timeout(PATIENCE, exchange).await.unwrap();
+    timeout(TIMEOUT, exchange).await.unwrap();
 }

@@ -7,8 +7,8 @@ use tribune_core::CallError;
 use tribune_net::ca::{self, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
 use tribune_net::{ClientAuth, NodeClient, TlsCredentials};
 
-use crate::node::{Node, ask};
-use crate::pki::{self, DAY, Odd, ca_params, confined_to, dc, issued, root};
+use crate::node::{Node, fetch};
+use crate::pki::{self, CustomCertificate, DAY, ca_params, confined_to, dc, issued, root};
 
 const NO: &str = "refused";
 
@@ -26,8 +26,8 @@ fn case(name: &'static str, own: CertificateAndKey, expected: [&'static str; 5])
 }
 
 /// The names a certificate would need, in a certificate that is otherwise right.
-fn named(names: &[&str]) -> Odd {
-    Odd::named(names)
+fn named(names: &[&str]) -> CustomCertificate {
+    CustomCertificate::named(names)
 }
 
 const NAME: &[&str] = &["server.dc1.consul", "localhost"];
@@ -60,9 +60,9 @@ fn world() -> World {
     let roots = format!("{}{}{}", ca.certificate, second.certificate, roots.concat());
     let good = issued(&ca, CertificateHolder::Server, "dc1");
     let mut cases = made_by_the_program(&ca, &second);
-    cases.extend(of_odd_names(&plain));
-    cases.extend(of_odd_uses_and_times(&plain));
-    cases.extend(of_odd_chains(&plain));
+    cases.extend(name_cases(&plain));
+    cases.extend(usage_and_validity_cases(&plain));
+    cases.extend(chain_cases(&plain));
     cases.extend([
         case("a CA confined to our domain", named(NAME).signed_by(&confined), ALL),
         case("a CA confined to another domain", named(NAME).signed_by(&elsewhere), NONE),
@@ -72,7 +72,7 @@ fn world() -> World {
 }
 
 fn made_by_the_program(ca: &CertificateAndKey, second: &CertificateAndKey) -> Vec<Case> {
-    let stranger = pki::ca();
+    let untrusted = pki::ca();
     let confined = ca::create_ca(&CaRequest { name_constraints: Some(Vec::new()), ..CaRequest::default() });
     let of_node = ca::issue_certificate(
         ca,
@@ -98,17 +98,18 @@ fn made_by_the_program(ca: &CertificateAndKey, second: &CertificateAndKey) -> Ve
         ),
         case("a person", issued(ca, CertificateHolder::Cli, "dc1"), ANONYMOUS),
         case("of the second of two CAs", issued(second, CertificateHolder::Server, "dc1"), ALL),
-        case("of another CA", issued(&stranger, CertificateHolder::Server, "dc1"), NONE),
+        case("of another CA", issued(&untrusted, CertificateHolder::Server, "dc1"), NONE),
         case("of another, confined CA", issued(&confined.unwrap(), CertificateHolder::Server, "dc1"), NONE),
         // Its key could sign any identity, but its own name grants none.
         case("a CA itself", ca.clone(), ANONYMOUS),
-        case("another CA itself", stranger, NONE),
+        case("another CA itself", untrusted, NONE),
     ]
 }
 
-fn of_odd_names(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<Case> {
-    let common_name =
-        |odd: Odd| odd.with(|it| it.distinguished_name.push(DnType::CommonName, "server.dc1.consul")).signed_by(root);
+fn name_cases(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<Case> {
+    let common_name = |custom: CustomCertificate| {
+        custom.with(|it| it.distinguished_name.push(DnType::CommonName, "server.dc1.consul")).signed_by(root)
+    };
     let uri = |name: &str| SanType::URI(name.try_into().unwrap());
     vec![
         case("a wildcard for a datacenter", named(&["*.dc1.consul"]).signed_by(root), ANONYMOUS),
@@ -140,7 +141,7 @@ fn of_odd_names(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<Case> {
     ]
 }
 
-fn of_odd_uses_and_times(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<Case> {
+fn usage_and_validity_cases(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<Case> {
     let for_use = |uses: &[ExtendedKeyUsagePurpose]| {
         named(NAME).with(|it| it.extended_key_usages = uses.to_vec()).signed_by(root)
     };
@@ -169,7 +170,7 @@ fn of_odd_uses_and_times(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<Case
     ]
 }
 
-fn of_odd_chains(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<Case> {
+fn chain_cases(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<Case> {
     let below = |params: rcgen::CertificateParams, above: &rcgen::CertifiedIssuer<'_, KeyPair>| {
         rcgen::CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), above).unwrap()
     };
@@ -201,8 +202,10 @@ fn of_odd_chains(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<Case> {
         case("through a CA confined to another domain", through(&below(confined, root)), NONE),
         case(
             "a node whose certificate is marked as that of a CA",
-            Odd { params: with(ca_params("ca"), |it| it.subject_alt_names = named(NAME).params.subject_alt_names) }
-                .signed_by(root),
+            CustomCertificate {
+                params: with(ca_params("ca"), |it| it.subject_alt_names = named(NAME).params.subject_alt_names),
+            }
+            .signed_by(root),
             ALL,
         ),
     ]
@@ -229,8 +232,8 @@ fn pem_of(der: &[u8]) -> String {
     format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }
 
-fn outcome(answer: Result<bytes::Bytes, CallError>, name: &str) -> String {
-    match answer {
+fn outcome(response: Result<bytes::Bytes, CallError>, name: &str) -> String {
+    match response {
         Ok(text) => String::from_utf8(text.to_vec()).unwrap(),
         Err(CallError::Refused(_)) => NO.to_owned(),
         Err(other) => panic!("{name}: expected a rejection, got {other:?}"),
@@ -250,12 +253,12 @@ async fn verifiers_accept_only_valid_certificates() {
         let mut found = Vec::new();
         for node in [&gateway, &rpc, &any] {
             let dialer = NodeClient::tls(theirs.clone(), true);
-            found.push(outcome(ask(&dialer, &node.endpoint("dc1"), "/who").await, name));
+            found.push(outcome(fetch(&dialer, &node.endpoint("dc1"), "/who").await, name));
         }
         let node = Node::tls(&theirs, ClientAuth::Server(None)).await;
         for verify_server_name in [true, false] {
             let dialer = NodeClient::tls(ours.clone(), verify_server_name);
-            found.push(outcome(ask(&dialer, &node.endpoint("dc1"), "/").await, name));
+            found.push(outcome(fetch(&dialer, &node.endpoint("dc1"), "/").await, name));
         }
         assert_eq!(found, expected, "{name}");
     }
@@ -275,16 +278,16 @@ async fn missing_certificate_is_accepted_only_when_optional() {
         (ClientAuth::None, "nobody"),
     ] {
         let node = Node::tls(&ours, auth.clone()).await;
-        let found = outcome(ask(&dialer, &node.endpoint("dc1"), "/who").await, "none");
+        let found = outcome(fetch(&dialer, &node.endpoint("dc1"), "/who").await, "none");
         assert_eq!(found, expected, "{auth:?}");
     }
     let node = Node::tls(&ours, ClientAuth::Optional).await;
-    let stranger = issued(&pki::ca(), CertificateHolder::Server, "dc1");
-    let dialer = NodeClient::tls(pki::tls(&ca, &stranger), true);
-    let found = outcome(ask(&dialer, &node.endpoint("dc1"), "/who").await, "stranger");
+    let untrusted = issued(&pki::ca(), CertificateHolder::Server, "dc1");
+    let dialer = NodeClient::tls(pki::tls(&ca, &untrusted), true);
+    let found = outcome(fetch(&dialer, &node.endpoint("dc1"), "/who").await, "stranger");
     assert_eq!(found, NO, "none is as good as a right one, but a wrong one is not");
     let dialer = NodeClient::tls(pki::server(&ca, "dc2"), true);
-    assert_eq!(ask(&dialer, &node.endpoint("dc1"), "/who").await.unwrap(), "server dc2");
+    assert_eq!(fetch(&dialer, &node.endpoint("dc1"), "/who").await.unwrap(), "server dc2");
 }
 
 #[tokio::test]
@@ -325,18 +328,18 @@ async fn certificate_with_wrong_key_is_rejected() {
 async fn tls_errors_suggest_remedy() {
     let ca = pki::ca();
     let node = Node::tls(&pki::server(&ca, "dc2"), ClientAuth::Server(None)).await;
-    let told = |tls: TlsCredentials, datacenter: &'static str| {
+    let error_text = |tls: TlsCredentials, datacenter: &'static str| {
         let to = node.endpoint(datacenter);
-        async move { ask(&NodeClient::tls(tls, true), &to, "/").await.unwrap_err().reason().to_owned() }
+        async move { fetch(&NodeClient::tls(tls, true), &to, "/").await.unwrap_err().reason().to_owned() }
     };
-    let text = told(pki::server(&ca, "dc1"), "dc1").await;
+    let text = error_text(pki::server(&ca, "dc1"), "dc1").await;
     assert!(text.contains("does not carry the DNS name server.dc1.consul"), "{text}");
     assert!(text.starts_with(&format!("{} in dc1: ", node.address)), "{text}");
-    let text = told(pki::server(&pki::ca(), "dc1"), "dc2").await;
+    let text = error_text(pki::server(&pki::ca(), "dc1"), "dc2").await;
     assert!(text.contains("ca_file must contain the CA of both sides"), "{text}");
-    let text = told(pki::tls(&ca, &issued(&pki::ca(), CertificateHolder::Server, "dc1")), "dc2").await;
+    let text = error_text(pki::tls(&ca, &issued(&pki::ca(), CertificateHolder::Server, "dc1")), "dc2").await;
     assert!(text.contains("the peer rejected the connection"), "{text}");
-    let text = told(pki::from_pem("", None).unwrap(), "dc2").await;
+    let text = error_text(pki::from_pem("", None).unwrap(), "dc2").await;
     assert!(text.contains("set ca_file"), "{text}");
 }
 

@@ -13,14 +13,14 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tribune_net::NodeEndpoint;
 
-use crate::node::PATIENCE;
+use crate::node::TIMEOUT;
 use crate::pki;
 
 pub(crate) struct Fake {
     address: SocketAddr,
     counts: Arc<Counts>,
     frozen: watch::Sender<bool>,
-    speaks: watch::Sender<bool>,
+    unmuted: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
@@ -46,13 +46,13 @@ impl Fake {
         Self::with_scripts(true, scripts).await
     }
 
-    async fn with_scripts(speaks: bool, scripts: &[&[u8]]) -> Self {
+    async fn with_scripts(unmuted: bool, scripts: &[&[u8]]) -> Self {
         let mut scripts: VecDeque<Vec<u8>> = scripts.iter().map(|it| it.to_vec()).collect();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let counts = Arc::new(Counts::default());
         let (frozen, is_frozen) = watch::channel(false);
-        let (speaks, may_speak) = watch::channel(speaks);
+        let (unmuted, unmuted_rx) = watch::channel(unmuted);
         let seen = Arc::clone(&counts);
         let task = tokio::spawn(async move {
             let mut serving = JoinSet::new();
@@ -62,19 +62,19 @@ impl Fake {
                 seen.open.fetch_add(1, SeqCst);
                 let seen = Arc::clone(&seen);
                 let is_frozen = is_frozen.clone();
-                let mut may_speak = may_speak.clone();
+                let mut unmuted_rx = unmuted_rx.clone();
                 let script = scripts.pop_front();
                 serving.spawn(async move {
-                    drop(may_speak.wait_for(|it| *it).await);
+                    drop(unmuted_rx.wait_for(|it| *it).await);
                     match script {
-                        Some(bytes) => drop(recite(stream, &bytes).await),
+                        Some(bytes) => drop(play_script(stream, &bytes).await),
                         None => serve(stream, is_frozen).await,
                     }
                     seen.open.fetch_sub(1, SeqCst);
                 });
             }
         });
-        Self { address, counts, frozen, speaks, task }
+        Self { address, counts, frozen, unmuted, task }
     }
 
     pub(crate) fn endpoint(&self) -> NodeEndpoint {
@@ -94,8 +94,8 @@ impl Fake {
         self.frozen.send_replace(true);
     }
 
-    pub(crate) fn speak(&self) {
-        self.speaks.send_replace(true);
+    pub(crate) fn unmute(&self) {
+        self.unmuted.send_replace(true);
     }
 
     pub(crate) fn thaw(&self) {
@@ -110,7 +110,7 @@ impl Drop for Fake {
 }
 
 /// Speaks HTTP/2 up to the first request, sends these bytes, and reads until the peer closes.
-async fn recite(mut stream: TcpStream, bytes: &[u8]) -> std::io::Result<()> {
+async fn play_script(mut stream: TcpStream, bytes: &[u8]) -> std::io::Result<()> {
     const PREFACE_BYTES: usize = 24;
     const HEADERS: u8 = 1;
     stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await?;
@@ -146,22 +146,22 @@ async fn serve(stream: TcpStream, mut is_frozen: watch::Receiver<bool>) {
             // The connection is kept, and never looked at again.
             return std::future::pending().await;
         };
-        let Some(Ok((asked, mut answer))) = accepted else { return };
+        let Some(Ok((request, mut responder))) = accepted else { return };
         let response = http::Response::new(());
-        match asked.uri().path() {
-            "/never" => kept.push(answer),
+        match request.uri().path() {
+            "/never" => kept.push(responder),
             "/stalls" => {
-                let mut body = answer.send_response(response, false).unwrap();
+                let mut body = responder.send_response(response, false).unwrap();
                 body.send_data(Bytes::from_static(b"so far"), false).unwrap();
                 tokio::spawn(async move {
-                    tokio::time::sleep(PATIENCE).await;
+                    tokio::time::sleep(TIMEOUT).await;
                     drop(body);
                 });
             }
-            "/reset" => answer.send_reset(h2::Reason::INTERNAL_ERROR),
-            "/refused" => answer.send_reset(h2::Reason::REFUSED_STREAM),
+            "/reset" => responder.send_reset(h2::Reason::INTERNAL_ERROR),
+            "/refused" => responder.send_reset(h2::Reason::REFUSED_STREAM),
             "/breaks" => {
-                let mut body = answer.send_response(response, false).unwrap();
+                let mut body = responder.send_response(response, false).unwrap();
                 body.send_data(Bytes::from_static(b"so far"), false).unwrap();
                 let _written = tokio::time::timeout(Duration::from_millis(100), connection.accept()).await;
                 return;
@@ -170,10 +170,10 @@ async fn serve(stream: TcpStream, mut is_frozen: watch::Receiver<bool>) {
                 let mut response = response;
                 let value = http::HeaderValue::from_str(&"x".repeat(200_000)).unwrap();
                 response.headers_mut().insert("x-large", value);
-                let _body = answer.send_response(response, true);
+                let _body = responder.send_response(response, true);
             }
             _ => {
-                let mut body = answer.send_response(response, false).unwrap();
+                let mut body = responder.send_response(response, false).unwrap();
                 body.send_data(Bytes::from_static(b"whole"), true).unwrap();
             }
         }

@@ -14,7 +14,7 @@ use tribune_net::{
     TlsVersion,
 };
 
-use crate::node::{Node, PATIENCE, acceptor, ask};
+use crate::node::{Node, TIMEOUT, acceptor, fetch};
 use crate::pki::{self, dc};
 
 /// Returns a client hello that offers nothing newer than `version`.
@@ -47,17 +47,17 @@ fn handshake(kind: u8, body: &[u8]) -> Vec<u8> {
 }
 
 /// Sends these bytes and returns everything received until the peer closes.
-async fn say(to: SocketAddr, bytes: &[u8]) -> Vec<u8> {
+async fn exchange(to: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(to).await.unwrap();
     stream.write_all(bytes).await.unwrap();
-    let mut answer = Vec::new();
-    let _reset = timeout(PATIENCE, stream.read_to_end(&mut answer)).await.expect("the connection was not closed");
-    answer
+    let mut response = Vec::new();
+    let _reset = timeout(TIMEOUT, stream.read_to_end(&mut response)).await.expect("the connection was not closed");
+    response
 }
 
 /// Returns whether a response consists only of a fatal TLS alert.
-fn is_alert(answer: &[u8]) -> bool {
-    matches!(answer, [21, 3, _, 0, 2, 2, _])
+fn is_alert(response: &[u8]) -> bool {
+    matches!(response, [21, 3, _, 0, 2, 2, _])
 }
 
 async fn impatient(tls: &TlsCredentials, connections_max: usize) -> Node {
@@ -71,16 +71,16 @@ async fn impatient(tls: &TlsCredentials, connections_max: usize) -> Node {
 }
 
 /// A valid client is served as soon as it is fast enough for a node with short timeouts.
-async fn welcomes(node: &Node, ca: &CertificateAndKey) {
+async fn assert_accepts_client(node: &Node, ca: &CertificateAndKey) {
     let good = NodeClient::tls(pki::server(ca, "dc2"), true);
-    let deadline = Instant::now() + PATIENCE;
-    let answer = loop {
-        match ask(&good, &node.endpoint("dc1"), "/who").await {
-            Ok(answer) => break answer,
+    let deadline = Instant::now() + TIMEOUT;
+    let response = loop {
+        match fetch(&good, &node.endpoint("dc1"), "/who").await {
+            Ok(response) => break response,
             Err(error) => assert!(error.is_unprocessed() && Instant::now() < deadline, "{error:?}"),
         }
     };
-    assert_eq!(answer, "server dc2");
+    assert_eq!(response, "server dc2");
 }
 
 #[tokio::test]
@@ -88,8 +88,8 @@ async fn obsolete_tls_and_plaintext_are_rejected() {
     let ca = pki::ca();
     let node = impatient(&pki::server(&ca, "dc1"), 64).await;
     for (name, version) in [("ssl 3", [3, 0]), ("tls 1.0", [3, 1]), ("tls 1.1", [3, 2])] {
-        let answer = say(node.address, &client_hello(version)).await;
-        assert!(is_alert(&answer), "{name}: {answer:?}");
+        let response = exchange(node.address, &client_hello(version)).await;
+        assert!(is_alert(&response), "{name}: {response:?}");
     }
     let ssl_2 = [0x80, 0x2e, 1, 0, 2, 0, 0x15, 0, 0, 0, 0x10];
     let mut half = client_hello([3, 3]);
@@ -104,13 +104,13 @@ async fn obsolete_tls_and_plaintext_are_rejected() {
         ("nothing", b""),
     ];
     for (name, bytes) in cases {
-        let answer = say(node.address, bytes).await;
-        let is_clean = answer.is_empty() || (answer.len() == 7 && answer[0] == 21);
-        assert!(is_clean, "{name}: {}", String::from_utf8_lossy(&answer));
+        let response = exchange(node.address, bytes).await;
+        let is_clean = response.is_empty() || (response.len() == 7 && response[0] == 21);
+        assert!(is_clean, "{name}: {}", String::from_utf8_lossy(&response));
     }
-    let error = ask(&NodeClient::plain(), &node.endpoint("dc1"), "/who").await.unwrap_err();
+    let error = fetch(&NodeClient::plain(), &node.endpoint("dc1"), "/who").await.unwrap_err();
     assert!(error.is_unprocessed(), "plain text: {error:?}");
-    welcomes(&node, &ca).await;
+    assert_accepts_client(&node, &ca).await;
 }
 
 #[tokio::test]
@@ -123,20 +123,20 @@ async fn stalled_handshakes_do_not_block_other_clients() {
         stream.write_all(&client_hello([3, 3])[..20]).await.unwrap();
         stalled.push(stream);
     }
-    welcomes(&node, &ca).await;
+    assert_accepts_client(&node, &ca).await;
     for mut stream in stalled {
         let mut rest = Vec::new();
-        let _reset = timeout(PATIENCE, stream.read_to_end(&mut rest)).await.expect("a stalled one was kept");
+        let _reset = timeout(TIMEOUT, stream.read_to_end(&mut rest)).await.expect("a stalled one was kept");
     }
 }
 
 #[tokio::test]
 async fn minimum_tls_version_is_enforced() {
     let ca = pki::ca();
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let own = pki::issued(&ca, tribune_net::ca::CertificateHolder::Server, "dc1");
     let put = |name: &str, text: &str| {
-        let path = folder.path().join(name);
+        let path = directory.path().join(name);
         std::fs::write(&path, text).unwrap();
         Some(path)
     };
@@ -160,15 +160,15 @@ async fn minimum_tls_version_is_enforced() {
         assert_eq!(handshakes(node.address, &ca.certificate, version).await, is_taken, "{version:?}");
     }
     let dialer = NodeClient::tls(newest, true);
-    assert_eq!(ask(&dialer, &lenient.endpoint("dc1"), "/").await.unwrap(), "hello");
+    assert_eq!(fetch(&dialer, &lenient.endpoint("dc1"), "/").await.unwrap(), "hello");
 }
 
 async fn handshakes(to: SocketAddr, ca: &str, version: &'static rustls::SupportedProtocolVersion) -> bool {
-    shake(to, ca, version, &[]).await.is_ok()
+    connect_tls(to, ca, version, &[]).await.is_ok()
 }
 
 /// The TLS of an ordinary client without a certificate.
-async fn shake(
+async fn connect_tls(
     to: SocketAddr,
     ca: &str,
     version: &'static rustls::SupportedProtocolVersion,
@@ -187,7 +187,7 @@ async fn shake(
     let stream = TcpStream::connect(to).await.unwrap();
     let name = rustls_pki_types::ServerName::try_from("server.dc1.consul").unwrap();
     let connector = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config));
-    timeout(PATIENCE, connector.connect(name, stream)).await.unwrap()
+    timeout(TIMEOUT, connector.connect(name, stream)).await.unwrap()
 }
 
 #[tokio::test]
@@ -196,41 +196,42 @@ async fn https_clients_are_served_and_limited() {
     let limits = AcceptorLimits { per_client_max: Some(2), loopback_limited: true, ..AcceptorLimits::new("too many") };
     let acceptor = Acceptor::new(TcpListener::bind("127.0.0.1:0").await.unwrap(), limits);
     let node = Node::start(acceptor.with_tls(pki::server(&ca, "dc1"), ClientAuth::Optional).unwrap());
-    let connect = async |alpn: &[&[u8]]| shake(node.address, &ca.certificate, &rustls::version::TLS13, alpn).await;
+    let connect =
+        async |alpn: &[&[u8]]| connect_tls(node.address, &ca.certificate, &rustls::version::TLS13, alpn).await;
     let mut open = Vec::new();
     for alpn in [&[][..], &[b"h2".as_slice(), b"http/1.1"]] {
         let mut stream = connect(alpn).await.unwrap();
         if alpn.is_empty() {
             stream.write_all(b"GET /who HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-            let mut answer = [0; 1024];
-            let read = timeout(PATIENCE, stream.read(&mut answer)).await.unwrap().unwrap();
-            let answer = String::from_utf8_lossy(&answer[..read]).into_owned();
-            assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("nobody"), "{answer}");
+            let mut response = [0; 1024];
+            let read = timeout(TIMEOUT, stream.read(&mut response)).await.unwrap().unwrap();
+            let response = String::from_utf8_lossy(&response[..read]).into_owned();
+            assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("nobody"), "{response}");
         }
         open.push(stream);
     }
     assert_eq!(open[1].get_ref().1.alpn_protocol(), Some(b"h2".as_slice()));
     assert!(connect(&[]).await.is_err(), "beyond the share");
     drop(open);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while connect(&[b"http/1.1"]).await.is_err() {
         assert!(Instant::now() < deadline, "the share was not given back");
     }
 }
 
 /// Listens, sends these bytes on every connection and closes it, or stays silent forever.
-async fn fake(says: Option<Vec<u8>>) -> (NodeEndpoint, tokio::task::JoinHandle<()>) {
+async fn fake(greeting: Option<Vec<u8>>) -> (NodeEndpoint, tokio::task::JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let task = tokio::spawn(async move {
         let mut kept = Vec::new();
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            match &says {
+            match &greeting {
                 None => kept.push(stream),
                 Some(bytes) => {
                     let _asked = stream.read(&mut [0; 2048]).await;
-                    let _said = stream.write_all(bytes).await;
+                    let _result = stream.write_all(bytes).await;
                     let _closed = stream.shutdown().await;
                     let _rest = timeout(Duration::from_secs(1), stream.read(&mut [0; 2048])).await;
                 }
@@ -243,9 +244,9 @@ async fn fake(says: Option<Vec<u8>>) -> (NodeEndpoint, tokio::task::JoinHandle<(
 #[tokio::test]
 async fn invalid_peer_receives_no_request() {
     let ca = pki::ca();
-    let pace = NodeClientConfig { connect_timeout: Duration::from_millis(500), ..NodeClientConfig::default() };
-    let tls = || NodeClient::tls(pki::server(&ca, "dc2"), true).with_config(pace);
-    let plain = || NodeClient::plain().with_config(pace);
+    let config = NodeClientConfig { connect_timeout: Duration::from_millis(500), ..NodeClientConfig::default() };
+    let tls = || NodeClient::tls(pki::server(&ca, "dc2"), true).with_config(config);
+    let plain = || NodeClient::plain().with_config(config);
     let http = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n".to_vec();
     let cases: Vec<(&str, NodeClient, Option<Vec<u8>>)> = vec![
         ("closes, tls", tls(), Some(Vec::new())),
@@ -262,22 +263,22 @@ async fn invalid_peer_receives_no_request() {
         ("stops in the middle, plain", plain(), Some(vec![0, 0])),
         ("alerts, tls", tls(), Some(vec![21, 3, 3, 0, 2, 2, 40])),
     ];
-    for (name, dialer, says) in cases {
-        let (to, task) = fake(says).await;
-        let error = ask(&dialer, &to, "/").await.unwrap_err();
+    for (name, dialer, greeting) in cases {
+        let (to, task) = fake(greeting).await;
+        let error = fetch(&dialer, &to, "/").await.unwrap_err();
         assert!(error.is_unprocessed(), "{name}: {error:?}");
         assert!(error.reason().starts_with(&format!("{to}: ")), "{name}: {error}");
         task.abort();
     }
     let secured = Node::tls(&pki::server(&ca, "dc1"), ClientAuth::None).await;
-    let error = ask(&plain(), &secured.endpoint("dc1"), "/").await.unwrap_err();
+    let error = fetch(&plain(), &secured.endpoint("dc1"), "/").await.unwrap_err();
     assert!(matches!(error, CallError::Refused(_) | CallError::NotSent(_)), "{error:?}");
     let open = Node::apart().await;
-    let error = ask(&tls(), &open.endpoint("dc1"), "/").await.unwrap_err();
+    let error = fetch(&tls(), &open.endpoint("dc1"), "/").await.unwrap_err();
     assert!(error.is_unprocessed(), "{error:?}");
     let gone = open.endpoint("dc1");
     open.stop().await;
-    let error = ask(&plain(), &gone, "/").await.unwrap_err();
+    let error = fetch(&plain(), &gone, "/").await.unwrap_err();
     assert!(matches!(error, CallError::NotSent(_)), "{error:?}");
 }
 
@@ -290,13 +291,13 @@ async fn optional_tls_interoperates_with_plaintext_nodes() {
     let mixed = Node::start(acceptor);
     let old = Node::plain().await;
     let secured = NodeClient::tls(tls.clone(), true);
-    assert_eq!(ask(&NodeClient::plain(), &mixed.endpoint("dc1"), "/who").await.unwrap(), "nobody");
-    assert_eq!(ask(&secured, &mixed.endpoint("dc1"), "/who").await.unwrap(), "server dc1");
-    assert!(ask(&secured, &old.endpoint("dc1"), "/who").await.is_err(), "plaintext must be enabled explicitly");
+    assert_eq!(fetch(&NodeClient::plain(), &mixed.endpoint("dc1"), "/who").await.unwrap(), "nobody");
+    assert_eq!(fetch(&secured, &mixed.endpoint("dc1"), "/who").await.unwrap(), "server dc1");
+    assert!(fetch(&secured, &old.endpoint("dc1"), "/who").await.is_err(), "plaintext must be enabled explicitly");
     let optional = secured.with_optional_tls();
-    assert_eq!(ask(&optional, &old.endpoint("dc1"), "/who").await.unwrap(), "nobody");
-    assert_eq!(ask(&optional, &mixed.endpoint("dc1"), "/who").await.unwrap(), "server dc1");
+    assert_eq!(fetch(&optional, &old.endpoint("dc1"), "/who").await.unwrap(), "nobody");
+    assert_eq!(fetch(&optional, &mixed.endpoint("dc1"), "/who").await.unwrap(), "server dc1");
     // An invalid certificate does not cause a fallback to plaintext.
-    let stranger = Node::tls(&pki::server(&pki::ca(), "dc1"), ClientAuth::None).await;
-    assert!(ask(&optional, &stranger.endpoint("dc1"), "/who").await.is_err());
+    let untrusted = Node::tls(&pki::server(&pki::ca(), "dc1"), ClientAuth::None).await;
+    assert!(fetch(&optional, &untrusted.endpoint("dc1"), "/who").await.is_err());
 }

@@ -9,15 +9,15 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 use tribune_core::CallError;
-use tribune_net::{ANSWER_BYTES_MAX, ClientAuth, NodeClient, NodeEndpoint};
+use tribune_net::{ClientAuth, NodeClient, NodeEndpoint, RESPONSE_BYTES_MAX};
 
-use crate::node::{Node, PATIENCE};
+use crate::node::{Node, TIMEOUT};
 use crate::pki::{self, ca, dc};
 
 const GOOD: &str = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ngood";
 
 async fn call(dialer: &NodeClient, to: &NodeEndpoint, path: &str) -> Result<Bytes, CallError> {
-    dialer.post_sequential(to, path, Bytes::from_static(b"asked"), Instant::now() + PATIENCE).await
+    dialer.post_sequential(to, path, Bytes::from_static(b"asked"), Instant::now() + TIMEOUT).await
 }
 
 /// Starts a peer that sends these responses, one list per connection, and closes each connection after its last one.
@@ -121,14 +121,14 @@ async fn call_with_unknown_outcome_is_not_retried() {
 async fn oversized_or_late_response_fails_call() {
     let node = Node::plain().await;
     let dialer = NodeClient::plain();
-    let too_long = format!("/big/{}", ANSWER_BYTES_MAX + 1);
+    let too_long = format!("/big/{}", RESPONSE_BYTES_MAX + 1);
     let error = call(&dialer, &node.endpoint("dc1"), &too_long).await.unwrap_err();
     assert!(matches!(error, CallError::Unknown(_)), "{error:?}");
-    let longest = format!("/big/{ANSWER_BYTES_MAX}");
-    assert_eq!(call(&dialer, &node.endpoint("dc1"), &longest).await.unwrap().len(), ANSWER_BYTES_MAX);
+    let longest = format!("/big/{RESPONSE_BYTES_MAX}");
+    assert_eq!(call(&dialer, &node.endpoint("dc1"), &longest).await.unwrap().len(), RESPONSE_BYTES_MAX);
     let soon = Instant::now() + Duration::from_millis(50);
     let late = dialer.post_sequential(&node.endpoint("dc1"), "/wait/60000", Bytes::new(), soon).await;
     let error = late.unwrap_err();
-    assert!(matches!(&error, CallError::Unknown(why) if why.contains("timed out")), "{error:?}");
+    assert!(matches!(&error, CallError::Unknown(reason) if reason.contains("timed out")), "{error:?}");
     assert_eq!(call(&dialer, &node.endpoint("dc1"), "/echo").await.unwrap(), "asked");
 }

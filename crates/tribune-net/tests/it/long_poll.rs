@@ -43,7 +43,7 @@ impl Server {
         let stop = CancellationToken::new();
         let mut task = JoinSet::new();
         let (holding, held) = mpsc::unbounded_channel();
-        let service = tower::service_fn(move |request| answer(request, holding.clone()));
+        let service = tower::service_fn(move |request| handle_request(request, holding.clone()));
         task.spawn(acceptor.serve(service, stop.clone().cancelled_owned()));
         Self { address, held, stop, task }
     }
@@ -61,7 +61,7 @@ impl Server {
     }
 
     /// Returns a connection whose long poll has completed.
-    async fn answered_watcher(&mut self, sent_behind: &str) -> TcpStream {
+    async fn idle_watcher(&mut self, sent_behind: &str) -> TcpStream {
         let mut stream = self.send(&[HELD, sent_behind].concat()).await;
         drop(self.next_held().await);
         read_echo(&mut stream).await;
@@ -69,7 +69,7 @@ impl Server {
     }
 }
 
-async fn answer(
+async fn handle_request(
     request: Request<RequestBody>,
     holding: mpsc::UnboundedSender<oneshot::Sender<()>>,
 ) -> Result<Response<Body>, Infallible> {
@@ -142,9 +142,9 @@ async fn parking_does_not_change_pipelined_responses() {
 async fn parking_waits_for_end_of_response() {
     let server = Server::parking();
     let mut stream = server.send("GET /chunks?wait HTTP/1.1\r\n\r\n").await;
-    let mut answer = Vec::new();
-    while !answer.ends_with(b"three\r\n0\r\n\r\n") {
-        answer.push(in_time(stream.read_u8()).await.unwrap());
+    let mut response = Vec::new();
+    while !response.ends_with(b"three\r\n0\r\n\r\n") {
+        response.push(in_time(stream.read_u8()).await.unwrap());
     }
 }
 
@@ -153,9 +153,9 @@ async fn parking_waits_for_previous_response() {
     // After an unread body, hyper reads the next request while it is still sending.
     const UNREAD: &str = "PUT /long HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n0\r\n\r\n";
     let server = Server::parking();
-    let answers = rest(server.send(&[UNREAD, "GET /a?wait HTTP/1.1\r\n\r\n", LAST].concat()).await).await;
-    assert_eq!(answers.matches("0123456789").count(), 6000);
-    assert!(answers.contains("</a?wait ") && answers.contains("</last "));
+    let responses = rest(server.send(&[UNREAD, "GET /a?wait HTTP/1.1\r\n\r\n", LAST].concat()).await).await;
+    assert_eq!(responses.matches("0123456789").count(), 6000);
+    assert!(responses.contains("</a?wait ") && responses.contains("</last "));
 }
 
 #[tokio::test]
@@ -188,16 +188,16 @@ async fn client_disconnect_cancels_parked_request() {
 #[tokio::test]
 async fn shutdown_closes_idle_connections_and_completes_parked_requests() {
     let mut server = Server::parking();
-    let answered = server.answered_watcher("").await;
-    let with_stray_line = server.answered_watcher("\r\n").await;
+    let idle = server.idle_watcher("").await;
+    let with_stray_line = server.idle_watcher("\r\n").await;
     let waiting = server.send(HELD).await;
     let release = server.next_held().await;
     server.stop.cancel();
-    assert_eq!(rest(answered).await, "");
+    assert_eq!(rest(idle).await, "");
     assert_eq!(rest(with_stray_line).await, "");
     drop(release);
-    let answer = rest(waiting).await;
-    assert!(answer.contains("Connection: close\r\n") && answer.contains("</held?wait "), "{answer}");
+    let response = rest(waiting).await;
+    assert!(response.contains("Connection: close\r\n") && response.contains("</held?wait "), "{response}");
     in_time(server.task.join_all()).await;
 }
 
@@ -209,7 +209,7 @@ async fn idle_timeout_spares_parked_requests() {
         Server::start(|_| true, AcceptorLimits { header_timeout, idle_timeout, ..AcceptorLimits::new("") });
     let mut waiting = server.send(HELD).await;
     let release = server.next_held().await;
-    assert_eq!(rest(server.answered_watcher("").await).await, "");
+    assert_eq!(rest(server.idle_watcher("").await).await, "");
     drop(release);
     read_echo(&mut waiting).await;
 }

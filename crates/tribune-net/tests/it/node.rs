@@ -19,7 +19,7 @@ use tribune_net::{
 
 use crate::pki::dc;
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Node {
     pub(crate) address: SocketAddr,
@@ -60,7 +60,7 @@ impl Node {
     pub(crate) fn start(acceptor: Acceptor) -> Self {
         let address = acceptor.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel::<()>();
-        let service = tower::service_fn(answer);
+        let service = tower::service_fn(handle_request);
         let task = tokio::spawn(acceptor.serve(service, async {
             let _ = stopped.await;
         }));
@@ -73,7 +73,7 @@ impl Node {
 
     pub(crate) async fn stop(mut self) {
         let _ = self.stop.take().unwrap().send(());
-        tokio::time::timeout(PATIENCE, self.task).await.unwrap().unwrap();
+        tokio::time::timeout(TIMEOUT, self.task).await.unwrap().unwrap();
     }
 }
 
@@ -83,12 +83,12 @@ pub(crate) async fn acceptor() -> Acceptor {
 
 /// `/who` returns the caller's identity, `/echo` the body, `/wait/<ms>` a delayed response, `/big/<bytes>` a body of
 /// that size.
-pub(crate) async fn answer(request: Request<RequestBody>) -> Result<Response<Full<Bytes>>, Infallible> {
-    let who = request.extensions().get::<PeerIdentity>().cloned();
+pub(crate) async fn handle_request(request: Request<RequestBody>) -> Result<Response<Full<Bytes>>, Infallible> {
+    let identity = request.extensions().get::<PeerIdentity>().cloned();
     let path = request.uri().path().to_owned();
     let number = || path.rsplit('/').next().unwrap().parse::<u64>().unwrap();
     let body = match path.as_str() {
-        "/who" => Bytes::from(said(who.as_ref())),
+        "/who" => Bytes::from(describe_identity(identity.as_ref())),
         "/echo" => request.into_body().collect().await.map(|it| it.to_bytes()).unwrap_or_default(),
         path if path.starts_with("/wait/") => {
             tokio::time::sleep(Duration::from_millis(number())).await;
@@ -101,22 +101,23 @@ pub(crate) async fn answer(request: Request<RequestBody>) -> Result<Response<Ful
 }
 
 /// Waits until something is so.
-pub(crate) async fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+pub(crate) async fn eventually(description: &str, mut is_so: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
     while !is_so() {
-        assert!(Instant::now() < deadline, "never: {what}");
+        assert!(Instant::now() < deadline, "never: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-pub(crate) fn said(who: Option<&PeerIdentity>) -> String {
-    who.map_or("nobody".to_owned(), |who| format!("{} {}", who.role.as_str(), who.datacenter.as_str()))
+pub(crate) fn describe_identity(identity: Option<&PeerIdentity>) -> String {
+    identity
+        .map_or("nobody".to_owned(), |identity| format!("{} {}", identity.role.as_str(), identity.datacenter.as_str()))
 }
 
 pub(crate) fn request(path: &str) -> Request<Bytes> {
     Request::post(path).body(Bytes::new()).unwrap()
 }
 
-pub(crate) async fn ask(dialer: &NodeClient, to: &NodeEndpoint, path: &str) -> Result<Bytes, CallError> {
-    dialer.post(to, path, Bytes::new(), Instant::now() + PATIENCE).await
+pub(crate) async fn fetch(dialer: &NodeClient, to: &NodeEndpoint, path: &str) -> Result<Bytes, CallError> {
+    dialer.post(to, path, Bytes::new(), Instant::now() + TIMEOUT).await
 }

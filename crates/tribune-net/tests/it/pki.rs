@@ -49,9 +49,9 @@ pub(crate) fn replace(tls: &TlsCredentials, authorities: &str, own: &Certificate
 }
 
 fn with_files<T>(authorities: &str, own: Option<&CertificateAndKey>, load: impl FnOnce(&TlsFiles) -> T) -> T {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let written = |name: &str, text: &str| {
-        let path = folder.path().join(name);
+        let path = directory.path().join(name);
         std::fs::write(&path, text).unwrap();
         path
     };
@@ -64,11 +64,11 @@ fn with_files<T>(authorities: &str, own: Option<&CertificateAndKey>, load: impl 
 }
 
 /// A certificate that the binary would not issue.
-pub(crate) struct Odd {
+pub(crate) struct CustomCertificate {
     pub(crate) params: CertificateParams,
 }
 
-impl Odd {
+impl CustomCertificate {
     /// Returns a valid certificate with these DNS names.
     pub(crate) fn named(names: &[&str]) -> Self {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
@@ -103,7 +103,7 @@ impl Odd {
 
 /// Parameters of a CA.
 pub(crate) fn ca_params(name: &str) -> CertificateParams {
-    let mut params = Odd::named(&[]).params;
+    let mut params = CustomCertificate::named(&[]).params;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

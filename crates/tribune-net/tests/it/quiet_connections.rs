@@ -11,7 +11,7 @@ use tribune_net::{
     wait_for_silence,
 };
 
-use crate::node::{Node, ask, request};
+use crate::node::{Node, fetch, request};
 use crate::pki::dc;
 
 /// Paused time advances to the next timer while bytes are in flight, so a timer must always be this near.
@@ -31,17 +31,19 @@ async fn a_long_poll_is_pinged_every_two_minutes() {
     let client = wan_client();
     let node = wan_node().await;
     let to = node.endpoint("dc2");
-    let begun = Instant::now();
+    let started = Instant::now();
     // A ping in either direction makes the client receive bytes.
     let mut arrivals = BTreeSet::new();
     let observe = async {
-        while begun.elapsed() < Duration::from_secs(300) {
+        while started.elapsed() < Duration::from_secs(300) {
             sleep(STEP).await;
-            arrivals.extend(client.last_heard(&to).filter(|heard| *heard > begun + Duration::from_secs(5)));
+            arrivals.extend(
+                client.last_received(&to).filter(|last_contact| *last_contact > started + Duration::from_secs(5)),
+            );
         }
     };
     tokio::select! {
-        ended = client.send(&to, request("/wait/600000"), begun + Duration::from_secs(600)) => panic!("{ended:?}"),
+        ended = client.send(&to, request("/wait/600000"), started + Duration::from_secs(600)) => panic!("{ended:?}"),
         () = observe => {}
     }
     assert_eq!(arrivals.len(), 2, "{arrivals:?}");
@@ -52,14 +54,14 @@ async fn disconnect_aborts_requests_and_the_next_one_reconnects() {
     let client = wan_client();
     let node = wan_node().await;
     let to = node.endpoint("dc2");
-    assert_eq!(client.last_heard(&to), None);
-    let (pending, ()) = tokio::join!(ask(&client, &to, "/wait/60000"), async {
-        ask(&client, &to, "/wait/20").await.unwrap();
-        assert!(client.last_heard(&to).is_some());
+    assert_eq!(client.last_received(&to), None);
+    let (pending, ()) = tokio::join!(fetch(&client, &to, "/wait/60000"), async {
+        fetch(&client, &to, "/wait/20").await.unwrap();
+        assert!(client.last_received(&to).is_some());
         client.disconnect(&to);
     });
     assert!(matches!(pending, Err(CallError::Unknown(_))), "{pending:?}");
-    assert_eq!(ask(&client, &to, "/").await.unwrap(), "hello");
+    assert_eq!(fetch(&client, &to, "/").await.unwrap(), "hello");
 }
 
 #[tokio::test(start_paused = true)]
@@ -67,8 +69,8 @@ async fn disconnect_cancels_only_an_old_connection_attempt() {
     let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let to = NodeEndpoint { address: mute.local_addr().unwrap(), datacenter: dc("dc2") };
     let client = wan_client();
-    let begun = Instant::now();
-    let (pending, ()) = tokio::join!(ask(&client, &to, "/"), async {
+    let started = Instant::now();
+    let (pending, ()) = tokio::join!(fetch(&client, &to, "/"), async {
         sleep(STEP).await;
         client.disconnect(&to);
         assert_eq!(client.connection_count(), 1);
@@ -76,5 +78,5 @@ async fn disconnect_cancels_only_an_old_connection_attempt() {
         client.disconnect(&to);
     });
     assert!(matches!(pending, Err(CallError::NotSent(_))), "{pending:?}");
-    assert!(begun.elapsed() < NodeClientConfig::for_wan().connect_timeout);
+    assert!(started.elapsed() < NodeClientConfig::for_wan().connect_timeout);
 }

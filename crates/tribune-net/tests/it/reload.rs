@@ -11,7 +11,7 @@ use tribune_core::CallError;
 use tribune_net::ca::{CertificateAndKey, CertificateHolder};
 use tribune_net::{ClientAuth, NodeClient, NodeClientConfig, TlsCredentials, TlsFiles};
 
-use crate::node::{Node, ask, eventually};
+use crate::node::{Node, eventually, fetch};
 use crate::pki::{self, issued};
 
 fn bundle(authorities: &[&CertificateAndKey]) -> String {
@@ -28,31 +28,31 @@ async fn ca_rotation_under_load_drops_no_request() {
     let dialer = NodeClient::tls(theirs.clone(), true);
     let to = node.endpoint("dc1");
     let is_over = Arc::new(AtomicBool::new(false));
-    let answered = Arc::new(AtomicUsize::new(0));
+    let completed = Arc::new(AtomicUsize::new(0));
     let mut load = JoinSet::new();
     for worker in 0..8 {
         let dialer = dialer.clone();
         let to = to.clone();
         let is_over = Arc::clone(&is_over);
-        let answered = Arc::clone(&answered);
+        let completed = Arc::clone(&completed);
         load.spawn(async move {
             let path = if worker == 0 { "/wait/30" } else { "/who" };
             while !is_over.load(SeqCst) {
-                let answer = ask(&dialer, &to, path).await.unwrap();
-                assert!(answer == "server dc2" || answer == "waited", "{answer:?}");
-                answered.fetch_add(1, SeqCst);
+                let response = fetch(&dialer, &to, path).await.unwrap();
+                assert!(response == "server dc2" || response == "waited", "{response:?}");
+                completed.fetch_add(1, SeqCst);
             }
         });
     }
     let long = {
         let dialer = dialer.clone();
         let to = to.clone();
-        tokio::spawn(async move { ask(&dialer, &to, "/wait/1500").await })
+        tokio::spawn(async move { fetch(&dialer, &to, "/wait/1500").await })
     };
     let more = || {
-        let before = answered.load(SeqCst);
-        let answered = Arc::clone(&answered);
-        eventually("more responses", move || answered.load(SeqCst) >= before + 50)
+        let before = completed.load(SeqCst);
+        let completed = Arc::clone(&completed);
+        eventually("more responses", move || completed.load(SeqCst) >= before + 50)
     };
     more().await;
     // First everyone believes both, then certificates change hands, then the old CA is forgotten.
@@ -74,7 +74,7 @@ async fn ca_rotation_under_load_drops_no_request() {
         worker.unwrap();
     }
     let left_behind = pki::from_pem(&both, Some(&issued(&old, CertificateHolder::Server, "dc2"))).unwrap();
-    let error = ask(&NodeClient::tls(left_behind, true), &to, "/who").await.unwrap_err();
+    let error = fetch(&NodeClient::tls(left_behind, true), &to, "/who").await.unwrap_err();
     assert!(matches!(error, CallError::Refused(_)), "{error:?}");
 }
 
@@ -88,34 +88,34 @@ async fn reload_disconnects_untrusted_peer() {
     let theirs = pki::from_pem(&both, Some(&issued(&old, CertificateHolder::Server, "dc2"))).unwrap();
     let dialer = NodeClient::tls(theirs, true);
     let to = node.endpoint("dc1");
-    assert_eq!(ask(&dialer, &to, "/who").await.unwrap(), "server dc2");
+    assert_eq!(fetch(&dialer, &to, "/who").await.unwrap(), "server dc2");
     pki::replace(&ours, &new.certificate, &issued(&new, CertificateHolder::Server, "dc1"));
     eventually("the connection is closed", || dialer.connection_count() == 0).await;
-    let error = ask(&dialer, &to, "/who").await.unwrap_err();
+    let error = fetch(&dialer, &to, "/who").await.unwrap_err();
     assert!(matches!(error, CallError::Refused(_)), "{error:?}");
 }
 
-fn put(folder: &Path, name: &str, text: &str) {
-    fs::write(folder.join(name), text).unwrap();
+fn put(directory: &Path, name: &str, text: &str) {
+    fs::write(directory.join(name), text).unwrap();
 }
 
 /// Returns a copy of the dialer without its open connections.
-fn anew(dialer: &NodeClient) -> NodeClient {
+fn without_connections(dialer: &NodeClient) -> NodeClient {
     dialer.clone().with_config(NodeClientConfig::default())
 }
 
 #[tokio::test]
 async fn reload_applies_valid_files_and_rejects_invalid_ones() {
     let ca = pki::ca();
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
+    let directory = tempfile::tempdir().unwrap();
+    let directory = directory.path();
     let pair = |pem: &CertificateAndKey| {
-        put(folder, "cert.pem", &pem.certificate);
-        put(folder, "key.pem", &pem.key);
+        put(directory, "cert.pem", &pem.certificate);
+        put(directory, "key.pem", &pem.key);
     };
-    put(folder, "ca.pem", &ca.certificate);
+    put(directory, "ca.pem", &ca.certificate);
     pair(&issued(&ca, CertificateHolder::Server, "dc1"));
-    let path = |name: &str| Some(folder.join(name));
+    let path = |name: &str| Some(directory.join(name));
     let files = TlsFiles {
         ca_file: path("ca.pem"),
         cert_file: path("cert.pem"),
@@ -127,8 +127,8 @@ async fn reload_applies_valid_files_and_rejects_invalid_ones() {
     let dialer = NodeClient::tls(pki::server(&ca, "dc2"), true);
     let is_now = async |datacenter: &str| {
         let other = if datacenter == "dc1" { "dc2" } else { "dc1" };
-        assert_eq!(ask(&anew(&dialer), &node.endpoint(datacenter), "/").await.unwrap(), "hello");
-        assert!(ask(&anew(&dialer), &node.endpoint(other), "/").await.is_err());
+        assert_eq!(fetch(&without_connections(&dialer), &node.endpoint(datacenter), "/").await.unwrap(), "hello");
+        assert!(fetch(&without_connections(&dialer), &node.endpoint(other), "/").await.is_err());
     };
     is_now("dc1").await;
     let refused = |expected: &str| {
@@ -136,24 +136,24 @@ async fn reload_applies_valid_files_and_rejects_invalid_ones() {
         assert!(error.contains(expected), "{error}");
     };
     let moved = issued(&ca, CertificateHolder::Server, "dc2");
-    put(folder, "cert.pem", &moved.certificate);
+    put(directory, "cert.pem", &moved.certificate);
     refused("does not match the key");
-    put(folder, "key.pem", "-----BEGIN PRIVATE KEY-----\nMIG");
+    put(directory, "key.pem", "-----BEGIN PRIVATE KEY-----\nMIG");
     refused("key.pem: contains no private key");
-    put(folder, "cert.pem", &moved.certificate[..200]);
+    put(directory, "cert.pem", &moved.certificate[..200]);
     refused("cert.pem: ");
-    put(folder, "ca.pem", "");
+    put(directory, "ca.pem", "");
     refused("ca.pem: contains no certificate");
-    fs::remove_file(folder.join("ca.pem")).unwrap();
+    fs::remove_file(directory.join("ca.pem")).unwrap();
     refused("ca.pem: cannot be read");
     is_now("dc1").await;
-    put(folder, "ca.pem", &ca.certificate);
+    put(directory, "ca.pem", &ca.certificate);
     pair(&moved);
     tls.reload(&files).unwrap();
     is_now("dc2").await;
     assert!(tls.expiry().unwrap() > std::time::SystemTime::now());
 
-    put(folder, "cert-2.pem", &issued(&ca, CertificateHolder::Server, "dc1").certificate);
+    put(directory, "cert-2.pem", &issued(&ca, CertificateHolder::Server, "dc1").certificate);
     let elsewhere = TlsFiles { cert_file: path("cert-2.pem"), ..files.clone() };
     let error = tls.reload(&elsewhere).unwrap_err().to_string();
     assert!(error.contains("cert-2.pem does not match") || error.contains("cert-2.pem: does not match"), "{error}");
@@ -167,8 +167,8 @@ async fn reload_applies_valid_files_and_rejects_invalid_ones() {
     tls.reload(&files).unwrap();
     is_now("dc2").await;
     let again = issued(&ca, CertificateHolder::Server, "dc1");
-    put(folder, "cert-2.pem", &again.certificate);
-    put(folder, "key-2.pem", &again.key);
+    put(directory, "cert-2.pem", &again.certificate);
+    put(directory, "key-2.pem", &again.key);
     let elsewhere = TlsFiles { cert_file: path("cert-2.pem"), key_file: path("key-2.pem"), ..files.clone() };
     tls.reload(&elsewhere).unwrap();
     is_now("dc1").await;
@@ -179,7 +179,7 @@ fn short_lived(name: &str) -> (TlsCredentials, TlsCredentials) {
     let ca = pki::ca();
     let root = pki::root(pki::ca_params("short-lived"));
     let soon = std::time::SystemTime::now() + Duration::from_secs(8);
-    let own = pki::Odd::named(&[name]).with(|it| it.not_after = soon.into()).signed_by(&root);
+    let own = pki::CustomCertificate::named(&[name]).with(|it| it.not_after = soon.into()).signed_by(&root);
     let roots = format!("{}{}", ca.certificate, root.pem());
     let short = pki::from_pem(&roots, Some(&own)).unwrap();
     let datacenter = if name.contains("dc1") { "dc2" } else { "dc1" };
@@ -193,9 +193,9 @@ async fn listener_disconnects_when_client_certificate_expires() {
     let node = Node::tls(&ours, ClientAuth::Server(None)).await;
     let dialer = NodeClient::tls(theirs, true);
     let to = node.endpoint("dc1");
-    assert_eq!(ask(&dialer, &to, "/who").await.unwrap(), "server dc2");
+    assert_eq!(fetch(&dialer, &to, "/who").await.unwrap(), "server dc2");
     eventually("the connection is closed", || dialer.connection_count() == 0).await;
-    let error = ask(&dialer, &to, "/who").await.unwrap_err();
+    let error = fetch(&dialer, &to, "/who").await.unwrap_err();
     assert!(matches!(error, CallError::Refused(_)), "{error:?}");
 }
 
@@ -205,8 +205,8 @@ async fn dialer_disconnects_when_server_certificate_expires() {
     let node = Node::tls(&theirs, ClientAuth::None).await;
     let dialer = NodeClient::tls(ours, true);
     let to = node.endpoint("dc1");
-    assert_eq!(ask(&dialer, &to, "/").await.unwrap(), "hello");
+    assert_eq!(fetch(&dialer, &to, "/").await.unwrap(), "hello");
     eventually("the connection is closed", || dialer.connection_count() == 0).await;
-    let error = ask(&dialer, &to, "/").await.unwrap_err();
-    assert!(matches!(&error, CallError::Refused(why) if why.contains("renew it")), "{error:?}");
+    let error = fetch(&dialer, &to, "/").await.unwrap_err();
+    assert!(matches!(&error, CallError::Refused(reason) if reason.contains("renew it")), "{error:?}");
 }

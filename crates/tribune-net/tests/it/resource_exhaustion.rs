@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 use tribune_net::{Acceptor, AcceptorLimits, RequestBody};
 
 /// Timeout for expected events.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Size of a response to `/long`, which exceeds the buffers of two sockets.
 const LONG: usize = 16 << 20;
 const GREEDY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 1));
@@ -26,20 +26,20 @@ const MODEST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 2));
 /// A server and the number of its long responses still in memory.
 struct Server {
     address: SocketAddr,
-    long_answers: Arc<AtomicUsize>,
+    long_responses: Arc<AtomicUsize>,
     _task: JoinSet<()>,
 }
 
 /// A response that is counted while any chunk of it is held.
-struct LongAnswer(Vec<u8>, Arc<AtomicUsize>);
+struct LongResponse(Vec<u8>, Arc<AtomicUsize>);
 
-impl AsRef<[u8]> for LongAnswer {
+impl AsRef<[u8]> for LongResponse {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl Drop for LongAnswer {
+impl Drop for LongResponse {
     fn drop(&mut self) {
         self.1.fetch_sub(1, Relaxed);
     }
@@ -50,15 +50,15 @@ async fn serve(change: impl FnOnce(&mut AcceptorLimits)) -> Server {
     change(&mut limits);
     let acceptor = Acceptor::new(TcpListener::bind((GREEDY, 0)).await.unwrap(), limits);
     let address = acceptor.local_addr().unwrap();
-    let long_answers = Arc::<AtomicUsize>::default();
-    let held = Arc::clone(&long_answers);
+    let long_responses = Arc::<AtomicUsize>::default();
+    let held = Arc::clone(&long_responses);
     let service = tower::service_fn(move |request: Request<RequestBody>| {
         let held = Arc::clone(&held);
         async move {
             let body = match request.uri().path() {
                 "/long" => {
                     held.fetch_add(1, Relaxed);
-                    Bytes::from_owner(LongAnswer(vec![7; LONG], held))
+                    Bytes::from_owner(LongResponse(vec![7; LONG], held))
                 }
                 "/wait" => std::future::pending().await,
                 "/read" => match request.into_body().collect().await {
@@ -72,7 +72,7 @@ async fn serve(change: impl FnOnce(&mut AcceptorLimits)) -> Server {
     });
     let mut task = JoinSet::new();
     task.spawn(acceptor.serve(service, std::future::pending()));
-    Server { address, long_answers, _task: task }
+    Server { address, long_responses, _task: task }
 }
 
 async fn connect(from: IpAddr, to: SocketAddr) -> TcpStream {
@@ -82,34 +82,34 @@ async fn connect(from: IpAddr, to: SocketAddr) -> TcpStream {
 }
 
 /// Sends one request on a new connection and returns the response.
-async fn ask(from: IpAddr, to: SocketAddr, request: &str) -> String {
-    let asking = async {
+async fn fetch(from: IpAddr, to: SocketAddr, request: &str) -> String {
+    let client = async {
         let mut stream = connect(from, to).await;
         stream.write_all(format!("{request}Connection: close\r\n\r\n").as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.unwrap();
-        String::from_utf8(answer).unwrap()
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.unwrap();
+        String::from_utf8(response).unwrap()
     };
-    timeout(PATIENCE, asking).await.expect("the request timed out")
+    timeout(TIMEOUT, client).await.expect("the request timed out")
 }
 
 async fn is_served(from: IpAddr, to: SocketAddr) {
-    let answer = ask(from, to, "GET / HTTP/1.1\r\nHost: x\r\n").await;
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("hello"), "{answer}");
+    let response = fetch(from, to, "GET / HTTP/1.1\r\nHost: x\r\n").await;
+    assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("hello"), "{response}");
 }
 
-async fn eventually(what: &str, is_so: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+async fn eventually(description: &str, is_so: impl Fn() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
     while !is_so() {
-        assert!(Instant::now() < deadline, "never: {what}");
+        assert!(Instant::now() < deadline, "never: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 async fn http2(from: IpAddr, to: SocketAddr, tasks: &mut JoinSet<()>) -> SendRequest<Bytes> {
-    let (asking, connection) = h2::client::handshake(connect(from, to).await).await.unwrap();
+    let (client, connection) = h2::client::handshake(connect(from, to).await).await.unwrap();
     tasks.spawn(async { drop(connection.await) });
-    asking.ready().await.unwrap()
+    client.ready().await.unwrap()
 }
 
 fn get(path: &str) -> Request<()> {
@@ -155,42 +155,42 @@ async fn idle_connections_are_evicted_for_new_ones() {
 async fn http2_limits_streams_and_header_size() {
     let server = serve(|_| {}).await;
     let mut tasks = JoinSet::new();
-    let mut asking = http2(GREEDY, server.address, &mut tasks).await;
-    let (answer, _) = asking.send_request(get("/"), true).unwrap();
-    assert_eq!(answer.await.unwrap().status(), 200);
-    assert_eq!(asking.current_max_send_streams(), 250);
+    let mut client = http2(GREEDY, server.address, &mut tasks).await;
+    let (response, _) = client.send_request(get("/"), true).unwrap();
+    assert_eq!(response.await.unwrap().status(), 200);
+    assert_eq!(client.current_max_send_streams(), 250);
     let mut long = get("/wait");
     long.headers_mut().insert("x-long", "a".repeat(20_000).parse().unwrap());
-    let (answer, _) = asking.ready().await.unwrap().send_request(long, true).unwrap();
-    assert_eq!(answer.await.unwrap().status(), 431);
+    let (response, _) = client.ready().await.unwrap().send_request(long, true).unwrap();
+    assert_eq!(response.await.unwrap().status(), 431);
 }
 
 #[tokio::test]
 async fn unread_responses_are_bounded_and_time_out() {
     let server = serve(|limits| {
         limits.memory_per_client_bytes_max = 4 * LONG;
-        limits.answer_stall_max = Duration::from_secs(1);
+        limits.response_stall_max = Duration::from_secs(1);
     })
     .await;
     let mut tasks = JoinSet::new();
-    let mut asking = http2(GREEDY, server.address, &mut tasks).await;
+    let mut client = http2(GREEDY, server.address, &mut tasks).await;
     let mut unread = Vec::new();
     let mut refused = 0;
     for _ in 0..50 {
-        let (answer, _) = asking.send_request(get("/long"), true).unwrap();
-        let answer = answer.await.unwrap();
-        match answer.status().as_u16() {
-            200 => unread.push(answer),
+        let (response, _) = client.send_request(get("/long"), true).unwrap();
+        let response = response.await.unwrap();
+        match response.status().as_u16() {
+            200 => unread.push(response),
             429 => refused += 1,
             other => panic!("{other}"),
         }
-        asking = asking.ready().await.unwrap();
+        client = client.ready().await.unwrap();
     }
-    assert!(refused > 0 && server.long_answers.load(Relaxed) <= 5, "{refused} of 50 were refused");
+    assert!(refused > 0 && server.long_responses.load(Relaxed) <= 5, "{refused} of 50 were refused");
     is_served(MODEST, server.address).await;
-    eventually("the memory is given back", || server.long_answers.load(Relaxed) == 0).await;
-    let (answer, _) = asking.send_request(get("/"), true).unwrap();
-    assert_eq!(answer.await.unwrap().status(), 200, "the connection stays open");
+    eventually("the memory is given back", || server.long_responses.load(Relaxed) == 0).await;
+    let (response, _) = client.send_request(get("/"), true).unwrap();
+    assert_eq!(response.await.unwrap().status(), 200, "the connection stays open");
     let mut body = unread.remove(0).into_body();
     while let Some(Ok(data)) = body.data().await {
         body.flow_control().release_capacity(data.len()).unwrap();
@@ -200,11 +200,11 @@ async fn unread_responses_are_bounded_and_time_out() {
 
 #[tokio::test]
 async fn unread_http1_response_releases_memory() {
-    let server = serve(|limits| limits.answer_stall_max = Duration::from_millis(300)).await;
+    let server = serve(|limits| limits.response_stall_max = Duration::from_millis(300)).await;
     let mut stream = connect(GREEDY, server.address).await;
     stream.write_all(b"GET /long HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     stream.read_exact(&mut [0; 12]).await.unwrap();
-    eventually("the memory is given back", || server.long_answers.load(Relaxed) == 0).await;
+    eventually("the memory is given back", || server.long_responses.load(Relaxed) == 0).await;
 }
 
 #[tokio::test]
@@ -219,8 +219,8 @@ async fn slow_request_body_times_out() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
-    let mut answer = [0; 1024];
-    let read = timeout(PATIENCE, reading.read(&mut answer)).await.unwrap().unwrap();
-    let answer = String::from_utf8_lossy(&answer[..read]).into_owned();
-    assert!(answer.contains("Request body arrives too slowly"), "{answer}");
+    let mut response = [0; 1024];
+    let read = timeout(TIMEOUT, reading.read(&mut response)).await.unwrap().unwrap();
+    let response = String::from_utf8_lossy(&response[..read]).into_owned();
+    assert!(response.contains("Request body arrives too slowly"), "{response}");
 }

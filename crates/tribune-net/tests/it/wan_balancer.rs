@@ -39,7 +39,7 @@ struct SimulatedLink {
     stalled_until: Option<Instant>,
     /// Whether other bytes keep arriving.
     is_busy: bool,
-    last_heard: Option<Instant>,
+    last_received: Option<Instant>,
     requests: usize,
     disconnects: usize,
 }
@@ -62,17 +62,18 @@ impl NodeTransport for SimulatedLinks {
         let work = path.strip_prefix("/wait/").map_or(0, |it| it.parse().unwrap());
         self.with(to, |link| link.requests += usize::from(path != "/ping"));
         // A cold connection needs a handshake.
-        sleep(self.with(to, |link| link.round_trip * if link.last_heard.is_some() { 1 } else { 4 }) + ms(work)).await;
+        sleep(self.with(to, |link| link.round_trip * if link.last_received.is_some() { 1 } else { 4 }) + ms(work))
+            .await;
         sleep_until(self.with(to, |link| link.stalled_until).unwrap_or_else(Instant::now)).await;
-        self.with(to, |link| link.last_heard = Some(Instant::now()));
+        self.with(to, |link| link.last_received = Some(Instant::now()));
         Ok(Response::new(match path {
             "/open" => remote_body(StreamBody::new(futures::stream::pending::<Result<Frame<Bytes>, BodyError>>())),
             _ => remote_body(Empty::<Bytes>::new()),
         }))
     }
 
-    fn last_heard(&self, to: &NodeEndpoint) -> Option<Instant> {
-        self.with(to, |link| if link.is_busy { Some(Instant::now()) } else { link.last_heard })
+    fn last_received(&self, to: &NodeEndpoint) -> Option<Instant> {
+        self.with(to, |link| if link.is_busy { Some(Instant::now()) } else { link.last_received })
     }
 
     fn disconnect(&self, to: &NodeEndpoint) {
@@ -109,8 +110,8 @@ impl RemoteServers {
         let request = BalancedRequest {
             request: request(path),
             kind,
-            answer_timeout: if is_blocking { WAIT } else { ms(10_000) },
-            begun: Instant::now(),
+            response_timeout: if is_blocking { WAIT } else { ms(10_000) },
+            started: Instant::now(),
             with_wait: |request, _| request.clone(),
         };
         let balancer = self.balancer.clone();
@@ -165,19 +166,19 @@ async fn a_slow_response_is_not_silence() {
 async fn a_partition_costs_one_silence_limit_and_heals() {
     for (kind, is_warm) in cases() {
         let servers = RemoteServers::new(3, is_warm).await;
-        let begun = Instant::now();
+        let started = Instant::now();
         servers.stall(3, ms(20_000));
         let error = servers.send(kind, "/").await.unwrap().unwrap_err();
         let is_lost = is_warm && matches!(kind, RequestKind::Write | RequestKind::Watch(_));
         assert_eq!(matches!(error, CallError::Unknown(_)), is_lost, "{kind:?}, warm: {is_warm}");
-        assert!((ms(3000)..ms(3600)).contains(&begun.elapsed()), "{kind:?}: {:?}", begun.elapsed());
+        assert!((ms(3000)..ms(3600)).contains(&started.elapsed()), "{kind:?}: {:?}", started.elapsed());
 
-        sleep_until(begun + ms(3600)).await;
+        sleep_until(started + ms(3600)).await;
         assert!(matches!(servers.send(kind, "/").await.unwrap(), Err(CallError::NotSent(_))));
-        assert!(begun.elapsed() < ms(3610), "{kind:?} did not fail immediately");
+        assert!(started.elapsed() < ms(3610), "{kind:?} did not fail immediately");
         assert_eq!(servers.total(|link| link.disconnects), 3);
 
-        sleep_until(begun + ms(22_000)).await;
+        sleep_until(started + ms(22_000)).await;
         assert!(servers.send(kind, "/").await.unwrap().is_ok(), "{kind:?} after healing");
     }
 }
@@ -186,10 +187,10 @@ async fn a_partition_costs_one_silence_limit_and_heals() {
 async fn one_dead_server_is_bypassed() {
     for kind in KINDS {
         let servers = RemoteServers::new(3, false).await;
-        let begun = Instant::now();
+        let started = Instant::now();
         servers.stall(1, WAIT);
         assert!(servers.send(kind, "/").await.unwrap().is_ok(), "{kind:?}");
-        assert!(begun.elapsed() < ms(500), "{kind:?}: {:?}", begun.elapsed());
+        assert!(started.elapsed() < ms(500), "{kind:?}: {:?}", started.elapsed());
         sleep(ms(3500)).await;
         let statuses = servers.balancer.statuses(&servers.candidates);
         assert_eq!(statuses.iter().filter(|status| status.is_available).count(), 2);

@@ -80,9 +80,9 @@ impl ClusterAdmin {
         let mark = self.prepare_mark(&records).await?;
         let offload = self.0.0.offload;
         let index = self.0.state().index();
-        let (id, pieces) =
+        let (id, chunks) =
             offload.run_blocking(move || prepare_restore(records, index)).await.map_err(preparation_error)??;
-        let length: u64 = pieces.iter().map(|piece| piece.len() as u64).sum();
+        let length: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         if length > RESTORE_BYTES_MAX {
             return Err(ClusterAdminError::Invalid(format!(
                 "the state has {length} bytes, at most {RESTORE_BYTES_MAX} can be restored"
@@ -90,7 +90,7 @@ impl ClusterAdmin {
         }
         self.propose_step(term, RestoreStep::Begin { id: id.clone() }, None).await?;
         let mut offset = 0;
-        for bytes in pieces {
+        for bytes in chunks {
             let next = offset + bytes.len() as u64;
             self.propose_step(term, RestoreStep::Piece { id: id.clone(), offset, bytes }, None).await?;
             offset = next;
@@ -163,19 +163,19 @@ impl ClusterAdmin {
 /// at `index`. Blocks the thread.
 fn prepare_restore(records: Vec<SnapshotRecord>, index: Index) -> Result<(String, Vec<Bytes>), ClusterAdminError> {
     // These records have no position in a log.
-    let pieces = file::encode_chunks(&SnapshotMeta::default(), records.into_iter()).map_err(preparation_error)?;
+    let chunks = file::encode_chunks(&SnapshotMeta::default(), records.into_iter()).map_err(preparation_error)?;
     let invalid = |error: file::SnapshotReadError| {
         ClusterAdminError::Invalid(format!("cannot restore an invalid state: {error}"))
     };
-    file::decode_chunks(pieces.clone()).map_err(invalid)?;
-    Ok((restore_id(&pieces, index), pieces))
+    file::decode_chunks(chunks.clone()).map_err(invalid)?;
+    Ok((restore_id(&chunks, index), chunks))
 }
 
 /// Derives a unique restore id from the content and the starting index.
-fn restore_id(pieces: &[Bytes], index: Index) -> String {
+fn restore_id(chunks: &[Bytes], index: Index) -> String {
     let mut hasher = Sha256::new();
-    for piece in pieces {
-        hasher.update(piece);
+    for chunk in chunks {
+        hasher.update(chunk);
     }
     hasher.update(index.0.to_le_bytes());
     hasher.finalize().iter().take(16).map(|byte| format!("{byte:02x}")).collect()

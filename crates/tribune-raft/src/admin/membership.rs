@@ -269,15 +269,15 @@ impl ReplicationStatus {
 
     /// Rejects a set of voters whose currently reachable members would not form a quorum.
     fn check_quorum(&self, voters: &BTreeSet<u64>) -> Result<(), ClusterAdminError> {
-        let there = voters.iter().filter(|id| self.is_reachable(**id)).count();
+        let reachable = voters.iter().filter(|id| self.is_reachable(**id)).count();
         let needed = voters.len() / 2 + 1;
         if voters.is_empty() {
             return Err(ClusterAdminError::BreaksQuorum("this is the last voter; add another one first".to_owned()));
         }
-        if there < needed && !Fault::QuorumNotChecked.is_planted() {
+        if reachable < needed && !Fault::QuorumNotChecked.is_planted() {
             return Err(ClusterAdminError::BreaksQuorum(format!(
-                "the resulting {} voters need a quorum of {needed}, but only {there} are reachable; restore servers \
-                 or remove dead ones first",
+                "the resulting {} voters need a quorum of {needed}, but only {reachable} are reachable; restore \
+                 servers or remove dead ones first",
                 voters.len()
             )));
         }

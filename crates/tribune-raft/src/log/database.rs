@@ -78,10 +78,10 @@ pub(crate) enum LogDatabaseError {
 }
 
 impl LogDatabaseError {
-    pub(super) fn from_codec(what: &str, error: CodecError) -> Self {
+    pub(super) fn from_codec(description: &str, error: CodecError) -> Self {
         match error.is_newer() {
-            true => Self::Version(format!("{what}: {error}")),
-            false => Self::Damaged(format!("{what}: {error}")),
+            true => Self::Version(format!("{description}: {error}")),
+            false => Self::Damaged(format!("{description}: {error}")),
         }
     }
 }
@@ -235,7 +235,7 @@ impl LogDatabase {
         write.set_two_phase_commit(journal.is_none());
         store_jobs(&write, jobs, &record.entries)?;
         store_record_marks(&write, &record)?;
-        let purging = purge.map(|upto| purge_entries(&write, upto, purged_max)).transpose()?.flatten();
+        let purging = purge.map(|up_to| purge_entries(&write, up_to, purged_max)).transpose()?.flatten();
         write.commit()?;
         if let Some(journal) = &mut *journal {
             journal.start_next_generation()?;
@@ -343,20 +343,20 @@ fn store_record_marks(write: &WriteTransaction, record: &JournalRecord) -> Resul
     record.vote.map_or(Ok(()), |vote| store_mark(write, VOTE, &vote))
 }
 
-/// Removes at most `purged_max` of the oldest entries up to `upto`, and returns `upto` if some remain. A log that ends
-/// by `upto` is removed entirely, because the next entry would not be contiguous with the remainder.
-fn purge_entries(write: &WriteTransaction, upto: LogId, purged_max: u64) -> Result<Option<LogId>, LogDatabaseError> {
+/// Removes at most `purged_max` of the oldest entries up to `up_to`, and returns `up_to` if some remain. A log that
+/// ends by `up_to` is removed entirely, because the next entry would not be contiguous with the remainder.
+fn purge_entries(write: &WriteTransaction, up_to: LogId, purged_max: u64) -> Result<Option<LogId>, LogDatabaseError> {
     let mut entries = write.open_table(ENTRIES)?;
     let first = entries.first()?.map_or(0, |(index, _)| index.value());
-    let goes_on = entries.last()?.is_some_and(|(index, _)| index.value() > upto.index);
+    let goes_on = entries.last()?.is_some_and(|(index, _)| index.value() > up_to.index);
     let end = first.saturating_add(purged_max - 1);
-    let removed = match entries.get(end)?.filter(|_| goes_on && end < upto.index) {
+    let removed = match entries.get(end)?.filter(|_| goes_on && end < up_to.index) {
         Some(bytes) => decode_row(end, bytes.value())?.log_id,
-        None => upto,
+        None => up_to,
     };
     entries.retain_in(..=removed.index, |_, _| false)?;
     store_mark(write, PURGED, &LogIdRecord::from(&removed))?;
-    Ok((removed != upto).then_some(upto))
+    Ok((removed != up_to).then_some(up_to))
 }
 
 fn store_mark(write: &WriteTransaction, name: &'static str, record: &impl Serialize) -> Result<(), LogDatabaseError> {

@@ -29,9 +29,9 @@ impl EntrySizes {
         self.ends.truncate(first_removed.saturating_sub(self.first) as usize);
     }
 
-    /// Removes all entries up to `upto`.
-    pub(super) fn purge(&mut self, upto: u64) {
-        let first = (upto + 1).clamp(self.first, self.end_index());
+    /// Removes all entries up to `up_to`.
+    pub(super) fn purge(&mut self, up_to: u64) {
+        let first = (up_to + 1).clamp(self.first, self.end_index());
         self.begin = self.bytes_before(first);
         self.ends.drain(..(first - self.first) as usize);
         self.first = first;
@@ -42,10 +42,10 @@ impl EntrySizes {
         self.bytes_before(range.end).saturating_sub(self.bytes_before(range.start))
     }
 
-    /// Returns the newest entry to purge so that the remaining entries up to `upto` fit in `bytes_max`, or zero if they
-    /// already fit.
-    pub(crate) fn newest_over_budget(&self, upto: u64, bytes_max: u64) -> u64 {
-        let too_much = self.bytes_before(upto.saturating_add(1)).saturating_sub(bytes_max);
+    /// Returns the newest entry to purge so that the remaining entries up to `up_to` fit in `bytes_max`, or zero if
+    /// they already fit.
+    pub(crate) fn newest_over_budget(&self, up_to: u64, bytes_max: u64) -> u64 {
+        let too_much = self.bytes_before(up_to.saturating_add(1)).saturating_sub(bytes_max);
         match too_much > self.begin {
             true => self.first + self.ends.partition_point(|end| *end < too_much) as u64,
             false => 0,
@@ -61,8 +61,8 @@ impl EntrySizes {
 
     /// Returns the cumulative byte offset of the start of an entry.
     fn bytes_before(&self, index: u64) -> u64 {
-        let place = index.clamp(self.first, self.end_index()) - self.first;
-        place.checked_sub(1).and_then(|last| self.ends.get(last as usize)).copied().unwrap_or(self.begin)
+        let position = index.clamp(self.first, self.end_index()) - self.first;
+        position.checked_sub(1).and_then(|last| self.ends.get(last as usize)).copied().unwrap_or(self.begin)
     }
 
     /// Returns the index of the next entry.
@@ -88,8 +88,9 @@ mod tests {
         let from = 8;
         let until = 6;
         assert_eq!((sizes.sum_bytes(0..100), sizes.sum_bytes(6..8), sizes.sum_bytes(from..until)), (150, 50, 0));
-        for (upto, bytes_max, expected) in [(9, 150, 0), (9, 149, 5), (9, 90, 7), (9, 0, 9), (7, 50, 5), (100, 50, 8)] {
-            assert_eq!(sizes.newest_over_budget(upto, bytes_max), expected, "{upto} {bytes_max}");
+        for (up_to, bytes_max, expected) in [(9, 150, 0), (9, 149, 5), (9, 90, 7), (9, 0, 9), (7, 50, 5), (100, 50, 8)]
+        {
+            assert_eq!(sizes.newest_over_budget(up_to, bytes_max), expected, "{up_to} {bytes_max}");
         }
         for (range, bytes_max, expected) in
             [(5..9, 60, 8), (5..9, 5, 6), (5..9, 1000, 9), (8..20, 90, 20), (8..20, 89, 9)]

@@ -111,8 +111,8 @@ impl StorageBackend for GuardedFile {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         // Where a position in the file falls in `out`.
-        let place = |position: u64| (position.clamp(offset, end) - offset) as usize;
-        let (stored, beyond) = out.split_at_mut(place(self.0.file.len()?));
+        let relative = |position: u64| (position.clamp(offset, end) - offset) as usize;
+        let (stored, beyond) = out.split_at_mut(relative(self.0.file.len()?));
         if !stored.is_empty() {
             self.0.file.read(offset, stored)?;
         }
@@ -121,11 +121,11 @@ impl StorageBackend for GuardedFile {
         for operation in deferred.iter().flatten() {
             match operation {
                 DeferredOperation::Write { offset: start, data } => {
-                    let overlap = &mut out[place(*start)..place(start + data.len() as u64)];
+                    let overlap = &mut out[relative(*start)..relative(start + data.len() as u64)];
                     let skipped = data.len().min(offset.saturating_sub(*start) as usize);
                     overlap.copy_from_slice(&data[skipped..skipped + overlap.len()]);
                 }
-                DeferredOperation::SetLength(length) => out[place(*length)..].fill(0),
+                DeferredOperation::SetLength(length) => out[relative(*length)..].fill(0),
                 DeferredOperation::Sync => {}
             }
         }

@@ -62,14 +62,14 @@ impl LogTail {
         self.entries.split_off(self.entries.partition_point(|entry| entry.log_id.index < first_removed))
     }
 
-    /// Removes all entries up to `upto`.
-    pub(super) fn purge(&mut self, upto: LogId) {
-        while self.entries.front().is_some_and(|entry| entry.log_id.index <= upto.index) {
+    /// Removes all entries up to `up_to`.
+    pub(super) fn purge(&mut self, up_to: LogId) {
+        while self.entries.front().is_some_and(|entry| entry.log_id.index <= up_to.index) {
             self.entries.pop_front();
         }
-        self.purged = self.purged.max(Some(upto));
+        self.purged = self.purged.max(Some(up_to));
         self.last = self.last.max(self.purged);
-        self.first = self.first.max(upto.index + 1);
+        self.first = self.first.max(up_to.index + 1);
     }
 
     /// Splits `from..to` into the range that must be read from disk and the cached entries that follow it.

@@ -134,7 +134,7 @@ impl LogWriterLoop {
         for job in &jobs {
             match job {
                 LogWriteJob::Committed(committed) => self.committed = Some(*committed),
-                LogWriteJob::Purge(upto, _) => self.purging = self.purging.max(Some(*upto)),
+                LogWriteJob::Purge(up_to, _) => self.purging = self.purging.max(Some(*up_to)),
                 _ => {}
             }
         }
@@ -145,7 +145,7 @@ impl LogWriterLoop {
     }
 
     fn write_jobs(&mut self, jobs: Vec<LogWriteJob>) {
-        let begun = Instant::now();
+        let started = Instant::now();
         let compacts = jobs.iter().any(|job| matches!(job, LogWriteJob::Compact));
         let rewrites = jobs.iter().any(|job| matches!(job, LogWriteJob::Rewrite(..)));
         let committed = self.committed.take();
@@ -160,7 +160,7 @@ impl LogWriterLoop {
                 }
                 Err(error) => self.fail(&error),
             }
-            self.metrics.record_commit(jobs.iter().map(LogWriteJob::entry_count).sum(), begun.elapsed());
+            self.metrics.record_commit(jobs.iter().map(LogWriteJob::entry_count).sum(), started.elapsed());
         }
         for job in jobs {
             match job {
@@ -207,7 +207,7 @@ impl LogWriterLoop {
                     }
                 }
                 LogWriteJob::Truncate(first_removed, _) => tail.sizes.truncate(*first_removed),
-                LogWriteJob::Purge(upto, _) => tail.sizes.purge(upto.index),
+                LogWriteJob::Purge(up_to, _) => tail.sizes.purge(up_to.index),
                 LogWriteJob::Vote(..)
                 | LogWriteJob::Status(..)
                 | LogWriteJob::Committed(_)

@@ -44,7 +44,7 @@ const ROUNDS_PER_COMPACTION: u32 = 10;
 /// read does.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of one call to another server.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Owns the background task.
 #[derive(Debug, Default)]
@@ -139,20 +139,20 @@ async fn run_maintenance(inner: Weak<ReplicaInner>) {
 /// lagging servers; openraft enforces that count bound.
 fn purge_upto(metrics: &RaftMetrics<TypeConfig>, sizes: &EntrySizes, trailing: u64, budget: u64) -> Option<u64> {
     let snapshot = metrics.snapshot?.index;
-    let upto = snapshot.saturating_sub(trailing).max(sizes.newest_over_budget(snapshot, budget));
+    let up_to = snapshot.saturating_sub(trailing).max(sizes.newest_over_budget(snapshot, budget));
     let matched = metrics.replication.iter().flatten().map(|(_, matched)| matched.map_or(0, |id| id.index));
     let lag_budget = budget.saturating_mul(LAG_BUDGET_FACTOR);
-    let upto = matched.fold(upto, u64::min).max(sizes.newest_over_budget(snapshot, lag_budget));
+    let up_to = matched.fold(up_to, u64::min).max(sizes.newest_over_budget(snapshot, lag_budget));
     let purged = metrics.purged.map_or(0, |id| id.index);
     let is_worth_it =
-        upto >= purged + trailing.max(1) || sizes.sum_bytes(purged + 1..upto + 1) >= budget / PURGE_FRACTION;
-    (upto > purged && is_worth_it).then_some(upto)
+        up_to >= purged + trailing.max(1) || sizes.sum_bytes(purged + 1..up_to + 1) >= budget / PURGE_FRACTION;
+    (up_to > purged && is_worth_it).then_some(up_to)
 }
 
 /// Logs and counts a state divergence. Repeats on every comparison until the states match.
-fn report_divergence(index: u64, decided: bool, odd: &[ServerInfo]) {
-    metrics::counter!("raft.state.diverged").increment(odd.len() as u64);
-    for server in odd {
+fn report_divergence(index: u64, decided: bool, diverged: &[ServerInfo]) {
+    metrics::counter!("raft.state.diverged").increment(diverged.len() as u64);
+    for server in diverged {
         let name = &server.name;
         let id = &server.id;
         match decided {
@@ -176,9 +176,9 @@ impl Replica {
     /// its followers.
     fn record_last_contact(&self) {
         let metrics = self.0.metrics.borrow_watched();
-        let answers = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != self.0.id);
-        for answered in answers.filter_map(|(_, answered)| answered.as_ref()) {
-            metrics::histogram!("raft.leader.lastContact").record(answered.elapsed().as_secs_f64() * 1e3);
+        let responses = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != self.0.id);
+        for result in responses.filter_map(|(_, result)| result.as_ref()) {
+            metrics::histogram!("raft.leader.lastContact").record(result.elapsed().as_secs_f64() * 1e3);
         }
     }
 
@@ -187,10 +187,10 @@ impl Replica {
         let metrics = self.0.metrics.borrow_watched().clone();
         let budget = self.0.log.growth().budget();
         let trailing = self.0.config.trailing_logs;
-        let upto = self.0.log.with_sizes(|sizes| purge_upto(&metrics, sizes, trailing, budget));
-        if let Some(upto) = upto {
+        let up_to = self.0.log.with_sizes(|sizes| purge_upto(&metrics, sizes, trailing, budget));
+        if let Some(up_to) = up_to {
             // A replica that has stopped removes nothing.
-            let _ = self.0.raft.trigger().purge_log(upto).await;
+            let _ = self.0.raft.trigger().purge_log(up_to).await;
         }
     }
 
@@ -218,10 +218,10 @@ impl Replica {
             if !self.is_leader_now() {
                 return;
             }
-            let until = Instant::now() + ANSWER_TIMEOUT;
-            let answer =
+            let until = Instant::now() + RESPONSE_TIMEOUT;
+            let response =
                 self.0.client.call::<_, DiskSpaceReply>(&server, RaftMethod::DiskSpace, DiskSpaceCall, until).await;
-            if !answer.is_ok_and(|room| room.is_left) {
+            if !response.is_ok_and(|room| room.is_left) {
                 continue;
             }
             match self.transfer_leadership(Some(&server.id)).await {
@@ -240,20 +240,20 @@ impl Replica {
         let mut servers = vec![self.0.config.server.clone()];
         let mut hashes = vec![self.0.hashes.recent_hashes()];
         for server in self.followers() {
-            let until = Instant::now() + ANSWER_TIMEOUT;
-            let answer = self.0.client.call(&server, RaftMethod::StateHashes, StateHashesCall, until).await;
-            if let Some(answer) = answer.ok().filter(|answer: &StateHashesReply| answer.form == HASH_FORMAT) {
+            let until = Instant::now() + RESPONSE_TIMEOUT;
+            let response = self.0.client.call(&server, RaftMethod::StateHashes, StateHashesCall, until).await;
+            if let Some(response) = response.ok().filter(|response: &StateHashesReply| response.form == HASH_FORMAT) {
                 servers.push(server);
-                hashes.push(answer.hashes);
+                hashes.push(response.hashes);
             }
         }
         let divergence = state_hashes::find_divergence(&hashes);
-        let odd = divergence.iter().flat_map(|divergence| &divergence.odd);
-        let odd: Vec<ServerInfo> = odd.map(|place| servers[*place].clone()).collect();
+        let diverged = divergence.iter().flat_map(|divergence| &divergence.diverged);
+        let diverged: Vec<ServerInfo> = diverged.map(|position| servers[*position].clone()).collect();
         if let Some(divergence) = divergence {
-            report_divergence(divergence.index, divergence.decided, &odd);
+            report_divergence(divergence.index, divergence.decided, &diverged);
         }
-        self.0.diverged.store(Arc::new(odd));
+        self.0.diverged.store(Arc::new(diverged));
     }
 
     /// Returns the other servers if this one is the leader.

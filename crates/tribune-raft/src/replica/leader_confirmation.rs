@@ -26,16 +26,16 @@ impl Replica {
     pub(super) async fn confirmed_read_index(&self) -> Option<u64> {
         let (vote, others) = {
             let metrics = self.0.metrics.borrow_watched();
-            let others = leads_in_own_term(&metrics).then(|| last_heard_majority(&metrics))??;
+            let others = leads_in_own_term(&metrics).then(|| most_recent_quorum(&metrics))??;
             (VoteRecord::from(&metrics.vote), others)
         };
         let until = Instant::now() + self.0.config.heartbeat_interval;
         let client = &self.0.client;
-        let asked = others.iter().map(|server| client.call(server, RaftMethod::CurrentVote, CurrentVoteCall, until));
-        let (own, others) = future::join(self.current_vote(), future::join_all(asked)).await;
+        let calls = others.iter().map(|server| client.call(server, RaftMethod::CurrentVote, CurrentVoteCall, until));
+        let (own, others) = future::join(self.current_vote(), future::join_all(calls)).await;
         let (own, committed) = own.ok()?;
-        let follows = |answer: Result<CurrentVoteReply, CallError>| {
-            answer.is_ok_and(|answer| answer.vote == vote && !answer.is_recovering)
+        let follows = |response: Result<CurrentVoteReply, CallError>| {
+            response.is_ok_and(|response| response.vote == vote && !response.is_recovering)
         };
         (own == vote && others.into_iter().all(follows)).then_some(committed)
     }
@@ -61,14 +61,14 @@ pub(super) fn leads_in_own_term(metrics: &RaftMetrics<TypeConfig>) -> bool {
 }
 
 /// Returns the most recently heard voters that form a quorum with the leader, or `None` during a change of voters.
-fn last_heard_majority(metrics: &RaftMetrics<TypeConfig>) -> Option<Vec<ServerInfo>> {
+fn most_recent_quorum(metrics: &RaftMetrics<TypeConfig>) -> Option<Vec<ServerInfo>> {
     let membership = metrics.membership_config.membership();
     let [voters] = &membership.get_joint_config()[..] else { return None };
-    let mut heard: Vec<_> = metrics.heartbeat.iter().flatten().filter(|(id, _)| voters.contains(id)).collect();
-    heard.retain(|(id, _)| **id != metrics.id);
-    heard.sort_by_key(|(_, at)| Reverse(at.as_deref().copied()));
+    let mut contacts: Vec<_> = metrics.heartbeat.iter().flatten().filter(|(id, _)| voters.contains(id)).collect();
+    contacts.retain(|(id, _)| **id != metrics.id);
+    contacts.sort_by_key(|(_, at)| Reverse(at.as_deref().copied()));
     let needed = voters.len() / 2;
     let majority: Option<Vec<_>> =
-        heard.iter().take(needed).map(|(id, _)| membership.get_node(id)?.server_info()).collect();
+        contacts.iter().take(needed).map(|(id, _)| membership.get_node(id)?.server_info()).collect();
     majority.filter(|majority| majority.len() == needed && voters.contains(&metrics.id))
 }

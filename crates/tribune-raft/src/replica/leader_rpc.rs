@@ -12,7 +12,7 @@ use super::read::ReadIndexOutcome;
 use crate::cluster::RaftRole;
 use crate::error::Error;
 use crate::transport::RaftMethod;
-use crate::wire::{AskLeaderCall, AskLeaderReply};
+use crate::wire::{LeaderServiceCall, LeaderServiceReply};
 
 /// Handles requests that servers send to their leader.
 #[async_trait]
@@ -21,7 +21,7 @@ pub trait LeaderService: Send + Sync {
     /// arrived, so [`Replica::state`] includes every write acknowledged before the request.
     ///
     /// Requests must be idempotent: if the leadership ends first, the next leader receives the request too.
-    async fn ask(&self, question: Bytes) -> Result<Bytes, String>;
+    async fn handle(&self, request: Bytes) -> Result<Bytes, String>;
 }
 
 impl Replica {
@@ -35,22 +35,22 @@ impl Replica {
     ///
     /// `NoLeader` means that no leader served the request. After `Unknown`, the leader may have acted on it or reported
     /// a failure.
-    pub async fn ask_leader(&self, question: Bytes) -> Result<Bytes, Error> {
+    pub async fn call_leader(&self, request: Bytes) -> Result<Bytes, Error> {
         let hold = self.0.config.rpc_hold_timeout;
         let deadline = Instant::now() + hold;
         loop {
-            let answered = match self.remote_leader() {
-                None => Ok(self.answer_as_leader(question.clone()).await),
+            let result = match self.remote_leader() {
+                None => Ok(self.handle_as_leader(request.clone()).await),
                 Some(leader) => {
-                    let ask = AskLeaderCall { question: question.clone() };
-                    self.0.client.call(&leader, RaftMethod::AskLeader, ask, Instant::now() + hold).await
+                    let call = LeaderServiceCall { request: request.clone() };
+                    self.0.client.call(&leader, RaftMethod::LeaderService, call, Instant::now() + hold).await
                 }
             };
-            match answered {
-                Ok(AskLeaderReply::Answer(answer)) => return Ok(answer),
-                Ok(AskLeaderReply::Failed(reason)) => return Err(Error::Unknown(reason)),
+            match result {
+                Ok(LeaderServiceReply::Response(response)) => return Ok(response),
+                Ok(LeaderServiceReply::Failed(reason)) => return Err(Error::Unknown(reason)),
                 Err(CallError::Unknown(reason)) => return Err(Error::Unknown(reason)),
-                Ok(AskLeaderReply::NotLeader)
+                Ok(LeaderServiceReply::NotLeader)
                 | Err(CallError::NotSent(_) | CallError::Refused(_) | CallError::Denied(_)) => {
                     self.wait_to_retry(deadline).await?;
                 }
@@ -68,18 +68,20 @@ impl Replica {
     }
 
     /// Handles a request if this server is the confirmed leader and has applied all previously acknowledged writes.
-    pub(super) async fn answer_as_leader(&self, question: Bytes) -> AskLeaderReply {
-        let Some(service) = self.0.leader_service.get() else { return AskLeaderReply::NotLeader };
+    pub(super) async fn handle_as_leader(&self, request: Bytes) -> LeaderServiceReply {
+        let Some(service) = self.0.leader_service.get() else { return LeaderServiceReply::NotLeader };
         let mut leadership = self.watch_leadership();
         let leads =
             matches!(leadership.next_role().await, Some(RaftRole::Leader { .. })) && self.confirm_leadership().await;
         if !leads {
-            return AskLeaderReply::NotLeader;
+            return LeaderServiceReply::NotLeader;
         }
         tokio::select! {
             biased;
-            _ = leadership.next_role() => AskLeaderReply::NotLeader,
-            answer = service.ask(question) => answer.map_or_else(AskLeaderReply::Failed, AskLeaderReply::Answer),
+            _ = leadership.next_role() => LeaderServiceReply::NotLeader,
+            response = service.handle(request) => {
+                response.map_or_else(LeaderServiceReply::Failed, LeaderServiceReply::Response)
+            }
         }
     }
 }

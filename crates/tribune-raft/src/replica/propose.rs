@@ -33,7 +33,7 @@ pub(super) const PROPOSALS_MAX: usize = 16_384;
 const BYTES_PER_SHARE: usize = 8 << 10;
 
 /// Added to the leader's own timeout so that its response can still arrive.
-const ANSWER_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 /// The outcome of one attempt to write.
 pub(super) enum ProposeAttempt {
@@ -299,10 +299,10 @@ impl Replica {
             };
         let hold = self.0.config.rpc_hold_timeout;
         let hold_ms = u64::try_from(hold.as_millis()).unwrap_or(u64::MAX);
-        let question = ProposeCall { proposal, hold_ms, caller };
+        let request = ProposeCall { proposal, hold_ms, caller };
         // The leader responds within the hold timeout; the margin lets its response arrive.
-        let deadline = Instant::now() + hold + ANSWER_TIMEOUT_MARGIN;
-        match self.0.client.call(leader, RaftMethod::Propose, question, deadline).await {
+        let deadline = Instant::now() + hold + RESPONSE_TIMEOUT_MARGIN;
+        match self.0.client.call(leader, RaftMethod::Propose, request, deadline).await {
             Ok(ProposeReply::Done { index, reply }) => ProposeAttempt::Done { index, reply },
             Ok(ProposeReply::NotLeader) => ProposeAttempt::NotLeader,
             Ok(ProposeReply::Busy) => ProposeAttempt::Failed(Error::Busy),
@@ -392,8 +392,8 @@ pub(super) fn encoded_length(proposal: &LogProposal) -> Result<usize, Error> {
 
 /// Acquires the permits for a proposal of this length, if enough are available.
 fn acquire_share(waiting: &Arc<Semaphore>, length: usize) -> Result<OwnedSemaphorePermit, Error> {
-    let places = u32::try_from(1 + length / BYTES_PER_SHARE).unwrap_or(u32::MAX);
-    waiting.clone().try_acquire_many_owned(places).map_err(|_| Error::Busy)
+    let shares = u32::try_from(1 + length / BYTES_PER_SHARE).unwrap_or(u32::MAX);
+    waiting.clone().try_acquire_many_owned(shares).map_err(|_| Error::Busy)
 }
 
 /// Returns the client-facing reason why a write's outcome is unknown.

@@ -134,8 +134,8 @@ impl Replica {
         }
     }
 
-    /// Changes the provisional catalog and wakes the watchers of the topics that `edit` returns. Returns `None` if there
-    /// is no provisional catalog. An error leaves it unchanged.
+    /// Changes the provisional catalog and wakes the watchers of the topics that `edit` returns. Returns `None` if
+    /// there is no provisional catalog. An error leaves it unchanged.
     pub(super) async fn edit_provisional<T>(
         &self,
         edit: impl FnOnce(&mut ProvisionalCatalog) -> Result<(T, Vec<Topic>), CallError>,

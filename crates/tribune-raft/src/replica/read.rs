@@ -73,18 +73,18 @@ impl Replica {
 
     /// Performs a consistent read and records its latency as Consul does.
     async fn read_consistent(&self) -> Result<Arc<State>, Error> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let state = self.confirmed_state().await;
-        metrics::histogram!("rpc.consistentRead").record(begun.elapsed().as_secs_f64() * 1e3);
+        metrics::histogram!("rpc.consistentRead").record(started.elapsed().as_secs_f64() * 1e3);
         state
     }
 
     async fn read_with_read_index(&self, confirmed: bool) -> Result<Arc<State>, Error> {
-        let questions = if confirmed { &self.0.quorum_reads } else { &self.0.lease_reads };
+        let batcher = if confirmed { &self.0.quorum_reads } else { &self.0.lease_reads };
         let deadline = Instant::now() + self.0.config.rpc_hold_timeout;
         loop {
-            let asked = questions.next_answer(|| self.request_read_index(confirmed));
-            match tokio::time::timeout_at(deadline, asked).await {
+            let read_index = batcher.next_result(|| self.request_read_index(confirmed));
+            match tokio::time::timeout_at(deadline, read_index).await {
                 Ok(ReadIndexOutcome::From(index)) => {
                     if !Fault::ReadBeforeApplied.is_planted() {
                         self.wait_applied(index, deadline).await?;
@@ -106,8 +106,8 @@ impl Replica {
         }
         // The request is idempotent, so time out early in case the leader is dead.
         let until = Instant::now() + self.0.config.contact_timeout();
-        let question = ReadIndexCall { confirmed };
-        match self.0.client.call(&leader, RaftMethod::ReadIndex, question, until).await {
+        let request = ReadIndexCall { confirmed };
+        match self.0.client.call(&leader, RaftMethod::ReadIndex, request, until).await {
             Ok(ReadIndexReply::Index(index)) => ReadIndexOutcome::From(index),
             Ok(ReadIndexReply::NotLeader) | Err(_) => ReadIndexOutcome::NoLeader,
         }
@@ -117,7 +117,7 @@ impl Replica {
     pub(super) async fn read_index_for_others(&self, confirmed: bool) -> ReadIndexOutcome {
         match self.is_certain_leader(confirmed) {
             true => ReadIndexOutcome::From(self.0.network.visible_index.get()),
-            false => self.0.quorum_reads_for_others.next_answer(|| self.read_index_as_leader(true)).await,
+            false => self.0.quorum_reads_for_others.next_result(|| self.read_index_as_leader(true)).await,
         }
     }
 
@@ -128,8 +128,8 @@ impl Replica {
         if self.has_stopped() {
             return ReadIndexOutcome::Stopped;
         }
-        let unasked = Fault::ConfirmationLeftOut.is_planted() && self.is_leader_now();
-        if unasked || self.is_certain_leader(confirmed) {
+        let skips_confirmation = Fault::ConfirmationLeftOut.is_planted() && self.is_leader_now();
+        if skips_confirmation || self.is_certain_leader(confirmed) {
             return ReadIndexOutcome::From(self.0.network.visible_index.get());
         }
         metrics::counter!("raft.verify_leader").increment(1);

@@ -26,8 +26,8 @@ use crate::state_hashes::HASH_FORMAT;
 use crate::transport::{BODY_BYTES_MAX, RaftMethod};
 use crate::types::{Entry, TypeConfig, Vote};
 use crate::wire::{
-    self, AdminCall, AppendEntriesCall, AppendEntriesReply, AskLeaderCall, CurrentVoteCall, CurrentVoteReply,
-    DiskSpaceCall, DiskSpaceReply, ProposeCall, ProposeReply, RaftEnvelope, ReadIndexCall, ReadIndexReply,
+    self, AdminCall, AppendEntriesCall, AppendEntriesReply, CurrentVoteCall, CurrentVoteReply, DiskSpaceCall,
+    DiskSpaceReply, LeaderServiceCall, ProposeCall, ProposeReply, RaftEnvelope, ReadIndexCall, ReadIndexReply,
     SnapshotChunkCall, SnapshotChunkReply, StateHashesCall, StateHashesReply, TransferLeaderCall, TransferLeaderReply,
     VoteCall, VoteReply,
 };
@@ -64,14 +64,14 @@ impl From<std::io::Error> for ServeError {
 impl Replica {
     /// Handles a call that another server made through its [`crate::RaftTransport`].
     pub async fn serve(&self, method: RaftMethod, body: Bytes) -> Result<Bytes, ServeError> {
-        let begun = Instant::now();
-        let answer = self.answer_call(method, body).await;
-        self.0.answered_calls.record_call(method, begun.elapsed());
-        answer
+        let started = Instant::now();
+        let response = self.handle_call(method, body).await;
+        self.0.served_calls.record_call(method, started.elapsed());
+        response
     }
 
     /// Boxed so that the future is compiled in this crate.
-    fn answer_call(&self, method: RaftMethod, body: Bytes) -> BoxFuture<'_, Result<Bytes, ServeError>> {
+    fn handle_call(&self, method: RaftMethod, body: Bytes) -> BoxFuture<'_, Result<Bytes, ServeError>> {
         Box::pin(async move {
             match method {
                 RaftMethod::AppendEntries | RaftMethod::Heartbeat => encode_reply(&self.serve_append(&body).await?),
@@ -87,9 +87,9 @@ impl Replica {
                     let (vote, _) = self.current_vote().await.map_err(|error| self.stopped_serve_error(&error))?;
                     encode_reply(&CurrentVoteReply { vote, is_recovering })
                 }
-                RaftMethod::AskLeader => {
-                    let AskLeaderCall { question } = self.open_envelope(&body)?.payload;
-                    encode_reply(&self.answer_as_leader(question).await)
+                RaftMethod::LeaderService => {
+                    let LeaderServiceCall { request } = self.open_envelope(&body)?.payload;
+                    encode_reply(&self.handle_as_leader(request).await)
                 }
                 RaftMethod::Admin => {
                     let order: RaftEnvelope<AdminCall> = self.open_envelope(&body)?;
@@ -111,9 +111,9 @@ impl Replica {
     /// Decodes a call and checks that it is for this server and from its cluster.
     fn open_envelope<T: DeserializeOwned>(&self, body: &[u8]) -> Result<RaftEnvelope<T>, ServeError> {
         let envelope: RaftEnvelope<T> = wire::decode_body(body)?;
-        self.0.identity.check_envelope(&envelope).map_err(|stranger| {
+        self.0.identity.check_envelope(&envelope).map_err(|mismatch| {
             metrics::counter!("raft.rpc.strangers").increment(1);
-            ServeError::ClusterMismatch(stranger)
+            ServeError::ClusterMismatch(mismatch)
         })?;
         Ok(envelope)
     }
@@ -243,19 +243,19 @@ impl Replica {
     }
 
     async fn serve_snapshot(&self, body: &[u8]) -> Result<SnapshotChunkReply, ServeError> {
-        let RaftEnvelope { from, payload: piece, .. } = self.open_from_leader::<SnapshotChunkCall>(body).await?;
-        let vote: Vote = piece.vote.into();
+        let RaftEnvelope { from, payload: chunk, .. } = self.open_from_leader::<SnapshotChunkCall>(body).await?;
+        let vote: Vote = chunk.vote.into();
         if let Some(own) = self.vote_superseding(vote) {
             return Ok(SnapshotChunkReply::HigherVote(own));
         }
-        if self.0.incoming.is_new(&from, &piece) {
+        if self.0.incoming.is_new(&from, &chunk) {
             // An abandoned attempt may have left a snapshot behind, which would double the space needed.
             self.0.incoming.clear();
             self.0.snapshots.discard_received().await;
-            self.require_disk_space(|space| space.check_for_log(piece.total_bytes))?;
+            self.require_disk_space(|space| space.check_for_log(chunk.total_bytes))?;
         }
-        let position = piece.position;
-        match self.0.incoming.take_chunk(&from, piece, &self.0.snapshots) {
+        let position = chunk.position;
+        match self.0.incoming.take_chunk(&from, chunk, &self.0.snapshots) {
             ChunkOutcome::Continue(length) => Ok(SnapshotChunkReply::Continue(length)),
             ChunkOutcome::TooLong => Ok(SnapshotChunkReply::Damaged("snapshot exceeds the maximum size".to_owned())),
             ChunkOutcome::Complete(reception, bytes) => {
@@ -275,7 +275,7 @@ impl Replica {
         bytes: u64,
     ) -> Result<SnapshotChunkReply, ServeError> {
         let decoded = reception.finish().await.map_err(|error| self.stopped_serve_error(&error))?;
-        let ReceivedSnapshot { snapshot, is_written, turn: _turn } = match decoded {
+        let ReceivedSnapshot { snapshot, is_written, guard: _guard } = match decoded {
             Ok(decoded) => decoded,
             Err(error) => return Ok(SnapshotChunkReply::Damaged(error.to_string())),
         };
@@ -285,9 +285,9 @@ impl Replica {
         if !is_written {
             self.require_disk_space(|space| space.check_for_log(bytes))?;
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let installed = self.0.raft.install_full_snapshot(vote, snapshot).await;
-        metrics::histogram!("raft.rpc.installSnapshot").record(begun.elapsed().as_secs_f64() * 1e3);
+        metrics::histogram!("raft.rpc.installSnapshot").record(started.elapsed().as_secs_f64() * 1e3);
         let response = installed.map_err(|error| self.stopped_serve_error(&error))?;
         self.0.leader_contact.record_contact();
         Ok(SnapshotChunkReply::Installed((&response.vote).into()))

@@ -41,7 +41,7 @@ use crate::snapshot::incoming::IncomingSnapshot;
 use crate::snapshot::{SnapshotLocation, SnapshotStore};
 use crate::state_hashes::StateHashes;
 use crate::state_machine::StateMachine;
-use crate::telemetry::raft_calls::AnsweredCallMetrics;
+use crate::telemetry::raft_calls::ServedCallMetrics;
 use crate::telemetry::writes::WriteMetrics;
 use crate::types::{LogId, Raft, ServerNode, consensus_id};
 
@@ -132,7 +132,7 @@ impl Replica {
             leader_service: OnceLock::new(),
             background_tasks: RaftBackgroundTasks::default(),
             write_metrics: WriteMetrics::new(),
-            answered_calls: AnsweredCallMetrics::new(),
+            served_calls: ServedCallMetrics::new(),
             features: CommonFeatures::empty(),
             revoked_lease_term: AtomicU64::new(0),
             has_recovered: AtomicBool::new(false),
@@ -267,8 +267,8 @@ async fn open_storage(config: &Config) -> Result<ReplicaParts, ReplicaStartError
     let has_log = tail.last.is_some() || snapshot.is_some();
     let history = Some(history_feed::prepare_directory(directory.path(), has_log));
     let log = LogStore::start(disk, tail, offload).map_err(consensus_error)?;
-    let place = SnapshotLocation::Directory(directory.snapshots_path());
-    let snapshots = SnapshotStore::new(place, offload, interval, log.growth(), snapshot);
+    let location = SnapshotLocation::Directory(directory.snapshots_path());
+    let snapshots = SnapshotStore::new(location, offload, interval, log.growth(), snapshot);
     snapshots.discard_received().await;
     let space = Some(DiskSpace::new(directory.path().to_owned(), log.growth()));
     Ok(ReplicaParts {
@@ -295,8 +295,8 @@ fn open_simulated(disk: &crate::simulation::SimulatedDisk, config: &Config) -> R
         .and_then(|disk| LogStore::open(disk, offload))
         .map_err(consensus_error)?;
     let snapshot = disk.snapshot().map(crate::snapshot::file::decode_chunks).transpose().map_err(consensus_error)?;
-    let place = SnapshotLocation::Simulated(disk.clone());
-    let snapshots = SnapshotStore::new(place, offload, interval, log.growth(), snapshot);
+    let location = SnapshotLocation::Simulated(disk.clone());
+    let snapshots = SnapshotStore::new(location, offload, interval, log.growth(), snapshot);
     Ok(ReplicaParts { log, notes: ClusterIdStore::Simulated(disk), space: None, snapshots, history: None, offload })
 }
 
@@ -389,10 +389,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_that_stops_between_joining_and_its_first_vote_starts_again() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let name = NodeName::new("server").unwrap();
         let server = ServerInfo { id: "server".into(), name, address: ([127, 0, 0, 1], 8300).into() };
-        let config = Config::new(ReplicaStorage::Directory(folder.path().into()), server);
+        let config = Config::new(ReplicaStorage::Directory(directory.path().into()), server);
         let replica = Replica::start(config.clone()).await.unwrap();
         replica.join_cluster("cluster").await.unwrap();
         replica.shutdown().await;
@@ -448,11 +448,11 @@ mod tests {
         disk.fail_writes(Some(io::ErrorKind::Other));
         let error = replica.propose(&anyone, put("while")).await.unwrap_err();
         assert!(matches!(&error, Error::Unknown(reason) if reason.contains("failed to write the log")), "{error}");
-        let asked = disk.failed_writes();
+        let failed_writes = disk.failed_writes();
         disk.fail_writes(None);
         let error = replica.propose(&anyone, put("after")).await.unwrap_err();
         assert!(matches!(&error, Error::Stopped(reason) if reason.contains("failed to write the log")), "{error}");
-        assert_eq!(disk.failed_writes(), asked, "a failed write was tried again");
+        assert_eq!(disk.failed_writes(), failed_writes, "a failed write was tried again");
         for consistency in [ReadConsistency::Default, ReadConsistency::Consistent, ReadConsistency::Stale] {
             assert_eq!(replica.read(consistency).await, Ok(before.clone()));
         }

@@ -299,8 +299,8 @@ impl Read for ChunkReader {
 }
 
 /// Decodes and verifies a snapshot from its chunks. Blocks the thread.
-pub(crate) fn decode_chunks(pieces: Vec<Bytes>) -> Result<Snapshot, SnapshotReadError> {
-    decode_changed_chunks(pieces, |record| record)
+pub(crate) fn decode_chunks(chunks: Vec<Bytes>) -> Result<Snapshot, SnapshotReadError> {
+    decode_changed_chunks(chunks, |record| record)
 }
 
 /// Decodes and verifies a snapshot while its chunks arrive. Takes two copies of the stream, one to decode and one to
@@ -310,19 +310,19 @@ pub(crate) fn decode_arriving_chunks(twice: [Chunks; 2]) -> Result<Snapshot, Sna
 }
 
 /// Decodes and verifies chunks as the state that replaces the current one at `index`. Blocks the thread.
-pub(crate) fn decode_rebased_chunks(pieces: Vec<Bytes>, index: Index) -> Result<State, SnapshotReadError> {
+pub(crate) fn decode_rebased_chunks(chunks: Vec<Bytes>, index: Index) -> Result<State, SnapshotReadError> {
     let rebase = |record: SnapshotRecord| match Fault::RestoredUnchanged.is_planted() {
         true => record,
         false => record.rebased_to(index),
     };
-    decode_changed_chunks(pieces, rebase).map(|decoded| State::clone(&decoded.snapshot))
+    decode_changed_chunks(chunks, rebase).map(|decoded| State::clone(&decoded.snapshot))
 }
 
 fn decode_changed_chunks(
-    pieces: Vec<Bytes>,
+    chunks: Vec<Bytes>,
     change: impl Fn(SnapshotRecord) -> SnapshotRecord,
 ) -> Result<Snapshot, SnapshotReadError> {
-    decode_verified([pieces.clone(), pieces].map(|pieces| ChunkReader::new(Box::new(pieces.into_iter()))), change)
+    decode_verified([chunks.clone(), chunks].map(|chunks| ChunkReader::new(Box::new(chunks.into_iter()))), change)
 }
 
 fn write_record<T: Serialize>(out: &mut impl Write, record: &T) -> Result<(), io::Error> {
@@ -516,8 +516,8 @@ mod tests {
         let link = |directory: &Path, path: &Path| std::fs::hard_link(path, directory.join("backup")).unwrap();
         assert_eq!(left_after_removal(link), LONG);
         let send = |directory: &Path, _: &Path| {
-            let place = SnapshotLocation::Directory(directory.to_owned());
-            OutgoingSnapshot::open(&place, &SnapshotMeta::default(), &State::default()).unwrap()
+            let location = SnapshotLocation::Directory(directory.to_owned());
+            OutgoingSnapshot::open(&location, &SnapshotMeta::default(), &State::default()).unwrap()
         };
         assert_eq!(left_after_removal(send), LONG);
     }

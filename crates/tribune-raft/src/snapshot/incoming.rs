@@ -44,20 +44,20 @@ pub(crate) enum ChunkOutcome {
 
 impl IncomingSnapshot {
     /// Returns whether this chunk starts a different snapshot from the one being received.
-    pub(crate) fn is_new(&self, from: &str, piece: &SnapshotChunkCall) -> bool {
-        piece.offset == 0 && !self.0.lock().as_ref().is_some_and(|held| held.has_part(from, piece))
+    pub(crate) fn is_new(&self, from: &str, chunk: &SnapshotChunkCall) -> bool {
+        chunk.offset == 0 && !self.0.lock().as_ref().is_some_and(|held| held.has_part(from, chunk))
     }
 
     /// Accepts a chunk sent by `from`.
-    pub(crate) fn take_chunk(&self, from: &str, piece: SnapshotChunkCall, store: &Arc<SnapshotStore>) -> ChunkOutcome {
-        let mut place = self.0.lock();
-        let held = place.take_if(|held| held.has_part(from, &piece));
+    pub(crate) fn take_chunk(&self, from: &str, chunk: SnapshotChunkCall, store: &Arc<SnapshotStore>) -> ChunkOutcome {
+        let mut slot = self.0.lock();
+        let held = slot.take_if(|held| held.has_part(from, &chunk));
         // This may be a late chunk of a completed snapshot, so it must not disturb another transfer.
-        if held.is_none() && piece.offset > 0 {
+        if held.is_none() && chunk.offset > 0 {
             return ChunkOutcome::Continue(0);
         }
-        *place = None;
-        let SnapshotChunkCall { vote, position, offset, bytes, last, .. } = piece;
+        *slot = None;
+        let SnapshotChunkCall { vote, position, offset, bytes, last, .. } = chunk;
         let mut held = held.unwrap_or_else(|| PartialSnapshot {
             from: from.to_owned(),
             vote,
@@ -78,7 +78,7 @@ impl IncomingSnapshot {
             }
         }
         let length = held.length;
-        *place = Some(held);
+        *slot = Some(held);
         ChunkOutcome::Continue(length)
     }
 
@@ -94,8 +94,8 @@ impl IncomingSnapshot {
 }
 
 impl PartialSnapshot {
-    fn has_part(&self, from: &str, piece: &SnapshotChunkCall) -> bool {
-        self.from == from && self.vote == piece.vote && self.position == piece.position
+    fn has_part(&self, from: &str, chunk: &SnapshotChunkCall) -> bool {
+        self.from == from && self.vote == chunk.vote && self.position == chunk.position
     }
 }
 
@@ -114,17 +114,17 @@ mod tests {
     /// Each step is a sender, which of the three parts of a snapshot it sends, and how many parts are there afterwards.
     async fn check(steps: &[(&str, usize, usize)]) {
         let whole = file::encode_chunks(&SnapshotMeta::default(), State::default().records()).unwrap().remove(0);
-        let place = SnapshotLocation::Nowhere;
+        let slot = SnapshotLocation::Nowhere;
         let offload = BlockingPool::Threads;
-        let store = Arc::new(SnapshotStore::new(place, offload, Duration::ZERO, LogGrowth::default(), None));
+        let store = Arc::new(SnapshotStore::new(slot, offload, Duration::ZERO, LogGrowth::default(), None));
         let incoming = IncomingSnapshot::default();
         let vote = VoteRecord { term: 1, server: 1, committed: true };
         for &(from, part, parts) in steps {
             let offset = part * PART_BYTES;
             let last = part == 2;
             let bytes = whole.slice(offset..if last { whole.len() } else { offset + PART_BYTES });
-            let piece = SnapshotChunkCall { vote, position: None, offset: offset as u64, bytes, last, total_bytes: 0 };
-            match incoming.take_chunk(from, piece, &store) {
+            let chunk = SnapshotChunkCall { vote, position: None, offset: offset as u64, bytes, last, total_bytes: 0 };
+            match incoming.take_chunk(from, chunk, &store) {
                 ChunkOutcome::Continue(length) => assert_eq!(length as usize, parts * PART_BYTES),
                 ChunkOutcome::Complete(reception, _) if parts == 3 => drop(reception.finish().await.unwrap().unwrap()),
                 other => panic!("{other:?}"),

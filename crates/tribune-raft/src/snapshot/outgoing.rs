@@ -20,8 +20,8 @@ pub(crate) enum OutgoingSnapshot {
 
 impl OutgoingSnapshot {
     /// Opens the snapshot's file, falling back to the state if there is none. Blocks the thread.
-    pub(crate) fn open(place: &SnapshotLocation, meta: &SnapshotMeta, state: &State) -> Result<Self, io::Error> {
-        let SnapshotLocation::Directory(directory) = place else { return Self::from_state(meta, state) };
+    pub(crate) fn open(location: &SnapshotLocation, meta: &SnapshotMeta, state: &State) -> Result<Self, io::Error> {
+        let SnapshotLocation::Directory(directory) = location else { return Self::from_state(meta, state) };
         match File::open(file::snapshot_path(directory, meta)) {
             // The lock keeps the file intact if newer snapshots replace it during the transfer.
             Ok(file) if file.try_lock_shared().is_ok() => Ok(Self::File { length: file.metadata()?.len(), file }),
@@ -38,7 +38,7 @@ impl OutgoingSnapshot {
     pub(crate) fn total_bytes(&self) -> u64 {
         match self {
             Self::File { length, .. } => *length,
-            Self::Chunks(pieces) => pieces.iter().map(|piece| piece.len() as u64).sum(),
+            Self::Chunks(chunks) => chunks.iter().map(|chunk| chunk.len() as u64).sum(),
         }
     }
 
@@ -52,13 +52,13 @@ impl OutgoingSnapshot {
                 file.read_exact_at(&mut bytes, offset)?;
                 Ok((bytes.into(), count == left))
             }
-            Self::Chunks(pieces) => {
+            Self::Chunks(chunks) => {
                 let mut begins = 0;
-                for (index, piece) in pieces.iter().enumerate() {
+                for (index, chunk) in chunks.iter().enumerate() {
                     if begins == offset {
-                        return Ok((piece.clone(), index + 1 == pieces.len()));
+                        return Ok((chunk.clone(), index + 1 == chunks.len()));
                     }
-                    begins += piece.len() as u64;
+                    begins += chunk.len() as u64;
                 }
                 Err(offset_error())
             }
@@ -93,8 +93,8 @@ mod tests {
         let meta = SnapshotMeta::default();
         let state = State::default();
         file::write_snapshot(directory.path(), &meta, state.records(), &AtomicBool::new(false)).unwrap();
-        let place = SnapshotLocation::Directory(directory.path().to_owned());
-        let from_file = OutgoingSnapshot::open(&place, &meta, &state).unwrap();
+        let location = SnapshotLocation::Directory(directory.path().to_owned());
+        let from_file = OutgoingSnapshot::open(&location, &meta, &state).unwrap();
         assert!(matches!(from_file, OutgoingSnapshot::File { .. }));
         assert_eq!(all(&from_file), all(&OutgoingSnapshot::from_state(&meta, &state).unwrap()));
         assert_eq!(from_file.total_bytes(), all(&from_file).len() as u64);

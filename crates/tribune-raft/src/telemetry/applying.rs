@@ -32,15 +32,15 @@ impl ApplyMetrics {
         }
     }
 
-    pub(crate) fn record_command(&mut self, command: &Command, took: Duration) {
-        let took = took.as_secs_f64() * 1e3;
-        self.command.record(took);
+    pub(crate) fn record_command(&mut self, command: &Command, elapsed: Duration) {
+        let elapsed = elapsed.as_secs_f64() * 1e3;
+        self.command.record(elapsed);
         if let Some(operation) = operation(command) {
             let time = self.by_operation.entry(operation).or_insert_with(|| match operation {
                 (name, None) => histogram!(name),
                 (name, Some(operation)) => histogram!(name, "op" => operation),
             });
-            time.record(took);
+            time.record(elapsed);
         }
     }
 }

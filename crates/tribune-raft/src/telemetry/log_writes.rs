@@ -31,18 +31,18 @@ impl AppendMetrics {
     }
 
     /// Records a commit. It may contain no entries, only a vote or a purge.
-    pub(crate) fn record_commit(&self, entries: usize, took: Duration) {
-        let took = took.as_secs_f64() * 1e3;
-        self.commit.record(took);
+    pub(crate) fn record_commit(&self, entries: usize, elapsed: Duration) {
+        let elapsed = elapsed.as_secs_f64() * 1e3;
+        self.commit.record(elapsed);
         self.entries.record(entries as f64);
         if entries == 0 {
             return;
         }
         if self.leads.load(Ordering::Relaxed) {
-            self.dispatch.record(took);
+            self.dispatch.record(elapsed);
             self.dispatched_entries.set(entries as f64);
         } else {
-            self.follow.record(took);
+            self.follow.record(elapsed);
         }
     }
 }

@@ -29,21 +29,21 @@ impl ReplicationMetrics {
     }
 
     /// Records a completed append.
-    pub(crate) fn record_append(&self, entries: usize, took: Duration) {
-        self.time.record(took.as_secs_f64() * 1e3);
+    pub(crate) fn record_append(&self, entries: usize, elapsed: Duration) {
+        self.time.record(elapsed.as_secs_f64() * 1e3);
         self.entries.increment(entries as u64);
     }
 }
 
 /// Metrics for the calls that a server handles.
 #[derive(Debug)]
-pub(crate) struct AnsweredCallMetrics {
+pub(crate) struct ServedCallMetrics {
     append: Histogram,
     heartbeat: Histogram,
     vote: Histogram,
 }
 
-impl AnsweredCallMetrics {
+impl ServedCallMetrics {
     pub(crate) fn new() -> Self {
         Self {
             append: histogram!("raft.rpc.appendEntries"),
@@ -52,13 +52,13 @@ impl AnsweredCallMetrics {
         }
     }
 
-    pub(crate) fn record_call(&self, method: RaftMethod, took: Duration) {
+    pub(crate) fn record_call(&self, method: RaftMethod, elapsed: Duration) {
         let time = match method {
             RaftMethod::AppendEntries => &self.append,
             RaftMethod::Heartbeat => &self.heartbeat,
             RaftMethod::Vote => &self.vote,
             _ => return,
         };
-        time.record(took.as_secs_f64() * 1e3);
+        time.record(elapsed.as_secs_f64() * 1e3);
     }
 }

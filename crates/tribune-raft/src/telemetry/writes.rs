@@ -24,7 +24,7 @@ pub(crate) struct WriteMetrics {
 /// A timer for a write in progress.
 #[derive(Debug)]
 pub(crate) struct TimedWrite {
-    begun: Instant,
+    started: Instant,
     time: Histogram,
 }
 
@@ -62,13 +62,13 @@ impl WriteMetrics {
             | Command::SetTakeover(_)
             | Command::Config(_) => return None,
         };
-        Some(TimedWrite { begun: Instant::now(), time: time.clone() })
+        Some(TimedWrite { started: Instant::now(), time: time.clone() })
     }
 
     /// Counts an entry and starts timing it until it is committed.
     pub(crate) fn start_entry(&self) -> TimedWrite {
         self.entries.increment(1);
-        TimedWrite { begun: Instant::now(), time: self.commit_time.clone() }
+        TimedWrite { started: Instant::now(), time: self.commit_time.clone() }
     }
 }
 
@@ -97,6 +97,6 @@ fn acl_write_time(change: &AclChange) -> Option<Histogram> {
 impl TimedWrite {
     /// Records the elapsed time.
     pub(crate) fn record(&self) {
-        self.time.record(self.begun.elapsed().as_secs_f64() * 1e3);
+        self.time.record(self.started.elapsed().as_secs_f64() * 1e3);
     }
 }

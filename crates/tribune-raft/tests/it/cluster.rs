@@ -75,10 +75,10 @@ async fn leader_failover_keeps_acknowledged_writes() {
     }
     let dead = cluster.leader().await;
     cluster.kill(dead).await;
-    let begun = Instant::now();
+    let started = Instant::now();
     let survivor = cluster.numbers()[0];
     assert_eq!(propose(cluster.get(survivor), register(100, "web")).await, CommandOutcome::Applied);
-    println!("the next write was acknowledged {:?} after the leader died", begun.elapsed());
+    println!("the next write was acknowledged {:?} after the leader died", started.elapsed());
     for server in cluster.numbers() {
         let state = cluster.get(server).read(ReadConsistency::Default).await.unwrap();
         for number in (0..20).chain([100]) {
@@ -133,7 +133,7 @@ async fn lost_write_response_returns_unknown_without_retry() {
     .await;
     let follower = cluster.get(cluster.follower().await);
     let before = cluster.network.call_count(RaftMethod::Propose);
-    cluster.network.drop_answers(RaftMethod::Propose, 1);
+    cluster.network.drop_responses(RaftMethod::Propose, 1);
     let outcome = try_propose(follower, register(7, "web")).await;
     assert!(matches!(outcome, Err(Error::Unknown(_))), "{outcome:?}");
     assert_eq!(cluster.network.call_count(RaftMethod::Propose), before + 1, "the write was sent again");
@@ -170,8 +170,8 @@ async fn follower_batches_read_index_requests() {
     for state in futures::future::join_all(reads).await {
         assert!(state.unwrap().has_instance(&node(1), &harness::instance_id("web")));
     }
-    let asked = cluster.network.call_count(RaftMethod::ReadIndex) - before;
-    assert!(asked <= 4, "{asked} read index requests for 200 readers");
+    let calls = cluster.network.call_count(RaftMethod::ReadIndex) - before;
+    assert!(calls <= 4, "{calls} read index requests for 200 readers");
     cluster.end().await;
 }
 
@@ -235,18 +235,18 @@ async fn default_reads_stay_linearizable_during_leader_transfer() {
 async fn a_server_that_returns_from_isolation_does_not_disturb_the_leader() {
     let cluster = Cluster::bootstrap(3).await;
     let leader = cluster.leader().await;
-    let away = cluster.follower().await;
+    let offline = cluster.follower().await;
     let term = cluster.get(leader).cluster().term;
-    for other in (1..=3).filter(|other| *other != away) {
-        cluster.network.cut_link(&id(away), &id(other));
+    for other in (1..=3).filter(|other| *other != offline) {
+        cluster.network.cut_link(&id(offline), &id(other));
     }
-    until("that it feels alone", || !cluster.get(away).leader_status().known_leader).await;
+    until("that it feels alone", || !cluster.get(offline).leader_status().known_leader).await;
     let tried = cluster.network.call_count(RaftMethod::PreVote);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(cluster.get(away).cluster().term, term, "the term rose without a majority");
+    assert_eq!(cluster.get(offline).cluster().term, term, "the term rose without a majority");
     cluster.network.clear_faults();
-    until("its return", || cluster.get(away).leader_status().known_leader).await;
-    propose(cluster.get(away), register(1, "web")).await;
+    until("its return", || cluster.get(offline).leader_status().known_leader).await;
+    propose(cluster.get(offline), register(1, "web")).await;
     assert_eq!(cluster.leader().await, leader);
     assert_eq!(cluster.get(leader).cluster().term, term);
     assert!(cluster.network.call_count(RaftMethod::PreVote) >= tried);
@@ -314,13 +314,13 @@ async fn leader_without_inbound_traffic_is_replaced() {
         ..config
     })
     .await;
-    let deaf = cluster.leader().await;
-    let others: Vec<usize> = (1..=3).filter(|number| *number != deaf).collect();
+    let isolated = cluster.leader().await;
+    let others: Vec<usize> = (1..=3).filter(|number| *number != isolated).collect();
     for other in &others {
-        cluster.network.cut_one_way(&id(*other), &id(deaf));
+        cluster.network.cut_one_way(&id(*other), &id(isolated));
     }
     // The entries that it keeps sending must not prevent an election.
-    let pending = cluster.get(deaf).clone();
+    let pending = cluster.get(isolated).clone();
     let trying = tokio::spawn(async move { try_propose(&pending, register(1, "web")).await });
     let deadline = Instant::now() + crate::harness::cluster::TIMEOUT;
     while !others.iter().any(|other| cluster.get(*other).cluster().is_leader) {
@@ -332,7 +332,7 @@ async fn leader_without_inbound_traffic_is_replaced() {
     cluster.network.clear_faults();
     let outcome = trying.await.unwrap();
     assert!(!matches!(outcome, Err(Error::Denied(_) | Error::Busy | Error::Stopped(_))), "{outcome:?}");
-    until("that all agree again", || holds(cluster.get(deaf), 2)).await;
+    until("that all agree again", || holds(cluster.get(isolated), 2)).await;
     cluster.end().await;
 }
 
@@ -460,8 +460,8 @@ async fn large_values_replicate_over_slow_link() {
 #[tokio::test(start_paused = true)]
 async fn follower_catches_up_on_many_large_values() {
     let mut cluster = Cluster::bootstrap(3).await;
-    let away = cluster.follower().await;
-    cluster.kill(away).await;
+    let offline = cluster.follower().await;
+    cluster.kill(offline).await;
     let leader = cluster.leader().await;
     let value = vec![b'v'; 512 << 10];
     let count = 40;
@@ -470,8 +470,8 @@ async fn follower_catches_up_on_many_large_values() {
         let put = harness::put_key(&format!("large/{number:02}"), value.clone());
         assert_eq!(propose(cluster.get(leader), put).await, CommandOutcome::Applied);
     }
-    cluster.start(away).await;
-    let returned = cluster.get(away);
+    cluster.start(offline).await;
+    let returned = cluster.get(offline);
     until("all values on the server that was away", || {
         returned.state().view(&Authority::unrestricted()).keys_under("large/").count() == count
     })
@@ -497,13 +497,13 @@ impl RaftTransport for TightTransport {
 async fn rejected_append_is_retried_in_smaller_batches() {
     let tight = |config: Config| Config { transport: Arc::new(TightTransport(config.transport.clone())), ..config };
     let mut cluster = Cluster::bootstrap_with(3, tight).await;
-    let away = cluster.follower().await;
-    cluster.kill(away).await;
+    let offline = cluster.follower().await;
+    cluster.kill(offline).await;
     let leader = cluster.leader().await;
     for number in 0..100 {
         assert_eq!(propose(cluster.get(leader), register(number, "web")).await, CommandOutcome::Applied);
     }
-    cluster.start(away).await;
-    until("the last instance on the server that was away", || holds(cluster.get(away), 99)).await;
+    cluster.start(offline).await;
+    until("the last instance on the server that was away", || holds(cluster.get(offline), 99)).await;
     cluster.end().await;
 }

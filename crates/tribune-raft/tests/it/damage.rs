@@ -11,14 +11,14 @@ use tribune_raft::{Config, Replica, ReplicaStartError, ReplicaStorage, recover_m
 
 /// A data directory that held 40 registrations and some snapshots, closed.
 struct TestDirectory {
-    _folder: TempDir,
+    _directory: TempDir,
     directory: PathBuf,
     config: Config,
 }
 
 async fn data() -> TestDirectory {
-    let folder = tempfile::tempdir().unwrap();
-    let directory = folder.path().join("raft");
+    let root = tempfile::tempdir().unwrap();
+    let directory = root.path().join("raft");
     let mut config = config(&ReplicaStorage::Directory(directory.clone()));
     config.snapshot_threshold = 10;
     config.snapshot_interval = Duration::ZERO;
@@ -29,7 +29,7 @@ async fn data() -> TestDirectory {
     }
     eventually("a purge", || replica.cluster().first_log > Index(20)).await;
     replica.shutdown().await;
-    TestDirectory { _folder: folder, directory, config }
+    TestDirectory { _directory: root, directory, config }
 }
 
 impl TestDirectory {

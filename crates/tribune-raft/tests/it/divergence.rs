@@ -206,12 +206,12 @@ fn diverged_follower_is_reported_until_replaced() {
     run_captured(async |alarms| {
         let mut datacenter = Datacenter::bootstrap().await;
         datacenter.write(0).await;
-        let odd = (datacenter.leader().await + 1) % SERVERS;
-        datacenter.replicas[odd].skip_next_command();
+        let diverged = (datacenter.leader().await + 1) % SERVERS;
+        datacenter.replicas[diverged].skip_next_command();
         datacenter.write(100).await;
-        check_named(&datacenter, &alarms, odd).await;
+        check_named(&datacenter, &alarms, diverged).await;
 
-        datacenter.replace(odd).await;
+        datacenter.replace(diverged).await;
         datacenter.write(200).await;
         eventually("that all agree", || datacenter.diverged().is_empty()).await;
         let before = alarms.counted();
@@ -235,8 +235,8 @@ fn diverged_leader_reports_itself() {
 }
 
 /// Checks that the log, the counter and the leader's cluster status name only this server.
-async fn check_named(datacenter: &Datacenter, alarms: &CapturedAlarms, odd: usize) {
-    let name = info(odd).name.to_string();
+async fn check_named(datacenter: &Datacenter, alarms: &CapturedAlarms, diverged: usize) {
+    let name = info(diverged).name.to_string();
     let deadline = Instant::now() + TIMEOUT;
     while datacenter.diverged().is_empty() {
         assert!(Instant::now() < deadline, "no alarm was raised");

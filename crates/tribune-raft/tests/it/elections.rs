@@ -102,8 +102,8 @@ impl ElectionCluster {
 
     /// Cuts all links but those between neighbours.
     fn chain(&self, order: &[usize]) {
-        for (place, one) in order.iter().enumerate() {
-            let beyond = order.get(place + 2..).unwrap_or_default();
+        for (position, one) in order.iter().enumerate() {
+            let beyond = order.get(position + 2..).unwrap_or_default();
             self.cut(&[*one], beyond);
             self.cut(beyond, &[*one]);
         }
@@ -120,15 +120,15 @@ impl ElectionCluster {
     /// Waits for a stable new leader. `unnoticed` extends the timeout by the time that followers need to notice.
     async fn wait_until_replaced(&mut self, unnoticed: Duration) -> usize {
         let term = self.term();
-        let begun = Instant::now();
+        let started = Instant::now();
         let leader = timeout(self.silence_max * 20, self.leader_after(term)).await.expect("a leader is elected");
-        let took = begun.elapsed();
+        let elapsed = started.elapsed();
         let terms = self.term() - term;
         // Two rounds of votes, each written to disks, take less than the time between two signs of life. Candidates
         // that have split the votes wait again.
         let round = self.silence_max + self.heartbeat;
         let limit = unnoticed + self.silence_max + round * u32::try_from(terms).unwrap();
-        assert!(took <= limit, "no leader for {took:?} and {terms} terms, more than {limit:?}");
+        assert!(elapsed <= limit, "no leader for {elapsed:?} and {terms} terms, more than {limit:?}");
         self.elections += 1;
         self.terms += terms;
         self.assert_leader_stays(leader).await;
@@ -166,21 +166,21 @@ fn partial_partitions_elect_leader_without_needless_elections() {
     let (elections, terms) = thread::scope(|scope| {
         let scenarios = [
             scope.spawn(|| run_scenario(3, one_cut_link)),
-            scope.spawn(|| run_scenario(5, a_chain)),
-            scope.spawn(|| run_scenario(3, a_leader_that_is_not_heard)),
-            scope.spawn(|| run_scenario(3, a_leader_that_hears_nobody)),
-            scope.spawn(|| run_scenario(3, a_follower_that_hears_nobody)),
+            scope.spawn(|| run_scenario(5, chain_topology)),
+            scope.spawn(|| run_scenario(3, leader_outbound_cut)),
+            scope.spawn(|| run_scenario(3, leader_inbound_cut)),
+            scope.spawn(|| run_scenario(3, follower_inbound_cut)),
             scope.spawn(|| run_scenario(3, a_flapping_link)),
             scope.spawn(|| run_scenario(3, a_flapping_leader)),
-            scope.spawn(|| run_scenario(3, a_server_that_was_away)),
-            scope.spawn(|| run_scenario(3, a_candidate_that_nobody_heard)),
+            scope.spawn(|| run_scenario(3, isolated_server_returns)),
+            scope.spawn(|| run_scenario(3, isolated_candidate)),
         ];
         scenarios.into_iter().map(|scenario| scenario.join().unwrap()).fold((0, 0), sum)
     });
     let split = terms - elections;
     println!("{elections} elections, {split} of them split");
-    let most = elections * SPLIT_PERCENT_MAX / 100 + SPLIT_BY_CHANCE;
-    assert!(split <= most, "{split} of {elections} elections were split");
+    let limit = elections * SPLIT_PERCENT_MAX / 100 + SPLIT_BY_CHANCE;
+    assert!(split <= limit, "{split} of {elections} elections were split");
 }
 
 async fn one_cut_link(servers: &mut ElectionCluster, leader: usize) {
@@ -193,7 +193,7 @@ async fn one_cut_link(servers: &mut ElectionCluster, leader: usize) {
     }
 }
 
-async fn a_chain(servers: &mut ElectionCluster, leader: usize) {
+async fn chain_topology(servers: &mut ElectionCluster, leader: usize) {
     let mut order = servers.others(leader);
     order.insert(1, leader);
     servers.chain(&order);
@@ -205,20 +205,20 @@ async fn a_chain(servers: &mut ElectionCluster, leader: usize) {
     servers.wait_until_replaced(Duration::ZERO).await;
 }
 
-async fn a_leader_that_is_not_heard(servers: &mut ElectionCluster, leader: usize) {
+async fn leader_outbound_cut(servers: &mut ElectionCluster, leader: usize) {
     servers.cut(&[leader], &servers.others(leader));
     servers.wait_until_replaced(Duration::ZERO).await;
 }
 
 /// The leader keeps sending heartbeats until its requests have gone unanswered for the longest silence.
-async fn a_leader_that_hears_nobody(servers: &mut ElectionCluster, leader: usize) {
+async fn leader_inbound_cut(servers: &mut ElectionCluster, leader: usize) {
     servers.cut(&servers.others(leader), &[leader]);
     servers.wait_until_replaced(servers.silence_max).await;
 }
 
-async fn a_follower_that_hears_nobody(servers: &mut ElectionCluster, leader: usize) {
-    let deaf = servers.others(leader)[0];
-    servers.cut(&servers.others(deaf), &[deaf]);
+async fn follower_inbound_cut(servers: &mut ElectionCluster, leader: usize) {
+    let isolated = servers.others(leader)[0];
+    servers.cut(&servers.others(isolated), &[isolated]);
     servers.assert_leader_stays(leader).await;
     servers.heal();
     servers.assert_leader_stays(leader).await;
@@ -249,22 +249,22 @@ async fn a_flapping_leader(servers: &mut ElectionCluster, mut leader: usize) {
     }
 }
 
-async fn a_server_that_was_away(servers: &mut ElectionCluster, leader: usize) {
-    let away = servers.others(leader)[0];
-    let others = servers.others(away);
-    servers.cut(&[away], &others);
-    servers.cut(&others, &[away]);
+async fn isolated_server_returns(servers: &mut ElectionCluster, leader: usize) {
+    let offline = servers.others(leader)[0];
+    let others = servers.others(offline);
+    servers.cut(&[offline], &others);
+    servers.cut(&others, &[offline]);
     servers.assert_leader_stays(leader).await;
     servers.heal();
     servers.assert_leader_stays(leader).await;
 }
 
 /// The candidate was the target of a leadership transfer and returns with a term of its own.
-async fn a_candidate_that_nobody_heard(servers: &mut ElectionCluster, leader: usize) {
-    let away = servers.others(leader)[0];
-    servers.cut(&[away], &servers.others(away));
+async fn isolated_candidate(servers: &mut ElectionCluster, leader: usize) {
+    let offline = servers.others(leader)[0];
+    servers.cut(&[offline], &servers.others(offline));
     let admin = servers.replicas[leader].admin();
-    let handing_over = tokio::spawn(async move { admin.transfer_leader(Some(&id(away))).await });
+    let handing_over = tokio::spawn(async move { admin.transfer_leader(Some(&id(offline))).await });
     let next = servers.wait_until_replaced(Duration::ZERO).await;
     handing_over.abort();
     servers.heal();

@@ -64,7 +64,7 @@ async fn lost_proposal_response_is_not_retried() {
         Cluster::bootstrap_with(3, |config| Config { rpc_hold_timeout: Duration::from_millis(800), ..config }).await;
     let follower = cluster.get(cluster.follower().await);
     let before = cluster.network.call_count(RaftMethod::Propose);
-    cluster.network.drop_answers(RaftMethod::Propose, 1);
+    cluster.network.drop_responses(RaftMethod::Propose, 1);
     let outcome = try_propose(follower, register(7, "web")).await;
     assert!(matches!(outcome, Err(Error::Unknown(_))), "FOUND: a lost response returned {outcome:?}");
     assert_eq!(cluster.network.call_count(RaftMethod::Propose), before + 1, "FOUND: it was sent again");

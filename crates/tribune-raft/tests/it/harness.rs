@@ -89,7 +89,7 @@ pub(crate) fn change_sessions(change: SessionChange) -> Command {
     Command::Session(Box::new(change))
 }
 
-pub(crate) fn check_of_nobody() -> Command {
+pub(crate) fn orphan_check() -> Command {
     let check = Check {
         service_id: Some(instance_id("nobody")),
         kind: "ttl".into(),
@@ -102,10 +102,10 @@ pub(crate) fn deregister(number: u32) -> Command {
     Command::Deregister(Deregistration { node: node(number).name, target: DeregistrationTarget::Node })
 }
 
-pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
+pub(crate) async fn eventually(description: &str, condition: impl Fn() -> bool) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     while !condition() {
-        assert!(tokio::time::Instant::now() < deadline, "timed out waiting for: {what}");
+        assert!(tokio::time::Instant::now() < deadline, "timed out waiting for: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -9,7 +9,7 @@ use crate::harness::cluster::{Cluster, try_propose, until};
 use crate::harness::{deregister, propose, put_key, register, start};
 
 /// Everything from the first entry of the log on. Times and names of leaders are each server's own.
-fn told(replica: &Replica) -> Vec<(HistoryCursor, Index, Option<Change>)> {
+fn recorded_changes(replica: &Replica) -> Vec<(HistoryCursor, Index, Option<Change>)> {
     let filter = HistoryFilter::everything(Authority::unrestricted());
     let page = replica.history().read_after(Some(HistoryCursor::default()), &filter, usize::MAX).unwrap();
     let plain = |past: PastChange| match past.event {
@@ -35,25 +35,25 @@ async fn restore_records_same_diff_on_all_servers() {
     let behind = HistoryCursor::behind(index);
     until("all servers have restored it", || cluster.running.values().all(|one| one.history().end() >= behind)).await;
 
-    let expected = told(&leader);
+    let expected = recorded_changes(&leader);
     let last: Vec<&Change> =
-        expected.iter().filter(|(_, at, _)| *at == index).filter_map(|told| told.2.as_ref()).collect();
+        expected.iter().filter(|(_, at, _)| *at == index).filter_map(|entry| entry.2.as_ref()).collect();
     let nodes = last.iter().filter_map(|change| match change {
-        Change::Node { node, what, .. } => Some((node.as_str(), *what)),
+        Change::Node { node, what: kind, .. } => Some((node.as_str(), *kind)),
         _ => None,
     });
     assert_eq!(nodes.collect::<Vec<_>>(), [("node-2", RecordChange::Added), ("node-3", RecordChange::Removed)]);
     assert!(last.iter().any(|change| change.kind() == ChangeKind::Key), "{last:?}");
     for replica in cluster.running.values() {
-        assert_eq!(told(replica), expected);
+        assert_eq!(recorded_changes(replica), expected);
     }
     cluster.end().await;
 }
 
 #[tokio::test]
 async fn history_survives_restart_and_reports_loss() {
-    let place = tempfile::tempdir().unwrap();
-    let directory = place.path().join("raft");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let directory = temp_dir.path().join("raft");
     let storage = ReplicaStorage::Directory(directory.clone());
     let replica = start(&storage).await;
     for number in 0..50 {
@@ -61,13 +61,13 @@ async fn history_survives_restart_and_reports_loss() {
     }
     replica.trigger_snapshot().await.unwrap();
     replica.shutdown().await;
-    let before = told(&replica);
+    let before = recorded_changes(&replica);
     assert!(before.len() > 100);
 
     let replica = start(&storage).await;
     propose(&replica, register(50, "web")).await;
     replica.shutdown().await;
-    let after = told(&replica);
+    let after = recorded_changes(&replica);
     assert_eq!(after[..before.len()], before);
     assert!(after.last().unwrap().2.as_ref().unwrap().node().unwrap().as_str() == "node-50");
 

@@ -19,8 +19,8 @@ struct Echo;
 
 #[async_trait]
 impl LeaderService for Echo {
-    async fn ask(&self, question: Bytes) -> Result<Bytes, String> {
-        Ok(question)
+    async fn handle(&self, request: Bytes) -> Result<Bytes, String> {
+        Ok(request)
     }
 }
 
@@ -43,7 +43,7 @@ async fn a_leader_with_a_suspended_clock_decides_no_write() {
     for command in [register(1, "web"), create_session(1, 1), create_session(2, 1), acquire(1), put_key("k", "old")] {
         assert_eq!(propose(suspended, command).await, CommandOutcome::Applied);
     }
-    assert!(suspended.ask_leader(Bytes::new()).await.is_ok());
+    assert!(suspended.call_leader(Bytes::new()).await.is_ok());
     let others: Vec<_> = (1..=3).filter(|number| *number != old).collect();
     others.iter().for_each(|other| cluster.network.cut_link(&id(old), &id(*other)));
     suspended.suspend_lease_clock(true);
@@ -59,7 +59,7 @@ async fn a_leader_with_a_suspended_clock_decides_no_write() {
         let outcome = try_propose(suspended, command.clone()).await;
         assert!(matches!(outcome, Err(Error::NoLeader(_))), "{command:?}: {outcome:?}");
     }
-    assert!(matches!(suspended.ask_leader(Bytes::new()).await, Err(Error::NoLeader(_))));
+    assert!(matches!(suspended.call_leader(Bytes::new()).await, Err(Error::NoLeader(_))));
     assert!(matches!(suspended.admin().remove_server("unknown").await, Err(ClusterAdminError::NoLeader(_))));
     cluster.end().await;
 }

@@ -74,7 +74,7 @@ async fn voter_is_listed_only_after_promotion_commits() {
     let new = id(3);
     eventually_ok(|| admin.add_learner(server(3))).await;
     until("that it has the log", || cluster.get(3).cluster().servers.len() == 3).await;
-    cluster.network.drop_answers(RaftMethod::AppendEntries, u32::MAX);
+    cluster.network.drop_responses(RaftMethod::AppendEntries, u32::MAX);
     let promotion = tokio::spawn(async move { admin.promote_learner(&new).await });
     until("that the promotion is in the log", || replica.cluster().last_log > replica.cluster().commit).await;
     let voters: Vec<_> = replica.cluster().servers.iter().map(|one| (one.server.id.clone(), one.voter)).collect();
@@ -206,7 +206,7 @@ async fn empty_server_installs_snapshot_during_writes() {
     let leader = cluster.leader().await;
     until("a snapshot", || cluster.get(leader).cluster().snapshot.0 > 900).await;
     cluster.start(4).await;
-    cluster.network.drop_answers(RaftMethod::SnapshotChunk, 1);
+    cluster.network.drop_responses(RaftMethod::SnapshotChunk, 1);
     let admin = cluster.get(leader).admin();
     admin.add_learner(server(4)).await.unwrap();
     for number in 2000..2100 {
@@ -289,8 +289,8 @@ async fn restore_replicates_and_keeps_indexes_monotonic() {
     });
     cluster.get(follower).admin().restore_state(records.clone()).await.unwrap();
     for watcher in watchers {
-        let (is_told, topic) = watcher.await.unwrap();
-        assert!(is_told, "waiters on {topic:?} are not notified");
+        let (is_notified, topic) = watcher.await.unwrap();
+        assert!(is_notified, "waiters on {topic:?} are not notified");
     }
     let mut states = Vec::new();
     for number in 1..=3 {
@@ -381,11 +381,11 @@ impl RaftTransport for RecordingTransport {
         body: Bytes,
         deadline: Instant,
     ) -> Result<Bytes, CallError> {
-        let answer = self.inner.call(server, method, body, deadline).await;
-        if let Err(CallError::Refused(reason)) = &answer {
+        let response = self.inner.call(server, method, body, deadline).await;
+        if let Err(CallError::Refused(reason)) = &response {
             self.refusals.lock().push(reason.clone());
         }
-        answer
+        response
     }
 }
 
@@ -428,10 +428,10 @@ struct Echo(&'static str);
 
 #[async_trait::async_trait]
 impl LeaderService for Echo {
-    async fn ask(&self, question: Bytes) -> Result<Bytes, String> {
-        match &question[..] {
+    async fn handle(&self, request: Bytes) -> Result<Bytes, String> {
+        match &request[..] {
             b"fail" => Err("it cannot be done".into()),
-            _ => Ok(Bytes::from([self.0.as_bytes(), &question].concat())),
+            _ => Ok(Bytes::from([self.0.as_bytes(), &request].concat())),
         }
     }
 }
@@ -449,9 +449,9 @@ async fn leader_requests_are_routed_from_any_server() {
     for round in 0..2 {
         let leader = cluster.leader().await;
         for number in cluster.numbers() {
-            let answer = cluster.get(number).ask_leader(Bytes::from_static(b"who?")).await.unwrap();
-            assert_eq!(answer, format!("{}who?", names[leader - 1]), "sent to server {number}");
-            let failed = cluster.get(number).ask_leader(Bytes::from_static(b"fail")).await;
+            let response = cluster.get(number).call_leader(Bytes::from_static(b"who?")).await.unwrap();
+            assert_eq!(response, format!("{}who?", names[leader - 1]), "sent to server {number}");
+            let failed = cluster.get(number).call_leader(Bytes::from_static(b"fail")).await;
             assert!(matches!(failed, Err(tribune_raft::Error::Unknown(reason)) if reason.contains("cannot")));
         }
         if round == 0 {
@@ -466,7 +466,7 @@ struct Stalled(Notify);
 
 #[async_trait::async_trait]
 impl LeaderService for Stalled {
-    async fn ask(&self, _: Bytes) -> Result<Bytes, String> {
+    async fn handle(&self, _: Bytes) -> Result<Bytes, String> {
         self.0.notify_one();
         std::future::pending().await
     }
@@ -482,7 +482,7 @@ async fn a_request_that_waits_at_a_stopping_leader_moves_to_the_next_one() {
         assert!(cluster.get(number).set_leader_service(service));
     }
     let follower = cluster.get(cluster.follower().await).clone();
-    let request = tokio::spawn(async move { follower.ask_leader(Bytes::from_static(b"renew")).await });
+    let request = tokio::spawn(async move { follower.call_leader(Bytes::from_static(b"renew")).await });
     stalled.0.notified().await;
     cluster.stop(leader).await;
     assert_eq!(request.await.unwrap(), Ok(Bytes::from_static(b"renew")));

@@ -11,15 +11,16 @@ use tribune_core::state::SnapshotRecord;
 use tribune_core::{Command, CommandOutcome, FoldedName, Index, KvKey, ReadConsistency, SessionChange, State, Topic};
 use tribune_raft::{Config, ReplicaStartError, ReplicaStorage, recover_membership};
 
-fn directory(folder: &Path, number: usize) -> PathBuf {
-    folder.join(id(number))
+fn directory(directory: &Path, number: usize) -> PathBuf {
+    directory.join(id(number))
 }
 
-/// Bootstraps servers with data directories under `folder`, configured to avoid spurious elections on a busy machine.
-async fn bootstrap(folder: &Path, count: usize) -> Cluster {
-    let folder = folder.to_owned();
+/// Bootstraps servers with data directories under `directory`, configured to avoid spurious elections on a busy
+/// machine.
+async fn bootstrap(directory: &Path, count: usize) -> Cluster {
+    let directory = directory.to_owned();
     let adjust = move |config: Config| Config {
-        storage: ReplicaStorage::Directory(folder.join(&config.server.id)),
+        storage: ReplicaStorage::Directory(directory.join(&config.server.id)),
         election_timeout_min: Duration::from_secs(2),
         election_timeout_max: Duration::from_secs(3),
         ..config
@@ -40,8 +41,8 @@ async fn sessions_expire_after_restore() {
     let without = from(&[register(1, "web")]);
     let ahead = from(&[register(1, "web"), keep(u64::MAX), harness::create_session(1, 1)]);
     for records in [without, ahead] {
-        let folder = tempfile::tempdir().unwrap();
-        let mut cluster = bootstrap(folder.path(), 1).await;
+        let root = tempfile::tempdir().unwrap();
+        let mut cluster = bootstrap(root.path(), 1).await;
         let term = cluster.get(1).cluster().term;
         for command in [register(1, "web"), keep(term), harness::create_session(1, 1), harness::put_key("k", *b"")] {
             assert_eq!(propose(cluster.get(1), command).await, CommandOutcome::Applied);
@@ -59,7 +60,7 @@ async fn sessions_expire_after_restore() {
         }
 
         cluster.kill(1).await;
-        recover_membership(&directory(folder.path(), 1), "dc1", &id(1), &[server(1)], false).unwrap();
+        recover_membership(&directory(root.path(), 1), "dc1", &id(1), &[server(1)], false).unwrap();
         let replica = cluster.start(1).await;
         for topic in [Topic::Sessions, Topic::Leases] {
             assert_eq!(replica.state().index_of(&topic), after.index_of(&topic));
@@ -78,8 +79,8 @@ async fn sessions_expire_after_restore() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survivors_recover_from_quorum_loss() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut cluster = bootstrap(folder.path(), 5).await;
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = bootstrap(root.path(), 5).await;
     for number in 0..20 {
         propose(cluster.get(1), register(number, "web")).await;
     }
@@ -88,11 +89,11 @@ async fn survivors_recover_from_quorum_loss() {
         cluster.kill(number).await;
     }
     let left = [server(1), server(2)];
-    let outside = recover_membership(&directory(folder.path(), 3), "dc1", &id(3), &left, false);
+    let outside = recover_membership(&directory(root.path(), 3), "dc1", &id(3), &left, false);
     assert!(matches!(outside, Err(ReplicaStartError::Config(_))), "{outside:?}");
     for number in 1..=2 {
-        let recovery = recover_membership(&directory(folder.path(), number), "dc1", &id(number), &left, false).unwrap();
-        let again = recover_membership(&directory(folder.path(), number), "dc1", &id(number), &left, false).unwrap();
+        let recovery = recover_membership(&directory(root.path(), number), "dc1", &id(number), &left, false).unwrap();
+        let again = recover_membership(&directory(root.path(), number), "dc1", &id(number), &left, false).unwrap();
         assert_eq!(recovery, again);
         let note = std::fs::read_to_string(recovery.note).unwrap();
         assert!(note.contains(&id(2)) && note.contains("from cluster"), "{note}");

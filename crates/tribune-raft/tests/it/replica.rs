@@ -44,10 +44,10 @@ async fn acknowledged_proposals_survive_a_restart() {
 async fn wait_on_future_index_returns_immediately() {
     let replica = start(&ReplicaStorage::Memory).await;
     propose(&replica, register(1, "web")).await;
-    let asked = Instant::now();
+    let requested_at = Instant::now();
     let far = Instant::now() + Duration::from_secs(600);
     let state = replica.changed(&service("web"), Index(1_000_000), far).await;
-    assert!(asked.elapsed() < Duration::from_secs(1));
+    assert!(requested_at.elapsed() < Duration::from_secs(1));
     // With the index it gets instead it waits, as others do.
     let known = state.index_of(&service("web"));
     let waits = tokio::time::timeout(Duration::from_secs(2), replica.changed(&service("web"), known, far)).await;
@@ -99,7 +99,7 @@ async fn repeated_proposal_appends_no_entry() {
 async fn rejected_proposal_returns_reason_and_appends_no_entry() {
     let replica = start(&ReplicaStorage::Memory).await;
     let before = replica.cluster().last_log;
-    let outcome = propose(&replica, harness::check_of_nobody()).await;
+    let outcome = propose(&replica, harness::orphan_check()).await;
     assert!(matches!(outcome, CommandOutcome::Refused(CommandRefusal::MissingInstance { .. })), "{outcome:?}");
     assert_eq!(replica.cluster().last_log, before);
     replica.shutdown().await;

@@ -28,17 +28,17 @@ fn taken(directory: &Path) -> u64 {
 
 #[tokio::test]
 async fn rewriting_large_key_keeps_disk_usage_bounded() {
-    let place = tempfile::tempdir().unwrap();
-    let directory = place.path().join("raft");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let directory = temp_dir.path().join("raft");
     let mut config = config(&ReplicaStorage::Directory(directory.clone()));
     config.log_budget = BUDGET;
     let replica = Replica::start(config.clone()).await.unwrap();
-    let mut most = 0;
+    let mut peak_bytes = 0;
     for round in 0..5u8 {
         for number in 0..40 {
             let value = [vec![round, number], vec![0; VALUE]].concat();
             assert_eq!(propose(&replica, put_key("large", value)).await, CommandOutcome::Applied);
-            most = most.max(taken(&directory));
+            peak_bytes = peak_bytes.max(taken(&directory));
         }
         // Snapshots have a second between them, in which a fast machine writes any number of values.
         eventually("the log is short", || {
@@ -47,7 +47,7 @@ async fn rewriting_large_key_keeps_disk_usage_bounded() {
         })
         .await;
     }
-    assert!(most < 10 * BUDGET, "{most} bytes are on the disk for one value of {VALUE}");
+    assert!(peak_bytes < 10 * BUDGET, "{peak_bytes} bytes are on the disk for one value of {VALUE}");
     replica.shutdown().await;
 
     let again = Replica::start(config).await.unwrap();

@@ -16,11 +16,11 @@ const LONG: Duration = Duration::from_secs(20);
 
 /// Waits for a new node. Returns whether node 1 exists afterwards, and how long the wait took.
 async fn wait(replica: Replica, consistency: ReadConsistency, time: Duration) -> (Result<bool, Error>, Duration) {
-    let begun = Instant::now();
+    let started = Instant::now();
     let seen = replica.state().index();
-    let changed = replica.changed(&Topic::Nodes, seen, begun + time);
-    let state = replica.read_after_wait(consistency, begun + time, changed).await;
-    (state.map(|state| holds(&state, 1)), begun.elapsed())
+    let changed = replica.changed(&Topic::Nodes, seen, started + time);
+    let state = replica.read_after_wait(consistency, started + time, changed).await;
+    (state.map(|state| holds(&state, 1)), started.elapsed())
 }
 
 fn isolate(cluster: &Cluster, server: usize) {
@@ -38,10 +38,11 @@ async fn an_isolated_server_fails_all_waits_but_stale_ones() {
         // The short waits time out before the server has noticed anything.
         let short = Duration::from_millis(500);
         let waits = [(Default, LONG), (Consistent, LONG), (Default, short), (Consistent, short)];
-        for (result, took) in join_all(waits.map(|(consistency, time)| wait(replica.clone(), consistency, time))).await
+        for (result, elapsed) in
+            join_all(waits.map(|(consistency, time)| wait(replica.clone(), consistency, time))).await
         {
             assert_eq!(result, Err(Error::NoLeader(HOLD)));
-            assert!((HOLD..HOLD + Duration::from_secs(2)).contains(&took), "{took:?}");
+            assert!((HOLD..HOLD + Duration::from_secs(2)).contains(&elapsed), "{elapsed:?}");
         }
         assert_eq!(wait(replica.clone(), Stale, LONG).await, (Ok(false), LONG));
         cluster.end().await;

@@ -62,7 +62,7 @@ pub(crate) struct ForwardCache {
 /// A cached response and its metadata.
 #[derive(Debug)]
 pub(crate) struct ForwardCacheEntry {
-    answer: Arc<ForwardedResponse>,
+    response: Arc<ForwardedResponse>,
     /// The time at which it was last confirmed as current.
     confirmed_at: Instant,
     /// Whether a blocking query is open for it.
@@ -78,7 +78,7 @@ impl ForwardCacheEntry {
     fn age(&self, now: Instant, last_contact: Option<Instant>) -> Duration {
         let signs = last_contact.filter(|_| self.is_live);
         let confirmed = signs.map_or(self.confirmed_at, |last_contact| last_contact.max(self.confirmed_at));
-        let age = self.answer.age + now.saturating_duration_since(confirmed);
+        let age = self.response.age + now.saturating_duration_since(confirmed);
         if self.is_live && age <= CURRENT_AGE_MAX { Duration::ZERO } else { age }
     }
 }
@@ -102,7 +102,7 @@ impl ForwardCache {
     ) -> Option<AgedResponse> {
         let accepted = match (control.must_revalidate, control.max_age) {
             (true, _) => Duration::ZERO,
-            (false, given) => given.unwrap_or(DEFAULT_AGE_MAX),
+            (false, max_age) => max_age.unwrap_or(DEFAULT_AGE_MAX),
         };
         self.get(key, accepted, now, last_contact)
     }
@@ -119,7 +119,7 @@ impl ForwardCache {
     ) -> Option<AgedResponse> {
         let is_strict = control.must_revalidate || control.max_age.is_some();
         let accepted = match control.stale_if_error {
-            Some(given) => given,
+            Some(max_age) => max_age,
             None if is_strict => return None,
             None => age_max,
         };
@@ -129,7 +129,7 @@ impl ForwardCache {
     fn get(&mut self, key: &str, accepted: Duration, now: Instant, contact: Option<Instant>) -> Option<AgedResponse> {
         let entry = self.mark_used(key, now)?;
         let age = entry.age(now, contact);
-        (age <= accepted).then(|| (entry.answer.clone(), age))
+        (age <= accepted).then(|| (entry.response.clone(), age))
     }
 
     fn mark_used(&mut self, key: &str, now: Instant) -> Option<&ForwardCacheEntry> {
@@ -144,34 +144,34 @@ impl ForwardCache {
     }
 
     /// Caches a response and marks it as used, unless a fresher one is cached.
-    pub(crate) fn insert(&mut self, key: &Arc<str>, answer: Arc<ForwardedResponse>, now: Instant) {
-        if self.mark_used(key, now).is_none_or(|kept| answer.age <= kept.age(now, None)) {
-            self.store(key, answer, now);
+    pub(crate) fn insert(&mut self, key: &Arc<str>, response: Arc<ForwardedResponse>, now: Instant) {
+        if self.mark_used(key, now).is_none_or(|cached| response.age <= cached.age(now, None)) {
+            self.store(key, response, now);
         }
     }
 
     /// Updates an existing entry without marking it as used.
-    pub(crate) fn refresh(&mut self, key: &Arc<str>, answer: Arc<ForwardedResponse>, now: Instant) {
+    pub(crate) fn refresh(&mut self, key: &Arc<str>, response: Arc<ForwardedResponse>, now: Instant) {
         if self.entries.contains_key(key) {
-            self.store(key, answer, now);
+            self.store(key, response, now);
         }
     }
 
-    fn store(&mut self, key: &Arc<str>, answer: Arc<ForwardedResponse>, now: Instant) {
-        let bytes = answer.size() + 2 * key.len();
+    fn store(&mut self, key: &Arc<str>, response: Arc<ForwardedResponse>, now: Instant) {
+        let bytes = response.size() + 2 * key.len();
         let old = self.remove(key);
         if bytes > self.bytes_max {
             return;
         }
         let entry = match old {
-            Some(old) => ForwardCacheEntry { answer, confirmed_at: now, bytes, ..old },
+            Some(old) => ForwardCacheEntry { response, confirmed_at: now, bytes, ..old },
             None => {
                 self.uses += 1;
                 let is_live = false;
                 let has_refresher = false;
                 let use_number = self.uses;
                 ForwardCacheEntry {
-                    answer,
+                    response,
                     confirmed_at: now,
                     is_live,
                     has_refresher,
@@ -203,7 +203,7 @@ impl ForwardCache {
     /// Claims an entry for refreshing. Returns `false` if it is already claimed or cannot be refreshed.
     pub(crate) fn claim_refresh(&mut self, key: &str) -> bool {
         match self.entries.get_mut(key) {
-            Some(entry) if !entry.has_refresher && entry.answer.index.is_some() => {
+            Some(entry) if !entry.has_refresher && entry.response.index.is_some() => {
                 entry.has_refresher = true;
                 true
             }
@@ -215,7 +215,7 @@ impl ForwardCache {
     /// has been unused for `idle_max`.
     pub(crate) fn next_index(&mut self, key: &str, idle_max: Duration, now: Instant) -> Option<u64> {
         let entry = self.entries.get_mut(key)?;
-        let index = entry.answer.index.filter(|_| now.saturating_duration_since(entry.last_use) <= idle_max);
+        let index = entry.response.index.filter(|_| now.saturating_duration_since(entry.last_use) <= idle_max);
         if index.is_none() {
             entry.is_live = false;
             entry.has_refresher = false;
@@ -244,7 +244,7 @@ impl ForwardCache {
 mod tests {
     use super::*;
 
-    fn answer(body: &'static str) -> Arc<ForwardedResponse> {
+    fn response_with(body: &'static str) -> Arc<ForwardedResponse> {
         let body = Bytes::from_static(body.as_bytes());
         Arc::new(ForwardedResponse {
             status: StatusCode::OK,
@@ -267,7 +267,7 @@ mod tests {
     fn fresh_lookup_honors_cache_control() {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
-        cache.insert(&"k".into(), answer("a"), start);
+        cache.insert(&"k".into(), response_with("a"), start);
         let mut age = |header: &str, seconds: u64| {
             let found = cache.get_fresh("k", &control(header), start + secs(seconds), None);
             found.map(|(_, age)| age.as_secs())
@@ -286,7 +286,7 @@ mod tests {
     fn stale_lookup_honors_stale_if_error() {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
-        cache.insert(&"k".into(), answer("a"), start);
+        cache.insert(&"k".into(), response_with("a"), start);
         let mut age = |header: &str, seconds: u64| {
             let now = start + secs(seconds);
             let found = cache.get_stale("k", &control(header), secs(600), now, None);
@@ -305,11 +305,11 @@ mod tests {
     fn aged_response_keeps_age_and_does_not_replace_newer_one() {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
-        let aged = |body, seconds| Arc::new(ForwardedResponse { age: secs(seconds), ..(*answer(body)).clone() });
+        let aged = |body, seconds| Arc::new(ForwardedResponse { age: secs(seconds), ..(*response_with(body)).clone() });
         cache.insert(&"k".into(), aged("old", 30), start);
         let found = |cache: &mut ForwardCache, seconds| {
             let found = cache.get_stale("k", &control(""), secs(600), start + secs(seconds), None);
-            found.map(|(answer, age)| (answer.body.clone(), age.as_secs())).unwrap()
+            found.map(|(response, age)| (response.body.clone(), age.as_secs())).unwrap()
         };
         assert_eq!(found(&mut cache, 5), ("old".into(), 35));
         cache.insert(&"k".into(), aged("older", 36), start + secs(5));
@@ -322,7 +322,7 @@ mod tests {
     fn live_entry_ages_from_last_contact() {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
-        cache.insert(&"k".into(), answer("a"), start);
+        cache.insert(&"k".into(), response_with("a"), start);
         assert!(cache.claim_refresh("k"));
         assert!(!cache.claim_refresh("k"), "one task is enough");
         cache.set_live("k", true, None);
@@ -341,13 +341,13 @@ mod tests {
         let now = Instant::now();
         let mut cache = ForwardCache::new(3 * ENTRY_BYTES + 100);
         for key in ["a", "b", "c"] {
-            cache.insert(&key.into(), answer("x"), now);
+            cache.insert(&key.into(), response_with("x"), now);
         }
         cache.get_fresh("a", &control(""), now, None).unwrap();
-        cache.insert(&"d".into(), answer("x"), now);
+        cache.insert(&"d".into(), response_with("x"), now);
         let held = |cache: &mut ForwardCache, key: &str| cache.get_fresh(key, &control(""), now, None).is_some();
         assert!(held(&mut cache, "a") && !held(&mut cache, "b") && held(&mut cache, "c") && held(&mut cache, "d"));
-        let large = ForwardedResponse { body: Bytes::from(vec![0; 4 * ENTRY_BYTES]), ..(*answer("")).clone() };
+        let large = ForwardedResponse { body: Bytes::from(vec![0; 4 * ENTRY_BYTES]), ..(*response_with("")).clone() };
         cache.insert(&"e".into(), Arc::new(large), now);
         assert!(!held(&mut cache, "e"));
         let (entries, bytes) = cache.size();
@@ -360,14 +360,14 @@ mod tests {
         let now = Instant::now();
         let mut cache = ForwardCache::new(3 * ENTRY_BYTES + 100);
         for key in ["unused", "used", "late"] {
-            cache.insert(&key.into(), answer("x"), now);
+            cache.insert(&key.into(), response_with("x"), now);
         }
         cache.get_fresh("used", &control(""), now, None).unwrap();
-        cache.refresh(&"unused".into(), answer("y"), now);
-        cache.insert(&"new".into(), answer("x"), now);
+        cache.refresh(&"unused".into(), response_with("y"), now);
+        cache.insert(&"new".into(), response_with("x"), now);
         let held = |key: &str| cache.entries.contains_key(key);
         assert!(!held("unused") && held("used") && held("late") && held("new"));
-        cache.refresh(&"unused".into(), answer("z"), now);
+        cache.refresh(&"unused".into(), response_with("z"), now);
         assert_eq!((cache.entries.len(), cache.by_use.len()), (3, 3), "a refresh does not restore an evicted entry");
     }
 
@@ -375,7 +375,7 @@ mod tests {
     fn refresh_stops_for_idle_entry() {
         let start = Instant::now();
         let mut cache = ForwardCache::new(1 << 20);
-        cache.insert(&"k".into(), answer("a"), start);
+        cache.insert(&"k".into(), response_with("a"), start);
         assert!(cache.claim_refresh("k"));
         assert_eq!(cache.next_index("k", secs(60), start + secs(60)), Some(7));
         assert_eq!(cache.next_index("k", secs(60), start + secs(61)), None);

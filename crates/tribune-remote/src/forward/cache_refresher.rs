@@ -111,12 +111,12 @@ impl EntryRefresher {
             let index = self.cache.lock().next_index(&self.key, self.idle_max, Instant::now());
             let Some(index) = index else { return };
             match self.query_newer(index).await {
-                Ok(answer) if answer.status == StatusCode::OK && answer.index.is_some() => {
+                Ok(response) if response.status == StatusCode::OK && response.index.is_some() => {
                     backoff.reset();
-                    self.store_answer(answer);
+                    self.store_response(response);
                     tokio::time::sleep(UPDATE_INTERVAL_MIN).await;
                 }
-                Ok(answer) if answer.is_unavailable() => self.back_off(backoff.next_delay()).await,
+                Ok(response) if response.is_unavailable() => self.back_off(backoff.next_delay()).await,
                 Err(CollectError::TimedOut | CollectError::Broken(_)) => self.back_off(backoff.next_delay()).await,
                 Ok(_) | Err(CollectError::TooLong(_)) => {
                     // The query now fails or is uncacheable, so the cached response is invalid.
@@ -134,9 +134,9 @@ impl EntryRefresher {
         tokio::time::sleep(pause).await;
     }
 
-    fn store_answer(&self, answer: ForwardedResponse) {
+    fn store_response(&self, response: ForwardedResponse) {
         let mut cache = self.cache.lock();
-        cache.refresh(&self.key, Arc::new(answer), Instant::now());
+        cache.refresh(&self.key, Arc::new(response), Instant::now());
         cache.set_live(&self.key, true, None);
     }
 

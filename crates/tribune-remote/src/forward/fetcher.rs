@@ -29,7 +29,7 @@ use crate::forward::single_flight::{JoinPolicy, SingleFlight};
 /// See [`ForwardingConfig::hold_timeout`].
 pub(crate) const HOLD_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
 /// Maximum size of a shared or cached response, in bytes. Larger ones are streamed to each client.
-const ANSWER_BYTES_MAX: usize = 8 << 20;
+const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Maximum total size of responses being buffered. Beyond it they are streamed, because clients could otherwise have
 /// any number of distinct requests in flight.
 const COLLECTING_BYTES_MAX: usize = 128 << 20;
@@ -77,7 +77,7 @@ pub struct ForwardingConfig {
     pub stale_max: Duration,
     /// Whether to cache catalog and health responses as a fallback even without `?cached`. Used by client agents, which
     /// have no local state.
-    pub keeps_catalog_answers: bool,
+    pub caches_catalog_responses: bool,
     /// Maximum number of entries refreshed concurrently (default 256).
     pub refreshed_max: usize,
     /// Time after which an unused entry is no longer refreshed (default 10 minutes).
@@ -97,7 +97,7 @@ impl Default for ForwardingConfig {
         Self {
             cache_bytes_max: 64 << 20,
             stale_max: Duration::from_secs(600),
-            keeps_catalog_answers: false,
+            caches_catalog_responses: false,
             refreshed_max: 256,
             idle_max: Duration::from_secs(600),
             hold_timeout: HOLD_TIMEOUT_DEFAULT,
@@ -157,33 +157,33 @@ impl ResponseFetcher {
     }
 
     /// Serves a client's request from the cache or from `datacenter`. Failures become error responses.
-    pub(crate) async fn answer(
+    pub(crate) async fn handle(
         &self,
         datacenter: &DatacenterName,
         forwarded: ForwardedRequest,
     ) -> Response<RemoteBody> {
         let forwarded = forwarded.with_wan_addresses(datacenter);
-        self.try_answer(datacenter, forwarded).await.unwrap_or_else(|failure| failure.to_response())
+        self.try_handle(datacenter, forwarded).await.unwrap_or_else(|failure| failure.to_response())
     }
 
-    async fn try_answer(
+    async fn try_handle(
         &self,
         datacenter: &DatacenterName,
         mut forwarded: ForwardedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         // Box the slow paths to keep the cache-hit future small.
-        let Some(question) = self.classify_request(datacenter, &forwarded).await? else {
+        let Some(classified) = self.classify_request(datacenter, &forwarded).await? else {
             return Box::pin(self.stream_response(datacenter, forwarded)).await;
         };
-        match question.mode {
-            FetchMode::New(join) => Box::pin(self.answer_shared(datacenter, forwarded, question, join)).await,
+        match classified.mode {
+            FetchMode::New(join) => Box::pin(self.handle_shared(datacenter, forwarded, classified, join)).await,
             FetchMode::Cached(control) => {
                 // The client's cache policy is applied here, not by the remote side.
                 forwarded.headers.remove(header::CACHE_CONTROL);
-                let Some(response) = self.fresh_answer(datacenter, &question.key, &control) else {
-                    return Box::pin(self.answer_and_keep(datacenter, forwarded, question, control)).await;
+                let Some(response) = self.fresh_response(datacenter, &classified.key, &control) else {
+                    return Box::pin(self.fetch_and_cache(datacenter, forwarded, classified, control)).await;
                 };
-                self.refresher.start_refresh(datacenter, &forwarded, &question.key);
+                self.refresher.start_refresh(datacenter, &forwarded, &classified.key);
                 Ok(response)
             }
         }
@@ -202,25 +202,25 @@ impl ResponseFetcher {
     }
 
     /// Serves a request through a fetch shared with identical requests.
-    async fn answer_shared(
+    async fn handle_shared(
         &self,
         datacenter: &DatacenterName,
         forwarded: ForwardedRequest,
-        question: ShareableRequest,
+        classified: ShareableRequest,
         join: JoinPolicy,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        match self.fetch_shared(datacenter, &forwarded, &question, join).await {
-            Ok(answer) => Ok(build_response(&answer)),
+        match self.fetch_shared(datacenter, &forwarded, &classified, join).await {
+            Ok(response) => Ok(build_response(&response)),
             Err(SharedFetchError::TooLong) => self.stream_response(datacenter, forwarded).await,
-            Err(SharedFetchError::Failure(failure)) if question.allows_stale => {
-                self.last_good_answer(datacenter, &question.key, &question.stale_limits).ok_or(failure)
+            Err(SharedFetchError::Failure(failure)) if classified.allows_stale => {
+                self.last_good_response(datacenter, &classified.key, &classified.stale_limits).ok_or(failure)
             }
             Err(SharedFetchError::Failure(failure)) => Err(failure),
         }
     }
 
     /// Returns the cached response if it is fresh enough for the client.
-    fn fresh_answer(
+    fn fresh_response(
         &self,
         datacenter: &DatacenterName,
         key: &str,
@@ -228,9 +228,9 @@ impl ResponseFetcher {
     ) -> Option<Response<RemoteBody>> {
         let last_contact = self.transport.last_contact(datacenter);
         let control = self.fresh_within(*control);
-        let (answer, age) = self.cache.lock().get_fresh(key, &control, Instant::now(), last_contact)?;
+        let (response, age) = self.cache.lock().get_fresh(key, &control, Instant::now(), last_contact)?;
         metrics::counter!("tribune.wan.cache_hits").increment(1);
-        Some(cache_hit(&answer, age))
+        Some(cache_hit(&response, age))
     }
 
     /// Limits the age that a client accepts to `token_ttl`, because its permissions may have changed.
@@ -240,49 +240,49 @@ impl ResponseFetcher {
     }
 
     /// Fetches and caches a response after a cache miss.
-    async fn answer_and_keep(
+    async fn fetch_and_cache(
         &self,
         datacenter: &DatacenterName,
         forwarded: ForwardedRequest,
-        question: ShareableRequest,
+        classified: ShareableRequest,
         control: CacheControl,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         metrics::counter!("tribune.wan.cache_misses").increment(1);
-        match self.fetch_shared(datacenter, &forwarded, &question, JoinPolicy::Any).await {
-            Ok(answer) if answer.is_unavailable() => Ok(self
-                .last_good_answer(datacenter, &question.key, &control)
-                .unwrap_or_else(|| build_response(&answer))),
+        match self.fetch_shared(datacenter, &forwarded, &classified, JoinPolicy::Any).await {
+            Ok(response) if response.is_unavailable() => Ok(self
+                .last_good_response(datacenter, &classified.key, &control)
+                .unwrap_or_else(|| build_response(&response))),
             // The server could not reach the source and responded from its own cache, without knowing this client's
             // limits. For a client without any, the server's limit applies.
-            Ok(answer) if !answer.age.is_zero() && control == CacheControl::default() => {
-                Ok(cache_hit(&answer, answer.age))
+            Ok(response) if !response.age.is_zero() && control == CacheControl::default() => {
+                Ok(cache_hit(&response, response.age))
             }
-            Ok(answer) if !answer.age.is_zero() => {
-                self.last_good_answer(datacenter, &question.key, &control).ok_or(ForwardError::Unreachable)
+            Ok(response) if !response.age.is_zero() => {
+                self.last_good_response(datacenter, &classified.key, &control).ok_or(ForwardError::Unreachable)
             }
-            Ok(answer) => {
-                if answer.status == StatusCode::OK {
-                    self.refresher.start_refresh(datacenter, &forwarded, &question.key);
+            Ok(response) => {
+                if response.status == StatusCode::OK {
+                    self.refresher.start_refresh(datacenter, &forwarded, &classified.key);
                 }
-                Ok(cache_miss(build_response(&answer)))
+                Ok(cache_miss(build_response(&response)))
             }
             Err(SharedFetchError::TooLong) => self.stream_response(datacenter, forwarded).await.map(cache_miss),
             Err(SharedFetchError::Failure(failure)) => {
-                self.last_good_answer(datacenter, &question.key, &control).ok_or(failure)
+                self.last_good_response(datacenter, &classified.key, &control).ok_or(failure)
             }
         }
     }
 
     /// Returns the last good response, for use when a fetch fails.
-    fn last_good_answer(
+    fn last_good_response(
         &self,
         datacenter: &DatacenterName,
         key: &str,
         control: &CacheControl,
     ) -> Option<Response<RemoteBody>> {
-        let (answer, age) = self.fallback(datacenter, key, control)?;
+        let (reply, age) = self.fallback(datacenter, key, control)?;
         metrics::counter!("tribune.wan.stale_answers").increment(1);
-        let mut response = cache_hit(&answer, age);
+        let mut response = cache_hit(&reply, age);
         let behind = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         response.headers_mut().insert(headers::LAST_CONTACT, HeaderValue::from(behind));
         response.headers_mut().insert(headers::KNOWN_LEADER, HeaderValue::from_static("false"));
@@ -302,17 +302,17 @@ impl ResponseFetcher {
         &self,
         datacenter: &DatacenterName,
         forwarded: &ForwardedRequest,
-        question: &ShareableRequest,
+        classified: &ShareableRequest,
         join: JoinPolicy,
     ) -> SharedFetch {
-        let key = question.key.clone();
-        let accepts = match question.mode {
+        let key = classified.key.clone();
+        let accepts = match classified.mode {
             FetchMode::Cached(control) => Some(control),
             FetchMode::New(_) => None,
         };
-        let is_kept = question.allows_stale || accepts.is_some();
+        let is_kept = classified.allows_stale || accepts.is_some();
         let cache = is_kept.then(|| self.cache.clone());
-        let has_fallback = is_kept && self.fallback(datacenter, &key, &question.stale_limits).is_some();
+        let has_fallback = is_kept && self.fallback(datacenter, &key, &classified.stale_limits).is_some();
         let hold = if has_fallback { HoldPolicy::Never } else { forwarded.hold };
         let forwarded = ForwardedRequest { hold, ..forwarded.clone() };
         let transport = self.transport.clone();
@@ -330,21 +330,21 @@ impl ResponseFetcher {
             // Another call may have filled the cache since the caller looked.
             if let (Some(cache), Some(control)) = (&cache, fresh) {
                 let last_contact = transport.last_contact(&datacenter);
-                let kept = cache.lock().get_fresh(&key, &control, Instant::now(), last_contact);
-                if let Some((answer, _)) = kept {
-                    return Ok(answer);
+                let cached = cache.lock().get_fresh(&key, &control, Instant::now(), last_contact);
+                if let Some((response, _)) = cached {
+                    return Ok(response);
                 }
             }
-            let answer = fetch_response(&*transport, &datacenter, &forwarded, &room).await?;
+            let response = fetch_response(&*transport, &datacenter, &forwarded, &room).await?;
             match cache {
-                Some(cache) if answer.status == StatusCode::OK => {
-                    cache.lock().insert(&key, answer.clone(), Instant::now())
+                Some(cache) if response.status == StatusCode::OK => {
+                    cache.lock().insert(&key, response.clone(), Instant::now())
                 }
                 // A rejection or a 404 supersedes the cached response.
-                Some(cache) if !answer.is_unavailable() => drop(cache.lock().remove(&key)),
+                Some(cache) if !response.is_unavailable() => drop(cache.lock().remove(&key)),
                 Some(_) | None => {}
             }
-            Ok(answer)
+            Ok(response)
         };
         self.single_flight.run(&flight_key, join, call).await
     }
@@ -368,7 +368,7 @@ impl ResponseFetcher {
         let waits = matches!(forwarded.kind, RequestKind::Wait(_));
         let accepts_cached = wants_cached && may_be_cached && forwarded.entry_settings().use_cache && !waits;
         let is_discovery =
-            self.config.keeps_catalog_answers && may_be_cached && !waits && !query.has_flag("consistent");
+            self.config.caches_catalog_responses && may_be_cached && !waits && !query.has_flag("consistent");
         let token = forwarded.token();
         let mut version = self.transport.token_version(datacenter, &token);
         if version.is_none() && (accepts_cached || is_discovery) {
@@ -400,7 +400,7 @@ impl ResponseFetcher {
             query.datacenter().is_some_and(|name| !name.eq_ignore_ascii_case(origin.datacenter.as_str()))
         };
         let is_mirrored = || {
-            self.config.keeps_catalog_answers
+            self.config.caches_catalog_responses
                 && forwarded.origin.as_ref().map_or(query.datacenter().is_some(), is_for_other)
                 && is_served_from_remote_cache(&routed_path(forwarded.target.path()), query)
         };
@@ -435,7 +435,7 @@ fn cache_key(
     let namespace = text(header(headers::NAMESPACE));
     // Include the client address only where it matters, so that clients behind a proxy share responses.
     let path = forwarded.target.path();
-    let place = headers::depends_on_client_address(path).then(|| text(header(headers::FORWARDED_FOR)));
+    let client = headers::depends_on_client_address(path).then(|| text(header(headers::FORWARDED_FOR)));
     // The origin's node is not needed: it is the same for all requests of an agent, and other datacenters ignore it.
     let EntrySettings { discovery_max_stale, use_cache, translates_addresses, is_pretty, .. } =
         forwarded.entry_settings();
@@ -443,7 +443,7 @@ fn cache_key(
     // `is_cached` separates responses that may come from a remote cache from all others.
     let caller = format!("{token:x} {token_version:x}");
     format!(
-        "{datacenter}\n{path}\n{pairs:?}\n{caller}\n{encoding:?}\n{namespace:?}\n{place:?}\n{settings:?}\n{is_cached}"
+        "{datacenter}\n{path}\n{pairs:?}\n{caller}\n{encoding:?}\n{namespace:?}\n{client:?}\n{settings:?}\n{is_cached}"
     )
     .into()
 }
@@ -458,11 +458,11 @@ async fn fetch_response(
     let mut again = true;
     loop {
         let response = transport.send(datacenter, forwarded.clone()).await.map_err(SharedFetchError::Failure)?;
-        let bytes = response.body().size_hint().upper().map_or(ANSWER_BYTES_MAX, |bytes| bytes as usize);
-        let places = u32::try_from(bytes.div_ceil(MEMORY_UNIT_BYTES)).unwrap_or(u32::MAX);
-        let Ok(_places) = room.try_acquire_many(places) else { return Err(SharedFetchError::TooLong) };
+        let bytes = response.body().size_hint().upper().map_or(RESPONSE_BYTES_MAX, |bytes| bytes as usize);
+        let units = u32::try_from(bytes.div_ceil(MEMORY_UNIT_BYTES)).unwrap_or(u32::MAX);
+        let Ok(_permit) = room.try_acquire_many(units) else { return Err(SharedFetchError::TooLong) };
         match collect_response(response).await {
-            Ok(answer) => return Ok(Arc::new(answer)),
+            Ok(reply) => return Ok(Arc::new(reply)),
             Err(CollectError::TooLong(_)) => return Err(SharedFetchError::TooLong),
             Err(reason) if again => {
                 again = false;
@@ -481,7 +481,7 @@ pub(crate) async fn collect_response(
     response: Response<RemoteBody>,
 ) -> Result<ForwardedResponse, CollectError<BodyError>> {
     let (head, body) = response.into_parts();
-    let body = collect_body(body, ANSWER_BYTES_MAX, COLLECT_MAX).await?;
+    let body = collect_body(body, RESPONSE_BYTES_MAX, COLLECT_MAX).await?;
     let body = Bytes::copy_from_slice(&body);
     let mut headers = request::strip_hop_headers(head.headers);
     headers.values_mut().for_each(|value| *value = copy_value(value));
@@ -501,15 +501,15 @@ pub(crate) fn read_age(headers: &HeaderMap) -> Duration {
     Duration::from_secs(seconds.unwrap_or(0))
 }
 
-fn build_response(answer: &ForwardedResponse) -> Response<RemoteBody> {
-    let mut response = Response::new(response_body::full_body(Bytes::clone(&answer.body)));
-    *response.status_mut() = answer.status;
-    response.headers_mut().clone_from(&answer.headers);
+fn build_response(reply: &ForwardedResponse) -> Response<RemoteBody> {
+    let mut response = Response::new(response_body::full_body(Bytes::clone(&reply.body)));
+    *response.status_mut() = reply.status;
+    response.headers_mut().clone_from(&reply.headers);
     response
 }
 
-fn cache_hit(answer: &ForwardedResponse, age: Duration) -> Response<RemoteBody> {
-    let mut response = build_response(answer);
+fn cache_hit(reply: &ForwardedResponse, age: Duration) -> Response<RemoteBody> {
+    let mut response = build_response(reply);
     response.headers_mut().insert(headers::CACHE, HeaderValue::from_static("HIT"));
     response.headers_mut().insert(headers::AGE, HeaderValue::from(age.as_secs()));
     response

@@ -57,7 +57,7 @@ const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
 /// Timeout for creating, transferring or restoring a snapshot.
 const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(600);
 /// Timeout for a response from a reachable node.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
 /// Timeout for a reachable server to resolve a token. Without a leader it gives up after 1.5 seconds.
 const AUTHORIZE_TIME_MAX: Duration = Duration::from_millis(1800);
 /// Extra time allowed beyond a blocking query's wait. Servers add up to a sixteenth themselves.
@@ -179,12 +179,12 @@ impl ForwardedRequest {
     }
 
     /// Returns the timeout for a response from a reachable node.
-    fn answer_timeout(&self) -> Duration {
+    fn response_timeout(&self) -> Duration {
         match self.kind {
             RequestKind::Wait(wait) | RequestKind::Watch(wait) => wait + wait / 16 + WAIT_GRACE,
             RequestKind::Write if self.target.path() == SNAPSHOT_PATH => SNAPSHOT_TIME_MAX,
             RequestKind::Read if self.target.node_call() == Some(NodeCall::Authorize) => AUTHORIZE_TIME_MAX,
-            RequestKind::Read | RequestKind::Write => ANSWER_TIME_MAX,
+            RequestKind::Read | RequestKind::Write => RESPONSE_TIME_MAX,
         }
     }
 
@@ -285,8 +285,8 @@ impl ForwardedRequest {
     /// Builds the request for a balancer.
     pub(crate) fn to_balanced(&self) -> Result<BalancedRequest, ForwardError> {
         let request = self.to_request()?;
-        let answer_timeout = self.answer_timeout();
-        Ok(BalancedRequest { request, kind: self.kind, answer_timeout, begun: Instant::now(), with_wait })
+        let response_timeout = self.response_timeout();
+        Ok(BalancedRequest { request, kind: self.kind, response_timeout, started: Instant::now(), with_wait })
     }
 }
 
@@ -371,8 +371,8 @@ pub(crate) fn strip_hop_headers(mut headers: HeaderMap) -> HeaderMap {
     let lists = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let named = lists.flat_map(|list| list.split(',')).filter_map(|name| name.trim().parse().ok());
     let is_internal = |name: &str| name.starts_with(INTERNAL_PREFIX) && !PUBLIC_HEADERS.contains(&name);
-    let stays_here = |name: &&HeaderName| HOP_BY_HOP_HEADERS.contains(name) || is_internal(name.as_str());
-    let removed: Vec<HeaderName> = named.chain(headers.keys().filter(stays_here).cloned()).collect();
+    let stays_local = |name: &&HeaderName| HOP_BY_HOP_HEADERS.contains(name) || is_internal(name.as_str());
+    let removed: Vec<HeaderName> = named.chain(headers.keys().filter(stays_local).cloned()).collect();
     for name in removed {
         headers.remove(name);
     }
@@ -511,7 +511,7 @@ mod tests {
 
     #[test]
     fn wan_addresses_are_requested_only_for_catalog_reads() {
-        let asked = |method: Method, uri: &str| {
+        let rewritten = |method: Method, uri: &str| {
             let settings = EntrySettings { translates_addresses: true, ..EntrySettings::default() };
             let request = Request::builder().method(method).uri(uri).extension(origin(settings)).body(()).unwrap();
             forwarded_request(request)
@@ -521,10 +521,10 @@ mod tests {
                 .as_str()
                 .to_owned()
         };
-        assert_eq!(asked(Method::GET, "/v1/catalog/nodes?dc=dc2"), "dc=dc2&addresses=wan");
-        assert_eq!(asked(Method::GET, "/v1/health/service/web?addresses=x&a"), "a&addresses=wan");
-        assert_eq!(asked(Method::GET, "/v1/kv/a?dc=dc2"), "dc=dc2");
-        assert_eq!(asked(Method::PUT, "/v1/catalog/register?dc=dc2"), "dc=dc2");
+        assert_eq!(rewritten(Method::GET, "/v1/catalog/nodes?dc=dc2"), "dc=dc2&addresses=wan");
+        assert_eq!(rewritten(Method::GET, "/v1/health/service/web?addresses=x&a"), "a&addresses=wan");
+        assert_eq!(rewritten(Method::GET, "/v1/kv/a?dc=dc2"), "dc=dc2");
+        assert_eq!(rewritten(Method::PUT, "/v1/catalog/register?dc=dc2"), "dc=dc2");
     }
 
     #[test]
@@ -546,7 +546,7 @@ mod tests {
         ] {
             let body = StreamBody::new(stream::iter([Err::<Frame<Bytes>, _>(io::Error::from(kind))]));
             let refused = from_client_request(Request::put("/v1/kv/a").body(body).unwrap()).await.unwrap_err();
-            assert!(matches!(refused, ForwardError::Refused(told, _) if told == status), "{refused:?}");
+            assert!(matches!(refused, ForwardError::Refused(actual, _) if actual == status), "{refused:?}");
         }
     }
 }

@@ -100,7 +100,7 @@ where
 
 async fn wait_for_call<K: Eq + Hash, T: Clone>(_guard: CallGuard<K, T>, task: AbortOnDropHandle<T>) -> T {
     match task.await.map_err(JoinError::try_into_panic) {
-        Ok(answer) => answer,
+        Ok(response) => response,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
         // The runtime is shutting down and will drop the waiters.
         Err(Err(_)) => std::future::pending().await,
@@ -185,21 +185,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn concurrent_callers_share_one_call() {
         let single_flight = SingleFlight::new();
-        let flown = Arc::new(AtomicUsize::new(0));
-        let ask = || {
-            let flown = flown.clone();
+        let calls = Arc::new(AtomicUsize::new(0));
+        let run = || {
+            let calls = calls.clone();
             let single_flight = &single_flight;
             async move {
                 let call = move || async move {
                     tokio::time::sleep(Duration::from_millis(50)).await;
-                    flown.fetch_add(1, Ordering::Relaxed)
+                    calls.fetch_add(1, Ordering::Relaxed)
                 };
                 single_flight.run(&KEY, JoinPolicy::NotStarted, call).await
             }
         };
-        let brought = futures::future::join_all((0..1000).map(|_| ask())).await;
-        assert_eq!(brought, vec![0; 1000]);
-        assert_eq!(flown.load(Ordering::Relaxed), 1);
+        let results = futures::future::join_all((0..1000).map(|_| run())).await;
+        assert_eq!(results, vec![0; 1000]);
+        assert_eq!(calls.load(Ordering::Relaxed), 1);
         assert!(single_flight.slots.lock().is_empty());
     }
 

@@ -75,8 +75,8 @@ pub struct AclUpdate {
 
 impl AclUpdate {
     /// Returns the changes to apply locally, one proposal each, in order.
-    pub fn changes(&self, here: &AclTable, now: Timestamp) -> Vec<AclChange> {
-        acl_digests::changes_to_copy(&self.differing, here, now)
+    pub fn changes(&self, local: &AclTable, now: Timestamp) -> Vec<AclChange> {
+        acl_digests::changes_to_copy(&self.differing, local, now)
     }
 }
 
@@ -85,20 +85,20 @@ impl Forwarder {
     pub async fn fetch_acl_update(
         &self,
         primary: &DatacenterName,
-        question: &AclCopyRequest,
+        request: &AclCopyRequest,
         authority: &Authority,
     ) -> Result<AclUpdate, CallError> {
         let transport = self.datacenter_transport();
-        let kind = question.kind();
-        let called = call_server(&*transport, primary, NodeCall::AclCopy, question, kind, authority).await?;
-        let (answer, _): (Result<AclUpdate, CallErrorMessage>, _) = called;
-        answer.map_err(CallError::from)
+        let kind = request.kind();
+        let called = call_server(&*transport, primary, NodeCall::AclCopy, request, kind, authority).await?;
+        let (response, _): (Result<AclUpdate, CallErrorMessage>, _) = called;
+        response.map_err(CallError::from)
     }
 }
 
 impl RpcService {
     /// Serves a server of another datacenter, if that datacenter is admitted or presents a replication token.
-    pub(crate) async fn answer_acl_copy(
+    pub(crate) async fn handle_acl_copy(
         &self,
         forwarded: &ForwardedRequest,
         via: &[DatacenterName],
@@ -113,14 +113,14 @@ impl RpcService {
                 "ACLs are not replicated through a relay: restore the direct link to {own}"
             )));
         };
-        let question: AclCopyRequest = decode_message(&forwarded.body)?;
-        let read = self.read_acl(from, forwarded, &question).await.inspect_err(|refusal| {
+        let request: AclCopyRequest = decode_message(&forwarded.body)?;
+        let read = self.read_acl(from, forwarded, &request).await.inspect_err(|refusal| {
             metrics::counter!("tribune.acl.replication_refused", "datacenter" => from.to_string()).increment(1);
             tracing::debug!(datacenter = %from, %refusal, "rejected ACL replication request");
         });
         match read? {
             Ok((state, origin)) => {
-                let comparing = tokio::task::spawn_blocking(move || compare(&question, &state, origin));
+                let comparing = tokio::task::spawn_blocking(move || compare(&request, &state, origin));
                 result_response(Ok(comparing.await.map_err(|_| ForwardError::Unreachable)?))
             }
             Err(error) => result_response(Err::<(), _>(error)),
@@ -133,12 +133,12 @@ impl RpcService {
         &self,
         from: &DatacenterName,
         forwarded: &ForwardedRequest,
-        question: &AclCopyRequest,
+        request: &AclCopyRequest,
     ) -> Result<Result<(Arc<State>, ClusterId), CallError>, ForwardError> {
         let topic = Topic::Acl;
         let everything = Authority::unrestricted();
         let mut read = self.catalog.read(&topic, ReadConsistency::Default, &everything).await;
-        let mut may_wait = question.may_wait();
+        let mut may_wait = request.may_wait();
         // Runs twice if the call waits, so that the caller is authorized again afterwards.
         loop {
             let state = match read {
@@ -150,12 +150,12 @@ impl RpcService {
                 Ok(admission) => self.record_admission(admission, state.acl()).await,
                 Err(error) => return Ok(Err(error)),
             }
-            if !std::mem::take(&mut may_wait) || state.index_of(&topic) > question.known {
+            if !std::mem::take(&mut may_wait) || state.index_of(&topic) > request.known {
                 return Ok(Ok((state, origin)));
             }
             drop(state);
-            let wait = Duration::from_millis(question.wait_ms).min(WAIT_MAX);
-            read = self.catalog.wait_for_current(&topic, question.known, wait, &everything).await;
+            let wait = Duration::from_millis(request.wait_ms).min(WAIT_MAX);
+            read = self.catalog.wait_for_current(&topic, request.known, wait, &everything).await;
         }
     }
 
@@ -177,13 +177,13 @@ impl RpcService {
     }
 }
 
-fn compare(question: &AclCopyRequest, state: &State, origin: ClusterId) -> AclUpdate {
+fn compare(request: &AclCopyRequest, state: &State, origin: ClusterId) -> AclUpdate {
     let index = state.index_of(&Topic::Acl);
     let acl = state.acl();
-    if index == question.known || question.first == NO_BUCKET {
+    if index == request.known || request.first == NO_BUCKET {
         return AclUpdate { index, next: None, origin, differing: Vec::new() };
     }
     let (differing, next) =
-        AclDigests::new(acl).differing_buckets(&question.digests, question.first, acl, OBJECT_BYTES_MAX);
+        AclDigests::new(acl).differing_buckets(&request.digests, request.first, acl, OBJECT_BYTES_MAX);
     AclUpdate { index, next, origin, differing }
 }

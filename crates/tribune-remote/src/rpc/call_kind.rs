@@ -26,7 +26,7 @@ pub(crate) fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
         }
         NodeCall::Endpoints => decode_message::<EndpointsCall>(body).ok().map(|it| it.wait_ms),
         NodeCall::AclCopy => {
-            return decode_message::<AclCopyRequest>(body).map_or(RequestKind::Read, |question| question.kind());
+            return decode_message::<AclCopyRequest>(body).map_or(RequestKind::Read, |payload| payload.kind());
         }
         NodeCall::Ping | NodeCall::Authorize | NodeCall::Lookup | NodeCall::Link | NodeCall::Prefetch => None,
         NodeCall::Propose | NodeCall::Provisional | NodeCall::ReportClients => return RequestKind::Write,

@@ -10,7 +10,7 @@ use tribune_core::{Authority, DatacenterName};
 use tribune_net::{CollectError, collect_body};
 
 use super::messages::{decode_message, encode_message};
-use super::{ANSWER_BYTES_MAX, COLLECT_MAX};
+use super::{COLLECT_MAX, RESPONSE_BYTES_MAX};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::DatacenterTransport;
 use crate::forward::request::{ForwardedRequest, RequestKind};
@@ -23,7 +23,7 @@ pub(crate) fn wait_ms(wait: Duration) -> u64 {
 
 /// Returns the earliest time at which a peer can have answered a call that was sent at `sent` and that it held for
 /// `held_ms`. The arrival of the response says nothing about its age, because a partition may have delayed it.
-pub(crate) fn answered_at(sent: Instant, held_ms: u64) -> Instant {
+pub(crate) fn responded_at(sent: Instant, held_ms: u64) -> Instant {
     sent + Duration::from_millis(held_ms).min(sent.elapsed())
 }
 
@@ -32,11 +32,11 @@ pub(crate) async fn call_server<A: DeserializeOwned>(
     transport: &dyn DatacenterTransport,
     datacenter: &DatacenterName,
     call: NodeCall,
-    question: &impl Serialize,
+    request: &impl Serialize,
     kind: RequestKind,
     authority: &Authority,
 ) -> Result<(A, usize), ForwardError> {
-    let forwarded = ForwardedRequest::node_call(call, encode_message(question)?, kind).on_authority_of(authority);
+    let forwarded = ForwardedRequest::node_call(call, encode_message(request)?, kind).on_authority_of(authority);
     send_call(transport, datacenter, forwarded).await
 }
 
@@ -49,7 +49,7 @@ pub(crate) async fn send_call<A: DeserializeOwned>(
     let kind = forwarded.kind;
     let response = transport.send(datacenter, forwarded).await?;
     let (head, body) = response.into_parts();
-    let body = collect_body(body, ANSWER_BYTES_MAX, COLLECT_MAX).await;
+    let body = collect_body(body, RESPONSE_BYTES_MAX, COLLECT_MAX).await;
     if !head.status.is_success() {
         return Err(ForwardError::from_rejection(&head, &body.unwrap_or_default()));
     }
@@ -59,10 +59,10 @@ pub(crate) async fn send_call<A: DeserializeOwned>(
     };
     let body = body.map_err(|error| match error {
         CollectError::TooLong(_) => {
-            unusable(StatusCode::PAYLOAD_TOO_LARGE, format!("more than {ANSWER_BYTES_MAX} bytes"))
+            unusable(StatusCode::PAYLOAD_TOO_LARGE, format!("more than {RESPONSE_BYTES_MAX} bytes"))
         }
         CollectError::TimedOut | CollectError::Broken(_) => unusable(StatusCode::BAD_GATEWAY, error.to_string()),
     })?;
-    let answer = decode_message(&body).map_err(|error| unusable(StatusCode::BAD_GATEWAY, error.to_string()))?;
-    Ok((answer, body.len()))
+    let reply = decode_message(&body).map_err(|error| unusable(StatusCode::BAD_GATEWAY, error.to_string()))?;
+    Ok((reply, body.len()))
 }

@@ -48,7 +48,7 @@ impl RpcService {
     }
 
     /// Requires `node:write` on the reporting node, which its agent token has.
-    pub(super) fn answer_client_report(
+    pub(super) fn handle_client_report(
         &self,
         body: &[u8],
         caller: &Authority,

@@ -57,7 +57,7 @@ impl EndpointSource for RemoteEndpoints {
 }
 
 impl RpcService {
-    pub(super) async fn answer_endpoints(
+    pub(super) async fn handle_endpoints(
         &self,
         EndpointsCall { request, known, wait_ms }: EndpointsCall,
         caller: Authority,

@@ -127,7 +127,7 @@ impl FeedRequest {
 }
 
 impl RpcService {
-    pub(super) async fn answer_feed(
+    pub(super) async fn handle_feed(
         &self,
         body: &[u8],
         caller: &RemoteCaller,
@@ -146,7 +146,7 @@ impl RpcService {
             let held = received.elapsed();
             let wait = request.wait().saturating_sub(held).min(RECHECK_INTERVAL);
             let seen = match self.feed_view(&request, caller) {
-                Ok(view) if wait.is_zero() || view.has_news(request.cursor.as_ref()) => {
+                Ok(view) if wait.is_zero() || view.has_updates(request.cursor.as_ref()) => {
                     return bounded_response(view.encode(request, held).await?);
                 }
                 Ok(view) => view.state.index(),
@@ -224,7 +224,7 @@ impl FeedView {
         }
     }
 
-    fn has_news(&self, known: Option<&FeedCursor>) -> bool {
+    fn has_updates(&self, known: Option<&FeedCursor>) -> bool {
         let (Some(summaries), Some(known)) = (self.summaries_after(known), known) else { return true };
         self.is_leaderless
             || summaries != SummaryChanges::default()

@@ -47,7 +47,7 @@ pub(crate) enum LookupResponse {
 }
 
 impl RpcService {
-    pub(super) async fn answer_lookup(
+    pub(super) async fn handle_lookup(
         &self,
         request: LookupRequest,
         caller: Authority,

@@ -81,7 +81,7 @@ impl DatacenterTransport for RemoteProvisionalCatalog {
 }
 
 impl RpcService {
-    pub(super) async fn answer_provisional(
+    pub(super) async fn handle_provisional(
         &self,
         request: ProvisionalRequest,
         caller: Authority,

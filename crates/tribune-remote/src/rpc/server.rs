@@ -19,7 +19,7 @@ use super::messages::{
     AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, SliceRequest, decode_message, encode_message,
 };
 use super::slice::SharedSlices;
-use super::{ANSWER_BYTES_MAX, AdmissionWriter, ServiceClientObserver, WAIT_MAX, call_kind};
+use super::{AdmissionWriter, RESPONSE_BYTES_MAX, ServiceClientObserver, WAIT_MAX, call_kind};
 use crate::forward::error::{ForwardError, mark_leaderless, text_response};
 use crate::forward::request::{self, ForwardedRequest};
 use crate::forward::response_body::{RemoteBody, full_body};
@@ -115,7 +115,7 @@ impl RpcService {
     }
 
     /// Serves a call from a node of this datacenter.
-    pub async fn answer_call(
+    pub async fn handle_call(
         &self,
         request: Request<impl Body<Data = Bytes, Error: std::error::Error + 'static>>,
     ) -> Response<RemoteBody> {
@@ -135,8 +135,8 @@ impl RpcService {
             .datacenter()
             .and_then(|name| DatacenterName::new(name.to_lowercase()).ok())
             .filter(|named| *named != self.own);
-        let answered = match (elsewhere, &self.forwarder) {
-            (None, _) => self.answer_locally(call, &forwarded).await,
+        let result = match (elsewhere, &self.forwarder) {
+            (None, _) => self.handle_locally(call, &forwarded).await,
             (Some(_), None) => Err(ForwardError::UnknownDatacenter),
             (Some(datacenter), Some(forwarder)) => match call.local_reason() {
                 Some(text) => Err(ForwardError::refused(StatusCode::FORBIDDEN, text)),
@@ -146,11 +146,11 @@ impl RpcService {
                 }
             },
         };
-        answered.unwrap_or_else(|failure| failure.to_peer())
+        result.unwrap_or_else(|failure| failure.to_peer())
     }
 
     /// Serves a call from a server of another datacenter.
-    pub(crate) async fn answer_datacenter(
+    pub(crate) async fn handle_datacenter(
         &self,
         call: NodeCall,
         forwarded: &ForwardedRequest,
@@ -158,20 +158,20 @@ impl RpcService {
         peer: Option<ClientAddress>,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         match call {
-            NodeCall::AclCopy => self.answer_acl_copy(forwarded, &caller.via).await,
-            NodeCall::Feed => self.answer_feed(&forwarded.body, caller, peer).await,
+            NodeCall::AclCopy => self.handle_acl_copy(forwarded, &caller.via).await,
+            NodeCall::Feed => self.handle_feed(&forwarded.body, caller, peer).await,
             NodeCall::Slice => {
                 // Sameness groups apply only within their datacenter.
                 let request = SliceRequest { with_failover_group: false, ..decode_message(&forwarded.body)? };
-                self.answer_locally(call, &ForwardedRequest { body: encode_message(&request)?, ..forwarded.clone() })
+                self.handle_locally(call, &ForwardedRequest { body: encode_message(&request)?, ..forwarded.clone() })
                     .await
             }
-            call => self.answer_locally(call, forwarded).await,
+            call => self.handle_locally(call, forwarded).await,
         }
     }
 
     /// Caches the remote services that another server of this datacenter names.
-    pub(crate) fn answer_prefetch(&self, body: &[u8]) -> Result<Response<RemoteBody>, ForwardError> {
+    pub(crate) fn handle_prefetch(&self, body: &[u8]) -> Result<Response<RemoteBody>, ForwardError> {
         let wanted: Vec<(DatacenterName, Topic)> = decode_message(body)?;
         self.query_executor.mirror().into_iter().for_each(|mirror| mirror.prefetch(&wanted));
         encoded_response(())
@@ -181,7 +181,7 @@ impl RpcService {
     /// nothing.
     ///
     /// Boxed here, so that it is compiled in this crate.
-    pub(crate) fn answer_locally<'a>(
+    pub(crate) fn handle_locally<'a>(
         &'a self,
         call: NodeCall,
         forwarded: &'a ForwardedRequest,
@@ -189,8 +189,8 @@ impl RpcService {
         Box::pin(async move {
             let body = &forwarded.body;
             if call == NodeCall::Ping {
-                let here = text_response(StatusCode::OK, String::new());
-                return Ok(if self.has_leader() { here } else { mark_leaderless(here) });
+                let response = text_response(StatusCode::OK, String::new());
+                return Ok(if self.has_leader() { response } else { mark_leaderless(response) });
             }
             if call == NodeCall::Endpoints
                 && let Err(error) = self.query_executor.check_caught_up()
@@ -207,22 +207,22 @@ impl RpcService {
             };
             match call {
                 NodeCall::Ping | NodeCall::Authorize => Err(ForwardError::Unreachable),
-                NodeCall::Slice => self.answer_slice(decode_message(body)?, caller).await,
-                NodeCall::Query => self.answer_query(decode_message(body)?, caller).await,
+                NodeCall::Slice => self.handle_slice(decode_message(body)?, caller).await,
+                NodeCall::Query => self.handle_query(decode_message(body)?, caller).await,
                 NodeCall::Propose => {
                     let command: AgentCommand = decode_message(body)?;
                     result_response(self.catalog.propose(command, &caller).await)
                 }
-                NodeCall::Provisional => self.answer_provisional(decode_message(body)?, caller).await,
-                NodeCall::Lookup => self.answer_lookup(decode_message(body)?, caller).await,
-                NodeCall::Endpoints => self.answer_endpoints(decode_message(body)?, caller).await,
-                NodeCall::ReportClients => self.answer_client_report(body, &caller),
+                NodeCall::Provisional => self.handle_provisional(decode_message(body)?, caller).await,
+                NodeCall::Lookup => self.handle_lookup(decode_message(body)?, caller).await,
+                NodeCall::Endpoints => self.handle_endpoints(decode_message(body)?, caller).await,
+                NodeCall::ReportClients => self.handle_client_report(body, &caller),
                 NodeCall::Link | NodeCall::Feed | NodeCall::Prefetch | NodeCall::AclCopy => Err(agent_refusal()),
             }
         })
     }
 
-    async fn answer_query(
+    async fn handle_query(
         &self,
         request: PreparedQueryRequest,
         caller: Authority,
@@ -262,21 +262,19 @@ fn agent_refusal() -> ForwardError {
 }
 
 /// Encodes a result, marking the response as leaderless if there is no leader.
-pub(super) fn result_response<T: Serialize>(
-    answer: Result<T, CallError>,
-) -> Result<Response<RemoteBody>, ForwardError> {
-    let is_leaderless = matches!(answer, Err(CallError::NotSent(_)));
-    let response = encoded_response(answer.map_err(CallErrorMessage::from))?;
+pub(super) fn result_response<T: Serialize>(reply: Result<T, CallError>) -> Result<Response<RemoteBody>, ForwardError> {
+    let is_leaderless = matches!(reply, Err(CallError::NotSent(_)));
+    let response = encoded_response(reply.map_err(CallErrorMessage::from))?;
     Ok(if is_leaderless { mark_leaderless(response) } else { response })
 }
 
-fn encoded_response<T: Serialize>(answer: T) -> Result<Response<RemoteBody>, ForwardError> {
-    bounded_response(encode_message(&answer)?)
+fn encoded_response<T: Serialize>(response: T) -> Result<Response<RemoteBody>, ForwardError> {
+    bounded_response(encode_message(&response)?)
 }
 
 pub(super) fn bounded_response(bytes: Bytes) -> Result<Response<RemoteBody>, ForwardError> {
-    if bytes.len() > ANSWER_BYTES_MAX {
-        let text = format!("the response would be {} bytes, more than the {ANSWER_BYTES_MAX} allowed", bytes.len());
+    if bytes.len() > RESPONSE_BYTES_MAX {
+        let text = format!("the response would be {} bytes, more than the {RESPONSE_BYTES_MAX} allowed", bytes.len());
         return Err(ForwardError::refused(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
     Ok(Response::new(full_body(bytes)))

@@ -37,7 +37,7 @@ struct SharedSliceKey {
 }
 
 impl RpcService {
-    pub(super) async fn answer_slice(
+    pub(super) async fn handle_slice(
         &self,
         request: SliceRequest,
         caller: Authority,

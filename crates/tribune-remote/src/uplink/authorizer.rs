@@ -106,7 +106,7 @@ struct ServerTokens {
 struct KnownAuthority {
     authority: Authority,
     /// The time of the last successful resolution.
-    asked: Instant,
+    resolved_at: Instant,
     /// The time of the last resolution attempt.
     attempted: Instant,
     /// A version that changes whenever the token's permissions change.
@@ -127,7 +127,7 @@ impl ServerTokens {
     async fn resolve(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Authority, AuthorizeError> {
         let started = Instant::now();
         loop {
-            if let Some(result) = self.ask(secret, hold).await.transpose() {
+            if let Some(result) = self.resolve_on_server(secret, hold).await.transpose() {
                 *self.leaderless_since.lock() = None;
                 return result;
             }
@@ -140,31 +140,35 @@ impl ServerTokens {
     }
 
     /// Returns `None` if the server needs a leader to resolve the token, and has none.
-    async fn ask(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Option<Authority>, AuthorizeError> {
+    async fn resolve_on_server(
+        &self,
+        secret: &TokenSecret,
+        hold: HoldPolicy,
+    ) -> Result<Option<Authority>, AuthorizeError> {
         let bearer = Authority::Bearer(secret.clone());
-        let asked = Instant::now();
+        let resolved_at = Instant::now();
         let body = encode_message(&()).map_err(CallError::from)?;
         let call = ForwardedRequest::node_call(NodeCall::Authorize, body, RequestKind::Read).on_authority_of(&bearer);
-        let answer = send_call(&*self.transport, &self.transport.own, ForwardedRequest { hold, ..call }).await;
-        let (answer, _): (Result<AuthorizeResponse, CallErrorMessage>, _) =
-            answer.map_err(|error| CallError::NotSent(error.to_string()))?;
-        if matches!(answer, Err(CallErrorMessage::NoLeader)) {
+        let response = send_call(&*self.transport, &self.transport.own, ForwardedRequest { hold, ..call }).await;
+        let (response, _): (Result<AuthorizeResponse, CallErrorMessage>, _) =
+            response.map_err(|error| CallError::NotSent(error.to_string()))?;
+        if matches!(response, Err(CallErrorMessage::NoLeader)) {
             return Ok(None);
         }
 
-        let authority = answer.map_err(CallError::from)?.into_authority(secret);
+        let authority = response.map_err(CallError::from)?.into_authority(secret);
         match &authority {
-            Ok(authority) => self.store(secret, authority, asked),
+            Ok(authority) => self.store(secret, authority, resolved_at),
             Err(_) => self.known.invalidate(secret),
         }
         authority.map(Some)
     }
 
-    fn store(&self, secret: &TokenSecret, authority: &Authority, asked: Instant) {
+    fn store(&self, secret: &TokenSecret, authority: &Authority, resolved_at: Instant) {
         self.known.entry_by_ref(secret).and_upsert_with(|old| {
             let same = old.map(moka::Entry::into_value).filter(|old| old.authority == *authority);
             let version = same.map_or_else(|| self.next_version.fetch_add(1, Ordering::Relaxed), |old| old.version);
-            KnownAuthority { authority: authority.clone(), asked, attempted: asked, version }
+            KnownAuthority { authority: authority.clone(), resolved_at, attempted: resolved_at, version }
         });
     }
 }
@@ -194,7 +198,7 @@ impl UplinkAuthorizer {
     /// token was never resolved, was rejected, has expired, or is older than `token_ttl` under `down_policy = "deny"`.
     pub(crate) fn token_version(&self, secret: &TokenSecret) -> Option<u64> {
         let known = self.servers.known.get(secret).filter(KnownAuthority::is_valid)?;
-        if known.asked.elapsed() >= self.config.token_ttl {
+        if known.resolved_at.elapsed() >= self.config.token_ttl {
             if self.config.down_policy == DownPolicy::Deny {
                 return None;
             }
@@ -206,7 +210,7 @@ impl UplinkAuthorizer {
     /// Tries once to resolve a token, without holding the request.
     pub(crate) async fn try_resolve(&self, secret: &TokenSecret) {
         // After a failure the token has no version, which is all that the caller needs to know.
-        let _ = self.servers.ask(secret, HoldPolicy::Never).await;
+        let _ = self.servers.resolve_on_server(secret, HoldPolicy::Never).await;
     }
 
     /// Checks a token after a request with it has failed with "ACL not found", which may also be about another token or
@@ -214,7 +218,7 @@ impl UplinkAuthorizer {
     pub(crate) async fn confirm_rejection(&self, secret: &TokenSecret) {
         if *secret != TokenSecret::ANONYMOUS
             && self.servers.known.contains_key(secret)
-            && !matches!(self.servers.ask(secret, HoldPolicy::Never).await, Ok(Some(_)))
+            && !matches!(self.servers.resolve_on_server(secret, HoldPolicy::Never).await, Ok(Some(_)))
         {
             self.servers.known.invalidate(secret);
         }
@@ -239,7 +243,7 @@ impl UplinkAuthorizer {
         let secret = secret.clone();
         refreshes.spawn(async move {
             // If this fails, the first request after another `token_ttl` retries.
-            let _ = servers.ask(&secret, HoldPolicy::WhilePaused).await;
+            let _ = servers.resolve_on_server(&secret, HoldPolicy::WhilePaused).await;
         });
     }
 
@@ -266,23 +270,23 @@ impl Authorizer for UplinkAuthorizer {
     }
 
     fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let known = self.servers.known.get(secret).filter(KnownAuthority::is_valid)?;
-        if known.asked.elapsed() >= self.config.token_ttl {
+        if known.resolved_at.elapsed() >= self.config.token_ttl {
             if self.config.down_policy != DownPolicy::AsyncCache {
                 return None;
             }
             self.refresh(secret, &known);
         }
         self.cache_hits.increment(1);
-        self.resolve_time.record(begun.elapsed().as_secs_f64() * 1e3);
+        self.resolve_time.record(started.elapsed().as_secs_f64() * 1e3);
         Some(known.authority)
     }
 
     async fn wait_for_change(&self, authority: &Authority) {
         let Authority::Token(token) = authority else { return std::future::pending().await };
         loop {
-            let age = self.servers.known.get(&token.secret).map_or(Duration::MAX, |known| known.asked.elapsed());
+            let age = self.servers.known.get(&token.secret).map_or(Duration::MAX, |known| known.resolved_at.elapsed());
             sleep(self.config.token_ttl.saturating_sub(age).max(RECHECK_PAUSE)).await;
             if self.authorize(&token.secret).await.as_ref() != Ok(authority) {
                 return;
@@ -298,16 +302,16 @@ impl Authorizer for UplinkAuthorizer {
         let has_fallback = extends_cache && self.servers.known.contains_key(secret);
         let hold = if has_fallback { HoldPolicy::Never } else { HoldPolicy::WhilePaused };
         self.cache_misses.increment(1);
-        let begun = Instant::now();
+        let started = Instant::now();
         let resolved = self.servers.resolve(secret, hold).await;
-        self.resolve_time.record(begun.elapsed().as_secs_f64() * 1e3);
-        let why = match resolved {
+        self.resolve_time.record(started.elapsed().as_secs_f64() * 1e3);
+        let reason = match resolved {
             Err(AuthorizeError::Call(error)) => error.reason().to_owned(),
             decided => return decided,
         };
         if self.outage_log.lock().admit((), Instant::now()).is_some() {
             let policy = self.config.down_policy.as_str();
-            warn!(reason = %why, down_policy = policy, "failed to resolve token on any server, applying down policy");
+            warn!(%reason, down_policy = policy, "failed to resolve token on any server, applying down policy");
         }
         self.decide_alone(secret)
     }

@@ -71,7 +71,7 @@ impl ServerTransport {
                 result => return result,
             };
             // A blocking query that had reconnected has hit a new outage, so restart the hold timeout.
-            let has_time_left = matches!(request.kind, RequestKind::Wait(wait) if request.begun.elapsed() < wait);
+            let has_time_left = matches!(request.kind, RequestKind::Wait(wait) if request.started.elapsed() < wait);
             if has_time_left && sent.elapsed() > contact_timeout {
                 first_failure = None;
             }
@@ -110,7 +110,7 @@ impl DatacenterTransport for ServerTransport {
         let forwarded = if *datacenter == self.own { forwarded } else { forwarded.with_datacenter(datacenter) };
         let mut request = forwarded.to_balanced()?;
         // The servers hold requests too, and the usual timeout covers only the default.
-        request.answer_timeout += self.hold_timeout.saturating_sub(HOLD_TIMEOUT_DEFAULT);
+        request.response_timeout += self.hold_timeout.saturating_sub(HOLD_TIMEOUT_DEFAULT);
         match self.send_with_hold(datacenter, &request, forwarded.hold).await {
             Ok(response) => match ForwardError::from_response(&response) {
                 Some(failure) => Err(failure),

@@ -78,16 +78,16 @@ impl AclDigests {
 
 /// Returns the changes that make these buckets match the primary datacenter. Each change fits in one proposal. Expired
 /// tokens are not copied; their removal is left to expiry cleanup.
-pub(crate) fn changes_to_copy(there: &[AclBucket], here: &AclTable, now: Timestamp) -> Vec<AclChange> {
-    let numbers: BTreeSet<u16> = there.iter().map(|bucket| bucket.number).collect();
-    let objects = || there.iter().flat_map(|bucket| &bucket.objects).filter(|object| object.is_global());
+pub(crate) fn changes_to_copy(remote: &[AclBucket], local: &AclTable, now: Timestamp) -> Vec<AclChange> {
+    let numbers: BTreeSet<u16> = remote.iter().map(|bucket| bucket.number).collect();
+    let objects = || remote.iter().flat_map(|bucket| &bucket.objects).filter(|object| object.is_global());
     let kept: BTreeSet<AclKey> = objects().map(AclObject::key).collect();
-    let here_only = global_objects(here).map(AclObject::key);
-    let removed = here_only.filter(|key| numbers.contains(&bucket_of(key)) && !kept.contains(key));
+    let local_only = global_objects(local).map(AclObject::key);
+    let removed = local_only.filter(|key| numbers.contains(&bucket_of(key)) && !kept.contains(key));
     let (tokens, others): (Vec<_>, Vec<_>) = removed.partition(|key| matches!(key, AclKey::Token(_)));
     let is_new = |object: &&AclObject| {
         let is_expired = matches!(object, AclObject::Token(token) if token.expires.is_some_and(|ends| ends <= now));
-        let held = here.object(&object.key()).map(|held| held.value.with_hashed_secret());
+        let held = local.object(&object.key()).map(|held| held.value.with_hashed_secret());
         !is_expired && held != Some(object.with_hashed_secret())
     };
     // A policy may restrict a token, so write policies before tokens and remove them after.

@@ -1,5 +1,5 @@
-//! Routing by datacenter. Requests with no `?dc` or the local one pass through unchanged, as do the reads that the local
-//! routes serve from the cache of remote services. All others are forwarded.
+//! Routing by datacenter. Requests with no `?dc` or the local one pass through unchanged, as do the reads that the
+//! local routes serve from the cache of remote services. All others are forwarded.
 
 use std::sync::Arc;
 
@@ -45,7 +45,7 @@ impl DcLayer {
         Self { use_cache, ..self }
     }
 
-    /// Returns whether a request must go to [`DcLayer::answer`] instead of the local routes.
+    /// Returns whether a request must go to [`DcLayer::handle`] instead of the local routes.
     pub fn is_remote(&self, request: &Request) -> bool {
         let Some(query) = remote_query(&self.own, request.uri()) else { return false };
         if request.method() != Method::GET {
@@ -60,13 +60,13 @@ impl DcLayer {
     }
 
     /// Handles a request that concerns other datacenters.
-    pub async fn answer(&self, request: Request) -> axum::response::Response {
+    pub async fn handle(&self, request: Request) -> axum::response::Response {
         let named = remote_datacenter(&self.own, request.uri()).map(|name| name.to_lowercase());
         if named.as_deref() == Some(ALL_DATACENTERS) {
             return ForwardError::refused(StatusCode::BAD_REQUEST, ALL_IS_UNSUPPORTED).to_response().into_response();
         }
         match (named.and_then(|name| DatacenterName::new(name).ok()), &self.forwarder) {
-            (Some(datacenter), Some(forwarder)) => forwarder.answer(&datacenter, request).await.into_response(),
+            (Some(datacenter), Some(forwarder)) => forwarder.handle(&datacenter, request).await.into_response(),
             _ => ForwardError::UnknownDatacenter.to_response().into_response(),
         }
     }
@@ -110,12 +110,12 @@ mod tests {
 
     use super::*;
 
-    async fn ask(uri: &str) -> (u16, String) {
+    async fn fetch(uri: &str) -> (u16, String) {
         let layer = DcLayer::new(DatacenterName::new("dc1").unwrap(), None, Arc::new(NoAccessControl));
         let request = Request::get(uri).body(Body::empty()).unwrap();
         let response = match layer.is_remote(&request) {
             false => request.uri().to_string().into_response(),
-            true => layer.answer(request).await,
+            true => layer.handle(request).await,
         };
         let (head, body) = response.into_parts();
         let body = to_bytes(body, usize::MAX).await.unwrap();
@@ -144,17 +144,17 @@ mod tests {
             "/v1/catalog/services?dc=_all",
             "/v1/health/service/web?datacenter=_ALL",
         ] {
-            assert_eq!(ask(uri).await, (200, uri.to_owned()));
+            assert_eq!(fetch(uri).await, (200, uri.to_owned()));
         }
     }
 
     #[tokio::test]
     async fn dc_all_is_rejected_on_unsupported_endpoints() {
-        assert_eq!(ask("/v1/kv/a?dc=_all").await, (400, ALL_IS_UNSUPPORTED.to_owned()));
+        assert_eq!(fetch("/v1/kv/a?dc=_all").await, (400, ALL_IS_UNSUPPORTED.to_owned()));
         let layer = DcLayer::new(DatacenterName::new("dc1").unwrap(), None, Arc::new(NoAccessControl));
         let write = Request::put("/v1/catalog/services?dc=_all").body(Body::empty()).unwrap();
         assert!(layer.is_remote(&write));
-        assert_eq!(layer.answer(write).await.status(), 400);
+        assert_eq!(layer.handle(write).await.status(), 400);
     }
 
     #[tokio::test]
@@ -168,7 +168,7 @@ mod tests {
             "/v1/health/service/web?cached&dc=dc2",
             "/v1/event/fire/deploy?dc=dc2",
         ] {
-            assert_eq!(ask(uri).await, (500, "No path to datacenter".to_owned()));
+            assert_eq!(fetch(uri).await, (500, "No path to datacenter".to_owned()));
         }
     }
 }

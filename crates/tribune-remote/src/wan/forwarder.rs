@@ -68,7 +68,7 @@ impl Forwarder {
 
     /// Serves a client's request for `datacenter`, from the cache if the client allows it. Failures become responses
     /// with Consul's error messages.
-    pub async fn answer<B>(&self, datacenter: &DatacenterName, request: Request<B>) -> Response<RemoteBody>
+    pub async fn handle<B>(&self, datacenter: &DatacenterName, request: Request<B>) -> Response<RemoteBody>
     where
         B: Body<Data = Bytes>,
         B::Error: std::error::Error + 'static,
@@ -80,7 +80,7 @@ impl Forwarder {
                 Ok(forwarded) => forwarded.resolve_near_agent(None),
                 Err(failure) => return failure.to_response(),
             };
-            self.fetcher.answer(datacenter, forwarded).await
+            self.fetcher.handle(datacenter, forwarded).await
         })
         .await
     }
@@ -273,9 +273,9 @@ impl FederationTransport {
         direct: impl Future<Output = Result<Response<RemoteBody>, CallError>> + Unpin,
         request: &BalancedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        let heard =
-            self.topology.gateways(datacenter).iter().filter_map(|to| self.nodes.last_heard(&to.endpoint)).max();
-        if heard.is_some_and(|heard| heard > request.begun) {
+        let last_contact =
+            self.topology.gateways(datacenter).iter().filter_map(|to| self.nodes.last_received(&to.endpoint)).max();
+        if last_contact.is_some_and(|last_contact| last_contact > request.started) {
             return self.finish_or_relay(datacenter, direct.await, request).await;
         }
         let relayed = pin!(self.send_by_relay(datacenter, self.neighbors(), request));
@@ -314,14 +314,14 @@ impl FederationTransport {
         endpoint: &NodeEndpoint,
         forwarded: ForwardedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        let BalancedRequest { request, kind, answer_timeout, begun, .. } =
+        let BalancedRequest { request, kind, response_timeout, started, .. } =
             self.address(forwarded, &self.topology.route(datacenter)?)?;
         let silence = self.silence_limit(&self.topology.gateways(&endpoint.datacenter));
         let sent = tokio::select! {
             biased;
-            sent = self.nodes.send(endpoint, request, begun + answer_timeout + COLLECT_MAX) => sent,
+            sent = self.nodes.send(endpoint, request, started + response_timeout + COLLECT_MAX) => sent,
             () = self.topology.wait_for_move(datacenter, endpoint) => return Err(ForwardError::Unreachable),
-            () = wait_for_silence(&*self.nodes, endpoint, begun, silence), if kind == RequestKind::Read => {
+            () = wait_for_silence(&*self.nodes, endpoint, started, silence), if kind == RequestKind::Read => {
                 Err(CallError::NotSent("the server is silent".to_owned()))
             }
         };
@@ -333,7 +333,7 @@ impl FederationTransport {
             Ok(response) => match self.check_response(datacenter, response) {
                 // A relay that does not know the datacenter says nothing about its existence.
                 Err(_) => ForwardError::Unreachable,
-                answered => return answered,
+                result => return result,
             },
             Err(CallError::Refused(reason)) => ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, reason),
             Err(error) => ForwardError::from_call(error, kind),
@@ -359,7 +359,7 @@ impl FederationTransport {
             if ForwardError::from_response(&response).is_none() {
                 return self.check_response(datacenter, response);
             }
-            let Some(through) = answering_datacenter(&response).filter(|it| relays.contains(it)) else { break };
+            let Some(through) = responding_datacenter(&response).filter(|it| relays.contains(it)) else { break };
             self.note_failed_relay(&through, datacenter);
             left.retain(|held| held.endpoint.datacenter != through);
         }
@@ -388,8 +388,8 @@ impl FederationTransport {
         self.tokens.may_relay(datacenter) && !self.topology.is_restricted(datacenter)
     }
 
-    fn not_federated(&self, there: &DatacenterName) -> ForwardError {
-        ForwardError::NotFederated { from: self.own.clone(), there: there.clone() }
+    fn not_federated(&self, remote: &DatacenterName) -> ForwardError {
+        ForwardError::NotFederated { from: self.own.clone(), there: remote.clone() }
     }
 
     fn note_failed_relay(&self, through: &DatacenterName, to: &DatacenterName) {
@@ -416,7 +416,7 @@ impl FederationTransport {
 }
 
 /// Returns the datacenter that a response claims to come from.
-pub(crate) fn answering_datacenter(response: &Response<RemoteBody>) -> Option<DatacenterName> {
+pub(crate) fn responding_datacenter(response: &Response<RemoteBody>) -> Option<DatacenterName> {
     let name = response.headers().get(request::FROM_HEADER)?.to_str().ok()?;
     DatacenterName::new(name).ok()
 }

@@ -54,11 +54,11 @@ impl Gateway {
     pub fn router(own: DatacenterName, api: Router, rpc: RpcService, forwarder: Forwarder) -> Router {
         let exports = ExportFilter::new(forwarder.catalog().clone());
         let gateway = Self { api, own, forwarder, rpc, limits: GatewayLimits::default(), exports };
-        Router::new().fallback(answer_request).with_state(Arc::new(gateway))
+        Router::new().fallback(handle_request).with_state(Arc::new(gateway))
     }
 
     /// Checks the peer's certificate and dispatches its request.
-    async fn answer(&self, peer: Option<&PeerIdentity>, request: Request) -> Result<Response, ForwardError> {
+    async fn handle(&self, peer: Option<&PeerIdentity>, request: Request) -> Result<Response, ForwardError> {
         let Some(peer) = peer else {
             return Err(forbidden("requests from other datacenters require TLS with a client certificate".to_owned()));
         };
@@ -71,21 +71,21 @@ impl Gateway {
         let target = RequestTarget::from_path(request.uri().path());
         let call = target.as_ref().and_then(RequestTarget::node_call);
         match call {
-            Some(call @ NodeCall::Link) => return Box::pin(self.answer_unrouted(from, call, request)).await,
+            Some(call @ NodeCall::Link) => return Box::pin(self.handle_unrouted(from, call, request)).await,
             Some(call @ NodeCall::Prefetch) if *from == self.own => {
-                return Box::pin(self.answer_unrouted(from, call, request)).await;
+                return Box::pin(self.handle_unrouted(from, call, request)).await;
             }
             _ => self.require_member(from, call, request.headers())?,
         }
         match target.filter(is_open) {
-            Some(target) => self.answer_member(from, target, request).await,
+            Some(target) => self.handle_member(from, target, request).await,
             None if self.forwarder.topology().is_restricted(from) => Err(RestrictedAccess::denial(from)),
             None => Err(forbidden(format!("{} is not available to other datacenters", request.uri().path()))),
         }
     }
 
     /// Serves a call that is never relayed, and that servers of this datacenter may make.
-    async fn answer_unrouted(
+    async fn handle_unrouted(
         &self,
         from: &DatacenterName,
         call: NodeCall,
@@ -98,9 +98,9 @@ impl Gateway {
             return Err(forbidden(format!("{} is never relayed", call.path())));
         }
         if call == NodeCall::Prefetch {
-            return Ok(self.rpc.answer_prefetch(&forwarded.body)?.into_response());
+            return Ok(self.rpc.handle_prefetch(&forwarded.body)?.into_response());
         }
-        Ok(Response::new(Body::from(self.forwarder.topology().answer_link(from, &forwarded.body).await?)))
+        Ok(Response::new(Body::from(self.forwarder.topology().handle_link(from, &forwarded.body).await?)))
     }
 
     /// Checks that the peer belongs to the cluster that owns the name of another datacenter.
@@ -169,7 +169,7 @@ impl Gateway {
         origin.filter(|origin| topology.route(origin).is_ok()).unwrap_or_else(|| from.clone())
     }
 
-    async fn answer_member(
+    async fn handle_member(
         &self,
         from: &DatacenterName,
         target: RequestTarget,
@@ -208,23 +208,23 @@ impl Gateway {
             return Ok(rejection);
         }
         let forwarded = forwarded.restore_via(&claims.via);
-        let answered = match relayed_to {
+        let result = match relayed_to {
             Some(datacenter) => Box::pin(self.relay(&datacenter, forwarded, &caller, &claims)).await,
             None if claims.to_cluster.is_some_and(|to| topology.identity().is_none_or(|own| own.0 != to)) => {
                 Err(self.not_federated(from))
             }
             None if caller.is_restricted() => {
                 let serve = |forwarded| self.serve(forwarded, &caller, client);
-                return Box::pin(self.exports.answer(caller.origin(), &self.own, forwarded, serve)).await;
+                return Box::pin(self.exports.handle(caller.origin(), &self.own, forwarded, serve)).await;
             }
             None => match self.serve(forwarded, &caller, client).await {
                 // A reload has restricted the caller during its wait.
                 _ if !is_internal && caller.is_restricted() => Err(RestrictedAccess::denial(caller.origin())),
-                answered => answered,
+                result => result,
             },
         };
         drop(permit);
-        answered
+        result
     }
 
     /// Returns the rejection of a request whose relay is restricted or whose origin is not a member. It reports the
@@ -284,7 +284,7 @@ impl Gateway {
         client: Option<ClientAddress>,
     ) -> Result<Response, ForwardError> {
         if let Some(call) = forwarded.target.node_call() {
-            return Ok(Box::pin(self.rpc.answer_datacenter(call, &forwarded, caller, client)).await?.into_response());
+            return Ok(Box::pin(self.rpc.handle_datacenter(call, &forwarded, caller, client)).await?.into_response());
         }
         // The query keeps `dc`, which names this datacenter: a redirect must lead here again.
         let mut request = forwarded.to_request()?.map(Body::from);
@@ -308,10 +308,10 @@ impl PeerClaims {
     }
 }
 
-async fn answer_request(State(gateway): State<Arc<Gateway>>, request: Request) -> Response {
+async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -> Response {
     let peer = request.extensions().get::<PeerIdentity>().cloned();
-    let answered = gateway.answer(peer.as_ref(), request).await;
-    let mut response = answered.unwrap_or_else(|failure| {
+    let result = gateway.handle(peer.as_ref(), request).await;
+    let mut response = result.unwrap_or_else(|failure| {
         let from = peer.map(|peer| peer.datacenter.to_string());
         tracing::debug!(?from, error = %failure, "failed to serve request from another datacenter");
         let response = match failure {

@@ -371,7 +371,7 @@ impl WanTopology for Links {
         self.wait_for(|table| (table.stream_endpoint(datacenter) != Some(endpoint)).then_some(())).await;
     }
 
-    async fn answer_link(&self, from: &DatacenterName, request: &[u8]) -> Result<Bytes, ForwardError> {
+    async fn handle_link(&self, from: &DatacenterName, request: &[u8]) -> Result<Bytes, ForwardError> {
         self.respond(from, request).await
     }
 }

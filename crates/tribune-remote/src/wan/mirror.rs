@@ -153,7 +153,7 @@ impl CatalogMirror {
                     Some(slice) => (slice.last_use, slice.shared_at) = (Some(now), Some(now)),
                     None => {
                         mirror.request(topic);
-                        mirror.ask(now);
+                        mirror.request_refresh(now);
                     }
                 }
             });

@@ -425,12 +425,12 @@ fn result_version(
     topics: &WatchedTopics,
     context: &[Topic],
 ) -> QueryResultVersion {
-    let there = |(found, query): (&FoundRecords, &PreparedQueryDefinition)| {
+    let other = |(found, query): (&FoundRecords, &PreparedQueryDefinition)| {
         (found.datacenter.clone(), found.state.index_of(&service_topic(query)))
     };
     QueryResultVersion {
         index: topics.visible_index(local.state.view(&local.authority)),
-        elsewhere: remote.zip(local.query.as_deref()).map(there),
+        elsewhere: remote.zip(local.query.as_deref()).map(other),
         context: context.iter().map(|topic| local.state.index_of(topic)).max().unwrap_or_default(),
         is_stale: remote.is_some_and(|remote| remote.age.is_some()),
     }

@@ -22,7 +22,7 @@ use tribune_core::{Authority, Catalog, DatacenterName, FoldedName, Index, State,
 use crate::forward::error::ForwardError;
 use crate::forward::request::{ForwardedRequest, RequestKind, TOKEN_HEADER, VIA_HEADER};
 use crate::forward::target::{ApiPath, NodeCall, RequestTarget};
-use crate::rpc::{ANSWER_BYTES_MAX, CallErrorMessage, SliceRequest, SliceResponse, decode_message, encode_message};
+use crate::rpc::{CallErrorMessage, RESPONSE_BYTES_MAX, SliceRequest, SliceResponse, decode_message, encode_message};
 use crate::wan::topology::WanTopology;
 
 /// Set by a relay that restricts the origin of a request.
@@ -154,7 +154,7 @@ impl ExportFilter {
 
     /// Serves a request of `consumer` for datacenter `own` with `serve`, and serves it again if the exports change
     /// before the response is complete.
-    pub(crate) async fn answer<F: Future<Output = Result<Response, ForwardError>>>(
+    pub(crate) async fn handle<F: Future<Output = Result<Response, ForwardError>>>(
         &self,
         consumer: &DatacenterName,
         own: &DatacenterName,
@@ -304,7 +304,7 @@ fn exports_index(state: &State) -> Index {
 }
 
 async fn collect(body: Body) -> Result<Bytes, ForwardError> {
-    to_bytes(body, ANSWER_BYTES_MAX).await.map_err(|error| unfilterable(&error))
+    to_bytes(body, RESPONSE_BYTES_MAX).await.map_err(|error| unfilterable(&error))
 }
 
 fn filter_list(exports: &ConsumerExports<'_>, body: &[u8], layout: Layout) -> Result<Bytes, ForwardError> {

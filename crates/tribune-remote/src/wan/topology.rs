@@ -55,7 +55,7 @@ pub trait WanTopology: EndpointDiscovery {
     async fn wait_for_move(&self, datacenter: &DatacenterName, endpoint: &NodeEndpoint);
 
     /// Serves a link call from a server whose certificate names `from`, and returns the encoded response.
-    async fn answer_link(&self, from: &DatacenterName, request: &[u8]) -> Result<Bytes, ForwardError>;
+    async fn handle_link(&self, from: &DatacenterName, request: &[u8]) -> Result<Bytes, ForwardError>;
 }
 
 /// The ways to reach a datacenter. It is unreachable if there are none.

@@ -12,7 +12,7 @@ use tribune_core::acl::{Access, AccessLevel, AclId, DefaultPolicy, Resource, Rig
 use tribune_core::{Authority, AuthorizeError, Authorizer, CallError, NodeName, TokenAuthority};
 use tribune_remote::{DownPolicy, ForwardingConfig, RpcService, Uplink, UplinkAuthorizerConfig};
 
-use crate::world::{Link, Shelf, World, dc};
+use crate::world::{FakeStore, Link, World, dc};
 
 const ACCESSOR: &str = "6ba7b810-9dad-11d1-80b4-00c04fd430c8";
 const TTL: Duration = Duration::from_secs(30);
@@ -82,23 +82,24 @@ fn agent_of(
     default_policy: DefaultPolicy,
 ) -> (World, Arc<dyn Authorizer>) {
     let world = World::default();
-    let rpc = RpcService::new(server, dc("dc1"), Arc::new(Shelf::default()), None);
+    let rpc = RpcService::new(server, dc("dc1"), Arc::new(FakeStore::default()), None);
     world.put("dc1", "a", move |request: Request<Bytes>| {
         let rpc = rpc.clone();
-        async move { rpc.answer_call(request.map(Full::new)).await }
+        async move { rpc.handle_call(request.map(Full::new)).await }
     });
-    let roads = world.roads("dc1");
-    let roster = world.roster("dc1");
+    let transport = world.transport("dc1");
+    let discovery = world.discovery("dc1");
     let node = NodeName::new("n").unwrap();
     let config = UplinkAuthorizerConfig { default_policy, down_policy, token_ttl: TTL };
     (
         world,
-        Uplink::with_access_control(dc("dc1"), node, roads, roster, ForwardingConfig::default(), config).authorizer(),
+        Uplink::with_access_control(dc("dc1"), node, transport, discovery, ForwardingConfig::default(), config)
+            .authorizer(),
     )
 }
 
 /// Whether the bearer may write `web`.
-async fn ask(authorizer: &Arc<dyn Authorizer>, secret: &str) -> Result<bool, AuthorizeError> {
+async fn may_write(authorizer: &Arc<dyn Authorizer>, secret: &str) -> Result<bool, AuthorizeError> {
     let authority = authorizer.authorize(&TokenSecret::new(secret)).await;
     authority.map(|authority| authority.allows(Resource::Service, "web", Access::Write))
 }
@@ -106,18 +107,18 @@ async fn ask(authorizer: &Arc<dyn Authorizer>, secret: &str) -> Result<bool, Aut
 #[tokio::test(start_paused = true)]
 async fn resolved_token_is_cached_for_ttl_with_accessor() {
     let (world, server, authorizer) = agent(DownPolicy::ExtendCache, DefaultPolicy::Deny);
-    assert_eq!(ask(&authorizer, "known").await, Ok(true));
-    let asked = world.sent().len();
+    assert_eq!(may_write(&authorizer, "known").await, Ok(true));
+    let sent_before = world.sent().len();
     *server.0.lock().unwrap() = Some(AccessLevel::Read);
-    assert_eq!((ask(&authorizer, "known").await, world.sent().len()), (Ok(true), asked));
+    assert_eq!((may_write(&authorizer, "known").await, world.sent().len()), (Ok(true), sent_before));
     tokio::time::sleep(TTL).await;
-    assert_eq!(ask(&authorizer, "known").await, Ok(false));
+    assert_eq!(may_write(&authorizer, "known").await, Ok(false));
     let known = authorizer.cached(&TokenSecret::new("known")).unwrap();
     let refused = known.require(Resource::Service, "web", Access::Write).unwrap_err().to_string();
     assert!(refused.contains(ACCESSOR), "{refused}");
     *server.0.lock().unwrap() = None;
     tokio::time::sleep(TTL).await;
-    assert_eq!(ask(&authorizer, "known").await, Err(AuthorizeError::UnknownToken));
+    assert_eq!(may_write(&authorizer, "known").await, Err(AuthorizeError::UnknownToken));
     assert!(authorizer.cached(&TokenSecret::new("known")).is_none());
 }
 
@@ -134,14 +135,14 @@ async fn down_policy_applies_when_servers_are_unreachable() {
     ] {
         for link in [Link::Cut, Link::Closed, Link::OneWay] {
             let (world, _, authorizer) = agent(policy, default);
-            assert_eq!(ask(&authorizer, "known").await, Ok(true));
+            assert_eq!(may_write(&authorizer, "known").await, Ok(true));
             world.link("dc1", link);
             tokio::time::sleep(TTL).await;
-            let begun = Instant::now();
-            let of_known = ask(&authorizer, "known").await;
+            let started = Instant::now();
+            let of_known = may_write(&authorizer, "known").await;
             let is_held = link != Link::Closed && matches!(policy, DownPolicy::Deny | DownPolicy::Allow);
-            assert_eq!(begun.elapsed() >= Duration::from_secs(2), is_held, "{policy:?} {link:?}");
-            let decided = (of_known, ask(&authorizer, "unknown").await);
+            assert_eq!(started.elapsed() >= Duration::from_secs(2), is_held, "{policy:?} {link:?}");
+            let decided = (of_known, may_write(&authorizer, "unknown").await);
             assert_eq!(decided, (Ok(known), Ok(unknown)), "{policy:?} {default:?} {link:?}");
         }
     }
@@ -150,12 +151,12 @@ async fn down_policy_applies_when_servers_are_unreachable() {
 #[tokio::test(start_paused = true)]
 async fn async_cache_refreshes_in_background() {
     let (_, server, authorizer) = agent(DownPolicy::AsyncCache, DefaultPolicy::Deny);
-    assert_eq!(ask(&authorizer, "known").await, Ok(true));
+    assert_eq!(may_write(&authorizer, "known").await, Ok(true));
     *server.0.lock().unwrap() = None;
     tokio::time::sleep(TTL).await;
-    assert_eq!(ask(&authorizer, "known").await, Ok(true));
+    assert_eq!(may_write(&authorizer, "known").await, Ok(true));
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(ask(&authorizer, "known").await, Err(AuthorizeError::UnknownToken));
+    assert_eq!(may_write(&authorizer, "known").await, Err(AuthorizeError::UnknownToken));
 }
 
 #[tokio::test(start_paused = true)]
@@ -166,24 +167,24 @@ async fn a_new_token_is_resolved_after_a_pause() {
         tokio::time::sleep(Duration::from_secs(5)).await;
         world.link("dc1", Link::Up(Duration::ZERO));
     };
-    assert_eq!(tokio::join!(ask(&authorizer, "known"), heal).0, Ok(true));
+    assert_eq!(tokio::join!(may_write(&authorizer, "known"), heal).0, Ok(true));
 }
 
 #[tokio::test(start_paused = true)]
 async fn down_policy_does_not_apply_during_an_election() {
     let server = Electing(Instant::now() + Duration::from_secs(5));
     let (_world, authorizer) = agent_of(Arc::new(server), DownPolicy::Allow, DefaultPolicy::Deny);
-    assert_eq!(ask(&authorizer, "made-up").await, Err(AuthorizeError::UnknownToken));
+    assert_eq!(may_write(&authorizer, "made-up").await, Err(AuthorizeError::UnknownToken));
 }
 
 #[tokio::test(start_paused = true)]
 async fn tokens_are_held_only_at_the_start_of_a_long_time_without_a_leader() {
     let server = Electing(Instant::now() + Duration::from_secs(60));
     let (world, authorizer) = agent_of(Arc::new(server), DownPolicy::Deny, DefaultPolicy::Deny);
-    assert_eq!(ask(&authorizer, "first").await, Ok(false));
+    assert_eq!(may_write(&authorizer, "first").await, Ok(false));
     let sent = world.sent().len();
     assert!(sent > 1, "the first token was not retried");
-    assert_eq!((ask(&authorizer, "second").await, world.sent().len()), (Ok(false), sent + 1));
+    assert_eq!((may_write(&authorizer, "second").await, world.sent().len()), (Ok(false), sent + 1));
 }
 
 #[tokio::test(start_paused = true)]
@@ -193,17 +194,18 @@ async fn a_report_of_lookups_requires_write_access_to_the_node() {
     for (authorizer, expected) in [(unrestricted, "web 10.0.0.1 DNS 2"), (server, "")] {
         let world = World::default();
         let (observed, reports) = std::sync::mpsc::channel();
-        let rpc = RpcService::new(authorizer, dc("dc1"), Arc::new(Shelf::default()), None).with_client_observer(
+        let rpc = RpcService::new(authorizer, dc("dc1"), Arc::new(FakeStore::default()), None).with_client_observer(
             Arc::new(move |service, address, program, count| {
                 observed.send(format!("{service} {address} {program} {count}")).unwrap();
             }),
         );
         world.put("dc1", "a", move |request: Request<Bytes>| {
             let rpc = rpc.clone();
-            async move { rpc.answer_call(request.map(Full::new)).await }
+            async move { rpc.handle_call(request.map(Full::new)).await }
         });
         let node = NodeName::new("agent-1").unwrap();
-        let uplink = Uplink::new(dc("dc1"), node, world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+        let uplink =
+            Uplink::new(dc("dc1"), node, world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());
         let token = Authority::Bearer(TokenSecret::new("known"));
         let report = async || uplink.report_lookups([10, 0, 0, 1].into(), &token).await;
         assert!(report().await.is_ok() && world.sent().is_empty(), "an empty report was sent");

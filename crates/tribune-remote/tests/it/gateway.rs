@@ -14,18 +14,18 @@ use tribune_net::{PeerIdentity, PeerRole, RemoteBody};
 use tribune_remote::{Gateway, RpcService, WanRoute};
 
 use crate::topology::{cluster_of, direct_route};
-use crate::world::{Link, Shelf, World, answer, ask, dc, get, read};
+use crate::world::{FakeStore, Link, World, dc, fetch, get, ok_response, read};
 
 /// The HTTP service of a datacenter, which echoes its name and the request.
 async fn api(name: &'static str, request: Request<Body>) -> Response<RemoteBody> {
     let uri = request.uri().to_string();
     let body = request.into_body().collect().await.unwrap().to_bytes();
-    answer(&format!("{name} {uri} {}", String::from_utf8_lossy(&body)))
+    ok_response(&format!("{name} {uri} {}", String::from_utf8_lossy(&body)))
 }
 
 fn put_server(world: &World, datacenter: &'static str) {
     let inner = Router::new().fallback(move |request| api(datacenter, request));
-    world.put_server(datacenter, datacenter, Arc::new(Shelf::default()), inner);
+    world.put_server(datacenter, datacenter, Arc::new(FakeStore::default()), inner);
 }
 
 /// Sends a request to a dc2 gateway with the given peer identity.
@@ -37,7 +37,7 @@ async fn call_gateway(role: PeerRole, from: Option<&str>, via: &str, uri: &str) 
     let rpc = RpcService::new(
         Arc::new(tribune_core::NoAccessControl),
         dc("dc2"),
-        Arc::new(Shelf::default()),
+        Arc::new(FakeStore::default()),
         Some(forwarder.clone()),
     );
     let inner = Router::new().fallback(|request| api("dc2", request));
@@ -56,10 +56,10 @@ async fn call_gateway(role: PeerRole, from: Option<&str>, via: &str, uri: &str) 
 
 #[tokio::test(start_paused = true)]
 async fn gateway_accepts_servers_of_federated_datacenters() {
-    let ask = |uri| call_gateway(PeerRole::Server, Some("dc1"), "dc1", uri);
-    assert_eq!(ask("/v1/kv/a?dc=DC2&raw").await, (200, "dc2 /v1/kv/a?dc=DC2&raw ".to_owned()));
-    assert_eq!(ask("/v1/kv/a").await, (200, "dc2 /v1/kv/a ".to_owned()));
-    assert_eq!(ask("/rpc/ping?dc=dc2").await, (200, String::new()));
+    let fetch = |uri| call_gateway(PeerRole::Server, Some("dc1"), "dc1", uri);
+    assert_eq!(fetch("/v1/kv/a?dc=DC2&raw").await, (200, "dc2 /v1/kv/a?dc=DC2&raw ".to_owned()));
+    assert_eq!(fetch("/v1/kv/a").await, (200, "dc2 /v1/kv/a ".to_owned()));
+    assert_eq!(fetch("/rpc/ping?dc=dc2").await, (200, String::new()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -85,7 +85,7 @@ async fn cluster_id_mismatch_is_rejected_in_both_directions() {
             route.relays = vec![dc("dc2")];
         }
         world.topology(viewer).set_route(twin, route);
-        let (status, _, body) = ask(&world.forwarder("dc1"), "dc3", "/v1/kv/a").await;
+        let (status, _, body) = fetch(&world.forwarder("dc1"), "dc3", "/v1/kv/a").await;
         assert_eq!(status, if is_relayed { 500 } else { 403 }, "{viewer}: {body}");
     }
 }
@@ -128,19 +128,19 @@ async fn request_is_relayed_when_direct_link_is_cut() {
     put_server(&world, "dc3");
     world.link_between("dc1", "dc3", Link::Cut);
     let forwarder = world.forwarder("dc1");
-    for most in [3500, 20] {
-        let begun = Instant::now();
-        let (status, headers, body) = ask(&forwarder, "dc3", "/v1/kv/a?raw").await;
+    for limit in [3500, 20] {
+        let started = Instant::now();
+        let (status, headers, body) = fetch(&forwarder, "dc3", "/v1/kv/a?raw").await;
         assert_eq!((status, body.as_str()), (200, "dc3 /v1/kv/a?raw&dc=dc3 "));
         assert!(headers.keys().all(|name| !name.as_str().starts_with("x-tribune")));
-        assert!(begun.elapsed() <= Duration::from_millis(most), "{:?}", begun.elapsed());
+        assert!(started.elapsed() <= Duration::from_millis(limit), "{:?}", started.elapsed());
     }
     let sent = world.sent();
-    let ways: Vec<_> =
+    let hops: Vec<_> =
         sent.iter().map(|sent| (sent.to.as_str(), sent.headers["x-tribune-via"].to_str().unwrap())).collect();
-    assert_eq!(&ways[..2], [("dc2", "dc1"), ("dc3", "dc1,dc2")]);
+    assert_eq!(&hops[..2], [("dc2", "dc1"), ("dc3", "dc1,dc2")]);
     let write = Request::put("/v1/kv/a").body(Full::new(Bytes::from_static(b"v"))).unwrap();
-    let (status, _, body) = read(forwarder.answer(&dc("dc3"), write).await).await;
+    let (status, _, body) = read(forwarder.handle(&dc("dc3"), write).await).await;
     assert_eq!((status, body.as_str()), (200, "dc3 /v1/kv/a?dc=dc3 v"));
 }
 
@@ -153,11 +153,11 @@ async fn unreachable_datacenter_times_out_then_fails_fast() {
     }
     world.link("dc3", Link::Cut);
     let forwarder = world.forwarder("dc1");
-    for most in [7000, 3500, 50, 50] {
-        let begun = Instant::now();
-        let (status, _, body) = ask(&forwarder, "dc3", "/v1/kv/a").await;
+    for limit in [7000, 3500, 50, 50] {
+        let started = Instant::now();
+        let (status, _, body) = fetch(&forwarder, "dc3", "/v1/kv/a").await;
         assert_eq!((status, body.as_str()), (500, "Remote DC has no server currently reachable"));
-        assert!(begun.elapsed() <= Duration::from_millis(most), "{:?}", begun.elapsed());
+        assert!(started.elapsed() <= Duration::from_millis(limit), "{:?}", started.elapsed());
     }
     let farthest = world.sent().iter().map(|sent| sent.headers["x-tribune-via"].len()).max();
     assert_eq!(farthest, Some("dc1".len()), "no request was relayed twice");
@@ -173,7 +173,7 @@ async fn gateway_without_peer_list_is_skipped() {
         let rpc = RpcService::new(
             Arc::new(tribune_core::NoAccessControl),
             dc("dc2"),
-            Arc::new(Shelf::default()),
+            Arc::new(FakeStore::default()),
             Some(forwarder.clone()),
         );
         let gateway = Gateway::router(dc("dc2"), Router::new().fallback(|request| api("dc2", request)), rpc, forwarder);
@@ -191,7 +191,7 @@ async fn gateway_without_peer_list_is_skipped() {
     let forwarder = world.forwarder("dc1");
     for _ in 0..3 {
         // Without another gateway, the client receives the rejection.
-        let (status, _, body) = ask(&forwarder, "dc2", "/v1/kv/a").await;
+        let (status, _, body) = fetch(&forwarder, "dc2", "/v1/kv/a").await;
         assert_eq!(status, 403);
         assert!(body.contains("dc1 is not federated with dc2"), "{body}");
     }
@@ -200,7 +200,7 @@ async fn gateway_without_peer_list_is_skipped() {
         world.link(name, Link::Closed);
     }
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let (status, _, body) = ask(&forwarder, "dc2", "/v1/kv/a").await;
+    let (status, _, body) = fetch(&forwarder, "dc2", "/v1/kv/a").await;
     assert_eq!((status, body.as_str()), (500, "Remote DC has no server currently reachable"));
     for name in ["new1", "new2"] {
         world.link(name, Link::Up(Duration::from_millis(1)));
@@ -208,9 +208,9 @@ async fn gateway_without_peer_list_is_skipped() {
     put_server(&world, "dc2");
     let forwarder = world.forwarder("dc1");
     for _ in 0..20 {
-        let (status, _, body) = ask(&forwarder, "dc2", "/v1/kv/a").await;
+        let (status, _, body) = fetch(&forwarder, "dc2", "/v1/kv/a").await;
         assert_eq!((status, body.as_str()), (200, "dc2 /v1/kv/a?dc=dc2 "));
-        let (status, _, body) = read(world.forwarder("dc1").answer(&dc("dc2"), write()).await).await;
+        let (status, _, body) = read(world.forwarder("dc1").handle(&dc("dc2"), write()).await).await;
         assert_eq!((status, body.as_str()), (200, "dc2 /v1/kv/a?dc=dc2 v"));
     }
 }
@@ -223,7 +223,7 @@ fn slow_gateway(world: &World) -> Router {
     let rpc = RpcService::new(
         Arc::new(tribune_core::NoAccessControl),
         dc("dc2"),
-        Arc::new(Shelf::default()),
+        Arc::new(FakeStore::default()),
         Some(forwarder.clone()),
     );
     let inner = Router::new().fallback(|request: Request<Body>| async move {
@@ -247,26 +247,26 @@ async fn status_of(gateway: Router, via: &'static str, mut request: Request<Body
 #[tokio::test(start_paused = true)]
 async fn request_limits_apply_per_datacenter() {
     let gateway = slow_gateway(&World::default());
-    let ask = |via: &'static str, uri: &'static str| status_of(gateway.clone(), via, get(uri).map(Body::new));
-    let waiting: Vec<_> = (0..5000).map(|_| tokio::spawn(ask("dc1", "/v1/kv/slow?index=1"))).collect();
-    let slow: Vec<_> = (0..4096).map(|_| tokio::spawn(ask("dc1", "/v1/kv/slow"))).collect();
+    let fetch = |via: &'static str, uri: &'static str| status_of(gateway.clone(), via, get(uri).map(Body::new));
+    let waiting: Vec<_> = (0..5000).map(|_| tokio::spawn(fetch("dc1", "/v1/kv/slow?index=1"))).collect();
+    let slow: Vec<_> = (0..4096).map(|_| tokio::spawn(fetch("dc1", "/v1/kv/slow"))).collect();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(ask("dc1", "/v1/kv/a").await, 429);
-    assert_eq!(ask("dc3", "/v1/kv/a").await, 200, "others are not harmed");
-    assert_eq!(ask("dc1", "/rpc/ping").await, 200, "nor are internal calls");
+    assert_eq!(fetch("dc1", "/v1/kv/a").await, 429);
+    assert_eq!(fetch("dc3", "/v1/kv/a").await, 200, "others are not harmed");
+    assert_eq!(fetch("dc1", "/rpc/ping").await, 200, "nor are internal calls");
     for status in futures::future::join_all(slow.into_iter().chain(waiting)).await {
         assert_eq!(status.unwrap(), 200);
     }
-    assert_eq!(ask("dc1", "/v1/kv/a").await, 200);
+    assert_eq!(fetch("dc1", "/v1/kv/a").await, 200);
 }
 
 #[tokio::test(start_paused = true)]
 async fn relayed_requests_count_against_the_limits_of_their_origin() {
     let gateway = slow_gateway(&World::default());
-    let ask = |via: &'static str, uri: &'static str| status_of(gateway.clone(), via, get(uri).map(Body::new));
-    let slow: Vec<_> = (0..4096).map(|_| tokio::spawn(ask("dc3,dc1", "/v1/kv/slow"))).collect();
+    let fetch = |via: &'static str, uri: &'static str| status_of(gateway.clone(), via, get(uri).map(Body::new));
+    let slow: Vec<_> = (0..4096).map(|_| tokio::spawn(fetch("dc3,dc1", "/v1/kv/slow"))).collect();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!((ask("dc3", "/v1/kv/a").await, ask("dc1", "/v1/kv/a").await), (429, 200));
+    assert_eq!((fetch("dc3", "/v1/kv/a").await, fetch("dc1", "/v1/kv/a").await), (429, 200));
     for status in futures::future::join_all(slow).await {
         assert_eq!(status.unwrap(), 200);
     }

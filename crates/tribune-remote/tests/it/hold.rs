@@ -10,31 +10,32 @@ use tokio::time::{Instant, sleep};
 use tribune_core::{Authority, Catalog, NoAccessControl, NodeName, ReadConsistency, Topic};
 use tribune_remote::{ForwardingConfig, RpcService, Uplink};
 
-use crate::world::{Link, Shelf, World, answer, dc, get, read};
+use crate::world::{FakeStore, Link, World, dc, get, ok_response, read};
 
 const UP: Link = Link::Up(Duration::from_millis(1));
 const HOLD: Duration = Duration::from_secs(7);
 
 fn agent_of(servers: usize) -> (World, Uplink) {
     let world = World::default();
-    let state = Arc::new(Shelf::default());
+    let state = Arc::new(FakeStore::default());
     for number in 0..servers {
         let rpc = RpcService::new(Arc::new(NoAccessControl), dc("dc1"), state.clone(), None);
         world.put("dc1", &number.to_string(), move |request: Request<Bytes>| {
             let rpc = rpc.clone();
             async move {
                 if request.uri().path().starts_with("/rpc/") {
-                    return rpc.answer_call(request.map(Full::new)).await;
+                    return rpc.handle_call(request.map(Full::new)).await;
                 }
                 if request.uri().path() == "/v1/kv/blocks" {
                     sleep(Duration::from_secs(60)).await;
                 }
-                answer("done")
+                ok_response("done")
             }
         });
     }
     let node = NodeName::new("agent").unwrap();
-    let uplink = Uplink::new(dc("dc1"), node, world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+    let uplink =
+        Uplink::new(dc("dc1"), node, world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());
     (world, uplink)
 }
 
@@ -43,12 +44,12 @@ fn put() -> Request<Full<Bytes>> {
 }
 
 async fn timed<T>(work: impl Future<Output = T>) -> (T, Duration) {
-    let begun = Instant::now();
-    (work.await, begun.elapsed())
+    let started = Instant::now();
+    (work.await, started.elapsed())
 }
 
 async fn status(uplink: &Uplink, request: Request<Full<Bytes>>) -> u16 {
-    uplink.answer(request).await.status().as_u16()
+    uplink.handle(request).await.status().as_u16()
 }
 
 /// Whether the lookup behind an uncached DNS question succeeds.
@@ -92,8 +93,8 @@ async fn each_request_of_a_long_outage_fails_after_the_hold_timeout() {
     let (world, uplink) = agent_of(3);
     world.link("dc1", Link::Cut);
     for request in [put(), get("/v1/kv/a"), put()] {
-        let ((status, _, body), took) = timed(async { read(uplink.answer(request).await).await }).await;
-        assert_eq!((status, body.as_str(), took.as_secs()), (500, "No known Consul servers", HOLD.as_secs()));
+        let ((status, _, body), elapsed) = timed(async { read(uplink.handle(request).await).await }).await;
+        assert_eq!((status, body.as_str(), elapsed.as_secs()), (500, "No known Consul servers", HOLD.as_secs()));
     }
 }
 
@@ -114,8 +115,8 @@ async fn a_read_with_a_fallback_is_not_held() {
     world.link("dc1", Link::Cut);
     sleep(Duration::from_secs(20)).await;
     for uri in uris {
-        let (status, took) = timed(status(&uplink, get(uri))).await;
-        assert!(status == 200 && took < Duration::from_secs(1), "{uri}: {status} after {took:?}");
+        let (status, elapsed) = timed(status(&uplink, get(uri))).await;
+        assert!(status == 200 && elapsed < Duration::from_secs(1), "{uri}: {status} after {elapsed:?}");
     }
 }
 

@@ -13,12 +13,12 @@ use tribune_api::query_parameters::WaitLimits;
 use tribune_core::{Authority, Catalog, FoldedName, Index, NoAccessControl, NodeName, ReadConsistency, Topic};
 use tribune_remote::{ForwardingConfig, RpcService, Uplink};
 
-use crate::world::{Link, Shelf, World, answer, dc, get, no_leader, read, registration};
+use crate::world::{FakeStore, Link, World, dc, get, no_leader, ok_response, read, registration};
 
 /// Two servers, each with its own state. API requests wait for their `wait` and return the name of the server.
 struct Servers {
     world: World,
-    states: BTreeMap<&'static str, Arc<Shelf>>,
+    states: BTreeMap<&'static str, Arc<FakeStore>>,
     uplink: Uplink,
 }
 
@@ -26,7 +26,7 @@ impl Servers {
     /// The agent prefers `near`.
     async fn start() -> Self {
         let world = World::default();
-        let states = BTreeMap::from(["near", "far"].map(|name| (name, Arc::new(Shelf::default()))));
+        let states = BTreeMap::from(["near", "far"].map(|name| (name, Arc::new(FakeStore::default()))));
         for (&name, state) in &states {
             state.register("web", "n1");
             let rpc = RpcService::new(Arc::new(NoAccessControl), dc("dc1"), state.clone(), None);
@@ -34,12 +34,12 @@ impl Servers {
                 let rpc = rpc.clone();
                 async move {
                     let mut response = if request.uri().path().starts_with("/rpc/") {
-                        rpc.answer_call(request.map(Full::new)).await
+                        rpc.handle_call(request.map(Full::new)).await
                     } else {
                         let query = QueryParameters::parse(request.uri().query().unwrap_or_default()).unwrap();
                         sleep(query.parse_wait(WaitLimits { default: Duration::ZERO, ..Default::default() }).unwrap())
                             .await;
-                        answer(name)
+                        ok_response(name)
                     };
                     rpc.add_leader_hint(&mut response);
                     response
@@ -48,9 +48,10 @@ impl Servers {
         }
         world.link("far", Link::Up(Duration::from_millis(50)));
         let node = NodeName::new("agent").unwrap();
-        let uplink = Uplink::new(dc("dc1"), node, world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+        let uplink =
+            Uplink::new(dc("dc1"), node, world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());
         let servers = Self { world, states, uplink };
-        while servers.answering("/v1/kv/a").await != "near" {}
+        while servers.responding_server("/v1/kv/a").await != "near" {}
         servers
     }
 
@@ -58,20 +59,20 @@ impl Servers {
         *self.states[server].refuses.lock().unwrap() = (!has_leader).then(no_leader);
     }
 
-    async fn answering(&self, uri: &str) -> String {
-        read(self.uplink.answer(get(uri)).await).await.2
+    async fn responding_server(&self, uri: &str) -> String {
+        read(self.uplink.handle(get(uri)).await).await.2
     }
 
     /// Runs `faults` during a one-minute blocking query. Returns the server that responded and the number of attempts.
     async fn wait_through(&self, faults: impl Future<Output = ()>) -> (String, usize) {
-        let begun = Instant::now();
+        let started = Instant::now();
         let before = self.world.sent().len();
         let faults = async {
             sleep(Duration::from_secs(10)).await;
             faults.await;
         };
-        let (server, ()) = tokio::join!(self.answering("/v1/kv/a?stale&index=7&wait=60s"), faults);
-        assert_eq!(begun.elapsed().as_secs(), 60, "moving changed the length of the wait");
+        let (server, ()) = tokio::join!(self.responding_server("/v1/kv/a?stale&index=7&wait=60s"), faults);
+        assert_eq!(started.elapsed().as_secs(), 60, "moving changed the length of the wait");
         (server, self.world.sent().len() - before)
     }
 }
@@ -112,13 +113,13 @@ async fn stale_reads_prefer_a_server_with_a_leader() {
     let servers = Servers::start().await;
     servers.set_leader("near", false);
     for _ in 0..30 {
-        assert_eq!(servers.answering("/v1/kv/a?stale").await, "far");
+        assert_eq!(servers.responding_server("/v1/kv/a?stale").await, "far");
         sleep(Duration::from_secs(1)).await;
     }
     servers.set_leader("far", false);
     let before = servers.world.sent().len();
     for _ in 0..30 {
-        assert!(servers.states.contains_key(&*servers.answering("/v1/kv/a?stale").await));
+        assert!(servers.states.contains_key(&*servers.responding_server("/v1/kv/a?stale").await));
     }
     assert!(servers.world.sent().len() - before <= 31, "reads are sent twice although no server has a leader");
 }

@@ -14,7 +14,7 @@ use tribune_remote::{CatalogMirror, DcLayer, Forwarder, MirrorConfig, MirrorStor
 
 use crate::restriction::export;
 use crate::topology::direct_route;
-use crate::world::{Link, Shelf, World, ask, dc, get, no_leader};
+use crate::world::{FakeStore, Link, World, dc, fetch, get, no_leader};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -25,7 +25,7 @@ pub(crate) struct RunningMirror {
 }
 
 impl RunningMirror {
-    pub(crate) fn start(config: MirrorConfig, home: Arc<Shelf>, forwarder: Forwarder) -> Self {
+    pub(crate) fn start(config: MirrorConfig, home: Arc<FakeStore>, forwarder: Forwarder) -> Self {
         let mirror = CatalogMirror::new(config, home, forwarder);
         let running = mirror.clone();
         Self { mirror, _task: AbortOnDropHandle::new(tokio::spawn(async move { running.run().await })) }
@@ -66,9 +66,9 @@ impl MirrorStore for MemoryMirrorStore {
 }
 
 /// `hub` has one instance each of `web` and `db`.
-fn world() -> (World, Arc<Shelf>) {
+fn world() -> (World, Arc<FakeStore>) {
     let world = World::default();
-    let hub = Arc::new(Shelf::default());
+    let hub = Arc::new(FakeStore::default());
     hub.register("web", "n1");
     hub.register("db", "n2");
     world.put_server("hub", "hub", hub.clone(), Router::new());
@@ -159,7 +159,7 @@ async fn a_silent_link_is_suspected_by_a_read() {
 #[tokio::test(start_paused = true)]
 async fn a_failover_does_not_wait_for_a_leaderless_member_without_the_service() {
     let (world, hub) = world();
-    let office = Arc::new(Shelf::default());
+    let office = Arc::new(FakeStore::default());
     office.register("api", "n1");
     world.put_server("office", "office", office, Router::new());
     let shop = start(&world, config());
@@ -261,7 +261,7 @@ async fn data_that_arrives_too_late_to_be_current_is_returned_with_its_age() {
     // A long round trip extends the time after which the link is silent.
     world.link("hub", Link::Up(SECOND * 4 / 5));
     let forwarder = world.forwarder("shop-1");
-    ask(&forwarder, "hub", "/v1/status/leader").await;
+    fetch(&forwarder, "hub", "/v1/status/leader").await;
     world.link("hub", Link::Up(SECOND * 16 / 5));
     let shop = RunningMirror::start(config(), Arc::default(), forwarder);
     assert!(matches!(shop.count("web").await, Ok((1, Some(_)))));

@@ -14,7 +14,7 @@ use tribune_core::NoAccessControl;
 use tribune_net::{BodyError, remote_body};
 use tribune_remote::DcLayer;
 
-use crate::world::{Link, World, answer, ask, dc, get, read};
+use crate::world::{Link, World, dc, fetch, get, ok_response, read};
 
 const NOW: Duration = Duration::ZERO;
 const UNREACHABLE: &str = "Remote DC has no server currently reachable";
@@ -36,7 +36,7 @@ async fn forwarding_preserves_uri_and_token() {
     for (name, value) in [("x-consul-token", "secret"), ("connection", "close"), ("x-tribune-via", "dc7")] {
         request.headers_mut().insert(name, value.parse().unwrap());
     }
-    let response = layer.answer(request.map(Body::new)).await;
+    let response = layer.handle(request.map(Body::new)).await;
     let (status, headers, body) = read(response).await;
     assert_eq!((status, body.as_str()), (200, "a /v1/kv/a%2fb?dc=DC2&raw"));
     assert!(headers.keys().all(|name| !name.as_str().starts_with("x-tribune")));
@@ -52,7 +52,7 @@ async fn the_long_form_of_dc_is_forwarded_in_the_short_form() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
     let layer = DcLayer::new(dc("dc1"), Some(world.forwarder("dc1")), Arc::new(NoAccessControl));
-    let (_, _, body) = read(layer.answer(get("/v1/kv/a?datacenter=dc2&raw").map(Body::new)).await).await;
+    let (_, _, body) = read(layer.handle(get("/v1/kv/a?datacenter=dc2&raw").map(Body::new)).await).await;
     assert_eq!(body, "a /v1/kv/a?raw&dc=dc2");
 }
 
@@ -61,7 +61,7 @@ async fn request_without_route_is_not_sent() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
     world.topology("dc1").set_relays("dc2", &[]);
-    let (status, _, body) = ask(&world.forwarder("dc1"), "dc2", "/v1/kv/a").await;
+    let (status, _, body) = fetch(&world.forwarder("dc1"), "dc2", "/v1/kv/a").await;
     assert_eq!((status, body.as_str(), world.sent().len()), (500, UNREACHABLE, 0));
 }
 
@@ -70,10 +70,10 @@ async fn a_stall_of_two_seconds_fails_no_request() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
     let forwarder = world.forwarder("dc1");
-    assert_eq!(ask(&forwarder, "dc2", "/v1/kv/a").await.0, 200);
+    assert_eq!(fetch(&forwarder, "dc2", "/v1/kv/a").await.0, 200);
     world.link("dc2", Link::Up(ms(2000)));
     for request in [get("/v1/kv/a"), put("/v1/kv/a"), get("/v1/kv/a?index=5&wait=60s")] {
-        assert_eq!(forwarder.answer(&dc("dc2"), request).await.status(), 200);
+        assert_eq!(forwarder.handle(&dc("dc2"), request).await.status(), 200);
     }
 }
 
@@ -81,10 +81,10 @@ async fn a_stall_of_two_seconds_fails_no_request() {
 async fn unknown_datacenter_fails_immediately() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
-    let begun = Instant::now();
-    let (status, _, body) = ask(&world.forwarder("dc1"), "dc9", "/v1/catalog/nodes").await;
+    let started = Instant::now();
+    let (status, _, body) = fetch(&world.forwarder("dc1"), "dc9", "/v1/catalog/nodes").await;
     assert_eq!((status, body.as_str()), (500, "No path to datacenter"));
-    assert!(begun.elapsed() < ms(10));
+    assert!(started.elapsed() < ms(10));
 }
 
 #[tokio::test(start_paused = true)]
@@ -94,26 +94,26 @@ async fn unreachable_datacenter_times_out_fails_fast_and_recovers() {
     world.put_echo("dc2", "b", NOW);
     let forwarder = world.forwarder("dc1");
     world.link("dc2", Link::Cut);
-    for (method, most) in [("GET", ms(3500)), ("GET", ms(5)), ("PUT", ms(5)), ("WAIT", ms(5))] {
-        let begun = Instant::now();
+    for (method, limit) in [("GET", ms(3500)), ("GET", ms(5)), ("PUT", ms(5)), ("WAIT", ms(5))] {
+        let started = Instant::now();
         let request = match method {
             "PUT" => put("/v1/kv/a"),
             "WAIT" => get("/v1/kv/a?index=5&wait=60s"),
             _ => get("/v1/kv/a"),
         };
-        let (status, _, body) = read(forwarder.answer(&dc("dc2"), request).await).await;
+        let (status, _, body) = read(forwarder.handle(&dc("dc2"), request).await).await;
         assert_eq!((status, body.as_str()), (500, UNREACHABLE), "{method}");
-        assert!(begun.elapsed() <= most, "{method} took {:?}", begun.elapsed());
+        assert!(started.elapsed() <= limit, "{method} took {:?}", started.elapsed());
     }
     for _ in 0..200 {
-        let begun = Instant::now();
-        assert_eq!(ask(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
-        assert!(begun.elapsed() <= ms(5), "no request has to find out again");
+        let started = Instant::now();
+        assert_eq!(fetch(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
+        assert!(started.elapsed() <= ms(5), "no request has to find out again");
         tokio::time::sleep(ms(100)).await;
     }
     world.link("dc2", Link::Up(ms(1)));
     let healed = Instant::now();
-    while ask(&forwarder, "dc2", "/v1/kv/a").await.0 != 200 {
+    while fetch(&forwarder, "dc2", "/v1/kv/a").await.0 != 200 {
         tokio::time::sleep(ms(100)).await;
         assert!(healed.elapsed() < ms(5000));
     }
@@ -125,10 +125,10 @@ async fn writes_and_blocking_queries_detect_dead_link() {
         let world = World::default();
         world.put_echo("dc2", "a", NOW);
         world.link("dc2", Link::Cut);
-        let begun = Instant::now();
-        let (status, _, body) = read(world.forwarder("dc1").answer(&dc("dc2"), request).await).await;
+        let started = Instant::now();
+        let (status, _, body) = read(world.forwarder("dc1").handle(&dc("dc2"), request).await).await;
         assert_eq!((status, body.as_str()), (500, UNREACHABLE));
-        assert!(begun.elapsed() <= ms(3500), "{:?}", begun.elapsed());
+        assert!(started.elapsed() <= ms(3500), "{:?}", started.elapsed());
         assert!(world.sent().is_empty(), "it was certainly not sent");
     }
 }
@@ -141,11 +141,11 @@ async fn slow_gateway_triggers_hedged_request() {
     let forwarder = world.forwarder("dc1");
     world.link("a", Link::Cut);
     for _ in 0..20 {
-        let begun = Instant::now();
-        let (status, _, body) = ask(&forwarder, "dc2", "/v1/kv/a").await;
+        let started = Instant::now();
+        let (status, _, body) = fetch(&forwarder, "dc2", "/v1/kv/a").await;
         assert_eq!(status, 200);
         assert!(body.starts_with("b "), "{body}");
-        assert!(begun.elapsed() < ms(300), "{:?}", begun.elapsed());
+        assert!(started.elapsed() < ms(300), "{:?}", started.elapsed());
     }
 }
 
@@ -153,7 +153,7 @@ async fn slow_gateway_triggers_hedged_request() {
 async fn slow_response_does_not_fail_link() {
     let world = World::default();
     world.put_echo("dc2", "a", ms(4000));
-    let (status, _, body) = ask(&world.forwarder("dc1"), "dc2", "/v1/kv/a").await;
+    let (status, _, body) = fetch(&world.forwarder("dc1"), "dc2", "/v1/kv/a").await;
     assert_eq!((status, body.as_str()), (200, "a /v1/kv/a?dc=dc2"));
     assert_eq!(world.sent().len(), 1);
 }
@@ -164,19 +164,19 @@ async fn local_process_pause_does_not_eject_gateway() {
         let world = World::default();
         world.put("dc2", "a", |_| async {
             tokio::time::sleep(ms(50)).await;
-            answer("awake")
+            ok_response("awake")
         });
         let forwarder = world.forwarder("dc1");
-        let asked = {
+        let pending = {
             let forwarder = forwarder.clone();
             let request = if uri == "a write" { put("/v1/kv/a") } else { get(uri) };
-            tokio::spawn(async move { read(forwarder.answer(&dc("dc2"), request).await).await })
+            tokio::spawn(async move { read(forwarder.handle(&dc("dc2"), request).await).await })
         };
         while world.open() == 0 {
             tokio::task::yield_now().await;
         }
         tokio::time::advance(ms(5000)).await;
-        let (status, _, body) = asked.await.unwrap();
+        let (status, _, body) = pending.await.unwrap();
         assert_eq!((status, body.as_str()), (200, "awake"), "{uri}");
         assert!(forwarder.gateway_statuses(&dc("dc2"))[0].is_available, "{uri}");
     }
@@ -190,16 +190,16 @@ async fn high_latency_causes_no_ejection_or_hedging() {
     world.link("dc2", Link::Up(ms(500)));
     let forwarder = world.forwarder("dc1");
     for at in 0..20 {
-        assert_eq!(ask(&forwarder, "dc2", &format!("/v1/kv/{at}")).await.0, 200);
+        assert_eq!(fetch(&forwarder, "dc2", &format!("/v1/kv/{at}")).await.0, 200);
     }
     let sent = world.sent().len();
     assert!(sent <= 22, "{sent}");
     let links = forwarder.gateway_statuses(&dc("dc2"));
     assert!(links[0].is_available && (ms(400)..ms(600)).contains(&links[0].round_trip.unwrap()));
     world.link("dc2", Link::Cut);
-    let begun = Instant::now();
-    assert_eq!(ask(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
-    assert!(begun.elapsed() <= ms(6000), "{:?}", begun.elapsed());
+    let started = Instant::now();
+    assert_eq!(fetch(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
+    assert!(started.elapsed() <= ms(6000), "{:?}", started.elapsed());
     assert!(!forwarder.gateway_statuses(&dc("dc2"))[0].is_available);
 }
 
@@ -211,7 +211,7 @@ async fn nearest_gateway_receives_most_requests() {
     world.link("far", Link::Up(ms(80)));
     let forwarder = world.forwarder("dc1");
     for at in 0..100 {
-        ask(&forwarder, "dc2", &format!("/v1/kv/{at}")).await;
+        fetch(&forwarder, "dc2", &format!("/v1/kv/{at}")).await;
     }
     let near = world.sent().iter().filter(|sent| sent.to == "near").count();
     assert!(near > 90, "{near}");
@@ -223,7 +223,7 @@ async fn write_with_unknown_outcome_is_not_retried() {
     world.put_echo("dc2", "a", NOW);
     world.put_echo("dc2", "b", NOW);
     world.link("dc2", Link::OneWay);
-    let (status, _, body) = read(world.forwarder("dc1").answer(&dc("dc2"), put("/v1/kv/a")).await).await;
+    let (status, _, body) = read(world.forwarder("dc1").handle(&dc("dc2"), put("/v1/kv/a")).await).await;
     assert_eq!(status, 500);
     assert!(body.contains("the outcome is unknown"), "{body}");
     assert_eq!(world.sent().len(), 1);
@@ -238,12 +238,12 @@ async fn one_lost_response_does_not_eject_only_gateway() {
             world.put_echo("dc2", "a", NOW);
             let forwarder = world.forwarder("dc1");
             world.link("dc2", Link::OneWay);
-            let what = format!("{} {}, then {} {}", lost.method(), lost.uri(), next.method(), next.uri());
+            let description = format!("{} {}, then {} {}", lost.method(), lost.uri(), next.method(), next.uri());
             let lost = Request::builder().method(lost.method()).uri(lost.uri()).body(Full::default()).unwrap();
-            assert_eq!(read(forwarder.answer(&dc("dc2"), lost).await).await.0, 500, "{what}");
+            assert_eq!(read(forwarder.handle(&dc("dc2"), lost).await).await.0, 500, "{description}");
             world.link("dc2", Link::Up(ms(1)));
-            let (status, _, body) = read(forwarder.answer(&dc("dc2"), next).await).await;
-            assert_eq!(status, 200, "{what}: {body}");
+            let (status, _, body) = read(forwarder.handle(&dc("dc2"), next).await).await;
+            assert_eq!(status, 200, "{description}: {body}");
         }
     }
 }
@@ -255,7 +255,7 @@ async fn repeated_lost_responses_eject_gateway() {
     let forwarder = world.forwarder("dc1");
     world.link("dc2", Link::OneWay);
     let sent = async |expected: usize| {
-        assert_eq!(ask(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
+        assert_eq!(fetch(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
         assert_eq!(world.sent().iter().filter(|sent| sent.uri.starts_with("/v1")).count(), expected);
     };
     sent(1).await;
@@ -270,7 +270,7 @@ async fn unsent_write_is_retried_on_next_gateway() {
         world.put_echo("dc2", "a", NOW);
         world.put_echo("dc2", "b", NOW);
         world.link("a", Link::Closed);
-        let (status, _, body) = read(world.forwarder("dc1").answer(&dc("dc2"), put("/v1/kv/a")).await).await;
+        let (status, _, body) = read(world.forwarder("dc1").handle(&dc("dc2"), put("/v1/kv/a")).await).await;
         assert_eq!((status, body.as_str()), (200, "b /v1/kv/a?dc=dc2"));
         assert_eq!(world.sent().len(), 1);
     }
@@ -281,11 +281,11 @@ async fn identical_blocking_queries_are_coalesced() {
     let world = World::default();
     world.put_echo("dc2", "a", ms(60_000));
     let forwarder = world.forwarder("dc1");
-    let begun = Instant::now();
+    let started = Instant::now();
     let uri = "/v1/health/service/web?index=7&wait=60s";
-    let all = futures::future::join_all((0..50).map(|_| ask(&forwarder, "dc2", uri))).await;
+    let all = futures::future::join_all((0..50).map(|_| fetch(&forwarder, "dc2", uri))).await;
     assert!(all.iter().all(|(status, ..)| *status == 200));
-    assert!(begun.elapsed() >= ms(60_000));
+    assert!(started.elapsed() >= ms(60_000));
     assert_eq!(world.sent().len(), 1);
 }
 
@@ -297,7 +297,7 @@ async fn concurrent_identical_reads_send_one_request() {
         let forwarder = world.forwarder("dc1");
         let tasks = (0..1000).map(|_| {
             let forwarder = forwarder.clone();
-            tokio::spawn(async move { ask(&forwarder, "dc2", uri).await.0 })
+            tokio::spawn(async move { fetch(&forwarder, "dc2", uri).await.0 })
         });
         for status in futures::future::join_all(tasks).await {
             assert_eq!(status.unwrap(), 200);
@@ -315,16 +315,16 @@ async fn storm(uri: &'static str) -> (Option<usize>, Duration) {
     let world = World::default();
     world.put_echo("dc2", "a", ms(50));
     let forwarder = world.forwarder("dc1");
-    let begun = Instant::now();
+    let started = Instant::now();
     let tasks: Vec<_> = (0..5000)
         .map(|_| {
             let forwarder = forwarder.clone();
-            tokio::spawn(async move { ask(&forwarder, "dc2", uri).await.0 })
+            tokio::spawn(async move { fetch(&forwarder, "dc2", uri).await.0 })
         })
         .collect();
-    let told = futures::future::join_all(tasks).await;
-    let are_answered = told.into_iter().all(|status| status.unwrap() == 200);
-    (are_answered.then(|| world.sent().len()), begun.elapsed())
+    let responses = futures::future::join_all(tasks).await;
+    let are_answered = responses.into_iter().all(|status| status.unwrap() == 200);
+    (are_answered.then(|| world.sent().len()), started.elapsed())
 }
 
 /// The multi-threaded variant, in which requests do not arrive at exactly the same time.
@@ -332,19 +332,19 @@ async fn storm(uri: &'static str) -> (Option<usize>, Duration) {
 async fn burst_of_identical_reads_sends_few_requests() {
     for uri in ["/v1/health/service/web", "/v1/health/service/web?cached"] {
         let mut storms = 1;
-        let (sent, took) = loop {
+        let (sent, elapsed) = loop {
             match storm(uri).await {
-                (Some(sent), took) => break (sent, took),
+                (Some(sent), elapsed) => break (sent, elapsed),
                 // Only a stall of the test machine this long can cause a false ejection.
-                (None, took) => {
-                    assert!(took >= ms(900) && storms < STORMS, "{uri}: not all succeeded in {took:?}")
+                (None, elapsed) => {
+                    assert!(elapsed >= ms(900) && storms < STORMS, "{uri}: not all succeeded in {elapsed:?}")
                 }
             }
             storms += 1;
         };
         // Each response takes 50 ms, and requests that arrive meanwhile share the next one.
-        let most = if uri.ends_with("cached") { 1 } else { 2 + took.as_millis() / 50 };
-        assert!(sent as u128 <= most, "{uri}: {sent} in {took:?}");
+        let limit = if uri.ends_with("cached") { 1 } else { 2 + elapsed.as_millis() / 50 };
+        assert!(sent as u128 <= limit, "{uri}: {sent} in {elapsed:?}");
     }
 }
 
@@ -371,7 +371,7 @@ async fn distinct_requests_are_not_coalesced() {
         with("x-consul-token", "t"),
     ];
     let to = dc("dc2");
-    futures::future::join_all(requests.into_iter().map(|request| forwarder.answer(&to, request))).await;
+    futures::future::join_all(requests.into_iter().map(|request| forwarder.handle(&to, request))).await;
     assert_eq!(world.sent().len(), 7);
 }
 
@@ -382,7 +382,7 @@ fn put_breaking(world: &World) {
         let breaks = request.uri().path() != "/rpc/ping" && first.swap(false, std::sync::atomic::Ordering::Relaxed);
         async move {
             if !breaks {
-                return answer("whole");
+                return ok_response("whole");
             }
             let half = Ok(Frame::data(Bytes::from_static(b"ha")));
             let end = Err(BodyError::new("the gateway died"));
@@ -395,12 +395,12 @@ fn put_breaking(world: &World) {
 async fn interrupted_response_retries_reads_but_not_writes() {
     let world = World::default();
     put_breaking(&world);
-    let (status, _, body) = ask(&world.forwarder("dc1"), "dc2", "/v1/kv/a").await;
+    let (status, _, body) = fetch(&world.forwarder("dc1"), "dc2", "/v1/kv/a").await;
     assert_eq!((status, body.as_str()), (200, "whole"), "a read is retried");
 
     let world = World::default();
     put_breaking(&world);
-    let response = world.forwarder("dc1").answer(&dc("dc2"), put("/v1/kv/a")).await;
+    let response = world.forwarder("dc1").handle(&dc("dc2"), put("/v1/kv/a")).await;
     assert!(response.into_body().collect().await.is_err(), "a write fails instead of returning a partial body");
     assert_eq!(world.sent().len(), 1);
 }
@@ -409,25 +409,25 @@ async fn interrupted_response_retries_reads_but_not_writes() {
 async fn large_responses_stream_and_stalled_ones_time_out() {
     let world = World::default();
     world.put("dc2", "a", |request: Request<Bytes>| async move {
-        let piece = Bytes::from(vec![b'x'; 1 << 20]);
+        let chunk = Bytes::from(vec![b'x'; 1 << 20]);
         let count = if request.uri().path().ends_with("long") { 20 } else { 1 };
-        let pieces = futures::stream::repeat(piece).take(count).map(|piece| Ok::<_, BodyError>(Frame::data(piece)));
+        let chunks = futures::stream::repeat(chunk).take(count).map(|chunk| Ok::<_, BodyError>(Frame::data(chunk)));
         let silence = futures::stream::pending();
-        let pieces = match count {
-            1 => pieces.chain(silence).boxed(),
-            _ => pieces.boxed(),
+        let chunks = match count {
+            1 => chunks.chain(silence).boxed(),
+            _ => chunks.boxed(),
         };
-        Response::new(remote_body(StreamBody::new(pieces)))
+        Response::new(remote_body(StreamBody::new(chunks)))
     });
     let forwarder = world.forwarder("dc1");
-    let (status, _, body) = ask(&forwarder, "dc2", "/v1/kv/long").await;
+    let (status, _, body) = fetch(&forwarder, "dc2", "/v1/kv/long").await;
     assert_eq!((status, body.len()), (200, 20 << 20));
-    let begun = Instant::now();
-    let (status, _, body) = ask(&forwarder, "dc2", "/v1/kv/endless").await;
+    let started = Instant::now();
+    let (status, _, body) = fetch(&forwarder, "dc2", "/v1/kv/endless").await;
     assert_eq!(status, 500);
     assert!(body.contains("was interrupted"), "{body}");
-    assert!(begun.elapsed() <= Duration::from_secs(61));
-    let streamed = forwarder.answer(&dc("dc2"), get("/v1/snapshot?endless")).await;
+    assert!(started.elapsed() <= Duration::from_secs(61));
+    let streamed = forwarder.handle(&dc("dc2"), get("/v1/snapshot?endless")).await;
     assert!(streamed.into_body().collect().await.is_err());
 }
 
@@ -437,12 +437,12 @@ async fn snapshot_requests_have_long_timeout_and_no_hedging() {
     world.put_echo("dc2", "a", ms(120_000));
     world.put_echo("dc2", "b", ms(120_000));
     let forwarder = world.forwarder("dc1");
-    let save = forwarder.answer(&dc("dc2"), get("/v1/snapshot")).await;
+    let save = forwarder.handle(&dc("dc2"), get("/v1/snapshot")).await;
     assert_eq!(save.status(), 200);
     assert_eq!(world.sent().len(), 1);
     let archive = Full::new(Bytes::from(vec![0; 20 << 20]));
     let restore = Request::put("/v1/snapshot").body(archive).unwrap();
-    assert_eq!(forwarder.answer(&dc("dc2"), restore).await.status(), 200);
+    assert_eq!(forwarder.handle(&dc("dc2"), restore).await.status(), 200);
 }
 
 #[tokio::test(start_paused = true)]
@@ -451,14 +451,14 @@ async fn oversized_request_is_rejected_before_sending() {
     world.put_echo("dc2", "a", NOW);
     let forwarder = world.forwarder("dc1");
     let large = Request::put("/v1/kv/a").body(Full::new(Bytes::from(vec![0; (8 << 20) + 1]))).unwrap();
-    let (status, _, body) = read(forwarder.answer(&dc("dc2"), large).await).await;
+    let (status, _, body) = read(forwarder.handle(&dc("dc2"), large).await).await;
     assert_eq!(status, 413, "{body}");
     let mut many = get("/v1/kv/a");
     for at in 0..101 {
         let name: http::HeaderName = format!("x-{at}").parse().unwrap();
         many.headers_mut().insert(name, "v".parse().unwrap());
     }
-    assert_eq!(read(forwarder.answer(&dc("dc2"), many).await).await.0, 431);
+    assert_eq!(read(forwarder.handle(&dc("dc2"), many).await).await.0, 431);
     assert!(world.sent().is_empty());
 }
 
@@ -467,17 +467,17 @@ async fn read_with_body_is_hedged() {
     let world = World::default();
     for name in ["a", "b"] {
         world.put("dc2", name, move |request: Request<Bytes>| async move {
-            answer(&format!("{name} {}", String::from_utf8_lossy(request.body())))
+            ok_response(&format!("{name} {}", String::from_utf8_lossy(request.body())))
         });
     }
     let forwarder = world.forwarder("dc1");
     world.link("a", Link::Cut);
-    for question in ["one", "two", "three", "four"] {
-        let begun = Instant::now();
-        let request = Request::get("/v1/catalog/nodes").body(Full::new(Bytes::from(question)));
-        let (status, _, body) = read(forwarder.answer(&dc("dc2"), request.unwrap()).await).await;
-        assert_eq!((status, body), (200, format!("b {question}")));
-        assert!(begun.elapsed() < ms(300), "{:?}", begun.elapsed());
+    for payload in ["one", "two", "three", "four"] {
+        let started = Instant::now();
+        let request = Request::get("/v1/catalog/nodes").body(Full::new(Bytes::from(payload)));
+        let (status, _, body) = read(forwarder.handle(&dc("dc2"), request.unwrap()).await).await;
+        assert_eq!((status, body), (200, format!("b {payload}")));
+        assert!(started.elapsed() < ms(300), "{:?}", started.elapsed());
     }
 }
 
@@ -492,20 +492,20 @@ async fn prepared_queries_are_coalesced_per_client_address() {
         let world = World::default();
         world.put("dc2", "a", |request: Request<Bytes>| async move {
             tokio::time::sleep(ms(50)).await;
-            answer(request.headers()["x-forwarded-for"].to_str().unwrap())
+            ok_response(request.headers()["x-forwarded-for"].to_str().unwrap())
         });
         let forwarder = world.forwarder("dc1");
-        let ask_from = |from: &'static str| {
+        let fetch_from = |from: &'static str| {
             let mut request = get(uri);
             request.headers_mut().insert("x-forwarded-for", from.parse().unwrap());
             let forwarder = &forwarder;
-            async move { read(forwarder.answer(&dc("dc2"), request).await).await.2 }
+            async move { read(forwarder.handle(&dc("dc2"), request).await).await.2 }
         };
         let clients = ["10.0.0.1", "10.0.0.2", "10.0.0.1"];
-        let told = futures::future::join_all(clients.map(ask_from)).await;
+        let responses = futures::future::join_all(clients.map(fetch_from)).await;
         assert_eq!(world.sent().len(), expected, "{uri}");
         if expected > 1 {
-            assert_eq!(told, clients, "{uri}");
+            assert_eq!(responses, clients, "{uri}");
         }
     }
 }

@@ -7,26 +7,27 @@
 //! faults are healed and the federation must converge. `scenarios` has the cases that chance does not produce, and
 //! `traffic` measures idle traffic.
 //!
-//! `TRIBUNE_SIM_SEEDS=1000 cargo test --release -p tribune-remote --test it sim::` runs that many seeds, and extends the
-//! long partition to a week. `TRIBUNE_SIM_SEED=17` runs one seed and prints its trace. `TRIBUNE_SIM_FIRST` is the
+//! `TRIBUNE_SIM_SEEDS=1000 cargo test --release -p tribune-remote --test it sim::` runs that many seeds, and extends
+//! the long partition to a week. `TRIBUNE_SIM_SEED=17` runs one seed and prints its trace. `TRIBUNE_SIM_FIRST` is the
 //! first seed.
 //!
 //! The seed determines every event and its timing. Time is Tokio's paused clock, which advances when all tasks are
 //! idle. The seed does not determine the order in which tasks run within one instant, so the network and the
-//! datacenters derive their randomness from the time (see `luck`), and [`the_same_seed_gives_the_same_trace`] verifies
-//! that nothing else depends on that order. TLS, HTTP/2, reverse tunnels and real sockets are not simulated (see the
-//! tests of `tribune-net` and `sockets.rs`), nor are the internals of a datacenter, whose state is a list of versions.
+//! datacenters derive their randomness from the time (see `seeded_random`), and [`the_same_seed_gives_the_same_trace`]
+//! verifies that nothing else depends on that order. TLS, HTTP/2, reverse tunnels and real sockets are not simulated
+//! (see the tests of `tribune-net` and `sockets.rs`), nor are the internals of a datacenter, whose state is a list of
+//! versions.
 
 mod chaos;
 mod client;
-mod fate;
 mod gateway;
-mod luck;
+mod kill_switch;
 mod mirror_reader;
 mod network;
 mod oracle;
 mod random_run;
 mod scenarios;
+mod seeded_random;
 mod site;
 mod traffic;
 mod world;
@@ -44,7 +45,7 @@ const SEEDS: u64 = 4;
 const SHORT: Duration = Duration::from_secs(15);
 
 /// Timeout for one seed on a busy machine. A longer run is a livelock.
-const SEED_PATIENCE: Duration = Duration::from_secs(600);
+const SEED_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
@@ -63,7 +64,7 @@ fn run_all(seeds: impl Iterator<Item = u64>, chaos: Duration, mut done: impl FnM
             running.push_back((seed, ended, thread));
         }
         let Some((seed, ended, thread)) = running.pop_front() else { return };
-        match ended.recv_timeout(SEED_PATIENCE) {
+        match ended.recv_timeout(SEED_TIMEOUT) {
             Ok(outcome) => done(seed, outcome),
             Err(mpsc::RecvTimeoutError::Timeout) => {
                 panic!("seed {seed} does not end; repeat it with TRIBUNE_SIM_SEED={seed}")

@@ -11,7 +11,7 @@ use http_body_util::Full;
 use tribune_core::{Authority, CallError, Catalog, FoldedName, ReadConsistency, State, Topic};
 use tribune_remote::{CatalogCache, CatalogCacheConfig, Forwarder, RpcService};
 
-use crate::world::{Link, Shelf, World, answer, dc};
+use crate::world::{FakeStore, Link, World, dc, ok_response};
 
 fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -21,15 +21,15 @@ fn web() -> Topic {
     Topic::Service(FoldedName::new("web"))
 }
 
-fn world() -> (World, Arc<Shelf>, Forwarder) {
+fn world() -> (World, Arc<FakeStore>, Forwarder) {
     let world = World::default();
-    let shelf = Arc::new(Shelf::default());
-    let inner = Router::new().fallback(|| async { answer("") });
-    world.put_server("dc2", "a", shelf.clone(), inner);
+    let store = Arc::new(FakeStore::default());
+    let inner = Router::new().fallback(|| async { ok_response("") });
+    world.put_server("dc2", "a", store.clone(), inner);
     // A gateway serves only known datacenters.
     world.put_echo("dc1", "home", Duration::ZERO);
     let forwarder = world.forwarder("dc1");
-    (world, shelf, forwarder)
+    (world, store, forwarder)
 }
 
 fn instances(state: &State, service: &str) -> usize {
@@ -48,15 +48,15 @@ fn peek(slices: &CatalogCache) -> Option<Arc<State>> {
 }
 
 /// Whether nothing is known, not even that there is nothing.
-fn is_away<T>(counted: Result<T, CallError>) -> bool {
+fn is_unreachable<T>(counted: Result<T, CallError>) -> bool {
     matches!(counted, Err(CallError::NotSent(_) | CallError::Unknown(_)))
 }
 
 #[tokio::test(start_paused = true)]
 async fn slice_is_fetched_once_and_watched() {
-    let (world, shelf, forwarder) = world();
-    shelf.register("web", "n1");
-    shelf.register("db", "n2");
+    let (world, store, forwarder) = world();
+    store.register("web", "n1");
+    store.register("db", "n2");
     let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
     assert!(peek(&slices).is_none());
     let all = futures::future::join_all((0..200).map(|_| count(&slices))).await;
@@ -65,7 +65,7 @@ async fn slice_is_fetched_once_and_watched() {
     assert_eq!(instances(&state, "db"), 0);
     tokio::time::sleep(secs(1)).await;
     assert_eq!(world.sent().len(), 2, "one fetch and one blocking query");
-    shelf.register("web", "n3");
+    store.register("web", "n3");
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(instances(&peek(&slices).unwrap(), "web"), 2);
     tokio::time::sleep(secs(300)).await;
@@ -76,24 +76,25 @@ async fn slice_is_fetched_once_and_watched() {
 
 #[tokio::test(start_paused = true)]
 async fn callers_of_different_authority_never_share_a_slice() {
-    let (_world, shelf, forwarder) = world();
-    shelf.register("web", "n1");
+    let (_world, store, forwarder) = world();
+    store.register("web", "n1");
     let catalog = forwarder.catalog_cache(CatalogCacheConfig::default()).catalog(dc("dc2"));
     let client = Authority::anonymous();
     let node = Authority::unrestricted();
     let topic = web();
     let stale = ReadConsistency::Stale;
-    let asked = futures::join!(catalog.read(&topic, stale, &client), catalog.read(&topic, stale, &client));
-    assert!(Arc::ptr_eq(&asked.0.unwrap(), &asked.1.unwrap()));
+    let results = futures::join!(catalog.read(&topic, stale, &client), catalog.read(&topic, stale, &client));
+    assert!(Arc::ptr_eq(&results.0.unwrap(), &results.1.unwrap()));
     assert!(catalog.cached(&topic, &client).is_some() && catalog.cached(&topic, &node).is_none());
-    let asked = futures::join!(catalog.read(&Topic::Nodes, stale, &client), catalog.read(&Topic::Nodes, stale, &node));
-    assert!(!Arc::ptr_eq(&asked.0.unwrap(), &asked.1.unwrap()), "concurrent fetches are not shared either");
+    let results =
+        futures::join!(catalog.read(&Topic::Nodes, stale, &client), catalog.read(&Topic::Nodes, stale, &node));
+    assert!(!Arc::ptr_eq(&results.0.unwrap(), &results.1.unwrap()), "concurrent fetches are not shared either");
 }
 
 #[tokio::test(start_paused = true)]
 async fn partition_serves_last_cached_slice() {
-    let (world, shelf, forwarder) = world();
-    shelf.register("web", "n1");
+    let (world, store, forwarder) = world();
+    store.register("web", "n1");
     let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
     assert_eq!(count(&slices).await, Ok(1));
     world.link("dc2", Link::Cut);
@@ -102,8 +103,8 @@ async fn partition_serves_last_cached_slice() {
         assert_eq!(count(&slices).await, Ok(1));
     }
     tokio::time::sleep(secs(120)).await;
-    assert!(is_away(count(&slices).await));
-    shelf.register("web", "n2");
+    assert!(is_unreachable(count(&slices).await));
+    store.register("web", "n2");
     world.link("dc2", Link::Up(Duration::from_millis(1)));
     tokio::time::sleep(secs(5)).await;
     assert_eq!(count(&slices).await, Ok(2));
@@ -119,9 +120,9 @@ async fn unavailable_slice_fails_within_timeout() {
     };
     assert!(matches!(fetch("dc9").await, Err(CallError::Refused(_))));
     world.link("dc2", Link::Up(secs(60)));
-    let begun = tokio::time::Instant::now();
-    assert!(is_away(fetch("dc2").await));
-    assert!(begun.elapsed() <= secs(3));
+    let started = tokio::time::Instant::now();
+    assert!(is_unreachable(fetch("dc2").await));
+    assert!(started.elapsed() <= secs(3));
 }
 
 /// Such a response would report that there are no instances.
@@ -130,22 +131,22 @@ async fn server_without_data_is_skipped() {
     let (world, blank, _) = world();
     blank.is_blank.store(true, Ordering::Relaxed);
     // A new forwarder prefers neither server.
-    let ask = async || count(&world.forwarder("dc1").catalog_cache(CatalogCacheConfig::default())).await;
-    assert!(is_away(ask().await));
-    let shelf = Arc::new(Shelf::default());
-    shelf.register("web", "n1");
-    let inner = Router::new().fallback(|| async { answer("") });
-    world.put_server("dc2", "b", shelf, inner);
+    let fetch = async || count(&world.forwarder("dc1").catalog_cache(CatalogCacheConfig::default())).await;
+    assert!(is_unreachable(fetch().await));
+    let store = Arc::new(FakeStore::default());
+    store.register("web", "n1");
+    let inner = Router::new().fallback(|| async { ok_response("") });
+    world.put_server("dc2", "b", store, inner);
     for _ in 0..20 {
-        assert_eq!(ask().await, Ok(1));
+        assert_eq!(fetch().await, Ok(1));
     }
     assert!(world.sent().iter().filter(|sent| sent.to == "a").count() > 1, "the empty server was tried too");
 }
 
 #[tokio::test(start_paused = true)]
 async fn slice_cache_is_bounded_and_evicts_idle_entries() {
-    let (world, shelf, forwarder) = world();
-    shelf.register("web", "n1");
+    let (world, store, forwarder) = world();
+    store.register("web", "n1");
     let config = CatalogCacheConfig { entries_max: 10, idle_max: secs(60), ..CatalogCacheConfig::default() };
     let slices = forwarder.catalog_cache(config);
     for at in 0..50 {
@@ -166,22 +167,22 @@ async fn slice_cache_is_bounded_and_evicts_idle_entries() {
 
 #[tokio::test(start_paused = true)]
 async fn agents_get_slices_of_other_datacenters_from_their_servers() {
-    let (world, shelf, forwarder) = world();
-    shelf.register("web", "n1");
+    let (world, store, forwarder) = world();
+    store.register("web", "n1");
     let rpc = RpcService::new(
         Arc::new(tribune_core::NoAccessControl),
         dc("dc1"),
-        Arc::new(Shelf::default()),
+        Arc::new(FakeStore::default()),
         Some(forwarder),
     );
     world.put("dc1-agents", "server", move |request: Request<Bytes>| {
         let rpc = rpc.clone();
-        async move { rpc.answer_call(request.map(Full::new)).await }
+        async move { rpc.handle_call(request.map(Full::new)).await }
     });
     let agent = tribune_core::NodeName::new("agent-1").unwrap();
-    let roads = world.roads("dc1");
-    let roster = world.roster("dc1-agents");
-    let uplink = tribune_remote::Uplink::new(dc("dc1-agents"), agent, roads, roster, Default::default());
+    let transport = world.transport("dc1");
+    let discovery = world.discovery("dc1-agents");
+    let uplink = tribune_remote::Uplink::new(dc("dc1-agents"), agent, transport, discovery, Default::default());
     assert_eq!(count(&uplink.catalog_cache()).await, Ok(1));
 }
 
@@ -192,8 +193,8 @@ async fn malformed_slice_is_rejected() {
         ("garbage", || tribune_net::remote_body(Full::new(Bytes::from_static(b"\xc1\xff\x00")))),
         ("half", || {
             let half = http_body::Frame::data(Bytes::from_static(b"\x81\xa2Ok"));
-            let pieces = [Ok(half), Err(tribune_net::BodyError::new("gone"))];
-            tribune_net::remote_body(http_body_util::StreamBody::new(futures::stream::iter(pieces)))
+            let chunks = [Ok(half), Err(tribune_net::BodyError::new("gone"))];
+            tribune_net::remote_body(http_body_util::StreamBody::new(futures::stream::iter(chunks)))
         }),
         ("endless", || {
             let silence = futures::stream::pending::<Result<http_body::Frame<Bytes>, tribune_net::BodyError>>();
@@ -201,13 +202,13 @@ async fn malformed_slice_is_rejected() {
         }),
         ("too long", || tribune_net::remote_body(Full::new(Bytes::from(vec![0; 33 << 20])))),
     ];
-    for (what, body) in bad {
+    for (description, body) in bad {
         let world = World::default();
         world.put("dc2", "a", move |_: Request<Bytes>| async move { http::Response::new(body()) });
         let slices = world.forwarder("dc1").catalog_cache(CatalogCacheConfig::default());
-        let begun = tokio::time::Instant::now();
-        assert!(is_away(count(&slices).await), "{what}");
-        assert!(begun.elapsed() <= secs(3), "{what}");
-        assert_eq!(slices.size(), (0, 0), "{what}");
+        let started = tokio::time::Instant::now();
+        assert!(is_unreachable(count(&slices).await), "{description}");
+        assert!(started.elapsed() <= secs(3), "{description}");
+        assert_eq!(slices.size(), (0, 0), "{description}");
     }
 }

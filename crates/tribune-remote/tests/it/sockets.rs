@@ -24,19 +24,19 @@ use tribune_net::{
 use tribune_remote::{CatalogCacheConfig, Forwarder, ForwardingConfig, Gateway, RpcService};
 
 use crate::topology::StaticTopology;
-use crate::world::{Shelf, ask, dc, get, read};
+use crate::world::{FakeStore, dc, fetch, get, read};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const UNREACHABLE: &str = "Remote DC has no server currently reachable";
 
 fn server(ca: &CertificateAndKey, datacenter: &str) -> TlsCredentials {
     let request = CertificateRequest::new(CertificateHolder::Server, dc(datacenter), "consul");
     let own = ca::issue_certificate(ca, &request).unwrap();
-    let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("{:x}", rand::random::<u64>()));
-    std::fs::create_dir(&folder).unwrap();
+    let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("{:x}", rand::random::<u64>()));
+    std::fs::create_dir(&directory).unwrap();
     let written = |name: &str, text: &str| {
-        std::fs::write(folder.join(name), text).unwrap();
-        Some(folder.join(name))
+        std::fs::write(directory.join(name), text).unwrap();
+        Some(directory.join(name))
     };
     let files = TlsFiles {
         ca_file: written("ca.pem", &ca.certificate),
@@ -45,23 +45,23 @@ fn server(ca: &CertificateAndKey, datacenter: &str) -> TlsCredentials {
         ..TlsFiles::default()
     };
     let credentials = TlsCredentials::load(&files, "consul").unwrap();
-    std::fs::remove_dir_all(folder).unwrap();
+    std::fs::remove_dir_all(directory).unwrap();
     credentials
 }
 
 /// Every datacenter with the address of its one server.
 #[derive(Clone)]
-struct Book(Vec<(DatacenterName, SocketAddr)>);
+struct AddressBook(Vec<(DatacenterName, SocketAddr)>);
 
-impl EndpointDiscovery for Book {
+impl EndpointDiscovery for AddressBook {
     fn gateways(&self, datacenter: &DatacenterName) -> Vec<DiscoveredEndpoint> {
-        let there = self.0.iter().filter(|(name, _)| name == datacenter);
+        let matching = self.0.iter().filter(|(name, _)| name == datacenter);
         let candidate = |(datacenter, address): &(DatacenterName, SocketAddr)| DiscoveredEndpoint {
             name: datacenter.to_string(),
             endpoint: NodeEndpoint { address: *address, datacenter: datacenter.clone() },
             round_trip: None,
         };
-        there.map(candidate).collect()
+        matching.map(candidate).collect()
     }
 
     fn datacenters(&self) -> Vec<DatacenterName> {
@@ -69,9 +69,9 @@ impl EndpointDiscovery for Book {
     }
 }
 
-fn forwarder_of(own: &str, transport: Arc<dyn NodeTransport>, book: Book) -> Forwarder {
+fn forwarder_of(own: &str, transport: Arc<dyn NodeTransport>, book: AddressBook) -> Forwarder {
     let topology = StaticTopology::new(own, Arc::new(book));
-    Forwarder::new(dc(own), Arc::new(Shelf::default()), transport, topology, ForwardingConfig::default())
+    Forwarder::new(dc(own), Arc::new(FakeStore::default()), transport, topology, ForwardingConfig::default())
 }
 
 /// Echoes the request, or returns 20 MB for `/v1/kv/large`.
@@ -85,10 +85,10 @@ async fn api(request: Request<Body>) -> Vec<u8> {
     }
 }
 
-fn gateway(own: &str, tls: &TlsCredentials, book: Book, desk: Arc<Shelf>) -> Router {
-    let road = Arc::new(NodeClient::tls(tls.clone(), true));
-    let forwarder = forwarder_of(own, road, book);
-    let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc(own), desk, Some(forwarder.clone()));
+fn gateway(own: &str, tls: &TlsCredentials, book: AddressBook, store: Arc<FakeStore>) -> Router {
+    let transport = Arc::new(NodeClient::tls(tls.clone(), true));
+    let forwarder = forwarder_of(own, transport, book);
+    let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc(own), store, Some(forwarder.clone()));
     Gateway::router(dc(own), Router::new().fallback(api), rpc, forwarder)
 }
 
@@ -98,8 +98,8 @@ struct Server {
 }
 
 impl Server {
-    async fn start(listener: TcpListener, tls: TlsCredentials, book: Book, desk: Arc<Shelf>) -> Self {
-        let gateway = gateway("dc2", &tls, book, desk);
+    async fn start(listener: TcpListener, tls: TlsCredentials, book: AddressBook, store: Arc<FakeStore>) -> Self {
+        let gateway = gateway("dc2", &tls, book, store);
         let acceptor =
             Acceptor::new(listener, AcceptorLimits::for_nodes()).with_tls(tls, ClientAuth::Server(None)).unwrap();
         let (stop, stopped) = oneshot::channel();
@@ -111,7 +111,7 @@ impl Server {
 
     async fn stop(self) {
         let _ = self.stop.send(());
-        tokio::time::timeout(PATIENCE, self.task).await.unwrap().unwrap();
+        tokio::time::timeout(TIMEOUT, self.task).await.unwrap().unwrap();
     }
 }
 
@@ -120,7 +120,7 @@ async fn listener() -> TcpListener {
 }
 
 /// Returns an address that refuses connections and stays reserved while the socket is held.
-fn nobody() -> (TcpSocket, SocketAddr) {
+fn closed_port() -> (TcpSocket, SocketAddr) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap();
@@ -129,9 +129,9 @@ fn nobody() -> (TcpSocket, SocketAddr) {
 
 /// Returns the first response from dc2. On a stalled machine, a live gateway briefly counts as dead.
 async fn reach(forwarder: &Forwarder, request: impl Fn() -> Request<Full<Bytes>>) -> (u16, String) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let (status, _, body) = read(forwarder.answer(&dc("dc2"), request()).await).await;
+        let (status, _, body) = read(forwarder.handle(&dc("dc2"), request()).await).await;
         if (status, body.as_str()) != (500, UNREACHABLE) || Instant::now() > deadline {
             return (status, body);
         }
@@ -142,34 +142,34 @@ async fn reach(forwarder: &Forwarder, request: impl Fn() -> Request<Full<Bytes>>
 #[tokio::test]
 async fn requests_travel_over_mutual_tls() {
     let ca = ca::create_ca(&CaRequest::default()).unwrap();
-    let there = listener().await;
-    let (_nobody, closed) = nobody();
-    let book = Book(vec![(dc("dc1"), closed), (dc("dc2"), there.local_addr().unwrap()), (dc("dc3"), closed)]);
-    let desk = Arc::new(Shelf::default());
-    desk.register("web", "n1");
-    let server_dc2 = Server::start(there, server(&ca, "dc2"), book.clone(), desk).await;
-    let road = Arc::new(NodeClient::tls(server(&ca, "dc1"), true));
-    let forwarder = forwarder_of("dc1", road, book.clone());
+    let matching = listener().await;
+    let (_reserved, closed) = closed_port();
+    let book = AddressBook(vec![(dc("dc1"), closed), (dc("dc2"), matching.local_addr().unwrap()), (dc("dc3"), closed)]);
+    let store = Arc::new(FakeStore::default());
+    store.register("web", "n1");
+    let server_dc2 = Server::start(matching, server(&ca, "dc2"), book.clone(), store).await;
+    let transport = Arc::new(NodeClient::tls(server(&ca, "dc1"), true));
+    let forwarder = forwarder_of("dc1", transport, book.clone());
 
-    let question = || {
+    let call = || {
         let mut request = get("/v1/kv/a%2fb?dc=dc2&raw");
         request.headers_mut().insert("x-consul-token", "secret".parse().unwrap());
         request
     };
-    let (status, body) = reach(&forwarder, question).await;
+    let (status, body) = reach(&forwarder, call).await;
     assert_eq!((status, body.as_str()), (200, "/v1/kv/a%2fb?dc=dc2&raw secret "));
     let write = || Request::put("/v1/kv/a").body(Full::new(Bytes::from_static(b"value"))).unwrap();
     let (status, body) = reach(&forwarder, write).await;
     assert_eq!((status, body.as_str()), (200, "/v1/kv/a?dc=dc2 none value"));
     let (status, body) = reach(&forwarder, || get("/v1/kv/large")).await;
     assert_eq!((status, body.len()), (200, 20 << 20));
-    let (status, _, body) = ask(&forwarder, "dc3", "/v1/kv/a").await;
+    let (status, _, body) = fetch(&forwarder, "dc3", "/v1/kv/a").await;
     assert_eq!((status, body.as_str()), (500, UNREACHABLE));
 
     let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
     let web = Topic::Service(FoldedName::new("web"));
     let authority = Authority::anonymous();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let state = loop {
         match slices.catalog(dc("dc2")).read(&web, ReadConsistency::Stale, &authority).await {
             Err(CallError::NotSent(_) | CallError::Unknown(_)) if Instant::now() < deadline => {
@@ -182,19 +182,19 @@ async fn requests_travel_over_mutual_tls() {
 
     // An unknown peer with a certificate of our CA, and one that claims to be a server of a known datacenter.
     for (name, text) in [("dc9", "dc9 is not federated with dc2"), ("dc2", "the caller is also in dc2")] {
-        let road = Arc::new(NodeClient::tls(server(&ca, name), true));
-        let known = Book(vec![(dc("dc1"), closed), book.0[1].clone()]);
-        let stranger = forwarder_of(if name == "dc2" { "dc1" } else { name }, road, known);
-        let (status, body) = reach(&stranger, || get("/v1/kv/a")).await;
+        let transport = Arc::new(NodeClient::tls(server(&ca, name), true));
+        let known = AddressBook(vec![(dc("dc1"), closed), book.0[1].clone()]);
+        let foreign = forwarder_of(if name == "dc2" { "dc1" } else { name }, transport, known);
+        let (status, body) = reach(&foreign, || get("/v1/kv/a")).await;
         assert_eq!(status, 403, "{body}");
         assert!(body.contains(text), "{body}");
     }
     let other_ca = ca::create_ca(&CaRequest::default()).unwrap();
-    let road = Arc::new(NodeClient::tls(server(&other_ca, "dc1"), true));
-    let stranger = forwarder_of("dc1", road, book);
-    let (status, _, body) = ask(&stranger, "dc2", "/v1/kv/a").await;
+    let transport = Arc::new(NodeClient::tls(server(&other_ca, "dc1"), true));
+    let foreign = forwarder_of("dc1", transport, book);
+    let (status, _, body) = fetch(&foreign, "dc2", "/v1/kv/a").await;
     assert_eq!((status, body.as_str()), (500, UNREACHABLE));
-    drop((forwarder, slices, stranger));
+    drop((forwarder, slices, foreign));
     server_dc2.stop().await;
 }
 
@@ -203,18 +203,18 @@ async fn requests_travel_over_mutual_tls() {
 async fn outbound_only_datacenter_is_reached_through_tunnel() {
     let ca = ca::create_ca(&CaRequest::default()).unwrap();
     let home = listener().await;
-    let (_wall, closed) = nobody();
-    let book = Book(vec![(dc("dc1"), home.local_addr().unwrap()), (dc("dc2"), closed)]);
-    let road = TwoWayTransport::new(NodeClient::tls(server(&ca, "dc1"), true));
-    let acceptor = Acceptor::new(home, AcceptorLimits::for_nodes()).with_reverse(road.clone());
+    let (_reserved, closed) = closed_port();
+    let book = AddressBook(vec![(dc("dc1"), home.local_addr().unwrap()), (dc("dc2"), closed)]);
+    let transport = TwoWayTransport::new(NodeClient::tls(server(&ca, "dc1"), true));
+    let acceptor = Acceptor::new(home, AcceptorLimits::for_nodes()).with_reverse(transport.clone());
     let acceptor = acceptor.with_tls(server(&ca, "dc1"), ClientAuth::Server(None)).unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
-    let nobody = tower::service_fn(|_| async { Ok::<_, Infallible>(Response::new(Full::new(Bytes::new()))) });
-    let home = tokio::spawn(acceptor.serve(nobody, async {
+    let closed_port = tower::service_fn(|_| async { Ok::<_, Infallible>(Response::new(Full::new(Bytes::new()))) });
+    let home = tokio::spawn(acceptor.serve(closed_port, async {
         let _ = stopped.await;
     }));
-    let forwarder = forwarder_of("dc1", Arc::new(road.clone()), book.clone());
-    assert_eq!(ask(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
+    let forwarder = forwarder_of("dc1", Arc::new(transport.clone()), book.clone());
+    assert_eq!(fetch(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
 
     let tls = server(&ca, "dc2");
     let gateway = gateway("dc2", &tls, book.clone(), Arc::default());
@@ -224,23 +224,23 @@ async fn outbound_only_datacenter_is_reached_through_tunnel() {
         let _ = left.await;
     }));
     let found = async {
-        while ask(&forwarder, "dc2", "/v1/kv/a").await.0 != 200 {
+        while fetch(&forwarder, "dc2", "/v1/kv/a").await.0 != 200 {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, found).await.unwrap();
-    assert_eq!(road.connected_datacenters(), [dc("dc2")]);
+    tokio::time::timeout(TIMEOUT, found).await.unwrap();
+    assert_eq!(transport.connected_datacenters(), [dc("dc2")]);
     let (status, body) = reach(&forwarder, || get("/v1/kv/b")).await;
     assert_eq!((status, body.as_str()), (200, "/v1/kv/b?dc=dc2 none "));
     leave.send(()).unwrap();
-    tokio::time::timeout(PATIENCE, serving).await.unwrap().unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, serving).await.unwrap().unwrap().unwrap();
     let gone = async {
-        while !road.connected_datacenters().is_empty() {
+        while !transport.connected_datacenters().is_empty() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, gone).await.unwrap();
-    assert_eq!(ask(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
+    tokio::time::timeout(TIMEOUT, gone).await.unwrap();
+    assert_eq!(fetch(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
     stop.send(()).unwrap();
-    tokio::time::timeout(PATIENCE, home).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, home).await.unwrap().unwrap();
 }

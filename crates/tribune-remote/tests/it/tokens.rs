@@ -25,14 +25,14 @@ use tribune_remote::{DcLayer, Forwarder, MirrorConfig, PreparedQueryExecutor, Rp
 
 use crate::mirror::RunningMirror;
 use crate::topology::cluster_of;
-use crate::world::{Link, Shelf, World, answer, dc, get, read};
+use crate::world::{FakeStore, Link, World, dc, get, ok_response, read};
 
 fn id(number: u32) -> AclId {
     AclId::new(&format!("{number:08x}-0000-4000-8000-000000000000")).unwrap()
 }
 
 /// Resolves the tokens of a datacenter, and denies by default.
-struct Guard(&'static str, Arc<Shelf>);
+struct Guard(&'static str, Arc<FakeStore>);
 
 #[async_trait]
 impl Authorizer for Guard {
@@ -59,7 +59,7 @@ impl Authorizer for Guard {
 }
 
 /// Stores a policy to see services, and a token for it of the same number.
-fn put_reader(shelf: &Shelf, number: u32, secret: &str, datacenters: &[&str], is_local: bool) {
+fn put_reader(store: &FakeStore, number: u32, secret: &str, datacenters: &[&str], is_local: bool) {
     let policy = AclPolicy {
         id: id(number),
         name: format!("policy-{number}").into(),
@@ -79,30 +79,30 @@ fn put_reader(shelf: &Shelf, number: u32, secret: &str, datacenters: &[&str], is
         created: Timestamp(0),
         expires: None,
     };
-    change(shelf, vec![AclObject::Policy(policy), AclObject::Token(token)], Vec::new());
+    change(store, vec![AclObject::Policy(policy), AclObject::Token(token)], Vec::new());
 }
 
-fn change(shelf: &Shelf, put: Vec<AclObject>, removed: Vec<AclKey>) {
-    assert!(shelf.apply(&Command::Acl(Box::new(AclChange::Copy { put, removed }))).is_change());
+fn change(store: &FakeStore, put: Vec<AclObject>, removed: Vec<AclKey>) {
+    assert!(store.apply(&Command::Acl(Box::new(AclChange::Copy { put, removed }))).is_change());
 }
 
 /// Admits a datacenter by name, with `dc1` as the primary.
-fn admit(shelf: &Shelf, name: &str) {
+fn admit(store: &FakeStore, name: &str) {
     let admission = DatacenterAdmission { datacenter: dc(name), token: None };
-    assert!(shelf.apply(&Command::Acl(Box::new(AclChange::Admit { primary: dc("dc1"), admission }))).is_change());
+    assert!(store.apply(&Command::Acl(Box::new(AclChange::Admit { primary: dc("dc1"), admission }))).is_change());
 }
 
-fn forwarder(world: &World, home: &Arc<Shelf>) -> Forwarder {
-    Forwarder::new(dc("dc1"), home.clone(), world.roads("dc1"), world.topology("dc1"), Default::default())
+fn forwarder(world: &World, home: &Arc<FakeStore>) -> Forwarder {
+    Forwarder::new(dc("dc1"), home.clone(), world.transport("dc1"), world.topology("dc1"), Default::default())
 }
 
-fn share_acl_origin(shelves: &[&Shelf]) {
-    for shelf in shelves {
-        shelf.apply(&FederationChange::SetAclOrigin(cluster_of("dc1")).into());
+fn share_acl_origin(stores: &[&FakeStore]) {
+    for store in stores {
+        store.apply(&FederationChange::SetAclOrigin(cluster_of("dc1")).into());
     }
 }
 
-fn start_mirror(world: &World, home: &Arc<Shelf>) -> RunningMirror {
+fn start_mirror(world: &World, home: &Arc<FakeStore>) -> RunningMirror {
     let config = MirrorConfig { default_policy: Some(DefaultPolicy::Deny), ..MirrorConfig::new(dc("dc1")) };
     RunningMirror::start(config, home.clone(), forwarder(world, home))
 }
@@ -116,7 +116,7 @@ fn with_token(uri: &str, secret: &str) -> Request<Full<Bytes>> {
 #[tokio::test(start_paused = true)]
 async fn local_token_is_not_forwarded() {
     let world = World::default();
-    let home = Arc::new(Shelf::default());
+    let home = Arc::new(FakeStore::default());
     world.put_echo("dc2", "a", Duration::ZERO);
     put_reader(&home, 1, "global", &[], false);
     put_reader(&home, 2, "local", &[], true);
@@ -137,7 +137,7 @@ async fn local_token_is_not_forwarded() {
         // An invalid token is not the same as no token.
         (get("/v1/kv/a?token=a%0A"), Some("invalid")),
     ] {
-        forwarder.answer(&dc("dc2"), request).await;
+        forwarder.handle(&dc("dc2"), request).await;
         let sent = world.sent().pop().unwrap();
         let header = sent.headers.get("x-consul-token").map(|value| value.to_str().unwrap());
         assert_eq!(header, shown, "{}", sent.uri);
@@ -148,35 +148,35 @@ async fn local_token_is_not_forwarded() {
 #[tokio::test(start_paused = true)]
 async fn token_change_invalidates_cached_responses() {
     let world = World::default();
-    let home = Arc::new(Shelf::default());
+    let home = Arc::new(FakeStore::default());
     // With an index, so that it is kept fresh.
     world.put("dc2", "a", |_| async {
-        let mut response = answer("");
+        let mut response = ok_response("");
         response.headers_mut().insert("x-consul-index", 1.into());
         response
     });
     put_reader(&home, 1, "global", &[], false);
     let forwarder = forwarder(&world, &home);
-    let ask_with = async |secret| {
+    let fetch_with = async |secret| {
         let request = with_token("/v1/catalog/nodes?cached", secret);
-        read(forwarder.answer(&dc("dc2"), request).await).await.1["x-cache"].to_str().unwrap().to_owned()
+        read(forwarder.handle(&dc("dc2"), request).await).await.1["x-cache"].to_str().unwrap().to_owned()
     };
-    let ask = async || ask_with("global").await;
-    assert_eq!([ask().await, ask().await, ask().await], ["MISS", "HIT", "HIT"]);
-    assert_eq!(ask_with("another").await, "MISS");
+    let fetch = async || fetch_with("global").await;
+    assert_eq!([fetch().await, fetch().await, fetch().await], ["MISS", "HIT", "HIT"]);
+    assert_eq!(fetch_with("another").await, "MISS");
     change(&home, Vec::new(), vec![AclKey::Policy(id(1))]);
-    assert_eq!([ask().await, ask().await, ask().await], ["MISS", "HIT", "HIT"]);
+    assert_eq!([fetch().await, fetch().await, fetch().await], ["MISS", "HIT", "HIT"]);
     change(&home, Vec::new(), vec![AclKey::Token(id(1))]);
-    assert_eq!(ask().await, "MISS");
+    assert_eq!(fetch().await, "MISS");
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_read_of_the_cache_has_the_permissions_of_its_token() {
     let world = World::default();
-    let home = Arc::new(Shelf::default());
-    let far = Arc::new(Shelf::default());
+    let home = Arc::new(FakeStore::default());
+    let far = Arc::new(FakeStore::default());
     world.put_echo("dc1", "home", Duration::ZERO);
-    let inner = Router::new().fallback(|| async { answer("") });
+    let inner = Router::new().fallback(|| async { ok_response("") });
     world.put_guarded_server("dc2", "far", far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
     home.register("web", "h1");
     far.register("Web", "f1");
@@ -206,8 +206,8 @@ async fn each_read_of_the_cache_has_the_permissions_of_its_token() {
 #[tokio::test(start_paused = true)]
 async fn a_datacenter_that_is_not_admitted_gets_no_feed() {
     let world = World::default();
-    let home = Arc::new(Shelf::default());
-    let far = Arc::new(Shelf::default());
+    let home = Arc::new(FakeStore::default());
+    let far = Arc::new(FakeStore::default());
     world.put_echo("dc1", "home", Duration::ZERO);
     world.put_guarded_server("dc2", "far", far.clone(), Router::new(), Arc::new(Guard("dc2", far.clone())));
     far.register("web", "f1");
@@ -221,7 +221,7 @@ async fn a_datacenter_that_is_not_admitted_gets_no_feed() {
 async fn a_restricted_datacenter_that_denies_its_feed_gets_no_token() {
     for is_restricted in [false, true] {
         let world = World::default();
-        let far = Arc::new(Shelf::default());
+        let far = Arc::new(FakeStore::default());
         world.put_echo("dc1", "home", Duration::ZERO);
         world.put_guarded_server("dc2", "far", far.clone(), Router::new(), Arc::new(Guard("dc2", far.clone())));
         far.register("web", "f1");
@@ -239,24 +239,24 @@ async fn a_restricted_datacenter_that_denies_its_feed_gets_no_token() {
 #[tokio::test(start_paused = true)]
 async fn a_datacenter_that_is_not_admitted_sees_no_token_as_target_or_as_relay() {
     let world = World::default();
-    let home = Arc::new(Shelf::default());
+    let home = Arc::new(FakeStore::default());
     world.put_echo("edge", "e", Duration::ZERO);
     world.put_echo("dc2", "a", Duration::ZERO);
     put_reader(&home, 1, "global", &[], false);
     admit(&home, "dc2");
     let forwarder = forwarder(&world, &home);
     let shown_in = async |name| {
-        forwarder.answer(&dc(name), with_token("/v1/kv/a", "global")).await;
+        forwarder.handle(&dc(name), with_token("/v1/kv/a", "global")).await;
         world.sent().pop().unwrap().headers.contains_key("x-consul-token")
     };
     assert_eq!((shown_in("dc2").await, shown_in("edge").await), (true, false));
-    forwarder.answer(&dc("dc2"), with_token("/v1/status/leader", "global")).await;
+    forwarder.handle(&dc("dc2"), with_token("/v1/status/leader", "global")).await;
     assert!(!world.sent().pop().unwrap().headers.contains_key("x-consul-token"), "a route that needs no token got one");
     home.is_blank.store(true, std::sync::atomic::Ordering::Relaxed);
-    assert_eq!(forwarder.answer(&dc("edge"), with_token("/v1/kv/a", "global")).await.status(), 500);
+    assert_eq!(forwarder.handle(&dc("edge"), with_token("/v1/kv/a", "global")).await.status(), 500);
     home.is_blank.store(false, std::sync::atomic::Ordering::Relaxed);
     world.link("a", Link::Closed);
-    let status = async || forwarder.answer(&dc("dc2"), with_token("/v1/kv/a", "global")).await.status();
+    let status = async || forwarder.handle(&dc("dc2"), with_token("/v1/kv/a", "global")).await.status();
     assert_eq!(status().await, 500);
     admit(&home, "edge");
     assert_eq!(status().await, 200);
@@ -275,10 +275,10 @@ fn query(name: &str, token: &str) -> Command {
 #[tokio::test(start_paused = true)]
 async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
     let world = World::default();
-    let home = Arc::new(Shelf::default());
-    let far = Arc::new(Shelf::default());
+    let home = Arc::new(FakeStore::default());
+    let far = Arc::new(FakeStore::default());
     world.put_echo("dc1", "home", Duration::ZERO);
-    let inner = Router::new().fallback(|| async { answer("") });
+    let inner = Router::new().fallback(|| async { ok_response("") });
     world.put_guarded_server("dc2", "far", far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
     far.register("web", "f1");
     put_reader(&home, 1, "everywhere", &[], false);
@@ -304,8 +304,8 @@ async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
 #[tokio::test(start_paused = true)]
 async fn token_deletion_fails_pending_wait() {
     let world = World::default();
-    let far = Arc::new(Shelf::default());
-    let inner = Router::new().fallback(|| async { answer("") });
+    let far = Arc::new(FakeStore::default());
+    let inner = Router::new().fallback(|| async { ok_response("") });
     world.put_guarded_server("dc2", "far", far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
     world.put_echo("dc1", "home", Duration::ZERO);
     far.register("web", "f1");
@@ -321,20 +321,20 @@ async fn token_deletion_fails_pending_wait() {
         change(&far, Vec::new(), vec![AclKey::Token(id(1))]);
         far.register("web", "f2");
     };
-    let (answered, ()) = tokio::join!(waiting, ending);
-    assert!(answered.unwrap_err().reason().ends_with("ACL not found"));
+    let (result, ()) = tokio::join!(waiting, ending);
+    assert!(result.unwrap_err().reason().ends_with("ACL not found"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn local_nodes_cannot_call_acl_replication_or_feed() {
     let world = World::default();
-    let home = Arc::new(Shelf::default());
+    let home = Arc::new(FakeStore::default());
     world.put_echo("dc2", "a", Duration::ZERO);
     let rpc =
         RpcService::new(Arc::new(Guard("dc1", home.clone())), dc("dc1"), home.clone(), Some(forwarder(&world, &home)));
     for uri in ["/rpc/acl-copy", "/rpc/acl-copy?dc=dc1", "/rpc/acl-copy?dc=dc2", "/rpc/feed?dc=dc2"] {
         let request = Request::post(uri).body(Full::new(Bytes::new())).unwrap();
-        let (status, _, body) = read(rpc.answer_call(request).await).await;
+        let (status, _, body) = read(rpc.handle_call(request).await).await;
         assert_eq!(status, 403, "{uri}: {body}");
     }
     assert!(world.sent().is_empty());

@@ -123,7 +123,7 @@ impl WanTopology for StaticTopology {
         }
     }
 
-    async fn answer_link(&self, from: &DatacenterName, _: &[u8]) -> Result<Bytes, ForwardError> {
+    async fn handle_link(&self, from: &DatacenterName, _: &[u8]) -> Result<Bytes, ForwardError> {
         Ok(format!("link from {from}").into())
     }
 }

@@ -14,54 +14,55 @@ use tribune_core::{
 use tribune_net::mark_leaderless;
 use tribune_remote::{ForwardingConfig, RpcService, Uplink};
 
-use crate::world::{Link, Shelf, World, answer, dc, get, no_leader, read, registration};
+use crate::world::{FakeStore, Link, World, dc, get, no_leader, ok_response, read, registration};
 
 fn agent() -> NodeName {
     NodeName::new("agent-1").unwrap()
 }
 
 /// Creates two dc1 servers that share one state and serve their RPC ports.
-fn world() -> (World, Arc<Shelf>, Uplink) {
+fn world() -> (World, Arc<FakeStore>, Uplink) {
     let world = World::default();
-    let shelf = Arc::new(Shelf::default());
+    let store = Arc::new(FakeStore::default());
     for name in ["a", "b"] {
-        let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc("dc1"), shelf.clone(), None);
+        let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc("dc1"), store.clone(), None);
         world.put("dc1", name, move |request: Request<Bytes>| {
             let rpc = rpc.clone();
             async move {
                 if request.uri().path().starts_with("/rpc/") {
-                    return rpc.answer_call(request.map(Full::new)).await;
+                    return rpc.handle_call(request.map(Full::new)).await;
                 }
-                answer(&format!("{name} {}", request.uri()))
+                ok_response(&format!("{name} {}", request.uri()))
             }
         });
     }
-    let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
-    (world, shelf, uplink)
+    let uplink =
+        Uplink::new(dc("dc1"), agent(), world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());
+    (world, store, uplink)
 }
 
 #[tokio::test(start_paused = true)]
 async fn uplink_forwards_requests_unchanged() {
     let (world, _, uplink) = world();
     for uri in ["/v1/kv/a?raw", "/v1/catalog/nodes?dc=dc1&stale", "/v1/catalog/nodes?dc=dc2"] {
-        let (status, _, body) = read(uplink.answer(get(uri)).await).await;
+        let (status, _, body) = read(uplink.handle(get(uri)).await).await;
         assert_eq!((status, &body[2..]), (200, uri));
     }
     assert_eq!(world.sent().len(), 3);
-    let (_, _, body) = read(uplink.answer(get("/v1/catalog/nodes?near=_agent")).await).await;
+    let (_, _, body) = read(uplink.handle(get("/v1/catalog/nodes?near=_agent")).await).await;
     assert!(body.ends_with("?near=agent-1"), "{body}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn proposal_is_sent_once_and_reports_outcome() {
-    let (world, shelf, uplink) = world();
+    let (world, store, uplink) = world();
     let command = registration("web", "n1");
     let propose = async |command| uplink.catalog().propose(command, &Authority::unrestricted()).await;
     assert_eq!(propose(command.clone()).await, Ok(CommandOutcome::Applied));
     assert_eq!(propose(command.clone()).await, Ok(CommandOutcome::Unchanged));
-    *shelf.refuses.lock().unwrap() = Some(no_leader());
+    *store.refuses.lock().unwrap() = Some(no_leader());
     assert_eq!(propose(command.clone()).await, Err(no_leader()));
-    *shelf.refuses.lock().unwrap() = None;
+    *store.refuses.lock().unwrap() = None;
     let before = world.sent().len();
     world.link("dc1", Link::OneWay);
     assert!(matches!(propose(registration("web", "n2")).await, Err(CallError::Unknown(_))));
@@ -74,15 +75,15 @@ async fn proposal_is_sent_once_and_reports_outcome() {
 /// With a client agent's certificate, or from anywhere where there is no TLS, this once had no session ever end again.
 #[tokio::test]
 async fn server_only_commands_are_rejected_from_agents() {
-    let shelf = Arc::new(Shelf::default());
-    shelf.register("web", "n1");
-    let before = shelf.newest();
-    let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc("dc1"), shelf.clone(), None);
+    let store = Arc::new(FakeStore::default());
+    store.register("web", "n1");
+    let before = store.newest();
+    let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc("dc1"), store.clone(), None);
     let propose = async |command: &Command| {
         let body = Full::new(Bytes::from(rmp_serde::to_vec_named(command).unwrap()));
-        let answer = rpc.answer_call(Request::post("/rpc/propose").body(body).unwrap()).await;
-        let status = answer.status().as_u16();
-        let body = answer.into_body().collect().await.unwrap();
+        let response = rpc.handle_call(Request::post("/rpc/propose").body(body).unwrap()).await;
+        let status = response.status().as_u16();
+        let body = response.into_body().collect().await.unwrap();
         (status, String::from_utf8_lossy(&body.to_bytes()).into_owned())
     };
     let node = NodeName::new("n1").unwrap();
@@ -99,7 +100,7 @@ async fn server_only_commands_are_rejected_from_agents() {
         let (status, body) = propose(&command).await;
         assert_eq!(status, 400, "{command:?}: {body}");
     }
-    assert_eq!(shelf.newest(), before);
+    assert_eq!(store.newest(), before);
     // Agent commands have the same encoding as `Command`.
     let target = AgentDeregistrationTarget::Check(CheckId::new("c").unwrap());
     for command in
@@ -115,43 +116,43 @@ async fn server_only_commands_are_rejected_from_agents() {
 fn with_leaderless(leaderless: &'static [&'static str]) -> (World, Uplink) {
     let world = World::default();
     for name in ["a", "b"] {
-        let shelf = Arc::new(Shelf::default());
+        let store = Arc::new(FakeStore::default());
         let is_leaderless = leaderless.contains(&name);
-        *shelf.refuses.lock().unwrap() = is_leaderless.then(no_leader);
-        let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc("dc1"), shelf, None);
+        *store.refuses.lock().unwrap() = is_leaderless.then(no_leader);
+        let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc("dc1"), store, None);
         world.put("dc1", name, move |request: Request<Bytes>| {
             let rpc = rpc.clone();
             async move {
                 if request.uri().path().starts_with("/rpc/") {
-                    return rpc.answer_call(request.map(Full::new)).await;
+                    return rpc.handle_call(request.map(Full::new)).await;
                 }
                 if !is_leaderless {
-                    return answer("written");
+                    return ok_response("written");
                 }
                 tokio::time::sleep(Duration::from_secs(7)).await;
-                let mut refusal = answer("No cluster leader");
+                let mut refusal = ok_response("No cluster leader");
                 *refusal.status_mut() = http::StatusCode::INTERNAL_SERVER_ERROR;
                 mark_leaderless(refusal)
             }
         });
     }
     let config = ForwardingConfig { seed: 1, ..ForwardingConfig::default() };
-    let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), config);
+    let uplink = Uplink::new(dc("dc1"), agent(), world.transport("dc1"), world.discovery("dc1"), config);
     (world, uplink)
 }
 
 /// Performs a read that any server can serve.
-async fn look(uplink: &Uplink) {
+async fn read_from_any_server(uplink: &Uplink) {
     let looking = uplink.catalog();
     looking.wait_for_change(&Topic::Nodes, Index(0), Duration::ZERO, &Authority::anonymous()).await.unwrap();
 }
 
 async fn write(uplink: &Uplink) -> (u16, String, Duration) {
-    let begun = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let (status, headers, body) =
-        read(uplink.answer(Request::put("/v1/kv/a").body(Full::<Bytes>::default()).unwrap()).await).await;
+        read(uplink.handle(Request::put("/v1/kv/a").body(Full::<Bytes>::default()).unwrap()).await).await;
     assert!(headers.keys().all(|name| !name.as_str().starts_with("x-tribune")), "{headers:?}");
-    (status, body, begun.elapsed())
+    (status, body, started.elapsed())
 }
 
 #[tokio::test(start_paused = true)]
@@ -160,17 +161,17 @@ async fn write_fails_over_from_leaderless_server() {
     // The leaderless server is the nearest, and serves requests that need no leader.
     world.link("b", Link::Up(Duration::from_millis(50)));
     for _ in 0..3 {
-        look(&uplink).await;
+        read_from_any_server(&uplink).await;
     }
     assert_eq!(world.sent().pop().unwrap().to, "a");
     let mut slow = 0;
     for _ in 0..40 {
-        let (status, body, took) = write(&uplink).await;
+        let (status, body, elapsed) = write(&uplink).await;
         assert_eq!((status, body.as_str()), (200, "written"));
-        assert!(took < Duration::from_secs(8), "{took:?}");
-        slow += usize::from(took > Duration::from_secs(1));
+        assert!(elapsed < Duration::from_secs(8), "{elapsed:?}");
+        slow += usize::from(elapsed > Duration::from_secs(1));
         tokio::time::sleep(Duration::from_secs(1)).await;
-        look(&uplink).await;
+        read_from_any_server(&uplink).await;
     }
     assert_eq!(slow, 1, "the first that meets it finds it out for all");
 }
@@ -179,19 +180,19 @@ async fn write_fails_over_from_leaderless_server() {
 async fn write_without_leader_fails_after_one_hold_timeout() {
     let (world, uplink) = with_leaderless(&["a", "b"]);
     for _ in 0..5 {
-        let (status, body, took) = write(&uplink).await;
+        let (status, body, elapsed) = write(&uplink).await;
         assert_eq!((status, body.as_str()), (500, "No cluster leader"));
-        assert!(took < Duration::from_secs(8), "{took:?}");
+        assert!(elapsed < Duration::from_secs(8), "{elapsed:?}");
     }
     assert_eq!(world.sent().len(), 5);
 }
 
 #[tokio::test(start_paused = true)]
 async fn node_slice_supports_reads_and_waits() {
-    let (_, shelf, uplink) = world();
+    let (_, store, uplink) = world();
     let topic = Topic::Node(FoldedName::new("n1"));
-    shelf.register("web", "n1");
-    shelf.register("db", "n2");
+    store.register("web", "n1");
+    store.register("db", "n2");
     let catalog = uplink.catalog();
     let authority = Authority::unrestricted();
     let state = catalog.read(&topic, ReadConsistency::Default, &authority).await.unwrap();
@@ -202,13 +203,13 @@ async fn node_slice_supports_reads_and_waits() {
     let waiting = catalog.wait_for_change(&topic, index, Duration::from_secs(30), &authority);
     let change = async {
         tokio::time::sleep(Duration::from_secs(2)).await;
-        shelf.register("api", "n1");
+        store.register("api", "n1");
     };
     let (changed, ()) = futures::join!(waiting, change);
     let changed = changed.unwrap();
     assert!(changed.index_of(&topic) > index && index > Index(0));
     assert_eq!(changed.view(&authority).node("n1").unwrap().instances().count(), 2);
-    *shelf.refuses.lock().unwrap() = Some(no_leader());
+    *store.refuses.lock().unwrap() = Some(no_leader());
     let refused = catalog.read(&topic, ReadConsistency::Default, &authority).await;
     assert_eq!(refused.unwrap_err(), no_leader());
 }
@@ -216,8 +217,8 @@ async fn node_slice_supports_reads_and_waits() {
 /// Regression: an alias check of a removed node made its agent query the servers in a busy loop.
 #[tokio::test(start_paused = true)]
 async fn wait_for_missing_node_polls_only_on_node_changes() {
-    let (world, shelf, uplink) = world();
-    shelf.register("web", "n1");
+    let (world, store, uplink) = world();
+    store.register("web", "n1");
     let topic = Topic::Node(FoldedName::new("n2"));
     let authority = Authority::unrestricted();
     let catalog = uplink.catalog();
@@ -225,32 +226,32 @@ async fn wait_for_missing_node_polls_only_on_node_changes() {
     let changes = async {
         for (after, node) in [(5, "n3"), (5, "n2")] {
             tokio::time::sleep(Duration::from_secs(after)).await;
-            shelf.register("web", node);
+            store.register("web", node);
         }
     };
-    let begun = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let (found, ()) = futures::join!(waiting, changes);
     assert!(found.unwrap().view(&authority).node("n2").is_some());
-    assert!(begun.elapsed() < Duration::from_secs(11), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(11), "{:?}", started.elapsed());
     assert!(world.sent().len() <= 4, "{:?}", world.sent());
     let absent = Topic::Node(FoldedName::new("n9"));
     let nothing = catalog.wait_for_change(&absent, Index(0), Duration::from_secs(30), &authority);
     assert!(nothing.await.unwrap().view(&authority).node("n9").is_none());
-    assert!(begun.elapsed() > Duration::from_secs(40), "{:?}", begun.elapsed());
+    assert!(started.elapsed() > Duration::from_secs(40), "{:?}", started.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
 async fn server_outage_serves_cached_response_with_age() {
     let (world, _, uplink) = world();
     let uri = "/v1/health/service/web?passing";
-    assert_eq!(uplink.answer(get(uri)).await.status(), 200);
+    assert_eq!(uplink.handle(get(uri)).await.status(), 200);
     world.link("dc1", Link::Cut);
     tokio::time::sleep(Duration::from_secs(90)).await;
-    let (status, headers, _) = read(uplink.answer(get(uri)).await).await;
+    let (status, headers, _) = read(uplink.handle(get(uri)).await).await;
     assert_eq!((status, headers["x-cache"].to_str().unwrap()), (200, "HIT"));
     assert_eq!(headers["age"], "90");
     for uri in ["/v1/health/service/db", "/v1/kv/a", "/v1/health/service/web?passing&consistent"] {
-        let (status, _, body) = read(uplink.answer(get(uri)).await).await;
+        let (status, _, body) = read(uplink.handle(get(uri)).await).await;
         assert_eq!((status, body.as_str()), (500, "No known Consul servers"), "{uri}");
     }
 }
@@ -260,7 +261,7 @@ async fn server_outage_serves_cached_response_with_age() {
 async fn server_cached_response_keeps_age_and_honors_cache_control() {
     let world = World::default();
     world.put("dc1", "a", move |_: Request<Bytes>| async move {
-        let mut response = answer("kept");
+        let mut response = ok_response("kept");
         for (name, value) in
             [("x-cache", "HIT"), ("age", "12"), ("x-consul-index", "7"), ("x-consul-knownleader", "false")]
         {
@@ -268,29 +269,31 @@ async fn server_cached_response_keeps_age_and_honors_cache_control() {
         }
         response
     });
-    let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
-    let ask = async |control: &str| {
+    let uplink =
+        Uplink::new(dc("dc1"), agent(), world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());
+    let fetch = async |control: &str| {
         let mut request = get("/v1/catalog/nodes?dc=dc2&cached");
         request.headers_mut().insert("cache-control", control.parse().unwrap());
-        let (status, headers, _) = read(uplink.answer(request).await).await;
+        let (status, headers, _) = read(uplink.handle(request).await).await;
         let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap().to_owned());
         (status, header("x-cache"), header("age"))
     };
     let hit = |age: &str| (200, Some("HIT".to_owned()), Some(age.to_owned()));
-    assert_eq!(ask("").await, hit("12"));
+    assert_eq!(fetch("").await, hit("12"));
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(ask("").await, hit("12"), "the response is fetched again and has the same age");
-    assert_eq!(ask("max-age=20").await, hit("12"));
-    assert_eq!(ask("must-revalidate").await, (500, None, None));
-    assert_eq!(ask("max-age=5").await, (500, None, None));
-    assert_eq!(ask("max-age=5, stale-if-error=60").await, hit("12"));
+    assert_eq!(fetch("").await, hit("12"), "the response is fetched again and has the same age");
+    assert_eq!(fetch("max-age=20").await, hit("12"));
+    assert_eq!(fetch("must-revalidate").await, (500, None, None));
+    assert_eq!(fetch("max-age=5").await, (500, None, None));
+    assert_eq!(fetch("max-age=5, stale-if-error=60").await, hit("12"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn request_fails_without_known_servers() {
     let world = World::default();
-    let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
-    let (status, _, body) = read(uplink.answer(get("/v1/kv/a")).await).await;
+    let uplink =
+        Uplink::new(dc("dc1"), agent(), world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());
+    let (status, _, body) = read(uplink.handle(get("/v1/kv/a")).await).await;
     assert_eq!((status, body.as_str()), (500, "No known Consul servers"));
 }
 
@@ -308,24 +311,25 @@ async fn blocking_query_fails_over_when_server_dies() {
                 if waits && links.sent().len() == 1 {
                     tokio::time::sleep(Duration::from_secs(20)).await;
                     links.link(name, Link::Closed);
-                    return answer("");
+                    return ok_response("");
                 }
-                answer("here")
+                ok_response("here")
             }
         });
         // In-flight requests are lost when a server dies.
         world.link(name, Link::OneWay);
     }
-    let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
-    let waiting = uplink.answer(get("/v1/catalog/nodes?index=7&wait=60s"));
+    let uplink =
+        Uplink::new(dc("dc1"), agent(), world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());
+    let waiting = uplink.handle(get("/v1/catalog/nodes?index=7&wait=60s"));
     let meanwhile = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let asked = world.sent()[0].to.clone();
-        let other = if asked == "a" { "b" } else { "a" };
+        let first_server = world.sent()[0].to.clone();
+        let other = if first_server == "a" { "b" } else { "a" };
         world.link(other, Link::Up(Duration::from_millis(1)));
     };
-    let (answered, ()) = futures::join!(waiting, meanwhile);
-    let (status, _, body) = read(answered).await;
+    let (result, ()) = futures::join!(waiting, meanwhile);
+    let (status, _, body) = read(result).await;
     assert_eq!((status, body.as_str()), (200, "here"));
 }
 
@@ -333,17 +337,18 @@ async fn blocking_query_fails_over_when_server_dies() {
 async fn responses_from_a_servers_cache_of_other_datacenters_keep_their_marks() {
     let world = World::default();
     world.put("dc1", "a", |request: Request<Bytes>| async move {
-        let mut response = answer(&request.uri().to_string());
+        let mut response = ok_response(&request.uri().to_string());
         for (name, value) in [("age", "7200"), ("x-tribune-unreachable", "dc2"), ("x-consul-index", "5")] {
             response.headers_mut().insert(name, value.parse().unwrap());
         }
         response
     });
-    let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+    let uplink =
+        Uplink::new(dc("dc1"), agent(), world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());
     for query in ["cached&dc=dc2", "cached&dc=_all", "cached&sg=europe", "dc=_all", "cached&dc=dc2"] {
         let uri = format!("/v1/health/service/web?{query}");
         let before = world.sent().len();
-        let (status, headers, body) = read(uplink.answer(get(&uri)).await).await;
+        let (status, headers, body) = read(uplink.handle(get(&uri)).await).await;
         assert_eq!((status, body), (200, uri));
         assert!(headers["age"] == "7200" && headers["x-tribune-unreachable"] == "dc2", "{headers:?}");
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -351,14 +356,14 @@ async fn responses_from_a_servers_cache_of_other_datacenters_keep_their_marks() 
     }
     let mut strict = get("/v1/health/service/web?cached&dc=dc2");
     strict.headers_mut().insert("cache-control", "max-age=5".parse().unwrap());
-    uplink.answer(strict).await;
+    uplink.handle(strict).await;
     assert_eq!(world.sent().pop().unwrap().headers["cache-control"], "max-age=5", "the server applies the limit");
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_union_of_all_datacenters_is_never_shared_with_a_local_read() {
     let (_, _, uplink) = world();
-    let ask = async |uri| read(uplink.answer(get(uri)).await).await.2;
-    let (all, local) = tokio::join!(ask("/v1/catalog/services?datacenter=_all"), ask("/v1/catalog/services"));
+    let fetch = async |uri| read(uplink.handle(get(uri)).await).await.2;
+    let (all, local) = tokio::join!(fetch("/v1/catalog/services?datacenter=_all"), fetch("/v1/catalog/services"));
     assert_eq!((&all[2..], &local[2..]), ("/v1/catalog/services?dc=_all", "/v1/catalog/services"));
 }

@@ -46,7 +46,7 @@ pub(crate) enum Link {
 type Serve = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<RemoteBody>> + Send + Sync>;
 
 #[derive(Clone)]
-struct Place {
+struct FakeHost {
     name: String,
     datacenter: DatacenterName,
     serve: Serve,
@@ -65,7 +65,7 @@ pub(crate) struct World(Arc<Mutex<Inside>>);
 
 #[derive(Default)]
 struct Inside {
-    places: HashMap<SocketAddr, Place>,
+    hosts: HashMap<SocketAddr, FakeHost>,
     /// Links by source and destination; `*` matches any.
     links: HashMap<(String, String), Link>,
     sent: Vec<Sent>,
@@ -98,9 +98,9 @@ impl World {
         R: Future<Output = Response<RemoteBody>> + Send + 'static,
     {
         let mut inside = self.0.lock().unwrap();
-        let address = SocketAddr::from(([10, 0, 0, 1], 1000 + inside.places.len() as u16));
+        let address = SocketAddr::from(([10, 0, 0, 1], 1000 + inside.hosts.len() as u16));
         let serve: Serve = Arc::new(move |request| Box::pin(serve(request)));
-        inside.places.insert(address, Place { name: name.into(), datacenter: dc(datacenter), serve });
+        inside.hosts.insert(address, FakeHost { name: name.into(), datacenter: dc(datacenter), serve });
     }
 
     /// Adds a node that responds to every request with its name after `delay`, and to pings immediately.
@@ -109,7 +109,7 @@ impl World {
             if request.uri().path() != "/rpc/ping" {
                 tokio::time::sleep(delay).await;
             }
-            answer(&format!("{name} {}", request.uri()))
+            ok_response(&format!("{name} {}", request.uri()))
         });
     }
 
@@ -135,19 +135,19 @@ impl World {
     }
 
     /// The roads of a node in datacenter `from`.
-    pub(crate) fn roads(&self, from: &str) -> Arc<dyn NodeTransport> {
-        Arc::new(Roads { world: self.clone(), from: from.into() })
+    pub(crate) fn transport(&self, from: &str) -> Arc<dyn NodeTransport> {
+        Arc::new(WorldTransport { world: self.clone(), from: from.into() })
     }
 
     /// Returns the discovery for a node in datacenter `own`, which knows all other nodes.
-    pub(crate) fn roster(&self, own: &str) -> Arc<dyn EndpointDiscovery> {
+    pub(crate) fn discovery(&self, own: &str) -> Arc<dyn EndpointDiscovery> {
         Arc::new(Everybody { world: self.clone(), own: dc(own) })
     }
 
     /// Returns the topology that the servers of datacenter `own` share.
     pub(crate) fn topology(&self, own: &str) -> Arc<StaticTopology> {
         let topologies = &mut self.0.lock().unwrap().topologies;
-        topologies.entry(own.into()).or_insert_with(|| StaticTopology::new(own, self.roster(own))).clone()
+        topologies.entry(own.into()).or_insert_with(|| StaticTopology::new(own, self.discovery(own))).clone()
     }
 
     pub(crate) fn forwarder(&self, own: &str) -> Forwarder {
@@ -155,12 +155,12 @@ impl World {
     }
 
     pub(crate) fn forwarder_with(&self, own: &str, config: ForwardingConfig) -> Forwarder {
-        Forwarder::new(dc(own), Arc::new(Shelf::default()), self.roads(own), self.topology(own), config)
+        Forwarder::new(dc(own), Arc::new(FakeStore::default()), self.transport(own), self.topology(own), config)
     }
 
     /// Puts a server with a whole gateway into the world, in front of `inner`.
-    pub(crate) fn put_server(&self, datacenter: &'static str, name: &str, desk: Arc<Shelf>, inner: Router) {
-        self.put_guarded_server(datacenter, name, desk, inner, Arc::new(tribune_core::NoAccessControl));
+    pub(crate) fn put_server(&self, datacenter: &'static str, name: &str, store: Arc<FakeStore>, inner: Router) {
+        self.put_guarded_server(datacenter, name, store, inner, Arc::new(tribune_core::NoAccessControl));
     }
 
     /// Adds a server with ACLs enabled.
@@ -168,14 +168,14 @@ impl World {
         &self,
         datacenter: &'static str,
         name: &str,
-        desk: Arc<Shelf>,
+        store: Arc<FakeStore>,
         inner: Router,
         authorizer: Arc<dyn Authorizer>,
     ) {
-        let roads = self.roads(datacenter);
+        let transport = self.transport(datacenter);
         let topology = self.topology(datacenter);
-        let forwarder = Forwarder::new(dc(datacenter), desk.clone(), roads, topology, ForwardingConfig::default());
-        let rpc = RpcService::new(authorizer, dc(datacenter), desk, Some(forwarder.clone()));
+        let forwarder = Forwarder::new(dc(datacenter), store.clone(), transport, topology, ForwardingConfig::default());
+        let rpc = RpcService::new(authorizer, dc(datacenter), store, Some(forwarder.clone()));
         let gateway = Gateway::router(dc(datacenter), inner, rpc, forwarder);
         self.put(datacenter, name, move |request: Request<Bytes>| {
             let gateway = gateway.clone();
@@ -189,39 +189,39 @@ impl World {
     }
 }
 
-struct Roads {
+struct WorldTransport {
     world: World,
     from: String,
 }
 
-impl Roads {
-    fn way(&self, to: &NodeEndpoint) -> (Place, Link) {
+impl WorldTransport {
+    fn route(&self, to: &NodeEndpoint) -> (FakeHost, Link) {
         let inside = self.world.0.lock().unwrap();
-        let place = inside.places[&to.address].clone();
-        let ends = [(self.from.clone(), place.name.clone()), (self.from.clone(), place.datacenter.to_string())];
-        let anybody = [("*".into(), place.name.clone()), ("*".into(), place.datacenter.to_string())];
-        let link = ends.iter().chain(&anybody).find_map(|end: &(String, String)| inside.links.get(end)).copied();
-        (place, link.unwrap_or(Link::Up(Duration::from_millis(1))))
+        let host = inside.hosts[&to.address].clone();
+        let ends = [(self.from.clone(), host.name.clone()), (self.from.clone(), host.datacenter.to_string())];
+        let wildcards = [("*".into(), host.name.clone()), ("*".into(), host.datacenter.to_string())];
+        let link = ends.iter().chain(&wildcards).find_map(|end: &(String, String)| inside.links.get(end)).copied();
+        (host, link.unwrap_or(Link::Up(Duration::from_millis(1))))
     }
 }
 
 #[async_trait]
-impl NodeTransport for Roads {
+impl NodeTransport for WorldTransport {
     async fn send(
         &self,
         to: &NodeEndpoint,
         mut request: Request<Bytes>,
         _deadline: Instant,
     ) -> Result<Response<RemoteBody>, CallError> {
-        let (place, link) = self.way(to);
-        assert_eq!(place.datacenter, to.datacenter);
+        let (host, link) = self.route(to);
+        assert_eq!(host.datacenter, to.datacenter);
         let delay = match link {
             Link::Closed => return Err(CallError::NotSent("connection refused".into())),
             Link::Cut => return futures::future::pending().await,
             Link::Up(delay) => delay,
             Link::OneWay => Duration::from_millis(1),
         };
-        let sent = Sent { to: place.name.clone(), uri: request.uri().to_string(), headers: request.headers().clone() };
+        let sent = Sent { to: host.name.clone(), uri: request.uri().to_string(), headers: request.headers().clone() };
         self.world.0.lock().unwrap().sent.push(sent);
         let _open = Open::new(&self.world);
         let role = PeerRole::Server;
@@ -229,8 +229,8 @@ impl NodeTransport for Roads {
         request.extensions_mut().insert(PeerIdentity { role, datacenter, expires: UNIX_EPOCH });
         tokio::time::sleep(delay).await;
         let is_ping = request.uri().path() == "/rpc/ping";
-        let response = (place.serve)(request).await;
-        if self.way(to).1 == Link::Cut {
+        let response = (host.serve)(request).await;
+        if self.route(to).1 == Link::Cut {
             return futures::future::pending().await;
         }
         if link == Link::OneWay && !is_ping {
@@ -249,18 +249,18 @@ struct Everybody {
 impl EndpointDiscovery for Everybody {
     fn gateways(&self, datacenter: &DatacenterName) -> Vec<DiscoveredEndpoint> {
         let inside = self.world.0.lock().unwrap();
-        let there = inside.places.iter().filter(|(_, place)| place.datacenter == *datacenter);
-        let candidate = |(address, place): (&SocketAddr, &Place)| DiscoveredEndpoint {
-            name: place.name.clone(),
+        let matching = inside.hosts.iter().filter(|(_, host)| host.datacenter == *datacenter);
+        let candidate = |(address, host): (&SocketAddr, &FakeHost)| DiscoveredEndpoint {
+            name: host.name.clone(),
             endpoint: NodeEndpoint { address: *address, datacenter: datacenter.clone() },
             round_trip: None,
         };
-        there.map(candidate).collect()
+        matching.map(candidate).collect()
     }
 
     fn datacenters(&self) -> Vec<DatacenterName> {
         let inside = self.world.0.lock().unwrap();
-        let mut all: Vec<DatacenterName> = inside.places.values().map(|place| place.datacenter.clone()).collect();
+        let mut all: Vec<DatacenterName> = inside.hosts.values().map(|host| host.datacenter.clone()).collect();
         all.push(self.own.clone());
         all.sort();
         all.dedup();
@@ -268,7 +268,7 @@ impl EndpointDiscovery for Everybody {
     }
 }
 
-pub(crate) fn answer(text: &str) -> Response<RemoteBody> {
+pub(crate) fn ok_response(text: &str) -> Response<RemoteBody> {
     Response::new(remote_body(Full::new(Bytes::from(text.to_owned()))))
 }
 
@@ -288,8 +288,8 @@ pub(crate) fn get(uri: &str) -> Request<Full<Bytes>> {
 }
 
 /// A GET of datacenter `to` through `forwarder`.
-pub(crate) async fn ask(forwarder: &Forwarder, to: &str, uri: &str) -> (u16, http::HeaderMap, String) {
-    read(forwarder.answer(&dc(to), get(uri)).await).await
+pub(crate) async fn fetch(forwarder: &Forwarder, to: &str, uri: &str) -> (u16, http::HeaderMap, String) {
+    read(forwarder.handle(&dc(to), get(uri)).await).await
 }
 
 /// Returns the error of a server without a leader.
@@ -299,7 +299,7 @@ pub(crate) fn no_leader() -> CallError {
 
 /// A datacenter's state, as its servers have it.
 #[derive(Default)]
-pub(crate) struct Shelf {
+pub(crate) struct FakeStore {
     state: Mutex<Arc<State>>,
     changed: tokio::sync::Notify,
     pub(crate) refuses: Mutex<Option<CallError>>,
@@ -307,7 +307,7 @@ pub(crate) struct Shelf {
     pub(crate) is_blank: AtomicBool,
 }
 
-impl Shelf {
+impl FakeStore {
     pub(crate) fn newest(&self) -> Arc<State> {
         self.state.lock().unwrap().clone()
     }
@@ -344,7 +344,7 @@ pub(crate) fn registration(service: &str, node: &str) -> AgentCommand {
 }
 
 #[async_trait]
-impl Catalog for Shelf {
+impl Catalog for FakeStore {
     fn cached(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
         (!self.is_blank.load(Ordering::Relaxed)).then(|| self.newest())
     }

@@ -139,7 +139,7 @@ impl WanTopology for BothKnown {
         std::future::pending().await
     }
 
-    async fn answer_link(&self, _: &DatacenterName, _: &[u8]) -> Result<Bytes, ForwardError> {
+    async fn handle_link(&self, _: &DatacenterName, _: &[u8]) -> Result<Bytes, ForwardError> {
         Err(ForwardError::Unreachable)
     }
 }

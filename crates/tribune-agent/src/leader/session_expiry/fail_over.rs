@@ -115,7 +115,7 @@ impl SimulatedDatacenter {
         let begun = Instant::now();
         let mut renewed = begun;
         while begun.elapsed() < span {
-            let answer = self.replicas[0].ask_leader(SessionRenewal::encode_request(id).into()).await;
+            let answer = self.replicas[0].call_leader(SessionRenewal::encode_request(id).into()).await;
             match answer.as_ref().map(|word| SessionRenewal::from_bytes(word)) {
                 Ok(Some(SessionRenewal::Renewed)) => renewed = Instant::now(),
                 Ok(other) => {
@@ -201,7 +201,7 @@ async fn a_primary_that_cannot_renew_has_stopped_before_the_next_one_starts() {
         assert!(datacenter.acquire(&primary).await);
         sleep(LOOP_WAIT).await;
         let renewed = Instant::now();
-        let answer = datacenter.replicas[0].ask_leader(SessionRenewal::encode_request(&primary).into()).await.unwrap();
+        let answer = datacenter.replicas[0].call_leader(SessionRenewal::encode_request(&primary).into()).await.unwrap();
         assert_eq!(SessionRenewal::from_bytes(&answer), Some(SessionRenewal::Renewed));
         // From now on the primary is unreachable.
         sleep(Duration::from_secs(after)).await;
@@ -228,14 +228,14 @@ async fn a_session_is_not_reported_as_expired_before_that_is_committed() {
     datacenter.renew_session(&id, RENEWAL_PAUSE).await;
     // No entry can be committed, while heartbeats are still acknowledged.
     let last_log = leader.cluster().last_log;
-    datacenter.fabric.drop_answers(RaftMethod::AppendEntries, u32::MAX);
+    datacenter.fabric.drop_responses(RaftMethod::AppendEntries, u32::MAX);
     while leader.cluster().last_log == last_log {
         sleep(Duration::from_millis(10)).await;
     }
-    let answer = leader.ask_leader(SessionRenewal::encode_request(&id).into()).await;
+    let answer = leader.call_leader(SessionRenewal::encode_request(&id).into()).await;
     assert!(answer.is_err(), "{answer:?} for a session that still exists");
     datacenter.fabric.clear_faults();
-    let answer = leader.ask_leader(SessionRenewal::encode_request(&id).into()).await.unwrap();
+    let answer = leader.call_leader(SessionRenewal::encode_request(&id).into()).await.unwrap();
     assert_eq!(SessionRenewal::from_bytes(&answer), Some(SessionRenewal::Unknown));
     datacenter.stop_servers().await;
 }

@@ -35,7 +35,7 @@ impl RemoteLookup for ScriptedRemote {
         _: &QueryOrigin,
         _: &Authority,
     ) -> Result<FoundRecords, CallError> {
-        self.records.lock().clone().and_then(|mut records| records.parts.pop()).ok_or_else(away)
+        self.records.lock().clone().and_then(|mut records| records.parts.pop()).ok_or_else(unreachable_error)
     }
 
     fn cached_search(&self, search: &ServiceSearch, authority: &Authority) -> Option<FederatedRecords> {
@@ -45,7 +45,7 @@ impl RemoteLookup for ScriptedRemote {
     async fn search(&self, search: &ServiceSearch, _: &Authority) -> Result<FederatedRecords, CallError> {
         match &search.scope {
             SearchScope::Group(name) if name.as_str() != "europe" => Err(CallError::Refused("no such group".into())),
-            _ => self.records.lock().clone().ok_or_else(away),
+            _ => self.records.lock().clone().ok_or_else(unreachable_error),
         }
     }
 }
@@ -81,8 +81,12 @@ impl FederatedServer {
 
     /// Sends a query with EDNS, and returns the response.
     async fn send(&mut self, name: &str, kind: RecordType) -> Vec<u8> {
-        let catalog =
-            Arc::new(Servers { state: Arc::new(self.state.clone()), is_whole: true, cached: true, are_there: true });
+        let catalog = Arc::new(Servers {
+            state: Arc::new(self.state.clone()),
+            is_whole: true,
+            cached: true,
+            are_reachable: true,
+        });
         let sources =
             DnsSources { catalog, has_whole_catalog: true, remote: self.remote.clone(), on_service_query: None };
         let handler = DnsHandler::new(sources, self.config.clone(), Vec::new());
@@ -267,7 +271,7 @@ async fn a_client_agent_fails_over_when_its_slice_has_the_default_group() {
     state.apply(Index(1), &default_group(true));
     for cached in [true, false] {
         let [FederatedServer { remote, config, .. }, _] = FederatedServer::both();
-        let catalog = Arc::new(Servers { state: Arc::new(state.clone()), is_whole: true, cached, are_there: true });
+        let catalog = Arc::new(Servers { state: Arc::new(state.clone()), is_whole: true, cached, are_reachable: true });
         let sources = DnsSources { catalog, has_whole_catalog: false, remote: remote.clone(), on_service_query: None };
         let agent = DnsHandler::new(sources, config, Vec::new());
         assert_eq!(resolve(&agent, "web.service.consul").await.0, SERVFAIL);

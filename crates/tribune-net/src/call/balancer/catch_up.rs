@@ -32,7 +32,7 @@ impl Balancer {
             (false, false) => led.collect(),
         };
         let request = routed.request;
-        let is_over = || matches!(request.kind, RequestKind::Wait(wait) if request.begun.elapsed() >= wait);
+        let is_over = || matches!(request.kind, RequestKind::Wait(wait) if request.started.elapsed() >= wait);
         for endpoint in order.into_iter().take(ATTEMPTS_MAX) {
             match self.send_one_by_one(&[endpoint], routed).await {
                 Ok((_, response)) if unreached_index(&response).is_some() || is_unavailable(&response) => {}

@@ -8,7 +8,7 @@ use http::Response;
 use tokio::time::Instant;
 use tribune_core::CallError;
 
-use super::{ATTEMPTS_MAX, Balancer, HEDGE_AFTER, HEDGE_FACTOR, RoutedRequest, SendAttempt, no_answer};
+use super::{ATTEMPTS_MAX, Balancer, HEDGE_AFTER, HEDGE_FACTOR, RoutedRequest, SendAttempt, no_response};
 use crate::call::discovery::NodeEndpoint;
 use crate::call::remote_body::RemoteBody;
 use crate::call::response_markers::is_leaderless;
@@ -19,12 +19,12 @@ pub(super) struct HedgedRead<'a> {
     balancer: &'a Balancer,
     routed: &'a RoutedRequest<'a>,
     order: &'a [NodeEndpoint],
-    begun: Instant,
+    started: Instant,
 }
 
 impl<'a> HedgedRead<'a> {
     pub(super) fn new(balancer: &'a Balancer, routed: &'a RoutedRequest<'a>, order: &'a [NodeEndpoint]) -> Self {
-        Self { balancer, routed, order, begun: Instant::now() }
+        Self { balancer, routed, order, started: Instant::now() }
     }
 
     /// Returns the delay before hedging: a multiple of the first endpoint's usual latency.
@@ -37,73 +37,73 @@ impl<'a> HedgedRead<'a> {
     pub(super) async fn run(self) -> Result<Response<RemoteBody>, CallError> {
         let balancer = self.balancer;
         let routed = self.routed;
-        let contact_deadline = self.begun + routed.contact_timeout;
-        let deadline = self.begun + routed.request.answer_timeout.max(routed.contact_timeout);
+        let contact_deadline = self.started + routed.contact_timeout;
+        let deadline = self.started + routed.request.response_timeout.max(routed.contact_timeout);
         let mut waiting = self.order.iter().take(ATTEMPTS_MAX).cloned();
         let mut attempts = FuturesUnordered::new();
         let mut pings = FuturesUnordered::new();
-        let mut under_way: Vec<NodeEndpoint> = Vec::new();
+        let mut in_flight: Vec<NodeEndpoint> = Vec::new();
         // Under a silence rule, each attempt detects a dead node itself.
         let mut opened = routed.silence.is_some();
-        let mut hedge = std::pin::pin!(tokio::time::sleep_until(self.begun + self.hedge_delay()));
+        let mut hedge = std::pin::pin!(tokio::time::sleep_until(self.started + self.hedge_delay()));
         let mut hedged = false;
         let mut permits = Vec::new();
         let mut give_up = std::pin::pin!(timeout_grace::sleep_with_grace(contact_deadline));
         let mut refusal = None;
-        let mut send_next = |attempts: &mut FuturesUnordered<SendAttempt<'a>>, under_way: &mut Vec<NodeEndpoint>| {
+        let mut send_next = |attempts: &mut FuturesUnordered<SendAttempt<'a>>, in_flight: &mut Vec<NodeEndpoint>| {
             let Some(next) = waiting.find(|it| routed.is_usable(it)) else { return false };
-            under_way.push(next.clone());
+            in_flight.push(next.clone());
             attempts.push(balancer.attempt(next, &routed.request.request, routed, deadline));
             true
         };
-        if !send_next(&mut attempts, &mut under_way) {
-            return Err(no_answer());
+        if !send_next(&mut attempts, &mut in_flight) {
+            return Err(no_response());
         }
         loop {
             tokio::select! {
                 // Prefer a ready response over an expired timer.
                 biased;
-                Some((endpoint, begun, result)) = attempts.next() => {
-                    under_way.retain(|held| *held != endpoint);
+                Some((endpoint, started, result)) = attempts.next() => {
+                    in_flight.retain(|held| *held != endpoint);
                     let has_time = match result {
                         Ok(response) => {
                             let is_refused = is_leaderless(&response);
-                            balancer.transport.note_success(&endpoint, (!is_refused).then(|| begun.elapsed()));
+                            balancer.transport.note_success(&endpoint, (!is_refused).then(|| started.elapsed()));
                             if !is_refused {
                                 return Ok(response);
                             }
                             refusal = Some(response);
                             // The next server may take equally long to report that it has no leader.
-                            Instant::now() + begun.elapsed() <= deadline
+                            Instant::now() + started.elapsed() <= deadline
                         }
                         Err(error) => {
-                            balancer.note_failure(&endpoint, &error, Some(begun));
+                            balancer.note_failure(&endpoint, &error, Some(started));
                             Instant::now() < deadline
                         }
                     };
                     if has_time {
-                        send_next(&mut attempts, &mut under_way);
+                        send_next(&mut attempts, &mut in_flight);
                     }
                     if attempts.is_empty() {
-                        return refusal.ok_or_else(no_answer);
+                        return refusal.ok_or_else(no_response);
                     }
                 }
                 Some(open) = pings.next(), if !pings.is_empty() => opened |= open,
                 () = &mut hedge, if !hedged => {
                     hedged = true;
                     if !opened {
-                    for endpoint in under_way.clone() {
+                    for endpoint in in_flight.clone() {
                         pings.push(async move { balancer.ping(&endpoint, contact_deadline).await });
                     }}
                     permits.extend(balancer.hedge_permits.try_acquire());
-                    if !permits.is_empty() && send_next(&mut attempts, &mut under_way) {
+                    if !permits.is_empty() && send_next(&mut attempts, &mut in_flight) {
                         metrics::counter!("tribune.wan.hedged").increment(1);
                     }
                 }
                 () = &mut give_up, if !opened => {
                     let silent = CallError::Unknown("timed out waiting for a ping response".to_owned());
-                    under_way.iter().for_each(|it| balancer.note_failure(it, &silent, None));
-                    return refusal.ok_or_else(no_answer);
+                    in_flight.iter().for_each(|it| balancer.note_failure(it, &silent, None));
+                    return refusal.ok_or_else(no_response);
                 }
             }
         }

@@ -66,7 +66,7 @@ pub(super) struct LivenessChecks {
 }
 
 struct LivenessCheck {
-    begun: Instant,
+    started: Instant,
     result: watch::Receiver<ServerLiveness>,
 }
 
@@ -90,7 +90,7 @@ impl LivenessChecks {
 
     /// Returns the start of the server's check, if one is in progress.
     fn running_since(&self, endpoint: &NodeEndpoint) -> Option<Instant> {
-        self.checks.lock().get(endpoint).filter(|check| check.is_running()).map(|check| check.begun)
+        self.checks.lock().get(endpoint).filter(|check| check.is_running()).map(|check| check.started)
     }
 
     /// Starts a check unless one is in progress, and returns the channel of its result.
@@ -101,7 +101,7 @@ impl LivenessChecks {
         }
         checks.retain(|_, check| check.is_running());
         let (sender, result) = watch::channel(ServerLiveness::Failed);
-        checks.insert(endpoint.clone(), LivenessCheck { begun: Instant::now(), result: result.clone() });
+        checks.insert(endpoint.clone(), LivenessCheck { started: Instant::now(), result: result.clone() });
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(run_check(Arc::clone(&self.transport), endpoint.clone(), limit, sender));
@@ -133,7 +133,7 @@ impl SilenceRule {
 
     /// Returns whether the server's response to a ping is late.
     pub(super) fn is_suspect(&self, endpoint: &NodeEndpoint) -> bool {
-        self.checks.running_since(endpoint).is_some_and(|begun| begun.elapsed() >= self.late_after(endpoint))
+        self.checks.running_since(endpoint).is_some_and(|started| started.elapsed() >= self.late_after(endpoint))
     }
 
     /// Checks one server.
@@ -223,7 +223,7 @@ impl SilenceRule {
         if self.checks.running_since(endpoint).is_none() {
             sleep(self.late_after(endpoint)).await;
         }
-        if self.checks.transport.transport.last_heard(endpoint).is_none_or(|heard| heard <= sent) {
+        if self.checks.transport.transport.last_received(endpoint).is_none_or(|last_contact| last_contact <= sent) {
             // Only a blocking query is expected to be quiet.
             if !blocks && sent.elapsed() >= HEDGE_AFTER {
                 self.start_all_checks();
@@ -313,8 +313,8 @@ pub(super) async fn ping_until_silent(
     endpoint: &NodeEndpoint,
     limit: Duration,
 ) -> (ServerLiveness, Option<CallError>) {
-    let begun = Instant::now();
-    let until = begun + limit.max(PING_TIME_MAX);
+    let started = Instant::now();
+    let until = started + limit.max(PING_TIME_MAX);
     let ping = async {
         match transport.ping(endpoint, until).await {
             // A quiet connection may have broken long ago, which says nothing about the server.
@@ -328,7 +328,7 @@ pub(super) async fn ping_until_silent(
             Ok(()) => (ServerLiveness::Responsive, None),
             Err(error) => (ServerLiveness::Failed, (Instant::now() < until).then_some(error)),
         },
-        () = wait_for_silence(&*transport.transport, endpoint, begun, limit) => {
+        () = wait_for_silence(&*transport.transport, endpoint, started, limit) => {
             transport.transport.disconnect(endpoint);
             (ServerLiveness::Silent, Some(CallError::Unknown(SILENT.to_owned())))
         }

@@ -16,7 +16,7 @@ impl Balancer {
     /// Waits until one of the candidates is not ejected. One caller at a time pings them, without the backoff of the
     /// background probes, and the others queue behind it.
     pub async fn wait_until_reachable(&self, candidates: impl Fn() -> Vec<DiscoveredEndpoint>) {
-        let _turn = self.recovery_turn.lock().await;
+        let _guard = self.recovery_lock.lock().await;
         loop {
             let statuses = self.statuses(&candidates());
             if statuses.iter().any(|status| status.is_available) {

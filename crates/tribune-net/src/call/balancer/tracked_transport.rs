@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tribune_core::CallError;
 
 use super::liveness::{ServerLiveness, ping_until_silent};
-use super::{CONTACT_ROUND_TRIPS, CONTACT_TIMEOUT, LATENCY_ALLOWANCE_MAX, SendAttempt, no_answer};
+use super::{CONTACT_ROUND_TRIPS, CONTACT_TIMEOUT, LATENCY_ALLOWANCE_MAX, SendAttempt, no_response};
 use crate::call::discovery::NodeEndpoint;
 use crate::call::endpoint_health::{EndpointFailure, EndpointHealth};
 use crate::call::response_markers::{has_no_leader_hint, is_leaderless, is_not_federated};
@@ -54,7 +54,7 @@ impl TrackedTransport {
         }
         match ping_until_silent(self, endpoint, WAN_SILENCE_MAX + self.latency_allowance(endpoint)).await {
             (ServerLiveness::Responsive, _) => Ok(()),
-            (_, error) => Err(error.unwrap_or_else(no_answer)),
+            (_, error) => Err(error.unwrap_or_else(no_response)),
         }
     }
 
@@ -65,10 +65,10 @@ impl TrackedTransport {
 
     /// Pings the node and records a successful response.
     pub(super) async fn ping(&self, endpoint: &NodeEndpoint, until: Instant) -> Result<(), CallError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let (_, _, result) = self.attempt(endpoint.clone(), &self.ping, until).await;
         result.map(|response| {
-            self.note_success(endpoint, Some(begun.elapsed()));
+            self.note_success(endpoint, Some(started.elapsed()));
             self.health.lock().note_leader(endpoint, !is_leaderless(&response), Instant::now());
         })
     }
@@ -80,7 +80,7 @@ impl TrackedTransport {
         deadline: Instant,
     ) -> SendAttempt<'a> {
         Box::pin(async move {
-            let begun = Instant::now();
+            let started = Instant::now();
             let sent = tokio::select! {
                 biased;
                 sent = self.transport.send(&to, request.clone(), deadline + BODY_TIME_MAX) => sent,
@@ -103,14 +103,14 @@ impl TrackedTransport {
                 Err(CallError::Refused(reason)) => Err(CallError::NotSent(reason)),
                 Err(error) => Err(error),
             };
-            (to, begun, result)
+            (to, started, result)
         })
     }
 
-    pub(super) fn note_success(&self, endpoint: &NodeEndpoint, took: Option<Duration>) {
+    pub(super) fn note_success(&self, endpoint: &NodeEndpoint, elapsed: Option<Duration>) {
         let now = Instant::now();
         let mut peers = self.health.lock();
-        peers.note_success(endpoint, took, now);
+        peers.note_success(endpoint, elapsed, now);
         peers.note_contact(&endpoint.datacenter, now);
     }
 
@@ -119,7 +119,7 @@ impl TrackedTransport {
     pub(super) fn note_failure(&self, endpoint: &NodeEndpoint, error: &CallError, sent: Option<Instant>) -> bool {
         let failure = match (error, sent) {
             (CallError::Refused(_) | CallError::Denied(_), _) => EndpointFailure::NotFederated,
-            (CallError::Unknown(_), Some(sent)) => EndpointFailure::AnswerLost(sent),
+            (CallError::Unknown(_), Some(sent)) => EndpointFailure::ResponseLost(sent),
             (CallError::Unknown(_), None) => EndpointFailure::Silent,
             (CallError::NotSent(_), _) => EndpointFailure::Unreachable,
         };
@@ -143,7 +143,7 @@ pub(super) async fn probe_until_healthy(reach: Arc<TrackedTransport>, endpoint: 
         let next = reach.health.lock().next_probe(&endpoint, Instant::now(), PROBED_FOR);
         let Some(next) = next else { return };
         tokio::time::sleep_until(next - waited).await;
-        let begun = Instant::now();
+        let started = Instant::now();
         let Err(error) = reach.probe(&endpoint).await else {
             tracing::info!(address = %endpoint.address, datacenter = %endpoint.datacenter, "node is reachable again");
             return;
@@ -151,7 +151,7 @@ pub(super) async fn probe_until_healthy(reach: Arc<TrackedTransport>, endpoint: 
         reach.note_failure(&endpoint, &error, None);
         if reach.is_wan {
             // The wait for silence counts toward the backoff, which would otherwise delay the recovery.
-            waited = begun.elapsed();
+            waited = started.elapsed();
         }
     }
 }

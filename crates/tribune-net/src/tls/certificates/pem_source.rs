@@ -44,10 +44,10 @@ impl PemSource {
 
     /// Reads every file in a directory, sorted by name. Skips hidden files, because directories mounted by an
     /// orchestrator contain hidden links to the same files.
-    pub(super) fn read_folder(key: &'static str, folder: &Path) -> Result<Vec<Self>, TlsError> {
-        let refused = |error: &io::Error| TlsError::new(key, folder, describe_read_error(error));
+    pub(super) fn read_directory(key: &'static str, directory: &Path) -> Result<Vec<Self>, TlsError> {
+        let refused = |error: &io::Error| TlsError::new(key, directory, describe_read_error(error));
         let mut files = Vec::new();
-        for entry in fs::read_dir(folder).map_err(|error| refused(&error))? {
+        for entry in fs::read_dir(directory).map_err(|error| refused(&error))? {
             let path = entry.map_err(|error| refused(&error))?.path();
             let is_hidden = path.file_name().is_none_or(|name| name.as_encoded_bytes().first() == Some(&b'.'));
             if !is_hidden && path.is_file() {
@@ -56,12 +56,12 @@ impl PemSource {
         }
         files.sort();
         if files.is_empty() {
-            let why = "contains no files: add each CA's certificate to it, or use ca_file";
-            return Err(TlsError::new(key, folder, why));
+            let reason = "contains no files: add each CA's certificate to it, or use ca_file";
+            return Err(TlsError::new(key, directory, reason));
         }
         if files.len() > FILES_MAX {
-            let why = format!("contains more than {FILES_MAX} files: keep only CA certificates in it");
-            return Err(TlsError::new(key, folder, why));
+            let reason = format!("contains more than {FILES_MAX} files: keep only CA certificates in it");
+            return Err(TlsError::new(key, directory, reason));
         }
         files.iter().map(|path| Self::read(key, path)).collect()
     }
@@ -93,8 +93,8 @@ impl PemSource {
         })
     }
 
-    pub(super) fn error(&self, why: impl Into<String>) -> TlsError {
-        TlsError::new(self.key, &self.path, why)
+    pub(super) fn error(&self, reason: impl Into<String>) -> TlsError {
+        TlsError::new(self.key, &self.path, reason)
     }
 }
 
@@ -118,15 +118,15 @@ mod tests {
     /// `/etc/ssl/certs` of Debian 12 has 291 files: certificates, links to them, and one file with all.
     #[test]
     fn ca_directory_deduplicates_certificates() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let ca = ca::create_ca(&CaRequest::default()).unwrap().certificate;
-        let own = folder.path().join("ca.pem");
+        let own = directory.path().join("ca.pem");
         fs::write(&own, &ca).unwrap();
-        fs::write(folder.path().join("ca-certificates.crt"), ca.repeat(3)).unwrap();
+        fs::write(directory.path().join("ca-certificates.crt"), ca.repeat(3)).unwrap();
         for number in 0..300 {
-            std::os::unix::fs::symlink(&own, folder.path().join(format!("{number:08x}.0"))).unwrap();
+            std::os::unix::fs::symlink(&own, directory.path().join(format!("{number:08x}.0"))).unwrap();
         }
-        let files = TlsFiles { ca_path: Some(folder.path().to_owned()), ..TlsFiles::default() };
+        let files = TlsFiles { ca_path: Some(directory.path().to_owned()), ..TlsFiles::default() };
         assert_eq!(TlsCredentials::load(&files, "consul").unwrap().authorities().len(), 1);
     }
 }

@@ -120,7 +120,7 @@ impl Cluster {
             if let Some(Some(first)) = known.first()
                 && known.iter().all(|leader| leader.as_ref() == Some(first))
                 && members.contains(&number(&first.id))
-                && self.is_heard(number(&first.id), &members).await
+                && self.has_contact(number(&first.id), &members).await
             {
                 return number(&first.id);
             }
@@ -130,7 +130,7 @@ impl Cluster {
     }
 
     /// Returns whether this server leads and all of `members` have responded to it recently.
-    async fn is_heard(&self, leader: usize, members: &[usize]) -> bool {
+    async fn has_contact(&self, leader: usize, members: &[usize]) -> bool {
         let replica = self.get(leader);
         if !replica.cluster().is_leader {
             return false;
@@ -167,10 +167,10 @@ pub(crate) async fn try_propose(replica: &Replica, command: Command) -> Result<C
 }
 
 /// Waits until a condition holds.
-pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
+pub(crate) async fn until(description: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

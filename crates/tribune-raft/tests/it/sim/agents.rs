@@ -96,17 +96,17 @@ impl SyncTarget for LossyTarget {
     async fn read_node(&self, node: &FoldedName, authority: &Authority) -> Result<Arc<State>, CallError> {
         let (server, arrives) = self.reach()?;
         let state = server.discovery().read_node(node, authority).await?;
-        if arrives { Ok(state) } else { Err(lost_answer()) }
+        if arrives { Ok(state) } else { Err(lost_response()) }
     }
 
     async fn write(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
         let (server, arrives) = self.reach()?;
         let outcome = server.discovery().write(command, authority).await?;
-        if arrives { Ok(outcome) } else { Err(lost_answer()) }
+        if arrives { Ok(outcome) } else { Err(lost_response()) }
     }
 }
 
-fn lost_answer() -> CallError {
+fn lost_response() -> CallError {
     CallError::Unknown("the response was lost".to_owned())
 }
 
@@ -128,7 +128,7 @@ impl Catalog for LossyCatalog {
     ) -> Result<Arc<State>, CallError> {
         let (server, arrives) = self.reach()?;
         let state = Catalog::read(&server, topic, consistency, authority).await?;
-        if arrives { Ok(state) } else { Err(lost_answer()) }
+        if arrives { Ok(state) } else { Err(lost_response()) }
     }
 
     async fn wait_for_change(
@@ -144,7 +144,7 @@ impl Catalog for LossyCatalog {
     async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
         let (server, arrives) = self.reach()?;
         let outcome = Catalog::propose(&server, command, authority).await?;
-        if arrives { Ok(outcome) } else { Err(lost_answer()) }
+        if arrives { Ok(outcome) } else { Err(lost_response()) }
     }
 }
 

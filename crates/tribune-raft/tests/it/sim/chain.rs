@@ -31,10 +31,10 @@ pub(crate) struct ChainOracle {
 impl ChainOracle {
     /// Invariant: a conditional write is applied once, to the expected value, and is never lost. So of any two observed
     /// values one is a prefix of the other, and none is shorter than the value known before the request.
-    fn check(&mut self, who: &str, known_before: usize, found: &[u32]) -> Result<(), Violation> {
+    fn check(&mut self, reader: &str, known_before: usize, found: &[u32]) -> Result<(), Violation> {
         let common = found.len().min(self.known.len());
         if found.len() < known_before || found[..common] != self.known[..common] {
-            return Err(format!("BROKEN: the chain is {found:?} on {who}, but was {:?}", self.known));
+            return Err(format!("BROKEN: the chain is {found:?} on {reader}, but was {:?}", self.known));
         }
         if found.len() > common {
             self.known = found.to_vec();
@@ -85,12 +85,12 @@ pub(crate) async fn run_client(simulation: Rc<Simulation>, mut rng: StdRng) {
 
 /// Adds a link through this server; whether it did.
 pub(crate) async fn add(simulation: &Simulation, server: usize, replica: &Replica) -> bool {
-    let who = format!("server {server}");
+    let reader = format!("server {server}");
     let known = || simulation.chain.borrow().known.len();
     let before = known();
     let Ok(state) = replica.read(ReadConsistency::Default).await else { return false };
     let (mut links, at) = links(&state);
-    simulation.expect(simulation.chain.borrow_mut().check(&who, before, &links));
+    simulation.expect(simulation.chain.borrow_mut().check(&reader, before, &links));
     let link = {
         let mut chain = simulation.chain.borrow_mut();
         chain.tried += 1;
@@ -103,14 +103,14 @@ pub(crate) async fn add(simulation: &Simulation, server: usize, replica: &Replic
     let mut chain = simulation.chain.borrow_mut();
     match outcome {
         Ok(CommandOutcome::Applied) => {
-            simulation.expect(chain.check(&who, before, &links));
+            simulation.expect(chain.check(&reader, before, &links));
             return true;
         }
         Err(Error::Unknown(_)) => {}
         Ok(_) | Err(_) => {
             chain.refused.insert(link);
             let known = chain.known.clone();
-            simulation.expect(chain.check(&who, 0, &known));
+            simulation.expect(chain.check(&reader, 0, &known));
         }
     }
     false

@@ -58,10 +58,10 @@ pub(crate) fn isolate(simulation: &Simulation, alone: usize) {
 }
 
 fn set_link_quality(simulation: &Simulation, rng: &mut StdRng) {
-    let most = [0, 2, 10, 60][rng.random_range(0..4)];
+    let limit = [0, 2, 10, 60][rng.random_range(0..4)];
     let lost = [0, 0, 20, 150][rng.random_range(0..4)];
-    simulation.note(&format!("delay up to {most} ms, {lost} of a thousand lost"));
-    simulation.network.set_delay(Duration::ZERO..Duration::from_millis(most));
+    simulation.note(&format!("delay up to {limit} ms, {lost} of a thousand lost"));
+    simulation.network.set_delay(Duration::ZERO..Duration::from_millis(limit));
     simulation.network.set_loss(lost);
 }
 
@@ -83,23 +83,23 @@ async fn restart_some(simulation: &Simulation, rng: &mut StdRng) {
 
 /// Requests a membership change from any server. A rejection is acceptable.
 async fn change_members(simulation: &Rc<Simulation>, rng: &mut StdRng) {
-    let asked = any(rng);
-    let whom = any(rng);
+    let server = any(rng);
+    let subject = any(rng);
     let step = rng.random_range(0..6);
-    let Some(replica) = simulation.server(asked) else { return };
+    let Some(replica) = simulation.server(server) else { return };
     let admin = replica.admin();
-    let target = id(whom);
+    let target = id(subject);
     let timeout = Duration::from_secs(4);
     let change = async {
         match step {
-            0..2 => admin.add_learner(info(whom)).await,
+            0..2 => admin.add_learner(info(subject)).await,
             2..4 => admin.promote_learner(&target).await,
             4 => admin.demote_voter(&target).await,
             _ => admin.remove_server(&target).await,
         }
     };
     let outcome = tokio::time::timeout(timeout, change).await;
-    simulation.note(&format!("step {step} for {target} sent to {asked}: {outcome:?}"));
+    simulation.note(&format!("step {step} for {target} sent to {server}: {outcome:?}"));
 }
 
 async fn transfer_leader(simulation: &Simulation, rng: &mut StdRng) {

@@ -56,14 +56,14 @@ impl Oracle {
 
     /// Invariant: a default or consistent read sees every write acknowledged or read before it began, and no lower
     /// index. Rejected writes never appear.
-    pub(crate) fn check_read(&mut self, who: &str, before: Before, state: &State) -> Result<(), Violation> {
+    pub(crate) fn check_read(&mut self, reader: &str, before: Before, state: &State) -> Result<(), Violation> {
         for number in &self.must[..before.must] {
             if !holds(state, *number) {
-                return Err(format!("BROKEN: a read on {who} misses the write {number}"));
+                return Err(format!("BROKEN: a read on {reader} misses the write {number}"));
             }
         }
         if state.index().0 < before.index {
-            return Err(format!("BROKEN: the index fell to {} on {who}, it was {}", state.index(), before.index));
+            return Err(format!("BROKEN: the index fell to {} on {reader}, it was {}", state.index(), before.index));
         }
         self.index = self.index.max(state.index().0);
         for number in 1..=self.tried {

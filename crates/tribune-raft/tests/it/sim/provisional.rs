@@ -73,10 +73,10 @@ fn check_log(log: &State) -> Result<(), Violation> {
 
 /// Maintains and watches the provisional catalogs of one server whenever it runs.
 pub(crate) async fn run_server(simulation: Rc<Simulation>, server: usize) {
-    let begun = Instant::now();
+    let started = Instant::now();
     // While faults last, each server loses sight of another agent every two seconds.
     let member = |agent: u32| {
-        let turn = begun.elapsed().as_secs() / 2 + server as u64;
+        let turn = started.elapsed().as_secs() / 2 + server as u64;
         let has_failed = !simulation.are_faults_over() && turn % u64::from(AGENTS + 1) == u64::from(agent);
         let liveness = if has_failed { Liveness::Failed } else { Liveness::Alive };
         Member { node: node_record(agent), liveness, server: None }

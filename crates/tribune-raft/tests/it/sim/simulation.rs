@@ -58,7 +58,7 @@ pub(crate) struct Simulation {
     /// The server whose clock is suspended.
     suspended: Cell<Option<usize>>,
     starts: RefCell<BTreeMap<usize, u64>>,
-    begun: Instant,
+    started: Instant,
     trace: RefCell<DefaultHasher>,
     verbose: bool,
 }
@@ -147,7 +147,7 @@ async fn run_phases(simulation: &Rc<Simulation>, seed: u64, rng: &mut StdRng, cl
     let deadline = Instant::now() + RECOVERY;
     let members = members(simulation, deadline).await;
     provisional::check_ended(simulation, &members, deadline).await;
-    watchers::check_told(simulation, &members, deadline).await;
+    watchers::check_notified(simulation, &members, deadline).await;
 }
 
 /// Starts the clients, which run until the chaos ends. Can be restricted to one kind.
@@ -197,7 +197,7 @@ impl Simulation {
             are_clients_paused: Cell::new(false),
             suspended: Cell::new(None),
             starts: RefCell::default(),
-            begun: Instant::now(),
+            started: Instant::now(),
             trace: RefCell::default(),
             verbose: std::env::var("TRIBUNE_SIM_LOUD").is_ok(),
         }
@@ -205,7 +205,7 @@ impl Simulation {
 
     /// Notes an event in the trace.
     pub(crate) fn note(&self, event: &str) {
-        let at = self.begun.elapsed().as_micros();
+        let at = self.started.elapsed().as_micros();
         (at, event).hash(&mut *self.trace.borrow_mut());
         if self.verbose {
             println!("{:>10.3} {event}", at as f64 / 1e3);
@@ -461,16 +461,16 @@ async fn check_turns(simulation: &Rc<Simulation>, deadline: Instant) {
 
 /// The voters of the cluster. A change that started before the faults ended may still complete.
 async fn members(simulation: &Rc<Simulation>, deadline: Instant) -> Vec<usize> {
-    let mut asked = 0;
+    let mut server = 0;
     loop {
         // Only a removed server has no leader.
-        asked = asked % SERVERS + 1;
-        match simulation.server(asked).unwrap().admin().replication_progress().await {
+        server = server % SERVERS + 1;
+        match simulation.server(server).unwrap().admin().replication_progress().await {
             Ok(progress) => {
                 let numbers = progress.iter().map(|one| one.server.id.trim_start_matches("server-").parse());
                 return numbers.collect::<Result<Vec<usize>, _>>().unwrap();
             }
-            Err(error) => simulation.note(&format!("server {asked} reports no progress: {error}")),
+            Err(error) => simulation.note(&format!("server {server} reports no progress: {error}")),
         }
         assert!(Instant::now() < deadline, "BROKEN: no progress after the faults ended");
         tokio::time::sleep(Duration::from_millis(20)).await;

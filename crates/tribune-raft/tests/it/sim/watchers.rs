@@ -19,7 +19,7 @@ const WAIT: Duration = Duration::from_secs(300);
 const STOPPING: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Interval between checks for missed wakeups. Waking takes no simulated time.
-const LOOK_PAUSE: Duration = Duration::from_millis(7);
+const POLL_INTERVAL: Duration = Duration::from_millis(7);
 /// The service that the clients register.
 const SERVICE: &str = "web";
 
@@ -29,22 +29,22 @@ pub(crate) struct WatcherOracle {
     /// The last index of each since its server started.
     seen: BTreeMap<(usize, Topic), Index>,
     /// Results by index, which must be the same on all servers.
-    answers: BTreeMap<(Topic, Index), usize>,
+    responses: BTreeMap<(Topic, Index), usize>,
 }
 
 impl WatcherOracle {
     /// Invariant: an index never decreases on a server, and changes exactly when the result does or it is shifted.
-    fn record_answer(&mut self, server: usize, topic: &Topic, state: &State) -> Result<(), Violation> {
+    fn record_response(&mut self, server: usize, topic: &Topic, state: &State) -> Result<(), Violation> {
         let index = state.index_of(topic);
         let size = size(state, topic);
         let before = self.seen.insert((server, topic.clone()), index).unwrap_or_default();
         if index < before {
             return Err(format!("BROKEN: {topic:?} fell from {before} to {index} on server {server}"));
         }
-        self.answers.insert((topic.clone(), index), size);
+        self.responses.insert((topic.clone(), index), size);
         let of_topic = |at: &Index| (topic.clone(), *at);
-        let older = self.answers.range(of_topic(&Index(0))..of_topic(&index)).next_back();
-        let newer = self.answers.range(of_topic(&Index(index.0 + 1))..=of_topic(&Index(u64::MAX))).next();
+        let older = self.responses.range(of_topic(&Index(0))..of_topic(&index)).next_back();
+        let newer = self.responses.range(of_topic(&Index(index.0 + 1))..=of_topic(&Index(u64::MAX))).next();
         let follows = |old, new, at| old < new || (old == new && provisional::is_shift(at));
         let is_another = older.is_none_or(|(_, older)| follows(*older, size, index))
             && newer.is_none_or(|((_, at), newer)| follows(size, *newer, *at));
@@ -93,7 +93,7 @@ pub(crate) async fn watch(simulation: Rc<Simulation>, server: usize) {
 async fn follow(simulation: &Simulation, server: usize, replica: &Replica, topic: Topic) {
     let mut state = replica.state();
     loop {
-        simulation.expect(simulation.watchers.borrow_mut().record_answer(server, &topic, &state));
+        simulation.expect(simulation.watchers.borrow_mut().record_response(server, &topic, &state));
         let seen = state.index_of(&topic);
         let until = Instant::now() + WAIT;
         state = replica.changed(&topic, seen, until).await;
@@ -112,7 +112,7 @@ async fn follow(simulation: &Simulation, server: usize, replica: &Replica, topic
 pub(crate) async fn check_wake_ups(simulation: Rc<Simulation>) {
     let mut late = BTreeSet::new();
     loop {
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let seen = simulation.watchers.borrow().seen.clone();
         let asleep = |server: usize, topic: &Topic, seen: Index| {
             simulation.server(server).is_some_and(|replica| replica.state().index_of(topic) > seen)
@@ -128,7 +128,7 @@ pub(crate) async fn check_wake_ups(simulation: Rc<Simulation>) {
 }
 
 /// Invariant: a watcher on a participating server is notified of the last change.
-pub(crate) async fn check_told(simulation: &Simulation, servers: &[usize], deadline: Instant) {
+pub(crate) async fn check_notified(simulation: &Simulation, servers: &[usize], deadline: Instant) {
     for (server, topic) in servers.iter().flat_map(|server| topics().map(|topic| (*server, topic))) {
         let newest = || simulation.server(server).unwrap().state().index_of(&topic);
         let seen = || simulation.watchers.borrow().seen.get(&(server, topic.clone())).copied();

@@ -56,19 +56,19 @@ impl Datacenter {
     fn copy_from(&mut self, primary: &Self, bytes_max: usize) -> (usize, usize) {
         let known = AclDigests::new(self.0.acl());
         let mut first = Some(0);
-        let mut answers = 0;
+        let mut responses = 0;
         let mut written = 0;
         while let Some(from) = first {
-            let there = primary.0.acl();
-            let (buckets, next) = AclDigests::new(there).differing_buckets(&known, from, there, bytes_max);
+            let remote = primary.0.acl();
+            let (buckets, next) = AclDigests::new(remote).differing_buckets(&known, from, remote, bytes_max);
             for change in changes_to_copy(&buckets, self.0.acl(), NOW) {
                 self.change(change);
                 written += 1;
             }
             first = next;
-            answers += 1;
+            responses += 1;
         }
-        (answers, written)
+        (responses, written)
     }
 
     fn objects(&self) -> Vec<AclObject> {
@@ -89,7 +89,7 @@ fn no_digest_makes_the_primary_send_a_secret() {
 fn only_changed_global_objects_are_replicated() {
     let primary = Datacenter::with([policy(1, "a"), policy(2, "b"), AclObject::Token(token(3, "s3"))]);
     let local = AclObject::Token(AclToken { is_local: true, ..token(9, "s9") });
-    let there_only = AclObject::Token(AclToken { is_local: true, ..token(8, "s8") });
+    let primary_only = AclObject::Token(AclToken { is_local: true, ..token(8, "s8") });
     let mut copy = Datacenter::with([policy(2, "old"), AclObject::Token(token(4, "s4")), local.clone()]);
     assert_eq!(copy.copy_from(&primary, usize::MAX), (1, 1));
     let mut expected = primary.objects();
@@ -97,7 +97,7 @@ fn only_changed_global_objects_are_replicated() {
     assert_eq!(copy.objects(), expected);
     assert_eq!(copy.copy_from(&primary, usize::MAX), (1, 0), "unchanged objects are not rewritten");
     let mut primary = primary;
-    primary.change(AclChange::Copy { put: vec![there_only], removed: vec![AclKey::Token(id(3))] });
+    primary.change(AclChange::Copy { put: vec![primary_only], removed: vec![AclKey::Token(id(3))] });
     assert_eq!(copy.copy_from(&primary, usize::MAX), (1, 1));
     assert!(copy.0.acl().token(&id(3)).is_none(), "a removed token is removed everywhere");
     assert!(copy.0.acl().token(&id(8)).is_none(), "a local token stays where it is");
@@ -108,19 +108,19 @@ fn large_set_replicates_in_batches() {
     let text = "x".repeat(10_000);
     let primary = Datacenter::with((0..500).map(|number| policy(number, &text)));
     let mut copy = Datacenter::default();
-    let (answers, written) = copy.copy_from(&primary, 1 << 20);
-    assert!((4..=6).contains(&answers) && written >= answers, "{answers} responses, {written} proposals");
+    let (responses, written) = copy.copy_from(&primary, 1 << 20);
+    assert!((4..=6).contains(&responses) && written >= responses, "{responses} responses, {written} proposals");
     assert_eq!(copy.objects(), primary.objects());
 }
 
 #[test]
 fn policies_are_added_before_tokens_and_removed_after() {
     let huge = "x".repeat(CHANGE_BYTES_MAX);
-    let there = Datacenter::with([AclObject::Token(token(1, "s1")), policy(2, &huge)]);
-    let here = Datacenter::with([AclObject::Token(token(3, "s3")), policy(4, "")]);
-    let known = AclDigests::new(here.0.acl());
-    let (buckets, _) = AclDigests::new(there.0.acl()).differing_buckets(&known, 0, there.0.acl(), usize::MAX);
-    let changes = changes_to_copy(&buckets, here.0.acl(), NOW);
+    let remote = Datacenter::with([AclObject::Token(token(1, "s1")), policy(2, &huge)]);
+    let local = Datacenter::with([AclObject::Token(token(3, "s3")), policy(4, "")]);
+    let known = AclDigests::new(local.0.acl());
+    let (buckets, _) = AclDigests::new(remote.0.acl()).differing_buckets(&known, 0, remote.0.acl(), usize::MAX);
+    let changes = changes_to_copy(&buckets, local.0.acl(), NOW);
     let steps = changes.into_iter().map(|change| match change {
         AclChange::Copy { put, removed } => (put.iter().map(AclObject::key).collect::<Vec<_>>(), removed),
         other => panic!("{other:?}"),

@@ -26,7 +26,7 @@ use super::exchange::LinkFailure;
 use super::table::{DatacenterLink, LinkHealth, PeerQuality};
 use super::{Links, endpoints_of, no_state_error};
 use crate::forward::request;
-use crate::wan::forwarder::answering_datacenter;
+use crate::wan::forwarder::responding_datacenter;
 use crate::wan::topology::WanTopology;
 
 /// Time for which a probe waits for the preferred server before it tries the others, in addition to two round trips.
@@ -71,7 +71,7 @@ impl Links {
         let ping = request::ping_request(own);
         let response = self.0.transports.unverified.send(&unknown, ping, Instant::now() + RECHECK_INTERVAL).await;
         let response = response.map_err(|error| failed(error.without_peer(&unknown)))?;
-        let Some(datacenter) = answering_datacenter(&response) else {
+        let Some(datacenter) = responding_datacenter(&response) else {
             return Err(WanJoinError("this is not the WAN port of a server (ports.serf_wan)".to_owned()));
         };
         let endpoint = |address| NodeEndpoint { address, datacenter: datacenter.clone() };

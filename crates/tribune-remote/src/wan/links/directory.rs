@@ -24,7 +24,8 @@ use super::message::LinkRejection;
 const CONFLICT_TIME: Duration = Duration::from_secs(90);
 /// Maximum number of conflicts that are remembered.
 const CONFLICTS_MAX: usize = 64;
-/// Maximum amount by which a peer that is not fully trusted can raise this server's version, so that it cannot exhaust it.
+/// Maximum amount by which a peer that is not fully trusted can raise this server's version, so that it cannot exhaust
+/// it.
 const REFUTED_STEP_MAX: u64 = 1024;
 /// The number of entries from which a digest saves more than it costs.
 const DIGEST_ENTRIES_MIN: usize = 8;

@@ -15,7 +15,7 @@ use super::table::PeerQuality;
 use super::{Links, no_state_error};
 use crate::forward::request::{ForwardedRequest, RequestKind};
 use crate::forward::target::NodeCall;
-use crate::rpc::{ANSWER_BYTES_MAX, COLLECT_MAX, answered_at, decode_message, encode_message, wait_ms};
+use crate::rpc::{COLLECT_MAX, RESPONSE_BYTES_MAX, decode_message, encode_message, responded_at, wait_ms};
 use crate::wan::topology::{FeedHeartbeat, WanTopology};
 
 /// Maximum number of servers that a rejected datacenter contacts in addition to the join address.
@@ -91,7 +91,7 @@ impl Links {
         let exchange = async {
             let response = transport.send(to, request, due + COLLECT_MAX).await.map_err(|it| it.without_peer(to))?;
             let status = response.status();
-            let body = collect_body(response.into_body(), ANSWER_BYTES_MAX, COLLECT_MAX).await;
+            let body = collect_body(response.into_body(), RESPONSE_BYTES_MAX, COLLECT_MAX).await;
             Ok::<_, CallError>((status, body.map_err(|error| CallError::Unknown(error.to_string()))?))
         };
         let silence = WAN_SILENCE_MAX + 3 * self.round_trip(&to.datacenter).min(WAN_SILENCE_MAX);
@@ -114,7 +114,7 @@ impl Links {
     fn apply_update(
         &self,
         from: &NodeEndpoint,
-        asked: Option<LinkCursor>,
+        requested: Option<LinkCursor>,
         update: &LinkUpdate,
         sent: Instant,
     ) -> Result<PeerQuality, LinkFailure> {
@@ -124,7 +124,7 @@ impl Links {
         if let Some(own) = entries().find(|entry| entry.name == *peer) {
             let claimed = self.update(|table| table.directory.claim(own, now, SystemTime::now().into()));
             claimed.map_err(|rejection| CallError::Refused(rejection.reason))?;
-        } else if update.position_of(asked).is_none() {
+        } else if update.position_of(requested).is_none() {
             // Another cluster of the same name could otherwise take the link over by not identifying itself.
             return Err(CallError::Refused("the server did not describe its datacenter".to_owned()).into());
         }
@@ -141,10 +141,10 @@ impl Links {
             if table.links.contains_key(peer) {
                 table.directory.forget_own_rejection();
             }
-            table.apply_reports(from, asked, update, now);
+            table.apply_reports(from, requested, update, now);
             if let Some(link) = table.links.get_mut(peer).filter(|link| link.endpoint() == Some(from)) {
                 link.heartbeat =
-                    update.feed.map(|(held_ms, index)| FeedHeartbeat { at: answered_at(sent, held_ms), index });
+                    update.feed.map(|(held_ms, index)| FeedHeartbeat { at: responded_at(sent, held_ms), index });
             }
         });
         Ok(if update.is_leaderless { PeerQuality::Leaderless } else { PeerQuality::Current })

@@ -211,11 +211,11 @@ impl LinkTable {
         }
     }
 
-    /// Applies the reports in the response of a server to a request for the changes after `asked`.
+    /// Applies the reports in the response of a server to a request for the changes after `requested`.
     pub(super) fn apply_reports(
         &mut self,
         from: &NodeEndpoint,
-        asked: Option<LinkCursor>,
+        requested: Option<LinkCursor>,
         update: &LinkUpdate,
         now: Instant,
     ) {
@@ -226,9 +226,9 @@ impl LinkTable {
         }
         link.last_contact = Some(now);
         // Calls overlap, so the position may have been reset, or have moved to another server or past this response.
-        match (update.position_of(asked), update.position_of(link.cursor)) {
+        match (update.position_of(requested), update.position_of(link.cursor)) {
             (_, Some(held)) if update.position_of(update.cursor).is_some_and(|new| new < held) => return,
-            (Some(asked), held) if held.is_none_or(|held| held < asked) => return,
+            (Some(requested), held) if held.is_none_or(|held| held < requested) => return,
             (Some(_), _) => {}
             (None, _) => (link.reports, link.reported_names) = Default::default(),
         }

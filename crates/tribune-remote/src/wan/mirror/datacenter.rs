@@ -56,7 +56,7 @@ pub(super) struct DatacenterMirror {
     /// Whether a call has returned since this server started.
     pub(super) has_been_called: bool,
     /// When a reader first asked for the call that has yet to return.
-    pub(super) asked_at: Option<Instant>,
+    pub(super) refresh_requested_at: Option<Instant>,
     pub(super) last_use: Instant,
     /// When the source was last told which cached services were read.
     reads_reported_at: Instant,
@@ -108,7 +108,7 @@ impl DatacenterMirror {
             confirmed_at: now,
             is_lost: false,
             has_been_called: false,
-            asked_at: None,
+            refresh_requested_at: None,
             last_use: now,
             reads_reported_at: now,
             summary_bytes: 0,
@@ -138,8 +138,8 @@ impl DatacenterMirror {
     }
 
     /// Asks the follower for a call that does not block, and returns since when readers have been waiting for one.
-    pub(super) fn ask(&mut self, now: Instant) -> Instant {
-        *self.asked_at.get_or_insert_with(|| {
+    pub(super) fn request_refresh(&mut self, now: Instant) -> Instant {
+        *self.refresh_requested_at.get_or_insert_with(|| {
             self.signals.wake.notify_one();
             now
         })

@@ -56,7 +56,7 @@ impl CatalogMirror {
             };
             let is_fetching_more = matches!(&response, Ok(FeedResponse::Changes(it)) if it.is_full || it.slices.len() < request.wanted.len());
             let next = self.apply_response(&datacenter, response, bases, started, blocks).await;
-            self.edit(&datacenter, |mirror| (mirror.asked_at, mirror.has_been_called) = (None, true));
+            self.edit(&datacenter, |mirror| (mirror.refresh_requested_at, mirror.has_been_called) = (None, true));
             signals.rounds.send_replace(());
             may_block = matches!(next, NextCall::Poll);
             match next {
@@ -89,7 +89,7 @@ impl CatalogMirror {
         let replicates = self.replicates(datacenter);
         self.edit(datacenter, |mirror| {
             let wanted = if mirror.is_per_token { Vec::new() } else { mirror.wanted(replicates) };
-            let blocks = may_block && wanted.is_empty() && mirror.asked_at.is_none();
+            let blocks = may_block && wanted.is_empty() && mirror.refresh_requested_at.is_none();
             let as_of = |base: &Option<Arc<MirroredSlice>>| base.as_ref().map_or(Index(0), |it| it.encoded.as_of);
             let request = FeedRequest {
                 cursor: mirror.cursor.clone(),
@@ -109,8 +109,8 @@ impl CatalogMirror {
             return Err(ForwardError::Unreachable);
         }
         let transport = self.0.forwarder.datacenter_transport();
-        let nobody = Authority::Unrestricted;
-        Ok(rpc::call_server(&*transport, to, NodeCall::Feed, request, request.kind(), &nobody).await?.0)
+        let authority = Authority::Unrestricted;
+        Ok(rpc::call_server(&*transport, to, NodeCall::Feed, request, request.kind(), &authority).await?.0)
     }
 
     /// Runs while a call blocks, and returns when another call has to replace it.
@@ -118,8 +118,9 @@ impl CatalogMirror {
         loop {
             let _ = timeout(WAITING_INTERVAL, signals.wake.notified()).await;
             let heartbeat = self.0.forwarder.topology().route(datacenter).ok().and_then(|route| route.heartbeat);
-            let may_wait = self
-                .edit(datacenter, |mirror| heartbeat.is_none_or(|it| mirror.confirm(it)) && mirror.asked_at.is_none());
+            let may_wait = self.edit(datacenter, |mirror| {
+                heartbeat.is_none_or(|it| mirror.confirm(it)) && mirror.refresh_requested_at.is_none()
+            });
             if may_wait != Some(true) || self.acl_origin() != request.acl_origin {
                 return;
             }
@@ -160,13 +161,13 @@ impl CatalogMirror {
         bases: SliceBases,
         sent: Instant,
     ) -> NextCall {
-        let answered_at = rpc::answered_at(sent, changes.held_ms);
+        let responded_at = rpc::responded_at(sent, changes.held_ms);
         let slices = std::mem::take(&mut changes.slices);
         let as_of = changes.cursor.index;
         let is_leaderless = changes.is_leaderless;
         let summary_bytes_max = self.0.config.bytes_max / SUMMARY_SHARE_DIVISOR;
         let applied = self.edit(datacenter, |mirror| {
-            let has_changed = mirror.apply_summaries(changes, answered_at);
+            let has_changed = mirror.apply_summaries(changes, responded_at);
             let indexed = |(topic, slice)| (mirror.index_of(&topic).unwrap_or_default(), topic, slice);
             (
                 has_changed,

@@ -209,12 +209,12 @@ impl CatalogMirror {
                 return MirrorLookup::PerToken;
             }
             let Some((value, outdated_at)) = select(mirror) else {
-                mirror.ask(now);
+                mirror.request_refresh(now);
                 return MirrorLookup::Pending;
             };
             let age = now - outdated_at.unwrap_or(mirror.confirmed_at);
             let default_policy = mirror.default_policy;
-            let until = if age > CONFIRM_AFTER { mirror.ask(now) + CONFIRMATION_WAIT } else { now };
+            let until = if age > CONFIRM_AFTER { mirror.request_refresh(now) + CONFIRMATION_WAIT } else { now };
             if age <= CURRENT_MAX && !mirror.is_lost {
                 MirrorLookup::Found(MirrorHit { value, age: None, default_policy })
             } else if age >= self.0.config.max_stale {

@@ -26,7 +26,7 @@ const NOTICED_AFTER: Duration = Duration::from_secs(22);
 const UNNOTICED_MAX: Duration = Duration::from_secs(12);
 /// Time limit for a response from a peer that was alive three seconds ago. A write may hit one connection that is dead
 /// but not yet detected.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
 /// Time limit for any non-blocking request to a slow but live peer: one direct attempt, one relayed attempt, and both
 /// again if a response is interrupted.
 const PLAIN_MAX: Duration = Duration::from_secs(45);
@@ -55,14 +55,14 @@ pub(crate) struct Client {
     world: Arc<World>,
     number: u64,
     home: usize,
-    dice: StdRng,
+    rng: StdRng,
     writes: u64,
     /// The index last seen of each datacenter, with the version it stood for.
     seen: BTreeMap<usize, (u64, u64)>,
 }
 
 /// A response and the time of its request.
-struct Said {
+struct TimedResponse {
     status: u16,
     headers: HeaderMap,
     body: String,
@@ -71,7 +71,7 @@ struct Said {
     alone_for: Option<Duration>,
 }
 
-impl Said {
+impl TimedResponse {
     fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
@@ -83,28 +83,28 @@ impl Said {
 
 impl Client {
     pub(crate) fn new(world: Arc<World>, number: u64, home: usize) -> Self {
-        let dice = StdRng::seed_from_u64(world.seed ^ (number + 1) << 20);
-        Self { world, number, home, dice, writes: 0, seen: BTreeMap::new() }
+        let rng = StdRng::seed_from_u64(world.seed ^ (number + 1) << 20);
+        Self { world, number, home, rng, writes: 0, seen: BTreeMap::new() }
     }
 
     /// Sends requests until it is stopped.
     pub(crate) async fn run(mut self) {
-        while !self.world.is_calm() {
-            sleep(Duration::from_millis(self.dice.random_range(20..1_500))).await;
-            let Some(gateway) = self.world.any_alive(self.home, &mut self.dice) else { continue };
-            let other = self.dice.random_range(1..datacenters(&self.world));
+        while !self.world.is_stopping() {
+            sleep(Duration::from_millis(self.rng.random_range(20..1_500))).await;
+            let Some(gateway) = self.world.any_alive(self.home, &mut self.rng) else { continue };
+            let other = self.rng.random_range(1..datacenters(&self.world));
             let target = (self.home + other) % datacenters(&self.world);
             let reader = MirrorReader { world: &self.world, gateway: &gateway };
-            match self.dice.random_range(0..24) {
-                0..2 => self.ask_home(&gateway).await,
-                2..6 => self.ask_plain(&gateway, target).await,
-                6 => self.ask_stale(&gateway, target).await,
-                7..12 => self.ask_cached(&gateway, target).await,
+            match self.rng.random_range(0..24) {
+                0..2 => self.read_local(&gateway).await,
+                2..6 => self.read_default(&gateway, target).await,
+                6 => self.read_stale(&gateway, target).await,
+                7..12 => self.read_cached(&gateway, target).await,
                 12..14 => self.wait_for_change(&gateway, target).await,
                 14..17 => self.write(&gateway, target).await,
                 17..22 => drop(reader.read(target).await),
                 22 => reader.read_all(datacenters(&self.world)).await,
-                _ => self.ask_nowhere(&gateway).await,
+                _ => self.read_unknown_datacenter(&gateway).await,
             }
         }
     }
@@ -113,27 +113,27 @@ impl Client {
         &self.world.sites[number]
     }
 
-    fn expect(&self, holds: bool, what: impl FnOnce() -> String) {
-        self.world.oracle.expect(holds, || format!("client {}: {}", self.number, what()));
+    fn expect(&self, holds: bool, description: impl FnOnce() -> String) {
+        self.world.oracle.expect(holds, || format!("client {}: {}", self.number, description()));
     }
 
     /// Returns the response, unless the gateway stops first.
-    async fn ask(&self, gateway: &Alive, target: usize, request: Request<Full<Bytes>>) -> Option<Said> {
+    async fn fetch(&self, gateway: &Alive, target: usize, request: Request<Full<Bytes>>) -> Option<TimedResponse> {
         let sent = Instant::now();
-        let asked = format!("{} {}", request.method(), request.uri());
-        let answered = async {
-            let (head, body) = gateway.answer(request).await.into_parts();
+        let request_line = format!("{} {}", request.method(), request.uri());
+        let result = async {
+            let (head, body) = gateway.handle(request).await.into_parts();
             (head, body.collect().await)
         };
         let (head, body) = tokio::select! {
             biased;
-            () = gateway.fate.over() => return None,
-            answered = answered => answered,
+            () = gateway.kill_switch.over() => return None,
+            result = result => result,
         };
-        let [there, here] = [target, self.home].map(|at| self.world.network.alone_since(&self.site(at).name));
+        let [remote, local] = [target, self.home].map(|at| self.world.network.alone_since(&self.site(at).name));
         // A relay may be partitioned too, which adds its timeout.
-        let is_calm = self.world.network.changed_at() <= sent;
-        let since = [there, here].into_iter().flatten().min().filter(|_| target != self.home && is_calm);
+        let is_stopping = self.world.network.changed_at() <= sent;
+        let since = [remote, local].into_iter().flatten().min().filter(|_| target != self.home && is_stopping);
         // A gateway cannot have noticed a partition before it started.
         let alone_for = since.map(|since| sent - since.max(gateway.started));
         let body = match body {
@@ -142,11 +142,13 @@ impl Client {
         };
         let status = head.status.as_u16();
         let headers = head.headers;
-        let kept = ["x-cache", "age", "x-consul-knownleader"].map(|name| headers.get(name));
-        self.world.oracle.note(&format!("client {} requested {asked}: {status} {body} {kept:?}", self.number));
+        let cache_headers = ["x-cache", "age", "x-consul-knownleader"].map(|name| headers.get(name));
+        self.world
+            .oracle
+            .note(&format!("client {} requested {request_line}: {status} {body} {cache_headers:?}", self.number));
         let ours = headers.keys().all(|name| !name.as_str().starts_with("x-tribune-"));
         self.expect(ours, || format!("internal headers reached a client: {headers:?}"));
-        Some(Said { status, headers, body, sent, alone_for })
+        Some(TimedResponse { status, headers, body, sent, alone_for })
     }
 
     fn get(&self, target: usize, more: &str) -> Request<Full<Bytes>> {
@@ -154,35 +156,37 @@ impl Client {
         Request::get(uri).body(Full::default()).unwrap()
     }
 
-    async fn ask_home(&self, gateway: &Alive) {
+    async fn read_local(&self, gateway: &Alive) {
         let request = Request::get(LOCAL_PATH).body(Full::default()).unwrap();
-        let Some(said) = self.ask(gateway, self.home, request).await else { return };
+        let Some(response) = self.fetch(gateway, self.home, request).await else { return };
         let name = self.site(self.home).name.as_str();
-        self.expect(said.status == 200 && said.body == name, || format!("the local datacenter returned {}", said.body));
-        self.expect(said.sent.elapsed().is_zero(), || format!("home took {:?}", said.sent.elapsed()));
-        let Some(own) = self.ask(gateway, self.home, self.get(self.home, "&stale")).await else { return };
-        self.told(&own, self.home, own.sent);
+        self.expect(response.status == 200 && response.body == name, || {
+            format!("the local datacenter returned {}", response.body)
+        });
+        self.expect(response.sent.elapsed().is_zero(), || format!("home took {:?}", response.sent.elapsed()));
+        let Some(own) = self.fetch(gateway, self.home, self.get(self.home, "&stale")).await else { return };
+        self.check_response(&own, self.home, own.sent);
         self.world.oracle.count("home");
     }
 
-    async fn ask_plain(&mut self, gateway: &Alive, target: usize) {
-        let Some(said) = self.ask(gateway, target, self.get(target, "")).await else { return };
-        self.in_time("plain", &said, PLAIN_MAX);
-        if let Some(version) = self.told(&said, target, said.sent) {
-            self.seen.insert(target, (said.number("x-consul-index").unwrap(), version));
+    async fn read_default(&mut self, gateway: &Alive, target: usize) {
+        let Some(response) = self.fetch(gateway, target, self.get(target, "")).await else { return };
+        self.in_time("plain", &response, PLAIN_MAX);
+        if let Some(version) = self.check_response(&response, target, response.sent) {
+            self.seen.insert(target, (response.number("x-consul-index").unwrap(), version));
         }
     }
 
-    async fn ask_stale(&self, gateway: &Alive, target: usize) {
-        let Some(said) = self.ask(gateway, target, self.get(target, "&stale")).await else { return };
-        self.in_time("stale", &said, PLAIN_MAX);
-        self.told(&said, target, said.sent - FLIGHT_MAX);
+    async fn read_stale(&self, gateway: &Alive, target: usize) {
+        let Some(response) = self.fetch(gateway, target, self.get(target, "&stale")).await else { return };
+        self.in_time("stale", &response, PLAIN_MAX);
+        self.check_response(&response, target, response.sent - FLIGHT_MAX);
     }
 
-    async fn ask_cached(&mut self, gateway: &Alive, target: usize) {
-        let max_age = [None, None, Some(1), Some(5), Some(30)][self.dice.random_range(0..5)];
-        let if_error = [None, None, Some(20), Some(60)][self.dice.random_range(0..4)];
-        let is_strict = self.dice.random_range(0..6) == 0;
+    async fn read_cached(&mut self, gateway: &Alive, target: usize) {
+        let max_age = [None, None, Some(1), Some(5), Some(30)][self.rng.random_range(0..5)];
+        let if_error = [None, None, Some(20), Some(60)][self.rng.random_range(0..4)];
+        let is_strict = self.rng.random_range(0..6) == 0;
         let control = [
             max_age.map(|age| format!("max-age={age}")),
             if_error.map(|age| format!("stale-if-error={age}")),
@@ -191,18 +195,18 @@ impl Client {
         let control = control.into_iter().flatten().collect::<Vec<_>>().join(", ");
         let mut request = self.get(target, "&cached");
         request.headers_mut().insert("cache-control", control.parse().unwrap());
-        let Some(said) = self.ask(gateway, target, request).await else { return };
-        self.in_time("cached", &said, PLAIN_MAX);
-        match said.header("x-cache") {
+        let Some(response) = self.fetch(gateway, target, request).await else { return };
+        self.in_time("cached", &response, PLAIN_MAX);
+        match response.header("x-cache") {
             Some("HIT") => {
-                let age = said.number("age");
+                let age = response.number("age");
                 self.expect(age.is_some(), || "a cached response has no age".to_owned());
                 let age = age.unwrap_or_default();
-                let is_last_good = said.header("x-consul-knownleader") == Some("false");
+                let is_last_good = response.header("x-consul-knownleader") == Some("false");
                 let accepted = match (is_last_good, is_strict, max_age) {
                     (true, ..) => if_error.unwrap_or(STALE_MAX),
                     (false, true, _) => 0,
-                    (false, false, given) => given.unwrap_or(AGE_MAX),
+                    (false, false, requested) => requested.unwrap_or(AGE_MAX),
                 };
                 self.expect(age <= accepted, || format!("{age} s old despite {control:?}"));
                 let given_up = is_last_good && if_error.is_none() && (is_strict || max_age.is_some());
@@ -211,24 +215,24 @@ impl Client {
                 // a third datacenter relays the request. Ages are truncated to seconds.
                 let slack = CURRENT_MAX + UNNOTICED_MAX + Duration::from_secs(1);
                 let known = Instant::now() - Duration::from_secs(age) - slack;
-                self.told(&said, target, known);
+                self.check_response(&response, target, known);
                 self.world.oracle.count(if is_last_good { "last good" } else { "hit" });
             }
             _ => {
-                self.told(&said, target, said.sent - FLIGHT_MAX);
+                self.check_response(&response, target, response.sent - FLIGHT_MAX);
             }
         }
     }
 
     async fn wait_for_change(&mut self, gateway: &Alive, target: usize) {
         let Some((index, before)) = self.seen.get(&target).copied() else { return };
-        let wait = self.dice.random_range(1..12);
+        let wait = self.rng.random_range(1..12);
         let request = self.get(target, &format!("&index={index}&wait={wait}s"));
-        let Some(said) = self.ask(gateway, target, request).await else { return };
+        let Some(response) = self.fetch(gateway, target, request).await else { return };
         let wait = Duration::from_secs(wait);
-        self.in_time("waiting", &said, wait + wait / 16 + WAIT_BEYOND_MAX);
-        let Some(version) = self.told(&said, target, said.sent - FLIGHT_MAX) else { return };
-        let now = said.number("x-consul-index").unwrap();
+        self.in_time("waiting", &response, wait + wait / 16 + WAIT_BEYOND_MAX);
+        let Some(version) = self.check_response(&response, target, response.sent - FLIGHT_MAX) else { return };
+        let now = response.number("x-consul-index").unwrap();
         self.expect(now >= index && version >= before, || format!("index {index} led back to {now}"));
         self.seen.insert(target, (now, version));
         self.world.oracle.count("news");
@@ -240,65 +244,65 @@ impl Client {
         self.world.oracle.intend(target, id);
         let uri = format!("{WRITE_PATH}{id}?dc={}", self.site(target).name);
         let request = Request::put(uri).body(Full::from(id.to_string())).unwrap();
-        let Some(said) = self.ask(gateway, target, request).await else {
+        let Some(response) = self.fetch(gateway, target, request).await else {
             return self.world.oracle.judged(id, Verdict::Unknown);
         };
-        self.in_time("write", &said, WRITE_MAX);
-        let verdict = match said.status {
-            200 if said.body.starts_with(BROKE_OFF) => Verdict::Unknown,
+        self.in_time("write", &response, WRITE_MAX);
+        let verdict = match response.status {
+            200 if response.body.starts_with(BROKE_OFF) => Verdict::Unknown,
             200 => Verdict::Done,
-            _ if said.body.contains(UNSURE) => Verdict::Unknown,
+            _ if response.body.contains(UNSURE) => Verdict::Unknown,
             _ => Verdict::NotDone,
         };
         match verdict {
             Verdict::Done => {
                 let expected = format!("{} wrote", self.site(target).label);
-                self.expect(said.body == expected, || format!("expected {expected}, got {}", said.body));
+                self.expect(response.body == expected, || format!("expected {expected}, got {}", response.body));
             }
-            Verdict::NotDone => self.refused(&said, target),
+            Verdict::NotDone => self.refused(&response, target),
             Verdict::Unknown => {}
         }
         self.world.oracle.count(&format!("write {verdict:?}"));
         self.world.oracle.judged(id, verdict);
     }
 
-    async fn ask_nowhere(&self, gateway: &Alive) {
+    async fn read_unknown_datacenter(&self, gateway: &Alive) {
         let request = Request::get(format!("{SERVICE_PATH}?dc={NOWHERE}")).body(Full::default()).unwrap();
-        let Some(said) = self.ask(gateway, self.home, request).await else { return };
-        self.expect(said.status == 500 && said.body.contains(NO_PATH), || {
-            format!("an unknown datacenter returned {}", said.body)
+        let Some(response) = self.fetch(gateway, self.home, request).await else { return };
+        self.expect(response.status == 500 && response.body.contains(NO_PATH), || {
+            format!("an unknown datacenter returned {}", response.body)
         });
-        self.expect(said.sent.elapsed().is_zero(), || "nowhere is found out at once".to_owned());
+        self.expect(response.sent.elapsed().is_zero(), || "nowhere is found out at once".to_owned());
     }
 
     /// Checks that a request finished within its time limit.
-    fn in_time(&self, kind: &'static str, said: &Said, most: Duration) {
-        let took = said.sent.elapsed();
-        self.world.oracle.took(kind, took.as_millis());
-        self.expect(took <= most, || format!("{kind} took {took:?}"));
-        if let Some(alone_for) = said.alone_for {
-            let (what, most) = match kind {
-                "waiting" => ("unreachable for what waits", most),
+    fn in_time(&self, kind: &'static str, response: &TimedResponse, limit: Duration) {
+        let elapsed = response.sent.elapsed();
+        self.world.oracle.record_duration(kind, elapsed.as_millis());
+        self.expect(elapsed <= limit, || format!("{kind} took {elapsed:?}"));
+        if let Some(alone_for) = response.alone_for {
+            let (description, limit) = match kind {
+                "waiting" => ("unreachable for what waits", limit),
                 _ if alone_for > NOTICED_AFTER => ("known to be unreachable", Duration::from_secs(1)),
-                "write" => ("unreachable for a write", UNREACHABLE_MAX + ANSWER_MAX),
+                "write" => ("unreachable for a write", UNREACHABLE_MAX + RESPONSE_TIME_MAX),
                 _ => ("unreachable", UNREACHABLE_MAX),
             };
-            self.world.oracle.took(what, took.as_millis());
-            self.expect(took <= most, || format!("{kind} took {took:?} to detect an unreachable datacenter"));
+            self.world.oracle.record_duration(description, elapsed.as_millis());
+            self.expect(elapsed <= limit, || format!("{kind} took {elapsed:?} to detect an unreachable datacenter"));
         }
     }
 
     /// Checks that a response comes from the right datacenter and was current at or after `known`. Returns `None` for a
     /// rejection.
-    fn told(&self, said: &Said, target: usize, known: Instant) -> Option<u64> {
-        if said.status != 200 || said.body.starts_with(BROKE_OFF) {
-            self.refused(said, target);
+    fn check_response(&self, response: &TimedResponse, target: usize, known: Instant) -> Option<u64> {
+        if response.status != 200 || response.body.starts_with(BROKE_OFF) {
+            self.refused(response, target);
             return None;
         }
-        let (name, version) = said.body.split_once(' ').unwrap_or_default();
+        let (name, version) = response.body.split_once(' ').unwrap_or_default();
         let expected = self.site(target).label.as_str();
         let version = version.parse();
-        self.expect(name == expected, || format!("expected {expected}, got {}", said.body));
+        self.expect(name == expected, || format!("expected {expected}, got {}", response.body));
         let version = version.ok()?;
         self.is_true(version, target, known);
         self.world.oracle.count("answers");
@@ -317,15 +321,15 @@ impl Client {
     }
 
     /// Checks that a rejection states a true reason. A member of the federation is never unknown.
-    fn refused(&self, said: &Said, target: usize) {
-        let text = said.body.as_str();
-        let is_known = match (said.status, text) {
+    fn refused(&self, response: &TimedResponse, target: usize) {
+        let text = response.body.as_str();
+        let is_known = match (response.status, text) {
             (500, UNREACHABLE) => true,
-            (500, NO_LEADER) => self.site(target).was_leaderless_since(said.sent - FLIGHT_MAX),
-            _ => said.status == 500 && text.contains(BROKE_OFF),
+            (500, NO_LEADER) => self.site(target).was_leaderless_since(response.sent - FLIGHT_MAX),
+            _ => response.status == 500 && text.contains(BROKE_OFF),
         };
         self.expect(is_known, || {
-            format!("{} {text}, from {} for {}", said.status, self.site(self.home).name, self.site(target).name)
+            format!("{} {text}, from {} for {}", response.status, self.site(self.home).name, self.site(target).name)
         });
         let refusals = [UNREACHABLE, NO_LEADER, BROKE_OFF];
         self.world.oracle.count(refusals.into_iter().find(|known| text.contains(known)).unwrap_or("refused"));

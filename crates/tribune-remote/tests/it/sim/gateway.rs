@@ -25,7 +25,7 @@ use tribune_remote::{
     LinksConfig, MirrorConfig, MirrorStore, RpcService,
 };
 
-use crate::sim::fate::Fate;
+use crate::sim::kill_switch::KillSwitch;
 use crate::sim::network::{Network, Serve};
 use crate::sim::site::{Leaderless, NO_LEADER, Site};
 
@@ -41,7 +41,7 @@ pub(crate) struct Alive {
     pub(crate) site: Arc<Site>,
     pub(crate) links: Links,
     pub(crate) mirror: CatalogMirror,
-    pub(crate) fate: Arc<Fate>,
+    pub(crate) kill_switch: Arc<KillSwitch>,
     pub(crate) has_restarted: bool,
     pub(crate) started: Instant,
     layer: DcLayer,
@@ -67,14 +67,15 @@ pub(crate) struct Plan {
 pub(crate) struct MemoryStore(Mutex<BTreeMap<DatacenterName, Vec<u8>>>);
 
 impl Plan {
-    /// Starts the gateway for the `life`th time.
-    pub(crate) fn start(&self, network: &Network, life: u64) -> Alive {
+    /// Starts the gateway for the `incarnation`th time.
+    pub(crate) fn start(&self, network: &Network, incarnation: u64) -> Alive {
         let site = self.site.clone();
         let own = self.site.name.clone();
-        let seed = self.seed.wrapping_add(life);
-        let fate = Arc::new(Fate::default());
-        let plug =
-            |verifies| Arc::new(Plug { network: network.clone(), here: self.address, fate: fate.clone(), verifies });
+        let seed = self.seed.wrapping_add(incarnation);
+        let kill_switch = Arc::new(KillSwitch::default());
+        let plug = |verifies| {
+            Arc::new(Plug { network: network.clone(), local: self.address, kill_switch: kill_switch.clone(), verifies })
+        };
         let links = Links::new(
             LinksConfig {
                 datacenter: own.clone(),
@@ -106,9 +107,9 @@ impl Plan {
         if site.newest().federation().datacenters().next().is_none() {
             tasks.spawn(join(links.clone(), self.others.clone()));
         }
-        let has_restarted = life > 1;
+        let has_restarted = incarnation > 1;
         let started = Instant::now();
-        Alive { site, links, mirror, fate, has_restarted, started, layer, tasks: Mutex::new(tasks) }
+        Alive { site, links, mirror, kill_switch, has_restarted, started, layer, tasks: Mutex::new(tasks) }
     }
 
     fn description(&self) -> WanServer {
@@ -126,10 +127,10 @@ impl Plan {
 
 impl Alive {
     /// Serves a request of a local client.
-    pub(crate) async fn answer(&self, request: Request<Full<Bytes>>) -> Response<Body> {
+    pub(crate) async fn handle(&self, request: Request<Full<Bytes>>) -> Response<Body> {
         let request = request.map(Body::new);
         if self.layer.is_remote(&request) {
-            return self.layer.answer(request).await;
+            return self.layer.handle(request).await;
         }
         let Ok(response) = self.site.api().oneshot(request).await;
         response
@@ -143,7 +144,7 @@ impl Alive {
 
     /// Stops the gateway, even if clients still refer to it.
     pub(crate) fn stop(&self) {
-        self.fate.end();
+        self.kill_switch.end();
         self.tasks.lock().abort_all();
     }
 }
@@ -173,8 +174,8 @@ fn serve(gateway: Router) -> Serve {
 /// A gateway's access to the network, until it ends.
 struct Plug {
     network: Network,
-    here: SocketAddr,
-    fate: Arc<Fate>,
+    local: SocketAddr,
+    kill_switch: Arc<KillSwitch>,
     /// Whether the peer's certificate must name the expected datacenter.
     verifies: bool,
 }
@@ -190,18 +191,18 @@ impl NodeTransport for Plug {
         let expected = self.verifies.then_some(&to.datacenter);
         tokio::select! {
             biased;
-            () = self.fate.over() => futures::future::pending().await,
-            answered = self.network.ask((self.here, to.address), expected, request, deadline) => answered,
+            () = self.kill_switch.over() => futures::future::pending().await,
+            result = self.network.fetch((self.local, to.address), expected, request, deadline) => result,
         }
     }
 
-    fn last_heard(&self, to: &NodeEndpoint) -> Option<Instant> {
-        self.network.last_heard((self.here, to.address))
+    fn last_received(&self, to: &NodeEndpoint) -> Option<Instant> {
+        self.network.last_received((self.local, to.address))
     }
 
     fn disconnect(&self, to: &NodeEndpoint) {
-        if !self.fate.is_over() {
-            self.network.abort((self.here, to.address));
+        if !self.kill_switch.is_over() {
+            self.network.abort((self.local, to.address));
         }
     }
 }

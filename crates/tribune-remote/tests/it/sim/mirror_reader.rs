@@ -69,10 +69,10 @@ impl MirrorReader<'_> {
         let sent = Instant::now();
         let result = tokio::select! {
             biased;
-            () = self.gateway.fate.over() => return None,
+            () = self.gateway.kill_switch.over() => return None,
             result = read => result,
         };
-        self.world.oracle.took("mirror", sent.elapsed().as_millis());
+        self.world.oracle.record_duration("mirror", sent.elapsed().as_millis());
         self.expect(sent.elapsed() <= READ_MAX, || format!("a read took {:?}", sent.elapsed()));
         Some(result)
     }
@@ -92,7 +92,7 @@ impl MirrorReader<'_> {
         if records.age.is_some() { MirrorRead::Marked } else { MirrorRead::Current }
     }
 
-    fn expect(&self, holds: bool, what: impl FnOnce() -> String) {
-        self.world.oracle.expect(holds, || format!("the mirror of {}: {}", self.gateway.site.label, what()));
+    fn expect(&self, holds: bool, description: impl FnOnce() -> String) {
+        self.world.oracle.expect(holds, || format!("the mirror of {}: {}", self.gateway.site.label, description()));
     }
 }

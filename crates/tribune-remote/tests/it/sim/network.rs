@@ -18,9 +18,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tribune_core::{CallError, DatacenterName};
 use tribune_net::{BodyError, PeerIdentity, PeerRole, RemoteBody, remote_body};
 
-use crate::sim::fate::Fate;
-use crate::sim::luck::Luck;
+use crate::sim::kill_switch::KillSwitch;
 use crate::sim::oracle::Oracle;
+use crate::sim::seeded_random::SeededRandom;
 
 /// Connect timeout, as in `tribune_net::NodeClientConfig`.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
@@ -29,7 +29,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(140);
 /// A connection is closed when sent data is not acknowledged for this long.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(8);
 /// Interval between connection checks.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Bytes that each request and response costs besides its body: IP and TCP headers (52), the same for the
 /// acknowledgement of the opposite message (52), a TLS record (22), two HTTP/2 frames (18) and indexed headers (16).
 pub(crate) const MESSAGE_OVERHEAD: u64 = 160;
@@ -52,16 +52,16 @@ struct Inside {
     /// In-flight calls, which outlive their senders.
     calls: Mutex<JoinSet<()>>,
     /// Notified whenever a link is cut or restored.
-    mended: Notify,
+    repaired: Notify,
     oracle: Arc<Oracle>,
 }
 
 type Ends = (SocketAddr, SocketAddr);
 
 struct Wires {
-    luck: Luck,
+    seeded_random: SeededRandom,
     /// All hosts that have ever connected.
-    places: BTreeMap<SocketAddr, DatacenterName>,
+    datacenters: BTreeMap<SocketAddr, DatacenterName>,
     hosts: BTreeMap<SocketAddr, Serve>,
     /// Hosts that drop all packets without refusing connections.
     silent: BTreeSet<SocketAddr>,
@@ -71,7 +71,7 @@ struct Wires {
     cuts: BTreeSet<Ends>,
     lines: BTreeMap<Ends, Arc<Line>>,
     /// When the first last received anything from the second.
-    heard: BTreeMap<Ends, Instant>,
+    received_at: BTreeMap<Ends, Instant>,
     /// The latency between all datacenters, if it overrides their distances.
     latency: Option<Duration>,
     traffic: BTreeMap<SocketAddr, Traffic>,
@@ -79,7 +79,7 @@ struct Wires {
     alone: BTreeMap<DatacenterName, Instant>,
     changed_at: Instant,
     /// Responses per thousand that arrive in two chunks, between which the connection may break.
-    in_pieces: u32,
+    chunked: u32,
 }
 
 /// The bytes of the requests and responses of one gateway.
@@ -92,13 +92,13 @@ pub(crate) struct Traffic {
 /// A connection, as its two ends see it.
 #[derive(Default)]
 struct Line {
-    asker: Fate,
-    server: Fate,
+    caller: KillSwitch,
+    server: KillSwitch,
     silent_since: Mutex<Option<Instant>>,
 }
 
 /// Notifies the peer that the caller has stopped waiting.
-struct HangUp(Arc<Fate>);
+struct HangUp(Arc<KillSwitch>);
 
 impl Drop for HangUp {
     fn drop(&mut self) {
@@ -109,29 +109,29 @@ impl Drop for HangUp {
 impl Network {
     pub(crate) fn new(seed: u64, oracle: Arc<Oracle>) -> Self {
         let wires = Wires {
-            luck: Luck::new(seed),
-            places: BTreeMap::new(),
+            seeded_random: SeededRandom::new(seed),
+            datacenters: BTreeMap::new(),
             hosts: BTreeMap::new(),
             silent: BTreeSet::new(),
             outbound_only: BTreeSet::new(),
             cuts: BTreeSet::new(),
             lines: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            received_at: BTreeMap::new(),
             latency: None,
             traffic: BTreeMap::new(),
             alone: BTreeMap::new(),
             changed_at: Instant::now(),
-            in_pieces: 0,
+            chunked: 0,
         };
         let calls = Mutex::default();
-        let mended = Notify::new();
-        Self(Arc::new(Inside { wires: Mutex::new(wires), calls, mended, oracle }))
+        let repaired = Notify::new();
+        Self(Arc::new(Inside { wires: Mutex::new(wires), calls, repaired, oracle }))
     }
 
     /// Serves a gateway at an address. It resets a connection from before its restart when data arrives on it.
     pub(crate) fn connect(&self, at: SocketAddr, datacenter: &DatacenterName, serve: Serve) {
         let mut wires = self.0.wires.lock();
-        wires.places.insert(at, datacenter.clone());
+        wires.datacenters.insert(at, datacenter.clone());
         wires.silent.remove(&at);
         wires.hosts.insert(at, serve);
     }
@@ -148,7 +148,7 @@ impl Network {
             if is_silent && ends.1 == at {
                 line.silent_since.lock().get_or_insert_with(Instant::now);
             } else {
-                line.asker.end();
+                line.caller.end();
                 wires.lines.remove(&ends);
             }
         }
@@ -170,7 +170,7 @@ impl Network {
         wires.note_silence();
         wires.note_alone();
         drop(wires);
-        self.0.mended.notify_waiters();
+        self.0.repaired.notify_waiters();
     }
 
     /// Breaks every connection between two gateways.
@@ -183,14 +183,14 @@ impl Network {
     pub(crate) fn abort(&self, ends: Ends) {
         let removed = self.0.wires.lock().lines.remove(&ends);
         if let Some(line) = removed {
-            line.asker.end();
+            line.caller.end();
             line.server.end();
         }
     }
 
     /// Splits this many responses per thousand.
-    pub(crate) fn trouble(&self, in_pieces: u32) {
-        self.0.wires.lock().in_pieces = in_pieces;
+    pub(crate) fn split_responses(&self, chunked: u32) {
+        self.0.wires.lock().chunked = chunked;
     }
 
     /// Overrides the one-way latency between all datacenters.
@@ -199,8 +199,8 @@ impl Network {
     }
 
     /// Returns when the first gateway last received anything on its connection to the second.
-    pub(crate) fn last_heard(&self, ends: Ends) -> Option<Instant> {
-        self.0.wires.lock().heard.get(&ends).copied()
+    pub(crate) fn last_received(&self, ends: Ends) -> Option<Instant> {
+        self.0.wires.lock().received_at.get(&ends).copied()
     }
 
     /// Returns the traffic since the last call.
@@ -227,12 +227,12 @@ impl Network {
     /// Closes connections that have been silent for too long. Never returns.
     pub(crate) async fn keep_alive(&self) {
         loop {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
             let mut wires = self.0.wires.lock();
             wires.lines.retain(|_, line| {
                 let is_dead = line.silent_since.lock().is_some_and(|since| since.elapsed() >= SILENCE_MAX);
                 if is_dead {
-                    line.asker.end();
+                    line.caller.end();
                     line.server.end();
                 }
                 !is_dead
@@ -247,7 +247,7 @@ impl Network {
     }
 
     /// Sends a request from one gateway to another. `expected` is whose certificate must be there.
-    pub(crate) async fn ask(
+    pub(crate) async fn fetch(
         &self,
         (from, to): Ends,
         expected: Option<&DatacenterName>,
@@ -256,12 +256,12 @@ impl Network {
     ) -> Result<Response<RemoteBody>, CallError> {
         let line = timeout(CONNECT_MAX, self.line((from, to))).await;
         let line = line.unwrap_or_else(|_| Err(CallError::NotSent("no connection in time".into())))?;
-        let there = self.0.wires.lock().places.get(&to).cloned();
-        if expected.is_some() && expected != there.as_ref() {
+        let remote = self.0.wires.lock().datacenters.get(&to).cloned();
+        if expected.is_some() && expected != remote.as_ref() {
             return Err(CallError::NotSent("a certificate of another datacenter".into()));
         }
-        let (reply, answer) = oneshot::channel();
-        let hung_up = Arc::new(Fate::default());
+        let (reply, result) = oneshot::channel();
+        let hung_up = Arc::new(KillSwitch::default());
         let call = self.clone().carry((from, to), line.clone(), request, reply, hung_up.clone());
         {
             let mut calls = self.0.calls.lock();
@@ -269,15 +269,15 @@ impl Network {
             calls.spawn(call);
         }
         let _hang_up = HangUp(hung_up);
-        let answered = async {
+        let outcome = async {
             tokio::select! {
                 biased;
-                Ok(response) = answer => Ok(response),
-                () = line.asker.over() => Err(CallError::Unknown("the connection broke".into())),
+                Ok(response) = result => Ok(response),
+                () = line.caller.over() => Err(CallError::Unknown("the connection broke".into())),
             }
         };
         let late = |_| Err(CallError::Unknown("the response timed out".into()));
-        timeout_at(deadline, answered).await.unwrap_or_else(late)
+        timeout_at(deadline, outcome).await.unwrap_or_else(late)
     }
 
     /// A connection, dialled if there is none.
@@ -298,7 +298,7 @@ impl Network {
             if !is_there {
                 return Err(CallError::NotSent(format!("connection refused in trip {trip}")));
             }
-            self.0.wires.lock().heard.insert(ends, Instant::now());
+            self.0.wires.lock().received_at.insert(ends, Instant::now());
         }
         let mut wires = self.0.wires.lock();
         if !wires.hosts.contains_key(&ends.1) {
@@ -316,14 +316,14 @@ impl Network {
         line: Arc<Line>,
         request: Request<Bytes>,
         reply: oneshot::Sender<Response<RemoteBody>>,
-        hung_up: Arc<Fate>,
+        hung_up: Arc<KillSwitch>,
     ) {
         let back = (ends.1, ends.0);
-        let arrived = Fate::default();
-        let answered = async {
+        let arrived = KillSwitch::default();
+        let result = async {
             self.count(ends, request.body().len() as u64);
             if timeout(UNACKNOWLEDGED_MAX, self.deliver(ends, &line)).await.is_err() || line.server.is_over() {
-                if !line.asker.is_over() {
+                if !line.caller.is_over() {
                     self.abort(ends);
                 }
                 return None;
@@ -341,8 +341,8 @@ impl Network {
             if line.server.is_over() {
                 return None;
             }
-            self.0.wires.lock().heard.insert(ends, Instant::now());
-            Some(self.in_pieces(back, &line, response).await)
+            self.0.wires.lock().received_at.insert(ends, Instant::now());
+            Some(self.chunked(back, &line, response).await)
         };
         let given_up = async {
             hung_up.over().await;
@@ -351,9 +351,9 @@ impl Network {
         };
         tokio::select! {
             biased;
-            () = line.asker.over() => {}
+            () = line.caller.over() => {}
             () = given_up => {}
-            Some(response) = answered => drop(reply.send(response)),
+            Some(response) = result => drop(reply.send(response)),
         }
     }
 
@@ -371,9 +371,9 @@ impl Network {
     /// Returns the destination's handler, and the request with the sender's certificate identity attached.
     fn arrive(&self, (from, to): Ends, mut request: Request<Bytes>) -> Option<(Serve, Request<Bytes>)> {
         let wires = self.0.wires.lock();
-        let sender = wires.places.get(&from)?.clone();
-        let here = wires.places.get(&to)?;
-        self.0.oracle.arrived(&sender, here, &request);
+        let sender = wires.datacenters.get(&from)?.clone();
+        let local = wires.datacenters.get(&to)?;
+        self.0.oracle.arrived(&sender, local, &request);
         let role = PeerRole::Server;
         request.extensions_mut().insert(PeerIdentity { role, datacenter: sender, expires: UNIX_EPOCH });
         Some((wires.hosts.get(&to)?.clone(), request))
@@ -384,25 +384,25 @@ impl Network {
         let span = self.0.wires.lock().span(ends);
         sleep(span).await;
         loop {
-            let mut mended = std::pin::pin!(self.0.mended.notified());
-            mended.as_mut().enable();
+            let mut repaired = std::pin::pin!(self.0.repaired.notified());
+            repaired.as_mut().enable();
             let rest = {
                 let wires = self.0.wires.lock();
                 if !wires.cuts.contains(&ends) {
                     return;
                 }
-                Duration::from_millis(wires.luck.now(("resend", ends), 0..RESEND_MAX_MS))
+                Duration::from_millis(wires.seeded_random.now(("resend", ends), 0..RESEND_MAX_MS))
             };
-            mended.await;
+            repaired.await;
             sleep(rest).await;
         }
     }
 
     /// Splits some responses into two chunks and interrupts some of those.
-    async fn in_pieces(&self, back: Ends, line: &Arc<Line>, response: Response<RemoteBody>) -> Response<RemoteBody> {
+    async fn chunked(&self, back: Ends, line: &Arc<Line>, response: Response<RemoteBody>) -> Response<RemoteBody> {
         let is_whole = {
             let wires = self.0.wires.lock();
-            wires.luck.now(("pieces", back), 0..1000) >= u64::from(wires.in_pieces)
+            wires.seeded_random.now(("pieces", back), 0..1000) >= u64::from(wires.chunked)
         };
         if is_whole {
             return response;
@@ -423,26 +423,26 @@ impl Network {
         let second = async move {
             tokio::select! {
                 biased;
-                () = line.asker.over() => Err(BodyError::new("the connection broke during the response")),
+                () = line.caller.over() => Err(BodyError::new("the connection broke during the response")),
                 () = network.travel(back) => Ok(Frame::data(second)),
             }
         };
         let first = futures::stream::iter([Ok(Frame::data(first))]);
-        let pieces = futures::StreamExt::chain(first, futures::stream::once(second));
-        Response::from_parts(head, remote_body(StreamBody::new(pieces)))
+        let chunks = futures::StreamExt::chain(first, futures::stream::once(second));
+        Response::from_parts(head, remote_body(StreamBody::new(chunks)))
     }
 }
 
 impl Wires {
     fn span(&self, ends: Ends) -> Duration {
-        let (Some(one), Some(other)) = (self.places.get(&ends.0), self.places.get(&ends.1)) else {
+        let (Some(one), Some(other)) = (self.datacenters.get(&ends.0), self.datacenters.get(&ends.1)) else {
             return Duration::from_millis(1);
         };
         if one == other {
             return Duration::from_micros(400);
         }
-        let way = self.luck.always((one.min(other), one.max(other)), WAYS);
-        self.latency.unwrap_or_else(|| Duration::from_micros(way * self.luck.now(ends, 100..130) / 100))
+        let way = self.seeded_random.always((one.min(other), one.max(other)), WAYS);
+        self.latency.unwrap_or_else(|| Duration::from_micros(way * self.seeded_random.now(ends, 100..130) / 100))
     }
 
     /// Records which connections become blocked and which recover.
@@ -456,10 +456,10 @@ impl Wires {
     }
 
     fn note_alone(&mut self) {
-        let all: BTreeSet<DatacenterName> = self.places.values().cloned().collect();
+        let all: BTreeSet<DatacenterName> = self.datacenters.values().cloned().collect();
         for datacenter in all {
-            let inside = self.places.iter().filter(|(_, held)| **held == datacenter).map(|(at, _)| *at);
-            let outside = self.places.iter().filter(|(_, held)| **held != datacenter).map(|(at, _)| *at);
+            let inside = self.datacenters.iter().filter(|(_, held)| **held == datacenter).map(|(at, _)| *at);
+            let outside = self.datacenters.iter().filter(|(_, held)| **held != datacenter).map(|(at, _)| *at);
             let outside: Vec<SocketAddr> = outside.collect();
             let is_cut = |one, other| self.cuts.contains(&(one, other)) && self.cuts.contains(&(other, one));
             let is_alone = inside.into_iter().all(|one| outside.iter().all(|other| is_cut(one, *other)));

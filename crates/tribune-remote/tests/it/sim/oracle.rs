@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tribune_core::DatacenterName;
 
-use crate::sim::fate::Fate;
+use crate::sim::kill_switch::KillSwitch;
 
 /// The outcome of a write as reported to its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,10 +27,10 @@ struct Write {
 
 /// Watches a run. A broken promise is remembered and ends it.
 pub(crate) struct Oracle {
-    begun: Instant,
-    is_loud: bool,
+    started: Instant,
+    is_verbose: bool,
     /// Over when a promise is broken.
-    pub(crate) is_broken: Fate,
+    pub(crate) is_broken: KillSwitch,
     inside: Mutex<Inside>,
 }
 
@@ -46,42 +46,42 @@ struct Inside {
 }
 
 impl Oracle {
-    pub(crate) fn new(is_loud: bool) -> Self {
-        Self { begun: Instant::now(), is_loud, is_broken: Fate::default(), inside: Mutex::default() }
+    pub(crate) fn new(is_verbose: bool) -> Self {
+        Self { started: Instant::now(), is_verbose, is_broken: KillSwitch::default(), inside: Mutex::default() }
     }
 
     /// Notes an event in the trace.
     pub(crate) fn note(&self, event: &str) {
-        let at = self.begun.elapsed().as_micros();
+        let at = self.started.elapsed().as_micros();
         let mut hasher = DefaultHasher::new();
         (at, event).hash(&mut hasher);
         let mut inside = self.inside.lock();
         inside.trace = inside.trace.wrapping_add(hasher.finish());
-        if self.is_loud {
+        if self.is_verbose {
             println!("{:>11.3} {event}", at as f64 / 1e3);
         }
     }
 
     /// Counts an event of the run.
-    pub(crate) fn count(&self, what: &str) {
-        *self.inside.lock().counts.entry(what.to_owned()).or_default() += 1;
+    pub(crate) fn count(&self, description: &str) {
+        *self.inside.lock().counts.entry(description.to_owned()).or_default() += 1;
     }
 
     /// Notes how long something took that has a bound.
-    pub(crate) fn took(&self, what: &'static str, millis: u128) {
+    pub(crate) fn record_duration(&self, description: &'static str, millis: u128) {
         let mut inside = self.inside.lock();
-        let worst = inside.worst.entry(what).or_default();
+        let worst = inside.worst.entry(description).or_default();
         *worst = millis.max(*worst);
     }
 
     /// Holds or is broken; the first that is broken counts.
-    pub(crate) fn expect(&self, holds: bool, what: impl FnOnce() -> String) {
+    pub(crate) fn expect(&self, holds: bool, description: impl FnOnce() -> String) {
         if holds {
             return;
         }
-        let what = format!("BROKEN: {}", what());
-        self.note(&what);
-        self.inside.lock().broken.get_or_insert(what);
+        let description = format!("BROKEN: {}", description());
+        self.note(&description);
+        self.inside.lock().broken.get_or_insert(description);
         self.is_broken.end();
     }
 
@@ -90,24 +90,24 @@ impl Oracle {
     }
 
     /// Checks that a request reached a gateway directly or through one relay.
-    pub(crate) fn arrived<B>(&self, from: &DatacenterName, here: &DatacenterName, request: &Request<B>) {
+    pub(crate) fn arrived<B>(&self, from: &DatacenterName, local: &DatacenterName, request: &Request<B>) {
         let path = request.uri().path();
         let query = request.uri().query().unwrap_or_default();
         let via = request.headers().get("x-tribune-via").and_then(|value| value.to_str().ok()).unwrap_or_default();
-        self.note(&format!("{from} calls {here} {path}?{query} via {via}"));
+        self.note(&format!("{from} calls {local} {path}?{query} via {via}"));
         // A join, or a call to another server of the same datacenter.
-        if from == here {
+        if from == local {
             return;
         }
         let names: Vec<&str> = via.split(',').collect();
-        let circle = names.contains(&here.as_str()) || (names.len() == 2 && names[0] == names[1]);
+        let circle = names.contains(&local.as_str()) || (names.len() == 2 && names[0] == names[1]);
         self.expect(!circle && names.last() == Some(&from.as_str()), || {
-            format!("a request in a circle: {path}?{query} at {here} via {via}")
+            format!("a request in a circle: {path}?{query} at {local} via {via}")
         });
         let named = query.split('&').find_map(|pair| pair.strip_prefix("dc="));
         let may_go_on = names.len() == 1;
-        self.expect(may_go_on || (names.len() == 2 && named == Some(here.as_str())), || {
-            format!("a second detour: {path}?{query} at {here} via {via}")
+        self.expect(may_go_on || (names.len() == 2 && named == Some(local.as_str())), || {
+            format!("a second detour: {path}?{query} at {local} via {via}")
         });
         if !may_go_on {
             self.count("detours");

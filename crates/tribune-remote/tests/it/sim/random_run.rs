@@ -1,4 +1,5 @@
-//! The run for one seed: four to ten datacenters with clients and random faults, and the convergence after all are healed.
+//! The run for one seed: four to ten datacenters with clients and random faults, and the convergence after all are
+//! healed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +24,8 @@ const CLIENTS_END: Duration = Duration::from_secs(120);
 const STALE_MAX: Duration = Duration::from_secs(40);
 
 /// Runs a seed, with so much time for everything to go wrong.
-pub(crate) fn run(seed: u64, chaos: Duration, is_loud: bool) -> Outcome {
-    simulate(seed, is_loud, build, async |world| live(world, chaos).await)
+pub(crate) fn run(seed: u64, chaos: Duration, is_verbose: bool) -> Outcome {
+    simulate(seed, is_verbose, build, async |world| live(world, chaos).await)
 }
 
 /// Returns the number of datacenters. One more cluster uses the name of one of them. The cost of a run is quadratic in
@@ -34,11 +35,11 @@ pub(crate) fn datacenters(world: &World) -> usize {
 }
 
 fn build(world: &mut World) {
-    let mut dice = StdRng::seed_from_u64(world.seed ^ 0x9a7e);
-    for name in (0..datacenters(world)).chain([dice.random_range(0..datacenters(world))]) {
+    let mut rng = StdRng::seed_from_u64(world.seed ^ 0x9a7e);
+    for name in (0..datacenters(world)).chain([rng.random_range(0..datacenters(world))]) {
         // Each cluster joins through any gateway of an earlier one.
-        let known = world.plans.get(dice.random_range(0..world.plans.len().max(1))).map(|plan| plan.address);
-        for plan in world.add(name, dice.random_range(1..=2)) {
+        let known = world.plans.get(rng.random_range(0..world.plans.len().max(1))).map(|plan| plan.address);
+        for plan in world.add(name, rng.random_range(1..=2)) {
             plan.others = known.into_iter().collect();
             plan.max_stale = STALE_MAX;
         }
@@ -46,7 +47,7 @@ fn build(world: &mut World) {
 }
 
 async fn live(world: &Arc<World>, chaos: Duration) {
-    let mut dice = StdRng::seed_from_u64(world.seed ^ 0xc1a5);
+    let mut rng = StdRng::seed_from_u64(world.seed ^ 0xc1a5);
     let members: Vec<usize> = (0..datacenters(world)).collect();
     world.federate(&members).await;
     world.start_sites(&[datacenters(world)]);
@@ -58,11 +59,11 @@ async fn live(world: &Arc<World>, chaos: Duration) {
     for client in 0..datacenters(world) * CLIENTS {
         clients.spawn(Client::new(world.clone(), client as u64, client % datacenters(world)).run());
     }
-    chaos::rage(world, &mut dice, Instant::now() + chaos).await;
+    chaos::inject_faults(world, &mut rng, Instant::now() + chaos).await;
     world.oracle.note("the chaos ends");
-    chaos::mend(world);
+    chaos::repair(world);
     world.recover(&members).await;
-    world.calm_down();
+    world.stop_clients();
     let ended = timeout(CLIENTS_END, clients.join_all()).await;
     world.oracle.expect(ended.is_ok(), || "a client waits for ever".to_owned());
     changes.shutdown().await;
@@ -70,9 +71,9 @@ async fn live(world: &Arc<World>, chaos: Duration) {
 
 /// Things change in every datacenter, with pauses.
 async fn change(site: Arc<Site>, seed: u64) {
-    let mut dice = StdRng::seed_from_u64(seed ^ (site.number as u64) << 40);
+    let mut rng = StdRng::seed_from_u64(seed ^ (site.number as u64) << 40);
     loop {
-        sleep(Duration::from_millis(dice.random_range(100..8_000))).await;
+        sleep(Duration::from_millis(rng.random_range(100..8_000))).await;
         site.change();
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tribune_core::Timestamp;
 use tribune_core::federation::{FederationChange, LinkState};
 
-use crate::sim::chaos::{cut_all, isolate, mend_all};
+use crate::sim::chaos::{cut_all, isolate, repair_all};
 use crate::sim::client::{NO_PATH, UNREACHABLE};
 use crate::sim::gateway::Alive;
 use crate::sim::mirror_reader::{MirrorRead, MirrorReader};
@@ -56,7 +56,7 @@ fn all_report(world: &World, at: &[usize], site: usize, state: &LinkState) -> bo
 
 /// Checks that a datacenter is known but unreachable, and how the mirror answers for it.
 async fn expect_unreachable(world: &World, gateway: &Alive, target: usize, cached: MirrorRead) {
-    assert_eq!(world.ask(gateway, target).await, (500, UNREACHABLE.to_owned()));
+    assert_eq!(world.fetch(gateway, target).await, (500, UNREACHABLE.to_owned()));
     assert_eq!(MirrorReader { world, gateway }.read(target).await, cached);
 }
 
@@ -86,7 +86,7 @@ fn a_long_partition_with_restarts_forgets_no_datacenter() {
             expect_unreachable(world, &hub, 1, if step < 5 { MirrorRead::Marked } else { MirrorRead::Unavailable })
                 .await;
         }
-        mend_all(world);
+        repair_all(world);
         // The links recover without any request.
         world.within(RECOVERY_MAX, "links", async || world.all_reach_all(&[0, 1])).await;
         world.recover(&[0, 1]).await;
@@ -108,7 +108,7 @@ fn a_datacenter_that_restarts_during_a_partition_learns_what_it_missed() {
             expect_unreachable(world, &gateway, 2, MirrorRead::Unavailable).await;
         }
         sleep(5 * MINUTE).await;
-        mend_all(world);
+        repair_all(world);
         world.within(RECOVERY_MAX, "links without a quorum", async || world.all_reach_all(&[0, 1, 2, 3])).await;
         world.sites[1].set_leaderless(false);
         world.recover(&[0, 1, 2, 3]).await;
@@ -191,12 +191,12 @@ fn a_removed_datacenter_is_banned_until_it_is_admitted() {
         world.sites[0].record(FederationChange::Remove(world.sites[3].name.clone()));
         world.within(2 * SECOND, "removal", async || all_report(world, &[0, 1], 3, &LinkState::Rejected)).await;
         sleep(MINUTE).await;
-        mend_all(world);
+        repair_all(world);
         for restarted in [3, 0] {
             sleep(MINUTE).await;
             assert!(all_report(world, &[0, 1, 2], 3, &LinkState::Rejected));
             for gateway in world.gateways(&[0, 1, 2]) {
-                assert!(world.ask(&gateway, 3).await.1.contains(NO_PATH));
+                assert!(world.fetch(&gateway, 3).await.1.contains(NO_PATH));
                 assert!(!world.is_answered(&world.gateways(&[3])[0], gateway.site.number).await);
             }
             world.kill_site(restarted);
@@ -223,7 +223,7 @@ fn a_stall_or_a_longer_round_trip_fails_no_request() {
             for _ in 0..3 {
                 isolate(world, 0);
                 sleep(2 * SECOND).await;
-                mend_all(world);
+                repair_all(world);
                 sleep(4 * SECOND).await;
             }
             world.network.set_latency(Some(Duration::from_millis(300)));
@@ -244,7 +244,7 @@ fn the_direct_link_and_the_relay_are_found_silent_together() {
         let name = &world.sites[0].name;
         isolate(world, 0);
         let isolated = Instant::now();
-        assert_eq!(world.ask(gateway, 0).await, (500, UNREACHABLE.to_owned()));
+        assert_eq!(world.fetch(gateway, 0).await, (500, UNREACHABLE.to_owned()));
         assert!(isolated.elapsed() < 5 * SECOND, "{:?}", isolated.elapsed());
         sleep_until(isolated + 12 * SECOND).await;
         let lost_for = gateway.links.lost_for(name).unwrap();
@@ -272,7 +272,7 @@ fn a_response_that_a_partition_delayed_does_not_confirm_the_cache() {
         sleep(SECOND / 10).await;
         source.change();
         sleep(3 * SECOND).await;
-        mend_all(world);
+        repair_all(world);
         cut_all(world, &readers, &sources, true);
         sleep(SECOND).await;
         assert!(age() >= 4 * SECOND, "{:?}", age());
@@ -311,12 +311,12 @@ fn check_star(sets_via: bool) {
         cut_all(world, &spokes, &spokes, false);
         world.federate(&all).await;
         let gateways = world.gateways(&all);
-        let begun = Instant::now();
+        let started = Instant::now();
         let stay_stable = async |gateway: &Arc<Alive>| {
             let mut changes = gateway.links.changes();
             let states = gateway.states();
             while changes.changed().await.is_ok() {
-                assert_eq!(gateway.states(), states, "{} after {:?}", gateway.site.label, begun.elapsed());
+                assert_eq!(gateway.states(), states, "{} after {:?}", gateway.site.label, started.elapsed());
             }
         };
         let _ = timeout(10 * MINUTE, join_all(gateways.iter().map(&stay_stable))).await;

@@ -21,8 +21,8 @@ use tribune_core::{
 };
 use tribune_net::{RemoteBody, remote_body};
 
-use crate::sim::luck::Luck;
 use crate::sim::oracle::Oracle;
+use crate::sim::seeded_random::SeededRandom;
 
 /// The service that all clients query.
 pub(crate) const SERVICE: &str = "web";
@@ -48,7 +48,7 @@ pub(crate) struct Site {
     /// Identifies the cluster in its responses. Unlike the name, it is unique.
     pub(crate) label: String,
     pub(crate) number: usize,
-    luck: Luck,
+    seeded_random: SeededRandom,
     ledger: Mutex<Ledger>,
     changed: Notify,
     oracle: Arc<Oracle>,
@@ -68,8 +68,9 @@ impl Site {
         let ledger =
             Ledger { state: Arc::new(State::default()), versions: Vec::new(), is_slow: false, leaderless: None };
         let label = format!("dc{number}");
-        let luck = Luck::new(seed);
-        let site = Self { name, label, number, luck, ledger: Mutex::new(ledger), changed: Notify::new(), oracle };
+        let seeded_random = SeededRandom::new(seed);
+        let site =
+            Self { name, label, number, seeded_random, ledger: Mutex::new(ledger), changed: Notify::new(), oracle };
         site.change();
         Arc::new(site)
     }
@@ -118,7 +119,7 @@ impl Site {
     /// The version that was the newest one at a time.
     pub(crate) fn version_at(&self, time: Instant) -> u64 {
         let ledger = self.ledger.lock();
-        (ledger.versions.partition_point(|begun| *begun <= time) as u64).saturating_sub(1)
+        (ledger.versions.partition_point(|started| *started <= time) as u64).saturating_sub(1)
     }
 
     pub(crate) fn set_slow(&self, is_slow: bool) {
@@ -146,8 +147,8 @@ impl Site {
     }
 
     fn pause(&self) -> Duration {
-        let most = if self.ledger.lock().is_slow { SLOW_MAX_MS } else { 3 };
-        Duration::from_millis(self.luck.now(self.number, 0..most))
+        let limit = if self.ledger.lock().is_slow { SLOW_MAX_MS } else { 3 };
+        Duration::from_millis(self.seeded_random.now(self.number, 0..limit))
     }
 
     fn registration(&self, node: &str, version: u64) -> Command {
@@ -170,10 +171,10 @@ impl Site {
     /// The HTTP service of the datacenter, behind the layer and behind the gateway.
     pub(crate) fn api(self: &Arc<Self>) -> Router {
         let site = self.clone();
-        Router::new().fallback(|request| async move { site.answer(request).await })
+        Router::new().fallback(|request| async move { site.handle(request).await })
     }
 
-    async fn answer(&self, request: Request<Body>) -> Response<RemoteBody> {
+    async fn handle(&self, request: Request<Body>) -> Response<RemoteBody> {
         let (head, body) = request.into_parts();
         let path = head.uri.path().to_owned();
         let query = head.uri.query().unwrap_or_default().to_owned();
@@ -193,7 +194,7 @@ impl Site {
             return response;
         }
         match (&head.method, path.as_str()) {
-            (&Method::GET, SERVICE_PATH) => self.tell(&pairs).await,
+            (&Method::GET, SERVICE_PATH) => self.read_version(&pairs).await,
             (&Method::PUT, path) if path.starts_with(WRITE_PATH) => {
                 let body = body.collect().await.unwrap().to_bytes();
                 assert_eq!(path.strip_prefix(WRITE_PATH).unwrap().as_bytes(), body, "a write arrives as it was sent");
@@ -207,7 +208,7 @@ impl Site {
     }
 
     /// The version, or the one after an index that is known already.
-    async fn tell(&self, pairs: &[(&str, &str)]) -> Response<RemoteBody> {
+    async fn read_version(&self, pairs: &[(&str, &str)]) -> Response<RemoteBody> {
         let value = |name: &str| pairs.iter().find(|(held, _)| *held == name).map(|(_, value)| *value);
         let topic = Topic::Service(tribune_core::FoldedName::new(SERVICE));
         let mut state = self.newest();
@@ -217,8 +218,8 @@ impl Site {
             let authority = Authority::anonymous();
             state = self.wait_for_change(&topic, Index(index), wait, &authority).await.unwrap();
         }
-        let told = format!("{} {}", self.label, version_of(&state, &self.label).unwrap());
-        let mut response = text(StatusCode::OK, told);
+        let reported = format!("{} {}", self.label, version_of(&state, &self.label).unwrap());
+        let mut response = text(StatusCode::OK, reported);
         response.headers_mut().insert("x-consul-index", state.index_of(&topic).0.into());
         response
     }
@@ -229,8 +230,8 @@ pub(crate) fn version_of(state: &State, label: &str) -> Option<u64> {
     let authority = tribune_core::Authority::unrestricted();
     let view = state.view(&authority);
     let main = format!("{label}-main");
-    let told = view.instances(SERVICE).find(|instance| instance.node.value.name.as_str() == main)?;
-    told.service.value.tags.first()?.parse().ok()
+    let reported = view.instances(SERVICE).find(|instance| instance.node.value.name.as_str() == main)?;
+    reported.service.value.tags.first()?.parse().ok()
 }
 
 fn text(status: StatusCode, text: String) -> Response<RemoteBody> {

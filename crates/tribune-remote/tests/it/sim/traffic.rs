@@ -73,7 +73,7 @@ fn report(topology: &str, datacenters: usize, server: &str, traffic: &[Traffic])
     let mean = |bytes: fn(&Traffic) -> u64| rate(traffic.iter().map(bytes).sum()) / traffic.len() as f64;
     let sent = mean(|it| it.sent);
     let received = mean(|it| it.received);
-    let most = rate(traffic.iter().map(|it| it.sent).max().unwrap());
-    println!("| {topology} | {datacenters} | {server} | {sent:.1} | {most:.1} | {received:.1} |");
-    most
+    let limit = rate(traffic.iter().map(|it| it.sent).max().unwrap());
+    println!("| {topology} | {datacenters} | {server} | {sent:.1} | {limit:.1} | {received:.1} |");
+    limit
 }

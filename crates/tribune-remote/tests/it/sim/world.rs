@@ -17,10 +17,10 @@ use tribune_core::DatacenterName;
 use tribune_core::federation::LinkState;
 
 use crate::sim::gateway::{Alive, Plan};
-use crate::sim::luck::Luck;
 use crate::sim::mirror_reader::{MirrorRead, MirrorReader};
 use crate::sim::network::Network;
 use crate::sim::oracle::Oracle;
+use crate::sim::seeded_random::SeededRandom;
 use crate::sim::site::{SERVICE_PATH, Site};
 
 /// Time within which all datacenters discover each other.
@@ -28,7 +28,7 @@ pub(crate) const DISCOVERY_MAX: Duration = Duration::from_secs(15);
 /// Time within which everything works again after a fault has ended.
 pub(crate) const RECOVERY_MAX: Duration = Duration::from_secs(35);
 /// Polling interval for conditions.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) struct World {
     pub(crate) seed: u64,
@@ -37,8 +37,8 @@ pub(crate) struct World {
     pub(crate) sites: Vec<Arc<Site>>,
     pub(crate) plans: Vec<Plan>,
     alive: Mutex<BTreeMap<usize, Arc<Alive>>>,
-    lives: Mutex<BTreeMap<usize, u64>>,
-    is_calm: AtomicBool,
+    incarnations: Mutex<BTreeMap<usize, u64>>,
+    is_stopping: AtomicBool,
 }
 
 /// The outcome of a run.
@@ -52,14 +52,14 @@ pub(crate) struct Outcome {
 /// Runs `script` on the paused clock, until it ends or an invariant is violated. `build` adds the clusters.
 pub(crate) fn simulate(
     seed: u64,
-    is_loud: bool,
+    is_verbose: bool,
     build: impl FnOnce(&mut World),
     script: impl AsyncFnOnce(&Arc<World>),
 ) -> Outcome {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
     builder.build().unwrap().block_on(async move {
-        let mut world = World::new(seed, is_loud);
+        let mut world = World::new(seed, is_verbose);
         build(&mut world);
         let world = Arc::new(world);
         tokio::select! {
@@ -78,15 +78,15 @@ pub(crate) fn simulate(
 }
 
 impl World {
-    fn new(seed: u64, is_loud: bool) -> Self {
-        let oracle = Arc::new(Oracle::new(is_loud));
+    fn new(seed: u64, is_verbose: bool) -> Self {
+        let oracle = Arc::new(Oracle::new(is_verbose));
         let network = Network::new(seed, oracle.clone());
-        let (alive, lives, is_calm) = Default::default();
-        Self { seed, oracle, network, sites: Vec::new(), plans: Vec::new(), alive, lives, is_calm }
+        let (alive, incarnations, is_stopping) = Default::default();
+        Self { seed, oracle, network, sites: Vec::new(), plans: Vec::new(), alive, incarnations, is_stopping }
     }
 
-    /// Adds a cluster that joins the first gateway, and returns its gateways' plans. It is called `dc{name}`, which is a
-    /// duplicate unless `name` is the number of clusters so far.
+    /// Adds a cluster that joins the first gateway, and returns its gateways' plans. It is called `dc{name}`, which is
+    /// a duplicate unless `name` is the number of clusters so far.
     pub(crate) fn add(&mut self, name: usize, gateways: u8) -> &mut [Plan] {
         let number = self.sites.len();
         let first = self.plans.len();
@@ -103,19 +103,19 @@ impl World {
             via: Vec::new(),
             max_stale: Duration::from_secs(24 * 3600),
             disk: Arc::default(),
-            seed: Luck::new(self.seed).always((number, gateway), 0..u64::MAX),
+            seed: SeededRandom::new(self.seed).always((number, gateway), 0..u64::MAX),
         }));
         self.sites.push(site);
         &mut self.plans[first..]
     }
 
     /// Tells the clients to stop.
-    pub(crate) fn calm_down(&self) {
-        self.is_calm.store(true, Ordering::Relaxed);
+    pub(crate) fn stop_clients(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_calm(&self) -> bool {
-        self.is_calm.load(Ordering::Relaxed) || self.oracle.broken().is_some()
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed) || self.oracle.broken().is_some()
     }
 
     /// The addresses of the gateways of all clusters with this one's name.
@@ -128,9 +128,10 @@ impl World {
     }
 
     pub(crate) fn start(&self, gateway: usize) {
-        let life = *self.lives.lock().entry(gateway).and_modify(|life| *life += 1).or_insert(1);
-        self.oracle.note(&format!("gateway {gateway} runs for the {life}. time"));
-        let alive = self.plans[gateway].start(&self.network, life);
+        let incarnation =
+            *self.incarnations.lock().entry(gateway).and_modify(|incarnation| *incarnation += 1).or_insert(1);
+        self.oracle.note(&format!("gateway {gateway} runs for the {incarnation}. time"));
+        let alive = self.plans[gateway].start(&self.network, incarnation);
         self.alive.lock().insert(gateway, Arc::new(alive));
     }
 
@@ -162,20 +163,20 @@ impl World {
     }
 
     /// A gateway of a datacenter that runs.
-    pub(crate) fn any_alive(&self, site: usize, dice: &mut StdRng) -> Option<Arc<Alive>> {
-        let here = self.gateways(&[site]);
-        here.get(dice.random_range(0..here.len().max(1))).cloned()
+    pub(crate) fn any_alive(&self, site: usize, rng: &mut StdRng) -> Option<Arc<Alive>> {
+        let local = self.gateways(&[site]);
+        local.get(rng.random_range(0..local.len().max(1))).cloned()
     }
 
-    /// Waits for a condition, which must hold within `most`.
-    pub(crate) async fn within(&self, most: Duration, what: &'static str, holds: impl AsyncFn() -> bool) {
-        let begun = Instant::now();
+    /// Waits for a condition, which must hold within `limit`.
+    pub(crate) async fn within(&self, limit: Duration, description: &'static str, holds: impl AsyncFn() -> bool) {
+        let started = Instant::now();
         while !holds().await {
-            self.oracle.expect(begun.elapsed() < most, || format!("not within {most:?}: {what}"));
-            sleep(LOOK).await;
+            self.oracle.expect(started.elapsed() < limit, || format!("not within {limit:?}: {description}"));
+            sleep(POLL_INTERVAL).await;
         }
-        self.oracle.expect(begun.elapsed() <= most, || format!("not within {most:?}: {what}"));
-        self.oracle.took(what, begun.elapsed().as_millis());
+        self.oracle.expect(started.elapsed() <= limit, || format!("not within {limit:?}: {description}"));
+        self.oracle.record_duration(description, started.elapsed().as_millis());
     }
 
     /// Starts these clusters, and waits until they reach each other and have recorded that.
@@ -209,9 +210,9 @@ impl World {
     }
 
     /// Sends a plain request for the datacenter with this cluster's name, and returns the status and the body.
-    pub(crate) async fn ask(&self, gateway: &Alive, target: usize) -> (u16, String) {
+    pub(crate) async fn fetch(&self, gateway: &Alive, target: usize) -> (u16, String) {
         let request = Request::get(format!("{SERVICE_PATH}?dc={}", self.sites[target].name));
-        let (head, body) = gateway.answer(request.body(Full::default()).unwrap()).await.into_parts();
+        let (head, body) = gateway.handle(request.body(Full::default()).unwrap()).await.into_parts();
         let (status, body) = match body.collect().await {
             Ok(body) => (head.status.as_u16(), String::from_utf8(body.to_bytes().to_vec()).unwrap()),
             Err(error) => (500, error.to_string()),
@@ -224,9 +225,9 @@ impl World {
     pub(crate) async fn is_answered(&self, gateway: &Alive, target: usize) -> bool {
         let site = &self.sites[target];
         let version = site.version();
-        let (status, body) = self.ask(gateway, target).await;
-        let told = body.strip_prefix(&format!("{} ", site.label)).and_then(|told| told.parse::<u64>().ok());
-        let is_true = status != 200 || told.is_some_and(|told| told >= version);
+        let (status, body) = self.fetch(gateway, target).await;
+        let reported = body.strip_prefix(&format!("{} ", site.label)).and_then(|reported| reported.parse::<u64>().ok());
+        let is_true = status != 200 || reported.is_some_and(|reported| reported >= version);
         self.oracle.expect(is_true, || format!("expected {} {version}, got {body}", site.label));
         status == 200
     }

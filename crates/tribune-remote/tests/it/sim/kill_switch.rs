@@ -6,15 +6,15 @@ use tokio::sync::Notify;
 
 /// Ends once.
 #[derive(Debug, Default)]
-pub(crate) struct Fate {
+pub(crate) struct KillSwitch {
     is_over: AtomicBool,
-    told: Notify,
+    notify: Notify,
 }
 
-impl Fate {
+impl KillSwitch {
     pub(crate) fn end(&self) {
         self.is_over.store(true, Ordering::Relaxed);
-        self.told.notify_waiters();
+        self.notify.notify_waiters();
     }
 
     pub(crate) fn is_over(&self) -> bool {
@@ -24,12 +24,12 @@ impl Fate {
     /// Waits for the end.
     pub(crate) async fn over(&self) {
         loop {
-            let mut told = std::pin::pin!(self.told.notified());
-            told.as_mut().enable();
+            let mut reported = std::pin::pin!(self.notify.notified());
+            reported.as_mut().enable();
             if self.is_over() {
                 return;
             }
-            told.await;
+            reported.await;
         }
     }
 }

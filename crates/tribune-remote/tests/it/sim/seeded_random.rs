@@ -5,14 +5,14 @@ use std::ops::Range;
 
 use tokio::time::Instant;
 
-pub(crate) struct Luck {
+pub(crate) struct SeededRandom {
     seed: u64,
-    begun: Instant,
+    started: Instant,
 }
 
-impl Luck {
+impl SeededRandom {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { seed, begun: Instant::now() }
+        Self { seed, started: Instant::now() }
     }
 
     /// Returns the same number for a key throughout a run.
@@ -24,6 +24,6 @@ impl Luck {
 
     /// Returns the number for a key at this instant.
     pub(crate) fn now(&self, key: impl Hash, range: Range<u64>) -> u64 {
-        self.always((key, self.begun.elapsed()), range)
+        self.always((key, self.started.elapsed()), range)
     }
 }
