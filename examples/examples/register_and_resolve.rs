@@ -12,7 +12,7 @@ use tribune_client::agent::ServiceDefinition;
 use tribune_examples::connect;
 
 /// Maximum size of a DNS response without EDNS, in bytes.
-const ANSWER_BYTES_MAX: usize = 512;
+const RESPONSE_BYTES_MAX: usize = 512;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -43,7 +43,7 @@ async fn resolve(name: &str, server: &str) -> anyhow::Result<Vec<(String, u16)>>
     let socket = UdpSocket::bind("127.0.0.1:0").await?;
     socket.connect(server).await?;
     socket.send(&query.to_vec()?).await?;
-    let mut bytes = [0; ANSWER_BYTES_MAX];
+    let mut bytes = [0; RESPONSE_BYTES_MAX];
     let length = timeout(Duration::from_secs(2), socket.recv(&mut bytes))
         .await
         .with_context(|| format!("no response from the DNS server at {server}"))??;

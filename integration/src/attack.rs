@@ -36,9 +36,10 @@ pub struct Attack {
 /// All attacks. Each of them caused harm at some point.
 pub static ATTACKS: [Attack; 14] = [
     Attack::new("silent", "300 silent connections/s, one client", connections::silent),
-    Attack::new("parked", "HTTP/2: blocking queries, 50 kB headers", http2::blocking_queries).needs(http2::is_spoken),
+    Attack::new("parked", "HTTP/2: blocking queries, 50 kB headers", http2::blocking_queries)
+        .needs(http2::check_supported),
     Attack::new("unread", "HTTP/2: 9 MB responses, never read", http2::unread)
-        .needs(http2::is_spoken)
+        .needs(http2::check_supported)
         .instances(20_000),
     Attack::new("filters", "unique filters on 60,000 instances", questions::filters).instances(60_000),
     Attack::new("orders", "unique sort orders, 60,000 instances", questions::orders).instances(60_000),

@@ -78,7 +78,7 @@ impl Running {
                 }
                 if let Ok(stream) = stream {
                     // Ignore clients that disconnect.
-                    let _ = answer(stream, &name);
+                    let _ = respond(stream, &name);
                 }
             }
         });
@@ -86,7 +86,7 @@ impl Running {
     }
 }
 
-fn answer(mut stream: TcpStream, name: &str) -> Result<()> {
+fn respond(mut stream: TcpStream, name: &str) -> Result<()> {
     stream.set_read_timeout(Some(CLIENT_LIMIT))?;
     let mut request = [0; 4096];
     let length = stream.read(&mut request)?;

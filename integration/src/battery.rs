@@ -46,7 +46,7 @@ type Check = fn(&TestedAgent) -> Result<()>;
 
 /// All checks, with their names.
 const CHECKS: [(&str, Check); 18] = [
-    ("an agent service is registered and deregistered", registry::service_comes_and_goes),
+    ("an agent service is registered and deregistered", registry::register_and_deregister_service),
     ("a failing check excludes its instance", registry::health_follows_the_check),
     ("an external node is registered and deregistered", registry::outside_node),
     ("a registration can specify its datacenter in the body", registry::datacenter_in_the_body),

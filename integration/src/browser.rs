@@ -26,21 +26,21 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts Chromium, or returns `None` if it is not installed. Writes its log to `folder`.
-    pub fn start(folder: &Path) -> Option<Result<Self>> {
+    /// Starts Chromium, or returns `None` if it is not installed. Writes its log to `dir`.
+    pub fn start(dir: &Path) -> Option<Result<Self>> {
         let program = Client::find("chromedriver")?;
         let _ = Client::find("chromium")?;
-        Some(Self::start_driver(&program, folder))
+        Some(Self::start_driver(&program, dir))
     }
 
-    fn start_driver(program: &Path, folder: &Path) -> Result<Self> {
+    fn start_driver(program: &Path, dir: &Path) -> Result<Self> {
         let port = free_port()?;
-        let process = Client::start(program, &[&format!("--port={port}")], &folder.join("chromedriver.log"))?;
+        let process = Client::start(program, &[&format!("--port={port}")], &dir.join("chromedriver.log"))?;
         let driver = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         eventually("chromedriver is ready", START_LIMIT, || {
             Ok(Request::new("GET", "/status").send(driver).is_ok_and(|answer| answer.status == 200))
         })?;
-        let profile = format!("--user-data-dir={}", folder.join("browser").display());
+        let profile = format!("--user-data-dir={}", dir.join("browser").display());
         let arguments = ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", &profile];
         let options = json!({"alwaysMatch": {
             "goog:chromeOptions": {"args": arguments}, "goog:loggingPrefs": {"browser": "ALL"},
@@ -66,7 +66,7 @@ impl Browser {
     }
 
     /// Emulates a screen of the given width with a light or dark color scheme.
-    pub fn look_at(&self, width: u32, is_dark: bool) -> Result<()> {
+    pub fn set_viewport(&self, width: u32, is_dark: bool) -> Result<()> {
         let screen = json!({"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": width < 600});
         self.develop("Emulation.setDeviceMetricsOverride", &screen)?;
         let scheme = if is_dark { "dark" } else { "light" };
@@ -136,7 +136,7 @@ impl Browser {
     }
 
     /// Returns the console messages that the page has logged since the last call.
-    pub fn complaints(&self) -> Result<Vec<String>> {
+    pub fn console_errors(&self) -> Result<Vec<String>> {
         let log = self.call("/se/log", json!({"type": "browser"}))?;
         Ok(log.as_array().into_iter().flatten().map(|entry| entry["message"].to_string()).collect())
     }

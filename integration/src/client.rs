@@ -6,10 +6,10 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result};
 
-use crate::program::{ask_to_end, end_program};
+use crate::program::{end_program, request_shutdown};
 
 /// Directories searched after `PATH`, because daemons are often not in a user's path.
-const MORE_FOLDERS: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
+const EXTRA_DIRS: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
 /// Environment variable that makes a test fail instead of being skipped when a client is missing.
 const DEMANDED: &str = "TRIBUNE_REQUIRE_CLIENTS";
 
@@ -22,8 +22,8 @@ impl Client {
     /// Looks up a binary. If it is missing, prints that the test is skipped, or panics if `TRIBUNE_REQUIRE_CLIENTS=1`.
     pub fn find(name: &str) -> Option<PathBuf> {
         let path = std::env::var_os("PATH").unwrap_or_default();
-        let folders = std::env::split_paths(&path).chain(MORE_FOLDERS.map(PathBuf::from));
-        let found = folders.map(|folder| folder.join(name)).find(|file| file.is_file());
+        let folders = std::env::split_paths(&path).chain(EXTRA_DIRS.map(PathBuf::from));
+        let found = folders.map(|dir| dir.join(name)).find(|file| file.is_file());
         if found.is_none() {
             Self::missing(&format!("{name} is not installed: apt-get install {name}"));
         }
@@ -50,7 +50,7 @@ impl Client {
 
     /// Stops the program gracefully and waits for it to exit, so that it can do its shutdown work.
     pub fn end(&mut self) -> Result<()> {
-        ask_to_end(&mut self.child)
+        request_shutdown(&mut self.child)
     }
 }
 

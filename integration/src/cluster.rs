@@ -130,7 +130,7 @@ impl TestCluster {
                 program: settings.program.clone(),
                 host: location.host.clone(),
                 arguments: Vec::new(),
-                ready: Ready::Answers,
+                ready: Ready::Responding,
                 configuration,
                 data_dir: settings.data_dirs.get(number).cloned(),
                 ..NodeSettings::default()
@@ -262,7 +262,7 @@ impl TestCluster {
     pub fn wait_voting(&self, server: usize, limit: Duration) -> Result<()> {
         let votes = || {
             let about = self.get(server, "/v1/agent/self")?.json()?;
-            let configuration = self.ask_leader("/v1/operator/raft/configuration")?;
+            let configuration = self.get_from_leader("/v1/operator/raft/configuration")?;
             let servers = configuration["Servers"].as_array().context("no list of servers")?;
             let is_voter = |it: &Value| it["ID"] == about["Config"]["NodeID"] && it["Voter"] == true;
             let has_log = about["Member"]["Tags"]["raft_recovery"].is_null();
@@ -288,7 +288,7 @@ impl TestCluster {
 
     /// Names of the nodes whose `serfHealth` passes in the leader's catalog, sorted.
     pub fn passing_nodes(&self) -> Result<Vec<String>> {
-        let checks = self.ask_leader("/v1/health/state/passing")?;
+        let checks = self.get_from_leader("/v1/health/state/passing")?;
         let checks = checks.as_array().context("checks response is not a list")?;
         let serf = checks.iter().filter(|check| check["CheckID"] == "serfHealth");
         let mut names: Vec<_> = serf.filter_map(|check| Some(check["Node"].as_str()?.to_owned())).collect();
@@ -380,7 +380,7 @@ impl TestCluster {
     }
 
     /// Sends a GET to the leader, retrying until one responds with 200.
-    fn ask_leader(&self, target: &str) -> Result<Value> {
+    fn get_from_leader(&self, target: &str) -> Result<Value> {
         let mut good = None;
         eventually(&format!("the leader responds to {target}"), FORM_LIMIT, || {
             let answer = self.leader().and_then(|leader| self.get(leader, target));
@@ -405,7 +405,7 @@ impl TestCluster {
 
     /// Returns the sorted addresses of the voters, as the leader sees them.
     pub fn voters(&self) -> Result<Vec<String>> {
-        let configuration = self.ask_leader("/v1/operator/raft/configuration")?;
+        let configuration = self.get_from_leader("/v1/operator/raft/configuration")?;
         let servers = configuration["Servers"].as_array().context("no list of servers")?;
         let voters = servers.iter().filter(|server| server["Voter"] == true);
         let mut addresses: Vec<_> = voters.filter_map(|server| Some(server["Address"].as_str()?.to_owned())).collect();

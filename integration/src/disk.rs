@@ -20,7 +20,7 @@ const PAGE_BYTES: usize = 4096;
 
 /// A disk of a few megabytes that is unmounted on drop. Stop the processes that use it first.
 pub struct SmallDisk {
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl SmallDisk {
@@ -37,14 +37,14 @@ impl SmallDisk {
     }
 
     fn try_mount() -> Result<Self> {
-        let disk = Self { folder: TempDir::with_prefix("tribune-disk-")? };
+        let disk = Self { dir: TempDir::with_prefix("tribune-disk-")? };
         disk.run("mount", &["-t", "tmpfs", "-o", SIZE, "tmpfs"])?;
         Ok(disk)
     }
 
     /// Returns a data directory for a node on this disk.
     pub fn data_dir(&self) -> PathBuf {
-        self.folder.path().join("data")
+        self.dir.path().join("data")
     }
 
     /// Fills it with junk until nothing more can be written.
@@ -70,12 +70,12 @@ impl SmallDisk {
     }
 
     fn junk(&self) -> PathBuf {
-        self.folder.path().join("junk")
+        self.dir.path().join("junk")
     }
 
     /// Runs a command with the mount point as its last argument.
     fn run(&self, program: &str, arguments: &[&str]) -> Result<()> {
-        let said = Command::new(program).args(arguments).arg(self.folder.path()).output()?;
+        let said = Command::new(program).args(arguments).arg(self.dir.path()).output()?;
         if !said.status.success() {
             bail!("{program}: {}", String::from_utf8_lossy(&said.stderr).trim());
         }

@@ -11,7 +11,7 @@ use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsOption};
 use hickory_proto::rr::{Name, RecordType};
 
 /// Timeout for a busy machine. A DNS server on loopback normally answers within milliseconds.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Larger than any datagram.
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 
@@ -43,14 +43,14 @@ impl DnsProbe {
         let mut question = question(name, record_type)?;
         edns.set_max_payload(4096);
         question.set_edns(edns);
-        let answer = self.datagram(&question.to_vec()?, ANSWER_LIMIT)?;
+        let answer = self.datagram(&question.to_vec()?, RESPONSE_TIMEOUT)?;
         answer_to(&question, &answer.context("no answer to a valid query")?)
     }
 
     /// Queries over UDP without EDNS, which limits answers to 512 bytes.
     pub fn query_without_edns(&self, name: &str, record_type: RecordType) -> Result<Message> {
         let question = question(name, record_type)?;
-        let answer = self.datagram(&question.to_vec()?, ANSWER_LIMIT)?;
+        let answer = self.datagram(&question.to_vec()?, RESPONSE_TIMEOUT)?;
         answer_to(&question, &answer.context("no answer to a valid query")?)
     }
 
@@ -59,7 +59,7 @@ impl DnsProbe {
         let question = question(name, record_type)?;
         let bytes = question.to_vec()?;
         let mut stream = TcpStream::connect(self.address)?;
-        stream.set_read_timeout(Some(ANSWER_LIMIT))?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         stream.write_all(&u16::try_from(bytes.len())?.to_be_bytes())?;
         stream.write_all(&bytes)?;
         let mut length = [0; 2];

@@ -44,7 +44,7 @@ pub struct Event<C> {
     /// When the call was sent, on a clock that all clients share.
     pub sent: u64,
     /// When the response arrived, or `None` if the outcome is unknown.
-    pub answered: Option<u64>,
+    pub completed: Option<u64>,
 }
 
 /// The result of a check.
@@ -63,7 +63,7 @@ pub fn check<M: Model>(history: &[Event<M::Call>]) -> Verdict {
     let mut search = Search::<M>::new(history);
     let mut furthest = 0;
     while let Some((_, order)) = search.open.pop_first() {
-        if order.done.in_a_row == search.answered.len() {
+        if order.done.in_a_row == search.completed.len() {
             return Verdict::Linearizable;
         }
         if search.orders > ORDERS_MAX {
@@ -72,16 +72,16 @@ pub fn check<M: Model>(history: &[Event<M::Call>]) -> Verdict {
         furthest = furthest.max(order.done.in_a_row);
         search.extend(&order);
     }
-    Verdict::Violated(search.answered[furthest])
+    Verdict::Violated(search.completed[furthest])
 }
 
 /// A best-first search for an order of the calls.
 struct Search<'a, M: Model> {
     history: &'a [Event<M::Call>],
     /// The calls that got a response, in response order.
-    answered: Vec<usize>,
+    completed: Vec<usize>,
     /// The other calls in the order sent, each with the most recent earlier call that equals it.
-    unanswered: Vec<(usize, Option<usize>)>,
+    incomplete: Vec<(usize, Option<usize>)>,
     /// Orders still to be extended. Those with the fewest unanswered calls come first because they prune others; among
     /// them, the one that has progressed furthest.
     open: BTreeMap<(usize, Reverse<usize>, usize), PartialOrder<M::State>>,
@@ -110,14 +110,15 @@ struct DoneCalls {
 impl<'a, M: Model> Search<'a, M> {
     fn new(history: &'a [Event<M::Call>]) -> Self {
         let mut calls: Vec<_> = (0..history.len()).collect();
-        calls.sort_by_key(|call| history[*call].answered.unwrap_or(history[*call].sent));
-        let (answered, unanswered): (_, Vec<usize>) = calls.iter().partition(|call| history[**call].answered.is_some());
+        calls.sort_by_key(|call| history[*call].completed.unwrap_or(history[*call].sent));
+        let (completed, incomplete): (_, Vec<usize>) =
+            calls.iter().partition(|call| history[**call].completed.is_some());
         let with_twin = |(place, call): (usize, &usize)| {
-            (*call, unanswered[..place].iter().copied().rfind(|other| history[*other].call == history[*call].call))
+            (*call, incomplete[..place].iter().copied().rfind(|other| history[*other].call == history[*call].call))
         };
-        let unanswered = unanswered.iter().enumerate().map(with_twin).collect();
+        let incomplete = incomplete.iter().enumerate().map(with_twin).collect();
         let mut search =
-            Self { history, answered, unanswered, open: BTreeMap::new(), reached: HashMap::new(), orders: 0 };
+            Self { history, completed, incomplete, open: BTreeMap::new(), reached: HashMap::new(), orders: 0 };
         search.add(PartialOrder { done: DoneCalls::default(), state: M::initial(), assumed: Vec::new() });
         search
     }
@@ -126,18 +127,18 @@ impl<'a, M: Model> Search<'a, M> {
     fn extend(&mut self, order: &PartialOrder<M::State>) {
         let history = self.history;
         let PartialOrder { done, state, assumed } = order;
-        let next_answer = history[self.answered[done.in_a_row]].answered;
+        let next_answer = history[self.completed[done.in_a_row]].completed;
         // Calls whose intervals touch count as concurrent.
         let apply =
             |call: usize| (Some(history[call].sent) <= next_answer).then(|| M::apply(state, &history[call].call))?;
-        for place in (done.in_a_row..self.answered.len()).filter(|place| !done.ahead.contains(place)) {
-            if let Some(state) = apply(self.answered[place]) {
+        for place in (done.in_a_row..self.completed.len()).filter(|place| !done.ahead.contains(place)) {
+            if let Some(state) = apply(self.completed[place]) {
                 self.add(PartialOrder { done: done.with(place), state, assumed: assumed.clone() });
             }
         }
-        for place in 0..self.unanswered.len() {
+        for place in 0..self.incomplete.len() {
             // Equal calls are interchangeable, so always take the earliest.
-            let (call, twin) = self.unanswered[place];
+            let (call, twin) = self.incomplete[place];
             if !assumed.contains(&call)
                 && twin.is_none_or(|twin| assumed.contains(&twin))
                 && let Some(state) = apply(call)

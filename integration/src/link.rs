@@ -241,7 +241,7 @@ mod tests {
         panic!("no port is free at both ends")
     }
 
-    fn ask(entry: SocketAddr, limit: Duration) -> anyhow::Result<String> {
+    fn fetch(entry: SocketAddr, limit: Duration) -> anyhow::Result<String> {
         let answer = crate::http::Request::new("GET", "/").send_within(entry, limit)?;
         Ok(answer.text())
     }
@@ -249,7 +249,7 @@ mod tests {
     #[test]
     fn open_link_forwards_and_counts_traffic() {
         let (_backend, link, entry) = linked();
-        assert_eq!(ask(entry, LIMIT).unwrap(), "behind");
+        assert_eq!(fetch(entry, LIMIT).unwrap(), "behind");
         let traffic = link.traffic();
         assert_eq!(traffic.connections, 1);
         assert!(traffic.to_target > 0 && traffic.from_target > 0, "{traffic:?}");
@@ -264,7 +264,7 @@ mod tests {
         open.set_read_timeout(Some(LIMIT)).unwrap();
         assert!(open.read(&mut [0; 1]).map_or(true, |length| length == 0), "it was not closed");
         link.set(LinkCondition::Open).unwrap();
-        assert_eq!(ask(entry, LIMIT).unwrap(), "behind");
+        assert_eq!(fetch(entry, LIMIT).unwrap(), "behind");
     }
 
     #[test]
@@ -288,11 +288,11 @@ mod tests {
         let own = [Ipv4Addr::LOCALHOST.into()];
         let other = [Host::loopback().address.into()];
         link.silence(&other).unwrap();
-        assert_eq!(ask(entry, LIMIT).unwrap(), "behind");
+        assert_eq!(fetch(entry, LIMIT).unwrap(), "behind");
         link.silence(&own).unwrap();
-        assert!(ask(entry, Duration::from_millis(200)).is_err());
+        assert!(fetch(entry, Duration::from_millis(200)).is_err());
         link.heal().unwrap();
-        assert_eq!(ask(entry, LIMIT).unwrap(), "behind");
+        assert_eq!(fetch(entry, LIMIT).unwrap(), "behind");
         assert_eq!((link.dials(&own), link.dials(&other)), (3, 0));
     }
 
@@ -301,10 +301,10 @@ mod tests {
         let (_backend, link, entry) = linked();
         for condition in [LinkCondition::OnlyToTarget, LinkCondition::OnlyFromTarget] {
             link.set(condition).unwrap();
-            assert!(ask(entry, Duration::from_millis(200)).is_err(), "{condition:?}");
+            assert!(fetch(entry, Duration::from_millis(200)).is_err(), "{condition:?}");
         }
         link.set(LinkCondition::Open).unwrap();
-        assert_eq!(ask(entry, LIMIT).unwrap(), "behind");
+        assert_eq!(fetch(entry, LIMIT).unwrap(), "behind");
     }
 
     #[test]
@@ -312,7 +312,7 @@ mod tests {
         let (_backend, link, entry) = linked();
         link.delay(Duration::from_millis(60)).unwrap();
         let started = Instant::now();
-        assert_eq!(ask(entry, LIMIT).unwrap(), "behind");
+        assert_eq!(fetch(entry, LIMIT).unwrap(), "behind");
         assert!(started.elapsed() >= Duration::from_millis(120), "{:?}", started.elapsed());
     }
 
@@ -323,7 +323,7 @@ mod tests {
         link.lose_connections().unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
         assert!(stream.read(&mut [0; 1]).map_or(true, |length| length == 0));
-        assert_eq!(ask(entry, LIMIT).unwrap(), "behind");
+        assert_eq!(fetch(entry, LIMIT).unwrap(), "behind");
     }
 
     #[test]

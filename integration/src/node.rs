@@ -50,13 +50,13 @@ pub enum Ready {
     /// The node is the leader and is in the catalog.
     Leads,
     /// The node responds over HTTP. Cluster membership is checked elsewhere.
-    Answers,
+    Responding,
 }
 
 /// A test node. By default, the only server of datacenter `dc1`, named `scenario`.
 pub struct TestNode {
     settings: NodeSettings,
-    folder: TempDir,
+    dir: TempDir,
     child: Child,
     running: bool,
     http: SocketAddr,
@@ -104,10 +104,10 @@ impl TestNode {
 
     /// Starts a node without waiting for it.
     pub fn launch(settings: NodeSettings) -> Result<Self> {
-        let folder = TempDir::with_prefix("tribune-test-")?;
-        let child = spawn(&settings, folder.path())?;
+        let dir = TempDir::with_prefix("tribune-test-")?;
+        let child = spawn(&settings, dir.path())?;
         let nowhere = SocketAddr::from((settings.host.address, 0));
-        Ok(Self { settings, folder, child, running: true, http: nowhere, dns: nowhere })
+        Ok(Self { settings, dir, child, running: true, http: nowhere, dns: nowhere })
     }
 
     /// Returns whether the node was started and has not been killed since. A paused node counts as running.
@@ -132,17 +132,17 @@ impl TestNode {
 
     /// Returns the node's data directory.
     pub fn data_dir(&self) -> PathBuf {
-        data_dir(&self.settings, self.folder.path())
+        data_dir(&self.settings, self.dir.path())
     }
 
     /// Returns a scratch directory for the test, which is deleted with the node.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     /// Returns the agent's output since it was last started.
     pub fn log(&self) -> String {
-        fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
+        fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
     /// Sends a GET on a new connection.
@@ -214,7 +214,7 @@ impl TestNode {
 
     /// Like `restart`, without waiting.
     pub fn relaunch(&mut self) -> Result<()> {
-        self.child = spawn(&self.settings, self.folder.path())?;
+        self.child = spawn(&self.settings, self.dir.path())?;
         self.running = true;
         Ok(())
     }
@@ -222,7 +222,7 @@ impl TestNode {
     /// Merges `over` into the configuration. Takes effect at the next start.
     pub fn configure(&mut self, over: &Value) -> Result<()> {
         merge_json(&mut self.settings.configuration, over);
-        write_configuration(&self.settings, self.folder.path())
+        write_configuration(&self.settings, self.dir.path())
     }
 
     /// Moves the node to another host. Takes effect at the next start.
@@ -234,7 +234,7 @@ impl TestNode {
 
     /// Starts the agent on data that it is expected to reject. Returns its exit status and output.
     pub fn start_refused(&mut self) -> Result<(ExitStatus, String)> {
-        self.child = spawn(&self.settings, self.folder.path())?;
+        self.child = spawn(&self.settings, self.dir.path())?;
         let status = self.wait_end()?;
         Ok((status, self.log()))
     }
@@ -262,14 +262,14 @@ impl TestNode {
             self.http.set_port(http);
             self.dns.set_port(dns);
             Ok(match self.settings.ready {
-                Ready::Answers => self.answers(),
+                Ready::Responding => self.responds(),
                 Ready::Leads => self.leads(),
             })
         })
         .with_context(|| self.log_tail())
     }
 
-    fn answers(&self) -> bool {
+    fn responds(&self) -> bool {
         let answer = Request::new("GET", "/v1/agent/self").send_within(self.http, REQUEST_LIMIT);
         // With ACLs enabled, a 403 also shows that the agent is up.
         answer.is_ok_and(|answer| matches!(answer.status, 200 | 403))
@@ -295,10 +295,10 @@ impl Drop for TestNode {
     }
 }
 
-fn spawn(settings: &NodeSettings, folder: &Path) -> Result<Child> {
-    write_configuration(settings, folder)?;
+fn spawn(settings: &NodeSettings, dir: &Path) -> Result<Child> {
+    write_configuration(settings, dir)?;
     let program = settings.program.path()?;
-    let log = File::create(folder.join("log"))?;
+    let log = File::create(dir.join("log"))?;
     let wrappers = settings.host.wrapper.iter().chain(&settings.wrapper).map(OsString::from);
     let words: Vec<_> = wrappers.chain([program.clone().into()]).collect();
     let (first, rest) = words.split_first().context("nothing to start")?;
@@ -306,8 +306,8 @@ fn spawn(settings: &NodeSettings, folder: &Path) -> Result<Child> {
         .args(rest)
         .arg("agent")
         .args(&settings.arguments)
-        .arg(format!("-data-dir={}", data_dir(settings, folder).display()))
-        .arg(format!("-config-file={}", folder.join("agent.json").display()))
+        .arg(format!("-data-dir={}", data_dir(settings, dir).display()))
+        .arg(format!("-config-file={}", dir.join("agent.json").display()))
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
@@ -315,11 +315,11 @@ fn spawn(settings: &NodeSettings, folder: &Path) -> Result<Child> {
     child.with_context(|| format!("failed to start {}", program.display()))
 }
 
-fn data_dir(settings: &NodeSettings, folder: &Path) -> PathBuf {
-    settings.data_dir.clone().unwrap_or_else(|| folder.join("data"))
+fn data_dir(settings: &NodeSettings, dir: &Path) -> PathBuf {
+    settings.data_dir.clone().unwrap_or_else(|| dir.join("data"))
 }
 
-fn write_configuration(settings: &NodeSettings, folder: &Path) -> Result<()> {
+fn write_configuration(settings: &NodeSettings, dir: &Path) -> Result<()> {
     let mut configuration = json!({
         "datacenter": "dc1", "node_name": "scenario",
         "bind_addr": settings.host.address, "client_addr": settings.host.address,
@@ -327,7 +327,7 @@ fn write_configuration(settings: &NodeSettings, folder: &Path) -> Result<()> {
         "ports": ports(&settings.program)?,
     });
     merge_json(&mut configuration, &settings.configuration);
-    fs::write(folder.join("agent.json"), configuration.to_string())?;
+    fs::write(dir.join("agent.json"), configuration.to_string())?;
     Ok(())
 }
 

@@ -23,7 +23,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 /// A CA and all certificates that it issued, deleted on drop.
 pub struct CertificateAuthority {
     program: Program,
-    folder: TempDir,
+    dir: TempDir,
     issued: AtomicU32,
 }
 
@@ -41,9 +41,9 @@ pub struct CertificateFiles {
 impl CertificateAuthority {
     /// Runs `tls ca create`.
     pub fn create(program: &Program) -> Result<Self> {
-        let folder = TempDir::with_prefix("tribune-pki-")?;
-        run(program, folder.path(), &["tls", "ca", "create"])?;
-        Ok(Self { program: program.clone(), folder, issued: AtomicU32::new(0) })
+        let dir = TempDir::with_prefix("tribune-pki-")?;
+        run(program, dir.path(), &["tls", "ca", "create"])?;
+        Ok(Self { program: program.clone(), dir, issued: AtomicU32::new(0) })
     }
 
     /// Runs `tls cert create -server`.
@@ -63,7 +63,7 @@ impl CertificateAuthority {
     }
 
     /// Issues a certificate that expires after `span`.
-    pub fn ends_in(&self, span: Duration, role: &str, datacenter: &str) -> Result<CertificateFiles> {
+    pub fn issue_expiring_in(&self, span: Duration, role: &str, datacenter: &str) -> Result<CertificateFiles> {
         let now = SystemTime::now();
         self.issue_for(role, datacenter, [now - DAY, now + span])
     }
@@ -77,9 +77,9 @@ impl CertificateAuthority {
     /// Issues a certificate with a custom validity period, which the binary's own command cannot do.
     fn issue_for(&self, role: &str, datacenter: &str, [from, to]: [SystemTime; 2]) -> Result<CertificateFiles> {
         let number = self.issued.fetch_add(1, Ordering::Relaxed);
-        let stem = self.folder.path().join(format!("{number}-{datacenter}-{role}"));
-        let authority = self.folder.path().join(CERTIFICATE);
-        let key = self.folder.path().join(KEY);
+        let stem = self.dir.path().join(format!("{number}-{datacenter}-{role}"));
+        let authority = self.dir.path().join(CERTIFICATE);
+        let key = self.dir.path().join(KEY);
         let signer = KeyPair::from_pem(&fs::read_to_string(key)?)?;
         let issuer = Issuer::from_ca_cert_pem(&fs::read_to_string(&authority)?, signer)?;
         let mut params = CertificateParams::new(vec![format!("{role}.{datacenter}.consul")])?;
@@ -99,20 +99,20 @@ impl CertificateAuthority {
 
     fn issue(&self, role: &str, datacenter: &str) -> Result<CertificateFiles> {
         let number = self.issued.fetch_add(1, Ordering::Relaxed);
-        let folder = self.folder.path().join(number.to_string());
-        fs::create_dir(&folder)?;
-        let authority = self.folder.path().join(CERTIFICATE);
-        let key = self.folder.path().join(KEY);
+        let dir = self.dir.path().join(number.to_string());
+        fs::create_dir(&dir)?;
+        let authority = self.dir.path().join(CERTIFICATE);
+        let key = self.dir.path().join(KEY);
         let role_flag = format!("-{role}");
         let dc_flag = format!("-dc={datacenter}");
         let ca_flag = format!("-ca={}", authority.display());
         let key_flag = format!("-key={}", key.display());
-        run(&self.program, &folder, &["tls", "cert", "create", &role_flag, &dc_flag, &ca_flag, &key_flag])?;
+        run(&self.program, &dir, &["tls", "cert", "create", &role_flag, &dc_flag, &ca_flag, &key_flag])?;
         let stem = format!("{datacenter}-{role}-consul-0");
         Ok(CertificateFiles {
             authority,
-            certificate: folder.join(format!("{stem}.pem")),
-            key: folder.join(format!("{stem}-key.pem")),
+            certificate: dir.join(format!("{stem}.pem")),
+            key: dir.join(format!("{stem}-key.pem")),
         })
     }
 }
@@ -127,8 +127,8 @@ impl CertificateFiles {
     }
 }
 
-fn run(program: &Program, folder: &Path, arguments: &[&str]) -> Result<()> {
-    let said = Command::new(program.path()?).args(arguments).current_dir(folder).output()?;
+fn run(program: &Program, dir: &Path, arguments: &[&str]) -> Result<()> {
+    let said = Command::new(program.path()?).args(arguments).current_dir(dir).output()?;
     if !said.status.success() {
         let out = String::from_utf8_lossy(&said.stdout);
         let error = String::from_utf8_lossy(&said.stderr);

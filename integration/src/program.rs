@@ -62,7 +62,7 @@ impl Program {
 }
 
 /// Sends SIGTERM to a process and waits for it to exit.
-pub(crate) fn ask_to_end(child: &mut Child) -> Result<()> {
+pub(crate) fn request_shutdown(child: &mut Child) -> Result<()> {
     if child.try_wait()?.is_none() {
         kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGTERM)?;
     }
@@ -73,7 +73,7 @@ pub(crate) fn ask_to_end(child: &mut Child) -> Result<()> {
 pub fn end_program(child: &mut Child) {
     if std::env::var_os(COUNTS).is_some() {
         // If it does not exit, it is killed below.
-        let _ = ask_to_end(child);
+        let _ = request_shutdown(child);
     }
     // Both calls fail only if the process has already exited.
     let _ = child.kill();
@@ -83,8 +83,8 @@ pub fn end_program(child: &mut Child) {
 /// Tests run from `target/<profile>/deps`, and the binary that Cargo built for them is one directory up.
 fn beside_the_tests() -> Result<PathBuf> {
     let test = std::env::current_exe()?;
-    let folder = test.parent().and_then(Path::parent).context("the tests are not running from a target directory")?;
-    let program = folder.join("tribune");
+    let dir = test.parent().and_then(Path::parent).context("the tests are not running from a target directory")?;
+    let program = dir.join("tribune");
     if !program.exists() {
         bail!("{} is missing: run the tests with cargo, which builds it", program.display());
     }

@@ -84,10 +84,10 @@ struct Step {
 }
 
 impl Scenario {
-    /// Loads every scenario under `folder`, in name order.
-    pub fn all(folder: &Path) -> Result<Vec<Self>> {
+    /// Loads every scenario under `dir`, in name order.
+    pub fn all(dir: &Path) -> Result<Vec<Self>> {
         let mut scenarios = Vec::new();
-        for endpoint in sorted(folder)? {
+        for endpoint in sorted(dir)? {
             for file in sorted(&endpoint)? {
                 let text = fs::read_to_string(&file)?;
                 let scenario = parse::scenario(&file, &text);
@@ -198,8 +198,8 @@ fn fill(text: &str, captured: &Captured) -> Result<String> {
     Ok(filled)
 }
 
-fn sorted(folder: &Path) -> Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(folder).with_context(|| format!("failed to read {}", folder.display()))?;
+fn sorted(dir: &Path) -> Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(dir).with_context(|| format!("failed to read {}", dir.display()))?;
     let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     paths.sort();
     Ok(paths)

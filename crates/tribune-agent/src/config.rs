@@ -30,7 +30,7 @@ pub use tribune_api::hcl::Diagnostic;
 
 pub(crate) use definition::DefinitionKind;
 pub use port::ConfiguredPort;
-pub(crate) use sources::list_folder;
+pub(crate) use sources::list_dir;
 pub(crate) use value::{ConfigType, SecretText, TextMap};
 
 use ignored_keys::{INERT_KEYS, TypeCheck};
@@ -67,7 +67,7 @@ pub(crate) struct Config {
 /// A valid configuration key.
 struct KnownKey {
     /// User-facing description. Empty for a key that has no effect.
-    about: &'static str,
+    description: &'static str,
     default: String,
     effect: KeyEffect,
     check: KeyCheck,
@@ -90,12 +90,16 @@ enum KeyEffect {
 }
 
 impl KnownKey {
-    fn new(about: &'static str, default: String, check: impl Fn(&ConfigValue) -> Result<(), String> + 'static) -> Self {
+    fn new(
+        description: &'static str,
+        default: String,
+        check: impl Fn(&ConfigValue) -> Result<(), String> + 'static,
+    ) -> Self {
         let check = move |node: &ConfigNode, path: &str| {
             let mistake = check(&node.value).err();
             mistake.map(|expected| node.diagnostic(format!("{path} {expected}"))).into_iter().collect()
         };
-        Self { about, default, effect: KeyEffect::Silent, check: Box::new(check) }
+        Self { description, default, effect: KeyEffect::Silent, check: Box::new(check) }
     }
 
     /// Creates a key that is accepted but never read.
@@ -123,16 +127,16 @@ impl Config {
     }
 
     /// Returns the value of a key, or the default `value` if it is not set.
-    pub(crate) fn get<T: ConfigType>(&mut self, key: &str, mut value: T, about: &'static str) -> T {
-        self.read(key, &mut value, about);
+    pub(crate) fn get<T: ConfigType>(&mut self, key: &str, mut value: T, description: &'static str) -> T {
+        self.read(key, &mut value, description);
         value
     }
 
     /// Reads a key into `value`, which holds its default.
     ///
     /// A key is known only if it is read, so call this unconditionally.
-    pub(crate) fn read<T: ConfigType>(&mut self, key: &str, value: &mut T, about: &'static str) {
-        self.keys.insert(key.to_owned(), KnownKey::new(about, value.show(), check_type::<T>));
+    pub(crate) fn read<T: ConfigType>(&mut self, key: &str, value: &mut T, description: &'static str) {
+        self.keys.insert(key.to_owned(), KnownKey::new(description, value.show(), check_type::<T>));
         self.accept_all(key, value);
     }
 
@@ -142,7 +146,7 @@ impl Config {
         key: &str,
         bounds: RangeInclusive<i64>,
         value: &mut T,
-        about: &'static str,
+        description: &'static str,
     ) {
         let default = value.to_string();
         for node in self.find(key) {
@@ -150,7 +154,7 @@ impl Config {
             *value = number.unwrap_or(*value);
         }
         let check = move |written: &ConfigValue| whole_number(written, &bounds).map(drop);
-        self.keys.insert(key.to_owned(), KnownKey::new(about, default, check));
+        self.keys.insert(key.to_owned(), KnownKey::new(description, default, check));
     }
 
     /// Returns the value of a key without declaring the key.
@@ -162,9 +166,9 @@ impl Config {
 
     /// Returns the service or check definitions, with field names normalized for the API's decoder, and any errors.
     pub(crate) fn read_definitions(&mut self, kind: DefinitionKind) -> (Vec<ConfigNode>, Vec<Diagnostic>) {
-        let about = "one or more definitions, with the same fields as in the HTTP API";
+        let description = "one or more definitions, with the same fields as in the HTTP API";
         for key in kind.keys() {
-            self.keys.insert(key.to_owned(), KnownKey::new(about, String::new(), |_| Ok(())));
+            self.keys.insert(key.to_owned(), KnownKey::new(description, String::new(), |_| Ok(())));
         }
         let entries = self.sources.iter().flatten().filter_map(|source| source.value.block_entries()).flatten();
         let written = entries.filter(|(name, _)| kind.keys().contains(&name.to_ascii_lowercase().as_str()));
@@ -179,8 +183,8 @@ impl Config {
     }
 
     /// Returns the blocks of a key that holds one or more.
-    pub(crate) fn read_blocks(&mut self, key: &str, about: &'static str) -> Vec<ConfigNode> {
-        let known = KnownKey::new(about, String::new(), |written| match written.block_entries() {
+    pub(crate) fn read_blocks(&mut self, key: &str, description: &'static str) -> Vec<ConfigNode> {
+        let known = KnownKey::new(description, String::new(), |written| match written.block_entries() {
             Some(_) => Ok(()),
             None => Err(format!("must be a block {{ … }} or a list of them, not {}", written.kind_name())),
         });
@@ -234,8 +238,8 @@ impl Config {
 
     /// Returns the name, default and description of every key that has an effect.
     pub(crate) fn describe_keys(&self) -> Vec<[String; 3]> {
-        let acted_on = self.keys.iter().filter(|(_, key)| !key.about.is_empty());
-        acted_on.map(|(name, key)| [name.clone(), key.default.clone(), key.about.to_owned()]).collect()
+        let acted_on = self.keys.iter().filter(|(_, key)| !key.description.is_empty());
+        acted_on.map(|(name, key)| [name.clone(), key.default.clone(), key.description.to_owned()]).collect()
     }
 }
 
@@ -286,7 +290,7 @@ mod tests {
         assert_eq!(["ports.http", "ports.dns"].map(|key| read::<u64>(&sources, key)), [3, 9]);
         assert_eq!(read::<TextMap>(&sources, "node_meta").len(), 2);
         assert_eq!(check_keys(&sources).unwrap(), []);
-        assert_eq!(sources.read().place_of("ports.dns").to_string(), "-dns-port");
+        assert_eq!(sources.read().location_of("ports.dns").to_string(), "-dns-port");
         let emptied = fragments(&[first, "node_name = \"\""]);
         assert_eq!(emptied.read().get("node_name", "default".to_owned(), ""), "default");
     }
@@ -301,12 +305,12 @@ mod tests {
 
     #[test]
     fn files_are_read_in_order_and_fragments_after_them() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("b.json"), r#"{"node_name": "from-b", "services": [{"name": "x"}]}"#).unwrap();
-        fs::write(folder.path().join("a.hcl"), "node_name = \"from-a\"\nservice { name = \"y\" }").unwrap();
-        fs::write(folder.path().join("notes.txt"), "not a configuration").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("b.json"), r#"{"node_name": "from-b", "services": [{"name": "x"}]}"#).unwrap();
+        fs::write(dir.path().join("a.hcl"), "node_name = \"from-a\"\nservice { name = \"y\" }").unwrap();
+        fs::write(dir.path().join("notes.txt"), "not a configuration").unwrap();
         let fragment = ConfigSource::Fragment("datacenter = \"dc9\"".to_owned());
-        let files = vec![fragment, ConfigSource::Path(folder.path().to_owned())];
+        let files = vec![fragment, ConfigSource::Path(dir.path().to_owned())];
         let sources = ConfigSources { files, ..ConfigSources::default() };
         assert_eq!(read::<String>(&sources, "node_name"), "from-b");
         let (services, _) = sources.read().read_definitions(DefinitionKind::Service);
@@ -350,9 +354,9 @@ mod tests {
 
     #[test]
     fn files_that_cannot_be_read_are_refused() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let check = |name: &str, bytes: &[u8], expected: &str| {
-            let path = folder.path().join(name);
+            let path = dir.path().join(name);
             fs::write(&path, bytes).unwrap();
             let files = vec![ConfigSource::Path(path)];
             let refused = check_keys(&ConfigSources { files, ..ConfigSources::default() });
@@ -390,7 +394,7 @@ mod tests {
         assert_eq!(Config::new(Vec::new(), false).keys.len(), names.len(), "a key is listed twice");
         let mut config = ConfigSources::default().read();
         Settings::resolve(&mut config);
-        let is_read = |name: &str| !config.keys[name].about.is_empty();
+        let is_read = |name: &str| !config.keys[name].description.is_empty();
         assert_eq!(names.into_iter().find(|name| is_read(name)), None);
         for (name, key) in &config.keys {
             let new = match key.effect {

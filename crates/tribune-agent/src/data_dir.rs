@@ -31,10 +31,10 @@ pub(crate) use consul::locate;
 const FORMAT: u32 = 2;
 
 /// The subdirectory that holds the Raft log and snapshots.
-pub const RAFT_FOLDER: &str = "raft";
+pub const RAFT_DIR: &str = "raft";
 
 /// The gossip subdirectory of the data directory.
-pub(crate) const GOSSIP_FOLDER: &str = "serf";
+pub(crate) const GOSSIP_DIR: &str = "serf";
 
 /// The file in the data directory with the route that the agent last followed.
 pub(crate) const TAKEOVER_FILE: &str = "takeover.json";
@@ -126,14 +126,14 @@ impl DataDir {
     }
 
     /// Returns a subdirectory, creating it if necessary.
-    pub fn create_folder(&self, name: &str) -> anyhow::Result<PathBuf> {
-        let folder = self.path.join(name);
+    pub fn create_subdir(&self, name: &str) -> anyhow::Result<PathBuf> {
+        let dir = self.path.join(name);
         let usable = "check that the user has write access";
-        create_directory(&folder)?;
+        create_directory(&dir)?;
         // The contents include secrets, so restrict access regardless of the parent's permissions.
-        fs::set_permissions(&folder, Permissions::from_mode(0o700))
-            .map_err(|source| io_error("restrict permissions", &folder, source, usable))?;
-        Ok(folder)
+        fs::set_permissions(&dir, Permissions::from_mode(0o700))
+            .map_err(|source| io_error("restrict permissions", &dir, source, usable))?;
+        Ok(dir)
     }
 }
 
@@ -287,43 +287,43 @@ mod tests {
 
     #[test]
     fn the_node_keeps_its_id() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let first = DataDir::open(dir.path(), &dc("dc1"), None, ID).unwrap();
         assert_eq!(first.node_id(), ID);
         drop(first);
-        let second = DataDir::open(folder.path(), &dc("dc1"), None, OTHER).unwrap();
+        let second = DataDir::open(dir.path(), &dc("dc1"), None, OTHER).unwrap();
         assert_eq!(second.node_id(), ID);
         drop(second);
-        let error = DataDir::open(folder.path(), &dc("dc1"), Some(OTHER), OTHER).unwrap_err();
+        let error = DataDir::open(dir.path(), &dc("dc1"), Some(OTHER), OTHER).unwrap_err();
         assert!(error.to_string().contains("remove node_id"), "{error}");
     }
 
     #[test]
     fn new_data_dir_is_private() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("data");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("data");
         let _taken = DataDir::open(&path, &dc("dc1"), None, ID).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
     }
 
     #[test]
     fn existing_subdirectories_are_made_private() {
-        let folder = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap();
-        let open = folder.path().join("open");
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(dir.path(), &dc("dc1"), None, ID).unwrap();
+        let open = dir.path().join("open");
         fs::create_dir(&open).unwrap();
         fs::set_permissions(&open, Permissions::from_mode(0o755)).unwrap();
         for name in ["open", "new"] {
-            let path = data_dir.create_folder(name).unwrap();
+            let path = data_dir.create_subdir(name).unwrap();
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700, "{name}");
         }
     }
 
     #[test]
     fn data_dir_lock_is_exclusive() {
-        let folder = tempfile::tempdir().unwrap();
-        let _first = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap();
-        let error = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap_err();
+        let dir = tempfile::tempdir().unwrap();
+        let _first = DataDir::open(dir.path(), &dc("dc1"), None, ID).unwrap();
+        let error = DataDir::open(dir.path(), &dc("dc1"), None, ID).unwrap_err();
         assert!(error.to_string().contains("another agent is running in it"), "{error}");
         assert!(!error.is::<RejectedDataDir>(), "a restart can succeed");
     }
@@ -331,11 +331,11 @@ mod tests {
     #[test]
     fn foreign_or_damaged_data_dir_is_rejected_and_untouched() {
         let check = |name: &str, text: &str, expected: &str| {
-            let folder = tempfile::tempdir().unwrap();
-            let file = folder.path().join(name);
+            let dir = tempfile::tempdir().unwrap();
+            let file = dir.path().join(name);
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(&file, text).unwrap();
-            let error = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap_err();
+            let error = DataDir::open(dir.path(), &dc("dc1"), None, ID).unwrap_err();
             assert!(error.is::<RejectedDataDir>() && error.to_string().contains(expected), "{error}");
             assert_eq!(fs::read_to_string(&file).unwrap(), text);
         };
@@ -348,9 +348,9 @@ mod tests {
     #[test]
     fn suggested_command_restores_a_lost_marker_file() {
         for damage in [None, Some("{\"form")] {
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path().join("it's data");
-            drop(DataDir::open(&path, &dc("dc7"), None, ID).unwrap().create_folder(RAFT_FOLDER).unwrap());
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("it's data");
+            drop(DataDir::open(&path, &dc("dc7"), None, ID).unwrap().create_subdir(RAFT_DIR).unwrap());
             fs::write(path.join("raft/log.redb"), "precious").unwrap();
             fs::create_dir_all(path.join("serf")).unwrap();
             match damage {

@@ -46,7 +46,7 @@ pub(crate) use joiner::WanJoiner;
 pub(crate) use members::local_status;
 
 /// The data directory's subdirectory for the cached services of other datacenters.
-const CACHE_FOLDER: &str = "federation";
+const CACHE_DIR: &str = "federation";
 /// Maximum time for which shutdown waits for the cache to be written.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -234,14 +234,14 @@ async fn load_mirror(
 ) -> anyhow::Result<CatalogMirror> {
     let settings = context.settings;
     let defaults = MirrorConfig::new(settings.datacenter.clone());
-    let folder = context.data_dir.map(|data_dir| data_dir.create_folder(CACHE_FOLDER)).transpose()?;
+    let dir = context.data_dir.map(|data_dir| data_dir.create_subdir(CACHE_DIR)).transpose()?;
     // The limit applies to an estimate of the size in memory, so leave room for the encoding.
     let bytes_max = (defaults.bytes_max as u64).saturating_mul(2);
     let config = MirrorConfig {
         default_policy: server.authorizer.default_policy(),
         replicate_from: settings.federation.replicate_from.clone(),
         max_stale: settings.federation.max_stale,
-        store: folder.map(|folder| Arc::new(CacheFiles { folder, bytes_max }) as Arc<dyn MirrorStore>),
+        store: dir.map(|dir| Arc::new(CacheFiles { dir, bytes_max }) as Arc<dyn MirrorStore>),
         ..defaults
     };
     let catalog = Arc::new(server.replica.clone());

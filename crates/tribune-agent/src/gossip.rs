@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tribune_gossip::{CLUSTER_TAG, Config, GossipPool, GossipTasks, GossipTiming};
 
-use crate::data_dir::{self, DataDir, GOSSIP_FOLDER};
+use crate::data_dir::{self, DataDir, GOSSIP_DIR};
 use crate::listeners::sockets::GossipSockets;
 use crate::membership;
 use crate::start_context::StartContext;
@@ -56,10 +56,10 @@ fn stored_cluster_id(context: &StartContext<'_>) -> anyhow::Result<Option<String
     let Some(data_dir) = context.data_dir.filter(|_| context.settings.cluster.is_server()) else {
         return Ok(None);
     };
-    Ok(tribune_raft::read_cluster_id(&data_dir.create_folder(data_dir::RAFT_FOLDER)?))
+    Ok(tribune_raft::read_cluster_id(&data_dir.create_subdir(data_dir::RAFT_DIR)?))
 }
 
 fn state_file_path(data_dir: Option<&DataDir>, name: &str) -> anyhow::Result<Option<PathBuf>> {
-    let folder = data_dir.map(|data_dir| data_dir.create_folder(GOSSIP_FOLDER)).transpose()?;
-    Ok(folder.map(|folder| folder.join(name)))
+    let dir = data_dir.map(|data_dir| data_dir.create_subdir(GOSSIP_DIR)).transpose()?;
+    Ok(dir.map(|dir| dir.join(name)))
 }

@@ -167,7 +167,7 @@ impl LeaderLoop {
             let gossiped = self.certified_servers.trusted_members();
             let guard = self.autopilot.mass_failure_guard.update(&gossiped, &suspicions, Instant::now());
             let mut members = self.catalog_members(&gossiped);
-            let unknown_nodes = self.judge_unknown_nodes(&mut quorum, &members, &guard);
+            let unknown_nodes = self.unknown_node_policy(&mut quorum, &members, &guard);
             let state = self.replica.state();
             let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
             restored_nodes.add_awaited(&mut members, state.view(&self.authority), now);
@@ -210,10 +210,10 @@ impl LeaderLoop {
         gossiped.iter().filter_map(|member| read(member).ok()).collect()
     }
 
-    fn judge_unknown_nodes(&self, quorum: &mut GossipQuorum, members: &[Member], guard: &GuardState) -> UnknownNodes {
+    fn unknown_node_policy(&self, quorum: &mut GossipQuorum, members: &[Member], guard: &GuardState) -> UnknownNodes {
         let view = self.replica.cluster();
         let voters = view.servers.iter().filter(|server| server.voter).map(|server| server.server.id.as_str());
-        let unknown_nodes = quorum.judge_unknown_nodes(members, voters, Instant::now());
+        let unknown_nodes = quorum.unknown_node_policy(members, voters, Instant::now());
         match unknown_nodes {
             UnknownNodes::Remove if *guard != GuardState::Off => UnknownNodes::FailReplaced,
             judged => judged,

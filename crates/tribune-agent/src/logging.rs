@@ -143,7 +143,7 @@ impl LogHandle {
 
     /// Filters out other crates' events below warning level. For openraft only errors pass, because it warns on every
     /// election and our own crate logs the relevant ones.
-    fn is_wanted(&self, metadata: &Metadata<'_>) -> bool {
+    fn is_enabled(&self, metadata: &Metadata<'_>) -> bool {
         let level = *metadata.level();
         let target = metadata.target();
         let worst_wanted = match target {
@@ -178,11 +178,11 @@ struct LogLayer(LogHandle);
 
 impl<S: Subscriber> Layer<S> for LogLayer {
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
-        if metadata.is_event() && self.0.is_wanted(metadata) { Interest::always() } else { Interest::never() }
+        if metadata.is_event() && self.0.is_enabled(metadata) { Interest::always() } else { Interest::never() }
     }
 
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
-        metadata.is_event() && self.0.is_wanted(metadata)
+        metadata.is_event() && self.0.is_enabled(metadata)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {

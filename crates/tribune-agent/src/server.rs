@@ -28,7 +28,7 @@ use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage,
 use tribune_remote::ServiceClientObserver;
 
 use crate::config::settings::{BootstrapMode, NodeRole, Settings};
-use crate::data_dir::RAFT_FOLDER;
+use crate::data_dir::RAFT_DIR;
 use crate::leader::session_expiry::SessionLeases;
 use crate::leader::{LeaderLoop, SharedHealthReport, announce_leaders, share_registered_addresses};
 use crate::listeners::connection_limits::{NODE_SIXTEENTHS, share_open_files};
@@ -95,7 +95,7 @@ impl ServerAgent {
             request_client: new_client(request_runtime),
         };
         let storage = match data_dir {
-            Some(data_dir) => ReplicaStorage::Directory(data_dir.create_folder(RAFT_FOLDER)?),
+            Some(data_dir) => ReplicaStorage::Directory(data_dir.create_subdir(RAFT_DIR)?),
             None => ReplicaStorage::Memory,
         };
         let own_info = ServerInfo {

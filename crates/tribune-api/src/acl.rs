@@ -35,7 +35,7 @@ pub use binding_rule::{BindingRuleBody, BindingRuleJson};
 pub use bootstrap::{BootstrapJson, BootstrapRequest, bootstrap_token, management_token};
 pub use builtin::{anonymous_token, builtin_policies};
 pub use entries::{
-    AclExplanation, AclLink, AclQuestion, AclRuleChange, AclRuleSource, AuthMethodEntry, BindingRuleEntry,
+    AclExplainRequest, AclExplanation, AclLink, AclRuleChange, AclRuleSource, AuthMethodEntry, BindingRuleEntry,
     ExpandedTokenEntry, GrantsEntry, NodeIdentityBody, PolicyEntry, PolicyTemplateBody, RoleEntry, ServiceIdentityBody,
     TemplatedPolicyEntry, TemplatedPolicyVariables, TokenEntry,
 };

@@ -18,7 +18,7 @@ use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 pub use tribune_api::acl::{
-    AclExplanation, AclLink, AclQuestion, AclRuleChange, AclRuleSource, AuthMethodEntry, BindingRuleEntry,
+    AclExplainRequest, AclExplanation, AclLink, AclRuleChange, AclRuleSource, AuthMethodEntry, BindingRuleEntry,
     ExpandedTokenEntry, GrantsEntry, NodeIdentityBody, PolicyEntry, PolicyTemplateBody, RoleEntry, ServiceIdentityBody,
     TemplatedPolicyEntry, TemplatedPolicyVariables, TokenEntry,
 };

@@ -21,7 +21,7 @@ use crate::request::ApiRequest;
 #[derive(Debug)]
 pub struct ApiQuery<T> {
     pub(crate) request: ApiRequest,
-    answer: PhantomData<fn() -> T>,
+    response_type: PhantomData<fn() -> T>,
 }
 
 impl<T> Clone for ApiQuery<T> {
@@ -32,7 +32,7 @@ impl<T> Clone for ApiQuery<T> {
 
 impl<T> ApiQuery<T> {
     pub(crate) fn new(request: ApiRequest) -> Self {
-        Self { request, answer: PhantomData }
+        Self { request, response_type: PhantomData }
     }
 
     fn with_parameter(self, name: &'static str, value: impl Into<String>) -> Self {

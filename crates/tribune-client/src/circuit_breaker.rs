@@ -63,7 +63,7 @@ enum BreakerState {
     /// No requests are admitted until the cool-down ends.
     Open { until: Instant },
     /// A limited number of probes are admitted.
-    HalfOpen { under_way: u32, succeeded: u32 },
+    HalfOpen { in_flight: u32, succeeded: u32 },
 }
 
 impl CircuitBreaker {
@@ -79,13 +79,13 @@ impl CircuitBreaker {
             if now < until {
                 return Err(until - now);
             }
-            self.enter_state(BreakerState::HalfOpen { under_way: 0, succeeded: 0 });
+            self.enter_state(BreakerState::HalfOpen { in_flight: 0, succeeded: 0 });
         }
-        if let BreakerState::HalfOpen { under_way, succeeded } = &mut self.state {
-            if *under_way + *succeeded >= self.thresholds.probes.max(1) {
+        if let BreakerState::HalfOpen { in_flight, succeeded } = &mut self.state {
+            if *in_flight + *succeeded >= self.thresholds.probes.max(1) {
                 return Err(Duration::ZERO);
             }
-            *under_way += 1;
+            *in_flight += 1;
         }
         Ok(BreakerPermit { phase_number: self.phase_number })
     }
@@ -97,8 +97,8 @@ impl CircuitBreaker {
         }
         match &mut self.state {
             BreakerState::Closed { failures } => *failures = 0,
-            BreakerState::HalfOpen { under_way, succeeded } => {
-                *under_way -= 1;
+            BreakerState::HalfOpen { in_flight, succeeded } => {
+                *in_flight -= 1;
                 *succeeded += 1;
                 if *succeeded >= self.thresholds.probes.max(1) {
                     self.enter_state(BreakerState::Closed { failures: 0 });
@@ -129,9 +129,9 @@ impl CircuitBreaker {
     /// Releases the permit of a request that was canceled before it had a result.
     pub fn release_permit(&mut self, permit: BreakerPermit) {
         if permit.phase_number == self.phase_number
-            && let BreakerState::HalfOpen { under_way, .. } = &mut self.state
+            && let BreakerState::HalfOpen { in_flight, .. } = &mut self.state
         {
-            *under_way -= 1;
+            *in_flight -= 1;
         }
     }
 
@@ -263,9 +263,9 @@ mod tests {
         }
 
         fn check_bounds(&self) {
-            if let BreakerState::HalfOpen { under_way, succeeded } = self.breaker.state {
-                assert_eq!(under_way as usize, self.count_current_permits());
-                assert!(under_way + succeeded <= THRESHOLDS.probes);
+            if let BreakerState::HalfOpen { in_flight, succeeded } = self.breaker.state {
+                assert_eq!(in_flight as usize, self.count_current_permits());
+                assert!(in_flight + succeeded <= THRESHOLDS.probes);
             }
         }
     }

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 
-type AnswerRequest = dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync;
+type RequestHandlerFn = dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync;
 
 /// A handler that serves requests as an agent does over the network.
 #[derive(Clone)]
-pub struct InProcessAgent(Arc<AnswerRequest>);
+pub struct InProcessAgent(Arc<RequestHandlerFn>);
 
 impl InProcessAgent {
     /// Creates an agent that handles requests with `answer`. Request URIs have a path but no host.

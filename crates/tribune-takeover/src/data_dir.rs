@@ -43,14 +43,14 @@ pub fn read_registrations(directory: &Path) -> Result<ImportedRegistrations, Str
     Ok(imported)
 }
 
-/// Passes the content and the modification time of each file in `folder` to `take`.
-fn read_files(folder: &Path, mut take: impl FnMut(&[u8], Timestamp) -> Result<(), String>) -> Result<(), String> {
-    let entries = match fs::read_dir(folder) {
+/// Passes the content and the modification time of each file in `dir` to `take`.
+fn read_files(dir: &Path, mut take: impl FnMut(&[u8], Timestamp) -> Result<(), String>) -> Result<(), String> {
+    let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        entries => entries.map_err(|error| read_failure(folder, &error))?,
+        entries => entries.map_err(|error| read_failure(dir, &error))?,
     };
     for entry in entries {
-        let path = entry.map_err(|error| read_failure(folder, &error))?.path();
+        let path = entry.map_err(|error| read_failure(dir, &error))?.path();
         // Consul writes a temporary file and renames it.
         if path.extension().is_some_and(|extension| extension == "tmp") {
             continue;

@@ -42,21 +42,21 @@ const OPERATOR_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl TakeoverParticipant {
     /// Handles a request of a client of this agent. `serve` is Tribune's API.
-    pub async fn answer_client<F>(&self, request: Request, serve: impl Fn(Request) -> F) -> Response
+    pub async fn handle_client_request<F>(&self, request: Request, serve: impl Fn(Request) -> F) -> Response
     where
         F: Future<Output = Response>,
     {
         match request.uri().path().strip_prefix(API_PATH) {
             Some(rest) => {
                 let rest = rest.to_owned();
-                self.answer_operator(&rest, request).await
+                self.handle_operator_request(&rest, request).await
             }
             None => self.route_request(request, serve).await,
         }
     }
 
     /// Handles a request from another datacenter, which must not get the default token of Consul's agent.
-    pub async fn answer_datacenter<F>(&self, mut request: Request, serve: impl Fn(Request) -> F) -> Response
+    pub async fn handle_datacenter_request<F>(&self, mut request: Request, serve: impl Fn(Request) -> F) -> Response
     where
         F: Future<Output = Response>,
     {
@@ -125,7 +125,7 @@ impl TakeoverParticipant {
         })
     }
 
-    async fn answer_operator(&self, path: &str, request: Request) -> Response {
+    async fn handle_operator_request(&self, path: &str, request: Request) -> Response {
         let action = TakeoverAction::ALL.into_iter().find(|action| path.strip_prefix('/') == Some(action.as_str()));
         let method = request.method().clone();
         let query = QueryParameters::parse(request.uri().query().unwrap_or_default());

@@ -14,7 +14,7 @@ mod ports;
 
 mod plan;
 
-mod folder;
+mod dir;
 
 mod configuration;
 
@@ -93,7 +93,7 @@ async fn run_until_signal(servers: u8, script: bool, keep_alive: bool) -> anyhow
 
 async fn run_tour(demo: &mut RunningDemo, script: bool, keep_alive: bool) -> anyhow::Result<()> {
     tour::wait_until_ready(demo).await?;
-    let took = format_duration(demo.began.elapsed());
+    let took = format_duration(demo.started_at.elapsed());
     let pages = guide::web_address(&demo.plan);
     demo.screen.text(&format!("\nReady in {took}. Watch it live in the web UI: {pages}\n"));
     demo.screen.text(guide::server_table(&demo.plan).trim_end());
@@ -103,7 +103,7 @@ async fn run_tour(demo: &mut RunningDemo, script: bool, keep_alive: bool) -> any
         if !demo.problems.is_empty() {
             bail!("unexpected results:\n  {}", demo.problems.join("\n  "));
         }
-        demo.screen.heading(&format!("Tour completed in {}", format_duration(demo.began.elapsed())));
+        demo.screen.heading(&format!("Tour completed in {}", format_duration(demo.started_at.elapsed())));
         if !keep_alive {
             return Ok(());
         }

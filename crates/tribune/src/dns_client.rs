@@ -11,7 +11,7 @@ use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
 /// Maximum size of an answer without EDNS, in bytes.
-const ANSWER_BYTES_MAX: usize = 512;
+const RESPONSE_BYTES_MAX: usize = 512;
 
 /// The answer to an SRV query.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,7 +51,7 @@ async fn query(
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(&query.to_vec()?).await?;
-    let mut bytes = [0; ANSWER_BYTES_MAX];
+    let mut bytes = [0; RESPONSE_BYTES_MAX];
     let length = timeout(timeout_after, socket.recv(&mut bytes)).await.context("timed out")??;
     decode_answer(query.id, &bytes[..length])
 }
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     /// An answer with these ports.
-    fn answered(code: ResponseCode, ports: &[u16]) -> Vec<u8> {
+    fn encode_response(code: ResponseCode, ports: &[u16]) -> Vec<u8> {
         let name = Name::from_ascii("a.b.").unwrap();
         let mut answer = Message::response(7, OpCode::Query);
         answer.metadata.response_code = code;
@@ -90,14 +90,14 @@ mod tests {
 
     #[test]
     fn ports_are_read_in_order() {
-        let answer = |code, ports| decode_answer(7, &answered(code, ports)).unwrap();
+        let answer = |code, ports| decode_answer(7, &encode_response(code, ports)).unwrap();
         assert_eq!(answer(ResponseCode::NoError, &[8082, 8081]), (ResponseCode::NoError, vec![8081, 8082]));
         assert_eq!(answer(ResponseCode::NXDomain, &[]), (ResponseCode::NXDomain, vec![]));
     }
 
     #[test]
     fn mismatched_and_truncated_dns_responses_are_errors() {
-        let whole = answered(ResponseCode::NoError, &[8081, 8082]);
+        let whole = encode_response(ResponseCode::NoError, &[8081, 8082]);
         assert!(decode_answer(8, &whole).is_err());
         let question = Message::new(7, MessageType::Query, OpCode::Query).to_vec().unwrap();
         assert!(decode_answer(7, &question).is_err(), "a query is not a valid response");

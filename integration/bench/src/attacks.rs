@@ -69,7 +69,7 @@ pub(crate) async fn run(
         for program in programs {
             let number = rows.len() + 1;
             let all = attacks.len() * programs.len();
-            progress.say(format!("{number} of {all}, {}: {}", program.label, attack.about));
+            progress.set_status(format!("{number} of {all}, {}: {}", program.label, attack.about));
             rows.push(AttackRow {
                 attack,
                 server: program.label.clone(),

@@ -37,8 +37,8 @@ pub(crate) struct BareHyper {
 
 impl BareHyper {
     /// Starts a server that returns the stored response for each request path, or an empty response.
-    pub(crate) fn answering(answers: HashMap<String, Response<Bytes>>) -> Result<Self> {
-        Self::start(move |request| Ok(answers.get(request.uri().path()).cloned().unwrap_or_default()))
+    pub(crate) fn with_responses(responses: HashMap<String, Response<Bytes>>) -> Result<Self> {
+        Self::start(move |request| Ok(responses.get(request.uri().path()).cloned().unwrap_or_default()))
     }
 
     /// Starts a server that performs one durable append per request, on the thread that read the request.
@@ -67,9 +67,9 @@ impl Drop for BareHyper {
     }
 }
 
-type AnswerRequest = dyn Fn(&Request<Incoming>) -> io::Result<Response<Bytes>> + Send + Sync;
+type RequestHandlerFn = dyn Fn(&Request<Incoming>) -> io::Result<Response<Bytes>> + Send + Sync;
 
-async fn serve(listener: std::net::TcpListener, answer: Arc<AnswerRequest>) -> Result<Infallible> {
+async fn serve(listener: std::net::TcpListener, answer: Arc<RequestHandlerFn>) -> Result<Infallible> {
     let listener = TcpListener::from_std(listener)?;
     let mut connections = JoinSet::new();
     loop {

@@ -24,9 +24,9 @@ const CLIENTS: u64 = 16;
 /// New names per second across all clients: the rate that both binaries can sustain together on two cores.
 const NAMES_PER_SECOND: u64 = 200;
 /// A response or watch notification that takes longer counts as a failure.
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const MINUTE: Duration = Duration::from_secs(60);
-const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Usage has plateaued if its peak in the second half of the run is at most this multiple of the first half's.
 const PLATEAU_GROWTH: f64 = 1.1;
 
@@ -72,7 +72,7 @@ pub(crate) async fn run(
     let head = servers.iter().map(|(server, ..)| format!("{:>10} MiB    files  disk MiB", label(server)));
     progress.print(&format!("minute{}", head.collect::<String>()));
     for minute in 1..=minutes {
-        progress.say(format!("minute {minute} of {minutes}: churning names"));
+        progress.set_status(format!("minute {minute} of {minutes}: churning names"));
         let mut line = format!("{minute:>6}");
         let usage = most_within_a_minute(&servers).await?;
         for ((.., readings), usage) in servers.iter_mut().zip(usage) {
@@ -101,7 +101,7 @@ async fn most_within_a_minute(
     let started = Instant::now();
     let mut most = vec![ResourceUsage::default(); servers.len()];
     while started.elapsed() < MINUTE {
-        tokio::time::sleep(BETWEEN_LOOKS).await;
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
         for ((server, ..), most) in servers.iter().zip(&mut most) {
             let memory = process::resident_bytes(server.pid())? as f64 / MIB;
             let files = process::open_files(server.pid())? as f64;
@@ -144,7 +144,7 @@ async fn run_client(http: SocketAddr, dns: SocketAddr, names: Arc<NameCounters>)
             client = Some(open);
             anyhow::Ok(())
         };
-        if !matches!(tokio::time::timeout(ANSWER_LIMIT, life).await, Ok(Ok(()))) {
+        if !matches!(tokio::time::timeout(RESPONSE_TIMEOUT, life).await, Ok(Ok(()))) {
             names.failed.fetch_add(1, Ordering::Relaxed);
         }
     }

@@ -15,7 +15,7 @@ impl Bench {
             return;
         }
         for program in programs {
-            self.progress.say(format!("{}: measuring memory per watcher", program.label));
+            self.progress.set_status(format!("{}: measuring memory per watcher", program.label));
             let readings = figure::parked(program).await;
             self.note("Parked", 0, &program.label, readings);
         }
@@ -24,7 +24,7 @@ impl Bench {
     /// Runs the Nacos benchmarks, which have no counterpart in a peer.
     pub(crate) async fn nacos(&mut self, program: &Program) {
         if self.arguments.only.contains(&Figure::Nacos) {
-            self.progress.say(format!("{}: measuring Nacos clients, for about three minutes", program.label));
+            self.progress.set_status(format!("{}: measuring Nacos clients, for about three minutes", program.label));
             let readings = figure::nacos(program, self.arguments.rounds).await;
             self.note("Nacos", 0, &program.label, readings);
         }
@@ -39,7 +39,7 @@ impl Bench {
         }
         let mut clusters = Vec::new();
         for program in programs {
-            self.progress.say(format!("{}: starting three servers", program.label));
+            self.progress.set_status(format!("{}: starting three servers", program.label));
             let performance = json!({"performance": {"raft_multiplier": self.arguments.raft_multiplier}});
             let settings = ClusterSettings {
                 program: program.under_test(),
@@ -56,7 +56,7 @@ impl Bench {
                 let round = turn / programs.len();
                 let which = (turn + turn / programs.len()) % programs.len();
                 let label = &programs[which].label;
-                self.progress.say(format!("{label}: {figure:?}, round {} of {rounds}", round + 1));
+                self.progress.set_status(format!("{label}: {figure:?}, round {} of {rounds}", round + 1));
                 let readings = figure.clustered(&mut clusters[which], instances, &self.options).await;
                 self.note(&format!("{figure:?}"), instances, label, readings);
             }
@@ -72,7 +72,7 @@ impl Bench {
         for distance in Distance::ALL {
             let mut federations = Vec::new();
             for program in programs {
-                self.progress.say(format!("{}: starting two datacenters, {distance:?}", program.label));
+                self.progress.set_status(format!("{}: starting two datacenters, {distance:?}", program.label));
                 federations.push(distance.start(program).await?);
             }
             let rounds = self.arguments.rounds;
@@ -80,7 +80,7 @@ impl Bench {
                 let round = turn / programs.len();
                 let which = (turn + turn / programs.len()) % programs.len();
                 let label = &programs[which].label;
-                self.progress.say(format!("{label}: wan, {distance:?}, round {} of {rounds}", round + 1));
+                self.progress.set_status(format!("{label}: wan, {distance:?}, round {} of {rounds}", round + 1));
                 let readings = figure::wan(&federations[which], distance, &self.options).await;
                 self.note(&format!("wan, {distance:?}"), WAN_INSTANCES, label, readings);
             }
@@ -95,7 +95,7 @@ impl Bench {
         }
         for size in self.arguments.idle.datacenters.clone().into_iter().map(usize::from) {
             for program in programs {
-                self.progress.say(format!("{}: measuring {size} idle datacenters", program.label));
+                self.progress.set_status(format!("{}: measuring {size} idle datacenters", program.label));
                 let readings = tokio::task::block_in_place(|| figure::wan_idle(program, size, &self.arguments.idle));
                 self.note(&format!("wan-idle, {size} datacenters"), size, &program.label, readings);
             }

@@ -19,7 +19,7 @@ const LATENCY_MAX: Duration = Duration::from_secs(600);
 
 /// Statistics of one run.
 pub(crate) struct LoadStats {
-    pub(crate) answers: u64,
+    pub(crate) responses: u64,
     /// Number of responses that failed the caller's check.
     pub(crate) wrong: u64,
     /// Latencies in microseconds.
@@ -42,24 +42,24 @@ impl LoadStats {
         // Cannot fail for these arguments.
         let latencies = Histogram::new_with_max(LATENCY_MAX.as_micros() as u64, 3)
             .unwrap_or_else(|_| unreachable!("three digits are supported"));
-        Self { answers: 0, wrong: 0, latencies, elapsed: Duration::ZERO }
+        Self { responses: 0, wrong: 0, latencies, elapsed: Duration::ZERO }
     }
 
     pub(crate) fn count(&mut self, latency: Duration, right: bool) {
-        self.answers += 1;
+        self.responses += 1;
         self.wrong += u64::from(!right);
         self.latencies.saturating_record(latency.as_micros() as u64);
     }
 
     pub(crate) fn merge(&mut self, other: &Self) -> Result<()> {
-        self.answers += other.answers;
+        self.responses += other.responses;
         self.wrong += other.wrong;
         self.elapsed = self.elapsed.max(other.elapsed);
         Ok(self.latencies.add(&other.latencies)?)
     }
 
     pub(crate) fn per_second(&self) -> f64 {
-        self.answers as f64 / self.elapsed.as_secs_f64()
+        self.responses as f64 / self.elapsed.as_secs_f64()
     }
 
     /// The 99th percentile in milliseconds.
@@ -85,7 +85,7 @@ where
             let mut pacer = RequestPacer::new(profile, client);
             let mut stats = LoadStats::new();
             while let Some(since) = pacer.next().await {
-                let answer = connection.send(&request(client, stats.answers)).await?;
+                let answer = connection.send(&request(client, stats.responses)).await?;
                 stats.count(since.elapsed(), right(&answer));
             }
             stats.elapsed = pacer.started.elapsed();

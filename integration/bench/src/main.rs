@@ -243,7 +243,7 @@ impl Bench {
     async fn grow(&mut self, from: usize, size: usize, baselines: &[Baseline]) -> Result<()> {
         for (server, baseline) in self.servers.iter().zip(baselines) {
             let label = &server.program.label;
-            self.progress.say(format!("{label}: loading {size} instances"));
+            self.progress.set_status(format!("{label}: loading {size} instances"));
             let written = process::written_bytes(server.pid())?;
             let took = dataset::load(server.http(), from, size).await?;
             let written = process::written_bytes(server.pid())? - written;
@@ -270,7 +270,7 @@ impl Bench {
                 let number = round + 1;
                 let rounds = self.arguments.rounds;
                 let message = format!("{label}: {figure:?} at {size} instances, round {number} of {rounds}");
-                self.progress.say(message);
+                self.progress.set_status(message);
                 match figure.round(server, size, &self.options).await {
                     Ok(readings) => {
                         for (measure, value) in readings {
@@ -290,7 +290,8 @@ impl Bench {
             for server in &mut self.servers {
                 let label = server.program.label.clone();
                 let limit = figure::RESTART_LIMIT.as_secs();
-                self.progress.say(format!("{label}: restart {} with {size} instances, up to {limit} s", round + 1));
+                self.progress
+                    .set_status(format!("{label}: restart {} with {size} instances, up to {limit} s", round + 1));
                 let seconds = figure::restart(server, size).await?;
                 self.records.add(figure::SERVING, size, &label, seconds);
             }

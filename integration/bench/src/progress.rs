@@ -17,7 +17,7 @@ impl Progress {
     }
 
     /// Sets the current step.
-    pub(crate) fn say(&self, doing: String) {
+    pub(crate) fn set_status(&self, doing: String) {
         if self.0.is_hidden() {
             eprintln!("{:>5} s  {doing}", self.0.elapsed().as_secs());
         } else {

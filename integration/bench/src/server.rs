@@ -35,7 +35,7 @@ pub(crate) struct Program {
 /// A running server with its own data directory, which is deleted on drop.
 pub(crate) struct Server {
     pub(crate) program: Program,
-    folder: TempDir,
+    dir: TempDir,
     ports: Ports,
     child: Child,
 }
@@ -84,13 +84,13 @@ impl Server {
 
     /// Like [`Server::start`], with `extra` merged into the configuration.
     pub(crate) async fn start_with(program: &Program, extra: &serde_json::Value) -> Result<Self> {
-        let folder = TempDir::with_prefix("tribune-bench-")?;
+        let dir = TempDir::with_prefix("tribune-bench-")?;
         let ports = Ports::free()?;
         let mut configuration = ports.configuration(program.access_control);
         merge_json(&mut configuration, extra);
-        fs::write(folder.path().join("agent.json"), configuration.to_string())?;
-        let child = spawn(program, folder.path())?;
-        let mut server = Self { program: program.clone(), folder, ports, child };
+        fs::write(dir.path().join("agent.json"), configuration.to_string())?;
+        let child = spawn(program, dir.path())?;
+        let mut server = Self { program: program.clone(), dir, ports, child };
         server.wait_until("a leader", START_LIMIT, "/v1/status/leader", |answer| answer.body.len() > 2).await?;
         if program.access_control {
             access::set_up(&mut Connection::open(server.http()).await?).await?;
@@ -116,9 +116,9 @@ impl Server {
         /// The kernel's block unit, independent of the file system's block size.
         const BLOCK_BYTES: u64 = 512;
         let mut blocks = 0;
-        let mut folders = vec![self.folder.path().join("data")];
-        while let Some(folder) = folders.pop() {
-            for entry in fs::read_dir(folder)? {
+        let mut folders = vec![self.dir.path().join("data")];
+        while let Some(dir) = folders.pop() {
+            for entry in fs::read_dir(dir)? {
                 // Skip entries that are deleted during the scan.
                 let Ok(entry) = entry else { continue };
                 let Ok(about) = entry.metadata() else { continue };
@@ -139,7 +139,7 @@ impl Server {
     /// Kills the process and restarts it with the same data and ports.
     pub(crate) fn restart(&mut self) -> Result<()> {
         self.kill();
-        self.child = spawn(&self.program, self.folder.path())?;
+        self.child = spawn(&self.program, self.dir.path())?;
         Ok(())
     }
 
@@ -168,7 +168,7 @@ impl Server {
     }
 
     fn log_tail(&self) -> String {
-        let log = fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
+        let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
         let lines: Vec<_> = log.lines().collect();
         lines[lines.len().saturating_sub(15)..].join("\n")
     }
@@ -213,12 +213,12 @@ impl Ports {
     }
 }
 
-fn spawn(program: &Program, folder: &Path) -> Result<Child> {
-    let log = File::options().create(true).append(true).open(folder.join("log"))?;
+fn spawn(program: &Program, dir: &Path) -> Result<Child> {
+    let log = File::options().create(true).append(true).open(dir.join("log"))?;
     let child = Command::new(&program.path)
         .args(["agent", "-server", "-bootstrap-expect=1"])
-        .arg(format!("-data-dir={}", folder.join("data").display()))
-        .arg(format!("-config-file={}", folder.join("agent.json").display()))
+        .arg(format!("-data-dir={}", dir.join("data").display()))
+        .arg(format!("-config-file={}", dir.join("agent.json").display()))
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)

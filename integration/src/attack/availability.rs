@@ -8,7 +8,7 @@ use super::AttackTarget;
 use crate::http::Request;
 
 /// A service that does not respond within this time counts as unavailable.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A DNS query over TCP for the `consul` service.
 const DNS_QUESTION: &[u8] = b"\0\x27\0\x01\x01\0\0\x01\0\0\0\0\0\0\x06consul\x07service\x06consul\0\0\x21\0\x01";
@@ -36,23 +36,23 @@ impl AvailabilityProbe {
     /// Returns whether the service responds to a client at 127.0.0.1.
     pub fn succeeds(self, target: &AttackTarget) -> bool {
         match self {
-            Self::DnsTcp => answers(target.dns, DNS_QUESTION),
-            Self::Https => answers(target.https, TLS_GARBAGE),
-            Self::Node => answers(target.node, HTTP2_PREFACE) || answers(target.node, YAMUX_PING),
+            Self::DnsTcp => responds(target.dns, DNS_QUESTION),
+            Self::Https => responds(target.https, TLS_GARBAGE),
+            Self::Node => responds(target.node, HTTP2_PREFACE) || responds(target.node, YAMUX_PING),
             // The invalid archive causes an error, but not the 429 that means all restore slots are taken.
             Self::Restore => Request::new("PUT", "/v1/snapshot")
                 .body("no archive")
-                .send_within(target.http, ANSWER_LIMIT)
+                .send_within(target.http, RESPONSE_TIMEOUT)
                 .is_ok_and(|answer| answer.status != 429),
         }
     }
 }
 
 /// Returns whether the server sends any byte in response to `greeting`.
-fn answers(to: SocketAddr, greeting: &[u8]) -> bool {
+fn responds(to: SocketAddr, greeting: &[u8]) -> bool {
     let answered = || {
-        let mut stream = TcpStream::connect_timeout(&to, ANSWER_LIMIT)?;
-        stream.set_read_timeout(Some(ANSWER_LIMIT))?;
+        let mut stream = TcpStream::connect_timeout(&to, RESPONSE_TIMEOUT)?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         stream.write_all(greeting)?;
         stream.read_exact(&mut [0])
     };

@@ -32,7 +32,7 @@ const UNREAD: u32 = 250;
 const BETWEEN_PINGS: Duration = Duration::from_millis(200);
 
 /// Checks that the server supports HTTP/2 on its plaintext port.
-pub(super) fn is_spoken(target: &AttackTarget) -> Result<()> {
+pub(super) fn check_supported(target: &AttackTarget) -> Result<()> {
     Http2Connection::open(target, 0).map(drop).context("the server does not support HTTP/2 on its plaintext port")
 }
 

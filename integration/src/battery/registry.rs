@@ -9,7 +9,7 @@ use crate::dns::DnsProbe;
 use crate::http::Request;
 use crate::wait::eventually;
 
-pub(super) fn service_comes_and_goes(tested: &TestedAgent) -> Result<()> {
+pub(super) fn register_and_deregister_service(tested: &TestedAgent) -> Result<()> {
     let name = tested.unique_name("comes");
     let service = json!({"Name": name, "Port": 8080, "Tags": ["one"], "Meta": {"colour": "blue"}});
     tested.put_locally("/v1/agent/service/register", &service.to_string())?;
@@ -79,8 +79,8 @@ pub(super) fn datacenter_in_the_body(tested: &TestedAgent) -> Result<()> {
 pub(super) fn filters(tested: &TestedAgent) -> Result<()> {
     let node = tested.unique_name("filtered");
     let name = tested.unique_name("filter");
-    for (id, colour) in [("one", "red"), ("two", "blue"), ("three", "blue")] {
-        let service = json!({"ID": format!("{name}-{id}"), "Service": name, "Tags": [id], "Meta": {"colour": colour}});
+    for (id, color) in [("one", "red"), ("two", "blue"), ("three", "blue")] {
+        let service = json!({"ID": format!("{name}-{id}"), "Service": name, "Tags": [id], "Meta": {"colour": color}});
         tested.catalog("register", json!({"Node": node, "Address": "10.9.0.2", "Service": service}))?;
     }
     let count = |filter: &str| -> Result<usize> {

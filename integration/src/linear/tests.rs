@@ -12,11 +12,11 @@ use super::kv::KeyState;
 use super::*;
 
 /// A call in a real history: its kind, the time before and after it took effect, and the fate of its response.
-type CallSeed = (u8, u8, u64, u64, CallFate);
+type CallSeed = (u8, u8, u64, u64, CallOutcome);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CallFate {
-    Answered,
+enum CallOutcome {
+    Completed,
     /// Applied, but the response was lost.
     Lost,
     /// Not applied, and there was no response.
@@ -53,12 +53,12 @@ where
     M::State: Debug,
     M::Call: Clone + Debug,
 {
-    let end = history.iter().flat_map(|event| [event.sent, event.answered.unwrap_or(0)]).max().unwrap_or(0) + 1;
+    let end = history.iter().flat_map(|event| [event.sent, event.completed.unwrap_or(0)]).max().unwrap_or(0) + 1;
     let mut actions = Vec::new();
-    for (process, Event { call, sent, answered }) in history.iter().enumerate() {
-        let operation = (call.clone(), answered.is_some());
+    for (process, Event { call, sent, completed }) in history.iter().enumerate() {
+        let operation = (call.clone(), completed.is_some());
         actions.push((*sent, 0, process, Action::Call(operation.clone())));
-        actions.push((answered.unwrap_or(end), 1, process, Action::Response(operation)));
+        actions.push((completed.unwrap_or(end), 1, process, Action::Response(operation)));
     }
     actions.sort_by_key(|(time, order, process, _)| (*time, *order, *process));
     let actions = actions.into_iter().map(|(_, _, process, action)| (process, action)).collect();
@@ -67,7 +67,7 @@ where
 
 fn seeds() -> impl Strategy<Value = Vec<CallSeed>> {
     let fate = prop_oneof![
-        12 => Just(CallFate::Answered), 1 => Just(CallFate::Lost), 1 => Just(CallFate::Undone), 1 => Just(CallFate::Forged)
+        12 => Just(CallOutcome::Completed), 1 => Just(CallOutcome::Lost), 1 => Just(CallOutcome::Undone), 1 => Just(CallOutcome::Forged)
     ];
     prop::collection::vec((0..12u8, 0..3u8, 0..35u64, 0..35u64, fate), 1..24)
 }
@@ -85,14 +85,14 @@ fn simulate<M: Model>(
         let (.., before, after, fate) = *seed;
         let now = 100 + 10 * number as u64;
         let call = make(number, seed, &state);
-        if fate != CallFate::Undone {
+        if fate != CallOutcome::Undone {
             state = M::apply(&state, &call).expect("a correct result is accepted");
         }
-        let event = |call, answered| Event { call, sent: now - before, answered };
+        let event = |call, completed| Event { call, sent: now - before, completed };
         match fate {
-            CallFate::Answered => history.push(event(call, Some(now + after))),
-            CallFate::Forged => history.push(event(forge(call), Some(now + after))),
-            CallFate::Lost | CallFate::Undone => history.extend(lose(call).map(|call| event(call, None))),
+            CallOutcome::Completed => history.push(event(call, Some(now + after))),
+            CallOutcome::Forged => history.push(event(forge(call), Some(now + after))),
+            CallOutcome::Lost | CallOutcome::Undone => history.extend(lose(call).map(|call| event(call, None))),
         }
     }
     history
@@ -119,7 +119,7 @@ fn kv_history(seeds: &[CallSeed]) -> Vec<Event<KvCall>> {
                 (KvCall::Swap { expected, value, done: Some(fits) }, if fits { now } else { truth })
             }
         };
-        if *fate != CallFate::Undone {
+        if *fate != CallOutcome::Undone {
             truth = after;
         }
         call
@@ -194,7 +194,7 @@ where
     M::Call: Clone + Debug,
 {
     let ours = check::<M>(history);
-    let honest = seeds.iter().all(|(.., fate)| *fate != CallFate::Forged);
+    let honest = seeds.iter().all(|(.., fate)| *fate != CallOutcome::Forged);
     assert!(!honest || ours == Verdict::Linearizable, "{ours:?}: {history:#?}");
     if !history.is_empty() {
         assert_eq!(ours == Verdict::Linearizable, reference_verdict::<M>(history), "{ours:?}: {history:#?}");
@@ -239,8 +239,8 @@ fn forged_results_are_often_detected() {
     assert!(violated.iter().all(|count| *count > 30), "{violated:?} of 300");
 }
 
-fn event(call: KvCall, sent: u64, answered: u64) -> Event<KvCall> {
-    Event { call, sent, answered: Some(answered) }
+fn event(call: KvCall, sent: u64, completed: u64) -> Event<KvCall> {
+    Event { call, sent, completed: Some(completed) }
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn concurrent_writes_must_be_seen_in_one_consistent_order() {
 
 #[test]
 fn unacknowledged_write_may_be_seen_later_or_never() {
-    let lost = Event { call: KvCall::Put(2), sent: 2, answered: None };
+    let lost = Event { call: KvCall::Put(2), sent: 2, completed: None };
     let after =
         |read| check::<KvModel>(&[event(KvCall::Put(1), 0, 1), lost.clone(), event(KvCall::Read(Some(read)), 10, 11)]);
     assert_eq!(after((1, 5)), Verdict::Linearizable);
@@ -285,12 +285,12 @@ fn history_with_many_unacknowledged_writes_is_decided() {
     let register = |version| CatalogCall::Register { instance: version % 3, version };
     let write = |number: u32| if number % 4 == 3 { CatalogCall::Deregister(number % 3) } else { register(number) };
     let after = |lists: &[&[u32]]| {
-        let unanswered = (0..40).map(|number| Event { call: write(number), sent: number.into(), answered: None });
+        let incomplete = (0..40).map(|number| Event { call: write(number), sent: number.into(), completed: None });
         let lists = lists.iter().zip((100..).step_by(2)).map(|(versions, sent)| {
             let call = CatalogCall::List(versions.iter().map(|version| (version % 3, *version)).collect());
-            Event { call, sent, answered: Some(sent + 1) }
+            Event { call, sent, completed: Some(sent + 1) }
         });
-        check::<CatalogModel>(&unanswered.chain(lists).collect::<Vec<_>>())
+        check::<CatalogModel>(&incomplete.chain(lists).collect::<Vec<_>>())
     };
     assert_eq!(after(&[&[0, 1, 2]]), Verdict::Linearizable);
     assert_eq!(after(&[&[0], &[], &[6]]), Verdict::Linearizable);

@@ -14,7 +14,7 @@ use super::{Direction, LinkCounters, LinkState};
 /// Maximum number of distinct senders. Datagrams from further senders are dropped.
 const SENDERS_MAX: usize = 256;
 /// Maximum number of datagrams in flight per direction. The excess is dropped, as in any network.
-const UNDER_WAY_MAX: usize = 4096;
+const IN_FLIGHT_MAX: usize = 4096;
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 
 /// A datagram with its delivery time and route.
@@ -33,9 +33,9 @@ pub(super) async fn forward(
     counters: Arc<LinkCounters>,
 ) {
     let socket = Arc::new(socket);
-    let (to_target, under_way) = mpsc::channel(UNDER_WAY_MAX);
+    let (to_target, in_flight) = mpsc::channel(IN_FLIGHT_MAX);
     let mut tasks = JoinSet::new();
-    tasks.spawn(deliver(under_way, Direction::ToTarget, states.clone(), counters.clone()));
+    tasks.spawn(deliver(in_flight, Direction::ToTarget, states.clone(), counters.clone()));
     let mut senders: HashMap<SocketAddr, Arc<UdpSocket>> = HashMap::new();
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
@@ -48,7 +48,7 @@ pub(super) async fn forward(
             let Ok(own) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await else { continue };
             let own = Arc::new(own);
             senders.insert(from, own.clone());
-            tasks.spawn(answers(own, socket.clone(), from, states.clone(), counters.clone()));
+            tasks.spawn(relay_responses(own, socket.clone(), from, states.clone(), counters.clone()));
         }
         let due = Instant::now() + states.borrow().delay;
         let packet = Packet { due, bytes: buffer[..length].to_vec(), socket: senders[&from].clone(), to };
@@ -58,14 +58,14 @@ pub(super) async fn forward(
 }
 
 /// Relays the replies for one sender.
-async fn answers(
+async fn relay_responses(
     own: Arc<UdpSocket>,
     socket: Arc<UdpSocket>,
     to: SocketAddr,
     states: watch::Receiver<LinkState>,
     counters: Arc<LinkCounters>,
 ) {
-    let (from_target, under_way) = mpsc::channel(UNDER_WAY_MAX);
+    let (from_target, in_flight) = mpsc::channel(IN_FLIGHT_MAX);
     let receive = async {
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         loop {
@@ -76,16 +76,16 @@ async fn answers(
             let _ = from_target.try_send(packet);
         }
     };
-    tokio::join!(receive, deliver(under_way, Direction::FromTarget, states.clone(), counters));
+    tokio::join!(receive, deliver(in_flight, Direction::FromTarget, states.clone(), counters));
 }
 
 async fn deliver(
-    mut under_way: mpsc::Receiver<Packet>,
+    mut in_flight: mpsc::Receiver<Packet>,
     direction: Direction,
     states: watch::Receiver<LinkState>,
     counters: Arc<LinkCounters>,
 ) {
-    while let Some(Packet { due, bytes, socket, to }) = under_way.recv().await {
+    while let Some(Packet { due, bytes, socket, to }) = in_flight.recv().await {
         tokio::time::sleep_until(due).await;
         if states.borrow().passes(direction) {
             counters.count(direction, bytes.len());

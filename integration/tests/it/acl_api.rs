@@ -108,8 +108,8 @@ pub(crate) fn compare(requests: &str, names: &[(&str, &str)]) {
     let mut differences = Vec::new();
     for line in requests.lines().filter(|line| !line.is_empty()) {
         let (is_newer, line) = line.strip_prefix("~ ").map_or((false, line), |line| (true, line));
-        let expected = theirs.ask(line);
-        let found = ours.ask(line);
+        let expected = theirs.send_request(line);
+        let found = ours.send_request(line);
         let is_same = if is_newer { (expected.0 < 400) == (found.0 < 400) } else { expected == found };
         if !is_same {
             differences.push(format!("{line}\n--- consul\n{expected:?}\n--- tribune\n{found:?}"));
@@ -143,7 +143,7 @@ impl Side {
     }
 
     /// Returns the response status and body, with agent-generated values replaced by numbers.
-    fn ask(&mut self, line: &str) -> (u16, String) {
+    fn send_request(&mut self, line: &str) -> (u16, String) {
         let (name, line) = match line.split_once(" = ").filter(|(name, _)| !name.contains(' ')) {
             Some((name, line)) => (Some(name), line),
             None => (None, line),

@@ -184,13 +184,13 @@ impl Side {
         let settings = NodeSettings { program: program_under_test, configuration, ..NodeSettings::default() };
         let node = TestNode::start_with(settings).unwrap();
         let file = |name: &str, text: &str| {
-            let path = node.folder().join(name);
+            let path = node.dir().join(name);
             std::fs::write(&path, text).unwrap();
             (name.to_owned(), path.to_string_lossy().into_owned())
         };
         let config = include_str!("acl_commands/jwt-config.json");
         let jwt = include_str!("acl_commands/jwt");
-        let sink = ("sink".to_owned(), node.folder().join("sink").to_string_lossy().into_owned());
+        let sink = ("sink".to_owned(), node.dir().join("sink").to_string_lossy().into_owned());
         let root_policy = ("root-policy".to_owned(), "00000000-0000-0000-0000-000000000001".to_owned());
         let names = [file("config", config), file("jwt", jwt), file("empty", ""), sink, root_policy];
         let secret = String::new();
@@ -234,8 +234,8 @@ impl Side {
                 self.ids.push(id);
             }
         }
-        let folder = self.node.folder().to_string_lossy().into_owned();
-        Outcome { code, out: self.number(&out), error: self.number(&error).replace(&folder, "<folder>") }
+        let dir = self.node.dir().to_string_lossy().into_owned();
+        Outcome { code, out: self.number(&out), error: self.number(&error).replace(&dir, "<folder>") }
     }
 
     fn number(&self, text: &str) -> String {

@@ -38,7 +38,7 @@ fn denied_registrations_are_reported_without_blocking_setup() {
     let acl = json!({"enabled": true, "default_policy": "deny", "tokens": {"initial_management": ROOT}});
     let configuration = json!({"acl": acl, "service": {"name": "web", "port": 80}});
     let program = Program::Tribune;
-    let settings = NodeSettings { program, configuration, ready: Ready::Answers, ..NodeSettings::default() };
+    let settings = NodeSettings { program, configuration, ready: Ready::Responding, ..NodeSettings::default() };
     let mut node = TestNode::start_with(settings).unwrap();
     eventually("the service is refused, and DNS finds nothing", LIMIT, || {
         let said = command(&node, ROOT, &["info"]).output()?;
@@ -94,7 +94,7 @@ fn start_with_access_control() -> Option<TestNode> {
         consul => consul,
     };
     let configuration = json!({"acl": {"enabled": true, "default_policy": "deny"}});
-    let settings = NodeSettings { program, configuration, ready: Ready::Answers, ..NodeSettings::default() };
+    let settings = NodeSettings { program, configuration, ready: Ready::Responding, ..NodeSettings::default() };
     let node = TestNode::start_with(settings).unwrap();
     eventually("access control is ready", LIMIT, || {
         // Until then, Consul reports that it has no leader or that ACLs are in legacy mode.

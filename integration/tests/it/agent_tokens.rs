@@ -39,19 +39,19 @@ impl Datacenter {
         Self { cluster, server, client }
     }
 
-    fn ask(&self, node: usize, method: &str, target: &str, token: &str, body: &Value) -> Response {
+    fn send_request(&self, node: usize, method: &str, target: &str, token: &str, body: &Value) -> Response {
         let request = Request::new(method, target).header("X-Consul-Token", token);
         let request = if body.is_null() { request } else { request.body(body.to_string()) };
         request.send(self.cluster.http(node)).unwrap()
     }
 
     fn get(&self, node: usize, target: &str, token: &str) -> Response {
-        self.ask(node, "GET", target, token, &Value::Null)
+        self.send_request(node, "GET", target, token, &Value::Null)
     }
 
     /// A write that has to succeed.
     fn put(&self, node: usize, target: &str, token: &str, body: &Value) -> Response {
-        let answer = self.ask(node, "PUT", target, token, body);
+        let answer = self.send_request(node, "PUT", target, token, body);
         assert_eq!(answer.status, 200, "{target}: {}", answer.text());
         answer
     }
@@ -99,7 +99,7 @@ fn agents_enforce_acls_on_services_and_dns() {
         dc.put(node, "/v1/agent/service/register", &web, &json!({"ID": id, "Name": "web", "Port": 80}));
         // A token for one service can neither replace another service nor learn its name.
         let taken = json!({"ID": id, "Name": "db"});
-        let refused = dc.ask(node, "PUT", "/v1/agent/service/register", &db, &taken);
+        let refused = dc.send_request(node, "PUT", "/v1/agent/service/register", &db, &taken);
         assert_eq!(refused.status, 403, "{}", refused.text());
         assert!(refused.text().contains(&format!("'service:write' on \"{id}\"")), "{}", refused.text());
         assert_eq!(dc.get(node, "/v1/agent/services", &db).text(), "{}");

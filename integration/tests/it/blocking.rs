@@ -39,7 +39,7 @@ type History = BTreeMap<u64, u64>;
 /// One watcher's observations, in order.
 struct WatcherHistory {
     service: usize,
-    answers: Vec<(u64, u64)>,
+    responses: Vec<(u64, u64)>,
 }
 
 #[test]
@@ -130,13 +130,13 @@ async fn watch(
     let first = query_once(&mut stream, service, None).await;
     drop(permit);
     blocked.fetch_add(1, Ordering::Relaxed);
-    let mut answers = vec![first];
+    let mut responses = vec![first];
     loop {
-        let (index, version) = *answers.last().unwrap();
+        let (index, version) = *responses.last().unwrap();
         if version == CHANGES {
-            return WatcherHistory { service, answers };
+            return WatcherHistory { service, responses };
         }
-        answers.push(query_once(&mut stream, service, Some(index)).await);
+        responses.push(query_once(&mut stream, service, Some(index)).await);
     }
 }
 
@@ -161,12 +161,12 @@ async fn query_once(stream: &mut TcpStream, service: usize, after: Option<u64>) 
 
 /// Compares a watcher's observations with the actual history.
 fn check(seen: &WatcherHistory, history: &History) {
-    for &(index, version) in &seen.answers {
+    for &(index, version) in &seen.responses {
         let newest = history.range(..=index).next_back().map(|(_, version)| *version);
         assert_eq!(Some(version), newest, "at index {index} of service {}: {history:?}", seen.service);
     }
-    for pair in seen.answers.windows(2) {
-        assert!(pair[1].0 > pair[0].0, "woken without a higher index: {:?}", seen.answers);
-        assert!(pair[1].1 > pair[0].1, "woken without a change: {:?}", seen.answers);
+    for pair in seen.responses.windows(2) {
+        assert!(pair[1].0 > pair[0].0, "woken without a higher index: {:?}", seen.responses);
+        assert!(pair[1].1 > pair[0].1, "woken without a change: {:?}", seen.responses);
     }
 }

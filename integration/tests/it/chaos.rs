@@ -80,7 +80,7 @@ struct ChaosRun {
     servers: Vec<SocketAddr>,
     reads: &'static [&'static str],
     started: Instant,
-    over: AtomicBool,
+    stopped: AtomicBool,
 }
 
 impl ChaosCluster {
@@ -133,7 +133,7 @@ impl ChaosCluster {
             servers: self.cluster.server_addresses(),
             reads,
             started: Instant::now(),
-            over: AtomicBool::new(false),
+            stopped: AtomicBool::new(false),
         };
         let histories = Mutex::new(Histories::new());
         let mut faults = FaultInjector::new(&mut self.cluster, self.network.as_ref(), &self.disks);
@@ -144,7 +144,7 @@ impl ChaosCluster {
                 let new_client = &new_client;
                 scope.spawn(move || run_client::<M, C>(new_client(client), run, histories));
             }
-            let _until = SetOnDrop(&run.over);
+            let _until = SetOnDrop(&run.stopped);
             faults.inject_for(Duration::from_secs(seconds));
         });
         let events = faults.events().to_owned();
@@ -167,21 +167,21 @@ where
     M: Model,
     C: FnMut(&ChaosEndpoint, &str) -> CallOutcome<M::Call>,
 {
-    let ChaosRun { number, servers, reads, started, over } = run;
+    let ChaosRun { number, servers, reads, started, stopped } = run;
     let mut random = rand::rng();
     let clock = || u64::try_from(started.elapsed().as_nanos()).unwrap();
-    while !over.load(Ordering::Relaxed) {
+    while !stopped.load(Ordering::Relaxed) {
         let epoch = started.elapsed().as_nanos() / EPOCH.as_nanos();
         let object = format!("chaos-{number}-{epoch}-{}", random.random_range(0..OBJECTS));
         let endpoint = ChaosEndpoint { server: *servers.choose(&mut random).unwrap(), reads };
         let sent = clock();
         let outcome = client(&endpoint, &object);
         let event = match outcome {
-            CallOutcome::Known(call) => Some(Event { call, sent, answered: Some(clock()) }),
-            CallOutcome::Unknown(call) => Some(Event { call, sent, answered: None }),
+            CallOutcome::Known(call) => Some(Event { call, sent, completed: Some(clock()) }),
+            CallOutcome::Unknown(call) => Some(Event { call, sent, completed: None }),
             CallOutcome::NoEffect => None,
         };
-        let failed = event.as_ref().is_none_or(|event| event.answered.is_none());
+        let failed = event.as_ref().is_none_or(|event| event.completed.is_none());
         if let Some(event) = event {
             histories.lock().unwrap().entry(object).or_default().push(event);
         }
@@ -195,9 +195,9 @@ where
     M: Model,
     M::Call: Debug + Clone,
 {
-    let known = |event: &&Event<M::Call>| event.answered.is_some();
-    let (all, answered): (usize, usize) = histories.values().fold((0, 0), |(all, answered), history| {
-        (all + history.len(), answered + history.iter().filter(known).count())
+    let known = |event: &&Event<M::Call>| event.completed.is_some();
+    let (all, completed): (usize, usize) = histories.values().fold((0, 0), |(all, completed), history| {
+        (all + history.len(), completed + history.iter().filter(known).count())
     });
     let mut undecided = 0;
     for (object, history) in histories {
@@ -214,10 +214,10 @@ where
         }
     }
     let summary = format!(
-        "{} objects, {all} calls, {answered} answered, {undecided} objects undecided, faults: {faults:#?}",
+        "{} objects, {all} calls, {completed} answered, {undecided} objects undecided, faults: {faults:#?}",
         histories.len()
     );
-    if answered <= all / 4 {
+    if completed <= all / 4 {
         return Err(format!("too few answers, the run tests nothing: {summary}"));
     }
     if undecided as f64 > histories.len() as f64 * UNDECIDED_MAX {
@@ -231,9 +231,9 @@ fn format_history<C: Debug + Clone>(history: &[Event<C>]) -> String {
     let mut sorted = history.to_vec();
     sorted.sort_by_key(|event| event.sent);
     let micros = |nanos: u64| nanos / 1000;
-    let lines = sorted.iter().map(|Event { call, sent, answered }| {
-        let answered = answered.map_or("?".to_owned(), |answered| micros(answered).to_string());
-        format!("{:>10} – {answered:>10} {call:?}\n", micros(*sent))
+    let lines = sorted.iter().map(|Event { call, sent, completed }| {
+        let completed = completed.map_or("?".to_owned(), |completed| micros(completed).to_string());
+        format!("{:>10} – {completed:>10} {call:?}\n", micros(*sent))
     });
     lines.collect()
 }
@@ -250,7 +250,7 @@ impl ChaosEndpoint {
     /// Sends a write. The outcome is its successful response, unknown, or definitely not applied.
     fn write(&self, method: &str, target: &str, body: &str) -> WriteOutcome {
         match Request::new(method, target).body(body).send_within(self.server, REQUEST_LIMIT) {
-            Ok(answer) if answer.status == 200 => WriteOutcome::Answered(answer.text().trim() == "true"),
+            Ok(answer) if answer.status == 200 => WriteOutcome::Completed(answer.text().trim() == "true"),
             Ok(_) => WriteOutcome::Unknown,
             Err(error) if format!("{error:#}").contains("Connection refused") => WriteOutcome::NotSent,
             Err(_) => WriteOutcome::Unknown,
@@ -259,7 +259,7 @@ impl ChaosEndpoint {
 }
 
 enum WriteOutcome {
-    Answered(bool),
+    Completed(bool),
     Unknown,
     NotSent,
 }

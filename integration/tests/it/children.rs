@@ -55,7 +55,7 @@ fn read_pid(file: &Path) -> u32 {
 }
 
 /// A zombie counts as gone, because not every init process reaps orphans.
-fn is_gone(pid: u32) -> bool {
+fn has_exited(pid: u32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/stat")).ok().is_none_or(|stat| stat.contains(") Z "))
 }
 
@@ -71,7 +71,7 @@ fn children_of_lock_and_watch_exit_with_their_parent() {
         let commands =
             [format!("lock {signal}"), format!("lock -pass-stdin {signal}-stdin"), "watch -type=nodes".to_owned()];
         for arguments in commands {
-            let file = node.folder().join(format!("pid-{}", running.len()));
+            let file = node.dir().join(format!("pid-{}", running.len()));
             let command = RunningCommand::start(&node, "--default-signal", &arguments, &script(&file));
             running.push((command, read_pid(&file), signal, arguments));
         }
@@ -79,7 +79,7 @@ fn children_of_lock_and_watch_exit_with_their_parent() {
     running.iter().for_each(|(command, _, signal, _)| command.signal(*signal));
     for (mut command, pid, signal, arguments) in running {
         assert_eq!(command.succeeds(), handled.contains(&signal), "{arguments}, {signal}");
-        eventually(&format!("{signal} ends the program of {arguments}"), LIMIT, || Ok(is_gone(pid))).unwrap();
+        eventually(&format!("{signal} ends the program of {arguments}"), LIMIT, || Ok(has_exited(pid))).unwrap();
     }
     for signal in handled {
         let locks = node.get(&format!("/v1/kv/{signal}?recurse")).unwrap().text();
@@ -93,7 +93,7 @@ fn a_lock_is_neither_suspended_nor_hung_up_under_nohup() {
         return skip("it can be suspended");
     }
     let node = TestNode::start().unwrap();
-    let file = node.folder().join("pid");
+    let file = node.dir().join("pid");
     let script = format!("echo $$ > {0}; while [ -e {0} ]; do sleep 0.05; done; touch {0}.done", file.display());
     let mut command = RunningCommand::start(&node, "--ignore-signal=HUP", "lock job", &script);
     read_pid(&file);
@@ -109,8 +109,8 @@ fn checks_and_watch_handlers_exit_with_the_agent() {
         return skip("its programs survive SIGKILL");
     }
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-        let folder = tempfile::tempdir().unwrap();
-        let files = ["check", "watch"].map(|name| folder.path().join(name));
+        let dir = tempfile::tempdir().unwrap();
+        let files = ["check", "watch"].map(|name| dir.path().join(name));
         let configuration = json!({
             "enable_local_script_checks": true,
             "check": {"name": "slow", "args": ["sh", "-c", script(&files[0])], "interval": "1s", "timeout": "5m"},
@@ -120,6 +120,6 @@ fn checks_and_watch_handlers_exit_with_the_agent() {
         let pids = files.map(|file| read_pid(&file));
         node.signal(signal).unwrap();
         node.wait_end().unwrap();
-        eventually(&format!("{signal} ends the programs"), LIMIT, || Ok(pids.into_iter().all(is_gone))).unwrap();
+        eventually(&format!("{signal} ends the programs"), LIMIT, || Ok(pids.into_iter().all(has_exited))).unwrap();
     }
 }

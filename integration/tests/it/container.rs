@@ -20,7 +20,7 @@ fn an_agent_needs_only_what_a_compose_file_gives_it() {
     }
     assert!(entrypoint("consul version").status().unwrap().success());
     assert!(entrypoint("version").status().unwrap().success());
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for (flags, data_dir) in [("", "default"), (" -data-dir=given", "given")] {
         let ports = Ports::choose(&Host::local()).unwrap();
         let configuration = serde_json::json!({"node_name": "composed", "ports": ports.configuration(false)});
@@ -31,7 +31,7 @@ fn an_agent_needs_only_what_a_compose_file_gives_it() {
             ("CONSUL_DATA_DIR", "default"),
         ]);
         let mut agent =
-            command.env("CONSUL_LOCAL_CONFIG", configuration.to_string()).current_dir(&folder).spawn().unwrap();
+            command.env("CONSUL_LOCAL_CONFIG", configuration.to_string()).current_dir(&dir).spawn().unwrap();
         let ask = || Request::new("GET", "/v1/agent/self").send(([127, 0, 0, 1], ports.http).into())?.json();
         let itself = eventually("the agent responds", LIMIT, || Ok(ask().is_ok())).and_then(|()| ask());
         end_program(&mut agent);

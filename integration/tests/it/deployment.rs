@@ -46,7 +46,7 @@ performance {
 /// One host with the agent that runs on it.
 struct Machine {
     host: Host,
-    folder: TempDir,
+    dir: TempDir,
     agent: Child,
 }
 
@@ -65,11 +65,11 @@ struct Role<'a> {
 impl Machine {
     /// Runs `agent -config-dir=consul.d` in a directory that also holds the certificates.
     fn start(host: &Host, certificates: &CertificateFiles, role: &Role<'_>) -> Result<Self> {
-        let folder = TempDir::with_prefix("tribune-deployment-")?;
+        let dir = TempDir::with_prefix("tribune-deployment-")?;
         for file in [&certificates.authority, &certificates.certificate, &certificates.key] {
-            fs::copy(file, folder.path().join(file.file_name().context("a certificate without a name")?))?;
+            fs::copy(file, dir.path().join(file.file_name().context("a certificate without a name")?))?;
         }
-        let settings = folder.path().join("consul.d");
+        let settings = dir.path().join("consul.d");
         fs::create_dir(&settings)?;
         let agent = AGENT.replace("DC", role.datacenter).replace("ROLE", role.role).replace("JOIN", &role.join);
         fs::write(settings.join("consul.hcl"), agent)?;
@@ -77,19 +77,19 @@ impl Machine {
             let server = SERVER.replace("EXPECT", &role.expect.to_string()).replace("WAN", &role.join_wan);
             fs::write(settings.join("server.hcl"), server)?;
         }
-        let log = File::create(log_of(folder.path()))?;
-        let agent = command(host, folder.path())?
+        let log = File::create(log_of(dir.path()))?;
+        let agent = command(host, dir.path())?
             .args(["agent", "-config-dir=consul.d", "-node", role.name])
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()?;
-        Ok(Self { host: host.clone(), folder, agent })
+        Ok(Self { host: host.clone(), dir, agent })
     }
 
     /// Runs a command on this host and returns its output, or an error with its message.
     fn run(&self, arguments: &[&str]) -> Result<String> {
-        let said = command(&self.host, self.folder.path())?.args(arguments).output()?;
+        let said = command(&self.host, self.dir.path())?.args(arguments).output()?;
         ensure!(said.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&said.stderr));
         Ok(String::from_utf8(said.stdout)?)
     }
@@ -103,7 +103,7 @@ impl Machine {
             let lines = last.iter().flat_map(|text| text.lines());
             Ok(lines.filter(|line| line.split_whitespace().any(|it| it == word)).count() == count)
         });
-        let log = fs::read_to_string(log_of(self.folder.path())).unwrap_or_default();
+        let log = fs::read_to_string(log_of(self.dir.path())).unwrap_or_default();
         waited.with_context(|| format!("the last response was {last:?}; the agent's log:\n{log}")).unwrap();
     }
 }
@@ -116,15 +116,15 @@ impl Drop for Machine {
     }
 }
 
-fn log_of(folder: &Path) -> PathBuf {
-    folder.join("log")
+fn log_of(dir: &Path) -> PathBuf {
+    dir.join("log")
 }
 
 /// The program on a host.
-fn command(host: &Host, folder: &Path) -> Result<Command> {
+fn command(host: &Host, dir: &Path) -> Result<Command> {
     let (first, rest) = host.wrapper.split_first().context("a host without a network of its own")?;
     let mut command = Command::new(first);
-    command.args(rest).arg(Program::under_test().path()?).current_dir(folder);
+    command.args(rest).arg(Program::under_test().path()?).current_dir(dir);
     Ok(command)
 }
 

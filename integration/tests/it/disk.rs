@@ -29,20 +29,20 @@ fn full_disk_rejects_writes_and_keeps_acknowledged_data() {
     assert_eq!(reads.json().unwrap().as_array().unwrap().len(), acknowledged, "reads continue");
     node.kill().unwrap();
     node.restart().unwrap();
-    assert_all_there(&node, acknowledged);
+    assert_all_registered(&node, acknowledged);
 }
 
 #[test]
 fn full_follower_disk_is_reported_and_cluster_stays_available() {
-    one_full_disk_stops_nobody(|cluster| cluster.followers().unwrap()[0]);
+    assert_available_with_one_full_disk(|cluster| cluster.followers().unwrap()[0]);
 }
 
 #[test]
 fn full_leader_disk_is_reported_and_cluster_stays_available() {
-    one_full_disk_stops_nobody(|cluster| cluster.wait_leader().unwrap());
+    assert_available_with_one_full_disk(|cluster| cluster.wait_leader().unwrap());
 }
 
-fn one_full_disk_stops_nobody(choose: impl FnOnce(&TestCluster) -> usize) {
+fn assert_available_with_one_full_disk(choose: impl FnOnce(&TestCluster) -> usize) {
     let disks: Vec<_> = (0..3).map_while(|_| SmallDisk::mount()).collect();
     if disks.len() < 3 {
         return;
@@ -106,7 +106,7 @@ fn log_that_cannot_grow_fails_writes_and_keeps_acknowledged_data() {
     let _ = node.kill();
     node.remove_wrapper();
     node.restart().unwrap();
-    assert_all_there(&node, acknowledged);
+    assert_all_registered(&node, acknowledged);
 }
 
 /// Registers until a registration is not acknowledged. Returns the number acknowledged and the last response (status 0
@@ -131,7 +131,7 @@ fn register(node: &TestNode, number: usize) -> Result<(u16, String)> {
     Ok((answer.status, answer.text()))
 }
 
-fn assert_all_there(node: &TestNode, acknowledged: usize) {
+fn assert_all_registered(node: &TestNode, acknowledged: usize) {
     let found = node.get("/v1/catalog/service/filler?consistent").unwrap().json().unwrap();
     let found: Vec<_> = found.as_array().unwrap().iter().map(|one| one["ServicePort"].as_u64().unwrap()).collect();
     for number in 0..acknowledged {

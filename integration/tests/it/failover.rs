@@ -95,7 +95,7 @@ struct Progress {
     /// Whether the writes have ended, because everything was observed or the test failed.
     seen: [AtomicU64; WATCHERS],
     /// Whether nothing will be changed any more: all is seen, or the test has failed.
-    over: AtomicBool,
+    stopped: AtomicBool,
 }
 
 impl Progress {
@@ -173,14 +173,14 @@ fn run_with_watchers(
         acknowledged: AtomicU64::new(0),
         last: AtomicU64::new(u64::MAX),
         seen: Default::default(),
-        over: AtomicBool::new(false),
+        stopped: AtomicBool::new(false),
     };
     change(cluster, 0);
     let mut agents = cluster.server_addresses();
     agents.push(cluster.http(cluster.clients().start));
     let questions = [SERVICE, "/v1/kv/watched?raw"];
     let seen: Vec<(&str, WatcherHistory)> = thread::scope(|scope| {
-        let _until = SetOnDrop(&progress.over);
+        let _until = SetOnDrop(&progress.stopped);
         let watchers: Vec<_> = (0..WATCHERS)
             .map(|number| {
                 let question = questions[number % 2];
@@ -230,7 +230,7 @@ fn watch(question: &str, agents: &[SocketAddr], number: usize, progress: &Progre
     let mut agent = number / 2;
     let mut failing = None;
     let mut unseen_since = Instant::now();
-    while !progress.over.load(Ordering::Acquire) {
+    while !progress.stopped.load(Ordering::Acquire) {
         let before = seen.last().copied();
         let index = before.map_or(0, |(index, _)| index);
         let target = format!("{question}&index={index}&wait={}s", WAIT.as_secs());

@@ -38,7 +38,7 @@ fn promised(limit: Duration) -> Duration {
 }
 
 /// Registers a service in every datacenter, with metadata that names the datacenter.
-fn register_whereabouts(federation: &Federation) {
+fn register_marker_service(federation: &Federation) {
     for (number, cluster) in federation.dcs().iter().enumerate() {
         let meta = json!({"home": cluster.datacenter()});
         let service = json!({"Name": "whereabouts", "Port": 1000 + number, "Meta": meta});
@@ -51,7 +51,12 @@ fn register_whereabouts(federation: &Federation) {
 }
 
 /// Queries an agent for `whereabouts` in a datacenter. A successful response must come from that datacenter.
-fn query_whereabouts(from: &TestCluster, agent: usize, to: &TestCluster, more: &str) -> (Option<Response>, Duration) {
+fn query_marker_service(
+    from: &TestCluster,
+    agent: usize,
+    to: &TestCluster,
+    more: &str,
+) -> (Option<Response>, Duration) {
     let started = Instant::now();
     let target = format!("/v1/health/service/whereabouts?dc={}{more}", to.datacenter());
     let answer = Request::new("GET", &target).send_within(from.http(agent), promised(LIMIT)).ok();
@@ -63,8 +68,8 @@ fn query_whereabouts(from: &TestCluster, agent: usize, to: &TestCluster, more: &
     (answer, started.elapsed())
 }
 
-fn answered(from: &TestCluster, agent: usize, to: &TestCluster, more: &str) -> bool {
-    query_whereabouts(from, agent, to, more).0.is_some_and(|answer| answer.status == 200)
+fn query_succeeds(from: &TestCluster, agent: usize, to: &TestCluster, more: &str) -> bool {
+    query_marker_service(from, agent, to, more).0.is_some_and(|answer| answer.status == 200)
 }
 
 /// Returns whether an operation succeeds quickly at least once. A stalled machine spoils one attempt, but a bug spoils
@@ -98,7 +103,7 @@ fn assert_undisturbed(cluster: &TestCluster) {
 /// Returns whether every running agent of a datacenter can query another datacenter.
 fn reaches(from: &TestCluster, to: &TestCluster) -> bool {
     let mut agents = from.servers().chain(from.clients()).filter(|agent| from.node(*agent).running());
-    agents.all(|agent| answered(from, agent, to, ""))
+    agents.all(|agent| query_succeeds(from, agent, to, ""))
 }
 
 /// Waits until every datacenter reaches itself and all others. Returns the elapsed time.
@@ -112,7 +117,7 @@ fn wait_healed(federation: &Federation) -> Duration {
 }
 
 /// Asserts that an event for a datacenter reaches only the agents there.
-fn assert_events_go_there(from: &TestCluster, agent: usize, to: &TestCluster) {
+fn assert_events_are_forwarded(from: &TestCluster, agent: usize, to: &TestCluster) {
     let name = format!("from-{}", from.name(agent));
     let there = to.datacenter();
     let fire = format!("/v1/event/fire/{name}?dc={there}");
@@ -129,7 +134,7 @@ fn assert_events_go_there(from: &TestCluster, agent: usize, to: &TestCluster) {
 #[test]
 fn two_datacenters_reach_each_other() {
     let federation = Federation::start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)]).unwrap();
-    register_whereabouts(&federation);
+    register_marker_service(&federation);
     for (here, there) in [(0, 1), (1, 0)] {
         let from = federation.dc(here);
         for agent in from.servers().chain(from.clients()) {
@@ -139,8 +144,8 @@ fn two_datacenters_reach_each_other() {
                 Ok(from.get(agent, "/v1/catalog/datacenters")?.json()? == nearest_first)
             })
             .unwrap();
-            eventually("the remote datacenter responds", LIMIT, || Ok(answered(from, agent, to, ""))).unwrap();
-            assert_events_go_there(from, agent, to);
+            eventually("the remote datacenter responds", LIMIT, || Ok(query_succeeds(from, agent, to, ""))).unwrap();
+            assert_events_are_forwarded(from, agent, to);
         }
         eventually("all four servers are listed", LIMIT, || {
             let members = from.get(0, "/v1/agent/members?wan=1")?.json()?;
@@ -184,12 +189,12 @@ fn identical_remote_queries_are_coalesced() {
 #[test]
 fn remote_queries_work_without_a_local_leader() {
     let mut federation = Federation::start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)]).unwrap();
-    register_whereabouts(&federation);
+    register_marker_service(&federation);
     let left = federation.dc_mut(0).kill_all_but_one().unwrap();
     let here = federation.dc(0);
     let there = federation.dc(1);
     for agent in [left, here.clients().start] {
-        let reached = || Ok(answered(here, agent, there, ""));
+        let reached = || Ok(query_succeeds(here, agent, there, ""));
         eventually("the remote datacenter responds", promised(LIMIT), reached).unwrap();
     }
 }
@@ -200,14 +205,14 @@ fn dial_only_datacenter_is_queried_over_a_reverse_tunnel() {
         return skip("Consul needs every server to reach every other one");
     }
     let federation = Federation::start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)]).unwrap();
-    register_whereabouts(&federation);
+    register_marker_service(&federation);
     federation.set(1, LinkCondition::Refused).unwrap();
     federation.lose_connections().unwrap();
     let outside = federation.dc(0);
     let behind = federation.dc(1);
-    assert!(!answered(outside, 0, behind, ""), "the way in is closed");
-    eventually("the way out carries requests in", LIMIT, || Ok(answered(outside, 0, behind, ""))).unwrap();
-    eventually("requests go out as before", LIMIT, || Ok(answered(behind, 0, outside, ""))).unwrap();
+    assert!(!query_succeeds(outside, 0, behind, ""), "the way in is closed");
+    eventually("the way out carries requests in", LIMIT, || Ok(query_succeeds(outside, 0, behind, ""))).unwrap();
+    eventually("requests go out as before", LIMIT, || Ok(query_succeeds(behind, 0, outside, ""))).unwrap();
     let write = Request::new("PUT", "/v1/kv/from-outside?dc=dc2").body("x");
     assert_eq!(outside.send_until_ok(0, &write).unwrap().text().trim(), "true");
 }

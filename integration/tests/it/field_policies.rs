@@ -125,26 +125,26 @@ impl PolicyUser<'_> {
         let method = word();
         let path = word();
         let body = word();
-        let answer = self.ask(method, path, body);
+        let answer = self.send_request(method, path, body);
         if answer.status.to_string() != status || !answer.text().contains(expected) {
             return Err(format!("{}: {}", answer.status, answer.text()));
         }
         if method == "PUT"
-            && let Some(id) = made_id(&answer)
+            && let Some(id) = created_id(&answer)
         {
             self.last_id = id;
         }
         Ok(())
     }
 
-    fn ask(&self, method: &str, path: &str, body: &str) -> Response {
+    fn send_request(&self, method: &str, path: &str, body: &str) -> Response {
         let request = Request::new(method, &format!("/v1/{path}")).header("X-Consul-Token", &self.secret);
         request.body(body).send(self.node.http()).unwrap()
     }
 }
 
 /// Returns the ID of the object that a request created, if any.
-fn made_id(answer: &Response) -> Option<String> {
+fn created_id(answer: &Response) -> Option<String> {
     let made: Value = answer.json().ok()?;
     made["AccessorID"].as_str().or(made["ID"].as_str()).map(str::to_owned)
 }

@@ -18,7 +18,7 @@ const DELAY: Duration = Duration::from_secs(2);
 const REQUEST_LIMIT: Duration = Duration::from_secs(8);
 
 /// Sends a request to a running server and returns a successful response.
-fn ask(cluster: &TestCluster, method: &str, target: &str, body: &Value) -> Option<Value> {
+fn send_request(cluster: &TestCluster, method: &str, target: &str, body: &Value) -> Option<Value> {
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let request = Request::new(method, target).body(body);
     let running = cluster.servers().filter(|server| cluster.node(*server).running());
@@ -35,12 +35,12 @@ fn session(cluster: &TestCluster, ttl: Duration) -> String {
 }
 
 fn acquire(cluster: &TestCluster, key: &str, session: &str) -> Option<bool> {
-    ask(cluster, "PUT", &format!("/v1/kv/{key}?acquire={session}"), &json!(null))?.as_bool()
+    send_request(cluster, "PUT", &format!("/v1/kv/{key}?acquire={session}"), &json!(null))?.as_bool()
 }
 
 /// Returns the holder of a key, if it can be determined.
 fn holder(cluster: &TestCluster, key: &str) -> Option<Option<String>> {
-    let entry = ask(cluster, "GET", &format!("/v1/kv/{key}?consistent"), &json!(null))?;
+    let entry = send_request(cluster, "GET", &format!("/v1/kv/{key}?consistent"), &json!(null))?;
     Some(entry[0]["Session"].as_str().map(str::to_owned))
 }
 
@@ -101,7 +101,7 @@ fn renewed_lock_survives_failovers_and_never_expires_early() {
     assert!(killed, "it ended before the leader did");
     // The lock can be acquired only after the lock delay.
     eventually("the lock can be had after its delay", LIMIT, || {
-        ask(&cluster, "PUT", &format!("/v1/session/renew/{renewed}"), &json!(null));
+        send_request(&cluster, "PUT", &format!("/v1/session/renew/{renewed}"), &json!(null));
         Ok(acquire(&cluster, "left", &next) == Some(true))
     })
     .unwrap();

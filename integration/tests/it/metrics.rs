@@ -74,7 +74,7 @@ struct Metric {
 /// A line of the list.
 struct ListedMetric {
     /// The agents that export the metric.
-    place: String,
+    location: String,
     name: String,
     metric: Metric,
     is_left_out: bool,
@@ -243,10 +243,10 @@ fn read_list() -> Vec<ListedMetric> {
         };
         let mut words = entry.split(' ').map(str::to_owned);
         let mut next = || words.next().expect("place, type and name");
-        let place = next();
+        let location = next();
         let kind = next();
         let name = next();
-        ListedMetric { place, name, metric: Metric { kind, labels: words.collect() }, is_left_out }
+        ListedMetric { location, name, metric: Metric { kind, labels: words.collect() }, is_left_out }
     };
     lines.map(read).collect()
 }
@@ -258,11 +258,11 @@ fn missing_metrics(
     clients: &BTreeMap<String, Metric>,
 ) -> Vec<String> {
     let mut missing = Vec::new();
-    for ListedMetric { place, name, metric, .. } in listed {
+    for ListedMetric { location, name, metric, .. } in listed {
         for (agents, offered) in [("server", servers), ("client", clients)] {
             let found = offered.get(name);
             let is_same = found.is_some_and(|it| it.kind == metric.kind && it.labels.is_superset(&metric.labels));
-            if (place == "any" || place == agents) && !is_same {
+            if (location == "any" || location == agents) && !is_same {
                 missing.push(format!("{agents} {name}: {metric:?}, but found {found:?}"));
             }
         }

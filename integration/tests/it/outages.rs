@@ -169,8 +169,8 @@ fn watches_recover_promptly_after_the_server_was_down() {
     const DOWN: Duration = Duration::from_secs(6);
     /// A quarter of that breaker's cool-down.
     const RECOVERY_LIMIT: Duration = Duration::from_secs(15);
-    let folder = tempfile::tempdir().unwrap();
-    let outputs = ["configured", "command"].map(|name| folder.path().join(name));
+    let dir = tempfile::tempdir().unwrap();
+    let outputs = ["configured", "command"].map(|name| dir.path().join(name));
     let [configured, command] = outputs.clone().map(|path| format!("cat >> {}", path.display()));
     let watch = json!({"type": "key", "key": "watched", "args": ["sh", "-c", configured]});
     let configuration = json!({"performance": {"rpc_hold_timeout": "200ms"}});

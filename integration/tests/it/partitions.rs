@@ -17,7 +17,7 @@ const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
 /// Writes that a healthy majority must take in a row.
 const WRITES: u32 = 20;
 /// How long a server is partitioned: many election timeouts, during which it tries to get elected.
-const AWAY: Duration = Duration::from_secs(15);
+const PARTITION_TIME: Duration = Duration::from_secs(15);
 /// Maximum number of attempts for a leader to keep its leadership.
 const ROUNDS: usize = 5;
 const FLAPS: u32 = 10;
@@ -75,7 +75,7 @@ fn stays(cluster: &TestCluster, mut through: impl FnMut(usize, &[usize])) -> boo
 fn write_meanwhile(cluster: &TestCluster, server: usize) -> String {
     let started = Instant::now();
     let mut key = String::new();
-    while started.elapsed() < AWAY {
+    while started.elapsed() < PARTITION_TIME {
         key = format!("meanwhile-{}", started.elapsed().as_nanos());
         write_at(cluster, server, &key);
     }

@@ -155,17 +155,17 @@ fn lan(cluster: &TestCluster, server: usize) -> String {
 /// As another server, with an id of its own, in the place of the old one.
 #[test]
 fn wiped_server_rejoins_under_its_name() {
-    comes_back_without_data(&vec![json!({}); 3]);
+    assert_wiped_server_rejoins(&vec![json!({}); 3]);
 }
 
 /// The server reuses its ID, but has lost the votes and acknowledgments that its peers remember.
 #[test]
 fn wiped_server_rejoins_with_its_configured_id() {
     let id = |number| json!({"node_id": format!("5b9a9c9e-0000-4000-8000-{number:012}")});
-    comes_back_without_data(&[id(1), id(2), id(3)]);
+    assert_wiped_server_rejoins(&[id(1), id(2), id(3)]);
 }
 
-fn comes_back_without_data(extra: &[Value]) {
+fn assert_wiped_server_rejoins(extra: &[Value]) {
     let settings = ClusterSettings { configuration: long_election_timeout(), ..ClusterSettings::default() };
     let locations = settings.locations().unwrap();
     let mut cluster = TestCluster::launch(settings, locations, extra).unwrap();
@@ -181,7 +181,7 @@ fn comes_back_without_data(extra: &[Value]) {
     let refusals = AtomicUsize::new(0);
     let denials = thread::scope(|scope| {
         let until = SetOnDrop(&over);
-        let watcher = scope.spawn(|| ask_for_servers(&probe, &over, &refusals));
+        let watcher = scope.spawn(|| poll_server_records(&probe, &over, &refusals));
         // The peers send their data only after the empty server has been queried.
         others.iter().for_each(|other| cluster.pause(*other).unwrap());
         cluster.node_mut(lost).relaunch().unwrap();
@@ -213,7 +213,7 @@ fn comes_back_without_data(extra: &[Value]) {
 
 /// Queries the service that every datacenter has until `over` is set. Returns how often its existence was denied.
 /// Refusals are counted as they occur.
-fn ask_for_servers(probe: &DnsProbe, over: &AtomicBool, refusals: &AtomicUsize) -> usize {
+fn poll_server_records(probe: &DnsProbe, over: &AtomicBool, refusals: &AtomicUsize) -> usize {
     let mut denials = 0;
     while !over.load(Ordering::Relaxed) {
         if let Ok(answer) = probe.query("consul.service.consul.", RecordType::A) {
@@ -231,7 +231,7 @@ fn a_client_agent_refuses_the_data_of_another_datacenter() {
     if Program::under_test().is_consul() {
         return skip("Consul does not look");
     }
-    let settings = NodeSettings { arguments: Vec::new(), ready: Ready::Answers, ..NodeSettings::default() };
+    let settings = NodeSettings { arguments: Vec::new(), ready: Ready::Responding, ..NodeSettings::default() };
     let mut agent = TestNode::start_with(settings).unwrap();
     agent.put("/v1/agent/service/register", &json!({"Name": "kept", "Port": 1})).unwrap();
     agent.kill().unwrap();

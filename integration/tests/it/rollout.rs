@@ -128,7 +128,7 @@ fn certificates_and_their_ca_are_replaced_on_disk() {
         cluster.send_until_ok(agent, &Request::new("PUT", "/v1/kv/load")).unwrap();
     }
     let path = |agent: usize, key: &str| Path::new(files[agent][key].as_str().unwrap());
-    let renewed = ["server", "server", "client"].map(|role| new.ends_in(NEW_LIFETIME, role, "dc1").unwrap());
+    let renewed = ["server", "server", "client"].map(|role| new.issue_expiring_in(NEW_LIFETIME, role, "dc1").unwrap());
     let [old_ca, new_ca] = [path(0, "ca_file"), &renewed[0].authority].map(|path| fs::read_to_string(path).unwrap());
     let wait_for_all = |what: &str, holds: &dyn Fn(usize) -> bool| {
         eventually(what, LIMIT, || Ok(agents.clone().all(holds)))

@@ -15,8 +15,8 @@ const AT_ONCE: usize = 4;
 /// The scenarios that `TRIBUNE_SCENARIO` selects.
 pub(crate) fn selected_scenarios() -> Vec<Scenario> {
     let part = std::env::var("TRIBUNE_SCENARIO").unwrap_or_default();
-    let folder = crate::repository().join("integration/scenarios");
-    let mut scenarios = Scenario::all(&folder).unwrap();
+    let dir = crate::repository().join("integration/scenarios");
+    let mut scenarios = Scenario::all(&dir).unwrap();
     scenarios.retain(|scenario| scenario.path().to_string_lossy().contains(&part));
     assert!(!scenarios.is_empty(), "no scenario has {part:?} in its path");
     scenarios

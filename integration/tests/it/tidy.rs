@@ -78,7 +78,8 @@ const AGENT_MODULES: [&str; 23] = [
     "banner",
 ];
 /// Module names that do not describe their contents.
-const NAMELESS: [&str; 9] = ["mod", "common", "util", "utils", "helper", "helpers", "manager", "misc", "prelude"];
+const VAGUE_MODULE_NAMES: [&str; 9] =
+    ["mod", "common", "util", "utils", "helper", "helpers", "manager", "misc", "prelude"];
 /// A longer file should be split. Tests at the end of a file do not count.
 const LINES_MAX: usize = 600;
 /// Names that several types may have, because they are always written with their module.
@@ -193,9 +194,9 @@ fn shared_mechanisms_are_not_reimplemented() {
 
 #[test]
 fn agent_modules_use_only_lower_modules() {
-    let folder = repository().join("crates/tribune-agent/src");
-    for file in sources().iter().filter(|file| file.starts_with(&folder) && !file.ends_with("lib.rs")) {
-        let path = file.strip_prefix(&folder).unwrap().to_str().unwrap();
+    let dir = repository().join("crates/tribune-agent/src");
+    for file in sources().iter().filter(|file| file.starts_with(&dir) && !file.ends_with("lib.rs")) {
+        let path = file.strip_prefix(&dir).unwrap().to_str().unwrap();
         let module = first_identifier(path);
         let position = AGENT_MODULES.iter().position(|name| *name == module);
         let position = position.unwrap_or_else(|| panic!("add {module} to AGENT_MODULES"));
@@ -246,7 +247,7 @@ fn files_are_short_and_descriptively_named() {
         assert!(lines <= LINES_MAX, "{} has {lines} lines: split it", file.display());
         let name = file.file_stem().unwrap().to_str().unwrap();
         let in_source = file.components().any(|part| part.as_os_str() == "src");
-        assert!(!(in_source && NAMELESS.contains(&name)), "{} needs a descriptive name", file.display());
+        assert!(!(in_source && VAGUE_MODULE_NAMES.contains(&name)), "{} needs a descriptive name", file.display());
     }
 }
 
@@ -280,13 +281,13 @@ fn types_in(text: &str) -> impl Iterator<Item = String> {
 
 #[test]
 fn scenario_directories_match_the_endpoints() {
-    let folder = repository().join("integration/scenarios");
+    let dir = repository().join("integration/scenarios");
     let folders: BTreeSet<_> =
-        entries(&folder).iter().map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect();
+        entries(&dir).iter().map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect();
     for endpoint in ENDPOINTS {
         assert!(folders.contains(endpoint), "no scenario for {endpoint}");
     }
-    for scenario in Scenario::all(&folder).unwrap() {
+    for scenario in Scenario::all(&dir).unwrap() {
         let name = scenario.path().parent().unwrap().file_name().unwrap().to_str().unwrap();
         let asked = scenario
             .targets()
@@ -298,8 +299,8 @@ fn scenario_directories_match_the_endpoints() {
 #[test]
 fn architecture_lists_every_crate() {
     let map = fs::read_to_string(repository().join("ARCHITECTURE.md")).unwrap();
-    for folder in entries(&repository().join("crates")) {
-        let name = folder.file_name().unwrap().to_str().unwrap().to_owned();
+    for dir in entries(&repository().join("crates")) {
+        let name = dir.file_name().unwrap().to_str().unwrap().to_owned();
         assert!(map.contains(&format!("`{name}`")), "ARCHITECTURE.md does not name {name}");
     }
 }
@@ -318,13 +319,13 @@ fn paths_in_architecture_exist() {
 
 #[test]
 fn the_threat_model_names_tests_that_exist() {
-    fn read_sources(folder: &Path) -> String {
+    fn read_sources(dir: &Path) -> String {
         let read = |path: PathBuf| match path.extension() {
             Some(extension) if extension == "rs" => fs::read_to_string(path).unwrap(),
             _ if path.is_dir() => read_sources(&path),
             _ => String::new(),
         };
-        entries(folder).into_iter().map(read).collect()
+        entries(dir).into_iter().map(read).collect()
     }
     let sources = read_sources(&repository().join("crates")) + &read_sources(&repository().join("integration/tests"));
     let text = fs::read_to_string(repository().join("SECURITY.md")).unwrap();
@@ -336,14 +337,14 @@ fn the_threat_model_names_tests_that_exist() {
     assert!(tests.len() > 30, "only {} tests were found", tests.len());
 }
 
-fn entries(folder: &Path) -> Vec<PathBuf> {
-    let mut paths: Vec<_> = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+fn entries(dir: &Path) -> Vec<PathBuf> {
+    let mut paths: Vec<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     paths
 }
 
 fn manifests() -> Vec<PathBuf> {
-    entries(&repository().join("crates")).into_iter().map(|folder| folder.join("Cargo.toml")).collect()
+    entries(&repository().join("crates")).into_iter().map(|dir| dir.join("Cargo.toml")).collect()
 }
 
 /// Our own crates under `[dependencies]`, without their prefix; tests may use more.
@@ -369,8 +370,8 @@ fn dependencies(manifest: &Path) -> Vec<String> {
 fn sources() -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut folders: Vec<_> = ["crates", "integration", "examples"].map(|name| repository().join(name)).into();
-    while let Some(folder) = folders.pop() {
-        for path in entries(&folder) {
+    while let Some(dir) = folders.pop() {
+        for path in entries(&dir) {
             if path.is_dir() && path.file_name().is_some_and(|name| name != "target") {
                 folders.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {

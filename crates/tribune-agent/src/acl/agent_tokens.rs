@@ -68,7 +68,7 @@ impl AgentTokenStore {
     /// Loads the configured tokens and, if `data_dir` is given, the persisted ones. Fails if the file is unreadable:
     /// without those tokens, the servers would deny the agent, and the agent would serve callers that should be denied.
     pub(crate) fn open(configured: AgentTokenSet, data_dir: Option<&Path>) -> anyhow::Result<Self> {
-        let file = data_dir.map(|folder| folder.join(FILE_NAME));
+        let file = data_dir.map(|dir| dir.join(FILE_NAME));
         let set =
             file.as_deref().map(read_file).transpose().context(
                 "failed to load the tokens set through the API (remove the file, restart, and set them again)",
@@ -238,12 +238,12 @@ mod tests {
 
     #[test]
     fn persisted_tokens_survive_a_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        let try_open = || AgentTokenStore::open(tokens(&[(ForRequests, "configured")]), Some(folder.path()));
+        let dir = tempfile::tempdir().unwrap();
+        let try_open = || AgentTokenStore::open(tokens(&[(ForRequests, "configured")]), Some(dir.path()));
         let open = || try_open().unwrap();
         open().set(ForRequests, Some(TokenSecret::new("set"))).unwrap();
         assert_eq!(in_use(&open(), ForRequests), "set");
-        let file = folder.path().join(FILE_NAME);
+        let file = dir.path().join(FILE_NAME);
         assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         let written = std::fs::read_to_string(&file).unwrap();
         assert!(written.contains(r#""default":"set""#), "{written}");
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn reload_reports_changes_overridden_by_persisted_tokens() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let configured = tokens(&[(ForRequests, "1"), (Agent, "1"), (Dns, "1")]);
         let overruled = |data_dir, new: &[(AgentTokenPurpose, &str)]| {
             let store = AgentTokenStore::open(configured.clone(), data_dir).unwrap();
@@ -285,8 +285,8 @@ mod tests {
             store.overruled(&sources, &tokens(new))
         };
         let changed = [(ForRequests, "2"), (Agent, "2"), (Dns, "1")];
-        assert_eq!(overruled(Some(folder.path()), &changed), [ForRequests]);
-        assert_eq!(overruled(Some(folder.path()), &[(ForRequests, "kept"), (Dns, "1")]), []);
+        assert_eq!(overruled(Some(dir.path()), &changed), [ForRequests]);
+        assert_eq!(overruled(Some(dir.path()), &[(ForRequests, "kept"), (Dns, "1")]), []);
         assert_eq!(overruled(None, &changed), []);
     }
 

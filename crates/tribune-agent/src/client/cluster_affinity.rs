@@ -126,7 +126,7 @@ mod tests {
     }
 
     /// Returns the names of the servers that an agent uses.
-    fn asked(affinity: &ClusterAffinity, servers: &str, now: Instant) -> String {
+    fn selected(affinity: &ClusterAffinity, servers: &str, now: Instant) -> String {
         let servers = members(servers);
         affinity.own_servers(servers.iter().collect(), now).iter().map(|server| server.name.as_str()).collect()
     }
@@ -137,7 +137,7 @@ mod tests {
         let mut now = Instant::now();
         for (servers, expected) in steps {
             for pause in [1, 60] {
-                assert_eq!(asked(&affinity, servers, now), *expected, "{servers}");
+                assert_eq!(selected(&affinity, servers, now), *expected, "{servers}");
                 now += Duration::from_secs(pause);
             }
         }
@@ -177,8 +177,8 @@ mod tests {
     fn initial_cluster_choice_can_change_to_the_majority() {
         let affinity = ClusterAffinity::default();
         let start = Instant::now();
-        assert_eq!(asked(&affinity, "s Y", start), "s");
-        assert_eq!(asked(&affinity, "s Y, a X, b X", start + Duration::from_millis(10)), "ab");
-        assert_eq!(asked(&affinity, "s Y, t Y, u Y, a X, b X", start + CHOICE_OPEN_TIME), "ab");
+        assert_eq!(selected(&affinity, "s Y", start), "s");
+        assert_eq!(selected(&affinity, "s Y, a X, b X", start + Duration::from_millis(10)), "ab");
+        assert_eq!(selected(&affinity, "s Y, t Y, u Y, a X, b X", start + CHOICE_OPEN_TIME), "ab");
     }
 }

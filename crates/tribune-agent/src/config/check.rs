@@ -8,7 +8,7 @@ use super::{Config, ConfigError, KeyEffect};
 impl Config {
     /// Records an error for a key. `why` is appended to the key's name.
     pub(crate) fn refuse(&mut self, key: &str, why: &str) {
-        let location = self.place_of(key);
+        let location = self.location_of(key);
         self.refusals.push(Diagnostic { location, text: format!("{key} {why}") });
     }
 
@@ -35,7 +35,7 @@ impl Config {
 
     /// Records a warning for a key. `why` is appended to the key's name.
     pub(crate) fn warn(&mut self, key: &str, why: &str) {
-        let location = self.place_of(key);
+        let location = self.location_of(key);
         self.warnings.push(Diagnostic { location, text: format!("{key} {why}") });
     }
 
@@ -45,7 +45,7 @@ impl Config {
     }
 
     /// Returns the location of the key's effective value, or of the first item of a list.
-    pub(super) fn place_of(&self, key: &str) -> SourceLocation {
+    pub(super) fn location_of(&self, key: &str) -> SourceLocation {
         let written = self.find(key);
         let first_item = written.iter().find_map(|node| match &node.value {
             ConfigValue::List(items) => items.first(),

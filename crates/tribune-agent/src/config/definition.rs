@@ -41,11 +41,11 @@ impl DefinitionKind {
     /// The fields of the block at `path` in a definition.
     fn known_fields(self, path: &[&str]) -> FieldNames {
         let mut known = KNOWN_FIELDS.lock();
-        known.entry((self, path.join("."))).or_insert_with(|| self.ask_decoder(path)).clone()
+        known.entry((self, path.join("."))).or_insert_with(|| self.probe_decoder(path)).clone()
     }
 
     /// Discovers the valid fields by passing the decoder an unknown one: its error lists the fields it accepts.
-    fn ask_decoder(self, path: &[&str]) -> FieldNames {
+    fn probe_decoder(self, path: &[&str]) -> FieldNames {
         let unknown = path.iter().rfold(json!({"?": true}), |inner, name| json!({ *name: inner }));
         let refused = match self {
             Self::Service => ServiceDefinition::decode(unknown, DefinitionOrigin::File).err()?,

@@ -41,7 +41,7 @@ impl ConfigEnvironment {
         });
         let gossip_key = variable(GOSSIP_KEY).map(|value| {
             let value = ConfigValue::Text(into_text(GOSSIP_KEY, value)?.trim().to_owned());
-            Ok(nest_at_path("encrypt", ConfigNode { location: place_of(GOSSIP_KEY), value }))
+            Ok(nest_at_path("encrypt", ConfigNode { location: location_of(GOSSIP_KEY), value }))
         });
         let sources = local.into_iter().chain(gossip_key).chain(interfaces).collect();
         Self { directory: variable(CONFIG_DIR).map(PathBuf::from), sources }
@@ -60,13 +60,13 @@ fn interface_address(variable: &str, key: &str, interface: &str) -> ConfigNode {
     let template = format!(
         r#"{{{{ GetAllInterfaces | include "name" {pattern:?} | include "type" "IPv4" | limit 1 | attr "address" }}}}"#
     );
-    nest_at_path(key, ConfigNode { location: place_of(variable), value: ConfigValue::Text(template) })
+    nest_at_path(key, ConfigNode { location: location_of(variable), value: ConfigValue::Text(template) })
 }
 
 fn into_text(variable: &str, value: OsString) -> Result<String, hcl::Diagnostic> {
-    value.into_string().map_err(|_| place_of(variable).diagnostic("must be UTF-8 text"))
+    value.into_string().map_err(|_| location_of(variable).diagnostic("must be UTF-8 text"))
 }
 
-fn place_of(variable: &str) -> SourceLocation {
+fn location_of(variable: &str) -> SourceLocation {
     SourceLocation { source: variable.into(), line: 0, column: 0 }
 }

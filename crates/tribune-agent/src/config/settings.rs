@@ -256,10 +256,10 @@ fn resolve_data_dir(config: &mut Config) -> Option<PathBuf> {
 
 /// Leaving removes the node's services. By default, servers and agents with Nacos clients keep them across a restart.
 fn resolve_leaving(config: &mut Config, stays: bool) -> LeaveSettings {
-    let about = "leave the datacenter on SIGTERM; off by default on servers and with `ports.nacos`";
-    let on_terminate = config.get("leave_on_terminate", !stays, about);
-    let about = "do not leave the datacenter on SIGINT; on by default on servers and with `ports.nacos`";
-    LeaveSettings { on_terminate, on_interrupt: !config.get("skip_leave_on_interrupt", stays, about) }
+    let description = "leave the datacenter on SIGTERM; off by default on servers and with `ports.nacos`";
+    let on_terminate = config.get("leave_on_terminate", !stays, description);
+    let description = "do not leave the datacenter on SIGINT; on by default on servers and with `ports.nacos`";
+    LeaveSettings { on_terminate, on_interrupt: !config.get("skip_leave_on_interrupt", stays, description) }
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ impl ConfigSources {
         let (last, first): (Vec<_>, Vec<_>) = self.files.iter().partition(is_fragment);
         let mut parsed = Vec::new();
         if let Some(directory) = self.environment.directory.as_ref().filter(|it| !self.names_path(it)) {
-            read_folder(directory, self.format, &mut parsed);
+            read_config_dir(directory, self.format, &mut parsed);
         }
         first.into_iter().for_each(|source| read_source(source, self.format, &mut parsed));
         parsed.extend(self.environment.sources.iter().cloned());
@@ -67,7 +67,7 @@ impl ConfigSources {
             ConfigSource::Path(path) => Some(path),
             ConfigSource::Fragment(_) => None,
         });
-        let expand = |path: &PathBuf| match list_folder(path) {
+        let expand = |path: &PathBuf| match list_dir(path) {
             Ok(paths) => paths.into_iter().filter(|path| format_of(path, self.format).is_some()).collect(),
             Err(_) => vec![path.clone()],
         };
@@ -90,7 +90,7 @@ pub(super) fn nest_at_path(path: &str, node: ConfigNode) -> ConfigNode {
 /// Parses one source into `parsed`. `forced` overrides the format implied by file extensions.
 fn read_source(source: &ConfigSource, forced: Option<ConfigFormat>, parsed: &mut Vec<ParsedSource>) {
     match source {
-        ConfigSource::Path(path) if path.is_dir() => read_folder(path, forced, parsed),
+        ConfigSource::Path(path) if path.is_dir() => read_config_dir(path, forced, parsed),
         ConfigSource::Path(path) => match format_of(path, forced) {
             Some(format) => parsed.push(read_file(path, format)),
             None => parsed.push(refuse_file(
@@ -103,10 +103,10 @@ fn read_source(source: &ConfigSource, forced: Option<ConfigFormat>, parsed: &mut
 }
 
 /// Reads a directory's configuration files in name order, skipping other files and subdirectories.
-fn read_folder(folder: &Path, forced: Option<ConfigFormat>, parsed: &mut Vec<ParsedSource>) {
-    let paths = match list_folder(folder) {
+fn read_config_dir(dir: &Path, forced: Option<ConfigFormat>, parsed: &mut Vec<ParsedSource>) {
+    let paths = match list_dir(dir) {
         Ok(paths) => paths,
-        Err(error) => return parsed.push(refuse_file(folder, &format!("cannot be listed: {error}"))),
+        Err(error) => return parsed.push(refuse_file(dir, &format!("cannot be listed: {error}"))),
     };
     for path in &paths {
         if let Some(format) = format_of(path, forced) {
@@ -116,9 +116,8 @@ fn read_folder(folder: &Path, forced: Option<ConfigFormat>, parsed: &mut Vec<Par
 }
 
 /// Lists a directory in name order, without its subdirectories.
-pub(crate) fn list_folder(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let mut paths =
-        fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>()?;
+pub(crate) fn list_dir(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let mut paths = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>()?;
     paths.retain(|path| !path.is_dir());
     paths.sort();
     Ok(paths)

@@ -6,11 +6,11 @@ use serde_json::Value;
 use super::Config;
 
 /// Whether a value turns the protection on.
-type AsksForProtection = fn(&Value) -> bool;
+type EnablesProtection = fn(&Value) -> bool;
 
-const IS_TRUE: AsksForProtection = |value| *value == true;
-const IS_NAMED: AsksForProtection = |value| *value != "" && *value != "default";
-const HAS_ENTRIES: AsksForProtection = |value| value.to_string().contains(':');
+const IS_TRUE: EnablesProtection = |value| *value == true;
+const IS_NAMED: EnablesProtection = |value| *value != "" && *value != "default";
+const HAS_ENTRIES: EnablesProtection = |value| value.to_string().contains(':');
 
 const SEPARATE: &str = "all agents share one pool and one catalog; use separate datacenters or serf_lan_allowed_cidrs";
 const CONFIGURE: &str = "the agent would not receive its security settings; configure acl, encrypt and TLS directly";
@@ -19,7 +19,7 @@ const NO_RATE_LIMIT: &str =
 const NO_INTENTIONS: &str = "there is no service mesh, so no connection would be denied";
 
 /// Each key, with what the operator must know before removing it.
-const UNENFORCED_KEYS: &[(&str, AsksForProtection, &str)] = &[
+const UNENFORCED_KEYS: &[(&str, EnablesProtection, &str)] = &[
     ("acl.msp_disable_bootstrap", IS_TRUE, "set acl.tokens.initial_management, which rules out a later bootstrap"),
     ("audit.enabled", IS_TRUE, "no audit log is written"),
     ("auto_config.enabled", IS_TRUE, CONFIGURE),

@@ -9,7 +9,7 @@ use super::{MARKER_FILE, NODE_ID_FILE, TRIBUNE_FILES, create_directory, io_error
 const CONSUL_FILES: [&str; 5] = ["raft/raft.db", "serf", "checkpoint-signature", "services", "checks"];
 
 /// Tribune's subdirectory of a Consul data directory.
-const OWN_FOLDER: &str = "tribune";
+const OWN_DIR: &str = "tribune";
 
 /// The files that both products write in the same format.
 const IDENTITY_FILES: [&str; 3] = [NODE_ID_FILE, "serf/local.keyring", "acl-tokens.json"];
@@ -19,9 +19,9 @@ pub(crate) fn locate(configured: Option<PathBuf>, named: Option<PathBuf>) -> (Op
     let Some(path) = configured else { return (None, named) };
     let has_any = |names: &[&str]| names.iter().any(|name| path.join(name).exists());
     let is_consuls =
-        named.as_ref() == Some(&path) || has_any(&CONSUL_FILES) || path.join(OWN_FOLDER).join(MARKER_FILE).exists();
+        named.as_ref() == Some(&path) || has_any(&CONSUL_FILES) || path.join(OWN_DIR).join(MARKER_FILE).exists();
     match is_consuls && !has_any(&[MARKER_FILE]) && !has_any(&TRIBUNE_FILES) {
-        true => (Some(path.join(OWN_FOLDER)), named.or(Some(path))),
+        true => (Some(path.join(OWN_DIR)), named.or(Some(path))),
         false => (Some(path), named),
     }
 }

@@ -18,7 +18,7 @@ const FILE_MODE: u32 = 0o600;
 
 /// The files `<datacenter>.cache` of one directory.
 pub(super) struct CacheFiles {
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
     /// Maximum total size of the files that are loaded.
     pub(super) bytes_max: u64,
 }
@@ -28,14 +28,14 @@ impl CacheFiles {
     fn path_of(&self, datacenter: &DatacenterName) -> io::Result<PathBuf> {
         let name = parse_datacenter(datacenter.as_str());
         let name = name.map_err(|why| io::Error::other(format!("the datacenter name {why}")))?;
-        Ok(self.folder.join(format!("{name}.{EXTENSION}")))
+        Ok(self.dir.join(format!("{name}.{EXTENSION}")))
     }
 }
 
 impl MirrorStore for CacheFiles {
     fn load(&self) -> Vec<(DatacenterName, Vec<u8>)> {
-        let files = fs::read_dir(&self.folder)
-            .inspect_err(|error| warn!(path = %self.folder.display(), %error, "failed to list the cache files"));
+        let files = fs::read_dir(&self.dir)
+            .inspect_err(|error| warn!(path = %self.dir.display(), %error, "failed to list the cache files"));
         let mut loaded = Vec::new();
         let mut room = self.bytes_max;
         for path in files.into_iter().flatten().flatten().map(|file| file.path()) {
@@ -94,23 +94,23 @@ mod tests {
 
     #[test]
     fn files_are_private_bounded_and_stay_in_their_directory() {
-        let folder = tempfile::tempdir().unwrap();
-        let files = CacheFiles { folder: folder.path().to_owned(), bytes_max: 4 };
+        let dir = tempfile::tempdir().unwrap();
+        let files = CacheFiles { dir: dir.path().to_owned(), bytes_max: 4 };
         let name = |name| DatacenterName::new(name).unwrap();
         files.save(&name("hub"), b"abc").unwrap();
         files.save(&name("large"), b"abcde").unwrap();
         assert!(DatacenterName::new("../hub").ok().is_none_or(|name| files.save(&name, b"").is_err()));
         assert_eq!(files.load(), [(name("hub"), b"abc".to_vec())]);
-        assert_eq!(fs::metadata(folder.path().join("hub.cache")).unwrap().permissions().mode() & 0o777, FILE_MODE);
+        assert_eq!(fs::metadata(dir.path().join("hub.cache")).unwrap().permissions().mode() & 0o777, FILE_MODE);
         files.remove(&name("hub"));
         assert_eq!(files.load(), []);
     }
 
     #[test]
     fn load_removes_interrupted_writes() {
-        let folder = tempfile::tempdir().unwrap();
-        let files = CacheFiles { folder: folder.path().to_owned(), bytes_max: 4 };
-        let leftover = folder.path().join("hub.cache.new");
+        let dir = tempfile::tempdir().unwrap();
+        let files = CacheFiles { dir: dir.path().to_owned(), bytes_max: 4 };
+        let leftover = dir.path().join("hub.cache.new");
         fs::write(&leftover, "ab").unwrap();
 
         assert_eq!(files.load(), []);

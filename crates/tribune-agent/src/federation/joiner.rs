@@ -60,7 +60,7 @@ pub(crate) struct WanJoiner {
     /// Default port for addresses without one.
     port: u16,
     /// The names that have led to a server.
-    answered: BTreeSet<String>,
+    responded: BTreeSet<String>,
     /// The datacenters behind the current addresses. The directory lacks the addresses of proxies.
     datacenters: BTreeMap<SocketAddr, DatacenterName>,
     /// The failures that were last logged, and when.
@@ -78,7 +78,7 @@ struct WanJoinRound {
 
 impl WanJoiner {
     pub(crate) fn new(federation: Federation, joining: JoinSettings, port: u16) -> Self {
-        Self { federation, joining, port, answered: BTreeSet::new(), datacenters: BTreeMap::new(), warned: None }
+        Self { federation, joining, port, responded: BTreeSet::new(), datacenters: BTreeMap::new(), warned: None }
     }
 
     /// Keeps this datacenter joined until `stop`. Returns the reason when it gives up.
@@ -132,7 +132,7 @@ impl WanJoiner {
         let others = self.federation.reachability();
         others.is_empty()
             || others.values().any(|is_reachable| !is_reachable)
-            || self.joining.retry_join.iter().any(|name| !self.answered.contains(name))
+            || self.joining.retry_join.iter().any(|name| !self.responded.contains(name))
     }
 
     /// Resolves the names, and joins the addresses that do not belong to a reachable datacenter.
@@ -173,12 +173,12 @@ impl WanJoiner {
             match result {
                 Ok(datacenter) => {
                     let is_own = datacenter == *own;
-                    if !is_own && names.iter().any(|name| !self.answered.contains(name)) {
+                    if !is_own && names.iter().any(|name| !self.responded.contains(name)) {
                         info!(pool = "WAN", %address, "Join completed");
                     }
                     round.has_found_own |= is_own;
                     round.has_joined_other |= !is_own;
-                    self.answered.extend(names);
+                    self.responded.extend(names);
                     self.datacenters.insert(address, datacenter);
                 }
                 Err(why) => drop(round.failures.insert(address.to_string(), why)),

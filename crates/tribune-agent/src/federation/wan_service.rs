@@ -29,7 +29,7 @@ pub(crate) fn wan_router(frontend: HttpFrontend, rpc_service: RpcService, federa
         gateway: Gateway::router(own, frontend.for_datacenters().into_router(), rpc_service, forwarder),
         request_runtime: federation.request_runtime.clone(),
     };
-    Router::new().fallback(answer_on_request_runtime).layer(from_fn(refuse_health_checks)).with_state(service)
+    Router::new().fallback(handle_on_request_runtime).layer(from_fn(refuse_health_checks)).with_state(service)
 }
 
 /// Rejects health checks, because they present this host's certificate and their targets are user-defined.
@@ -40,7 +40,7 @@ async fn refuse_health_checks(request: Request, next: Next) -> Result<Response, 
     }
 }
 
-async fn answer_on_request_runtime(State(service): State<WanService>, request: Request) -> Response {
+async fn handle_on_request_runtime(State(service): State<WanService>, request: Request) -> Response {
     let Ok(response) = run_on(&service.request_runtime, service.gateway.oneshot(request)).await;
     response
 }

@@ -23,7 +23,7 @@ const FIRST_ROUND_DELAY: Duration = Duration::from_secs(3);
 const MOVEMENT_MIN: Duration = Duration::from_micros(500);
 
 /// Maximum number of peer coordinates that a client agent fetches per round.
-const PEERS_ASKED_MAX: usize = 8;
+const PEERS_QUERIED_MAX: usize = 8;
 
 pub(crate) struct CoordinateUpdater {
     catalog: Arc<dyn Catalog>,
@@ -108,7 +108,7 @@ fn choose_peers<'m>(
     seed: u64,
 ) -> Vec<&'m PeerRoundTrip> {
     let is_here = catalog.cached(&Topic::Coordinates, reader).is_some();
-    let most = if is_here { usize::MAX } else { PEERS_ASKED_MAX };
+    let most = if is_here { usize::MAX } else { PEERS_QUERIED_MAX };
     let start = usize::try_from(seed % measured.len().max(1) as u64).unwrap_or(0);
     measured.iter().cycle().skip(start).take(measured.len().min(most)).collect()
 }

@@ -18,7 +18,7 @@ use crate::membership;
 pub(crate) const KEYRING_PATH: &str = "/rpc/keyring";
 
 /// Timeout for all servers together: half of the time that the sender of an operation waits.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of members to call. Any member can claim to be a server, so those alive the longest come first.
 const SERVERS_MAX: usize = 32;
@@ -43,7 +43,7 @@ impl KeyringServers for TlsKeyringServers {
             |member: &&GossipMember| membership::is_server(member) && member.status != MemberStatus::Left;
         let mut servers: Vec<&GossipMember> = members.iter().filter(is_candidate).collect();
         servers.sort_by_key(|server| (server.status, server.since));
-        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let mut calls = stream::FuturesUnordered::new();
         for address in servers.into_iter().filter_map(membership::rpc_address).take(SERVERS_MAX) {
             let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };

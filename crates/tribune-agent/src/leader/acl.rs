@@ -257,7 +257,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
     fn primary() -> AclDutiesConfig {
         let own = DatacenterName::new("dc1").unwrap();
@@ -289,7 +289,7 @@ mod tests {
     }
 
     async fn wait_until(replica: &Replica, is_met: impl Fn(&AclTable) -> bool) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TEST_TIMEOUT;
         loop {
             let state = replica.state();
             if is_met(state.acl()) {
@@ -392,7 +392,7 @@ mod tests {
         let (replica, stop) = lead(primary()).await;
         let identity = DatacenterIdentity { datacenter: primary().own, cluster: ClusterId("first".into()) };
         change_federation(&replica, FederationChange::Identify(identity.clone())).await;
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TEST_TIMEOUT;
         while !replica.state().federation().acl_origin().is_some_and(|origin| identity.cluster.has_created(origin)) {
             assert!(Instant::now() < until);
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -417,12 +417,12 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_number_resets_the_bootstrap() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         for (text, number) in [("17\n", Some(Index(17))), ("soon", None)] {
-            std::fs::write(folder.path().join(BOOTSTRAP_RESET_FILE), text).unwrap();
-            assert_eq!(read_bootstrap_reset(folder.path()).await, number);
+            std::fs::write(dir.path().join(BOOTSTRAP_RESET_FILE), text).unwrap();
+            assert_eq!(read_bootstrap_reset(dir.path()).await, number);
         }
-        remove_bootstrap_reset(folder.path()).await;
-        assert_eq!(read_bootstrap_reset(folder.path()).await, None);
+        remove_bootstrap_reset(dir.path()).await;
+        assert_eq!(read_bootstrap_reset(dir.path()).await, None);
     }
 }

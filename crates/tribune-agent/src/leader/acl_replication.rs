@@ -157,7 +157,7 @@ impl ReplicationRun<'_> {
         loop {
             sleep(UPDATE_INTERVAL_MIN).await;
             let wait = self.replicator.topology.heartbeat_interval().max(QUERY_WAIT_MIN);
-            if self.ask_primary(&AclCopyRequest::index_only(known, wait)).await?.index != known {
+            if self.fetch_from_primary(&AclCopyRequest::index_only(known, wait)).await?.index != known {
                 return Ok(());
             }
             self.note_success(known);
@@ -187,7 +187,7 @@ impl ReplicationRun<'_> {
         // Unless the local ACLs have diverged, a primary that has not changed need not compare anything.
         let known = synced.filter(|point| point.digests == digests).map_or(Index(0), |point| point.index);
         let mut question = AclCopyRequest { known, first: 0, digests, wait_ms: 0 };
-        let mut update = self.ask_primary(&question).await?;
+        let mut update = self.fetch_from_primary(&question).await?;
         // Any change made while the remaining pages are fetched has a higher index.
         let index = update.index;
         loop {
@@ -198,7 +198,7 @@ impl ReplicationRun<'_> {
             let Some(next) = update.next else { break };
             question.known = Index(0);
             question.first = next;
-            update = self.ask_primary(&question).await?;
+            update = self.fetch_from_primary(&question).await?;
         }
         if is_former_primary(self.replica.state().acl()) {
             self.propose(Command::Acl(Box::new(AclChange::HashGlobalSecrets))).await?;
@@ -208,7 +208,7 @@ impl ReplicationRun<'_> {
     }
 
     /// Returns a response of the primary if its origin is acceptable, after recording that origin.
-    async fn ask_primary(&self, question: &AclCopyRequest) -> anyhow::Result<AclUpdate> {
+    async fn fetch_from_primary(&self, question: &AclCopyRequest) -> anyhow::Result<AclUpdate> {
         let AclReplicator { forwarder, token, status, .. } = self.replicator;
         let authority = token().map_or(Authority::Unrestricted, Authority::Bearer);
         let response = forwarder.fetch_acl_update(&self.primary, question, &authority).await;

@@ -25,7 +25,7 @@ pub(super) struct GossipQuorum {
 
 impl GossipQuorum {
     /// Decides how to treat catalog nodes that are not members, given the current members and voter IDs.
-    pub(super) fn judge_unknown_nodes<'a>(
+    pub(super) fn unknown_node_policy<'a>(
         &mut self,
         members: &[Member],
         voters: impl Iterator<Item = &'a str>,
@@ -69,7 +69,7 @@ mod tests {
         let start = Instant::now();
         let mut look = |members: &[&str], seconds: u64| {
             let members: Vec<Member> = members.iter().map(|id| member(id)).collect();
-            quorum.judge_unknown_nodes(&members, ["a", "b", "c"].into_iter(), start + Duration::from_secs(seconds))
+            quorum.unknown_node_policy(&members, ["a", "b", "c"].into_iter(), start + Duration::from_secs(seconds))
         };
         assert_eq!(look(&["a", "agent"], 0), UnknownNodes::Keep);
         assert_eq!(look(&["a", "agent"], 3600), UnknownNodes::Keep, "a leader that sees no other voter");
@@ -87,7 +87,7 @@ mod tests {
         let failed = Member { liveness: Liveness::Failed, ..member("b") };
         for minute in 0..3 {
             let now = start + QUORUM_TIME_MIN * minute;
-            let unknown_nodes = quorum.judge_unknown_nodes(&[member("a"), failed.clone()], ["a", "b"].into_iter(), now);
+            let unknown_nodes = quorum.unknown_node_policy(&[member("a"), failed.clone()], ["a", "b"].into_iter(), now);
             assert_eq!(unknown_nodes, UnknownNodes::Keep);
         }
     }

@@ -261,7 +261,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
     const TTL: Duration = Duration::from_secs(2);
 
     struct TestDatacenter {
@@ -303,11 +303,11 @@ mod tests {
             self.propose(Command::Kv(Box::new(KvChange::Put(put)))).await.is_change()
         }
 
-        fn is_there(&self, session: &SessionId) -> bool {
+        fn session_exists(&self, session: &SessionId) -> bool {
             self.replica.state().view(&Authority::unrestricted()).session(session).is_some()
         }
 
-        async fn ask(&self, session: &SessionId) -> Result<Bytes, tribune_raft::Error> {
+        async fn renew(&self, session: &SessionId) -> Result<Bytes, tribune_raft::Error> {
             self.replica.call_leader(SessionRenewal::encode_request(session).into()).await
         }
 
@@ -321,7 +321,7 @@ mod tests {
     async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
         let begun = Instant::now();
         while !condition().await {
-            assert!(begun.elapsed() < PATIENCE, "{what}");
+            assert!(begun.elapsed() < TEST_TIMEOUT, "{what}");
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -331,22 +331,22 @@ mod tests {
         let datacenter = TestDatacenter::start().await;
         let task = tokio::spawn(datacenter.sessions.clone().run(datacenter.stop.clone()));
         let id = datacenter.create(1, Some(TTL), Duration::ZERO).await;
-        eventually("the leader keeps the leases", async || datacenter.ask(&id).await.is_ok()).await;
+        eventually("the leader keeps the leases", async || datacenter.renew(&id).await.is_ok()).await;
         let written = datacenter.replica.cluster().last_log;
         let begun = Instant::now();
         // When the last renewal was sent: the server counts from a little later.
         let mut renewed = begun;
         while begun.elapsed() < TTL * 2 {
             renewed = Instant::now();
-            let answer = datacenter.ask(&id).await.unwrap();
+            let answer = datacenter.renew(&id).await.unwrap();
             assert_eq!(SessionRenewal::from_bytes(&answer), Some(SessionRenewal::Renewed));
             sleep(Duration::from_millis(50)).await;
         }
-        assert!(datacenter.is_there(&id));
+        assert!(datacenter.session_exists(&id));
         assert_eq!(datacenter.replica.cluster().last_log, written, "a renewal writes nothing");
-        eventually("the session ends", async || !datacenter.is_there(&id)).await;
+        eventually("the session ends", async || !datacenter.session_exists(&id)).await;
         assert!(renewed.elapsed() >= TTL * 2, "it ended before its time");
-        assert_eq!(SessionRenewal::from_bytes(&datacenter.ask(&id).await.unwrap()), Some(SessionRenewal::Unknown));
+        assert_eq!(SessionRenewal::from_bytes(&datacenter.renew(&id).await.unwrap()), Some(SessionRenewal::Unknown));
         datacenter.end(task).await;
     }
 
@@ -369,7 +369,7 @@ mod tests {
     async fn renewal_fails_without_running_session_timers() {
         let datacenter = TestDatacenter::start().await;
         let id = datacenter.create(1, Some(TTL), Duration::ZERO).await;
-        assert!(datacenter.ask(&id).await.is_err());
+        assert!(datacenter.renew(&id).await.is_err());
         datacenter.replica.shutdown().await;
     }
 
@@ -384,7 +384,7 @@ mod tests {
             sleep(Duration::from_millis(100)).await;
             sessions.run(stop).await;
         });
-        let answer = datacenter.ask(&id).await.unwrap();
+        let answer = datacenter.renew(&id).await.unwrap();
         assert_eq!(SessionRenewal::from_bytes(&answer), Some(SessionRenewal::Renewed));
         datacenter.end(task).await;
     }

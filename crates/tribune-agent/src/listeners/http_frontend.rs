@@ -162,7 +162,7 @@ impl HttpFrontend {
     pub(crate) fn into_agent(self) -> InProcessAgent {
         InProcessAgent::new(move |mut request| {
             request.headers_mut().insert(USER_AGENT, HeaderValue::from_static("tribune-watch"));
-            Box::pin(self.clone().answer_in_process(request))
+            Box::pin(self.clone().handle_in_process(request))
         })
     }
 
@@ -172,12 +172,12 @@ impl HttpFrontend {
             if let Some(ReaderAddress(address)) = request.extensions().get().copied() {
                 request.extensions_mut().insert(ClientAddress(address));
             }
-            Box::pin(self.clone().answer_in_process(request))
+            Box::pin(self.clone().handle_in_process(request))
         })
     }
 
     /// Handles an in-process request and buffers the whole response body.
-    pub(crate) async fn answer_in_process(self, request: http::Request<Bytes>) -> http::Response<Bytes> {
+    pub(crate) async fn handle_in_process(self, request: http::Request<Bytes>) -> http::Response<Bytes> {
         let (head, body) = self.answer(&mut request.map(Body::from)).await.into_parts();
         match axum::body::to_bytes(body, tribune_client::Config::RESPONSE_BYTES_MAX).await {
             Ok(body) => Response::from_parts(head, body),
@@ -239,14 +239,14 @@ impl HttpFrontend {
             debug!(method = %request.method(), path = request.uri().path(), %text, "rejected HTTP request");
             return refusal_response(StatusCode::FORBIDDEN, text);
         }
-        if let Some(response) = self.readiness.answer_probe(request) {
+        if let Some(response) = self.readiness.handle_probe(request) {
             return response;
         }
         record_client_address(request);
         if let Some(takeover) = &active.takeover {
             // A node has passed its own gate.
             if !matches!(self.listener, ListenerKind::Nodes) {
-                return self.answer_in_takeover(takeover, &active, take(request)).await;
+                return self.handle_in_takeover(takeover, &active, take(request)).await;
             }
             if let Some(refusal) = takeover.refusal_for_node(request.uri().path()) {
                 return refusal;
@@ -256,7 +256,7 @@ impl HttpFrontend {
     }
 
     /// Boxed to keep the future of all other requests small.
-    fn answer_in_takeover<'a>(
+    fn handle_in_takeover<'a>(
         &'a self,
         takeover: &'a TakeoverParticipant,
         active: &'a ActiveBackend,
@@ -265,10 +265,10 @@ impl HttpFrontend {
         let serve = move |mut request| async move { self.serve(active, &mut request).await };
         let is_page = active.ui.as_ref().is_some_and(|ui| request.uri().path().starts_with(&ui.path));
         match self.listener {
-            ListenerKind::Datacenters => Box::pin(takeover.answer_datacenter(request, serve)),
+            ListenerKind::Datacenters => Box::pin(takeover.handle_datacenter_request(request, serve)),
             // The web UI's own requests pass the gate, and would wait for a pause that waits for the page.
             _ if is_page && takeover.route().registry == ActiveRegistry::Tribune => Box::pin(serve(request)),
-            _ => Box::pin(takeover.answer_client(request, serve)),
+            _ => Box::pin(takeover.handle_client_request(request, serve)),
         }
     }
 
@@ -324,7 +324,7 @@ impl Backend {
                 Box::pin(service.handle_by_forwarding(take(request), forward)).await
             }
             Self::Client(uplink, service, metrics)
-                if !is_answered_by_agent(request.uri().path()) || uplink.is_for_remote(request.uri()) =>
+                if !is_served_by_agent(request.uri().path()) || uplink.is_for_remote(request.uri()) =>
             {
                 let method = request.method().clone();
                 let uri = request.uri().clone();
@@ -361,7 +361,7 @@ fn refusal_response(status: StatusCode, text: Cow<'static, str>) -> Response {
 }
 
 /// Returns whether every agent serves this path itself: agent endpoints, events, and all paths outside the API.
-fn is_answered_by_agent(path: &str) -> bool {
+fn is_served_by_agent(path: &str) -> bool {
     let routed = routed_path(path);
     !is_api_path(path) || routed.starts_with(AGENT_PREFIX) || routed.starts_with(EVENT_PREFIX)
 }
@@ -423,14 +423,12 @@ mod tests {
     #[test]
     fn agent_local_paths_are_recognized_in_any_encoding() {
         assert!(
-            is_answered_by_agent("/v1/agent/self")
-                && is_answered_by_agent("/v1/%61gent/self")
-                && is_answered_by_agent("/v1/even%74/list")
+            is_served_by_agent("/v1/agent/self")
+                && is_served_by_agent("/v1/%61gent/self")
+                && is_served_by_agent("/v1/even%74/list")
         );
-        assert!(!is_answered_by_agent("/v1/kv/v1/agent/") && !is_answered_by_agent("/v1/%zzgent/self"));
-        assert!(
-            is_answered_by_agent("/rpc/propose") && is_answered_by_agent("/") && !is_answered_by_agent("/%761/kv/a")
-        );
+        assert!(!is_served_by_agent("/v1/kv/v1/agent/") && !is_served_by_agent("/v1/%zzgent/self"));
+        assert!(is_served_by_agent("/rpc/propose") && is_served_by_agent("/") && !is_served_by_agent("/%761/kv/a"));
     }
 
     #[test]

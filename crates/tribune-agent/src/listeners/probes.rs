@@ -36,7 +36,7 @@ impl Default for NodeReadiness {
 
 impl NodeReadiness {
     /// Returns the response if the request is a probe.
-    pub(crate) fn answer_probe(&self, request: &Request) -> Option<Response> {
+    pub(crate) fn handle_probe(&self, request: &Request) -> Option<Response> {
         let outcome = match request.uri().path() {
             "/v1/tribune/live" => Ok(""),
             "/v1/tribune/ready" => self.state.lock().map(|()| "ready"),

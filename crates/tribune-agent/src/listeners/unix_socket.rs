@@ -98,8 +98,8 @@ mod tests {
 
     #[tokio::test]
     async fn socket_file_gets_its_mode_and_is_removed_on_drop() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("http.sock");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("http.sock");
         let own = nix::unistd::getuid().to_string();
         let settings = UnixSocketSettings { mode: Some(0o660), user: Some(own), group: None };
         let (_left, file) = listen(&path, &settings).unwrap();
@@ -114,15 +114,15 @@ mod tests {
 
     #[tokio::test]
     async fn socket_errors_state_the_cause() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("http.sock");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("http.sock");
         let refuse = |path: &Path, settings: &UnixSocketSettings, expected: &str| {
             let error = listen(path, settings).err().unwrap().to_string();
             assert!(error.contains(expected), "{error}");
         };
         let nobody = UnixSocketSettings { user: Some("no such user".into()), ..UnixSocketSettings::default() };
         refuse(&path, &nobody, "no user \"no such user\"");
-        refuse(&folder.path().join("a/b.sock"), &UnixSocketSettings::default(), "its directory does not exist");
+        refuse(&dir.path().join("a/b.sock"), &UnixSocketSettings::default(), "its directory does not exist");
         fs::write(&path, "notes").unwrap();
         refuse(&path, &UnixSocketSettings::default(), "a file that is not a socket exists");
         assert_eq!(fs::read_to_string(&path).unwrap(), "notes");

@@ -22,21 +22,21 @@ pub struct LogFileSettings {
 pub(super) struct RotatingLogFile {
     rules: LogFileSettings,
     file: File,
-    begun: Instant,
+    opened_at: Instant,
     written: u64,
 }
 
 impl RotatingLogFile {
     pub(super) fn open(rules: LogFileSettings) -> io::Result<Self> {
         let file = rules.open_new_file()?;
-        Ok(Self { rules, file, begun: Instant::now(), written: 0 })
+        Ok(Self { rules, file, opened_at: Instant::now(), written: 0 })
     }
 
     pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
         let is_full = self.rules.bytes.is_some_and(|bytes| self.written >= bytes);
-        if is_full || self.begun.elapsed() >= self.rules.duration {
+        if is_full || self.opened_at.elapsed() >= self.rules.duration {
             self.file = self.rules.open_new_file()?;
-            self.begun = Instant::now();
+            self.opened_at = Instant::now();
             self.written = 0;
             self.rules.remove_old_files()?;
         }
@@ -50,8 +50,8 @@ impl LogFileSettings {
     fn open_new_file(&self) -> io::Result<File> {
         let nanos = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let (stem, extension) = self.name_parts();
-        if let Some(folder) = self.path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-            fs::create_dir_all(folder)?;
+        if let Some(dir) = self.path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+            fs::create_dir_all(dir)?;
         }
         let path = self.path.with_file_name(format!("{stem}-{nanos}{extension}"));
         OpenOptions::new().create(true).append(true).open(path)
@@ -66,10 +66,10 @@ impl LogFileSettings {
     /// Removes the oldest files beyond `files_max`; the one being written does not count.
     fn remove_old_files(&self) -> io::Result<()> {
         let Some(kept) = self.files_max else { return Ok(()) };
-        let folder = self.path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let dir = self.path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let (stem, extension) = self.name_parts();
         let mut ours: Vec<(u128, PathBuf)> = Vec::new();
-        for entry in fs::read_dir(folder)? {
+        for entry in fs::read_dir(dir)? {
             let path = entry?.path();
             let name = path.file_name().map(|it| it.to_string_lossy().into_owned()).unwrap_or_default();
             let nanos = name.strip_prefix(&format!("{stem}-")).and_then(|it| it.strip_suffix(&extension));
@@ -89,9 +89,9 @@ mod tests {
 
     #[test]
     fn log_files_rotate_by_size_and_are_pruned() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let rules = LogFileSettings {
-            path: folder.path().join("agent.log"),
+            path: dir.path().join("agent.log"),
             duration: Duration::from_secs(3600),
             bytes: Some(10),
             files_max: Some(2),
@@ -100,7 +100,7 @@ mod tests {
         for line in 0..10 {
             file.write(format!("line number {line}\n").as_bytes()).unwrap();
         }
-        let mut left: Vec<_> = fs::read_dir(folder.path()).unwrap().map(|it| it.unwrap().path()).collect();
+        let mut left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|it| it.unwrap().path()).collect();
         left.sort();
         assert_eq!(left.len(), 3, "the file being written and two older ones");
         assert_eq!(fs::read_to_string(&left[2]).unwrap(), "line number 9\n");
@@ -108,15 +108,15 @@ mod tests {
 
     #[test]
     fn log_files_rotate_by_age() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("agent.log");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent.log");
         let count = |duration| {
             let rules = LogFileSettings { path: path.clone(), duration, bytes: None, files_max: None };
-            let before = fs::read_dir(folder.path()).unwrap().count();
+            let before = fs::read_dir(dir.path()).unwrap().count();
             let mut file = RotatingLogFile::open(rules).unwrap();
             file.write(b"one\n").unwrap();
             file.write(b"two\n").unwrap();
-            fs::read_dir(folder.path()).unwrap().count() - before
+            fs::read_dir(dir.path()).unwrap().count() - before
         };
         assert_eq!(count(Duration::from_secs(3600)), 1);
         assert_eq!(count(Duration::ZERO), 3, "each line is older than no time");

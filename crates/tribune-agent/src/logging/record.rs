@@ -162,7 +162,7 @@ fn quoted_if_needed(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn words() -> LogRecord {
+    fn sample_record() -> LogRecord {
         LogRecord {
             message: "member\njoined".to_owned(),
             fields: vec![("node", "a b".into()), ("dc", "dc1".into()), ("count", 3.into())],
@@ -176,18 +176,20 @@ mod tests {
     #[test]
     fn text_lines_have_the_form_of_hclog() {
         assert_eq!(
-            words().format_line(LogFormat::Text, &noon(), Level::INFO, "tribune_dns::handler"),
+            sample_record().format_line(LogFormat::Text, &noon(), Level::INFO, "tribune_dns::handler"),
             "2021-03-01T12:00:00.123Z [INFO]  agent.dns: member\\njoined: node=\"a b\" dc=dc1 count=3\n"
         );
         let abroad: Zoned = "2021-03-01T12:00:00.123+02:00[+02:00]".parse().unwrap();
         assert!(
-            words().format_text(&abroad, Level::ERROR, "x").starts_with("2021-03-01T12:00:00.123+0200 [ERROR] x: ")
+            sample_record()
+                .format_text(&abroad, Level::ERROR, "x")
+                .starts_with("2021-03-01T12:00:00.123+0200 [ERROR] x: ")
         );
     }
 
     #[test]
     fn json_lines_have_the_keys_of_hclog() {
-        let line = words().format_line(LogFormat::Json, &noon(), Level::WARN, "tribune_agent::leader");
+        let line = sample_record().format_line(LogFormat::Json, &noon(), Level::WARN, "tribune_agent::leader");
         let object: Value = serde_json::from_str(&line).unwrap();
         assert_eq!(object["@level"], "warn");
         assert_eq!(object["@module"], "agent.leader");

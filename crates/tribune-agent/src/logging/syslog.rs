@@ -153,9 +153,9 @@ mod tests {
 
     #[test]
     fn first_reachable_syslog_socket_is_used() {
-        let folder = tempfile::tempdir().unwrap();
-        let missing = folder.path().join("a");
-        let there = folder.path().join("b");
+        let dir = tempfile::tempdir().unwrap();
+        let missing = dir.path().join("a");
+        let there = dir.path().join("b");
         assert_eq!(connect(&[&missing]).unwrap_err().kind(), io::ErrorKind::NotFound);
         let daemon = UnixDatagram::bind(&there).unwrap();
         let socket = Some(connect(&[&missing, &there]).unwrap());

@@ -32,14 +32,14 @@ mod tests {
 
     #[test]
     fn log_flood_is_throttled_and_counted() {
-        static PLACE: DefaultCallsite = DefaultCallsite::new(&META);
+        static CALLSITE: DefaultCallsite = DefaultCallsite::new(&META);
         static META: tracing::Metadata<'static> = tracing::metadata! {
             name: "place", target: "test", level: tracing::Level::WARN, fields: &[],
-            callsite: &PLACE, kind: tracing::metadata::Kind::EVENT
+            callsite: &CALLSITE, kind: tracing::metadata::Kind::EVENT
         };
         let throttle = CallsiteThrottle::default();
         let begun = Instant::now();
-        let admit = |now| throttle.admit(PLACE.metadata().callsite(), now);
+        let admit = |now| throttle.admit(CALLSITE.metadata().callsite(), now);
         assert_eq!((0..5 * LINES_MAX).filter_map(|_| admit(begun)).count() as u32, LINES_MAX);
         assert_eq!(admit(begun + INTERVAL), Some(4 * u64::from(LINES_MAX)));
         assert_eq!(admit(begun + INTERVAL), Some(0));

@@ -97,10 +97,10 @@ mod tests {
     use crate::config::settings::AgentTokenSet;
 
     /// Servers that recognize no token.
-    struct Strangers;
+    struct RejectingAuthorizer;
 
     #[async_trait]
-    impl Authorizer for Strangers {
+    impl Authorizer for RejectingAuthorizer {
         fn default_policy(&self) -> Option<DefaultPolicy> {
             Some(DefaultPolicy::Allow)
         }
@@ -123,7 +123,7 @@ mod tests {
         let mut tokens = AgentTokenSet::default();
         tokens.set(AgentTokenPurpose::AgentRecovery, Some(TokenSecret::new("r")));
         let store = Arc::new(AgentTokenStore::open(tokens, None).unwrap());
-        let authorizer = AgentAuthorizer::new(Arc::new(Strangers), store, &NodeName::new("n1").unwrap());
+        let authorizer = AgentAuthorizer::new(Arc::new(RejectingAuthorizer), store, &NodeName::new("n1").unwrap());
         let bearer = authorizer.cached(&TokenSecret::new("r")).unwrap();
         for (resource, name, access, expected) in [
             (Resource::Agent, "n1", Access::Write, true),

@@ -13,7 +13,7 @@ use tracing::{error, info};
 
 use super::RunningNode;
 use crate::config::settings::TlsSettings;
-use crate::config::{ConfigSources, list_folder};
+use crate::config::{ConfigSources, list_dir};
 
 /// Interval between checks. Files must be unchanged for this long, so that a certificate and its key load together.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -67,7 +67,7 @@ fn read_stamps(sources: &ConfigSources, tls: &TlsSettings) -> Vec<FileStamp> {
     let mut paths = sources.file_paths();
     for files in [&tls.files, &tls.https_files].into_iter().flatten() {
         paths.extend([&files.ca_file, &files.cert_file, &files.key_file].into_iter().flatten().cloned());
-        paths.extend(files.ca_path.iter().flat_map(|folder| list_folder(folder).unwrap_or_default()));
+        paths.extend(files.ca_path.iter().flat_map(|dir| list_dir(dir).unwrap_or_default()));
     }
     let stamp = |path| {
         let metadata = fs::metadata(&path).ok()?;
@@ -86,9 +86,9 @@ mod tests {
 
     #[test]
     fn added_removed_and_relinked_files_are_changes() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name);
-        let files = vec![ConfigSource::Path(folder.path().to_owned())];
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        let files = vec![ConfigSource::Path(dir.path().to_owned())];
         let sources = ConfigSources { files, ..ConfigSources::default() };
         let mut last = Vec::new();
         let mut has_changed = || {

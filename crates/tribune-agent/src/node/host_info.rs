@@ -12,12 +12,12 @@ use crate::config::settings::Settings;
 
 pub(super) fn describe_machine(settings: &Settings) -> BTreeMap<String, Value> {
     let nanos = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-    let folder = settings.data_dir.as_deref().unwrap_or(Path::new("/"));
+    let dir = settings.data_dir.as_deref().unwrap_or(Path::new("/"));
     BTreeMap::from([
         ("Memory".to_owned(), memory_usage(&fs::read_to_string("/proc/meminfo").unwrap_or_default())),
         ("CPU".to_owned(), processor_models(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default())),
         ("Host".to_owned(), operating_system(&settings.identity.host_name)),
-        ("Disk".to_owned(), disk_usage(folder)),
+        ("Disk".to_owned(), disk_usage(dir)),
         ("CollectionTime".to_owned(), json!(u64::try_from(nanos).unwrap_or(u64::MAX))),
         ("Errors".to_owned(), Value::Null),
     ])
@@ -55,14 +55,14 @@ fn operating_system(host_name: &str) -> Value {
     })
 }
 
-fn disk_usage(folder: &Path) -> Value {
-    let Ok(space) = statvfs(folder) else { return Value::Null };
+fn disk_usage(dir: &Path) -> Value {
+    let Ok(space) = statvfs(dir) else { return Value::Null };
     let block = space.fragment_size();
     let total = space.blocks() * block;
     let free = space.blocks_available() * block;
     let used = total.saturating_sub(space.blocks_free() * block);
     let percent = if total == 0 { 0.0 } else { used as f64 * 100.0 / total as f64 };
-    json!({ "path": folder, "total": total, "free": free, "used": used, "usedPercent": percent })
+    json!({ "path": dir, "total": total, "free": free, "used": used, "usedPercent": percent })
 }
 
 #[cfg(test)]

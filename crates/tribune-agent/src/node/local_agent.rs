@@ -17,7 +17,7 @@ use crate::runtimes::run_on;
 use crate::start_context::StartContext;
 
 /// The local agent's subdirectory of the data directory.
-const LOCAL_AGENT_FOLDER: &str = "local";
+const LOCAL_AGENT_DIR: &str = "local";
 
 /// The file that exists once Consul's registrations have been imported.
 const IMPORTED_FILE: &str = "consul-imported";
@@ -35,7 +35,7 @@ impl StartContext<'_> {
         let lan = lan.clone();
         let node_count = move || lan.members().len();
         let store = match self.data_dir {
-            Some(data_dir) => StoreLocation::Directory(data_dir.create_folder(LOCAL_AGENT_FOLDER)?),
+            Some(data_dir) => StoreLocation::Directory(data_dir.create_subdir(LOCAL_AGENT_DIR)?),
             None => StoreLocation::Memory,
         };
         let settings = self.settings;

@@ -13,7 +13,7 @@ use tribune_client::{Client, ClientTls, Config, InProcessAgent};
 use tribune_core::acl::TokenSecret;
 
 use super::RunningNode;
-use crate::config::list_folder;
+use crate::config::list_dir;
 use crate::config::settings::{LoginSettings, Settings};
 
 /// Interval between checks whether the CA certificates for `acl.login.address` have changed.
@@ -58,7 +58,7 @@ impl RunningNode {
         } else {
             // The rules for clients, such as `allow_write_http_from`, do not apply to the agent itself.
             let api = self.parts.frontend.clone().for_nodes();
-            let agent = InProcessAgent::new(move |request| Box::pin(api.clone().answer_in_process(request)));
+            let agent = InProcessAgent::new(move |request| Box::pin(api.clone().handle_in_process(request)));
             Client::in_process(agent, config)?
         };
         let credential = || async {
@@ -76,7 +76,7 @@ impl RunningNode {
     fn login_authorities(&self, login: &LoginSettings) -> Vec<Vec<u8>> {
         let settings = self.settings.load();
         let Some(files) = settings.tls.files.as_ref().filter(|_| login.address.is_some()) else { return Vec::new() };
-        let in_folder = files.ca_path.iter().flat_map(|folder| list_folder(folder).unwrap_or_default());
+        let in_folder = files.ca_path.iter().flat_map(|dir| list_dir(dir).unwrap_or_default());
         files.ca_file.iter().cloned().chain(in_folder).map(|path| std::fs::read(path).unwrap_or_default()).collect()
     }
 }

@@ -164,7 +164,7 @@ impl NacosHost for NacosAgent {
     }
 
     async fn call_api(&self, request: Request<Bytes>) -> Response<Bytes> {
-        self.frontend.clone().answer_in_process(request).await
+        self.frontend.clone().handle_in_process(request).await
     }
 
     fn watches_max(&self) -> usize {

@@ -34,7 +34,7 @@ use crate::server::disk_usage::measure_disk_usage;
 /// Timeout for a call forwarded to the leader or another datacenter.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum response size of a forwarded call, in bytes.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 impl RunningNode {
     pub(super) fn require_server(&self) -> Result<&ServerAgent, OperationError> {
@@ -275,7 +275,7 @@ fn build_request(call: ForwardedCall) -> Result<Request<Bytes>, OperationError> 
 
 async fn collect_response(response: Response<RemoteBody>) -> Result<Response<Bytes>, OperationError> {
     let (head, body) = response.into_parts();
-    let body = collect_body(body, ANSWER_BYTES_MAX, FORWARD_TIMEOUT).await.map_err(host_error)?;
+    let body = collect_body(body, RESPONSE_BYTES_MAX, FORWARD_TIMEOUT).await.map_err(host_error)?;
     let mut answer = Response::new(body);
     *answer.status_mut() = head.status;
     *answer.headers_mut() = head.headers;

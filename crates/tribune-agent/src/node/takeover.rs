@@ -55,7 +55,7 @@ impl TakeoverParts {
         let consul = create_clients(&agent.api).context("takeover")?.pop().context("takeover.http is not set")?;
         let host = AgentTakeoverHost {
             consul: agent.clone(),
-            file: settings.data_dir.as_ref().map(|folder| folder.join(TAKEOVER_FILE)),
+            file: settings.data_dir.as_ref().map(|dir| dir.join(TAKEOVER_FILE)),
             role: parts.role.clone(),
             tokens: parts.tokens.clone(),
             dns_config: parts.dns_config.clone(),

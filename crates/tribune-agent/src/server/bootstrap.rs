@@ -30,7 +30,7 @@ const VOTE_BINDING_TIME: Duration = Duration::from_secs(10);
 /// Interval between membership checks until the datacenter is bootstrapped.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for a vote request.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of concurrent calls to other servers.
 const CALLS_MAX: usize = 64;
@@ -60,7 +60,7 @@ pub(crate) enum BootstrapVote {
 pub(crate) struct BootstrapVoter(Mutex<Option<(String, Instant)>>);
 
 impl BootstrapVoter {
-    pub(crate) fn answer_request(&self, request: &BootstrapVoteRequest, replica: &Replica) -> BootstrapVote {
+    pub(crate) fn handle_request(&self, request: &BootstrapVoteRequest, replica: &Replica) -> BootstrapVote {
         if has_datacenter(replica) {
             return BootstrapVote::AlreadyBootstrapped;
         }
@@ -149,9 +149,9 @@ impl Bootstrapper {
         let request = BootstrapVoteRequest { bootstrapper: self.own_info.id.clone() };
         for server in servers {
             let vote = if server.id == self.own_info.id {
-                Ok(self.voter.answer_request(&request, &self.replica))
+                Ok(self.voter.handle_request(&request, &self.replica))
             } else {
-                let deadline = Instant::now() + ANSWER_TIMEOUT;
+                let deadline = Instant::now() + RESPONSE_TIMEOUT;
                 self.rpc_client.call(&self.endpoint(server), BOOTSTRAP_VOTE_PATH, &request, deadline).await
             };
             match vote {

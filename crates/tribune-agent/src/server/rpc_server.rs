@@ -112,7 +112,7 @@ impl RpcServer {
             .route(IDENTITY_PATH, post(get_identity))
             .method_not_allowed_fallback(refuse_method);
         consensus
-            .fallback(answer_on_request_runtime)
+            .fallback(handle_on_request_runtime)
             .layer(from_fn_with_state(Arc::clone(&server), refuse_outsiders))
             .with_state(server)
     }
@@ -141,7 +141,7 @@ impl RpcServer {
         }
     }
 
-    async fn answer_request(&self, request: Request) -> Result<Response, RpcRefusal> {
+    async fn handle_request(&self, request: Request) -> Result<Response, RpcRefusal> {
         self.requests.increment(1);
         if is_api_path(request.uri().path()) {
             let Ok(response) = self.api.clone().oneshot(request).await;
@@ -248,7 +248,7 @@ async fn get_agent_ca(State(server): State<Arc<RpcServer>>, request: Request) ->
 
 async fn vote_to_bootstrap(State(server): State<Arc<RpcServer>>, request: Request) -> Result<Vec<u8>, RpcRefusal> {
     let proposal: BootstrapVoteRequest = read_message(request, BODY_BYTES_MAX).await?;
-    encode_message(&server.bootstrap_voter.answer_request(&proposal, &server.replica))
+    encode_message(&server.bootstrap_voter.handle_request(&proposal, &server.replica))
 }
 
 async fn apply_nacos_change(State(server): State<Arc<RpcServer>>, request: Request) -> Result<Vec<u8>, RpcRefusal> {
@@ -261,13 +261,13 @@ async fn apply_nacos_change(State(server): State<Arc<RpcServer>>, request: Reque
 }
 
 /// Handles everything except consensus calls.
-async fn answer_on_request_runtime(
+async fn handle_on_request_runtime(
     State(server): State<Arc<RpcServer>>,
     request: Request,
 ) -> Result<Response, RpcRefusal> {
     let request_runtime = server.request_runtime.clone();
     let answer = async move {
-        let mut response = server.answer_request(request).await?;
+        let mut response = server.handle_request(request).await?;
         server.rpc_service.add_leader_hint(&mut response);
         Ok(response)
     };

@@ -32,7 +32,7 @@ pub(crate) struct ServerAddresses {
 #[derive(Default, Clone, Copy)]
 struct CallHistory {
     /// The address at which the server last responded.
-    answered: Option<SocketAddr>,
+    responding_address: Option<SocketAddr>,
     /// Number of consecutive failed calls since then.
     failed: usize,
 }
@@ -45,15 +45,15 @@ impl ServerAddresses {
     /// The address for the next call to a server.
     pub(crate) fn next_address(&self, server: &ServerInfo) -> SocketAddr {
         let calls = self.calls.lock();
-        let CallHistory { answered, failed } = calls.get(&server.id).copied().unwrap_or_default();
-        if let (Some(answered), 0) = (answered, failed) {
-            return answered;
+        let CallHistory { responding_address, failed } = calls.get(&server.id).copied().unwrap_or_default();
+        if let (Some(responding_address), 0) = (responding_address, failed) {
+            return responding_address;
         }
         let members = self.pool.members();
         let claimed = members.iter().filter(|member| member.id == server.id && member.status == MemberStatus::Alive);
         let mut claimed = claimed.filter_map(membership::rpc_address);
         // The address that worked before is tried early, however many claim to be the server.
-        let first = claimed.next().into_iter().chain(answered).chain([server.address]);
+        let first = claimed.next().into_iter().chain(responding_address).chain([server.address]);
         let known: Vec<SocketAddr> = first.chain(claimed.take(CLAIMED_ADDRESSES_MAX)).collect();
         known[failed % known.len()]
     }
@@ -88,10 +88,11 @@ impl ServerAddresses {
 
     /// Returns a server's current name and address, if the last call to it succeeded.
     fn verified_info(&self, server: &ServerInfo) -> Option<ServerInfo> {
-        let answered = self.calls.lock().get(&server.id).filter(|history| history.failed == 0)?.answered?;
+        let responding_address =
+            self.calls.lock().get(&server.id).filter(|history| history.failed == 0)?.responding_address?;
         let members = self.pool.members();
         let alive = members.iter().filter(|member| member.id == server.id && member.status == MemberStatus::Alive);
-        choose_member(server, answered, alive.filter_map(membership::server_info).collect())
+        choose_member(server, responding_address, alive.filter_map(membership::server_info).collect())
     }
 
     /// Records whether a server was reached at this address.
@@ -99,7 +100,7 @@ impl ServerAddresses {
         let mut calls = self.calls.lock();
         let history = calls.entry(server.id.clone()).or_default();
         if is_reached {
-            *history = CallHistory { answered: Some(address), failed: 0 };
+            *history = CallHistory { responding_address: Some(address), failed: 0 };
         } else {
             history.failed += 1;
         }
@@ -108,9 +109,15 @@ impl ServerAddresses {
 
 /// Selects the real server among the live members with its ID. Any member can advertise that ID and address under
 /// another name, so the server is renamed only if no member has its old name.
-fn choose_member(server: &ServerInfo, answered: SocketAddr, claimants: Vec<ServerInfo>) -> Option<ServerInfo> {
+fn choose_member(
+    server: &ServerInfo,
+    responding_address: SocketAddr,
+    claimants: Vec<ServerInfo>,
+) -> Option<ServerInfo> {
     let keeps_name = claimants.iter().any(|claimant| claimant.name == server.name);
-    claimants.into_iter().find(|claimant| claimant.address == answered && (claimant.name == server.name || !keeps_name))
+    claimants
+        .into_iter()
+        .find(|claimant| claimant.address == responding_address && (claimant.name == server.name || !keeps_name))
 }
 
 #[cfg(test)]

@@ -254,7 +254,7 @@ mod tests {
     use super::*;
     use crate::telemetry::SERIES_MAX;
 
-    const PLACE: Metadata<'static> = Metadata::new("test", metrics::Level::INFO, None);
+    const METADATA: Metadata<'static> = Metadata::new("test", metrics::Level::INFO, None);
 
     fn settings() -> TelemetrySettings {
         let prometheus_retention = Some(Duration::from_secs(60));
@@ -265,10 +265,10 @@ mod tests {
         let metrics: &'static MetricsRegistry = Box::leak(Box::default());
         let timer = Key::from_parts("api.http", vec![Label::new("method", "GET"), Label::new("path", "v1_a\"b_")]);
         for value in [1.0, 2.0, 3.0] {
-            metrics.register_histogram(&timer, &PLACE).record(value);
+            metrics.register_histogram(&timer, &METADATA).record(value);
         }
-        metrics.register_counter(&Key::from_name("rpc.query"), &PLACE).increment(5);
-        metrics.register_gauge(&Key::from_name("runtime.alloc_bytes"), &PLACE).set(7.0);
+        metrics.register_counter(&Key::from_name("rpc.query"), &METADATA).increment(5);
+        metrics.register_gauge(&Key::from_name("runtime.alloc_bytes"), &METADATA).set(7.0);
         metrics
     }
 
@@ -318,7 +318,7 @@ mod tests {
     #[test]
     fn state_gauges_outlast_the_retention_time() {
         let metrics = filled();
-        metrics.register_gauge(&Key::from_name("server.isLeader"), &PLACE).set(1.0);
+        metrics.register_gauge(&Key::from_name("server.isLeader"), &METADATA).set(1.0);
         (0..8).for_each(|_| metrics.close_interval(SystemTime::UNIX_EPOCH));
         let text = render_prometheus(metrics, &settings()).unwrap();
         assert!(text.contains("consul_box_server_isLeader 1\n"), "{text}");
@@ -330,10 +330,10 @@ mod tests {
     fn labeled_series_also_get_legacy_names() {
         let metrics: &'static MetricsRegistry = Box::leak(Box::default());
         let by_peer = Key::from_parts("raft.replication.heartbeat", vec![Label::new("peer_id", "4f-1a")]);
-        metrics.register_histogram(&by_peer, &PLACE).record(1.0);
+        metrics.register_histogram(&by_peer, &METADATA).record(1.0);
         for (method, path) in [("GET", "v1_agent_self"), ("PUT", "v1_kv_")] {
             let by_path = Key::from_parts("api.http", vec![Label::new("method", method), Label::new("path", path)]);
-            metrics.register_histogram(&by_path, &PLACE).record(1.0);
+            metrics.register_histogram(&by_path, &METADATA).record(1.0);
         }
         let names = |settings: &TelemetrySettings| -> Vec<String> {
             visible_series(metrics, settings).into_iter().map(|series| series.name).collect()

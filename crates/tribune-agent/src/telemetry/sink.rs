@@ -179,8 +179,8 @@ mod tests {
 
     use super::*;
 
-    const PLACE: Metadata<'static> = Metadata::new("test", metrics::Level::INFO, None);
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const METADATA: Metadata<'static> = Metadata::new("test", metrics::Level::INFO, None);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
     fn settings(protocol: SinkProtocol, address: SocketAddr) -> TelemetrySettings {
         let sinks = vec![MetricsSink { protocol, address: address.to_string() }];
@@ -190,9 +190,9 @@ mod tests {
     fn filled() -> &'static MetricsRegistry {
         let metrics: &'static MetricsRegistry = Box::leak(Box::default());
         let timer = Key::from_parts("fsm.kvs", vec![Label::new("op", "set")]);
-        metrics.register_histogram(&timer, &PLACE).record(2.5);
-        metrics.register_counter(&Key::from_name("rpc.query"), &PLACE).increment(5);
-        metrics.register_gauge(&Key::from_name("runtime.alloc_bytes"), &PLACE).set(7.0);
+        metrics.register_histogram(&timer, &METADATA).record(2.5);
+        metrics.register_counter(&Key::from_name("rpc.query"), &METADATA).increment(5);
+        metrics.register_gauge(&Key::from_name("runtime.alloc_bytes"), &METADATA).set(7.0);
         metrics.close_interval(SystemTime::UNIX_EPOCH);
         metrics
     }
@@ -203,7 +203,7 @@ mod tests {
         let settings = settings(protocol, socket.local_addr().unwrap());
         MetricsSender::default().send_interval(filled(), &settings).await;
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
-        let length = timeout(PATIENCE, socket.recv(&mut buffer)).await.unwrap().unwrap();
+        let length = timeout(TEST_TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();
         std::str::from_utf8(&buffer[..length]).unwrap().lines().map(str::to_owned).collect()
     }
 
@@ -234,13 +234,13 @@ mod tests {
         for host in ["", "localhost"] {
             let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
             send_to(format!("{host}:{}", socket.local_addr().unwrap().port())).await;
-            timeout(PATIENCE, socket.recv(&mut buffer)).await.unwrap().unwrap();
+            timeout(TEST_TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();
         }
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("dsd.socket");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("dsd.socket");
         let socket = UnixDatagram::bind(&path).unwrap();
         send_to(format!("unix://{}", path.display())).await;
-        timeout(PATIENCE, socket.recv(&mut buffer)).await.unwrap().unwrap();
+        timeout(TEST_TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();
     }
 
     #[tokio::test]
@@ -254,7 +254,7 @@ mod tests {
             text
         };
         let mut sender = MetricsSender::default();
-        let (text, ()) = tokio::join!(timeout(PATIENCE, taken), sender.send_interval(filled(), &settings));
+        let (text, ()) = tokio::join!(timeout(TEST_TIMEOUT, taken), sender.send_interval(filled(), &settings));
         assert!(text.unwrap().ends_with("consul.rpc.query:5|c\n"));
     }
 
@@ -271,7 +271,7 @@ mod tests {
     #[test]
     fn large_histograms_are_sampled() {
         let metrics: &'static MetricsRegistry = Box::leak(Box::default());
-        let timer = metrics.register_histogram(&Key::from_name("api.http"), &PLACE);
+        let timer = metrics.register_histogram(&Key::from_name("api.http"), &METADATA);
         (0..1000).for_each(|value| timer.record(f64::from(value)));
         metrics.close_interval(SystemTime::UNIX_EPOCH);
         let mut lines = SinkProtocol::Statsd.render(metrics, &TelemetrySettings::default());

@@ -40,16 +40,16 @@ const DUE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const CLOCK_STEP_TOLERATED: Duration = Duration::from_secs(60);
 
 /// After a server's certificate is replaced, the agents spread their requests over this time per member, up to
-/// [`KEPT_MAX`].
+/// [`RENEWAL_DELAY_MAX`].
 const SPREAD_PER_MEMBER: Duration = Duration::from_millis(10);
 
-/// Minimum time to keep a certificate that replaces a rejected one. Doubles up to [`KEPT_MAX`], so that a persistent
+/// Minimum time to keep a certificate that replaces a rejected one. Doubles up to [`RENEWAL_DELAY_MAX`], so that a persistent
 /// rejection does not cause a flood of requests.
-const KEPT_MIN: Duration = Duration::from_secs(1);
-const KEPT_MAX: Duration = Duration::from_secs(20);
+const RENEWAL_DELAY_MIN: Duration = Duration::from_secs(1);
+const RENEWAL_DELAY_MAX: Duration = Duration::from_secs(20);
 
 /// Timeout for a request to one server.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Obtains and renews the certificates in this agent's credentials.
 pub(crate) struct CertificateRenewal {
@@ -83,7 +83,7 @@ impl CertificateRenewal {
             self.refusals.forget_refused_certificate();
             let since = Instant::now();
             self.wait_until_due(kept_min).await;
-            kept_min = next_kept_min(kept_min, since.elapsed());
+            kept_min = next_renewal_delay(kept_min, since.elapsed());
         }
     }
 
@@ -149,7 +149,7 @@ impl CertificateRenewal {
         for address in self.servers() {
             let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
             let request = Request::post(path).header(TOKEN, &token).header(NODE_HEADER, self.node.as_str().as_bytes());
-            let deadline = tokio::time::Instant::now() + ANSWER_TIMEOUT;
+            let deadline = tokio::time::Instant::now() + RESPONSE_TIMEOUT;
             match self.client.fetch(&to, request.body(self.pool.seal_proof(body))?, deadline).await {
                 Ok(response) => return rmp_serde::from_slice(&response).with_context(|| to.to_string()),
                 Err(error) => last_error = anyhow!(error).context("request to a server failed"),
@@ -173,7 +173,7 @@ impl CertificateRenewal {
         let mut replaced_due = None;
         while !schedule.is_due(SystemTime::now()) {
             if replaced_due.is_none() && issuer_end.as_ref().is_some_and(|end| self.is_issuer_replaced(end)) {
-                let spread = SPREAD_PER_MEMBER.mul_f64(self.pool.members().len() as f64).min(KEPT_MAX);
+                let spread = SPREAD_PER_MEMBER.mul_f64(self.pool.members().len() as f64).min(RENEWAL_DELAY_MAX);
                 replaced_due = Some(Instant::now() + spread.mul_f64(rand::random()));
             }
             let is_outdated = replaced_due.is_some_and(|due| Instant::now() >= due)
@@ -207,7 +207,7 @@ impl RenewalSchedule {
     fn new(expiry: Option<SystemTime>, now: SystemTime) -> Self {
         // A certificate expires no later than that of the issuing server.
         let left = expiry.and_then(|expiry| expiry.duration_since(now).ok()).unwrap_or_default();
-        Self { since: Instant::now(), obtained: now, renew_after: RENEW_AFTER.min(left / 2).max(KEPT_MAX) }
+        Self { since: Instant::now(), obtained: now, renew_after: RENEW_AFTER.min(left / 2).max(RENEWAL_DELAY_MAX) }
     }
 
     fn is_due(&self, now: SystemTime) -> bool {
@@ -220,8 +220,12 @@ impl RenewalSchedule {
 }
 
 /// Returns the minimum time to keep the next certificate, given the previous minimum and how long that one was in use.
-fn next_kept_min(kept_min: Duration, lasted: Duration) -> Duration {
-    if lasted > 2 * KEPT_MAX { Duration::ZERO } else { Backoff::new(KEPT_MIN, KEPT_MAX).delay_after(kept_min) }
+fn next_renewal_delay(kept_min: Duration, lasted: Duration) -> Duration {
+    if lasted > 2 * RENEWAL_DELAY_MAX {
+        Duration::ZERO
+    } else {
+        Backoff::new(RENEWAL_DELAY_MIN, RENEWAL_DELAY_MAX).delay_after(kept_min)
+    }
 }
 
 /// Returns whether there is at least one server and all of them reject the certificate. A single server that rejects
@@ -240,10 +244,10 @@ mod tests {
         let mut kept = vec![Duration::ZERO];
         for _ in 0..8 {
             let last = kept[kept.len() - 1];
-            kept.push(next_kept_min(last, last));
+            kept.push(next_renewal_delay(last, last));
         }
         assert_eq!(kept.iter().map(Duration::as_secs).collect::<Vec<_>>(), [0, 1, 2, 4, 8, 16, 20, 20, 20]);
-        assert_eq!(next_kept_min(KEPT_MAX, Duration::from_secs(3600)), Duration::ZERO);
+        assert_eq!(next_renewal_delay(RENEWAL_DELAY_MAX, Duration::from_secs(3600)), Duration::ZERO);
     }
 
     #[test]

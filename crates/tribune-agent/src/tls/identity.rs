@@ -12,14 +12,14 @@ use tribune_net::{NodeClient, NodeEndpoint, NodeTransport as _, collect_body};
 pub(crate) const IDENTITY_PATH: &str = "/rpc/identity";
 
 /// Timeout for the identity request.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns whether the server with `id` responds at `to`.
 pub(crate) async fn confirms_identity(rpc_client: &NodeClient, to: &NodeEndpoint, id: &str) -> bool {
     let question = Request::post(IDENTITY_PATH).body(Bytes::new()).unwrap_or_default();
-    match rpc_client.send(to, question, Instant::now() + ANSWER_TIMEOUT).await {
+    match rpc_client.send(to, question, Instant::now() + RESPONSE_TIMEOUT).await {
         Ok(response) if response.status() == StatusCode::OK => {
-            let answer = collect_body(response.into_body(), NAME_BYTES_MAX, ANSWER_TIMEOUT).await;
+            let answer = collect_body(response.into_body(), NAME_BYTES_MAX, RESPONSE_TIMEOUT).await;
             answer.is_ok_and(|answer| rmp_serde::from_slice(&answer).is_ok_and(|there: String| there == id))
         }
         _ => false,

@@ -22,7 +22,7 @@ use tribune_net::NodeEndpoint;
 
 use super::identity::confirms_identity;
 use super::security::NodeSecurity;
-use crate::data_dir::{GOSSIP_FOLDER, write_atomically};
+use crate::data_dir::{GOSSIP_DIR, write_atomically};
 use crate::membership;
 
 /// Maximum number of tracked servers, several times the size of a real datacenter's server set.
@@ -71,7 +71,7 @@ struct SavedServer {
 
 impl VerifiedServers {
     pub(crate) fn new(data_dir: Option<&Path>) -> Self {
-        Self { servers: ArcSwap::default(), file: data_dir.map(|path| path.join(GOSSIP_FOLDER).join(FILE_NAME)) }
+        Self { servers: ArcSwap::default(), file: data_dir.map(|path| path.join(GOSSIP_DIR).join(FILE_NAME)) }
     }
 
     /// The servers to send requests to: the verified ones, and while none of those is alive, all that gossip lists.
@@ -106,7 +106,7 @@ impl VerifiedServers {
             changes.borrow_and_update();
             let members = pool.members();
             called.retain(|_, at| at.elapsed() < RETRY_PAUSE);
-            let mut doubtful = self.doubtful_servers(&members, &former);
+            let mut doubtful = self.servers_to_verify(&members, &former);
             let is_settled = doubtful.is_empty();
             doubtful.retain(|address, _| !called.contains_key(address));
             called.extend(doubtful.keys().map(|address| (*address, Instant::now())));
@@ -122,7 +122,7 @@ impl VerifiedServers {
 
     /// The servers to call, by RPC address. A server from before the restart is called only while gossip lists an
     /// unverified member with its name, because the agent may have been moved to another cluster.
-    fn doubtful_servers(
+    fn servers_to_verify(
         &self,
         members: &[GossipMember],
         former: &[GossipMember],

@@ -119,7 +119,7 @@ async fn run_handler(
     answer: ApiQueryResponse<Box<RawValue>>,
 ) {
     let watch_handler = watch.handler.name();
-    let ended = match format.format_answer(answer.value.get()) {
+    let ended = match format.format_response(answer.value.get()) {
         Ok(json) => watch.handler.run(trust, answer.index, &json).await,
         Err(error) => Err(error.to_string()),
     };

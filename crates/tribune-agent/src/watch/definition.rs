@@ -71,7 +71,7 @@ impl WatchHandler {
     pub(super) async fn run(&self, trust: &ProbeCredentials, index: Index, json: &str) -> Result<String, String> {
         let input = format!("{json}\n");
         match self {
-            Self::Program(words) => run_words(words, index, &input).await,
+            Self::Program(words) => run_command(words, index, &input).await,
             Self::Http(handler) => handler.send(trust, index, input).await,
         }
     }
@@ -86,7 +86,7 @@ impl WatchHandler {
 }
 
 /// Runs a program. On timeout, kills it and all its child processes.
-async fn run_words(words: &[String], index: Index, input: &str) -> Result<String, String> {
+async fn run_command(words: &[String], index: Index, input: &str) -> Result<String, String> {
     let Some((program, arguments)) = words.split_first() else {
         return Err("the handler specifies no program".to_owned());
     };

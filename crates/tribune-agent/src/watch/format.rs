@@ -23,7 +23,7 @@ pub enum WatchFormat {
 
 impl WatchFormat {
     /// Formats a response as single-line JSON.
-    pub fn format_answer(&mut self, json: &str) -> anyhow::Result<String> {
+    pub fn format_response(&mut self, json: &str) -> anyhow::Result<String> {
         let read_keys = || serde_json::from_str::<Vec<KvPair>>(json);
         let shown = match self {
             Self::Raw => json.to_owned(),
@@ -69,23 +69,23 @@ mod tests {
         let json = r#"[{"LockIndex":0,"Key":"q","Flags":0,"Value":"eA==","CreateIndex":188,"ModifyIndex":235}]"#;
         let one =
             r#"{"Key":"q","CreateIndex":188,"ModifyIndex":235,"LockIndex":0,"Flags":0,"Value":"eA==","Session":""}"#;
-        assert_eq!(WatchFormat::Key.format_answer(json).unwrap(), one);
-        assert_eq!(WatchFormat::Keys.format_answer(json).unwrap(), format!("[{one}]"));
-        assert_eq!(WatchFormat::Key.format_answer("[]").unwrap(), "null");
-        assert_eq!(WatchFormat::Keys.format_answer("[]").unwrap(), "null");
+        assert_eq!(WatchFormat::Key.format_response(json).unwrap(), one);
+        assert_eq!(WatchFormat::Keys.format_response(json).unwrap(), format!("[{one}]"));
+        assert_eq!(WatchFormat::Key.format_response("[]").unwrap(), "null");
+        assert_eq!(WatchFormat::Keys.format_response("[]").unwrap(), "null");
         let pretty = "{ \"a b\": [\n    \"\\\" :\"\n] }";
-        assert_eq!(WatchFormat::Raw.format_answer(pretty).unwrap(), r#"{"a b":["\" :"]}"#);
+        assert_eq!(WatchFormat::Raw.format_response(pretty).unwrap(), r#"{"a b":["\" :"]}"#);
     }
 
     #[test]
     fn a_handler_is_given_each_event_once() {
         let mut fresh = WatchFormat::NewEvents { last: None };
-        assert_eq!(fresh.format_answer("[]").unwrap(), "[]");
+        assert_eq!(fresh.format_response("[]").unwrap(), "[]");
         let a = r#"{"ID":"a"}"#;
         let b = r#"{"ID":"b"}"#;
         let c = r#"{"ID":"c"}"#;
-        assert_eq!(fresh.format_answer(&format!("[{a},{b}]")).unwrap(), format!("[{a},{b}]"));
-        assert_eq!(fresh.format_answer(&format!("[{a},{b},{c}]")).unwrap(), format!("[{c}]"));
-        assert_eq!(fresh.format_answer(&format!("[{a}]")).unwrap(), format!("[{a}]"));
+        assert_eq!(fresh.format_response(&format!("[{a},{b}]")).unwrap(), format!("[{a},{b}]"));
+        assert_eq!(fresh.format_response(&format!("[{a},{b},{c}]")).unwrap(), format!("[{c}]"));
+        assert_eq!(fresh.format_response(&format!("[{a}]")).unwrap(), format!("[{a}]"));
     }
 }

@@ -35,8 +35,8 @@ pub struct WatchSubject {
 impl WatchSubject {
     /// Builds the query to watch. Returns Consul's error message for missing or conflicting fields.
     pub fn build_query(&self) -> anyhow::Result<RawQuery> {
-        let state = given(&self.state);
-        let query = match (self.kind.as_str(), given(&self.service)) {
+        let state = non_empty(&self.state);
+        let query = match (self.kind.as_str(), non_empty(&self.service)) {
             ("key", _) => kv::get(relative(require(&self.key, "Must specify a single key to watch")?)).raw(),
             ("keyprefix", _) => {
                 kv::get_tree(relative(require(&self.prefix, "Must specify a single prefix to watch")?)).raw()
@@ -54,7 +54,7 @@ impl WatchSubject {
             ("checks", Some(_)) if state.is_some() => bail!("Cannot specify service and state"),
             ("checks", Some(name)) => health::checks(name).raw(),
             ("checks", None) => health::state(state.unwrap_or("any")).raw(),
-            ("event", _) => event::list(given(&self.name)).raw(),
+            ("event", _) => event::list(non_empty(&self.name)).raw(),
             ("", _) => {
                 bail!("Watch type must be specified: key, keyprefix, services, nodes, service, checks or event")
             }
@@ -74,7 +74,7 @@ impl WatchSubject {
     }
 }
 
-fn given(text: &str) -> Option<&str> {
+fn non_empty(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
@@ -84,7 +84,7 @@ fn relative(key: &str) -> &str {
 }
 
 fn require<'a>(text: &'a str, missing: &'static str) -> anyhow::Result<&'a str> {
-    given(text).ok_or_else(|| anyhow!(missing))
+    non_empty(text).ok_or_else(|| anyhow!(missing))
 }
 
 #[cfg(test)]

@@ -279,7 +279,7 @@ pub struct PolicyTemplateBody {
 /// An access check to explain.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct AclQuestion {
+pub struct AclExplainRequest {
     /// Accessor ID of the token. Empty means the client's own token.
     #[serde(rename = "AccessorID", skip_serializing_if = "String::is_empty")]
     pub accessor_id: String,

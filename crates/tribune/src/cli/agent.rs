@@ -31,7 +31,7 @@ use notify::notify_systemd;
 const STOP_WAIT: Duration = Duration::from_secs(15);
 
 /// Open file limit that a busy server needs: one file per watcher or client connection.
-const OPEN_FILES_WANTED: u64 = 65_536;
+const OPEN_FILES_TARGET: u64 = 65_536;
 
 /// Exit code for an invalid configuration or a rejected data directory (`EX_CONFIG`). A restart would fail again.
 pub(super) const EXIT_CONFIG: u8 = 78;
@@ -81,8 +81,8 @@ fn prepare(sources: &ConfigSources) -> anyhow::Result<PreparedAgent> {
     for warning in warnings {
         warn!(place = %warning.location, "{}", warning.text);
     }
-    if open_files < OPEN_FILES_WANTED {
-        warn!(limit = open_files, "open file limit is low: raise it to {OPEN_FILES_WANTED} (LimitNOFILE, ulimit -n)");
+    if open_files < OPEN_FILES_TARGET {
+        warn!(limit = open_files, "open file limit is low: raise it to {OPEN_FILES_TARGET} (LimitNOFILE, ulimit -n)");
     }
     let pid_file = settings.pid_file.clone().map(|path| PidFile::write(path, settings.data_dir.as_deref()));
     Ok(PreparedAgent { pid_file: pid_file.transpose()?, settings, log, thread })

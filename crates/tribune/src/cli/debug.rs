@@ -63,7 +63,7 @@ pub(super) fn run(arguments: &DebugArguments) -> CommandResult {
     let client = arguments.connection.build_client()?;
     if !arguments.archive {
         DirBuilder::new().mode(0o700).create(&base).with_context(|| format!("Error creating {}", base.display()))?;
-        write_folder(&base, &block_on(capture_files(&client, arguments))?)?;
+        write_dir(&base, &block_on(capture_files(&client, arguments))?)?;
         return succeed_with(format!("Saved debug directory: {}\n", base.display()));
     }
     let archive = base.with_added_extension("tar.gz");
@@ -83,7 +83,7 @@ pub(super) fn run(arguments: &DebugArguments) -> CommandResult {
 type ArchivedFiles = Vec<(String, Vec<u8>)>;
 
 impl DebugArguments {
-    fn wants(&self, what: &str) -> bool {
+    fn captures(&self, what: &str) -> bool {
         self.capture.is_empty() || self.capture.iter().any(|wanted| wanted == what)
     }
 }
@@ -93,7 +93,7 @@ async fn capture_files(client: &Client, arguments: &DebugArguments) -> anyhow::R
     print("Starting debugger and capturing static information...\n")?;
     let mut files = ArchivedFiles::new();
     let fixed = [("agent", agent::info().raw()), ("cluster", agent::members().raw()), ("host", agent::host().raw())];
-    for (what, question) in fixed.into_iter().filter(|(what, _)| arguments.wants(what)) {
+    for (what, question) in fixed.into_iter().filter(|(what, _)| arguments.captures(what)) {
         let answer =
             client.query(&question).await.map_err(|error| request_failed("Error querying target agent", &error))?;
         files.push((format!("{what}.json"), answer.value.get().as_bytes().to_vec()));
@@ -101,7 +101,7 @@ async fn capture_files(client: &Client, arguments: &DebugArguments) -> anyhow::R
     print(format!("Beginning capture for {}...\n", GoDuration::from(arguments.duration)))?;
     let until = Instant::now() + arguments.duration;
     let figures = capture_metrics(client, arguments, until);
-    let log = capture_log(client, arguments.wants("logs"), until);
+    let log = capture_log(client, arguments.captures("logs"), until);
     tokio::select! {
         // An agent that denies the log request does so immediately.
         gathered = async { tokio::try_join!(async { Ok(figures.await) }, log) } => {
@@ -116,7 +116,7 @@ async fn capture_files(client: &Client, arguments: &DebugArguments) -> anyhow::R
 
 async fn capture_metrics(client: &Client, arguments: &DebugArguments, until: Instant) -> ArchivedFiles {
     let mut files = ArchivedFiles::new();
-    if !arguments.wants("metrics") {
+    if !arguments.captures("metrics") {
         return files;
     }
     let question: ApiQuery<Box<RawValue>> = agent::metrics().raw();
@@ -165,9 +165,9 @@ fn write_archive(file: File, begun: u64, files: &ArchivedFiles) -> anyhow::Resul
     Ok(file.flush().and_then(|()| file.sync_all())?)
 }
 
-fn write_folder(folder: &Path, files: &ArchivedFiles) -> anyhow::Result<()> {
+fn write_dir(dir: &Path, files: &ArchivedFiles) -> anyhow::Result<()> {
     for (name, bytes) in files {
-        let file = folder.join(name);
+        let file = dir.join(name);
         let written = file.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&file, bytes));
         written.with_context(|| format!("Error writing {}", file.display()))?;
     }
@@ -189,8 +189,8 @@ mod tests {
 
     #[test]
     fn archive_is_private_and_never_overwrites() {
-        let folder = tempfile::tempdir().unwrap();
-        let archive = folder.path().join("a.tar.gz");
+        let dir = tempfile::tempdir().unwrap();
+        let archive = dir.path().join("a.tar.gz");
         let files = vec![("agent.json".to_owned(), b"{}".to_vec())];
         write_archive(create_archive(&archive).unwrap(), 7, &files).unwrap();
         let mut tar = tar::Archive::new(flate2::read::GzDecoder::new(std::fs::File::open(&archive).unwrap()));

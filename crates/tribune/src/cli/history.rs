@@ -14,7 +14,7 @@ use tribune_core::FoldedName;
 
 use self::change_line::ChangePrinter;
 use super::connection::{ScopeArguments, block_on};
-use super::output::{CommandResult, note_missing_results, print, reader_gone, request_failed};
+use super::output::{CommandResult, note_missing_results, print, request_failed, stdout_closed};
 use super::{acl, unknown};
 
 const FAILED: &str = "Error reading the history";
@@ -76,8 +76,8 @@ pub(super) fn run(arguments: &HistoryArguments) -> CommandResult {
         bail!("Cannot use -key with -prefix");
     }
     let client = arguments.scope.connection.build_client()?;
-    let has_colours = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let mut printer = (arguments.format != "json").then(|| ChangePrinter::new(has_colours, arguments.shows_diffs()));
+    let has_colors = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+    let mut printer = (arguments.format != "json").then(|| ChangePrinter::new(has_colors, arguments.shows_diffs()));
     let selection = arguments.selection()?;
     block_on(async {
         let (past, cursor) = read_past(&client, &arguments.scope, &selection, arguments.limit()).await?;
@@ -96,7 +96,7 @@ pub(super) fn run(arguments: &HistoryArguments) -> CommandResult {
         }
         tokio::select! {
             ended = follow(&client, &arguments.scope, selection, cursor, &mut printer) => ended,
-            () = reader_gone() => Ok(ExitCode::SUCCESS),
+            () = stdout_closed() => Ok(ExitCode::SUCCESS),
             stopped = tokio::signal::ctrl_c() => Ok(stopped.map(|()| ExitCode::SUCCESS)?),
         }
     })

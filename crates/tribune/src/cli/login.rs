@@ -74,8 +74,8 @@ mod tests {
 
     #[test]
     fn token_file_is_replaced_atomically() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("new").join("token");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("new").join("token");
         create_sink(&path).unwrap().commit(b"first").unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, PRIVATE_MODE);
         drop(create_sink(&path).unwrap());

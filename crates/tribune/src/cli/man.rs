@@ -16,24 +16,24 @@ use super::output::{CommandResult, succeed_with};
 pub(super) struct ManArguments {
     /// Output directory. Created if it does not exist.
     #[arg(value_name = "DIR")]
-    folder: Option<PathBuf>,
+    dir: Option<PathBuf>,
 }
 
 pub(super) fn run(arguments: &ManArguments, mut tree: Command) -> CommandResult {
     tree.build();
-    let Some(folder) = &arguments.folder else { return succeed_with(page(&tree)?) };
-    fs::create_dir_all(folder).with_context(|| format!("cannot create the directory {}", folder.display()))?;
-    let count = write_pages(&tree, folder)?;
-    succeed_with(format!("Wrote {count} manual pages to {}\n", folder.display()))
+    let Some(dir) = &arguments.dir else { return succeed_with(page(&tree)?) };
+    fs::create_dir_all(dir).with_context(|| format!("cannot create the directory {}", dir.display()))?;
+    let count = write_pages(&tree, dir)?;
+    succeed_with(format!("Wrote {count} manual pages to {}\n", dir.display()))
 }
 
 /// Writes the pages of a command and its subcommands. Returns the number of pages.
-fn write_pages(command: &Command, folder: &Path) -> anyhow::Result<usize> {
+fn write_pages(command: &Command, dir: &Path) -> anyhow::Result<usize> {
     let name = command.get_display_name().unwrap_or_else(|| command.get_name());
-    let file = folder.join(format!("{name}.1"));
+    let file = dir.join(format!("{name}.1"));
     fs::write(&file, page(command)?).with_context(|| format!("cannot write {}", file.display()))?;
     let children = command.get_subcommands().filter(|child| !child.is_hide_set());
-    children.map(|child| write_pages(child, folder)).sum::<anyhow::Result<usize>>().map(|below| below + 1)
+    children.map(|child| write_pages(child, dir)).sum::<anyhow::Result<usize>>().map(|below| below + 1)
 }
 
 /// Renders one page, with single-dash flags.
@@ -59,13 +59,13 @@ mod tests {
 
     #[test]
     fn every_command_has_a_page() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let mut tree = build_command_tree();
         tree.build();
-        assert!(write_pages(&tree, folder.path()).unwrap() > 30);
-        let page = fs::read_to_string(folder.path().join("tribune-kv-put.1")).unwrap();
+        assert!(write_pages(&tree, dir.path()).unwrap() > 30);
+        let page = fs::read_to_string(dir.path().join("tribune-kv-put.1")).unwrap();
         assert!(page.contains(r"\-modify\-index") && !page.contains(r"\-\-"), "{page}");
-        assert!(fs::read_to_string(folder.path().join("tribune.1")).unwrap().contains(r"tribune\-members(1)"));
+        assert!(fs::read_to_string(dir.path().join("tribune.1")).unwrap().contains(r"tribune\-members(1)"));
     }
 
     #[test]

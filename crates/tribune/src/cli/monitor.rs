@@ -7,7 +7,7 @@ use futures::{Stream, StreamExt};
 use tribune_client::Error;
 
 use super::connection::{ConnectionArguments, block_on};
-use super::output::{CommandResult, print, reader_gone, request_failed};
+use super::output::{CommandResult, print, request_failed, stdout_closed};
 
 /// Streams the agent's log, optionally at a more verbose level than it is configured with.
 #[derive(Debug, clap::Args)]
@@ -29,7 +29,7 @@ pub(super) fn run(arguments: &MonitorArguments) -> CommandResult {
         let log = log.map_err(|error| request_failed("Error starting monitor", &error))?;
         tokio::select! {
             ended = print_log(log) => ended,
-            () = reader_gone() => Ok(ExitCode::SUCCESS),
+            () = stdout_closed() => Ok(ExitCode::SUCCESS),
             stopped = tokio::signal::ctrl_c() => Ok(stopped.map(|()| ExitCode::SUCCESS)?),
         }
     })

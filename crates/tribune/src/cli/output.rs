@@ -55,7 +55,7 @@ pub(super) fn succeed_with(result: impl AsRef<[u8]>) -> CommandResult {
 }
 
 /// Writes data to standard output. A broken pipe (`| head`) is not an error, so the command finishes its work. Commands
-/// that run indefinitely also wait for [`reader_gone`].
+/// that run indefinitely also wait for [`stdout_closed`].
 pub(super) fn print(data: impl AsRef<[u8]>) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(data.as_ref()).and_then(|()| out.flush()) {
@@ -65,7 +65,7 @@ pub(super) fn print(data: impl AsRef<[u8]>) -> anyhow::Result<()> {
 }
 
 /// Resolves when the reader closes standard output, even if there is nothing to write.
-pub(super) async fn reader_gone() {
+pub(super) async fn stdout_closed() {
     // A regular file cannot be polled and has no reader to close it.
     let output = io::stdout().as_fd().try_clone_to_owned().and_then(pipe::Sender::from_owned_fd_unchecked);
     if let Ok(output) = output

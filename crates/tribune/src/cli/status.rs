@@ -24,12 +24,12 @@ use self::report::{COLUMNS_MIN, ReportStyle};
 pub(super) use self::problem::{format_age, format_seconds};
 
 use super::connection::{ConnectionArguments, block_on};
-use super::output::{CommandResult, OutputFormat, print, reader_gone};
+use super::output::{CommandResult, OutputFormat, print, stdout_closed};
 use crate::demo::KeyPresses;
 use crate::signals::HandledSignals;
 
 /// Exit code if the cluster has problems. Exit code 1 means that the agent could not be queried.
-const NOT_WELL: u8 = 2;
+const EXIT_UNHEALTHY: u8 = 2;
 
 /// Refresh interval of `-watch`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -60,7 +60,7 @@ pub(super) fn run(arguments: &StatusArguments) -> CommandResult {
     let status = block_on(ClusterStatus::query(&client, datacenter))?;
     print(describe(&status, as_json))?;
     let is_well = problem::find(&status, Timestamp::now()).is_empty();
-    Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::from(NOT_WELL) })
+    Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNHEALTHY) })
 }
 
 /// Formats one status sample as text or as a single line of JSON.
@@ -76,8 +76,8 @@ fn describe(status: &ClusterStatus, as_json: bool) -> String {
 fn report_style() -> ReportStyle {
     let is_terminal = io::stdout().is_terminal();
     let columns = terminal_size().filter(|_| is_terminal).map_or(COLUMNS_MIN, |(Width(columns), _)| columns.into());
-    let has_colours = is_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    ReportStyle { columns: columns.max(COLUMNS_MIN), has_colours }
+    let has_colors = is_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+    ReportStyle { columns: columns.max(COLUMNS_MIN), has_colors }
 }
 
 /// Refreshes the status until `q`, a signal, or standard output is closed. Fails if the first query fails. Later errors
@@ -102,7 +102,7 @@ async fn watch(client: &Client, datacenter: Option<&str>, as_json: bool) -> Comm
             status = next => text = status.map_or_else(|error| format!("{error:#}\n"), |status| describe(&status, as_json)),
             _ = signals.next() => break,
             () = wait_for_quit(&mut keys) => break,
-            () = reader_gone() => break,
+            () = stdout_closed() => break,
         }
     }
     Ok(ExitCode::SUCCESS)

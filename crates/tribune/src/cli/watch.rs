@@ -73,7 +73,7 @@ pub(super) fn run(arguments: &WatchArguments) -> CommandResult {
     let mut format = subject.output_format();
     let Some(handler) = ChildCommand::new(&arguments.child, arguments.shell) else {
         let answer = arguments.scope.query(QUERY_FAILED, question)?;
-        return succeed_with(indent_json(&format.format_answer(answer.get())?));
+        return succeed_with(indent_json(&format.format_response(answer.get())?));
     };
     let client = arguments.scope.connection.build_client()?;
     block_on(run_on_changes(&client, arguments.scope.apply_to(question), format, &handler))
@@ -117,7 +117,7 @@ async fn run_on_changes(
         };
         match change {
             Ok(answer) => {
-                let json = format.format_answer(answer.value.get())?;
+                let json = format.format_response(answer.value.get())?;
                 if handler.run(answer.index, &json, stop.next()).await?.is_break() {
                     return Ok(ExitCode::SUCCESS);
                 }

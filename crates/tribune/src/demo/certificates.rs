@@ -15,11 +15,11 @@ use super::plan::{DemoPlan, PlannedNode};
 const DAYS: u32 = 90;
 
 /// Creates a CA and a certificate for each server, and writes `ca.pem`, `<server>.pem` and `<server>-key.pem` into
-/// `folder`.
-pub(super) fn create(plan: &DemoPlan, folder: &Path) -> anyhow::Result<()> {
+/// `dir`.
+pub(super) fn create(plan: &DemoPlan, dir: &Path) -> anyhow::Result<()> {
     let name = Some("Tribune demo CA".to_owned());
     let ca = ca::create_ca(&CaRequest { days: DAYS, common_name: name, ..CaRequest::default() })?;
-    write_secret(&folder.join("ca.pem"), &ca.certificate)?;
+    write_secret(&dir.join("ca.pem"), &ca.certificate)?;
     for PlannedNode { name, datacenter, .. } in &plan.nodes {
         let request = CertificateRequest {
             days: DAYS,
@@ -27,8 +27,8 @@ pub(super) fn create(plan: &DemoPlan, folder: &Path) -> anyhow::Result<()> {
             ..CertificateRequest::new(CertificateHolder::Server, DatacenterName::new(*datacenter)?, "consul")
         };
         let pem = ca::issue_certificate(&ca, &request)?;
-        write_secret(&folder.join(format!("{name}.pem")), &pem.certificate)?;
-        write_secret(&folder.join(format!("{name}-key.pem")), &pem.key)?;
+        write_secret(&dir.join(format!("{name}.pem")), &pem.certificate)?;
+        write_secret(&dir.join(format!("{name}-key.pem")), &pem.key)?;
     }
     Ok(())
 }
@@ -51,9 +51,9 @@ mod tests {
 
     #[test]
     fn each_server_gets_its_own_certificate() {
-        let folder = tempfile::tempdir().unwrap();
-        create(&plan(3), folder.path()).unwrap();
-        let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        create(&plan(3), dir.path()).unwrap();
+        let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
         assert!(read("ca.pem").contains("BEGIN CERTIFICATE"));
         for name in ["dc1-1", "dc1-2", "dc1-3", "dc2-1"] {
             assert!(read(&format!("{name}.pem")).contains("BEGIN CERTIFICATE"));

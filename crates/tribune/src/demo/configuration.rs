@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use super::plan::{DATACENTERS, DemoPlan, PlannedInstance, PlannedNode};
 
-/// Returns the configuration of `node`, with its data and certificate in `folder`.
-pub(super) fn for_node(plan: &DemoPlan, node: &PlannedNode, folder: &Path) -> Value {
+/// Returns the configuration of `node`, with its data and certificate in `dir`.
+pub(super) fn for_node(plan: &DemoPlan, node: &PlannedNode, dir: &Path) -> Value {
     let peers = plan.servers(node.datacenter).filter(|peer| peer.name != node.name);
     let peers: Vec<String> = peers.map(|peer| format!("{}:{}", peer.address, plan.serf_lan_port)).collect();
     let others = plan.nodes.iter().filter(|other| other.datacenter != node.datacenter);
@@ -17,7 +17,7 @@ pub(super) fn for_node(plan: &DemoPlan, node: &PlannedNode, folder: &Path) -> Va
         "datacenter": node.datacenter,
         "server": true,
         "bootstrap_expect": plan.servers(node.datacenter).count(),
-        "data_dir": folder.join(&node.name).join("data"),
+        "data_dir": dir.join(&node.name).join("data"),
         "bind_addr": node.address.to_string(),
         "serf_wan": node.address.to_string(),
         "advertise_addr_wan": node.wan_address.to_string(),
@@ -34,9 +34,9 @@ pub(super) fn for_node(plan: &DemoPlan, node: &PlannedNode, folder: &Path) -> Va
         "retry_join_wan": others,
         "retry_interval_wan": "1s",
         "encrypt": node.gossip_key,
-        "ca_file": folder.join("ca.pem"),
-        "cert_file": folder.join(format!("{}.pem", node.name)),
-        "key_file": folder.join(format!("{}-key.pem", node.name)),
+        "ca_file": dir.join("ca.pem"),
+        "cert_file": dir.join(format!("{}.pem", node.name)),
+        "key_file": dir.join(format!("{}-key.pem", node.name)),
         "verify_incoming": true,
         "verify_outgoing": true,
         "verify_server_hostname": true,

@@ -43,7 +43,7 @@ impl DemoInstance {
         if !self.is_running() {
             let listener = TcpListener::bind(self.address).await?;
             let greeting = self.greeting.clone();
-            let serve = move |stream, _| timeout(CLIENT_WAIT, answer_request(stream, greeting.clone()));
+            let serve = move |stream, _| timeout(CLIENT_WAIT, serve_request(stream, greeting.clone()));
             self.running.spawn(accept_connections(listener, CONNECTIONS_MAX, serve));
         }
         Ok(())
@@ -77,7 +77,7 @@ pub(super) async fn accept_connections<F>(
 }
 
 /// Responds to one request, regardless of its method and path.
-async fn answer_request(mut stream: TcpStream, greeting: Arc<str>) -> io::Result<()> {
+async fn serve_request(mut stream: TcpStream, greeting: Arc<str>) -> io::Result<()> {
     let mut request = Vec::new();
     while !request.windows(4).any(|end| end == b"\r\n\r\n") {
         if request.len() > REQUEST_BYTES_MAX || stream.read_buf(&mut request).await? == 0 {
@@ -97,7 +97,7 @@ pub(super) mod tests {
     use super::*;
 
     /// Response timeout on a busy machine.
-    const ANSWER_MAX: Duration = Duration::from_secs(30);
+    const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Returns the whole response from an address, or an empty string if the connection fails or breaks.
     pub(in crate::demo) async fn fetch(address: SocketAddr) -> String {
@@ -108,7 +108,7 @@ pub(super) mod tests {
             stream.read_to_string(&mut answer).await
         };
         // The bytes received so far are the response.
-        let _ = timeout(ANSWER_MAX, exchange).await.unwrap();
+        let _ = timeout(RESPONSE_TIMEOUT, exchange).await.unwrap();
         answer
     }
 

@@ -29,10 +29,10 @@ pub(super) struct AgentProcess {
 
 impl AgentProcess {
     /// Writes the agent's configuration without starting it.
-    pub(super) fn new(name: &str, folder: &Path, configuration: &Value) -> io::Result<Self> {
-        let file = folder.join("agent.json");
+    pub(super) fn new(name: &str, dir: &Path, configuration: &Value) -> io::Result<Self> {
+        let file = dir.join("agent.json");
         std::fs::write(&file, format!("{configuration:#}\n"))?;
-        Ok(Self { name: name.to_owned(), configuration: file, log: folder.join("agent.log"), child: None })
+        Ok(Self { name: name.to_owned(), configuration: file, log: dir.join("agent.log"), child: None })
     }
 
     /// Starts the agent and appends its output to its log file.
@@ -127,13 +127,13 @@ mod tests {
 
     #[test]
     fn log_tail_returns_the_last_lines() {
-        let folder = tempfile::tempdir().unwrap();
-        let process = AgentProcess::new("dc1-1", folder.path(), &serde_json::json!({"server": true})).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let process = AgentProcess::new("dc1-1", dir.path(), &serde_json::json!({"server": true})).unwrap();
         assert!(process.last_lines(2).is_err());
-        std::fs::write(folder.path().join("agent.log"), "one\ntwo\nthree\n").unwrap();
+        std::fs::write(dir.path().join("agent.log"), "one\ntwo\nthree\n").unwrap();
         assert_eq!(process.last_lines(2).unwrap(), ["two", "three"]);
         assert_eq!(process.last_lines(9).unwrap().len(), 3);
-        let written = std::fs::read_to_string(folder.path().join("agent.json")).unwrap();
+        let written = std::fs::read_to_string(dir.path().join("agent.json")).unwrap();
         assert_eq!(written, "{\n  \"server\": true\n}\n");
     }
 }

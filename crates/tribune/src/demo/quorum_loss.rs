@@ -21,7 +21,7 @@ pub(super) async fn kill_quorum(demo: &mut RunningDemo) -> anyhow::Result<()> {
     let others = demo.plan.servers(FIRST).filter(|node| node.name != survivor.name);
     let killed: Vec<String> = others.map(|node| node.name.clone()).collect();
     if killed.is_empty() {
-        demo.screen.trouble(FIRST, "has only one server; restart the demo with -servers=3");
+        demo.screen.problem(FIRST, "has only one server; restart the demo with -servers=3");
         return Ok(());
     }
     for name in &killed {
@@ -66,14 +66,14 @@ async fn wait_for_removal(demo: &mut RunningDemo, survivor: &PlannedNode) -> any
 }
 
 async fn register_without_leader(demo: &mut RunningDemo, survivor: &PlannedNode) -> anyhow::Result<()> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let name = dns_name(NEW_SERVICE, None);
     let service = ServiceDefinition { name: NEW_SERVICE.to_owned(), port: NEW_PORT, ..Default::default() };
     survivor.client.register_service(&service).await?;
     let mut waited = None;
-    while waited.is_none() && began.elapsed() < STEP_TIMEOUT {
+    while waited.is_none() && started_at.elapsed() < STEP_TIMEOUT {
         let found = dns_client::query_srv(survivor.dns, &name, REQUEST_TIMEOUT).await;
-        waited = found.is_ok_and(|found| found.ports == [NEW_PORT]).then(|| began.elapsed());
+        waited = found.is_ok_and(|found| found.ports == [NEW_PORT]).then(|| started_at.elapsed());
         demo.refresh_view().await?;
     }
     let came = format!("registered {NEW_SERVICE} without a leader: {name} {}", on_ports(&[NEW_PORT]));

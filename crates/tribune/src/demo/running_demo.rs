@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 
 use super::certificates;
 use super::configuration;
-use super::folder::DemoFolder;
+use super::dir::DemoDir;
 use super::instance::DemoInstance;
 use super::link::DemoLink;
 use super::plan::{DATACENTERS, DemoPlan, PlannedNode};
@@ -34,17 +34,17 @@ pub(super) struct RunningDemo {
     pub(super) shows_events: bool,
     /// The unexpected results so far.
     pub(super) problems: Vec<String>,
-    pub(super) began: Instant,
+    pub(super) started_at: Instant,
     processes: Vec<AgentProcess>,
     /// Declared last so that they are dropped last, because agents use both until they exit.
-    _folder: DemoFolder,
+    _dir: DemoDir,
     _claim: DemoClaim,
 }
 
 impl RunningDemo {
     /// Sets up and starts everything, without waiting for readiness.
     pub(super) async fn start(servers: u8, mut screen: Screen) -> anyhow::Result<Self> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         has_loopback_network()?;
         let claim = DemoClaim::take().context("failed to allocate addresses for the demo's agents")?;
         let mut ports = PortAllocator::default();
@@ -52,8 +52,8 @@ impl RunningDemo {
             .context("failed to allocate ports for the demo's agents")?;
         let names: Vec<&str> = plan.nodes.iter().map(|node| node.name.as_str()).collect();
         screen.done("starting", &format!("agents {}", format_list(&names)), None);
-        let folder = DemoFolder::new().context("failed to create the demo's temporary directory")?;
-        certificates::create(&plan, folder.path())?;
+        let dir = DemoDir::new().context("failed to create the demo's temporary directory")?;
+        certificates::create(&plan, dir.path())?;
         let mut instances = Vec::new();
         for node in &plan.nodes {
             for planned in &node.instances {
@@ -66,9 +66,9 @@ impl RunningDemo {
         let link = DemoLink::open(&plan).await.context("failed to set up the link between the datacenters")?;
         let mut processes = Vec::new();
         for node in &plan.nodes {
-            let home = folder.path().join(&node.name);
+            let home = dir.path().join(&node.name);
             std::fs::create_dir(&home)?;
-            let configuration = configuration::for_node(&plan, node, folder.path());
+            let configuration = configuration::for_node(&plan, node, dir.path());
             let mut process = AgentProcess::new(&node.name, &home, &configuration)?;
             process.start().with_context(|| format!("failed to start agent {}", node.name))?;
             processes.push(process);
@@ -83,9 +83,9 @@ impl RunningDemo {
             instances,
             shows_events: false,
             problems,
-            began,
+            started_at,
             processes,
-            _folder: folder,
+            _dir: dir,
             _claim: claim,
         })
     }
@@ -135,17 +135,17 @@ impl RunningDemo {
         limit: Duration,
         is_so: impl Fn(&DemoPlan, &DemoView) -> bool,
     ) -> anyhow::Result<Option<Duration>> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             let next = tokio::time::Instant::now() + TICK;
             self.refresh_view().await?;
             if is_so(&self.plan, &self.view) {
-                return Ok(Some(began.elapsed()));
+                return Ok(Some(started_at.elapsed()));
             }
-            if began.elapsed() > limit {
+            if started_at.elapsed() > limit {
                 return Ok(None);
             }
-            self.screen.waiting(what, began.elapsed());
+            self.screen.waiting(what, started_at.elapsed());
             tokio::time::sleep_until(next).await;
         }
     }
@@ -163,7 +163,7 @@ impl RunningDemo {
         if is_right {
             self.screen.done(subject, text, took);
         } else {
-            self.screen.trouble(subject, text);
+            self.screen.problem(subject, text);
             self.problems.push(format!("{subject}: {text}"));
         }
     }

@@ -20,7 +20,7 @@ const TIME_WIDTH: usize = 10;
 #[derive(Debug)]
 pub(super) struct Screen {
     is_terminal: bool,
-    colours: bool,
+    colors: bool,
     /// Whether the progress line is currently displayed.
     is_waiting: bool,
     /// Whether the reader has closed standard output.
@@ -30,8 +30,8 @@ pub(super) struct Screen {
 impl Screen {
     pub(super) fn new() -> Self {
         let is_terminal = io::stdout().is_terminal();
-        let colours = is_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        Self { is_terminal, colours, is_waiting: false, is_unread: false }
+        let colors = is_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        Self { is_terminal, colors, is_waiting: false, is_unread: false }
     }
 
     /// Prints plain text, which may have several lines.
@@ -42,13 +42,13 @@ impl Screen {
 
     /// Prints a heading.
     pub(super) fn heading(&mut self, text: &str) {
-        let text = self.coloured(BOLD, text);
+        let text = self.colored(BOLD, text);
         self.text(&format!("\n{text}"));
     }
 
     /// Prints a successful step and its duration.
     pub(super) fn done(&mut self, subject: &str, text: &str, took: Option<Duration>) {
-        let subject = self.coloured(GREEN, &format!("{subject:SUBJECT_WIDTH$}"));
+        let subject = self.colored(GREEN, &format!("{subject:SUBJECT_WIDTH$}"));
         let took = took.map(|took| format!("{:>TIME_WIDTH$}", format_duration(took)));
         self.two_columns(&subject, text, took.as_deref());
     }
@@ -56,13 +56,13 @@ impl Screen {
     /// Prints an observed event with the current time.
     pub(super) fn event(&mut self, text: &str) {
         let now = jiff::Zoned::now().strftime("%H:%M:%S").to_string();
-        let now = self.coloured(DIM, &format!("{now:SUBJECT_WIDTH$}"));
+        let now = self.colored(DIM, &format!("{now:SUBJECT_WIDTH$}"));
         self.two_columns(&now, text, None);
     }
 
     /// Prints an unexpected result.
-    pub(super) fn trouble(&mut self, subject: &str, text: &str) {
-        let subject = self.coloured(YELLOW, &format!("{subject:SUBJECT_WIDTH$}"));
+    pub(super) fn problem(&mut self, subject: &str, text: &str) {
+        let subject = self.colored(YELLOW, &format!("{subject:SUBJECT_WIDTH$}"));
         self.two_columns(&subject, text, None);
     }
 
@@ -71,7 +71,7 @@ impl Screen {
         let width = if time.is_some() { TEXT_WIDTH } else { TEXT_WIDTH + 1 + TIME_WIDTH };
         let mut lines = wrap_text(text, width);
         if let (Some(last), Some(time)) = (lines.last_mut(), time) {
-            *last = format!("{last:TEXT_WIDTH$} {}", self.coloured(BOLD, time));
+            *last = format!("{last:TEXT_WIDTH$} {}", self.colored(BOLD, time));
         }
         let indent = " ".repeat(2 + SUBJECT_WIDTH + 1);
         self.text(&format!("  {subject} {}", lines.join(&format!("\n{indent}"))));
@@ -97,8 +97,8 @@ impl Screen {
         self.is_unread |= out.write_all(text.as_bytes()).and_then(|()| out.flush()).is_err();
     }
 
-    fn coloured(&self, colour: &str, text: &str) -> String {
-        if self.colours { format!("\x1b[{colour}m{text}\x1b[0m") } else { text.to_owned() }
+    fn colored(&self, color: &str, text: &str) -> String {
+        if self.colors { format!("\x1b[{color}m{text}\x1b[0m") } else { text.to_owned() }
     }
 }
 
@@ -165,9 +165,9 @@ mod tests {
 
     #[test]
     fn colors_require_a_terminal() {
-        let screen = Screen { is_terminal: false, colours: false, is_waiting: false, is_unread: false };
-        assert_eq!(screen.coloured(BOLD, "x"), "x");
-        let screen = Screen { colours: true, ..screen };
-        assert_eq!(screen.coloured(BOLD, "x"), "\x1b[1mx\x1b[0m");
+        let screen = Screen { is_terminal: false, colors: false, is_waiting: false, is_unread: false };
+        assert_eq!(screen.colored(BOLD, "x"), "x");
+        let screen = Screen { colors: true, ..screen };
+        assert_eq!(screen.colored(BOLD, "x"), "\x1b[1mx\x1b[0m");
     }
 }

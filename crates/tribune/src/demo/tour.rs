@@ -40,7 +40,7 @@ const SECOND: &str = DATACENTERS[1];
 /// A query for the instances of a service.
 type InstancesQuery = ApiQuery<Vec<HealthEntry>>;
 /// A query's result and latency.
-type TimedAnswer = (Result<ApiQueryResponse<Vec<HealthEntry>>, Error>, Duration);
+type TimedResponse = (Result<ApiQueryResponse<Vec<HealthEntry>>, Error>, Duration);
 
 /// A readiness condition: its name, and a function that describes it once it is met.
 type Milestone = (&'static str, fn(&DemoPlan, &DemoView) -> Option<String>);
@@ -78,19 +78,23 @@ fn describe_cluster(plan: &DemoPlan, view: &DemoView, datacenter: &'static str) 
 pub(super) async fn wait_until_ready(demo: &mut RunningDemo) -> anyhow::Result<()> {
     let mut missing = MILESTONES.to_vec();
     while !missing.is_empty() {
-        let left = READY_TIMEOUT.saturating_sub(demo.began.elapsed());
+        let left = READY_TIMEOUT.saturating_sub(demo.started_at.elapsed());
         let names: Vec<&str> = missing.iter().map(|(name, _)| *name).collect();
         let some = missing.clone();
         let any = move |plan: &DemoPlan, view: &DemoView| some.iter().any(|(_, seen)| seen(plan, view).is_some());
         let waited = demo.wait_until(&format!("waiting for {}", format_list(&names)), left, any).await?;
         if waited.is_none() {
             demo.show_logs();
-            bail!("not ready after {}: {} still missing", format_duration(demo.began.elapsed()), format_list(&names));
+            bail!(
+                "not ready after {}: {} still missing",
+                format_duration(demo.started_at.elapsed()),
+                format_list(&names)
+            );
         }
         missing.retain(|(name, seen)| {
             let text = seen(&demo.plan, &demo.view);
             if let Some(text) = &text {
-                demo.screen.done(name, text, Some(demo.began.elapsed()));
+                demo.screen.done(name, text, Some(demo.started_at.elapsed()));
             }
             text.is_none()
         });
@@ -119,39 +123,39 @@ async fn query_services(demo: &mut RunningDemo) {
     let webs = expected_count(demo, WEB, FIRST);
     let billings = expected_count(demo, BILLING, SECOND);
     let answer = query_until_count(&agent, &healthy(WEB), webs).await;
-    report_answer(demo, "HTTP", &format!("web in {FIRST}"), answer, webs);
+    report_response(demo, "HTTP", &format!("web in {FIRST}"), answer, webs);
     check_dns(demo, BILLING, SECOND).await;
     let answer = query_until_count(&agent, &healthy(BILLING).datacenter(SECOND), billings).await;
-    report_answer(demo, "HTTP", &format!("billing in {SECOND}"), answer, billings);
+    report_response(demo, "HTTP", &format!("billing in {SECOND}"), answer, billings);
     let there = demo.plan.servers(SECOND).next().map(|node| node.client.clone());
     if let Some(there) = there {
         let answer = query_until_count(&there, &healthy(WEB).datacenter(FIRST), webs).await;
-        report_answer(demo, "HTTP", &format!("web in {FIRST}, queried from {SECOND}"), answer, webs);
+        report_response(demo, "HTTP", &format!("web in {FIRST}, queried from {SECOND}"), answer, webs);
     }
     let query = healthy(BILLING).datacenter(SECOND).cached();
     // The first query fills the cache if it is still empty.
     let _ = query_until_count(&agent, &query, billings).await;
     let answer = query_until_count(&agent, &query, billings).await;
-    report_answer(demo, "HTTP cached", &format!("billing in {SECOND}"), answer, billings);
+    report_response(demo, "HTTP cached", &format!("billing in {SECOND}"), answer, billings);
 }
 
 fn healthy(service: &str) -> InstancesQuery {
     health::service(service).passing()
 }
 
-async fn query_timed(agent: &Client, query: &InstancesQuery) -> TimedAnswer {
-    let began = Instant::now();
-    (agent.query(query).await, began.elapsed())
+async fn query_timed(agent: &Client, query: &InstancesQuery) -> TimedResponse {
+    let started_at = Instant::now();
+    (agent.query(query).await, started_at.elapsed())
 }
 
 /// Repeats a query until it returns the expected number of instances, because a check that fails on a busy machine soon
 /// passes again. Returns the last result on timeout.
-async fn query_until_count(agent: &Client, query: &InstancesQuery, expected: usize) -> TimedAnswer {
-    let began = Instant::now();
+async fn query_until_count(agent: &Client, query: &InstancesQuery, expected: usize) -> TimedResponse {
+    let started_at = Instant::now();
     loop {
         let (answer, took) = query_timed(agent, query).await;
         let is_found = answer.as_ref().is_ok_and(|answer| answer.value.len() == expected);
-        if is_found || began.elapsed() > STEP_TIMEOUT {
+        if is_found || started_at.elapsed() > STEP_TIMEOUT {
             return (answer, took);
         }
         tokio::time::sleep(PAUSE).await;
@@ -162,7 +166,7 @@ fn expected_count(demo: &RunningDemo, service: &str, datacenter: &str) -> usize 
     demo.plan.service_ports(service, datacenter).len()
 }
 
-fn report_answer(demo: &mut RunningDemo, subject: &str, what: &str, (answer, took): TimedAnswer, expected: usize) {
+fn report_response(demo: &mut RunningDemo, subject: &str, what: &str, (answer, took): TimedResponse, expected: usize) {
     let (is_right, text) = match answer {
         Ok(answer) => {
             let age = answer.cache_age.map(|age| format!(", from the cache, {} s old", age.as_secs()));
@@ -272,10 +276,10 @@ async fn next_change(
     mut changes: Watch<Vec<HealthEntry>>,
     before: anyhow::Result<usize>,
 ) -> anyhow::Result<(usize, Duration)> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let change = next_count(&mut changes, Some(before?));
     let count = tokio::time::timeout(STEP_TIMEOUT, change).await.context("timed out")??;
-    Ok((count, began.elapsed()))
+    Ok((count, started_at.elapsed()))
 }
 
 async fn next_count(changes: &mut Watch<Vec<HealthEntry>>, before: Option<usize>) -> anyhow::Result<usize> {
@@ -310,12 +314,12 @@ async fn cut_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
     demo.wait_until("waiting for the cached response to age", CUT_WAIT, |_, _| false).await?;
     let query = healthy(BILLING).datacenter(SECOND).cached_if_error(STALE_MAX);
     let answer = query_timed(&agent, &query).await;
-    report_answer(demo, "HTTP cached", &format!("billing in {SECOND}"), answer, expected);
+    report_response(demo, "HTTP cached", &format!("billing in {SECOND}"), answer, expected);
     Ok(())
 }
 
 /// Repeats a query that is expected to fail until it completes within the limit. Returns the last result regardless.
-async fn query_until_failure(agent: &Client, query: &InstancesQuery) -> TimedAnswer {
+async fn query_until_failure(agent: &Client, query: &InstancesQuery) -> TimedResponse {
     let mut last = query_timed(agent, query).await;
     for _ in 1..FAILURES {
         if last.1 <= FAILURE_MAX {
@@ -329,16 +333,16 @@ async fn query_until_failure(agent: &Client, query: &InstancesQuery) -> TimedAns
 async fn heal_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
     demo.link.heal();
     demo.screen.heading(&format!("The link between {FIRST} and {SECOND} is restored"));
-    let began = Instant::now();
+    let started_at = Instant::now();
     let agent = demo.first_running_node().client.clone();
     let answered = loop {
         if agent.query(&healthy(BILLING).datacenter(SECOND)).await.is_ok() {
-            break Some(began.elapsed());
+            break Some(started_at.elapsed());
         }
-        if began.elapsed() > STEP_TIMEOUT {
+        if started_at.elapsed() > STEP_TIMEOUT {
             break None;
         }
-        demo.screen.waiting(&format!("waiting for {SECOND}"), began.elapsed());
+        demo.screen.waiting(&format!("waiting for {SECOND}"), started_at.elapsed());
         tokio::time::sleep(PAUSE).await;
     };
     let came = format!("?dc={SECOND} responds again");
@@ -346,7 +350,7 @@ async fn heal_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
     report_wait(demo, "HTTP", answered, &came, &missing);
     let what = "waiting for the datacenters to reconnect";
     let joined = demo.wait_until(what, STEP_TIMEOUT, |_, view| view.is_joined()).await?;
-    let took = joined.map(|_| began.elapsed());
+    let took = joined.map(|_| started_at.elapsed());
     report_wait(demo, "federation", took, "the datacenters have reconnected", "still disconnected");
     Ok(())
 }
@@ -364,7 +368,7 @@ pub(super) async fn kill_leader(demo: &mut RunningDemo) -> anyhow::Result<()> {
     if demo.plan.servers(FIRST).count() > 1 {
         wait_for_successor(demo, &killed).await?;
     } else {
-        demo.screen.trouble(FIRST, "has no other server to take over");
+        demo.screen.problem(FIRST, "has no other server to take over");
     }
     demo.process(&killed)?.start()?;
     let name = dns_name(WEB, None);
@@ -402,7 +406,7 @@ pub(super) fn ports_on(demo: &RunningDemo, server: &str) -> Vec<u16> {
 
 /// Waits for a new leader while counting successful DNS lookups, then until the killed server is marked as failed.
 async fn wait_for_successor(demo: &mut RunningDemo, killed: &str) -> anyhow::Result<()> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let looks = Cell::new(0);
     let answers = Cell::new(0);
     let name = dns_name(WEB, None);
@@ -423,6 +427,6 @@ async fn wait_for_successor(demo: &mut RunningDemo, killed: &str) -> anyhow::Res
     let waited = demo.wait_until(&format!("waiting for {killed} to be marked as failed"), STEP_TIMEOUT, is_so).await?;
     let came = format!("{killed} is marked as failed: its instance is gone from {name}");
     let missing = format!("the instance on {killed} is still in {name}");
-    report_wait(demo, "DNS", waited.map(|_| began.elapsed()), &came, &missing);
+    report_wait(demo, "DNS", waited.map(|_| started_at.elapsed()), &came, &missing);
     Ok(())
 }

@@ -140,7 +140,7 @@ async fn query_datacenter(plan: &DemoPlan, datacenter: &'static str, running: Ve
     let mut view = DemoView::default();
     let Some(first) = running.first() else { return view };
     let leaders = join_all(running.iter().map(|node| query_leader(&node.client)));
-    let names = asked_names(datacenter);
+    let names = queried_names(datacenter);
     let names_ref = &names;
     let answers = join_all(names_ref.iter().map(|name| dns_client::query_srv(first.dns, name, REQUEST_TIMEOUT)));
     let (leaders, answers, lan, wan) = tokio::join!(
@@ -178,7 +178,7 @@ fn majority_leader<'a>(plan: &'a DemoPlan, datacenter: &str, named: &[Option<Soc
 }
 
 /// Returns the names to look up in a datacenter: its own service and, in the first, the second's exclusive service.
-fn asked_names(datacenter: &str) -> Vec<String> {
+fn queried_names(datacenter: &str) -> Vec<String> {
     let own = dns_name(WEB, None);
     if datacenter == DATACENTERS[0] { vec![own, dns_name(BILLING, Some(DATACENTERS[1]))] } else { vec![own] }
 }

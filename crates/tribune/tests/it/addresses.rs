@@ -10,15 +10,15 @@ use tokio::time::timeout;
 use crate::daemon::{get, json, put, start};
 
 /// Timeout for one response on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A query for the address of `one.node.consul`.
 const QUESTION: &[u8] = b"\0\x07\0\0\0\x01\0\0\0\0\0\0\x03one\x04node\x06consul\0\0\x01\0\x01";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_ignore_a_leading_slash() {
-    let folder = tempfile::tempdir().unwrap();
-    let daemon = start(folder.path(), "").await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let daemon = start(dir.path(), "").await.unwrap();
     put(daemon.http_addresses[0], "/v1/kv/app/limit", "1").await;
     let address = format!("-http-addr=:{}", daemon.http_addresses[0].port());
     for subject in ["-type=key -key=/app/limit", "-type=keyprefix -prefix=/ap", "-type=keyprefix -prefix=/"] {
@@ -36,10 +36,10 @@ async fn wildcards_cover_both_ip_versions() {
         return eprintln!("skipped: this host has no IPv6");
     };
     for (written, ports) in [("0.0.0.0", ""), ("::", ""), ("0.0.0.0 ::", &*format!("http = {}", free.port()))] {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let more =
             format!("client_addr = {written:?} ports {{ {ports} }} serf_lan = \"0.0.0.0\" advertise_addr = \"::1\"");
-        let daemon = start(folder.path(), &more).await.unwrap();
+        let daemon = start(dir.path(), &more).await.unwrap();
         let http = daemon.http_addresses[0].port();
         let dns = &daemon.dns_addresses;
         for (ip, dns) in [(IpAddr::from(Ipv4Addr::LOCALHOST), dns[0]), (Ipv6Addr::LOCALHOST.into(), dns[dns.len() - 1])]
@@ -47,7 +47,7 @@ async fn wildcards_cover_both_ip_versions() {
             assert!(get((ip, http).into(), "/v1/agent/self").await.starts_with("HTTP/1.1 200"), "{written} at {ip}");
             let socket = UdpSocket::bind((ip, 0)).await.unwrap();
             socket.send_to(QUESTION, (ip, dns.port())).await.unwrap();
-            timeout(PATIENCE, socket.recv(&mut [0; 512])).await.unwrap().unwrap();
+            timeout(TEST_TIMEOUT, socket.recv(&mut [0; 512])).await.unwrap().unwrap();
         }
         let itself = json((Ipv4Addr::LOCALHOST, http).into(), "/v1/agent/self").await;
         let gossip = format!("[::1]:{}", itself["Member"]["Port"]);

@@ -14,7 +14,7 @@ use tribune_agent::logging::LogHandle;
 use tribune_net::ca::{self, CaRequest, CertificateHolder, CertificateRequest};
 
 /// Timeout for fast operations on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A development node on ports of the system's choice.
 pub(crate) struct Node {
@@ -25,7 +25,7 @@ pub(crate) struct Node {
 
 /// The output of a command.
 #[derive(Debug)]
-pub(crate) struct Said {
+pub(crate) struct CliOutput {
     pub(crate) code: i32,
     pub(crate) out: String,
     pub(crate) err: String,
@@ -58,8 +58,8 @@ impl Node {
         command
     }
 
-    pub(crate) fn run(&self, line: &str) -> Said {
-        Said::from(self.command(line).output().unwrap())
+    pub(crate) fn run(&self, line: &str) -> CliOutput {
+        CliOutput::from(self.command(line).output().unwrap())
     }
 
     /// Sends a request for which there is no command, and returns the body of the response.
@@ -73,14 +73,14 @@ impl Node {
     }
 
     /// Repeats the command until its output satisfies `awaited`.
-    pub(crate) fn until(&self, line: &str, awaited: impl Fn(&Said) -> bool) -> Said {
+    pub(crate) fn until(&self, line: &str, awaited: impl Fn(&CliOutput) -> bool) -> CliOutput {
         let began = Instant::now();
         loop {
             let said = self.run(line);
             if awaited(&said) {
                 return said;
             }
-            assert!(began.elapsed() < PATIENCE, "{line}: {said:?}");
+            assert!(began.elapsed() < TEST_TIMEOUT, "{line}: {said:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -100,7 +100,7 @@ impl Drop for Node {
     }
 }
 
-impl From<Output> for Said {
+impl From<Output> for CliOutput {
     fn from(output: Output) -> Self {
         Self {
             code: output.status.code().unwrap(),
@@ -110,8 +110,8 @@ impl From<Output> for Said {
     }
 }
 
-pub(crate) fn write(folder: &Path, name: &str, text: &str) -> String {
-    let file = folder.join(name);
+pub(crate) fn write(dir: &Path, name: &str, text: &str) -> String {
+    let file = dir.join(name);
     std::fs::write(&file, text).unwrap();
     file.display().to_string()
 }
@@ -141,14 +141,14 @@ fn read_commands_match_consuls_output() {
 #[test]
 fn snapshot_save_writes_only_to_its_destination() {
     let node = Node::start();
-    let folder = tempfile::tempdir().unwrap();
-    let at = |name: &str| folder.path().join(name).display().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name).display().to_string();
     let output = node.command("snapshot save -").output().unwrap();
     assert!(output.status.success() && output.stderr.starts_with(b"Saved and verified snapshot to index "));
     std::fs::write(at("saved"), &output.stdout).unwrap();
     assert!(node.run(&format!("snapshot inspect {}", at("saved"))).out.contains("Index"));
 
-    nix::unistd::mkfifo(folder.path().join("pipe").as_path(), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    nix::unistd::mkfifo(dir.path().join("pipe").as_path(), nix::sys::stat::Mode::S_IRWXU).unwrap();
     let saving = node.command(&format!("snapshot save {}", at("pipe"))).stderr(Stdio::piped()).spawn().unwrap();
     assert!(!std::fs::read(at("pipe")).unwrap().is_empty());
     assert!(saving.wait_with_output().unwrap().status.success());
@@ -232,7 +232,7 @@ fn wait(program: &mut Child) -> ExitStatus {
         if let Some(status) = program.try_wait().unwrap() {
             return status;
         }
-        if began.elapsed() > PATIENCE {
+        if began.elapsed() > TEST_TIMEOUT {
             program.kill().unwrap();
         }
         std::thread::sleep(Duration::from_millis(20));
@@ -249,13 +249,13 @@ fn failed_join_reports_the_address_once() {
 
 #[test]
 fn wan_join_detects_a_consul_server() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let ca = ca::create_ca(&CaRequest::default()).unwrap();
     let dc1 = tribune_core::DatacenterName::new("dc1").unwrap();
     let own = ca::issue_certificate(&ca, &CertificateRequest::new(CertificateHolder::Server, dc1, "consul"));
     let own = own.unwrap();
     let files = [("ca_file", &ca.certificate), ("cert_file", &own.certificate), ("key_file", &own.key)];
-    let keys = files.map(|(key, text)| format!("{key} = {:?}", write(folder.path(), key, text)));
+    let keys = files.map(|(key, text)| format!("{key} = {:?}", write(dir.path(), key, text)));
     let node = Node::start_with(&keys.join(" "));
 
     // The fake server responds to Consul's ping and closes any other connection.
@@ -306,9 +306,9 @@ fn service_event_is_not_delivered_to_later_registrations() {
 #[test]
 fn services_are_registered_and_deregistered_by_files_and_flags() {
     let node = Node::start();
-    let folder = tempfile::tempdir().unwrap();
-    let json = write(folder.path(), "web.json", r#"{"service": {"name": "web", "id": "w1", "tags": ["b", "a"]}}"#);
-    let hcl = write(folder.path(), "two.hcl", "services { name = \"x1\" }\nservices { name = \"x2\" }\n");
+    let dir = tempfile::tempdir().unwrap();
+    let json = write(dir.path(), "web.json", r#"{"service": {"name": "web", "id": "w1", "tags": ["b", "a"]}}"#);
+    let hcl = write(dir.path(), "two.hcl", "services { name = \"x1\" }\nservices { name = \"x2\" }\n");
     node.check(
         &format!("services register {json} {hcl}"),
         0,
@@ -364,8 +364,8 @@ fn watch_prints_once_or_runs_a_handler_on_each_change() {
     node.check("watch -type=event -name=a", 0, "[]\n", "");
     node.check("watch -type=services -shell=false false", 1, "", "Error executing handler: exit status 1");
 
-    let folder = tempfile::tempdir().unwrap();
-    let seen = folder.path().join("seen");
+    let dir = tempfile::tempdir().unwrap();
+    let seen = dir.path().join("seen");
     let script = format!("(echo $CONSUL_INDEX; cat) >> {}", seen.display());
     let mut watch =
         node.command("watch -type=services sh -c").arg(format!("'{script}'")).stdout(Stdio::null()).spawn().unwrap();
@@ -376,7 +376,7 @@ fn watch_prints_once_or_runs_a_handler_on_each_change() {
             if text.lines().count() >= count {
                 return text;
             }
-            assert!(began.elapsed() < PATIENCE, "{text:?}");
+            assert!(began.elapsed() < TEST_TIMEOUT, "{text:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
     };
@@ -409,10 +409,10 @@ fn leave_waits_for_shutdown_and_later_commands_fail() {
     assert!(node.run("members").out.contains("alive"));
     assert!(leave.try_wait().unwrap().is_none(), "the command returned before the agent had left");
     allow.send(()).unwrap();
-    let said = Said::from(leave.wait_with_output().unwrap());
+    let said = CliOutput::from(leave.wait_with_output().unwrap());
     assert_eq!((said.code, said.out.as_str()), (0, "Graceful leave complete\n"), "{said:?}");
     // It has left by then, so nothing is waited for before the next command.
-    let said = Said::from(
+    let said = CliOutput::from(
         Command::new(env!("CARGO_BIN_EXE_tribune")).args(["members", "-http-addr", &address]).output().unwrap(),
     );
     assert_eq!(said.code, 1);
@@ -426,8 +426,9 @@ fn leave_waits_for_shutdown_and_later_commands_fail() {
 
 #[test]
 fn offline_commands_work_without_an_agent() {
-    let run =
-        |line: &str| Said::from(Command::new(env!("CARGO_BIN_EXE_tribune")).args(line.split(' ')).output().unwrap());
+    let run = |line: &str| {
+        CliOutput::from(Command::new(env!("CARGO_BIN_EXE_tribune")).args(line.split(' ')).output().unwrap())
+    };
     let key = run("keygen");
     assert_eq!((key.code, key.out.len()), (0, 45), "32 bytes in base64 and a line feed: {key:?}");
     assert_ne!(key.out, run("keygen").out);
@@ -456,7 +457,7 @@ fn offline_commands_work_without_an_agent() {
 #[test]
 fn kv_commands_put_get_export_import_and_delete() {
     let node = Node::start();
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     node.check("kv put app/a 1", 0, "Success! Data written to: app/a\n", "");
     node.check("kv put offset -1", 0, "Success! Data written to: offset\n", "");
     node.check("kv get offset", 0, "-1\n", "");
@@ -473,7 +474,7 @@ fn kv_commands_put_get_export_import_and_delete() {
     node.check("kv put -acquire app/a 2", 1, "", "Error! Missing -session");
     let exported = node.run("kv export app/");
     assert!(exported.out.contains("\n\t\t\"flags\": 7,\n\t\t\"value\": \"eA==\"\n"), "{exported:?}");
-    let file = write(folder.path(), "keys.json", &exported.out);
+    let file = write(dir.path(), "keys.json", &exported.out);
     node.check("kv delete -recurse app/", 0, "Success! Deleted keys with prefix: app/\n", "");
     node.check(&format!("kv import -prefix=copy/ @{file}"), 0, "Imported: copy/app/a\nImported: copy/app/b/c\n", "");
     node.check("kv delete copy/app/a", 0, "Success! Deleted key: copy/app/a\n", "");
@@ -485,10 +486,10 @@ fn kv_commands_put_get_export_import_and_delete() {
 #[test]
 fn a_program_runs_while_the_lock_is_held() {
     let node = Node::start();
-    let folder = tempfile::tempdir().unwrap();
-    let log = folder.path().join("log");
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("log");
     let script = write(
-        folder.path(),
+        dir.path(),
         "work.sh",
         &format!("echo begin >> {0}; sleep 0.2; test $CONSUL_LOCK_HELD && echo end >> {0}", log.display()),
     );
@@ -562,7 +563,7 @@ fn empty_variables_and_flags_count_as_unset() {
     ] {
         command.env(format!("CONSUL_{name}"), "");
     }
-    let said = Said::from(command.output().unwrap());
+    let said = CliOutput::from(command.output().unwrap());
     assert_eq!((said.code, said.out.as_str()), (0, "dc1\n"), "{said:?}");
     // Behind these flags the variables still count, of which one names the node.
     node.check("catalog datacenters -http-addr= -token= -token-file= -ca-file= -client-cert=", 0, "dc1\n", "");
@@ -571,7 +572,7 @@ fn empty_variables_and_flags_count_as_unset() {
 #[test]
 fn usage_errors_have_specific_exit_codes() {
     let code = |words: &[&str]| {
-        let said = Said::from(Command::new(env!("CARGO_BIN_EXE_tribune")).args(words).output().unwrap());
+        let said = CliOutput::from(Command::new(env!("CARGO_BIN_EXE_tribune")).args(words).output().unwrap());
         assert!(!said.err.is_empty() && said.out.is_empty(), "{said:?}");
         said.code
     };

@@ -8,8 +8,8 @@ use tribune_core::DatacenterName;
 use tribune_net::ca::{self, CaRequest, CertificateHolder, CertificateRequest};
 
 fn read(names: &[&str]) -> Settings {
-    let folder = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../configs"));
-    let files = names.iter().map(|name| ConfigSource::Path(folder.join(name))).collect();
+    let dir = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../configs"));
+    let files = names.iter().map(|name| ConfigSource::Path(dir.join(name))).collect();
     let sources = ConfigSources { files, ..ConfigSources::default() };
     let (settings, warnings) = Settings::read(&sources).unwrap();
     assert_eq!(warnings, [], "{names:?}");
@@ -38,9 +38,9 @@ fn production_server_example_loads_with_its_services() {
 #[test]
 fn federation_examples_are_consistent() {
     let [dc1, client, dc2] = ["dc1-server", "dc1-client", "dc2-server"].map(|name| {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let holder = if name.ends_with("client") { CertificateHolder::Client } else { CertificateHolder::Server };
-        let certificates = certificates(folder.path(), holder, &name[..3]);
+        let certificates = certificates(dir.path(), holder, &name[..3]);
         let example = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../configs"));
         let files = vec![ConfigSource::Path(example.join(format!("{name}.hcl"))), ConfigSource::Fragment(certificates)];
         let (settings, warnings) = Settings::read(&ConfigSources { files, ..ConfigSources::default() }).unwrap();
@@ -59,12 +59,12 @@ fn federation_examples_are_consistent() {
 }
 
 /// Makes a certificate and names its files.
-fn certificates(folder: &Path, holder: CertificateHolder, datacenter: &str) -> String {
+fn certificates(dir: &Path, holder: CertificateHolder, datacenter: &str) -> String {
     let ca = ca::create_ca(&CaRequest::default()).unwrap();
     let datacenter = DatacenterName::new(datacenter).unwrap();
     let pem = ca::issue_certificate(&ca, &CertificateRequest::new(holder, datacenter, "consul")).unwrap();
     let file = |name: &str, text: &str| {
-        let path = folder.join(name);
+        let path = dir.join(name);
         std::fs::write(&path, text).unwrap();
         path.display().to_string()
     };
@@ -77,8 +77,8 @@ fn certificates(folder: &Path, holder: CertificateHolder, datacenter: &str) -> S
 /// A file that no test reads would rot.
 #[test]
 fn every_example_configuration_is_tested() {
-    let folder = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../configs"));
-    let mut names: Vec<String> = std::fs::read_dir(folder)
+    let dir = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../configs"));
+    let mut names: Vec<String> = std::fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .filter(|name| name.ends_with(".hcl") || name.ends_with(".json"))

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/configurations");
+const FIXTURE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/configurations");
 
 /// A row of the table.
 struct Verdict {
@@ -17,26 +17,25 @@ struct Verdict {
     tribune: String,
     consul: String,
     /// Tribune's error message, or the reason why Consul rejects a file that Tribune accepts.
-    why: String,
+    reason: String,
 }
 
 fn read_verdicts() -> Vec<Verdict> {
-    let table = fs::read_to_string(Path::new(FOLDER).join("README.md")).unwrap();
+    let table = fs::read_to_string(Path::new(FIXTURE_DIR).join("README.md")).unwrap();
     let rows = table.lines().filter(|line| line.starts_with("| `"));
     rows.map(|line| {
         let mut cells = line.trim_matches('|').split(" | ").map(|cell| cell.trim().trim_matches('`').to_owned());
         let mut next = || cells.next().unwrap();
-        Verdict { file: next(), tribune: next(), consul: next(), why: next() }
+        Verdict { file: next(), tribune: next(), consul: next(), reason: next() }
     })
     .collect()
 }
 
 /// Writes the files with certificates in place of `@TLS@`, and supplies an address for those that specify none.
 fn prepare_files() -> TempDir {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let run = |line: &str| {
-        let made =
-            Command::new(env!("CARGO_BIN_EXE_tribune")).args(line.split(' ')).current_dir(folder.path()).output();
+        let made = Command::new(env!("CARGO_BIN_EXE_tribune")).args(line.split(' ')).current_dir(dir.path()).output();
         assert!(made.unwrap().status.success(), "{line}");
     };
     run("tls ca create");
@@ -46,32 +45,32 @@ fn prepare_files() -> TempDir {
         ("east-server-consul-0.pem", "server.pem"),
         ("east-server-consul-0-key.pem", "server-key.pem"),
     ] {
-        fs::rename(folder.path().join(made), folder.path().join(named)).unwrap();
+        fs::rename(dir.path().join(made), dir.path().join(named)).unwrap();
     }
-    fs::write(folder.path().join("host.json"), r#"{"advertise_addr": "10.20.0.99"}"#).unwrap();
-    let certificates = folder.path().display().to_string();
+    fs::write(dir.path().join("host.json"), r#"{"advertise_addr": "10.20.0.99"}"#).unwrap();
+    let certificates = dir.path().display().to_string();
     for verdict in read_verdicts() {
-        let text = fs::read_to_string(Path::new(FOLDER).join(&verdict.file)).unwrap();
-        fs::write(folder.path().join(verdict.file), text.replace("@TLS@", &certificates)).unwrap();
+        let text = fs::read_to_string(Path::new(FIXTURE_DIR).join(&verdict.file)).unwrap();
+        fs::write(dir.path().join(verdict.file), text.replace("@TLS@", &certificates)).unwrap();
     }
-    folder
+    dir
 }
 
 /// Returns `accepted` or `refused`, and the output.
-fn validate(program: &str, folder: &Path, file: &str) -> (&'static str, String) {
+fn validate(program: &str, dir: &Path, file: &str) -> (&'static str, String) {
     let mut command = Command::new(program);
-    let output = command.arg("validate").args([folder.join("host.json"), folder.join(file)]).output().unwrap();
+    let output = command.arg("validate").args([dir.join("host.json"), dir.join(file)]).output().unwrap();
     let said = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap()).concat();
     (if output.status.success() { "accepted" } else { "refused" }, said)
 }
 
 #[test]
 fn configurations_validate_as_the_table_specifies() {
-    let folder = prepare_files();
+    let dir = prepare_files();
     let mut wrong = Vec::new();
-    for Verdict { file, tribune, why, .. } in read_verdicts() {
-        let (verdict, said) = validate(env!("CARGO_BIN_EXE_tribune"), folder.path(), &file);
-        if verdict != tribune || (verdict == "refused" && !said.contains(&why)) {
+    for Verdict { file, tribune, reason, .. } in read_verdicts() {
+        let (verdict, said) = validate(env!("CARGO_BIN_EXE_tribune"), dir.path(), &file);
+        if verdict != tribune || (verdict == "refused" && !said.contains(&reason)) {
             wrong.push(format!("{file}: {verdict}\n{said}"));
         }
     }
@@ -81,16 +80,16 @@ fn configurations_validate_as_the_table_specifies() {
 #[test]
 fn consul_validates_configurations_as_the_table_specifies() {
     let Ok(consul) = std::env::var("TRIBUNE_TEST_PEER") else { return };
-    let folder = prepare_files();
+    let dir = prepare_files();
     for Verdict { file, consul: expected, .. } in read_verdicts() {
-        let (verdict, said) = validate(&consul, folder.path(), &file);
+        let (verdict, said) = validate(&consul, dir.path(), &file);
         assert_eq!(verdict, expected, "{file}: {said}");
     }
 }
 
 #[test]
 fn every_file_is_in_the_table() {
-    let entries = fs::read_dir(FOLDER).unwrap().map(|entry| PathBuf::from(entry.unwrap().file_name()));
+    let entries = fs::read_dir(FIXTURE_DIR).unwrap().map(|entry| PathBuf::from(entry.unwrap().file_name()));
     let mut files: Vec<_> = entries.filter(|name| name.extension().is_none_or(|kind| kind != "md")).collect();
     files.sort();
     let mut listed: Vec<_> = read_verdicts().into_iter().map(|verdict| PathBuf::from(verdict.file)).collect();

@@ -38,7 +38,7 @@ async fn start_beside(files: Vec<ConfigSource>, requests: Handle) -> anyhow::Res
     Daemon::start(settings, LogHandle::silent(tracing::Level::INFO), Some(sources), requests).await
 }
 
-async fn ask(address: SocketAddr, request: &str) -> String {
+async fn send_request(address: SocketAddr, request: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();
@@ -47,19 +47,19 @@ async fn ask(address: SocketAddr, request: &str) -> String {
 }
 
 pub(crate) async fn get(address: SocketAddr, path: &str) -> String {
-    ask(address, &format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")).await
+    send_request(address, &format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")).await
 }
 
 pub(crate) async fn put(address: SocketAddr, path: &str, body: &str) -> String {
     let head = format!("PUT {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}", body.len());
-    ask(address, &format!("{head}\r\n\r\n{body}")).await
+    send_request(address, &format!("{head}\r\n\r\n{body}")).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_keeps_its_services_and_its_id() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     tribune_agent::telemetry::metrics();
-    let daemon = start(folder.path(), "telemetry { prometheus_retention_time = \"60s\" }").await.unwrap();
+    let daemon = start(dir.path(), "telemetry { prometheus_retention_time = \"60s\" }").await.unwrap();
     let id = daemon.node_id().to_owned();
     let body = "{\"Name\":\"web\",\"Port\":80}";
     let put = put(daemon.http_addresses[0], "/v1/agent/service/register", body).await;
@@ -70,7 +70,7 @@ async fn a_node_keeps_its_services_and_its_id() {
     assert!(metrics.contains("consul_raft_apply "), "{metrics}");
     daemon.stop(false).await;
 
-    let again = start(folder.path(), "").await.unwrap();
+    let again = start(dir.path(), "").await.unwrap();
     assert_eq!(again.node_id(), id);
     assert!(get(again.http_addresses[0], "/v1/catalog/service/web").await.contains("\"ServicePort\":80"));
     again.reload().await.unwrap();
@@ -79,9 +79,9 @@ async fn a_node_keeps_its_services_and_its_id() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reload_changes_kv_limits() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("one.hcl");
-    let limit = |bytes: u32| text(folder.path(), &format!("limits {{ kv_max_value_size = {bytes} }}"));
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("one.hcl");
+    let limit = |bytes: u32| text(dir.path(), &format!("limits {{ kv_max_value_size = {bytes} }}"));
     std::fs::write(&file, limit(8)).unwrap();
     let daemon = start_from(vec![ConfigSource::Path(file.clone())]).await.unwrap();
     let address = daemon.http_addresses[0];
@@ -96,10 +96,10 @@ async fn reload_changes_kv_limits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn startup_error_names_the_data_dir_or_port_in_use() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
-    let daemon = start(folder.path(), "").await.unwrap();
-    let error = start(folder.path(), "").await.err().unwrap().to_string();
+    let daemon = start(dir.path(), "").await.unwrap();
+    let error = start(dir.path(), "").await.err().unwrap().to_string();
     assert!(error.contains("another agent is running in it"), "{error}");
     let port = daemon.http_addresses[0].port();
     let error = start(other.path(), &format!("ports {{ http = {port} }}")).await.err().unwrap().to_string();
@@ -112,7 +112,7 @@ const GOSSIP_KEY: &str = "cg8StVXbQJ0gPvMd9o7yrg==";
 
 /// Starts a server and a client agent that knows its CA and has no certificate, and registers a service there.
 async fn agent_without_certificate(server: &str, agent: &str) {
-    let (_folder, server, agent) = start_pair(server, agent).await;
+    let (_dir, server, agent) = start_pair(server, agent).await;
     register(&agent, &server, "web").await;
     agent.stop(false).await;
     server.stop(false).await;
@@ -133,7 +133,7 @@ async fn register(agent: &Daemon, server: &Daemon, name: &str) {
 
 /// Returns the certificate directory, a server, and a client agent that trusts its CA.
 async fn start_pair(server: &str, agent: &str) -> (TempDir, Daemon, Daemon) {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let ca = ca::create_ca(&CaRequest::default()).unwrap();
     let issue = |holder, datacenter: &str| {
         let datacenter = tribune_core::DatacenterName::new(datacenter).unwrap();
@@ -148,31 +148,31 @@ async fn start_pair(server: &str, agent: &str) -> (TempDir, Daemon, Daemon) {
         ("elsewhere.pem", &elsewhere.certificate),
         ("elsewhere-key.pem", &elsewhere.key),
     ] {
-        std::fs::write(folder.path().join(name), text).unwrap();
+        std::fs::write(dir.path().join(name), text).unwrap();
     }
-    let agent = agent.replace('@', folder.path().to_str().unwrap());
+    let agent = agent.replace('@', dir.path().to_str().unwrap());
     for name in ["server", "agent"] {
-        std::fs::create_dir(folder.path().join(name)).unwrap();
+        std::fs::create_dir(dir.path().join(name)).unwrap();
     }
-    let common = format!("encrypt = \"{GOSSIP_KEY}\" ca_file = {:?}", folder.path().join("ca.pem"));
-    let [cert, key] = ["cert.pem", "key.pem"].map(|name| folder.path().join(name));
+    let common = format!("encrypt = \"{GOSSIP_KEY}\" ca_file = {:?}", dir.path().join("ca.pem"));
+    let [cert, key] = ["cert.pem", "key.pem"].map(|name| dir.path().join(name));
     let server = format!("{common} cert_file = {cert:?} key_file = {key:?} {server}");
-    let server = start(&folder.path().join("server"), &server).await.unwrap();
+    let server = start(&dir.path().join("server"), &server).await.unwrap();
     let itself = json(server.http_addresses[0], "/v1/agent/self").await;
     let agent = format!(
         "{common} node_name = \"agent\" bind_addr = \"127.0.0.1\" data_dir = {:?} retry_join = [\"127.0.0.1:{}\"] \
          ports {{ http = \"auto\" dns = \"auto\" serf_lan = \"auto\" }} {agent}",
-        folder.path().join("agent"),
+        dir.path().join("agent"),
         itself["Member"]["Port"]
     );
     let agent = start_from(vec![ConfigSource::Fragment(agent)]).await.unwrap();
-    (folder, server, agent)
+    (dir, server, agent)
 }
 
 /// The agent's certificate was issued by the server's old one, so the server no longer accepts it.
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_stay_connected_after_the_ca_is_replaced() {
-    let (folder, server, agent) =
+    let (dir, server, agent) =
         start_pair("verify_incoming = true auto_encrypt { allow_tls = true }", "auto_encrypt { tls = true }").await;
     register(&agent, &server, "before").await;
     let ca = ca::create_ca(&CaRequest::default()).unwrap();
@@ -180,7 +180,7 @@ async fn agents_stay_connected_after_the_ca_is_replaced() {
     let request = CertificateRequest::new(CertificateHolder::Server, datacenter, "consul");
     let own = ca::issue_certificate(&ca, &request).unwrap();
     for (name, text) in [("ca.pem", &ca.certificate), ("cert.pem", &own.certificate), ("key.pem", &own.key)] {
-        std::fs::write(folder.path().join(name), text).unwrap();
+        std::fs::write(dir.path().join(name), text).unwrap();
     }
     agent.reload().await.unwrap();
     server.reload().await.unwrap();
@@ -196,7 +196,7 @@ const REFUSED_MAX: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn https_uses_the_auto_encrypt_certificate() {
-    let (_folder, server, agent) = start_pair(
+    let (_dir, server, agent) = start_pair(
         "verify_incoming = true auto_encrypt { allow_tls = true }",
         "auto_encrypt { tls = true } ports { https = \"auto\" }",
     )
@@ -214,8 +214,8 @@ async fn https_uses_the_auto_encrypt_certificate() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_without_federation_lists_itself() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(folder.path(), "").await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(dir.path(), "").await.unwrap();
     let members = json(server.http_addresses[0], "/v1/agent/members?wan=1").await;
     let shown = ["Name", "Addr", "Status"].map(|field| members[0][field].to_string());
     assert_eq!(shown, ["\"one.dc1\"", "\"127.0.0.1\"", "1"], "{members}");
@@ -225,10 +225,10 @@ async fn a_server_without_federation_lists_itself() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recursors_may_be_names() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let recursor = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let name = format!("localhost:{}", recursor.local_addr().unwrap().port());
-    let server = start(folder.path(), &format!("recursors = [\"no.such.invalid\", {name:?}]")).await.unwrap();
+    let server = start(dir.path(), &format!("recursors = [\"no.such.invalid\", {name:?}]")).await.unwrap();
     let client = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     // A recursive query for the address of `a.example`.
     let question = b"\x00\x07\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x01a\x07example\x00\x00\x01\x00\x01";
@@ -242,7 +242,7 @@ async fn recursors_may_be_names() {
             }
         }
     };
-    let length = tokio::time::timeout(JOINING_TIME, asked).await.expect("the recursor is queried");
+    let length = tokio::time::timeout(JOIN_TIMEOUT, asked).await.expect("the recursor is queried");
     assert!(bytes[..length].windows(8).any(|part| part == b"\x07example"));
     server.stop(false).await;
 }
@@ -263,14 +263,14 @@ async fn client_agents_need_no_certificate_without_verify_incoming() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_unix_socket_serves_programs_of_this_host() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("http.sock");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("http.sock");
     let sockets = format!(
         "addresses {{ http = \"unix://{} 127.0.0.1\" }} unix_sockets {{ mode = \"0600\" }} \
          limits {{ http_max_conns_per_client = 1 }}",
         path.display()
     );
-    let daemon = start(folder.path(), &sockets).await.unwrap();
+    let daemon = start(dir.path(), &sockets).await.unwrap();
     // Clients send arbitrary `Host` headers.
     let mut stream = UnixStream::connect(&path).await.unwrap();
     stream.write_all(b"GET /v1/agent/self HTTP/1.1\r\nHost: some.name\r\n\r\n").await.unwrap();
@@ -287,9 +287,9 @@ async fn a_unix_socket_serves_programs_of_this_host() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn join_addresses_default_to_the_agents_own_port() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
-    let first = start(folder.path(), "").await.unwrap();
+    let first = start(dir.path(), "").await.unwrap();
     let port = json(first.http_addresses[0], "/v1/agent/self").await["Member"]["Port"].clone();
     let second = format!(
         "node_name = \"two\" bind_addr = \"127.0.0.2\" data_dir = {:?} retry_join = [\"127.0.0.1\"] \
@@ -302,13 +302,13 @@ async fn join_addresses_default_to_the_agents_own_port() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(JOINING_TIME, joined).await.unwrap();
+    tokio::time::timeout(JOIN_TIMEOUT, joined).await.unwrap();
     second.stop(false).await;
     first.stop(false).await;
 }
 
 /// How long a client agent may take to join a server.
-const JOINING_TIME: Duration = Duration::from_secs(30);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Number of request threads in the test below.
 const REQUEST_THREADS: usize = 2;
@@ -324,10 +324,10 @@ async fn request_overload_causes_no_election_or_member_failure() {
     let requests = Builder::new_multi_thread().worker_threads(REQUEST_THREADS).enable_all().build().unwrap();
     let folders: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let mut servers = Vec::new();
-    for (number, folder) in folders.iter().enumerate() {
+    for (number, dir) in folders.iter().enumerate() {
         let one_of_three =
             format!("bootstrap_expect = 3 node_name = \"server-{number}\" performance {{ raft_multiplier = 10 }}");
-        let files = Vec::from([text(folder.path(), ""), one_of_three].map(ConfigSource::Fragment));
+        let files = Vec::from([text(dir.path(), ""), one_of_three].map(ConfigSource::Fragment));
         servers.push(start_beside(files, requests.handle().clone()).await.unwrap());
     }
     let first = json(servers[0].http_addresses[0], "/v1/agent/self").await;

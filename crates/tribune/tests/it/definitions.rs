@@ -8,7 +8,7 @@ use tribune_agent::config::ConfigSource;
 use crate::daemon::{json, put, start, start_from, text};
 
 /// Longer than a busy machine takes for a probe.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Invalid definitions, in which `?` is a name, each with the text of the check that it leaves behind: `?`, or
 /// `service:?` for a service.
@@ -33,11 +33,11 @@ const WRONG_SERVICES: &str = "service { name = \"far\" port = 70000 } service { 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_definition_does_not_affect_valid_ones() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let wrong = WRONG_CHECKS.iter().enumerate();
     let wrong: Vec<String> = wrong.map(|(at, (text, _))| text.replace('?', &format!("c{at}"))).collect();
     let sound = "service { name = \"sound\" port = 80 check { ttl = \"1h\" status = \"passing\" } }";
-    let daemon = start(folder.path(), &format!("{} {WRONG_SERVICES} {sound}", wrong.join(" "))).await.unwrap();
+    let daemon = start(dir.path(), &format!("{} {WRONG_SERVICES} {sound}", wrong.join(" "))).await.unwrap();
     let address = daemon.http_addresses[0];
     for (at, (text, why)) in WRONG_CHECKS.iter().enumerate() {
         let id = if text.starts_with("service") { format!("service:c{at}") } else { format!("c{at}") };
@@ -48,7 +48,7 @@ async fn invalid_definition_does_not_affect_valid_ones() {
                 check = json(address, "/v1/agent/checks").await[&id].take();
             }
         };
-        let told = tokio::time::timeout(PATIENCE, told).await;
+        let told = tokio::time::timeout(TEST_TIMEOUT, told).await;
         assert!(told.is_ok() && check["Status"] == "critical", "{text}: {check}");
     }
     let services = json(address, "/v1/agent/services").await;
@@ -66,9 +66,9 @@ async fn invalid_definition_does_not_affect_valid_ones() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reload_with_invalid_definitions_keeps_existing_registrations() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("a.hcl");
-    let write = |services: &str| std::fs::write(&file, text(&folder.path().join("data"), services)).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("a.hcl");
+    let write = |services: &str| std::fs::write(&file, text(&dir.path().join("data"), services)).unwrap();
     let check = |ttl: &str| format!("check {{ name = \"c\" ttl = \"{ttl}\" status = \"passing\" }}");
     write(&format!("service {{ name = \"web\" port = 80 {} }} {}", check("1h"), check("1h").replace("\"c\"", "\"d\"")));
     let daemon = start_from(vec![ConfigSource::Path(file.clone())]).await.unwrap();

@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 /// Timeout on a busy machine for operations that take seconds.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum number of attempts at the tour, because a machine that stalls for seconds occasionally fails one.
 const TOURS: usize = 3;
@@ -18,25 +18,25 @@ const TOURS: usize = 3;
 /// A demo whose files are in the test's directory.
 struct Demo {
     child: Child,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Demo {
     fn start(arguments: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let child = Command::new(env!("CARGO_BIN_EXE_tribune"))
             .arg("demo")
             .args(arguments)
-            .env("TMPDIR", folder.path())
+            .env("TMPDIR", dir.path())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        Self { child, folder }
+        Self { child, dir }
     }
 
     /// Waits for an output line that contains `text`. The remaining output is discarded.
-    fn shows(&mut self, text: &'static str) {
+    fn wait_for_output(&mut self, text: &'static str) {
         let mut lines = BufReader::new(self.child.stdout.take().unwrap()).lines();
         let (found, shown) = mpsc::channel();
         std::thread::spawn(move || {
@@ -44,28 +44,28 @@ impl Demo {
             let _ = found.send(lines.any(|line| line.unwrap().contains(text)));
             lines.for_each(drop);
         });
-        match shown.recv_timeout(PATIENCE) {
+        match shown.recv_timeout(TEST_TIMEOUT) {
             Ok(shown) => assert!(shown, "it ended before it showed {text:?}"),
-            Err(_) => panic!("it did not show {text:?} within {PATIENCE:?}"),
+            Err(_) => panic!("it did not show {text:?} within {TEST_TIMEOUT:?}"),
         }
     }
 
     /// Returns all output until the demo exits on its own.
-    fn shows_all(&mut self) -> String {
+    fn read_all_output(&mut self) -> String {
         let mut output = self.child.stdout.take().unwrap();
         let (ended, shown) = mpsc::channel();
         std::thread::spawn(move || {
             // The receiver is gone if the test has already failed.
             let _ = ended.send(std::io::read_to_string(&mut output).unwrap());
         });
-        shown.recv_timeout(PATIENCE).unwrap()
+        shown.recv_timeout(TEST_TIMEOUT).unwrap()
     }
 
     fn signal(&self, signal: Signal) {
         kill(Pid::from_raw(self.child.id().try_into().unwrap()), signal).unwrap();
     }
 
-    fn ends(&mut self) -> ExitStatus {
+    fn wait_for_exit(&mut self) -> ExitStatus {
         let mut status = None;
         until("it ends", || {
             status = self.child.try_wait().unwrap();
@@ -75,11 +75,11 @@ impl Demo {
     }
 
     fn agents(&self) -> usize {
-        processes_that_name(self.folder.path())
+        processes_matching(self.dir.path())
     }
 
     fn files(&self) -> usize {
-        self.folder.path().read_dir().unwrap().count()
+        self.dir.path().read_dir().unwrap().count()
     }
 }
 
@@ -91,7 +91,7 @@ impl Drop for Demo {
 }
 
 /// Returns the number of processes with this path in their command line.
-fn processes_that_name(path: &Path) -> usize {
+fn processes_matching(path: &Path) -> usize {
     let text = path.to_str().unwrap();
     let processes = Path::new("/proc").read_dir().unwrap().flatten();
     // One that ends meanwhile has no command line any more.
@@ -102,7 +102,7 @@ fn processes_that_name(path: &Path) -> usize {
 fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let began = Instant::now();
     while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "{what}: not after {PATIENCE:?}");
+        assert!(began.elapsed() < TEST_TIMEOUT, "{what}: not after {TEST_TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -110,10 +110,10 @@ fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 #[test]
 fn sigterm_stops_the_demo_and_cleans_up() {
     let mut demo = Demo::start(&["-servers=1"]);
-    demo.shows("dc2-1 is the leader");
+    demo.wait_for_output("dc2-1 is the leader");
     assert_eq!((demo.agents(), demo.files()), (2, 1));
     demo.signal(Signal::SIGTERM);
-    assert!(demo.ends().success());
+    assert!(demo.wait_for_exit().success());
     assert_eq!((demo.agents(), demo.files()), (0, 0));
 }
 
@@ -122,8 +122,8 @@ fn sigterm_stops_the_demo_and_cleans_up() {
 fn scripted_tour_completes() {
     let saw_everything = (0..TOURS).any(|_| {
         let mut demo = Demo::start(&["-script"]);
-        let shown = demo.shows_all();
-        let was_good = demo.ends().success();
+        let shown = demo.read_all_output();
+        let was_good = demo.wait_for_exit().success();
         assert_eq!((demo.agents(), demo.files()), (0, 0));
         assert_eq!(was_good, shown.contains("Tour completed in"), "{shown}");
         assert!(!was_good || shown.contains("web.service.consul failed over to dc2"), "{shown}");
@@ -137,19 +137,19 @@ fn scripted_tour_completes() {
 fn a_key_kills_the_quorum_and_discovery_continues() {
     let mut demo = Demo::start(&[]);
     demo.child.stdin.take().unwrap().write_all(b"kq").unwrap();
-    let shown = demo.shows_all();
+    let shown = demo.read_all_output();
     for text in ["their instances are gone", "registered search without a leader", "has a leader again"] {
         assert!(shown.contains(text), "{shown}");
     }
-    assert!(demo.ends().success(), "{shown}");
+    assert!(demo.wait_for_exit().success(), "{shown}");
 }
 
 /// The demo's files are left behind, but no agent keeps running.
 #[test]
 fn agents_do_not_outlive_the_demo() {
     let mut demo = Demo::start(&["-servers=1"]);
-    demo.shows("dc2-1 is the leader");
+    demo.wait_for_output("dc2-1 is the leader");
     demo.signal(Signal::SIGKILL);
-    demo.ends();
+    demo.wait_for_exit();
     until("all agents end", || demo.agents() == 0);
 }

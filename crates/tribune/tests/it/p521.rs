@@ -30,7 +30,7 @@ DrORCt8rHO2Og+2xx/A0ei/hY9r0WzoyN46rHaJvwkgS960=
 
 #[test]
 fn errors_name_the_curve() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let agent = "data_dir = \"data\" bind_addr = \"127.0.0.1\"";
     for (name, text) in [
         ("key.pem", KEY),
@@ -38,7 +38,7 @@ fn errors_name_the_curve() {
         ("key.hcl", &format!("{agent} cert_file = \"ca.pem\" key_file = \"key.pem\"")),
         ("ca.hcl", &format!("{agent} ca_file = \"ca.pem\"")),
     ] {
-        fs::write(folder.path().join(name), text).unwrap();
+        fs::write(dir.path().join(name), text).unwrap();
     }
     for line in [
         "validate key.hcl",
@@ -48,7 +48,7 @@ fn errors_name_the_curve() {
         "members -http-addr=https://127.0.0.1:1 -client-cert=ca.pem -client-key=key.pem",
     ] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tribune"));
-        let output = command.args(line.split(' ')).current_dir(folder.path()).output().unwrap();
+        let output = command.args(line.split(' ')).current_dir(dir.path()).output().unwrap();
         let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(!output.status.success() && said.contains("P-521 keys are not supported"), "{line}: {said}");
     }

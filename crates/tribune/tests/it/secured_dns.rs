@@ -21,11 +21,11 @@ use tribune_agent::config::ConfigSource;
 use crate::daemon::{start_from, text};
 
 /// Timeout for one response.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Creates a CA and a server certificate in `folder`, replacing any existing ones.
-fn make_certificates(folder: &Path) {
-    for entry in std::fs::read_dir(folder).unwrap() {
+/// Creates a CA and a server certificate in `dir`, replacing any existing ones.
+fn make_certificates(dir: &Path) {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.extension().is_some_and(|extension| extension == "pem") {
             std::fs::remove_file(path).unwrap();
@@ -33,7 +33,7 @@ fn make_certificates(folder: &Path) {
     }
     for arguments in [["tls", "ca", "create"].as_slice(), &["tls", "cert", "create", "-server"]] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tribune"));
-        assert!(command.args(arguments).current_dir(folder).output().unwrap().status.success());
+        assert!(command.args(arguments).current_dir(dir).output().unwrap().status.success());
     }
 }
 
@@ -43,10 +43,10 @@ fn runtime() -> TokioRuntimeProvider {
     RUNTIME.clone()
 }
 
-/// A client that trusts the CA that is in `folder` now.
-fn client_config(folder: &Path) -> ClientConfig {
+/// A client that trusts the CA that is in `dir` now.
+fn client_config(dir: &Path) -> ClientConfig {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(folder.join("consul-agent-ca.pem")).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_file(dir.join("consul-agent-ca.pem")).unwrap()).unwrap();
     ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()
 }
 
@@ -56,7 +56,7 @@ async fn connect_tls(
 ) -> Result<DnsExchange<TokioRuntimeProvider>, NetError> {
     config.alpn_protocols = vec![b"dot".to_vec()];
     let name = ServerName::try_from("localhost").unwrap();
-    tls_exchange(server, name, config, PATIENCE, None, runtime()).await
+    tls_exchange(server, name, config, TEST_TIMEOUT, None, runtime()).await
 }
 
 async fn connect_https(server: SocketAddr, config: ClientConfig) -> DnsExchange<TokioRuntimeProvider> {
@@ -65,10 +65,10 @@ async fn connect_https(server: SocketAddr, config: ClientConfig) -> DnsExchange<
 }
 
 /// The address of the node "one".
-async fn ask_address(connection: &DnsExchange<TokioRuntimeProvider>) -> String {
+async fn resolve_address(connection: &DnsExchange<TokioRuntimeProvider>) -> String {
     let question = Query::query(Name::from_ascii("one.node.consul.").unwrap(), RecordType::A);
     let answer = connection.lookup(question, DnsRequestOptions::default()).first_answer();
-    let answer = tokio::time::timeout(PATIENCE, answer).await.unwrap().unwrap();
+    let answer = tokio::time::timeout(TEST_TIMEOUT, answer).await.unwrap().unwrap();
     match &answer.answers[0].data {
         RData::A(address) => address.to_string(),
         other => panic!("{other:?}"),
@@ -77,11 +77,11 @@ async fn ask_address(connection: &DnsExchange<TokioRuntimeProvider>) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn encrypted_dns_returns_the_same_records() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let data_dir = tempfile::tempdir().unwrap();
-    let folder = folder.path();
-    make_certificates(folder);
-    let file = |name: &str| folder.join(name);
+    let dir = dir.path();
+    make_certificates(dir);
+    let file = |name: &str| dir.join(name);
     // The HTTPS API requires a client certificate. DNS does not, as over UDP.
     let more = format!(
         "ports {{ dns_tls = \"auto\" dns_https = \"auto\" }} tls {{ https {{ ca_file = {:?} cert_file = {:?} key_file = {:?} \
@@ -95,7 +95,7 @@ async fn encrypted_dns_returns_the_same_records() {
     let over_https = daemon.dns_https_addresses[0];
 
     // The node is in the catalog as soon as there is a leader.
-    let connection = connect_tls(over_tls, client_config(folder)).await.unwrap();
+    let connection = connect_tls(over_tls, client_config(dir)).await.unwrap();
     let registered = async {
         let question = || Query::query(Name::from_ascii("one.node.consul.").unwrap(), RecordType::A);
         while connection
@@ -107,16 +107,16 @@ async fn encrypted_dns_returns_the_same_records() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(PATIENCE * 3, registered).await.unwrap();
-    assert_eq!(ask_address(&connection).await, "127.0.0.1");
-    assert_eq!(ask_address(&connect_https(over_https, client_config(folder)).await).await, "127.0.0.1");
+    tokio::time::timeout(TEST_TIMEOUT * 3, registered).await.unwrap();
+    assert_eq!(resolve_address(&connection).await, "127.0.0.1");
+    assert_eq!(resolve_address(&connect_https(over_https, client_config(dir)).await).await, "127.0.0.1");
 
     // Another certificate, without a restart.
-    let former = client_config(folder);
-    make_certificates(folder);
+    let former = client_config(dir);
+    make_certificates(dir);
     daemon.reload().await.unwrap();
     assert!(connect_tls(over_tls, former).await.is_err());
-    assert_eq!(ask_address(&connect_tls(over_tls, client_config(folder)).await.unwrap()).await, "127.0.0.1");
-    assert_eq!(ask_address(&connect_https(over_https, client_config(folder)).await).await, "127.0.0.1");
+    assert_eq!(resolve_address(&connect_tls(over_tls, client_config(dir)).await.unwrap()).await, "127.0.0.1");
+    assert_eq!(resolve_address(&connect_https(over_https, client_config(dir)).await).await, "127.0.0.1");
     daemon.stop(false).await;
 }

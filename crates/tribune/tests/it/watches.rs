@@ -15,7 +15,7 @@ use tribune_agent::config::ConfigSource;
 use crate::daemon::{put, start, start_from, text};
 
 /// How long a busy machine may take to run a program.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The lines of a file, as soon as they are as expected.
 async fn wait_for(file: &Path, is_expected: impl Fn(&[String]) -> bool) -> Vec<String> {
@@ -29,7 +29,7 @@ async fn wait_for(file: &Path, is_expected: impl Fn(&[String]) -> bool) -> Vec<S
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let read = tokio::time::timeout(PATIENCE, reading).await;
+    let read = tokio::time::timeout(TEST_TIMEOUT, reading).await;
     read.unwrap_or_else(|_| panic!("only this was written: {:?}", std::fs::read_to_string(file)))
 }
 
@@ -43,11 +43,11 @@ fn watch(subject: &str, output: &Path) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_runs_at_startup_and_on_changes_but_not_on_reload() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = folder.path().join("a.hcl");
-    let out = folder.path().join("out");
-    let more = folder.path().join("more");
-    let first = text(&folder.path().join("data"), "") + "\n" + &watch("type = \"key\" key = \"a\"", &out);
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("a.hcl");
+    let out = dir.path().join("out");
+    let more = dir.path().join("more");
+    let first = text(&dir.path().join("data"), "") + "\n" + &watch("type = \"key\" key = \"a\"", &out);
     std::fs::write(&config, &first).unwrap();
     let daemon = start_from(vec![ConfigSource::Path(config.clone())]).await.unwrap();
     assert_eq!(wait_for_lines(&out, 1).await, ["null"]);
@@ -63,11 +63,8 @@ async fn watch_runs_at_startup_and_on_changes_but_not_on_reload() {
     assert!(seen.len() == 3 && seen[2].contains("\"Value\":\"Mg==\""), "{seen:?}");
 
     // A removed watch does not run again.
-    std::fs::write(
-        &config,
-        text(&folder.path().join("data"), "") + &watch("type = \"keyprefix\" prefix = \"a\"", &more),
-    )
-    .unwrap();
+    std::fs::write(&config, text(&dir.path().join("data"), "") + &watch("type = \"keyprefix\" prefix = \"a\"", &more))
+        .unwrap();
     daemon.reload().await.unwrap();
     put(daemon.http_addresses[0], "/v1/kv/a", "3").await;
     assert_eq!(wait_for_lines(&more, 3).await.len(), 3);
@@ -77,7 +74,7 @@ async fn watch_runs_at_startup_and_on_changes_but_not_on_reload() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_consul_watch_types_are_supported() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let subjects = [
         ("type = \"services\"", "{\"consul\":[],\"own\":[],\"web\":[\"a\"]}"),
         ("type = \"nodes\"", "[{\"ID\":"),
@@ -90,10 +87,10 @@ async fn all_consul_watch_types_are_supported() {
             "{\"ID\":\"own\",\"Service\":\"own\",\"Tags\":[],\"Meta\":{},\"Port\":81",
         ),
     ];
-    let file = |number: usize| folder.path().join(number.to_string());
+    let file = |number: usize| dir.path().join(number.to_string());
     let watches: String = subjects.iter().enumerate().map(|(at, (subject, _))| watch(subject, &file(at))).collect();
     let own = "service { name = \"own\" port = 80 }\n";
-    let daemon = start(&folder.path().join("data"), &format!("{own}{watches}")).await.unwrap();
+    let daemon = start(&dir.path().join("data"), &format!("{own}{watches}")).await.unwrap();
     let address = daemon.http_addresses[0];
     for number in 0..subjects.len() {
         wait_for_lines(&file(number), 1).await;
@@ -111,12 +108,12 @@ async fn all_consul_watch_types_are_supported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handler_can_be_called_by_http() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let url = format!("http://{}/hook", listener.local_addr().unwrap());
     let config = format!("http_handler_config {{ path = {url:?} header {{ x-for = [\"a\", \"b\"] }} }}");
     let watches = format!("watches {{ type = \"key\" key = \"a\" handler_type = \"http\" {config} }}");
-    let daemon = start(folder.path(), &watches).await.unwrap();
-    let (mut stream, _) = tokio::time::timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
+    let daemon = start(dir.path(), &watches).await.unwrap();
+    let (mut stream, _) = tokio::time::timeout(TEST_TIMEOUT, listener.accept()).await.unwrap().unwrap();
     let mut asked = String::new();
     while !asked.ends_with("null\n") {
         let mut bytes = [0; 1024];
@@ -134,11 +131,11 @@ async fn a_handler_can_be_called_by_http() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn https_handler_is_verified_with_the_configured_ca() {
-    let folder = tempfile::tempdir().unwrap();
-    let at = |name: &str| folder.path().join(name);
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
     for line in ["tls ca create", "tls cert create -server -additional-ipaddress=127.0.0.1"] {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_tribune"));
-        assert!(command.args(line.split(' ')).current_dir(folder.path()).output().unwrap().status.success());
+        assert!(command.args(line.split(' ')).current_dir(dir.path()).output().unwrap().status.success());
     }
     let certificate = at("dc1-server-consul-0.pem");
     let key = at("dc1-server-consul-0-key.pem");
@@ -152,7 +149,7 @@ async fn https_handler_is_verified_with_the_configured_ca() {
     let ca_file = at("consul-agent-ca.pem");
     let config = format!("ca_file = {ca_file:?} watches {{ type = \"key\" key = \"a\" {handler} }}");
     let daemon = start(&at("data"), &config).await.unwrap();
-    let (stream, _) = tokio::time::timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
+    let (stream, _) = tokio::time::timeout(TEST_TIMEOUT, listener.accept()).await.unwrap().unwrap();
     let mut stream = TlsAcceptor::from(Arc::new(tls)).accept(stream).await.expect("the certificate is accepted");
     let mut begin = [0; 4];
     stream.read_exact(&mut begin).await.unwrap();

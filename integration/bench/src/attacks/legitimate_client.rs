@@ -15,12 +15,12 @@ use crate::figure::srv_question;
 use crate::load::LoadStats;
 
 /// Queries per second over HTTP, and the same number over DNS.
-const QUESTIONS_PER_SECOND: u32 = 200;
+const QUERIES_PER_SECOND: u32 = 200;
 const WRITES_PER_SECOND: u32 = 5;
 /// Probes per second of the attacked port.
 const PROBES_PER_SECOND: u32 = 4;
 /// Request timeout.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of clients that take turns, so that one slow response does not delay the next request.
 const CLIENTS: u32 = 8;
 
@@ -48,8 +48,8 @@ impl LegitimateClient {
     pub(super) fn run_until(&self, until: Instant) -> Result<ServedRequests> {
         let probes_per_second = if self.availability.is_some() { PROBES_PER_SECOND } else { 0 };
         thread::scope(|scope| {
-            let http = scope.spawn(|| repeat_at_rate(QUESTIONS_PER_SECOND, until, || self.query_http()));
-            let dns = scope.spawn(|| repeat_at_rate(QUESTIONS_PER_SECOND, until, || self.query_dns()));
+            let http = scope.spawn(|| repeat_at_rate(QUERIES_PER_SECOND, until, || self.query_http()));
+            let dns = scope.spawn(|| repeat_at_rate(QUERIES_PER_SECOND, until, || self.query_dns()));
             let writes = scope.spawn(|| repeat_at_rate(WRITES_PER_SECOND, until, || self.write_key()));
             let availability =
                 scope.spawn(move || repeat_at_rate(probes_per_second, until, || self.probe_availability()));
@@ -81,12 +81,12 @@ impl LegitimateClient {
 
     fn query_http(&self) -> bool {
         let path = format!("/v1/health/service/{}?passing", service_of(0));
-        let answer = Request::new("GET", &path).send_within(self.target.http, ANSWER_LIMIT);
+        let answer = Request::new("GET", &path).send_within(self.target.http, RESPONSE_TIMEOUT);
         answer.is_ok_and(|answer| answer.status == 200 && answer.body.len() > "[]".len())
     }
 
     fn query_dns(&self) -> bool {
-        let answer = DnsProbe::new(self.target.dns).datagram(&srv_question(&service_of(0), None), ANSWER_LIMIT);
+        let answer = DnsProbe::new(self.target.dns).datagram(&srv_question(&service_of(0), None), RESPONSE_TIMEOUT);
         // No error, and at least one record.
         answer.is_ok_and(|answer| {
             answer.is_some_and(|answer| answer.len() > 12 && answer[3] & 0x0f == 0 && answer[7] > 0)
@@ -94,7 +94,7 @@ impl LegitimateClient {
     }
 
     fn write_key(&self) -> bool {
-        Request::new("PUT", "/v1/kv/legitimate").body("written").acknowledged(self.target.http, ANSWER_LIMIT)
+        Request::new("PUT", "/v1/kv/legitimate").body("written").acknowledged(self.target.http, RESPONSE_TIMEOUT)
     }
 
     fn probe_availability(&self) -> bool {
@@ -110,7 +110,7 @@ impl ServedRequests {
 
     /// Returns the number of scheduled requests.
     pub(crate) fn tries(&self) -> u64 {
-        self.all().map(|stats| stats.answers).sum()
+        self.all().map(|stats| stats.responses).sum()
     }
 
     pub(crate) fn merge(&mut self, other: &Self) -> Result<()> {

@@ -43,11 +43,11 @@ pub(crate) fn print(rows: &[AttackRow]) {
         MEDIAN_MAX.as_millis(),
         MEMORY_MAX >> 20
     );
-    rows.iter().filter_map(remark).for_each(|remark| println!("{remark}"));
+    rows.iter().filter_map(footnote).for_each(|footnote| println!("{footnote}"));
 }
 
 /// Returns a footnote for anything that the row's numbers do not show.
-fn remark(row: &AttackRow) -> Option<String> {
+fn footnote(row: &AttackRow) -> Option<String> {
     let which = format!("{} on {}", row.attack.name, row.server);
     match &row.outcome {
         Err(error) => Some(format!("not measured: {which}: {error:#}")),

@@ -33,9 +33,9 @@ pub(super) async fn round(cluster: &TestCluster, options: &LoadOptions) -> Resul
     readings.push((REGISTER_ONE, run(leader, profile(1), register).await?));
     let before = written(cluster)?;
     let stats = load::run(leader, profile(MANY), register, |answer| answer.status == 200).await?;
-    ensure!(stats.wrong == 0, "{} of {} registrations were rejected", stats.wrong, stats.answers);
+    ensure!(stats.wrong == 0, "{} of {} registrations were rejected", stats.wrong, stats.responses);
     readings.push((REGISTER_MANY, stats.per_second()));
-    readings.push((REGISTER_BYTES, (written(cluster)? - before) as f64 / stats.answers as f64));
+    readings.push((REGISTER_BYTES, (written(cluster)? - before) as f64 / stats.responses as f64));
     for (measure, clients) in [(PUT_ONE, 1), (PUT_MANY, MANY)] {
         let put = move |client: usize, turn: u64| put(client, turn, salt);
         readings.push((measure, run(leader, profile(clients), put).await?));

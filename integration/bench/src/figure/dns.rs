@@ -48,7 +48,7 @@ pub(super) async fn round(server: &Server, instances: usize, options: &LoadOptio
         let fast = query_at_full_speed(address, &questions, duration)?;
         let used = process::processor_time(pid)? - before;
         let paced = query_at_rate(address, &questions, duration, rate)?;
-        let per_query = used.as_secs_f64() * 1e6 / fast.answers as f64;
+        let per_query = used.as_secs_f64() * 1e6 / fast.responses as f64;
         Ok(vec![(RATE, fast.per_second()), (PROCESSOR, per_query), (LATENCY, paced.p99_ms())])
     })
     .await?
@@ -71,9 +71,9 @@ pub(super) fn query_at_full_speed(
         let half = thread.join().ok().context("a DNS thread panicked")??;
         total.merge(&half)?;
     }
-    let right = 1.0 - total.wrong as f64 / total.answers.max(1) as f64;
-    ensure!(right >= RIGHT_MIN, "{} of {} answers were wrong or lost", total.wrong, total.answers);
-    total.answers -= total.wrong;
+    let right = 1.0 - total.wrong as f64 / total.responses.max(1) as f64;
+    ensure!(right >= RIGHT_MIN, "{} of {} answers were wrong or lost", total.wrong, total.responses);
+    total.responses -= total.wrong;
     Ok(total)
 }
 
@@ -90,7 +90,7 @@ fn run_query_sockets(address: SocketAddr, questions: &[Vec<u8>], duration: Durat
             }
             // Drain only half a window before moving to the next socket, so that the server always has work.
             for _ in 0..WINDOW / 2 {
-                socket.answer(&mut stats)?;
+                socket.receive_answer(&mut stats)?;
             }
         }
     }
@@ -118,9 +118,9 @@ fn query_at_rate(address: SocketAddr, questions: &[Vec<u8>], duration: Duration,
         thread::sleep(LOST_AFTER);
         send_times.ended.store(true, Ordering::Relaxed);
         let mut stats = receiver.join().ok().context("the DNS receiver panicked")??;
-        ensure!(stats.wrong == 0, "{} of {} paced answers were wrong", stats.wrong, stats.answers);
+        ensure!(stats.wrong == 0, "{} of {} paced answers were wrong", stats.wrong, stats.responses);
         // A client would wait this long for a lost answer before retrying.
-        for _ in stats.answers..u64::from(sent) {
+        for _ in stats.responses..u64::from(sent) {
             stats.count(LOST_AFTER, false);
         }
         Ok(stats)
@@ -179,7 +179,7 @@ impl QuerySocket {
     }
 
     /// Receives one answer. On timeout, counts all outstanding queries as lost.
-    fn answer(&mut self, stats: &mut LoadStats) -> Result<()> {
+    fn receive_answer(&mut self, stats: &mut LoadStats) -> Result<()> {
         let mut buffer = [0; 4096];
         match self.socket.recv(&mut buffer) {
             Ok(length) => {
@@ -187,7 +187,7 @@ impl QuerySocket {
                 stats.count(Duration::ZERO, is_right(&buffer[..length]));
             }
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
-                stats.answers += self.open as u64;
+                stats.responses += self.open as u64;
                 stats.wrong += self.open as u64;
                 self.open = 0;
             }

@@ -45,11 +45,11 @@ pub(super) async fn round(server: &Server, instances: usize, options: &LoadOptio
 async fn rate_of_bare_hyper(server: &Server, instances: usize, options: &LoadOptions) -> Result<f64> {
     let requests = requests(instances, "");
     let mut connection = Connection::open(server.http()).await?;
-    let mut answers = HashMap::new();
+    let mut responses = HashMap::new();
     for (path, request) in paths(instances).zip(&requests) {
-        answers.insert(path, connection.record(request).await?);
+        responses.insert(path, connection.record(request).await?);
     }
-    let bare = BareHyper::answering(answers)?;
+    let bare = BareHyper::with_responses(responses)?;
     let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
     Ok(run(bare.address, profile, requests).await?.per_second())
 }
@@ -66,7 +66,7 @@ async fn one_mode(server: &Server, instances: usize, options: &LoadOptions, flag
     let fast = run(server.http(), profile, requests.clone()).await?;
     let used = process::processor_time(server.pid())? - before;
     let paced = run(server.http(), LoadProfile { rate: Some(options.http_rate), ..profile }, requests).await?;
-    let per_request = used.as_secs_f64() * 1e6 / fast.answers as f64;
+    let per_request = used.as_secs_f64() * 1e6 / fast.responses as f64;
     Ok([fast.per_second(), per_request, paced.p99_ms()])
 }
 
@@ -75,7 +75,7 @@ async fn run(address: SocketAddr, profile: LoadProfile, requests: Vec<Bytes>) ->
     let pick = move |client: usize, turn: u64| requests[(client * 61 + turn as usize) % count].clone();
     let stats =
         load::run(address, profile, pick, |answer| answer.status == 200 && answer.body.len() >= BODY_BYTES_MIN).await?;
-    ensure!(stats.wrong == 0, "{} of {} responses were wrong", stats.wrong, stats.answers);
+    ensure!(stats.wrong == 0, "{} of {} responses were wrong", stats.wrong, stats.responses);
     Ok(stats)
 }
 

@@ -71,7 +71,7 @@ where
     R: Fn(usize, u64) -> Bytes + Send + Sync + 'static,
 {
     let stats = load::run(address, profile, request, |answer| answer.status == 200).await?;
-    ensure!(stats.wrong == 0, "{} of {} requests were rejected", stats.wrong, stats.answers);
+    ensure!(stats.wrong == 0, "{} of {} requests were rejected", stats.wrong, stats.responses);
     Ok(stats.per_second())
 }
 

@@ -61,9 +61,9 @@ where
     let before = written(cluster)?;
     let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
     let stats = load::run(address, profile, renew, |answer| answer.status == 200).await?;
-    ensure!(stats.wrong == 0, "{} of {} renewals were rejected", stats.wrong, stats.answers);
+    ensure!(stats.wrong == 0, "{} of {} renewals were rejected", stats.wrong, stats.responses);
     let written = written(cluster)? - before;
-    Ok(vec![(rate, stats.per_second()), (bytes, written as f64 / stats.answers as f64)])
+    Ok(vec![(rate, stats.per_second()), (bytes, written as f64 / stats.responses as f64)])
 }
 
 async fn put(connection: &mut Connection, path: &str, body: &Value) -> Result<Value> {

@@ -92,8 +92,8 @@ pub(crate) async fn round(federation: &Federation, distance: Distance, options: 
     let measures = if distance == Distance::Near { NEAR } else { FAR };
     let rate = async |more: String| {
         let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
-        let stats = ask(here, profile, more.clone()).await?;
-        ensure!(stats.wrong == 0, "{} of {} responses to ?passing{more} were wrong", stats.wrong, stats.answers);
+        let stats = run_queries(here, profile, more.clone()).await?;
+        ensure!(stats.wrong == 0, "{} of {} responses to ?passing{more} were wrong", stats.wrong, stats.responses);
         Ok(stats.per_second())
     };
     let plain = rate(format!("&dc={DATACENTER}")).await?;
@@ -108,7 +108,7 @@ pub(crate) async fn round(federation: &Federation, distance: Distance, options: 
     Ok(readings)
 }
 
-async fn ask(address: SocketAddr, profile: LoadProfile, more: String) -> Result<LoadStats> {
+async fn run_queries(address: SocketAddr, profile: LoadProfile, more: String) -> Result<LoadStats> {
     let services = INSTANCES / INSTANCES_PER_SERVICE;
     let requests: Vec<Bytes> = (0..services)
         .map(|service| {
@@ -175,7 +175,7 @@ async fn change_to_watcher(here: SocketAddr, there: SocketAddr) -> Result<f64> {
 /// Measures local latency, first normally and then while clients keep querying an unreachable remote datacenter.
 async fn local(federation: &Federation, here: SocketAddr, options: &LoadOptions) -> Result<Readings> {
     let profile = LoadProfile { clients: LOCAL_CLIENTS, duration: options.duration, rate: Some(LOCAL_RATE) };
-    let undisturbed = ask(here, profile, String::new()).await?;
+    let undisturbed = run_queries(here, profile, String::new()).await?;
     tokio::task::block_in_place(|| federation.set_all(LinkCondition::Silent))?;
     let mut retrying = tokio::task::JoinSet::new();
     for _ in 0..RETRYING_CLIENTS {
@@ -188,7 +188,7 @@ async fn local(federation: &Federation, here: SocketAddr, options: &LoadOptions)
             }
         });
     }
-    let cut_off = ask(here, profile, String::new()).await;
+    let cut_off = run_queries(here, profile, String::new()).await;
     retrying.shutdown().await;
     tokio::task::block_in_place(|| {
         federation.set_all(LinkCondition::Open)?;
@@ -196,7 +196,7 @@ async fn local(federation: &Federation, here: SocketAddr, options: &LoadOptions)
     })?;
     let cut_off = cut_off?;
     for (how, stats) in [("baseline", &undisturbed), ("partitioned", &cut_off)] {
-        ensure!(stats.wrong == 0, "{how}: {} of {} local responses were wrong", stats.wrong, stats.answers);
+        ensure!(stats.wrong == 0, "{how}: {} of {} local responses were wrong", stats.wrong, stats.responses);
     }
     Ok(vec![(UNDISTURBED, undisturbed.p99_ms()), (CUT_OFF, cut_off.p99_ms())])
 }

@@ -62,7 +62,7 @@ impl Client {
             _ => ("DELETE", target.clone(), KvCall::Delete, &|_| KvCall::Delete),
         };
         match endpoint.write(method, &target, &value.to_string()) {
-            WriteOutcome::Answered(done) => CallOutcome::Known(call(done)),
+            WriteOutcome::Completed(done) => CallOutcome::Known(call(done)),
             WriteOutcome::Unknown => CallOutcome::Unknown(unknown),
             WriteOutcome::NotSent => CallOutcome::NoEffect,
         }

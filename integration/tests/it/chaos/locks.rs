@@ -35,7 +35,7 @@ fn call(endpoint: &ChaosEndpoint, key: &str, client: usize, sessions: &[String])
         _ => return read(endpoint, &target, sessions),
     };
     match endpoint.write("PUT", &format!("{target}?{verb}={}", sessions[client]), "held") {
-        WriteOutcome::Answered(done) => CallOutcome::Known(call(session, Some(done))),
+        WriteOutcome::Completed(done) => CallOutcome::Known(call(session, Some(done))),
         WriteOutcome::Unknown => CallOutcome::Unknown(call(session, None)),
         WriteOutcome::NotSent => CallOutcome::NoEffect,
     }

@@ -41,7 +41,7 @@ fn call(endpoint: &ChaosEndpoint, service: &str, version: u32) -> CallOutcome<Ca
         _ => return list(endpoint, service),
     };
     match endpoint.write("PUT", target, &body.to_string()) {
-        WriteOutcome::Answered(done) => {
+        WriteOutcome::Completed(done) => {
             assert!(done, "a registration did not return true");
             CallOutcome::Known(call)
         }

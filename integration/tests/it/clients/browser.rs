@@ -66,7 +66,7 @@ fn address(node: &TestNode, path: &str) -> String {
 #[test]
 fn every_page_is_readable_on_every_screen() {
     let node = start();
-    let Some(browser) = Browser::start(node.folder()) else { return };
+    let Some(browser) = Browser::start(node.dir()) else { return };
     let browser = browser.unwrap();
     let paths = [
         "",
@@ -87,8 +87,8 @@ fn every_page_is_readable_on_every_screen() {
     ];
     assert_readable(&browser, paths.map(|path| address(&node, path)));
     // The missing page is one of the logged errors.
-    let complaints = browser.complaints().unwrap();
-    assert!(complaints.iter().all(|complaint| complaint.contains("/none ")), "{complaints:?}");
+    let console_errors = browser.console_errors().unwrap();
+    assert!(console_errors.iter().all(|complaint| complaint.contains("/none ")), "{console_errors:?}");
 }
 
 /// Checks each page for the defects in [`FAULTS`] and for unnamed controls, on a phone and on a desktop.
@@ -97,7 +97,7 @@ fn assert_readable(browser: &Browser, addresses: impl IntoIterator<Item = String
     for address in addresses {
         browser.open(&address).unwrap();
         for (width, is_dark) in [(360, true), (1600, false)] {
-            browser.look_at(width, is_dark).unwrap();
+            browser.set_viewport(width, is_dark).unwrap();
             let found = browser.run(FAULTS).unwrap();
             if found != "" {
                 write!(faults, "{address} at {width}, dark: {is_dark}: {}\n\n", found.as_str().unwrap()).unwrap();
@@ -121,7 +121,7 @@ fn unnamed_elements(browser: &Browser) -> Vec<Value> {
 #[test]
 fn page_updates_live_and_keeps_expanded_sections() {
     let node = start();
-    let Some(browser) = Browser::start(node.folder()) else { return };
+    let Some(browser) = Browser::start(node.dir()) else { return };
     let browser = browser.unwrap();
     browser.open(&address(&node, "/services/service-3")).unwrap();
     let shows = |text: &str| {
@@ -141,7 +141,7 @@ fn page_updates_live_and_keeps_expanded_sections() {
 #[test]
 fn ui_is_navigable_by_keyboard() {
     let node = start();
-    let Some(browser) = Browser::start(node.folder()) else { return };
+    let Some(browser) = Browser::start(node.dir()) else { return };
     let browser = browser.unwrap();
     browser.open(&address(&node, "")).unwrap();
     let is_at = |path: &str| {

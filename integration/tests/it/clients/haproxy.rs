@@ -16,9 +16,9 @@ fn haproxy_stops_using_a_server_whose_check_is_critical_and_uses_it_again() {
     let Some(haproxy) = Client::find("haproxy") else { return };
     let mut web = Web::start();
     let front = free_port().unwrap();
-    let configuration = web.node.folder().join("haproxy.cfg");
+    let configuration = web.node.dir().join("haproxy.cfg");
     fs::write(&configuration, text(web.node.dns().port(), front)).unwrap();
-    let log = web.node.folder().join("haproxy.log");
+    let log = web.node.dir().join("haproxy.log");
     let _haproxy = Client::start(&haproxy, &["-f", &configuration.display().to_string()], &log).unwrap();
 
     wait_for(front, &["one", "two", "three"]);
@@ -35,14 +35,14 @@ fn wait_for(front: u16, expected: &[&str]) {
     let expected: BTreeSet<_> = expected.iter().map(|name| (*name).to_owned()).collect();
     let mut seen = BTreeSet::new();
     let done = eventually("HAProxy follows", LIMIT, || {
-        seen = (0..REQUESTS).map(|_| answered_by(front)).collect();
+        seen = (0..REQUESTS).map(|_| serving_backend(front)).collect();
         Ok(seen == expected)
     });
     assert!(done.is_ok(), "HAProxy sends to {seen:?} instead of {expected:?}");
 }
 
 /// Returns the name of the server that responded, or the error.
-fn answered_by(front: u16) -> String {
+fn serving_backend(front: u16) -> String {
     match Request::new("GET", "/").send(([127, 0, 0, 1], front).into()) {
         Ok(answer) if answer.status == 200 => answer.text(),
         Ok(answer) => format!("status {}", answer.status),

@@ -38,7 +38,7 @@ struct NacosSite {
 struct NacosApplication {
     name: String,
     child: Child,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl NacosSite {
@@ -60,8 +60,8 @@ impl NacosSite {
     fn launch(&self, name: &str, agents: &[usize], variables: &[(&str, &str)]) -> NacosApplication {
         let agents: Vec<String> =
             agents.iter().map(|it| address(self.federation.dc(0).node(*it)).to_string()).collect();
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("home")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("home")).unwrap();
         let child = Command::new(self.programs.join(name))
             .envs([
                 ("NACOS_SERVERS", agents.join(",").as_str()),
@@ -69,13 +69,13 @@ impl NacosSite {
                 ("NACOS_PASSWORD", &self.token),
             ])
             .envs(variables.iter().copied())
-            .env("APP_DIR", folder.path().join("home"))
+            .env("APP_DIR", dir.path().join("home"))
             .stdin(Stdio::piped())
-            .stdout(File::create(folder.path().join("events")).unwrap())
-            .stderr(File::create(folder.path().join("log")).unwrap())
+            .stdout(File::create(dir.path().join("events")).unwrap())
+            .stderr(File::create(dir.path().join("log")).unwrap())
             .spawn()
             .unwrap();
-        let application = NacosApplication { name: name.to_owned(), child, folder };
+        let application = NacosApplication { name: name.to_owned(), child, dir };
         application.wait_for("ready", "event", json!("ready"));
         application
     }
@@ -109,7 +109,7 @@ impl NacosSite {
 impl NacosApplication {
     /// Returns one field of all events of a kind so far.
     fn events(&self, kind: &str, field: &str) -> Vec<Value> {
-        let lines = fs::read_to_string(self.folder.path().join("events")).unwrap();
+        let lines = fs::read_to_string(self.dir.path().join("events")).unwrap();
         let events = lines.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         events.filter(|event| event["event"] == kind).map(|event| event[field].clone()).collect()
     }
@@ -118,7 +118,7 @@ impl NacosApplication {
     fn wait_for(&self, kind: &str, field: &str, expected: Value) {
         retry(|| {
             let seen = self.events(kind, field);
-            let log = fs::read_to_string(self.folder.path().join("log"))?;
+            let log = fs::read_to_string(self.dir.path().join("log"))?;
             let log_tail = &log[log.floor_char_boundary(log.len().saturating_sub(3000))..];
             let errors = self.events("error", "message");
             ensure!(

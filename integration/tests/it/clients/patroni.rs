@@ -21,12 +21,12 @@ fn patroni_elects_a_leader_and_fails_over() {
     let Some(binaries) = postgresql() else { return };
     let node = TestNode::start_with(NodeSettings::with_access_control()).unwrap();
     let token = node.token("patroni", RULES).unwrap();
-    let folder = TempDir::with_prefix("tribune-test-").unwrap();
+    let dir = TempDir::with_prefix("tribune-test-").unwrap();
     // PostgreSQL refuses to run as root, so another user needs access to its directory.
-    fs::set_permissions(folder.path(), Permissions::from_mode(0o777)).unwrap();
+    fs::set_permissions(dir.path(), Permissions::from_mode(0o777)).unwrap();
     let start = |name: &'static str| {
-        let file = folder.path().join(format!("{name}.yml"));
-        fs::write(&file, configuration(name, node.http().port(), &token, folder.path(), &binaries)).unwrap();
+        let file = dir.path().join(format!("{name}.yml"));
+        fs::write(&file, configuration(name, node.http().port(), &token, dir.path(), &binaries)).unwrap();
         Member::start(&python, &file)
     };
 
@@ -81,17 +81,17 @@ impl Drop for Member {
 /// Returns the directory with the installed PostgreSQL binaries.
 fn postgresql() -> Option<PathBuf> {
     let versions = fs::read_dir(POSTGRESQL).into_iter().flatten().flatten();
-    let found = versions.map(|version| version.path().join("bin")).find(|folder| folder.join("initdb").is_file());
+    let found = versions.map(|version| version.path().join("bin")).find(|dir| dir.join("initdb").is_file());
     if found.is_none() {
         Client::missing("PostgreSQL is not installed: apt-get install postgresql");
     }
     found
 }
 
-fn configuration(name: &str, http: u16, token: &str, folder: &Path, binaries: &Path) -> String {
+fn configuration(name: &str, http: u16, token: &str, dir: &Path, binaries: &Path) -> String {
     let rest = free_port().unwrap();
     let port = free_port().unwrap();
-    let folder = folder.display();
+    let dir = dir.display();
     let binaries = binaries.display();
     format!(
         r#"scope: pg
@@ -104,11 +104,11 @@ bootstrap:
 postgresql:
   listen: "127.0.0.1:{port}"
   connect_address: "127.0.0.1:{port}"
-  data_dir: {folder}/{name}
+  data_dir: {dir}/{name}
   bin_dir: {binaries}
-  pgpass: {folder}/{name}.pgpass
+  pgpass: {dir}/{name}.pgpass
   authentication: {{replication: {{username: postgres}}, superuser: {{username: postgres}}}}
-  parameters: {{unix_socket_directories: {folder}, shared_buffers: 16MB, fsync: "off"}}
+  parameters: {{unix_socket_directories: {dir}, shared_buffers: 16MB, fsync: "off"}}
   pg_hba: [host all all 127.0.0.1/32 trust, host replication all 127.0.0.1/32 trust, local all all trust]
 "#
     )

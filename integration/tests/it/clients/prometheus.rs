@@ -51,17 +51,17 @@ struct Prometheus {
 impl Prometheus {
     /// Starts it with one more line for its discovery.
     fn start(program: &Path, node: &TestNode, discovery: &str) -> Self {
-        let folder = node.folder();
+        let dir = node.dir();
         let port = free_port().unwrap();
-        let configuration = folder.join("prometheus.yml");
+        let configuration = dir.join("prometheus.yml");
         fs::write(&configuration, text(node.http().port(), discovery)).unwrap();
         let arguments = [
             format!("--config.file={}", configuration.display()),
-            format!("--storage.tsdb.path={}", folder.join("prometheus").display()),
+            format!("--storage.tsdb.path={}", dir.join("prometheus").display()),
             format!("--web.listen-address=127.0.0.1:{port}"),
         ];
         let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
-        let log = folder.join("prometheus.log");
+        let log = dir.join("prometheus.log");
         Self { _program: Client::start(program, &arguments, &log).unwrap(), port, log }
     }
 
@@ -87,7 +87,7 @@ impl Prometheus {
 /// A Prometheus that has this discovery.
 fn find_prometheus() -> Option<PathBuf> {
     let found = Client::find("prometheus")?;
-    if knows_consul(&found) {
+    if supports_consul_discovery(&found) {
         return Some(found);
     }
     Client::missing("this build of prometheus has no consul_sd_configs; Debian 11 has one that does");
@@ -95,7 +95,7 @@ fn find_prometheus() -> Option<PathBuf> {
 }
 
 /// Debian 12 builds Prometheus without this discovery; the build that has it carries the name of its labels.
-fn knows_consul(prometheus: &Path) -> bool {
+fn supports_consul_discovery(prometheus: &Path) -> bool {
     const LABEL: &[u8] = b"__meta_consul_";
     fs::read(prometheus).unwrap().windows(LABEL.len()).any(|window| window == LABEL)
 }

@@ -39,7 +39,7 @@ fn start(program: Program, name: &str) -> (TestNode, Api) {
     let node = TestNode::start_with(NodeSettings {
         program: program.clone(),
         configuration,
-        ready: Ready::Answers,
+        ready: Ready::Responding,
         ..Default::default()
     })
     .unwrap();
@@ -114,7 +114,7 @@ fn every_type_survives_an_import_and_an_export() {
     let (_original, original) = start(consul(), "original");
     let (node, tribune) = start(Program::Tribune, "tribune");
     write_every_type(original);
-    let files = ["consul.snap", "export.snap"].map(|name| node.folder().join(name).display().to_string());
+    let files = ["consul.snap", "export.snap"].map(|name| node.dir().join(name).display().to_string());
     original.cli(&["snapshot", "save", &files[0]]).unwrap();
     assert!(original.cli(&["snapshot", "inspect", &files[0]]).unwrap().contains("Tribune has no service mesh"));
     let app = Api(tribune.0, "22222222-2222-4222-8222-222222222222");
@@ -148,7 +148,7 @@ fn an_import_that_drops_or_exposes_data_must_be_forced() {
     let node = TestNode::start().unwrap();
     original.put("/v1/kv/a%FFb", &json!(1));
     original.put("/v1/kv/kept", &json!(1));
-    let file = node.folder().join("consul.snap").display().to_string();
+    let file = node.dir().join("consul.snap").display().to_string();
     let tribune = Api(node.http(), "");
     original.cli(&["snapshot", "save", &file]).unwrap();
     let text = tribune.cli(&["snapshot", "restore", &file]).unwrap_err();

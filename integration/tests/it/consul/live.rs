@@ -139,8 +139,8 @@ fn an_agent_that_has_missed_an_undo_cannot_write_to_the_idle_copy() {
 #[ignore = "needs Consul; run .ci/consul"]
 fn watches_follow_the_registry_in_charge_and_a_new_host_needs_no_consul() {
     let site = Site::start(1);
-    let folder = tempfile::tempdir().unwrap();
-    let seen = folder.path().join("seen");
+    let dir = tempfile::tempdir().unwrap();
+    let seen = dir.path().join("seen");
     let handler = json!(["sh", "-c", format!("cat >> {}", seen.display())]);
     let watch = json!({"type": "keyprefix", "prefix": "app/", "token": APP, "args": handler});
     let mut tribune = site.start_proxies(&json!({"watches": [watch]}));
@@ -157,7 +157,7 @@ fn watches_follow_the_registry_in_charge_and_a_new_host_needs_no_consul() {
     root.cli(&["takeover", "run"]).unwrap();
     tribune.kill(1).unwrap();
     std::fs::remove_file(tribune.node(1).data_dir().join("takeover.json")).unwrap();
-    tribune.node_mut(1).configure(&json!({"takeover": {"data_dir": folder.path().join("none")}})).unwrap();
+    tribune.node_mut(1).configure(&json!({"takeover": {"data_dir": dir.path().join("none")}})).unwrap();
     tribune.restart(1).unwrap();
     Api(tribune.http(1), APP).wait_for("/v1/kv/app/run", has_length(1));
 }

@@ -21,9 +21,9 @@ fn a_lock_outlives_a_server_and_ends_with_its_agent() {
     let agent = cluster.clients().start;
     let (leader, followers) = cluster.roles().unwrap();
     let address = format!("-http-addr={}", cluster.http(agent));
-    let log = cluster.node(agent).folder().join("lock.log");
+    let log = cluster.node(agent).dir().join("lock.log");
     // The child ends at the latest when the agent's folder is removed.
-    let marker = cluster.node(agent).folder().join("held");
+    let marker = cluster.node(agent).dir().join("held");
     let script = format!("touch {0}; while [ -e {0} ]; do sleep 1; done", marker.display());
     let arguments = ["lock", &address, "jobs", &script];
     let _holder = Client::start(&Program::under_test().path().unwrap(), &arguments, &log).unwrap();

@@ -26,18 +26,18 @@ fn federation() -> Federation {
     Federation::start_with(settings).unwrap()
 }
 
-fn ask(cluster: &TestCluster, method: &str, target: &str, token: &str, body: &Value) -> Response {
+fn send_request(cluster: &TestCluster, method: &str, target: &str, token: &str, body: &Value) -> Response {
     let request = Request::new(method, target).header("X-Consul-Token", token).body(body.to_string());
     request.send_within(cluster.http(0), LIMIT).unwrap()
 }
 
 fn read(cluster: &TestCluster, target: &str, token: &str) -> Response {
-    ask(cluster, "GET", target, token, &Value::Null)
+    send_request(cluster, "GET", target, token, &Value::Null)
 }
 
 /// Creates an object and returns its representation.
 fn create(cluster: &TestCluster, target: &str, body: &Value) -> Value {
-    let made = ask(cluster, "PUT", target, MANAGEMENT, body);
+    let made = send_request(cluster, "PUT", target, MANAGEMENT, body);
     assert_eq!(made.status, 200, "{target}: {}", made.text());
     made.json().unwrap()
 }
@@ -55,7 +55,7 @@ fn primary_acls_apply_in_all_datacenters() {
     let primary = federation.dc(0);
     let other = federation.dc(1);
     for cluster in federation.dcs() {
-        assert_eq!(ask(cluster, "PUT", "/v1/kv/a", MANAGEMENT, &json!("v")).status, 200);
+        assert_eq!(send_request(cluster, "PUT", "/v1/kv/a", MANAGEMENT, &json!("v")).status, 200);
     }
     let reader = json!({"Name": "reader", "Rules": "key_prefix \"\" { policy = \"read\" }"});
     create(other, "/v1/acl/policy", &reader);
@@ -79,7 +79,7 @@ fn primary_acls_apply_in_all_datacenters() {
 
     let accessor = global["AccessorID"].as_str().unwrap();
     assert_eq!(read(other, "/v1/kv/a?dc=dc1&cached", secret(&global)).status, 200);
-    let removed = ask(primary, "DELETE", &format!("/v1/acl/token/{accessor}"), MANAGEMENT, &Value::Null);
+    let removed = send_request(primary, "DELETE", &format!("/v1/acl/token/{accessor}"), MANAGEMENT, &Value::Null);
     assert_eq!(removed.status, 200, "{}", removed.text());
     eventually("a removed token ends everywhere", COPIED_WITHIN, || {
         let targets = ["/v1/kv/a", "/v1/kv/a?dc=dc1", "/v1/catalog/nodes?dc=dc1&cached"];
@@ -95,7 +95,7 @@ fn replicated_tokens_work_without_the_primary() {
     }
     let federation = federation();
     let other = federation.dc(1);
-    assert_eq!(ask(other, "PUT", "/v1/kv/a", MANAGEMENT, &json!("v")).status, 200);
+    assert_eq!(send_request(other, "PUT", "/v1/kv/a", MANAGEMENT, &json!("v")).status, 200);
     federation.set_all(LinkCondition::Silent).unwrap();
     eventually("the failure is reported", LIMIT, || {
         let status = read(other, "/v1/acl/replication", MANAGEMENT).json()?;
@@ -108,13 +108,13 @@ fn replicated_tokens_work_without_the_primary() {
     assert_eq!((refused.status, refused.text().as_str()), (403, "ACL not found"));
     assert!(begun.elapsed() < REFUSAL_LIMIT, "{:?}", begun.elapsed());
     let policy = json!({"Name": "late", "Rules": ""});
-    let failed = ask(other, "PUT", "/v1/acl/policy", MANAGEMENT, &policy);
+    let failed = send_request(other, "PUT", "/v1/acl/policy", MANAGEMENT, &policy);
     assert_eq!(failed.status, 500);
     assert!(failed.text().starts_with("rpc error making call: "), "{}", failed.text());
     federation.set_all(LinkCondition::Open).unwrap();
     eventually("policies can be created again", LIMIT, || {
         // The request that got no response may still have been applied.
-        let answer = ask(other, "PUT", "/v1/acl/policy", MANAGEMENT, &policy);
+        let answer = send_request(other, "PUT", "/v1/acl/policy", MANAGEMENT, &policy);
         Ok(answer.status == 200 || answer.text().contains("already exists"))
     })
     .unwrap();

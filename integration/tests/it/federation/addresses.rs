@@ -16,7 +16,7 @@ fn federation() -> Federation {
 }
 
 /// Returns the node address, service address and port of the only instance in a response.
-fn shown(entry: &Value) -> Value {
+fn addresses_of(entry: &Value) -> Value {
     match entry.get("Service") {
         Some(service) => json!([entry["Node"]["Address"], service["Address"], service["Port"]]),
         None => json!([entry["Address"], entry["ServiceAddress"], entry["ServicePort"]]),
@@ -49,7 +49,7 @@ fn wan_address_translation_applies_only_to_remote_datacenters() {
         for target in ["/v1/health/service/remote?dc=dc2", "/v1/catalog/service/remote?dc=dc2"] {
             let known = || Ok(here.get(agent, target)?.text().contains("outside"));
             eventually("the instance is known", LIMIT, known).unwrap();
-            assert_eq!(shown(&get(here, agent, target)[0]), wan, "{target} at {}", here.name(agent));
+            assert_eq!(addresses_of(&get(here, agent, target)[0]), wan, "{target} at {}", here.name(agent));
         }
         // A datacenter that is slow for a moment is passed over.
         let mut found = Value::Null;
@@ -58,7 +58,7 @@ fn wan_address_translation_applies_only_to_remote_datacenters() {
             Ok(!found.is_null())
         })
         .unwrap();
-        assert_eq!(shown(&found), wan);
+        assert_eq!(addresses_of(&found), wan);
         let node = get(here, agent, "/v1/catalog/node/outside?dc=dc2");
         let service = &node["Services"]["remote"];
         assert_eq!(json!([node["Node"]["Address"], service["Address"], service["Port"]]), wan);
@@ -73,5 +73,5 @@ fn wan_address_translation_applies_only_to_remote_datacenters() {
     }
     // In its own datacenter it is where it is.
     let own = get(there, 0, "/v1/health/service/remote");
-    assert_eq!(shown(&own[0]), json!(["10.2.0.2", "10.9.9.9", 80]));
+    assert_eq!(addresses_of(&own[0]), json!(["10.2.0.2", "10.9.9.9", 80]));
 }

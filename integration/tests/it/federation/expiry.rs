@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use tribune_integration::{CertificateFiles, Federation, Member, Program, eventually, skip};
 
-use super::{answered, assert_undisturbed, register_whereabouts, wait_healed};
+use super::{assert_undisturbed, query_succeeds, register_marker_service, wait_healed};
 use crate::LIMIT;
 
 /// How long the certificate lasts: long enough to be loaded and used.
@@ -24,22 +24,22 @@ fn expired_certificate_is_rejected_until_replaced() {
         return skip("Consul's gossip between datacenters has no certificates");
     }
     let mut federation = Federation::start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)]).unwrap();
-    register_whereabouts(&federation);
-    let brief = federation.authority().ends_in(LIFE, "server", "dc2").unwrap();
+    register_marker_service(&federation);
+    let brief = federation.authority().issue_expiring_in(LIFE, "server", "dc2").unwrap();
     show(&mut federation, &brief);
     let ways = [(0, 1), (1, 0)];
     for (here, there) in ways {
         let from = federation.dc(here);
         let to = federation.dc(there);
-        eventually("it is good yet", LIMIT, || Ok(answered(from, 0, to, ""))).unwrap();
+        eventually("it is good yet", LIMIT, || Ok(query_succeeds(from, 0, to, ""))).unwrap();
     }
     eventually("both are cut off", LIMIT, || {
-        Ok(ways.iter().all(|(here, there)| !answered(federation.dc(*here), 0, federation.dc(*there), "")))
+        Ok(ways.iter().all(|(here, there)| !query_succeeds(federation.dc(*here), 0, federation.dc(*there), "")))
     })
     .unwrap();
     for _ in 0..20 {
         for (here, there) in ways {
-            assert!(!answered(federation.dc(here), 0, federation.dc(there), ""), "{there} accepted {here}");
+            assert!(!query_succeeds(federation.dc(here), 0, federation.dc(there), ""), "{there} accepted {here}");
             assert_undisturbed(federation.dc(here));
         }
     }

@@ -6,8 +6,8 @@ use hickory_proto::rr::{RData, RecordType};
 use tribune_integration::{DnsProbe, Federation, LinkCondition, Member, Program, Request, Response, eventually};
 
 use super::{
-    HEALED_LIMIT, REFUSAL_LIMIT, answered, assert_undisturbed, is_quick, promised, query_whereabouts,
-    register_whereabouts, wait_healed,
+    HEALED_LIMIT, REFUSAL_LIMIT, assert_undisturbed, is_quick, promised, query_marker_service, query_succeeds,
+    register_marker_service, wait_healed,
 };
 use crate::LIMIT;
 
@@ -15,11 +15,11 @@ use crate::LIMIT;
 const DEATHS: usize = 5;
 
 /// Port of the mark in the second datacenter.
-const WHEREABOUTS_PORT: u16 = 1001;
+const MARKER_PORT: u16 = 1001;
 
 fn federation() -> Federation {
     let federation = Federation::start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 1)]).unwrap();
-    register_whereabouts(&federation);
+    register_marker_service(&federation);
     federation
 }
 
@@ -29,11 +29,11 @@ fn warm_caches(federation: &Federation) {
     let there = federation.dc(1);
     for agent in here.servers().chain(here.clients()) {
         let hit = || {
-            let answer = query_whereabouts(here, agent, there, "&cached").0;
+            let answer = query_marker_service(here, agent, there, "&cached").0;
             Ok(answer.is_some_and(|answer| answer.header("x-cache") == Some("HIT")))
         };
         eventually("the response is cached", LIMIT, hit).unwrap();
-        eventually("the service resolves in DNS", LIMIT, || Ok(dns_port(federation, agent)? == Some(WHEREABOUTS_PORT)))
+        eventually("the service resolves in DNS", LIMIT, || Ok(dns_port(federation, agent)? == Some(MARKER_PORT)))
             .unwrap();
     }
 }
@@ -68,14 +68,14 @@ fn assert_cut_off(federation: &Federation, how: &str) {
         assert_undisturbed(here);
         let limit = promised(REFUSAL_LIMIT);
         eventually("an uncached query fails promptly", promised(LIMIT), || {
-            let (answer, took) = query_whereabouts(here, agent, there, "");
+            let (answer, took) = query_marker_service(here, agent, there, "");
             // Data that was already in flight may still arrive.
             Ok(answer.is_some_and(|answer| answer.status == 500) && took < limit)
         })
         .unwrap_or_else(|error| panic!("{how}: {error:#}"));
         let how = format!("{how}, {}", here.name(agent));
         let was_quick = is_quick(limit, || {
-            let answer = query_whereabouts(here, agent, there, "&cached").0;
+            let answer = query_marker_service(here, agent, there, "&cached").0;
             let answer = answer.unwrap_or_else(|| panic!("{how}: a cached query failed"));
             assert_eq!(answer.status, 200, "{how}: {}", answer.text());
             assert_eq!(answer.header("x-cache"), Some("HIT"), "{how}: {:?}", answer.headers);
@@ -85,7 +85,7 @@ fn assert_cut_off(federation: &Federation, how: &str) {
         // DNS keeps serving its last good answer, unlike Consul's.
         if !Program::under_test().is_consul() {
             let was_quick = is_quick(limit, || {
-                assert_eq!(dns_port(federation, agent).unwrap(), Some(WHEREABOUTS_PORT), "{how}");
+                assert_eq!(dns_port(federation, agent).unwrap(), Some(MARKER_PORT), "{how}");
                 true
             });
             assert!(was_quick, "{how}: DNS was slow each time");
@@ -117,7 +117,7 @@ fn lost_connections_are_opened_again() {
     for _ in 0..10 {
         federation.lose_connections().unwrap();
         for agent in here.servers().chain(here.clients()) {
-            let again = || Ok(answered(here, agent, there, ""));
+            let again = || Ok(query_succeeds(here, agent, there, ""));
             eventually("the next query succeeds", promised(HEALED_LIMIT), again).unwrap();
         }
     }
@@ -131,7 +131,7 @@ fn slow_link_only_adds_latency() {
     let there = federation.dc(1);
     for agent in here.servers().chain(here.clients()) {
         eventually("the remote datacenter responds", promised(HEALED_LIMIT), || {
-            let (answer, took) = query_whereabouts(here, agent, there, "");
+            let (answer, took) = query_marker_service(here, agent, there, "");
             let is_good = answer.is_some_and(|answer| answer.status == 200);
             // An error response may arrive sooner.
             assert!(!is_good || took >= Duration::from_millis(500), "it took only {took:?}");
@@ -146,7 +146,7 @@ fn slow_link_only_adds_latency() {
 fn a_dead_gateway_is_replaced_by_another() {
     let members = vec![Member::new("dc1", 1, 1), Member::new("dc2", 3, 0)];
     let mut federation = Federation::start(members).unwrap();
-    register_whereabouts(&federation);
+    register_marker_service(&federation);
     // A query in flight when the gateway died may fail; later ones use another gateway. A stalled machine also causes
     // failures, but not after every kill.
     let is_replaced = |_: &usize| {
@@ -155,7 +155,7 @@ fn a_dead_gateway_is_replaced_by_another() {
         federation.dc_mut(1).kill(victim).unwrap();
         let here = federation.dc(0);
         let there = federation.dc(1);
-        let answers: Vec<_> = (0..40).map(|round| query_whereabouts(here, round % 2, there, "")).collect();
+        let answers: Vec<_> = (0..40).map(|round| query_marker_service(here, round % 2, there, "")).collect();
         let is_bad = |answer: &Option<Response>| answer.as_ref().is_none_or(|answer| answer.status != 200);
         let failures = answers.iter().filter(|(answer, _)| is_bad(answer)).count();
         let longest = answers.iter().map(|(_, took)| *took).max().unwrap();

@@ -3,7 +3,8 @@
 use tribune_integration::{Federation, FederationSettings, Host, Member, Network, Program, eventually};
 
 use super::{
-    HEALED_LIMIT, answered, assert_undisturbed, promised, query_whereabouts, reaches, register_whereabouts, wait_healed,
+    HEALED_LIMIT, assert_undisturbed, promised, query_marker_service, query_succeeds, reaches, register_marker_service,
+    wait_healed,
 };
 use crate::LIMIT;
 
@@ -21,7 +22,7 @@ fn start(network: &Network) -> Federation {
     };
     let settings = FederationSettings { linked: false, ..FederationSettings::linked((0..3).map(member).collect()) };
     let federation = Federation::start_with(settings).unwrap();
-    register_whereabouts(&federation);
+    register_marker_service(&federation);
     federation
 }
 
@@ -55,7 +56,7 @@ fn three_datacenters_survive_partitions_one_way_links_and_packet_loss() {
         assert_undisturbed(federation.dc(0));
         let from = federation.dc(0);
         let to = federation.dc(1);
-        eventually("queries succeed despite packet loss", promised(LIMIT), || Ok(answered(from, server, to, "")))
+        eventually("queries succeed despite packet loss", promised(LIMIT), || Ok(query_succeeds(from, server, to, "")))
             .unwrap();
     }
     network.heal().unwrap();
@@ -73,9 +74,9 @@ fn assert_third_is_reached(federation: &Federation) {
     let to = federation.dc(1);
     if Program::under_test().is_consul() {
         // The query may fail, but a response must come from the right datacenter.
-        let _ = query_whereabouts(from, 0, to, "");
+        let _ = query_marker_service(from, 0, to, "");
         return;
     }
     // The third datacenter relays requests.
-    eventually("the third datacenter relays", promised(HEALED_LIMIT), || Ok(answered(from, 0, to, ""))).unwrap();
+    eventually("the third datacenter relays", promised(HEALED_LIMIT), || Ok(query_succeeds(from, 0, to, ""))).unwrap();
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::json;
 use tribune_integration::{Federation, FederationSettings, Member, Program, Request, eventually, skip};
 
-use super::{answered, register_whereabouts};
+use super::{query_succeeds, register_marker_service};
 use crate::LIMIT;
 
 #[test]
@@ -13,7 +13,7 @@ fn a_certificate_of_another_authority_is_refused() {
     let mut one = Federation::start(vec![Member::new("dc1", 1, 0)]).unwrap();
     let mut other = Federation::start(vec![Member::new("dc2", 1, 0)]).unwrap();
     for federation in [&one, &other] {
-        register_whereabouts(federation);
+        register_marker_service(federation);
     }
     let join = format!("/v1/agent/join/{}?wan=1", other.join_address(0));
     // Consul's gossip has no certificates and lets such a server join; its requests are refused all the same.
@@ -21,7 +21,7 @@ fn a_certificate_of_another_authority_is_refused() {
     assert!(Program::under_test().is_consul() || joined.status != 200, "an untrusted server has joined");
     for (from, to) in [(&one, &other), (&other, &one)] {
         for _ in 0..10 {
-            assert!(!answered(from.dc(0), 0, to.dc(0), ""), "an untrusted server's request was served");
+            assert!(!query_succeeds(from.dc(0), 0, to.dc(0), ""), "an untrusted server's request was served");
         }
     }
     // The trusted side is unaffected.

@@ -16,9 +16,9 @@ use crate::LIMIT;
 use crate::outages::start_secured;
 
 /// The server that is left without a leader, and the others.
-const ALONE: usize = 0;
+const ISOLATED: usize = 0;
 const OTHERS: [usize; 2] = [1, 2];
-/// Client agents. The first two always reach [`ALONE`].
+/// Client agents. The first two always reach [`ISOLATED`].
 const CLIENTS: [usize; 3] = [3, 4, 5];
 /// The only server of the second datacenter.
 const REMOTE: usize = 6;
@@ -92,7 +92,7 @@ fn is_provisional(cluster: &TestCluster, server: usize) -> bool {
     cluster.get(server, &format!("{WEB}&stale")).is_ok_and(|it| it.header(PROVISIONAL) == Some("true"))
 }
 
-fn figure(what: &str, since: Instant, goal: &str) {
+fn report_measurement(what: &str, since: Instant, goal: &str) {
     println!("figure: {what} = {:.2} s (goal {goal})", since.elapsed().as_secs_f64());
 }
 
@@ -136,14 +136,14 @@ fn change_during_outage(cluster: &TestCluster, side: &[usize]) {
     for client in &CLIENTS[..2] {
         // The times below are those of agents that have learned of the provisional catalog.
         register(cluster, *client, "probe", *client as u16);
-        wait_for_dns(cluster, [ALONE], "probe", |ports| ports.contains(&(*client as u16)));
+        wait_for_dns(cluster, [ISOLATED], "probe", |ports| ports.contains(&(*client as u16)));
     }
-    assert!(is_provisional(cluster, ALONE));
+    assert!(is_provisional(cluster, ISOLATED));
     let begun = Instant::now();
     register(cluster, CLIENTS[0], "web", NEW);
-    figure("agent API call", begun, "1 s");
+    report_measurement("agent API call", begun, "1 s");
     wait_for_dns(cluster, side.to_vec(), "web", |ports| ports.contains(&NEW));
-    figure("registration in DNS", begun, "1 s");
+    report_measurement("registration in DNS", begun, "1 s");
     for (what, client, target, port) in [
         ("failed check in DNS", CLIENTS[1], format!("/v1/agent/check/fail/service:{FAILING}"), FAILING),
         ("deregistration in DNS", CLIENTS[0], format!("/v1/agent/service/deregister/{DEREGISTERED}"), DEREGISTERED),
@@ -151,22 +151,22 @@ fn change_during_outage(cluster: &TestCluster, side: &[usize]) {
         let begun = Instant::now();
         put(cluster, client, &target, "");
         wait_for_dns(cluster, side.to_vec(), "web", |ports| !ports.contains(&port));
-        figure(what, begun, "1 s");
+        report_measurement(what, begun, "1 s");
     }
-    register(cluster, ALONE, "own", 1);
-    wait_for_dns(cluster, [ALONE], "own", |ports| ports.contains(&1));
+    register(cluster, ISOLATED, "own", 1);
+    wait_for_dns(cluster, [ISOLATED], "own", |ports| ports.contains(&1));
 }
 
 /// Waits until the instances of the third client agent are gone, except for the last one of a service.
 fn wait_for_unreachable_host(cluster: &TestCluster, side: &[usize]) {
     eventually("gossip detects the failure", LIMIT, || {
-        Ok(!cluster.alive_members(ALONE)?.contains(&cluster.name(CLIENTS[2])))
+        Ok(!cluster.alive_members(ISOLATED)?.contains(&cluster.name(CLIENTS[2])))
     })
     .unwrap();
     let begun = Instant::now();
     wait_for_dns(cluster, side.to_vec(), "web", |ports| !ports.contains(&UNREACHABLE));
-    figure("removal of an unreachable host after its detection", begun, "1 s");
-    assert_eq!(ports_in_dns(cluster, ALONE, "db.service").unwrap(), [5432].into());
+    report_measurement("removal of an unreachable host after its detection", begun, "1 s");
+    assert_eq!(ports_in_dns(cluster, ISOLATED, "db.service").unwrap(), [5432].into());
 }
 
 /// Checks that nothing but stale discovery is provisional.
@@ -175,18 +175,18 @@ fn assert_consistent_reads_fail(cluster: &TestCluster) {
         [("GET", WEB), ("GET", "/v1/kv/key?consistent"), ("PUT", "/v1/kv/key"), ("PUT", "/v1/session/create")];
     thread::scope(|scope| {
         for (method, target) in requests {
-            let server = cluster.http(ALONE);
+            let server = cluster.http(ISOLATED);
             scope.spawn(move || assert_eq!(Request::new(method, target).send(server).unwrap().status, 500, "{target}"));
         }
     });
-    let key = cluster.get(ALONE, "/v1/kv/key?stale&raw").unwrap();
+    let key = cluster.get(ISOLATED, "/v1/kv/key?stale&raw").unwrap();
     assert_eq!((key.text().as_str(), key.header(PROVISIONAL)), ("before", None));
 }
 
 /// Waits until the log has the changes and has replaced the provisional catalog. Returns what the watchers saw.
 fn wait_for_handover(cluster: &TestCluster, watchers: Vec<JoinHandle<Observations>>) -> Vec<Observations> {
     let provisional_index = index_of(&cluster.get(CLIENTS[0], &format!("{WEB}&stale")).unwrap());
-    let read = |target: &str| cluster.send_until_ok(ALONE, &Request::new("GET", target)).unwrap();
+    let read = |target: &str| cluster.send_until_ok(ISOLATED, &Request::new("GET", target)).unwrap();
     read(WEB);
     let begun = Instant::now();
     eventually("the log has every change", LIMIT, || {
@@ -199,9 +199,9 @@ fn wait_for_handover(cluster: &TestCluster, watchers: Vec<JoinHandle<Observation
         Ok(ports.contains(&NEW) && !ports.contains(&DEREGISTERED) && failing.contains("service:8004") && has_own)
     })
     .unwrap();
-    figure("changes in the log after a leader returns", begun, "1 s");
-    eventually("the provisional catalog ends", LIMIT, || Ok(!is_provisional(cluster, ALONE))).unwrap();
-    figure("end of the provisional catalog", begun, "15 s");
+    report_measurement("changes in the log after a leader returns", begun, "1 s");
+    eventually("the provisional catalog ends", LIMIT, || Ok(!is_provisional(cluster, ISOLATED))).unwrap();
+    report_measurement("end of the provisional catalog", begun, "15 s");
     assert!(index_of(&read(WEB)) >= provisional_index);
     register(cluster, CLIENTS[0], "web", LAST);
     watchers.into_iter().map(|watcher| watcher.join().unwrap()).collect()
@@ -210,7 +210,7 @@ fn wait_for_handover(cluster: &TestCluster, watchers: Vec<JoinHandle<Observation
 #[test]
 fn discovery_continues_with_two_of_three_servers_down() {
     let Some((mut federation, _network)) = start() else { return };
-    let side = [ALONE, CLIENTS[0], CLIENTS[1]];
+    let side = [ISOLATED, CLIENTS[0], CLIENTS[1]];
     let watchers = side.map(|agent| watch(federation.dc(0).http(agent)));
     OTHERS.iter().for_each(|server| federation.dc_mut(0).kill(*server).unwrap());
     change_during_outage(federation.dc(0), &side);
@@ -237,7 +237,7 @@ fn discovery_continues_with_two_of_three_servers_down() {
 fn discovery_continues_on_both_sides_of_a_partition() {
     let Some((federation, network)) = start() else { return };
     let cluster = federation.dc(0);
-    let side = [ALONE, CLIENTS[0], CLIENTS[1]];
+    let side = [ISOLATED, CLIENTS[0], CLIENTS[1]];
     let majority = [1, 2, CLIENTS[2]];
     let watchers = side.map(|agent| watch(cluster.http(agent)));
     network.part(&side, &majority).unwrap();
@@ -253,15 +253,15 @@ fn discovery_continues_on_both_sides_of_a_partition() {
 #[test]
 fn discovery_continues_on_a_server_that_is_cut_off_from_the_other_servers() {
     let Some((mut federation, network)) = start() else { return };
-    let side = [ALONE, OTHERS[0], OTHERS[1], CLIENTS[0], CLIENTS[1]];
+    let side = [ISOLATED, OTHERS[0], OTHERS[1], CLIENTS[0], CLIENTS[1]];
     let watchers = side.map(|agent| watch(federation.dc(0).http(agent)));
-    network.part(&[ALONE], &OTHERS).unwrap();
+    network.part(&[ISOLATED], &OTHERS).unwrap();
     change_during_outage(federation.dc(0), &side);
     federation.dc_mut(0).kill(CLIENTS[2]).unwrap();
     assert_consistent_reads_fail(federation.dc(0));
     wait_for_unreachable_host(federation.dc(0), &side);
     let index_at = |server| Ok::<_, anyhow::Error>(index_of(&federation.dc(0).get(server, &format!("{WEB}&stale"))?));
-    let is_shifted = || Ok(index_at(OTHERS[0])? > index_at(ALONE)?);
+    let is_shifted = || Ok(index_at(OTHERS[0])? > index_at(ISOLATED)?);
     eventually("the majority's index passes the provisional one", LIMIT, is_shifted).unwrap();
     network.heal().unwrap();
     wait_for_handover(federation.dc(0), watchers.into()).iter().for_each(assert_nothing_reverts);
@@ -271,12 +271,12 @@ fn discovery_continues_on_a_server_that_is_cut_off_from_the_other_servers() {
 fn indexes_rise_across_a_restart_during_the_outage() {
     let Some((mut federation, _network)) = start() else { return };
     let cluster = federation.dc_mut(0);
-    let side = [ALONE, CLIENTS[0], CLIENTS[1]];
+    let side = [ISOLATED, CLIENTS[0], CLIENTS[1]];
     let watchers = side.map(|agent| watch(cluster.http(agent)));
     OTHERS.iter().for_each(|server| cluster.kill(*server).unwrap());
     change_during_outage(cluster, &side);
-    cluster.kill(ALONE).unwrap();
-    cluster.node_mut(ALONE).relaunch().unwrap();
+    cluster.kill(ISOLATED).unwrap();
+    cluster.node_mut(ISOLATED).relaunch().unwrap();
     wait_for_dns(cluster, side, "web", |ports| *ports == [UNREACHABLE, NEW].into());
     OTHERS.iter().for_each(|server| cluster.node_mut(*server).relaunch().unwrap());
     wait_for_handover(cluster, watchers.into()).iter().for_each(assert_indexes_rise);

@@ -76,7 +76,7 @@ impl AutoEncryptCluster {
     /// Saves the root that a node publishes.
     fn save_root(&self, number: usize, path: &str) -> (PathBuf, String) {
         let roots = self.cluster.send_until_ok(number, &Request::new("GET", path)).unwrap().json().unwrap();
-        let file = self.cluster.node(number).folder().join("root.pem");
+        let file = self.cluster.node(number).dir().join("root.pem");
         let pem = &roots["Roots"][0]["RootCert"];
         std::fs::write(&file, pem.as_str().unwrap()).unwrap();
         (file, pem.to_string())

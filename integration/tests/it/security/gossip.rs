@@ -14,7 +14,7 @@ use crate::LIMIT;
 const MANAGEMENT: &str = "11111111-aaaa-4000-8000-000000000001";
 const KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
 const NEW_KEY: &str = "AgICAgICAgICAgICAgICAg==";
-const STRANGERS_KEY: &str = "AwMDAwMDAwMDAwMDAwMDAw==";
+const OUTSIDER_KEY: &str = "AwMDAwMDAwMDAwMDAwMDAw==";
 const KEYRING: &str = "/v1/operator/keyring";
 
 struct GuardedDatacenter {
@@ -23,7 +23,7 @@ struct GuardedDatacenter {
 }
 
 /// An agent with the gossip key, but without a certificate or a token.
-struct Stranger {
+struct Outsider {
     node: TestNode,
     location: NodeLocation,
 }
@@ -63,14 +63,14 @@ impl GuardedDatacenter {
     }
 
     /// An outsider with the name and ID of an agent.
-    fn impostor(&self, number: usize) -> Stranger {
+    fn impostor(&self, number: usize) -> Outsider {
         let name = self.cluster.name(number);
-        Stranger::start(&json!({"node_name": name, "node_id": self.catalog_node(&name)["Node"]["ID"]}))
+        Outsider::start(&json!({"node_name": name, "node_id": self.catalog_node(&name)["Node"]["ID"]}))
     }
 
     /// Waits until the leader has reconciled the members that it knows now.
     fn wait_for_round(&self, marker: &str) {
-        let stranger = Stranger::start(&json!({"node_name": marker}));
+        let stranger = Outsider::start(&json!({"node_name": marker}));
         stranger.join(self.cluster.location(0));
         eventually("the leader registers a new member", LIMIT, || Ok(!self.catalog_node(marker).is_null())).unwrap();
         stranger.leave();
@@ -82,7 +82,7 @@ impl GuardedDatacenter {
     }
 }
 
-impl Stranger {
+impl Outsider {
     fn start(configuration: &Value) -> Self {
         let host = Host::loopback();
         let location = NodeLocation { ports: Ports::choose(&host).unwrap(), host: host.clone() };
@@ -92,7 +92,7 @@ impl Stranger {
         let settings = NodeSettings {
             host,
             arguments: Vec::new(),
-            ready: Ready::Answers,
+            ready: Ready::Responding,
             configuration,
             ..NodeSettings::default()
         };
@@ -140,8 +140,8 @@ fn impostors_brought_by_a_joiner_displace_no_living_member() {
         (members.collect::<Vec<_>>(), records.collect::<Vec<_>>())
     };
     let before = view();
-    let accomplice = Stranger::start(&json!({"node_name": "accomplice"}));
-    let impostors: Vec<Stranger> = agents.clone().map(|agent| dc.impostor(agent)).collect();
+    let accomplice = Outsider::start(&json!({"node_name": "accomplice"}));
+    let impostors: Vec<Outsider> = agents.clone().map(|agent| dc.impostor(agent)).collect();
     impostors.iter().for_each(|impostor| impostor.join(&accomplice.location));
     accomplice.join(dc.cluster.location(0));
     accomplice.join(dc.cluster.location(client));
@@ -236,10 +236,10 @@ fn a_member_with_the_name_or_id_of_an_external_node_does_not_change_it() {
     dc.cluster.node(0).put("/v1/catalog/register", &external).unwrap();
     let before = dc.catalog_node("db");
     let strangers = [json!({"node_name": "db"}), json!({"node_name": "thief", "node_id": id})];
-    let strangers = strangers.map(|configuration| Stranger::start(&configuration));
+    let strangers = strangers.map(|configuration| Outsider::start(&configuration));
     strangers.iter().for_each(|stranger| stranger.join(dc.cluster.location(0)));
     dc.wait_for_round("marker-1");
-    strangers.into_iter().for_each(Stranger::leave);
+    strangers.into_iter().for_each(Outsider::leave);
     dc.wait_for_round("marker-2");
     assert_eq!((dc.catalog_node("db"), dc.liveness("db")), (before, Value::Null));
 }
@@ -248,14 +248,14 @@ fn a_member_with_the_name_or_id_of_an_external_node_does_not_change_it() {
 fn a_server_without_a_certificate_neither_changes_nor_reads_the_keyring() {
     let dc = GuardedDatacenter::start(1, 1);
     assert_eq!(change_keyring(dc.cluster.node(1), "POST", NEW_KEY).status, 200);
-    let stranger = Stranger::start(&json!({"node_name": "stranger", "server": true}));
+    let stranger = Outsider::start(&json!({"node_name": "stranger", "server": true}));
     stranger.join(dc.cluster.location(0));
     stranger.join(dc.cluster.location(1));
     eventually("the outsider lists all members", LIMIT, || Ok(listed(&stranger.node, &dc.cluster.name(1)).is_some()))
         .unwrap();
     let listing = stranger.node.get(KEYRING).unwrap().text();
     assert!(listing.contains(KEY) && !listing.contains(NEW_KEY), "{listing}");
-    for (method, key) in [("POST", STRANGERS_KEY), ("PUT", STRANGERS_KEY), ("DELETE", KEY), ("DELETE", NEW_KEY)] {
+    for (method, key) in [("POST", OUTSIDER_KEY), ("PUT", OUTSIDER_KEY), ("DELETE", KEY), ("DELETE", NEW_KEY)] {
         assert_eq!(change_keyring(&stranger.node, method, key).status, 500, "{method}");
     }
     for agent in 0..2 {
@@ -272,7 +272,7 @@ fn rotated_keys_reach_a_returning_agent_but_no_outsider() {
         let response = change_keyring(dc.cluster.node(1), method, NEW_KEY);
         assert_eq!(response.status, 200, "{}", response.text());
     }
-    let stranger = Stranger::start(&json!({"node_name": "stranger"}));
+    let stranger = Outsider::start(&json!({"node_name": "stranger"}));
     stranger.join(dc.cluster.location(0));
     dc.cluster.restart(2).unwrap();
     eventually("the agent has the new key", LIMIT, || Ok(saved_keys(dc.cluster.node(2))[0] == NEW_KEY)).unwrap();

@@ -22,7 +22,7 @@ impl PoolAgent {
     /// With an authority it is the server of a datacenter of its own, and joins the WAN pool.
     fn start(name: &str, host: &Host, authority: Option<&CertificateAuthority>, more: Value) -> Self {
         let ports = Ports::choose(host).unwrap();
-        let mut settings = NodeSettings { host: host.clone(), ready: Ready::Answers, ..NodeSettings::default() };
+        let mut settings = NodeSettings { host: host.clone(), ready: Ready::Responding, ..NodeSettings::default() };
         match authority {
             Some(authority) => {
                 settings.configuration = authority.server(name).unwrap().configuration();
@@ -97,13 +97,13 @@ fn the_variables_of_the_container_image_configure_the_agent() {
     }
     let with = |variables: &[String]| NodeSettings {
         wrapper: [&["env".to_owned()][..], variables].concat(),
-        ready: Ready::Answers,
+        ready: Ready::Responding,
         ..NodeSettings::default()
     };
     let deny = json!({"acl": {"enabled": true, "default_policy": "deny"}});
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("acl.json"), deny.to_string()).unwrap();
-    for variable in [format!("CONSUL_LOCAL_CONFIG={deny}"), format!("CONSUL_CONFIG_DIR={}", folder.path().display())] {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("acl.json"), deny.to_string()).unwrap();
+    for variable in [format!("CONSUL_LOCAL_CONFIG={deny}"), format!("CONSUL_CONFIG_DIR={}", dir.path().display())] {
         let node = TestNode::start_with(with(&[variable, "CONSUL_BIND_INTERFACE=lo".to_owned()])).unwrap();
         assert_eq!(node.get("/v1/agent/self").unwrap().status, 403);
     }

@@ -122,7 +122,8 @@ fn start_agent(dns: SocketAddr, recursors: &[SocketAddr]) -> TestNode {
         "addresses": {"dns": dns.ip()}, "ports": {"dns": dns.port()},
         "recursors": recursors, "dns_config": {"recursor_timeout": "400ms"},
     });
-    let settings = NodeSettings { arguments: Vec::new(), ready: Ready::Answers, configuration, ..Default::default() };
+    let settings =
+        NodeSettings { arguments: Vec::new(), ready: Ready::Responding, configuration, ..Default::default() };
     TestNode::start_with(settings).unwrap()
 }
 
@@ -131,7 +132,7 @@ fn wait_until_quiet(activity: &Receiver<()>) {
 }
 
 /// Agent `n` has the recursors `edges[n]`. The number after the last agent is a forwarder that leads to the first.
-fn check_loop_ends(kind: ForwarderKind, edges: &[&[usize]]) {
+fn check_loop_terminates(kind: ForwarderKind, edges: &[&[usize]]) {
     if Program::under_test().is_consul() {
         return skip("it has no protection against loops");
     }
@@ -154,23 +155,23 @@ fn check_loop_ends(kind: ForwarderKind, edges: &[&[usize]]) {
 
 #[test]
 fn recursor_ring_terminates() {
-    check_loop_ends(ForwarderKind::Rewriting, &[&[1], &[2], &[3]]);
+    check_loop_terminates(ForwarderKind::Rewriting, &[&[1], &[2], &[3]]);
 }
 
 #[test]
 fn recursor_mesh_terminates() {
-    check_loop_ends(ForwarderKind::Rewriting, &[&[3, 1, 2], &[3, 2], &[1, 3]]);
+    check_loop_terminates(ForwarderKind::Rewriting, &[&[3, 1, 2], &[3, 2], &[1, 3]]);
 }
 
 #[test]
 fn loop_through_a_retrying_forwarder_terminates() {
-    check_loop_ends(ForwarderKind::Retrying, &[&[1]]);
+    check_loop_terminates(ForwarderKind::Retrying, &[&[1]]);
 }
 
 #[test]
 fn loop_through_a_rewriting_forwarder_terminates() {
-    check_loop_ends(ForwarderKind::Varying(Duration::ZERO), &[&[1, 1]]);
-    check_loop_ends(ForwarderKind::Varying(Duration::from_millis(20)), &[&[1]]);
+    check_loop_terminates(ForwarderKind::Varying(Duration::ZERO), &[&[1, 1]]);
+    check_loop_terminates(ForwarderKind::Varying(Duration::from_millis(20)), &[&[1]]);
 }
 
 #[test]

@@ -45,7 +45,7 @@ fn disguises(path: &str) -> [String; 5] {
 }
 
 /// Returns the calls that get a response other than "not found".
-fn answered(to: SocketAddr, call: &str) -> Vec<String> {
+fn served_variants(to: SocketAddr, call: &str) -> Vec<String> {
     let mut answered = Vec::new();
     for path in disguises(call) {
         for query in ["", "?dc=dc1", "?dc=dc2"] {
@@ -76,7 +76,8 @@ fn internal_rpcs_are_unreachable_over_the_http_api() {
     let one = federation.dc(0);
     let two = federation.dc(1);
     let ports = [one.http(0), one.http(1), two.http(0)];
-    let all: Vec<_> = ports.iter().flat_map(|port| CALLS.iter().flat_map(|call| answered(*port, call))).collect();
+    let all: Vec<_> =
+        ports.iter().flat_map(|port| CALLS.iter().flat_map(|call| served_variants(*port, call))).collect();
     assert!(all.is_empty(), "{}", all.join("\n"));
     for datacenter in federation.dcs() {
         assert_eq!(datacenter.get(0, "/v1/kv/kept?raw").unwrap().text(), "yes");

@@ -19,7 +19,7 @@ fn start() -> Option<TestNode> {
     let acl = json!({"enabled": true, "default_policy": "deny", "tokens": {"initial_management": SECRET}});
     let configuration = json!({"acl": acl, "ui_config": {"enabled": true}});
     let node =
-        TestNode::start_with(NodeSettings { configuration, ready: Ready::Answers, ..Default::default() }).unwrap();
+        TestNode::start_with(NodeSettings { configuration, ready: Ready::Responding, ..Default::default() }).unwrap();
     wait_for_token(&node);
     Some(node)
 }
@@ -137,7 +137,7 @@ fn a_disabled_ui_serves_nothing_but_how_to_enable_it() {
     }
     let configuration = json!({"ui_config": {"enabled": false}});
     let node =
-        TestNode::start_with(NodeSettings { configuration, ready: Ready::Answers, ..Default::default() }).unwrap();
+        TestNode::start_with(NodeSettings { configuration, ready: Ready::Responding, ..Default::default() }).unwrap();
     for path in ["/ui", "/ui/", "/ui/login"] {
         let response = get(&node, path, "");
         assert!(response.status == 404 && response.text().contains("ui_config { enabled = true }"), "{path}");

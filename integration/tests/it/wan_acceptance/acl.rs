@@ -7,7 +7,7 @@ use tribune_integration::Member;
 
 use crate::wan_acceptance::agent::{READ_ALL, contains};
 use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
-use crate::wan_acceptance::step::{figure, hold, step, wait};
+use crate::wan_acceptance::step::{hold, report_measurement, step, wait};
 
 #[test]
 #[ignore = "slow; run .ci/federation"]
@@ -26,7 +26,7 @@ fn a_promoted_secondary_replaces_the_primary_everywhere() {
         step("write a policy", || agent.ok("PUT", "/v1/acl/policy", &created));
         step("it is found at once", || agent.get(&format!("/v1/acl/policy/name/{policy}-b")));
     }
-    figure("ACL writes read back at once in a secondary", "10 of 10", "10 of 10");
+    report_measurement("ACL writes read back at once in a secondary", "10 of 10", "10 of 10");
     step("remove the latency", || lab.delay(Duration::ZERO));
 
     let kept = step("create a token", || dc1.create_token("kept", READ_ALL));

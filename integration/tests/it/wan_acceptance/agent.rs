@@ -23,7 +23,7 @@ const EXTENDED_ERROR: u16 = 15;
 const STALE_ANSWER: u16 = 3;
 const NO_REACHABLE_AUTHORITY: u16 = 22;
 /// The exit code of `tribune status` when it finds a problem.
-const NOT_WELL: i32 = 2;
+const EXIT_UNHEALTHY: i32 = 2;
 
 /// The addresses of an agent, which stay valid across restarts, and the token to send.
 #[derive(Debug, Clone)]
@@ -220,7 +220,7 @@ impl Agent {
     /// Checks that `tribune status` finds a problem and prints all these texts.
     pub(crate) fn reports(&self, texts: &[&str]) -> Result<()> {
         let (code, text) = self.try_run("status")?;
-        ensure!(code == Some(NOT_WELL), "{}: `tribune status` exited with {code:?}: {text}", self.name);
+        ensure!(code == Some(EXIT_UNHEALTHY), "{}: `tribune status` exited with {code:?}: {text}", self.name);
         contains(&text, texts)
     }
 }

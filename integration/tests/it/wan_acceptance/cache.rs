@@ -9,7 +9,7 @@ use tribune_integration::Member;
 
 use crate::wan_acceptance::agent::{Agent, NO_SERVER, READ_ALL, contains, has_age};
 use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
-use crate::wan_acceptance::step::{figure, hold, step, timing, wait};
+use crate::wan_acceptance::step::{hold, report_measurement, step, timing, wait};
 
 /// The addresses of the nodes that each run an instance of every service.
 const NODES: [&str; 10] = [
@@ -82,7 +82,7 @@ fn replicated_services_survive_a_restart_during_a_partition() {
     let before = received(&lab);
     step("heal", || lab.heal());
     wait("the replica catches up", || edge.resolves("missed.service.hub", &["10.2.0.3"]));
-    figure("bytes to resume a replica of 10,000 instances", received(&lab) - before, "only the changes");
+    report_measurement("bytes to resume a replica of 10,000 instances", received(&lab) - before, "only the changes");
 
     step("isolate the edge again", || lab.isolate(1));
     lab.kill(1);

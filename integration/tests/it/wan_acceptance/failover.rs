@@ -108,7 +108,7 @@ fn a_sameness_group_returns_the_first_member_with_a_healthy_instance() {
     let lab = start();
     let [home, fra, ams] = lab.servers();
     let agents = lab.agents(0);
-    let file = lab.dc(0).node(0).folder().join("europe.hcl");
+    let file = lab.dc(0).node(0).dir().join("europe.hcl");
     step("write the group", || {
         fs::write(&file, EUROPE)?;
         agents[3].run(&format!("config write {}", file.display()))

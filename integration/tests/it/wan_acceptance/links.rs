@@ -12,14 +12,14 @@ use tribune_integration::{CertificateAuthority, LinkCondition, Program, Response
 
 use crate::wan_acceptance::agent::{Agent, NO_SERVER, contains, index_of};
 use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
-use crate::wan_acceptance::step::{LIMIT, figure, hold, step, timing, wait};
+use crate::wan_acceptance::step::{LIMIT, hold, report_measurement, step, timing, wait};
 
 const HISTORY: &str = "/v1/tribune/history?kind=datacenter";
 /// Attempts at riding out a disturbance. A busy machine can stretch one stall into a partition, but not all.
 const ATTEMPTS: usize = 3;
 
 /// Starts a read every 100 ms while `disturb` runs. No read may fail, in at least one attempt.
-fn rides_out(what: &str, agent: &Agent, disturb: impl Fn() -> Result<()> + Sync) {
+fn assert_link_tolerates(what: &str, agent: &Agent, disturb: impl Fn() -> Result<()> + Sync) {
     let attempt = |_| {
         wait("the link is up", || agent.reaches("hub"));
         let results: Vec<_> = thread::scope(|scope| {
@@ -33,7 +33,7 @@ fn rides_out(what: &str, agent: &Agent, disturb: impl Fn() -> Result<()> + Sync)
             reads.into_iter().map(|read| read.join().unwrap()).collect()
         });
         let failed = results.iter().filter(|result| result.is_err()).count();
-        figure(&format!("failed reads during {what}"), format!("{failed} of {}", results.len()), "0");
+        report_measurement(&format!("failed reads during {what}"), format!("{failed} of {}", results.len()), "0");
         failed == 0
     };
     assert!((0..ATTEMPTS).any(attempt), "reads failed during {what} in every attempt");
@@ -46,17 +46,17 @@ fn a_slow_link_is_not_a_partition() {
     // The third datacenter is a possible relay, which must not shorten the patience with the direct link.
     let lab = Lab::start([single("hub"), single("edge"), single("dc3")], &defaults());
     let [_, edge] = lab.servers();
-    rides_out("a 2 s stall of the hub", &edge, || {
+    assert_link_tolerates("a 2 s stall of the hub", &edge, || {
         lab.dc(0).pause(0)?;
         sleep(STALL);
         lab.dc(0).resume(0)
     });
-    rides_out("a 2 s stall of the link", &edge, || {
+    assert_link_tolerates("a 2 s stall of the link", &edge, || {
         lab.set_all(LinkCondition::Silent)?;
         sleep(STALL);
         lab.heal()
     });
-    rides_out("a jump to a round-trip time of 600 ms", &edge, || {
+    assert_link_tolerates("a jump to a round-trip time of 600 ms", &edge, || {
         lab.delay(Duration::from_millis(600))?;
         sleep(3 * STALL);
         lab.delay(Duration::ZERO)
@@ -98,7 +98,7 @@ fn cached_names_cost_an_idle_edge_no_traffic() {
     let before = sent();
     sleep(Duration::from_secs(60));
     let bytes = sent() - before;
-    figure(
+    report_measurement(
         "TCP payload sent by an idle edge with 300 cached names",
         format!("{bytes} B/min"),
         "15 kB/min with headers",
@@ -180,8 +180,9 @@ fn status_reports_the_cause_of_a_link_failure() {
     wait("the expiry is a gauge", || contains(&hub.get("/v1/agent/metrics")?.text(), &["certificate_expiry_seconds"]));
     wait("all is well", || hub.run("status").map(drop));
 
-    let brief =
-        step("issue a brief certificate", || lab.authority().ends_in(Duration::from_secs(20), "server", "edge"));
+    let brief = step("issue a brief certificate", || {
+        lab.authority().issue_expiring_in(Duration::from_secs(20), "server", "edge")
+    });
     lab.reload(1, &brief.configuration());
     wait("the hub warns of the edge's certificate", || hub.reports(&["edge", "certificate", "expire"]));
     wait("the reason is the expiry", || {

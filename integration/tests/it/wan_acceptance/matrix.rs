@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::wan_acceptance::agent::Agent;
 use crate::wan_acceptance::lab::{Lab, acls, single};
-use crate::wan_acceptance::step::{figure, step, timing, wait};
+use crate::wan_acceptance::step::{report_measurement, step, timing, wait};
 
 const DATACENTERS: usize = 50;
 const SERVICES: usize = 2000;
@@ -59,7 +59,7 @@ fn the_matrix_of_fifty_datacenters_is_small_and_waits_for_none() {
         Ok(())
     };
     wait("every cell of the first page is known", || shows("0/1<", 24 * DATACENTERS));
-    figure("matrix, uncompressed bytes", step("load", || hub.get(MATRIX)).body.len(), "100,000");
+    report_measurement("matrix, uncompressed bytes", step("load", || hub.get(MATRIX)).body.len(), "100,000");
     let report = |what: &str, path: &str, loads| {
         let (median, longest) = step(what, || measure(hub, path, loads));
         timing(&format!("{what}, median"), median, "200 ms");

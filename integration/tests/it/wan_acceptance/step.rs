@@ -42,11 +42,11 @@ pub(crate) fn hold(what: &str, seconds: u64, mut check: impl FnMut() -> Result<(
 }
 
 /// Prints a measurement next to its goal.
-pub(crate) fn figure(what: &str, measured: impl Display, goal: &str) {
+pub(crate) fn report_measurement(what: &str, measured: impl Display, goal: &str) {
     println!("figure: {what} = {measured} (goal {goal})");
 }
 
 /// Prints a measured time next to its goal.
 pub(crate) fn timing(what: &str, measured: Duration, goal: &str) {
-    figure(what, format!("{:.2} s", measured.as_secs_f64()), goal);
+    report_measurement(what, format!("{:.2} s", measured.as_secs_f64()), goal);
 }

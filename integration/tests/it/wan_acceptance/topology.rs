@@ -8,7 +8,7 @@ use tribune_integration::Member;
 
 use crate::wan_acceptance::agent::Agent;
 use crate::wan_acceptance::lab::{Lab, defaults, single};
-use crate::wan_acceptance::step::{figure, hold, step, timing, wait};
+use crate::wan_acceptance::step::{hold, report_measurement, step, timing, wait};
 
 /// The status code for `alive`.
 const ALIVE: u64 = 1;
@@ -72,7 +72,7 @@ fn relays_and_reverse_tunnels_need_no_configuration() {
     let before = lab.dials(1, 2);
     hold("the relay keeps working", 20, || all_are_alive(&agents, 3).and_then(|()| a.reaches("b")));
     let dials = lab.dials(1, 2) - before;
-    figure("direct dials of a relayed spoke in 20 s", dials, "1 in 5 min");
+    report_measurement("direct dials of a relayed spoke in 20 s", dials, "1 in 5 min");
     assert!(dials <= 1, "the spoke keeps dialing: {dials} times");
     wait("all is well in a spoke", || a.run("status").map(drop));
 

@@ -90,34 +90,34 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
     }
     // Setting the legacy `acl_datacenter` key implies that ACLs are enabled.
     let enabled = config.is_written("acl_datacenter");
-    let about = "authorize every request by its token; must be the same on all agents of a datacenter";
-    let enabled = config.get("acl.enabled", enabled, about);
-    let about = "decision when no rule matches: `allow` or `deny`";
+    let description = "authorize every request by its token; must be the same on all agents of a datacenter";
+    let enabled = config.get("acl.enabled", enabled, description);
+    let description = "decision when no rule matches: `allow` or `deny`";
     let default_policies = [DefaultPolicy::Allow, DefaultPolicy::Deny];
     let default_policy =
-        read_policy(config, "acl.default_policy", "default", about, default_policies, DefaultPolicy::as_str);
-    let about =
+        read_policy(config, "acl.default_policy", "default", description, default_policies, DefaultPolicy::as_str);
+    let description =
         "policy on a client agent while no server is reachable: `extend-cache`, `async-cache`, `deny` or `allow`";
-    let down_policy = read_policy(config, "acl.down_policy", "down", about, DownPolicy::ALL, DownPolicy::as_str);
-    let about = "how long a client agent caches a resolved token";
-    let token_ttl = config.get("acl.token_ttl", Duration::from_secs(30), about);
-    let about = "lowers `acl.token_ttl`, because policies and roles are cached together with their tokens";
-    let others = ["acl.policy_ttl", "acl.role_ttl"].map(|key| config.get(key, None::<Duration>, about));
+    let down_policy = read_policy(config, "acl.down_policy", "down", description, DownPolicy::ALL, DownPolicy::as_str);
+    let description = "how long a client agent caches a resolved token";
+    let token_ttl = config.get("acl.token_ttl", Duration::from_secs(30), description);
+    let description = "lowers `acl.token_ttl`, because policies and roles are cached together with their tokens";
+    let others = ["acl.policy_ttl", "acl.role_ttl"].map(|key| config.get(key, None::<Duration>, description));
     let token_ttl = others.into_iter().flatten().fold(token_ttl, Duration::min);
     if default_policy == DefaultPolicy::Deny && !enabled && !config.is_written("acl.enabled") {
         config.warn("acl.default_policy", "denies nothing while ACLs are disabled: set acl.enabled = true");
     }
-    let about = "require `list` access on a prefix to list its keys";
-    let requires_key_list = config.get("acl.enable_key_list_policy", false, about);
-    let about = "persist tokens set through the API in the data directory";
-    let persists_tokens = config.get("acl.enable_token_persistence", false, about);
-    let about = "no effect: global tokens are always replicated from the primary datacenter";
-    let replicates_tokens = config.get("acl.enable_token_replication", false, about);
-    let about = "secret of the management token that the first leader creates";
-    let initial_management = read_token(config, "acl.tokens.initial_management", about);
+    let description = "require `list` access on a prefix to list its keys";
+    let requires_key_list = config.get("acl.enable_key_list_policy", false, description);
+    let description = "persist tokens set through the API in the data directory";
+    let persists_tokens = config.get("acl.enable_token_persistence", false, description);
+    let description = "no effect: global tokens are always replicated from the primary datacenter";
+    let replicates_tokens = config.get("acl.enable_token_replication", false, description);
+    let description = "secret of the management token that the first leader creates";
+    let initial_management = read_token(config, "acl.tokens.initial_management", description);
     let mut tokens = AgentTokenSet::default();
     for kind in AgentTokenPurpose::ALL {
-        tokens.set(kind, read_token(config, kind.key(), kind.about()));
+        tokens.set(kind, read_token(config, kind.key(), kind.description()));
     }
     AclSettings {
         enabled,
@@ -135,12 +135,12 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
 }
 
 fn resolve_login(config: &mut Config) -> Option<LoginSettings> {
-    let about = "auth method from which the agent obtains its agent and DNS token";
-    let method = config.get("acl.login.method", String::new(), about);
-    let about = "file with the credential for the login";
-    let bearer_token_file = config.get("acl.login.bearer_token_file", POD_TOKEN_FILE.to_owned(), about).into();
-    let about = "https:// address of the servers, for an agent that needs the token to get its certificate";
-    let address = config.get("acl.login.address", None::<String>, about).and_then(|text| {
+    let description = "auth method from which the agent obtains its agent and DNS token";
+    let method = config.get("acl.login.method", String::new(), description);
+    let description = "file with the credential for the login";
+    let bearer_token_file = config.get("acl.login.bearer_token_file", POD_TOKEN_FILE.to_owned(), description).into();
+    let description = "https:// address of the servers, for an agent that needs the token to get its certificate";
+    let address = config.get("acl.login.address", None::<String>, description).and_then(|text| {
         let address = text.parse().ok().filter(|_| text.starts_with("https://"));
         if address.is_none() {
             config.refuse("acl.login.address", "must be an address such as https://tribune.example.com:8501");
@@ -151,12 +151,12 @@ fn resolve_login(config: &mut Config) -> Option<LoginSettings> {
 }
 
 fn resolve_kubernetes(config: &mut Config, tokens: &AgentTokenSet) -> Option<KubernetesAclSettings> {
-    let about = "have the leader maintain the auth method `kubernetes`, its policies and the DNS token";
-    let is_enabled = config.get("acl.kubernetes.enabled", false, about);
-    let about = "`NAMESPACE/NAME` of the service account with which client agents log in";
-    let agent_account = read_account(config, "acl.kubernetes.agent_account", about);
-    let about = "`NAMESPACE/NAME` of the service account with which the sync logs in";
-    let sync_account = read_account(config, "acl.kubernetes.sync_account", about);
+    let description = "have the leader maintain the auth method `kubernetes`, its policies and the DNS token";
+    let is_enabled = config.get("acl.kubernetes.enabled", false, description);
+    let description = "`NAMESPACE/NAME` of the service account with which client agents log in";
+    let agent_account = read_account(config, "acl.kubernetes.agent_account", description);
+    let description = "`NAMESPACE/NAME` of the service account with which the sync logs in";
+    let sync_account = read_account(config, "acl.kubernetes.sync_account", description);
     let sync_node = config.get("acl.kubernetes.sync_node", String::new(), "node that the sync may write");
     if sync_account.is_some() && !is_identity_name(&sync_node) {
         config.refuse("acl.kubernetes.sync_node", "must be a node name that contains only a-z, 0-9, _ and -");
@@ -165,8 +165,8 @@ fn resolve_kubernetes(config: &mut Config, tokens: &AgentTokenSet) -> Option<Kub
     is_enabled.then_some(KubernetesAclSettings { agent_account, sync_account, sync_node, dns_token })
 }
 
-fn read_account(config: &mut Config, key: &str, about: &'static str) -> Option<(String, String)> {
-    let text = config.get(key, None::<String>, about)?;
+fn read_account(config: &mut Config, key: &str, description: &'static str) -> Option<(String, String)> {
+    let text = config.get(key, None::<String>, description)?;
     let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c));
     let account = text.split_once('/').filter(|(namespace, name)| is_name(namespace) && is_name(name));
     if account.is_none() {
@@ -180,11 +180,11 @@ fn read_policy<T: Copy, const N: usize>(
     config: &mut Config,
     key: &str,
     name: &str,
-    about: &'static str,
+    description: &'static str,
     known: [T; N],
     word: fn(T) -> &'static str,
 ) -> T {
-    let written = config.get(key, word(known[0]).to_owned(), about);
+    let written = config.get(key, word(known[0]).to_owned(), description);
     known.into_iter().find(|policy| word(*policy) == written).unwrap_or_else(|| {
         let words: Vec<&str> = known.into_iter().map(word).collect();
         config
@@ -193,8 +193,8 @@ fn read_policy<T: Copy, const N: usize>(
     })
 }
 
-fn read_token(config: &mut Config, key: &str, about: &'static str) -> Option<TokenSecret> {
-    let SecretText(text) = config.get(key, SecretText::default(), about);
+fn read_token(config: &mut Config, key: &str, description: &'static str) -> Option<TokenSecret> {
+    let SecretText(text) = config.get(key, SecretText::default(), description);
     (!text.is_empty()).then(|| TokenSecret::new(text))
 }
 

@@ -83,9 +83,9 @@ pub(super) fn parse_address(text: &str, host: &HostAddresses) -> Result<Option<I
 }
 
 /// Reads a list of addresses or names. A template may expand to any number of them. Empty entries are skipped.
-pub(super) fn read_list(config: &mut Config, key: &str, about: &'static str) -> Vec<String> {
+pub(super) fn read_list(config: &mut Config, key: &str, description: &'static str) -> Vec<String> {
     let mut expanded = Vec::new();
-    for text in config.get(key, Vec::<String>::new(), about) {
+    for text in config.get(key, Vec::<String>::new(), description) {
         // A join string is not a template, but may pass one to its program.
         if !text.contains("{{") || text.split("{{").next().is_some_and(|start| start.contains('=')) {
             expanded.extend(Some(text).filter(|text| !text.trim().is_empty()));

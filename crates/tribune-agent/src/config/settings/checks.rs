@@ -25,18 +25,18 @@ pub(super) fn resolve_checks(config: &mut Config, network: &NetworkSettings, htt
         _ => ScriptPolicy::Nobody,
     };
     let mut checks = CheckSettings { scripts, ..CheckSettings::default() };
-    let about = "maximum delay before syncing a change that affects only a check's output";
-    config.read("check_update_interval", &mut checks.update_interval, about);
-    let about = "maximum stored size of a check's output, in bytes";
-    config.read_within("check_output_max_size", 1..=16 << 20, &mut checks.output_bytes_max, about);
+    let description = "maximum delay before syncing a change that affects only a check's output";
+    config.read("check_update_interval", &mut checks.update_interval, description);
+    let description = "maximum stored size of a check's output, in bytes";
+    config.read_within("check_output_max_size", 1..=16 << 20, &mut checks.output_bytes_max, description);
     config.read("discard_check_output", &mut checks.discard_output, "do not store check output");
     config.read("ae_interval", &mut checks.ae_interval, "interval between full syncs with the catalog");
     checks
 }
 
 pub(super) fn resolve_alerts(config: &mut Config) -> AlertConfig {
-    let about = "URL that receives a POST when a check becomes critical and when it recovers";
-    let SecretText(webhook) = config.get("alerts.webhook", SecretText::default(), about);
+    let description = "URL that receives a POST when a check becomes critical and when it recovers";
+    let SecretText(webhook) = config.get("alerts.webhook", SecretText::default(), description);
     let url = webhook.parse::<Uri>().ok();
     let is_url = url.is_some_and(|url| matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some());
     if !webhook.is_empty() && !is_url {

@@ -101,10 +101,10 @@ impl ClusterSettings {
 }
 
 pub(super) fn resolve_cluster(config: &mut Config) -> ClusterSettings {
-    let about = "rejoin previously known nodes even after this node has left";
-    let rejoin = config.get("rejoin_after_leave", false, about);
+    let description = "rejoin previously known nodes even after this node has left";
+    let rejoin = config.get("rejoin_after_leave", false, description);
     let keeps_keyring = !config.get("disable_keyring_file", false, "keep the gossip keys in memory only");
-    let about = "do not measure round-trip times for network coordinates";
+    let description = "do not measure round-trip times for network coordinates";
     ClusterSettings {
         role: resolve_role(config),
         lan: resolve_joining(config, "", rejoin),
@@ -117,27 +117,28 @@ pub(super) fn resolve_cluster(config: &mut Config) -> ClusterSettings {
             false,
             "return the addresses tagged `wan` for nodes and instances of other datacenters",
         ),
-        measures_distances: !config.get("disable_coordinates", false, about),
+        measures_distances: !config.get("disable_coordinates", false, description),
     }
 }
 
 pub(super) fn resolve_mass_failure_timeout(config: &mut Config) -> Duration {
-    let about = "how long a service keeps its last instances when more than half of the members fail; 0s disables this";
-    config.get("mass_failure_timeout", MASS_FAILURE_TIMEOUT, about)
+    let description =
+        "how long a service keeps its last instances when more than half of the members fail; 0s disables this";
+    config.get("mass_failure_timeout", MASS_FAILURE_TIMEOUT, description)
 }
 
 pub(super) fn resolve_provisional_catalog(config: &mut Config) -> bool {
-    let about = "whether a server without a leader lets agents keep DNS and stale reads current";
-    config.get("provisional_catalog", true, about)
+    let description = "whether a server without a leader lets agents keep DNS and stale reads current";
+    config.get("provisional_catalog", true, description)
 }
 
 fn resolve_role(config: &mut Config) -> NodeRole {
     let is_server = config.get("server", false, "run as a server") || config.is_dev;
     let alone = config.get("bootstrap", false, "bootstrap a single-server datacenter immediately");
-    let about = "bootstrap a datacenter once this many servers have joined; 0 joins an existing one";
-    let expected = config.get("bootstrap_expect", 0_usize, about);
-    let about = "run as a non-voting server";
-    let replica = config.get("read_replica", false, about) | config.get("non_voting_server", false, about);
+    let description = "bootstrap a datacenter once this many servers have joined; 0 joins an existing one";
+    let expected = config.get("bootstrap_expect", 0_usize, description);
+    let description = "run as a non-voting server";
+    let replica = config.get("read_replica", false, description) | config.get("non_voting_server", false, description);
     if !is_server {
         if alone || expected > 0 {
             let key = if alone { "bootstrap" } else { "bootstrap_expect" };
@@ -178,9 +179,9 @@ fn resolve_joining(config: &mut Config, suffix: &str, rejoin_after_leave: bool) 
     let [start_join, retry_join, retry_interval, retry_max, reconnect_timeout] =
         ["start_join", "retry_join", "retry_interval", "retry_max", "reconnect_timeout"]
             .map(|key| format!("{key}{suffix}"));
-    let about = "maximum number of join attempts before the agent exits; 0 means no limit";
+    let description = "maximum number of join attempts before the agent exits; 0 means no limit";
     let mut retries = 0;
-    config.read_within(&retry_max, -1..=i64::MAX, &mut retries, about);
+    config.read_within(&retry_max, -1..=i64::MAX, &mut retries, description);
     let is_lan = suffix.is_empty();
     let about_failed = match is_lan {
         true => {
@@ -212,8 +213,8 @@ fn resolve_joining(config: &mut Config, suffix: &str, rejoin_after_leave: bool) 
     joining
 }
 
-fn read_join_list(config: &mut Config, key: &str, about: &'static str) -> Vec<String> {
-    let entries = address::read_list(config, key, about);
+fn read_join_list(config: &mut Config, key: &str, description: &'static str) -> Vec<String> {
+    let entries = address::read_list(config, key, description);
     for why in entries.iter().filter_map(|entry| JoinSource::parse(entry).err()) {
         config.refuse(key, &format!("has an invalid entry: {why}"));
     }
@@ -221,10 +222,10 @@ fn read_join_list(config: &mut Config, key: &str, about: &'static str) -> Vec<St
 }
 
 fn resolve_encryption_stage(config: &mut Config) -> EncryptionStage {
-    let about = "reject plaintext gossip; turn it off only while enabling encryption in a running datacenter";
-    let incoming = config.get("encrypt_verify_incoming", true, about);
-    let about = "encrypt outgoing gossip; turn it off only while enabling encryption in a running datacenter";
-    let outgoing = config.get("encrypt_verify_outgoing", true, about);
+    let description = "reject plaintext gossip; turn it off only while enabling encryption in a running datacenter";
+    let incoming = config.get("encrypt_verify_incoming", true, description);
+    let description = "encrypt outgoing gossip; turn it off only while enabling encryption in a running datacenter";
+    let outgoing = config.get("encrypt_verify_outgoing", true, description);
     if incoming && !outgoing {
         let why = "= false has no effect unless encrypt_verify_incoming is false too: other agents with this \
                    configuration would reject the plaintext";
@@ -239,8 +240,8 @@ fn resolve_encryption_stage(config: &mut Config) -> EncryptionStage {
 }
 
 fn parse_gossip_key(config: &mut Config) -> Option<Keyring> {
-    let about = "gossip encryption key: 16, 24 or 32 bytes in base64, as generated by `tribune keygen`";
-    let SecretText(text) = config.get("encrypt", SecretText::default(), about);
+    let description = "gossip encryption key: 16, 24 or 32 bytes in base64, as generated by `tribune keygen`";
+    let SecretText(text) = config.get("encrypt", SecretText::default(), description);
     if text.is_empty() {
         return None;
     }

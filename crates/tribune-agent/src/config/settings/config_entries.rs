@@ -10,9 +10,9 @@ use crate::config::Config;
 const KEY: &str = "config_entries.bootstrap";
 
 pub(super) fn resolve_config_entries(config: &mut Config) -> Vec<ConfigEntry> {
-    let about = "sameness-group and exported-services entries that a new leader creates unless they exist";
+    let description = "sameness-group and exported-services entries that a new leader creates unless they exist";
     let mut entries = Vec::new();
-    for node in config.read_blocks(KEY, about) {
+    for node in config.read_blocks(KEY, description) {
         let document = ConfigEntryDocument::from_node(&node);
         if let Some(kind) = document.kind().ok().filter(|kind| is_ignored_kind(kind)) {
             config.warn_of_node(&node, format!("{KEY}: an entry of kind {kind:?} is ignored by this version"));

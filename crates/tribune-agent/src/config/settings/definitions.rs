@@ -66,7 +66,7 @@ fn read_service(config: &mut Config, node: &ConfigNode) -> Result<ServiceSpec, S
     // Consul accepts such a port, although it cannot be reached.
     if let Some(port) = written["port"].as_i64().filter(|port| u16::try_from(*port).is_err()) {
         written["port"] = Value::from(0);
-        tell(config, node, &format!("{named}: invalid port {port}"), "; it is registered without a port");
+        report_invalid(config, node, &format!("{named}: invalid port {port}"), "; it is registered without a port");
     }
     let read = ServiceDefinition::decode(written, DefinitionOrigin::AgentFile);
     let mut service = read.map_err(|error| error.to_string())?;
@@ -86,7 +86,7 @@ fn find_fault(
 ) -> AgentCheckDefinition {
     if !check.status.is_empty() && status_from_text(&check.status).is_none() {
         let why = format!("{named}: invalid status {:?}: use passing, warning or critical", check.status);
-        tell(config, node, &why, "; the check starts as critical");
+        report_invalid(config, node, &why, "; the check starts as critical");
         check.status.clear();
     }
     // Within a service a check needs neither a name nor an id.
@@ -100,7 +100,7 @@ fn find_fault(
         if CheckId::new(&check.id).is_err() {
             check.id.clear();
         }
-        tell(config, node, &format!("{named}: {}", check.fault), CRITICAL);
+        report_invalid(config, node, &format!("{named}: {}", check.fault), CRITICAL);
     }
     check
 }
@@ -150,7 +150,7 @@ pub fn read_services(sources: &ConfigSources) -> Result<Vec<Value>, ConfigError>
     }
 }
 
-fn tell(config: &mut Config, node: &ConfigNode, fault: &str, effect: &'static str) {
+fn report_invalid(config: &mut Config, node: &ConfigNode, fault: &str, effect: &'static str) {
     config.report_invalid_definition(node.diagnostic(fault.to_owned()), effect);
 }
 

@@ -24,11 +24,11 @@ pub(super) fn resolve_dns(
     let mut dns = tribune_dns::Config::new(resolve_zone(config, datacenter), Authority::anonymous());
     dns.translate_wan_addrs = translate_wan_addrs;
     config.read("dns_config.recursor_timeout", &mut dns.recursor_timeout, "timeout for a query to one recursor");
-    let about = "maximum age of cached records of an unreachable datacenter; by default, only `federation.max_stale` \
+    let description = "maximum age of cached records of an unreachable datacenter; by default, only `federation.max_stale` \
                  applies";
-    config.read("dns_config.max_stale", &mut dns.max_stale, about);
-    let about = "order in which recursors are tried: `sequential` or `random`";
-    let strategy = config.get("dns_config.recursor_strategy", "sequential".to_owned(), about);
+    config.read("dns_config.max_stale", &mut dns.max_stale, description);
+    let description = "order in which recursors are tried: `sequential` or `random`";
+    let strategy = config.get("dns_config.recursor_strategy", "sequential".to_owned(), description);
     dns.recursor_strategy = match strategy.as_str() {
         "sequential" => RecursorStrategy::Sequential,
         "random" => RecursorStrategy::Random,
@@ -48,14 +48,14 @@ fn resolve_zone(config: &mut Config, datacenter: &DatacenterName) -> Zone {
     let mut zone = Zone::new(parse_domain(config, "domain", &domain), datacenter.clone());
     zone.alt_domain = (!alt_domain.is_empty()).then(|| parse_domain(config, "alt_domain", &alt_domain));
 
-    let about = "TTL of node records";
-    zone.node_ttl = seconds(config.get("dns_config.node_ttl", Duration::ZERO, about));
-    let about = "TTL of service records: by name, by `prefix*`, or `*`";
-    let ttls: BTreeMap<String, Duration> = config.get("dns_config.service_ttl", BTreeMap::new(), about);
+    let description = "TTL of node records";
+    zone.node_ttl = seconds(config.get("dns_config.node_ttl", Duration::ZERO, description));
+    let description = "TTL of service records: by name, by `prefix*`, or `*`";
+    let ttls: BTreeMap<String, Duration> = config.get("dns_config.service_ttl", BTreeMap::new(), description);
     zone.service_ttl = ttls.into_iter().map(|(name, ttl)| (name, seconds(ttl))).collect();
     config.read("dns_config.only_passing", &mut zone.only_passing, "exclude instances with warnings");
-    let about = "set the TC bit in truncated answers so that clients retry over TCP";
-    config.read("dns_config.enable_truncate", &mut zone.enable_truncate, about);
+    let description = "set the TC bit in truncated answers so that clients retry over TCP";
+    config.read("dns_config.enable_truncate", &mut zone.enable_truncate, description);
     config.read(
         "dns_config.udp_answer_limit",
         &mut zone.udp_answer_limit,
@@ -66,8 +66,8 @@ fn resolve_zone(config: &mut Config, datacenter: &DatacenterName) -> Zone {
         &mut zone.a_record_limit,
         "maximum number of A or AAAA answers; 0 means no limit",
     );
-    let about = "add node metadata as TXT records";
-    config.read("dns_config.enable_additional_node_meta_txt", &mut zone.additional_node_meta_txt, about);
+    let description = "add node metadata as TXT records";
+    config.read("dns_config.enable_additional_node_meta_txt", &mut zone.additional_node_meta_txt, description);
     config.read("dns_config.disable_compression", &mut zone.disable_compression, "do not compress names");
 
     let soa = [
@@ -76,8 +76,8 @@ fn resolve_zone(config: &mut Config, datacenter: &DatacenterName) -> Zone {
         ("dns_config.soa.refresh", &mut zone.soa.refresh, "seconds after which a secondary checks for changes"),
         ("dns_config.soa.retry", &mut zone.soa.retry, "seconds after which a secondary retries"),
     ];
-    for (key, value, about) in soa {
-        config.read_within(key, 0..=i64::from(u32::MAX), value, about);
+    for (key, value, description) in soa {
+        config.read_within(key, 0..=i64::from(u32::MAX), value, description);
     }
     zone
 }
@@ -96,9 +96,9 @@ fn parse_domain(config: &mut Config, key: &str, text: &str) -> DomainName {
 
 fn parse_recursors(config: &mut Config, recursors: &mut Vec<SocketAddr>) -> Vec<String> {
     config.rename("recursor", "recursors", ConfigNode::into_list);
-    let about =
+    let description =
         "upstream DNS servers for names outside the domain: `ip` or `ip:port`; hostnames are resolved at startup";
-    let written = address::read_list(config, "recursors", about);
+    let written = address::read_list(config, "recursors", description);
     let words = written.iter().flat_map(|item| item.split_whitespace());
     // `domain` is the service name of the port.
     let numbered = |word: &str| word.strip_suffix(":domain").map_or(word.into(), |host| format!("{host}:{DNS_PORT}"));

@@ -38,12 +38,12 @@ impl WanSettings {
 }
 
 pub(super) fn resolve_federation(config: &mut Config, own: &DatacenterName, is_server: bool) -> WanSettings {
-    let about = "the only datacenters that this server connects to; they relay to the others. Empty means all";
-    let via = read_datacenters(config, VIA, own, about);
-    let about = "datacenters whose services are all cached, whether they are queried or not";
-    let replicate_from = read_datacenters(config, REPLICATE_FROM, own, about);
-    let about = "maximum age of the cached services of an unreachable datacenter; 0s disables the cache";
-    let max_stale = config.get(MAX_STALE_KEY, MAX_STALE, about);
+    let description = "the only datacenters that this server connects to; they relay to the others. Empty means all";
+    let via = read_datacenters(config, VIA, own, description);
+    let description = "datacenters whose services are all cached, whether they are queried or not";
+    let replicate_from = read_datacenters(config, REPLICATE_FROM, own, description);
+    let description = "maximum age of the cached services of an unreachable datacenter; 0s disables the cache";
+    let max_stale = config.get(MAX_STALE_KEY, MAX_STALE, description);
     if max_stale.is_zero() && !replicate_from.is_empty() {
         config.warn(REPLICATE_FROM, "has no effect, because federation.max_stale = \"0s\" disables the cache");
     }
@@ -58,9 +58,14 @@ pub(super) fn resolve_federation(config: &mut Config, own: &DatacenterName, is_s
 }
 
 /// Ignores the local datacenter, so that all datacenters can share one file.
-fn read_datacenters(config: &mut Config, key: &str, own: &DatacenterName, about: &'static str) -> Vec<DatacenterName> {
+fn read_datacenters(
+    config: &mut Config,
+    key: &str,
+    own: &DatacenterName,
+    description: &'static str,
+) -> Vec<DatacenterName> {
     let mut names = Vec::new();
-    for text in config.get(key, Vec::<String>::new(), about) {
+    for text in config.get(key, Vec::<String>::new(), description) {
         match naming::parse_datacenter(&text) {
             Ok(name) if name == *own || names.contains(&name) => {}
             Ok(name) => names.push(name),
@@ -71,8 +76,8 @@ fn read_datacenters(config: &mut Config, key: &str, own: &DatacenterName, about:
 }
 
 fn read_patterns(config: &mut Config) -> Vec<String> {
-    let about = "datacenters that may read only the exported services; `*` stands for any text";
-    let patterns = config.get(RESTRICTED, Vec::<String>::new(), about);
+    let description = "datacenters that may read only the exported services; `*` stands for any text";
+    let patterns = config.get(RESTRICTED, Vec::<String>::new(), description);
     for pattern in &patterns {
         if naming::parse_datacenter(&pattern.replace('*', "x")).is_err() {
             config.refuse(RESTRICTED, &format!("must consist of a-z, 0-9, _, - and *, not {pattern:?}"));

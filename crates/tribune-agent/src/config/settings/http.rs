@@ -33,15 +33,15 @@ pub struct HttpSettings {
 }
 
 pub(super) fn resolve_http(config: &mut Config) -> HttpSettings {
-    let about = "path prefixes that are rejected with 403";
-    let mut block_endpoints: Vec<String> = config.get("http_config.block_endpoints", Vec::new(), about);
+    let description = "path prefixes that are rejected with 403";
+    let mut block_endpoints: Vec<String> = config.get("http_config.block_endpoints", Vec::new(), description);
     // An empty prefix would block everything.
     block_endpoints.retain(|prefix| !prefix.is_empty());
-    let about = "networks from which the HTTP API accepts writes; empty means all";
+    let description = "networks from which the HTTP API accepts writes; empty means all";
     HttpSettings {
         block_endpoints,
         response_headers: parse_response_headers(config),
-        allow_write_from: read_networks(config, "http_config.allow_write_http_from", about),
+        allow_write_from: read_networks(config, "http_config.allow_write_http_from", description),
         allowed_hosts: check_allowed_hosts(config),
     }
 }
@@ -61,9 +61,9 @@ fn parse_response_headers(config: &mut Config) -> Vec<(HeaderName, HeaderValue)>
 
 fn check_allowed_hosts(config: &mut Config) -> Vec<String> {
     const KEY: &str = "http_config.allowed_hosts";
-    let about =
+    let description =
         "additional `Host` names that local clients and web pages may use, such as one forwarded by a local proxy";
-    let hosts = config.get(KEY, Vec::new(), about);
+    let hosts = config.get(KEY, Vec::new(), description);
     if let Some(name) = hosts.iter().find(|name| naming::parse_domain(name).is_err()) {
         config.refuse(KEY, &format!("must contain hostnames without scheme or port, not {name:?}"));
     }
@@ -95,20 +95,21 @@ pub(super) fn resolve_api(config: &mut Config, datacenter: &DatacenterName) -> D
 pub(super) fn resolve_entry(config: &mut Config) -> EntrySettings {
     let mut entry = EntrySettings::default();
     config.read("http_config.use_cache", &mut entry.use_cache, "whether `?cached` reads may be served from the cache");
-    let about = "maximum staleness of catalog and health reads without a consistency mode; 0s reads from the leader";
-    config.read("discovery_max_stale", &mut entry.discovery_max_stale, about);
+    let description =
+        "maximum staleness of catalog and health reads without a consistency mode; 0s reads from the leader";
+    config.read("discovery_max_stale", &mut entry.discovery_max_stale, description);
     entry.discovery_max_stale = entry.discovery_max_stale.filter(|stale| !stale.is_zero());
 
-    let about = "maximum size of a value, in bytes; every server keeps all values in memory";
-    read_bytes_max(config, "limits.kv_max_value_size", &mut entry.value_bytes_max, about);
-    let about = "maximum size of a transaction body, in bytes; never less than `kv_max_value_size`";
-    read_bytes_max(config, "limits.txn_max_req_len", &mut entry.txn_bytes_max, about);
+    let description = "maximum size of a value, in bytes; every server keeps all values in memory";
+    read_bytes_max(config, "limits.kv_max_value_size", &mut entry.value_bytes_max, description);
+    let description = "maximum size of a transaction body, in bytes; never less than `kv_max_value_size`";
+    read_bytes_max(config, "limits.txn_max_req_len", &mut entry.txn_bytes_max, description);
     entry.txn_bytes_max = entry.txn_bytes_max.max(entry.value_bytes_max);
     entry
 }
 
-fn read_bytes_max(config: &mut Config, key: &str, bytes: &mut usize, about: &'static str) {
-    config.read(key, bytes, about);
+fn read_bytes_max(config: &mut Config, key: &str, bytes: &mut usize, description: &'static str) {
+    config.read(key, bytes, description);
     if *bytes > CONFIGURED_BYTES_MAX {
         config.refuse(key, &format!("must be at most {CONFIGURED_BYTES_MAX}, not {bytes}"));
     }

@@ -37,8 +37,8 @@ pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {
         let why = "will not be discoverable via DNS: use a-z, 0-9 and -, at most 63 characters";
         config.warn("node_name", &format!("{:?} {why}", name.as_str()));
     }
-    let about = "UUID of this node; by default generated once and stored in the data directory";
-    let id = config.get("node_id", None::<String>, about);
+    let description = "UUID of this node; by default generated once and stored in the data directory";
+    let id = config.get("node_id", None::<String>, description);
     let id = id.filter(|id| !id.is_empty()).map(|id| id.to_lowercase());
     if let Some(id) = &id
         && uuid::Uuid::parse_str(id).is_err()
@@ -49,8 +49,8 @@ pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {
     if meta.len() > META_PAIRS_MAX {
         config.refuse("node_meta", &format!("has {} pairs; at most {META_PAIRS_MAX} are allowed", meta.len()));
     }
-    let about = "availability zone of this node, stored as its metadata `locality-zone`";
-    let zone = config.get("locality.zone", None::<String>, about).filter(|zone| !zone.is_empty());
+    let description = "availability zone of this node, stored as its metadata `locality-zone`";
+    let zone = config.get("locality.zone", None::<String>, description).filter(|zone| !zone.is_empty());
     meta.extend(zone.map(|zone| (LOCALITY_ZONE_KEY.to_owned(), zone)));
     for (key, value) in &meta {
         // Reserved keys are case-insensitive.
@@ -70,8 +70,8 @@ pub(super) fn resolve_datacenters(config: &mut Config) -> (DatacenterName, Datac
         config.refuse("datacenter", "cannot be empty: set the datacenter's name, or omit the key to use dc1");
     }
     config.replace_deprecated("acl_datacenter", "primary_datacenter");
-    let about = "name of the federation's primary datacenter; defaults to this one";
-    let primary = config.get("primary_datacenter", None::<String>, about);
+    let description = "name of the federation's primary datacenter; defaults to this one";
+    let primary = config.get("primary_datacenter", None::<String>, description);
     let primary = primary.map(|name| parse_datacenter(config, "primary_datacenter", &name));
     (own.clone(), primary.unwrap_or(own))
 }

@@ -13,20 +13,20 @@ const LOG_ROTATE_DEFAULT: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) fn resolve_logging(config: &mut Config) -> LoggingSettings {
     let default = if config.is_dev { "debug" } else { "info" };
-    let about = "minimum log level: trace, debug, info, warn or error";
-    let level = config.get("log_level", default.to_owned(), about);
+    let description = "minimum log level: trace, debug, info, warn or error";
+    let level = config.get("log_level", default.to_owned(), description);
     let level = tribune_http::parse_log_level(&level).unwrap_or_else(|| {
         let why = format!("is invalid: unknown log level {level:?}: use trace, debug, info, warn or error");
         config.refuse("log_level", &why);
         tracing::Level::INFO
     });
     let is_json = config.get("log_json", false, "write the log as JSON");
-    let about = "also write the log to this file; a path ending in `/` is a directory";
-    let path = config.get("log_file", String::new(), about);
+    let description = "also write the log to this file; a path ending in `/` is a directory";
+    let path = config.get("log_file", String::new(), description);
     let bytes = config.get("log_rotate_bytes", 0_u64, "rotate the log file after this many bytes; 0 means no limit");
     let mut files_kept = 0_i64;
-    let about = "number of rotated log files to keep: 0 keeps all, -1 none";
-    config.read_within("log_rotate_max_files", -1..=i64::MAX, &mut files_kept, about);
+    let description = "number of rotated log files to keep: 0 keeps all, -1 none";
+    config.read_within("log_rotate_max_files", -1..=i64::MAX, &mut files_kept, description);
     let file = LogFileSettings {
         path: if path.ends_with('/') { PathBuf::from(&path).join("tribune.log") } else { path.clone().into() },
         duration: config.get("log_rotate_duration", LOG_ROTATE_DEFAULT, "rotate the log file after this time"),
@@ -56,8 +56,8 @@ fn resolve_syslog_facility(config: &mut Config) -> SyslogFacility {
 
 pub(super) fn resolve_telemetry(config: &mut Config, identity: &IdentitySettings) -> TelemetrySettings {
     let mut filter = Vec::new();
-    let about = "`+prefix` includes and `-prefix` excludes metrics; the longest matching prefix wins";
-    for rule in config.get("telemetry.prefix_filter", Vec::new(), about) {
+    let description = "`+prefix` includes and `-prefix` excludes metrics; the longest matching prefix wins";
+    for rule in config.get("telemetry.prefix_filter", Vec::new(), description) {
         match (rule.strip_prefix('+'), rule.strip_prefix('-')) {
             (Some(prefix), _) => filter.push((prefix.to_owned(), true)),
             (_, Some(prefix)) => filter.push((prefix.to_owned(), false)),
@@ -68,10 +68,10 @@ pub(super) fn resolve_telemetry(config: &mut Config, identity: &IdentitySettings
     }
     config.rename("statsite_prefix", "telemetry.metrics_prefix", std::convert::identity);
     let hides_host = config.get("telemetry.disable_hostname", false, "omit the hostname from gauge names");
-    let about = "how long an idle metric is still exported to Prometheus; 0s disables the Prometheus format";
-    let retention = config.get("telemetry.prometheus_retention_time", Duration::ZERO, about);
-    let about = "omit the legacy names of labeled metrics, such as consul.http.GET.v1.kv._";
-    let hides_older_names = config.get("telemetry.disable_compat_1.9", false, about);
+    let description = "how long an idle metric is still exported to Prometheus; 0s disables the Prometheus format";
+    let retention = config.get("telemetry.prometheus_retention_time", Duration::ZERO, description);
+    let description = "omit the legacy names of labeled metrics, such as consul.http.GET.v1.kv._";
+    let hides_older_names = config.get("telemetry.disable_compat_1.9", false, description);
     let default = TelemetrySettings::default();
     TelemetrySettings {
         prefix: config.get("telemetry.metrics_prefix", default.prefix, "prefix of every metric name"),
@@ -117,7 +117,9 @@ fn resolve_sinks(config: &mut Config) -> Vec<MetricsSink> {
             "host:port of a DogStatsD server that receives tagged metrics over UDP, or its socket as unix:///path",
         ),
     ];
-    let read =
-        sinks.map(|(key, protocol, about)| MetricsSink { protocol, address: config.get(key, String::new(), about) });
+    let read = sinks.map(|(key, protocol, description)| MetricsSink {
+        protocol,
+        address: config.get(key, String::new(), description),
+    });
     read.into_iter().filter(|sink| !sink.address.is_empty()).collect()
 }

@@ -70,9 +70,9 @@ pub(super) fn resolve_network(config: &mut Config, is_server: bool) -> NetworkSe
 }
 
 /// Reads a list of networks in CIDR notation, or of single addresses.
-pub(super) fn read_networks(config: &mut Config, key: &str, about: &'static str) -> Vec<IpNet> {
+pub(super) fn read_networks(config: &mut Config, key: &str, description: &'static str) -> Vec<IpNet> {
     let mut networks = Vec::new();
-    for text in config.get(key, Vec::new(), about) {
+    for text in config.get(key, Vec::new(), description) {
         match text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)) {
             Ok(network) => networks.push(network),
             Err(_) => config.refuse(key, &format!("must contain networks such as \"10.0.0.0/8\", not {text:?}")),
@@ -113,8 +113,8 @@ struct NetworkResolver<'a> {
 impl NetworkResolver<'_> {
     fn resolve(&mut self, is_server: bool) -> NetworkSettings {
         let any = IpAddr::V4(if self.config.is_dev { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED });
-        let about = "bind address for traffic between nodes; defaults to all addresses";
-        let bind = self.address("bind_addr", about);
+        let description = "bind address for traffic between nodes; defaults to all addresses";
+        let bind = self.address("bind_addr", description);
         if bind.is_none() && self.config.is_written("bind_addr") {
             let why = "cannot be empty: set an address of this host, or omit the key to listen on all addresses";
             self.config.refuse("bind_addr", why);
@@ -124,8 +124,8 @@ impl NetworkResolver<'_> {
         let wan = self.address("serf_wan", "bind address for traffic between datacenters; defaults to `bind_addr`");
         let (advertise, advertise_wan, tagged_addresses) = self.resolve_advertised(bind);
 
-        let about = "space-separated bind addresses for HTTP and DNS; defaults to 127.0.0.1";
-        let client = self.config.get("client_addr", None::<String>, about);
+        let description = "space-separated bind addresses for HTTP and DNS; defaults to 127.0.0.1";
+        let client = self.config.get("client_addr", None::<String>, description);
         let client = client.map_or_else(Vec::new, |text| self.parse_addresses("client_addr", &text));
         let client = if client.is_empty() { vec![LOOPBACK] } else { client };
         let (http, http_sockets) = self.sockets(["addresses.http", "ports.http"], 8500, &client);
@@ -181,22 +181,25 @@ impl NetworkResolver<'_> {
 
     /// Resolves the LAN and WAN advertise addresses and the node's tagged addresses.
     fn resolve_advertised(&mut self, bind: IpAddr) -> (IpAddr, IpAddr, TextMap) {
-        let about =
+        let description =
             "address advertised to other nodes; defaults to the bind address or the host's private IPv4 address";
-        let advertise = self.advertised_address("advertise_addr", about);
+        let advertise = self.advertised_address("advertise_addr", description);
         let by_version = [
             ("lan_ipv4", "advertise_addr_ipv4", "additional IPv4 address advertised to other nodes"),
             ("lan_ipv6", "advertise_addr_ipv6", "additional IPv6 address advertised to other nodes"),
             ("wan_ipv4", "advertise_addr_wan_ipv4", "additional IPv4 address advertised to other datacenters"),
             ("wan_ipv6", "advertise_addr_wan_ipv6", "additional IPv6 address advertised to other datacenters"),
         ];
-        let by_version = by_version.map(|(purpose, key, about)| (purpose, self.advertised_address(key, about)));
+        let by_version =
+            by_version.map(|(purpose, key, description)| (purpose, self.advertised_address(key, description)));
         let [(_, ipv4), (_, ipv6), ..] = by_version;
         let bound = Some(bind).filter(|bind| !bind.is_unspecified());
         let lan = advertise.or(bound).or(ipv4).or(ipv6).unwrap_or_else(|| self.reachable_address(bind.is_ipv6()));
-        let about = "address or hostname advertised to other datacenters; defaults to the address for other nodes";
-        let wan_host = self.wan_hostname().and_then(|_| self.config.get("advertise_addr_wan", None::<String>, about));
-        let wan = if wan_host.is_some() { None } else { self.advertised_address("advertise_addr_wan", about) };
+        let description =
+            "address or hostname advertised to other datacenters; defaults to the address for other nodes";
+        let wan_host =
+            self.wan_hostname().and_then(|_| self.config.get("advertise_addr_wan", None::<String>, description));
+        let wan = if wan_host.is_some() { None } else { self.advertised_address("advertise_addr_wan", description) };
         let wan = wan.unwrap_or(lan);
 
         let version = |ip: IpAddr| if ip.is_ipv4() { "ipv4" } else { "ipv6" };
@@ -209,8 +212,8 @@ impl NetworkResolver<'_> {
         tagged.extend(wan_host.map(|host| ("wan".to_owned(), host)));
         let by_version = by_version.into_iter().filter_map(|(purpose, ip)| Some((purpose.to_owned(), ip?)));
         tagged.extend(by_version.map(|(purpose, ip)| (purpose, ip.to_string())));
-        let about = "additional addresses of this node, by tag";
-        for (purpose, text) in self.config.get("tagged_addresses", TextMap::new(), about) {
+        let description = "additional addresses of this node, by tag";
+        for (purpose, text) in self.config.get("tagged_addresses", TextMap::new(), description) {
             // A hostname is allowed, because clients resolve it themselves.
             if is_hostname(&text) {
                 tagged.insert(purpose, text);
@@ -222,8 +225,8 @@ impl NetworkResolver<'_> {
     }
 
     /// Reads an advertise address, which must not be a wildcard and must have the IP version in its key's name.
-    fn advertised_address(&mut self, key: &str, about: &'static str) -> Option<IpAddr> {
-        let address = self.address(key, about)?;
+    fn advertised_address(&mut self, key: &str, description: &'static str) -> Option<IpAddr> {
+        let address = self.address(key, description)?;
         let expected = match address {
             _ if address.is_unspecified() => "an address that other nodes can reach",
             IpAddr::V6(_) if key.ends_with("_ipv4") => "an IPv4 address",
@@ -248,10 +251,10 @@ impl NetworkResolver<'_> {
         default_port: u16,
         client: &[IpAddr],
     ) -> (Vec<SocketAddr>, Vec<PathBuf>) {
-        let about = "bind addresses of this interface; defaults to `client_addr`; HTTP also accepts unix:///path";
-        let written = self.config.get(addresses, None::<String>, about);
-        let about = "port for clients; -1 or 0 disables the interface, \"auto\" picks a free port";
-        let Some(port) = self.port(port, default_port, about) else { return Default::default() };
+        let description = "bind addresses of this interface; defaults to `client_addr`; HTTP also accepts unix:///path";
+        let written = self.config.get(addresses, None::<String>, description);
+        let description = "port for clients; -1 or 0 disables the interface, \"auto\" picks a free port";
+        let Some(port) = self.port(port, default_port, description) else { return Default::default() };
         let written = written.map(|text| {
             let parsed = address::parse_listen_addresses(&text, &self.host);
             parsed.unwrap_or_else(|why| {
@@ -298,14 +301,14 @@ impl NetworkResolver<'_> {
     }
 
     /// The port to bind, or `None` for one that is off. A `default` of 0 is off.
-    fn port(&mut self, key: &str, default: u16, about: &'static str) -> Option<u16> {
+    fn port(&mut self, key: &str, default: u16, description: &'static str) -> Option<u16> {
         let default = if default == 0 { ConfiguredPort::Off } else { ConfiguredPort::Number(default) };
-        self.config.get(key, default, about).to_bind()
+        self.config.get(key, default, description).to_bind()
     }
 
     /// Reads a port that cannot be disabled if `is_used`.
-    fn required_port(&mut self, key: &str, default: u16, is_used: bool, about: &'static str) -> u16 {
-        let port = self.port(key, default, about);
+    fn required_port(&mut self, key: &str, default: u16, is_used: bool, description: &'static str) -> u16 {
+        let port = self.port(key, default, description);
         if port.is_none() && is_used {
             self.config.refuse(key, "cannot be disabled: set a port, or \"auto\" to pick a free one");
         }
@@ -313,8 +316,8 @@ impl NetworkResolver<'_> {
     }
 
     fn allowed_networks(&mut self, key: &'static str) -> AllowedNetworks {
-        let about = "networks from which members of this gossip pool are accepted; empty means all";
-        AllowedNetworks::new(key, read_networks(self.config, key, about))
+        let description = "networks from which members of this gossip pool are accepted; empty means all";
+        AllowedNetworks::new(key, read_networks(self.config, key, description))
     }
 
     fn refuse_equal_sockets(&mut self, interfaces: &[(&str, &[SocketAddr])]) {
@@ -330,8 +333,8 @@ impl NetworkResolver<'_> {
     }
 
     /// Reads the address in a key, if it is set.
-    fn address(&mut self, key: &str, about: &'static str) -> Option<IpAddr> {
-        let text = self.config.get(key, None::<String>, about)?;
+    fn address(&mut self, key: &str, description: &'static str) -> Option<IpAddr> {
+        let text = self.config.get(key, None::<String>, description)?;
         self.parse_address(key, &text)
     }
 

@@ -9,18 +9,18 @@ use crate::config::Config;
 
 pub(super) fn resolve_raft(config: &mut Config) -> RaftSettings {
     let mut raft = RaftSettings::default();
-    let about = "number of log entries after which a snapshot is taken";
-    config.read_within("raft_snapshot_threshold", 1..=i64::MAX, &mut raft.snapshot_threshold, about);
+    let description = "number of log entries after which a snapshot is taken";
+    config.read_within("raft_snapshot_threshold", 1..=i64::MAX, &mut raft.snapshot_threshold, description);
     config.read("raft_snapshot_interval", &mut raft.snapshot_interval, "minimum time between snapshots");
-    let about = "log entries retained after a snapshot";
-    config.read_within("raft_trailing_logs", 1..=i64::MAX, &mut raft.trailing_logs, about);
-    let about = "multiplies the Raft timeouts, for slow machines";
-    config.read_within("performance.raft_multiplier", 1..=10, &mut raft.multiplier, about);
-    let about = "how long a request waits for a leader, or on a client agent for a server, before it fails";
-    config.read("performance.rpc_hold_timeout", &mut raft.rpc_hold_timeout, about);
+    let description = "log entries retained after a snapshot";
+    config.read_within("raft_trailing_logs", 1..=i64::MAX, &mut raft.trailing_logs, description);
+    let description = "multiplies the Raft timeouts, for slow machines";
+    config.read_within("performance.raft_multiplier", 1..=10, &mut raft.multiplier, description);
+    let description = "how long a request waits for a leader, or on a client agent for a server, before it fails";
+    config.read("performance.rpc_hold_timeout", &mut raft.rpc_hold_timeout, description);
     config.read("history_max_age", &mut raft.history_age_max, "how long servers retain the change history");
-    let about = "maximum size of each server's change history, in bytes; the oldest entries are dropped first";
-    config.read("history_max_bytes", &mut raft.history_bytes_max, about);
+    let description = "maximum size of each server's change history, in bytes; the oldest entries are dropped first";
+    config.read("history_max_bytes", &mut raft.history_bytes_max, description);
     raft
 }
 
@@ -28,26 +28,26 @@ pub(super) fn resolve_raft(config: &mut Config) -> RaftSettings {
 const RESTORED_NODE_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) fn resolve_restored_node_timeout(config: &mut Config) -> Duration {
-    let about = "how long nodes of a restored snapshot, with their services and locks, are retained until their agents \
+    let description = "how long nodes of a restored snapshot, with their services and locks, are retained until their agents \
          rejoin";
-    config.get("restored_node_timeout", RESTORED_NODE_TIMEOUT, about)
+    config.get("restored_node_timeout", RESTORED_NODE_TIMEOUT, description)
 }
 
 /// The initial configuration; afterwards `operator autopilot set-config` changes it.
 pub(super) fn resolve_autopilot(config: &mut Config) -> autopilot::Config {
     let mut autopilot = autopilot::Config::default();
-    let about = "whether failed servers are removed from the Raft peers when enough servers remain";
-    config.read("autopilot.cleanup_dead_servers", &mut autopilot.cleanup_dead_servers, about);
-    let about = "maximum time since last contact with the leader for a server to be healthy";
-    config.read("autopilot.last_contact_threshold", &mut autopilot.last_contact_threshold, about);
-    let about = "maximum number of log entries that a healthy server may lag behind";
-    config.read("autopilot.max_trailing_logs", &mut autopilot.max_trailing_logs, about);
+    let description = "whether failed servers are removed from the Raft peers when enough servers remain";
+    config.read("autopilot.cleanup_dead_servers", &mut autopilot.cleanup_dead_servers, description);
+    let description = "maximum time since last contact with the leader for a server to be healthy";
+    config.read("autopilot.last_contact_threshold", &mut autopilot.last_contact_threshold, description);
+    let description = "maximum number of log entries that a healthy server may lag behind";
+    config.read("autopilot.max_trailing_logs", &mut autopilot.max_trailing_logs, description);
     config.read(
         "autopilot.min_quorum",
         &mut autopilot.min_quorum,
         "minimum number of voters to keep when removing failed servers",
     );
-    let about = "how long a new server must be healthy before it becomes a voter";
-    config.read("autopilot.server_stabilization_time", &mut autopilot.server_stabilization_time, about);
+    let description = "how long a new server must be healthy before it becomes a voter";
+    config.read("autopilot.server_stabilization_time", &mut autopilot.server_stabilization_time, description);
     autopilot
 }

@@ -7,8 +7,8 @@ use crate::config::Config;
 
 /// Returns the current time if later changes to files are to be applied automatically.
 pub(super) fn resolve_auto_reload(config: &mut Config) -> Option<SystemTime> {
-    let about = "reload when a configuration file, a certificate or a key changes";
-    config.get("auto_reload_config", false, about).then(SystemTime::now)
+    let description = "reload when a configuration file, a certificate or a key changes";
+    config.get("auto_reload_config", false, description).then(SystemTime::now)
 }
 
 impl Settings {

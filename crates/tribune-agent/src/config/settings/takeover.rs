@@ -60,8 +60,8 @@ pub(super) fn resolve_takeover(
 ) -> TakeoverSettings {
     let agent = resolve_agent(config, network);
     let mut datacenters = BTreeMap::new();
-    let about = "datacenters that still run Consul, by name: `http` (URLs), `ca_file`, `cert_file`, `key_file`, `tls_server_name`";
-    for block in config.read_blocks(DATACENTER, about) {
+    let description = "datacenters that still run Consul, by name: `http` (URLs), `ca_file`, `cert_file`, `key_file`, `tls_server_name`";
+    for block in config.read_blocks(DATACENTER, description) {
         for (name, node) in block.value.block_entries().unwrap_or_default() {
             match naming::parse_datacenter(name).and_then(|name| Ok((name, read_datacenter(node)?))) {
                 // All datacenters can then share one file.
@@ -78,7 +78,7 @@ pub(super) fn resolve_takeover(
 }
 
 fn resolve_agent(config: &mut Config, network: &NetworkSettings) -> Option<ConsulAgentSettings> {
-    let mut text = |key, about| config.get(key, String::new(), about);
+    let mut text = |key, description| config.get(key, String::new(), description);
     let url =
         text(HTTP, "URL of the Consul agent on this host, which serves all requests until `tribune takeover run`");
     let dns = text(DNS, "`IP:port` of the Consul agent's DNS server");

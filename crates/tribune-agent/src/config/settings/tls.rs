@@ -175,10 +175,10 @@ impl TlsResolver<'_> {
         &mut self,
         purpose: &str,
         key: &str,
-        about: &'static str,
+        description: &'static str,
     ) -> impl Iterator<Item = (String, T)> + use<T> {
         let paths = [format!("tls.{purpose}.{key}"), format!("tls.defaults.{key}"), key.to_owned()];
-        let written = paths.map(|path| self.config.get(&path, None::<T>, about).map(|value| (path, value)));
+        let written = paths.map(|path| self.config.get(&path, None::<T>, description).map(|value| (path, value)));
         written.into_iter().flatten()
     }
 
@@ -190,16 +190,16 @@ impl TlsResolver<'_> {
             ("cert_file", "certificate of this node"),
             ("key_file", "private key for `cert_file`"),
         ]
-        .map(|(key, about)| {
-            let (path, file) = self.read::<String>(purpose, key, about).find(|(_, file)| !file.is_empty())?;
+        .map(|(key, description)| {
+            let (path, file) = self.read::<String>(purpose, key, description).find(|(_, file)| !file.is_empty())?;
             key_paths.insert(key, path);
             Some(PathBuf::from(file))
         });
-        let about = "minimum TLS version: `TLSv1_2` (default) or `TLSv1_3`";
-        let version = self.read::<String>(purpose, "tls_min_version", about).next();
+        let description = "minimum TLS version: `TLSv1_2` (default) or `TLSv1_3`";
+        let version = self.read::<String>(purpose, "tls_min_version", description).next();
         let min_version = version.map_or(TlsVersion::default(), |(path, text)| self.parse_version(&path, &text));
-        let about = "comma-separated cipher suites for TLS 1.2; defaults to all supported ones (AEAD with ECDHE)";
-        let (path, suites) = self.read::<String>(purpose, "tls_cipher_suites", about).next().unwrap_or_default();
+        let description = "comma-separated cipher suites for TLS 1.2; defaults to all supported ones (AEAD with ECDHE)";
+        let (path, suites) = self.read::<String>(purpose, "tls_cipher_suites", description).next().unwrap_or_default();
         let cipher_suites =
             suites.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect();
         let files = TlsFiles { ca_file, ca_path, cert_file, key_file, min_version, cipher_suites };
@@ -210,9 +210,10 @@ impl TlsResolver<'_> {
     }
 
     fn read_requested_names(&mut self) -> Vec<String> {
-        let about = "additional names or addresses in the HTTPS certificate that servers issue to this client agent";
+        let description =
+            "additional names or addresses in the HTTPS certificate that servers issue to this client agent";
         let [mut names, mut addresses] =
-            ["auto_encrypt.dns_san", "auto_encrypt.ip_san"].map(|key| self.config.get(key, Vec::new(), about));
+            ["auto_encrypt.dns_san", "auto_encrypt.ip_san"].map(|key| self.config.get(key, Vec::new(), description));
         addresses.retain(|address| !address.is_empty());
         if let Some(address) = addresses.iter().find(|address| address.parse::<IpAddr>().is_err()) {
             // Consul accepts the configuration as well.
@@ -232,9 +233,9 @@ impl TlsResolver<'_> {
     /// Returns whether callers must present a certificate, and the path of the deciding key. At the top level, either
     /// the general key or `own_key` is enough to require one.
     fn read_verify_incoming(&mut self, purpose: &str, own_key: &str) -> Option<(String, bool)> {
-        let about = "require incoming connections to present a certificate signed by a configured CA; by default off \
+        let description = "require incoming connections to present a certificate signed by a configured CA; by default off \
                      for HTTPS clients, and on for other nodes if this node has a CA and a certificate";
-        let general = self.read::<bool>(purpose, "verify_incoming", about).next();
+        let general = self.read::<bool>(purpose, "verify_incoming", description).next();
         let own = self.config.get(own_key, None::<bool>, "like `verify_incoming`, for one kind of port");
         if general.as_ref().is_some_and(|(path, _)| path.starts_with("tls.")) {
             return general;
@@ -278,10 +279,10 @@ impl TlsResolver<'_> {
                  it contains",
             ),
         ];
-        keys.map(|(key, about)| {
+        keys.map(|(key, description)| {
             // The key is also accepted for HTTPS, which makes no outgoing calls.
-            drop(self.read::<bool>("https", key, about));
-            let written = self.read::<bool>("internal_rpc", key, about).next();
+            drop(self.read::<bool>("https", key, description));
+            let written = self.read::<bool>("internal_rpc", key, description).next();
             if let (Some((path, true)), false) = (&written, named.has_authority()) {
                 let why = "needs a CA to verify servers: set ca_file (`tribune tls ca create` generates one)";
                 self.config.refuse(path, why);
@@ -292,11 +293,12 @@ impl TlsResolver<'_> {
 
     /// Returns whether this server issues certificates, and whether this client agent obtains one from the servers.
     fn resolve_auto_encrypt(&mut self, named: &ConfiguredTlsFiles) -> (bool, bool) {
-        let about = "issue certificates to client agents that have none; they need the gossip key and, with ACLs, \
+        let description = "issue certificates to client agents that have none; they need the gossip key and, with ACLs, \
                      node:write";
-        let issues = self.config.get("auto_encrypt.allow_tls", false, about) && self.is_server;
-        let about = "obtain and renew this client agent's certificate from the servers; only `ca_file` is needed";
-        let awaits = self.config.get("auto_encrypt.tls", false, about) && !self.is_server && !named.has_certificate();
+        let issues = self.config.get("auto_encrypt.allow_tls", false, description) && self.is_server;
+        let description = "obtain and renew this client agent's certificate from the servers; only `ca_file` is needed";
+        let awaits =
+            self.config.get("auto_encrypt.tls", false, description) && !self.is_server && !named.has_certificate();
         if awaits && !named.has_authority() {
             let why = "needs the servers' CA to verify them: set ca_file";
             self.config.refuse("auto_encrypt.tls", why);
@@ -317,11 +319,11 @@ impl TlsResolver<'_> {
 
     /// Returns whether health checks present this node's certificate, and the name expected of services that share it.
     fn resolve_checks(&mut self, named: &ConfiguredTlsFiles) -> (bool, Option<String>) {
-        let about = "present `cert_file` in health checks to services that request a client certificate";
-        let shows = self.config.get("enable_agent_tls_for_checks", false, about);
-        let about = "name accepted in a service's certificate besides its host, with `enable_agent_tls_for_checks`; \
+        let description = "present `cert_file` in health checks to services that request a client certificate";
+        let shows = self.config.get("enable_agent_tls_for_checks", false, description);
+        let description = "name accepted in a service's certificate besides its host, with `enable_agent_tls_for_checks`; \
              defaults to the node name";
-        let server_name = self.config.get("server_name", String::new(), about);
+        let server_name = self.config.get("server_name", String::new(), description);
         if shows && !named.has_certificate() {
             let why = "needs a certificate: set cert_file and key_file";
             self.config.warn("enable_agent_tls_for_checks", why);
@@ -495,21 +497,21 @@ mod tests {
         assert!(refused.contains(expected), "{text}: {refused}");
     }
 
-    struct Folder(tempfile::TempDir);
+    struct TestDir(tempfile::TempDir);
 
-    impl Folder {
+    impl TestDir {
         fn new() -> Self {
-            let folder = Self(tempfile::tempdir().unwrap());
+            let dir = Self(tempfile::tempdir().unwrap());
             let ca = ca::create_ca(&CaRequest::default()).unwrap();
-            folder.put("ca", &ca);
+            dir.put("ca", &ca);
             let of = |holder, dc: &str| {
                 let dc = DatacenterName::new(dc).unwrap();
                 ca::issue_certificate(&ca, &CertificateRequest::new(holder, dc, "consul")).unwrap()
             };
-            folder.put("server", &of(CertificateHolder::Server, "dc1"));
-            folder.put("client", &of(CertificateHolder::Client, "dc1"));
-            folder.put("other", &of(CertificateHolder::Server, "dc2"));
-            folder
+            dir.put("server", &of(CertificateHolder::Server, "dc1"));
+            dir.put("client", &of(CertificateHolder::Client, "dc1"));
+            dir.put("other", &of(CertificateHolder::Server, "dc2"));
+            dir
         }
 
         fn put(&self, name: &str, pem: &CertificateAndKey) {
@@ -532,23 +534,23 @@ mod tests {
 
     #[test]
     fn top_level_tls_keys_apply_to_all_interfaces() {
-        let folder = Folder::new();
+        let dir = TestDir::new();
         let text = format!("{FLAT} verify_incoming = true verify_server_hostname = true ports {{ https = 8501 }}");
-        let (tls, warnings) = resolve(&folder.text(&text)).unwrap();
+        let (tls, warnings) = resolve(&dir.text(&text)).unwrap();
         assert_eq!(warnings, []);
         assert!(tls.verify_incoming_rpc && tls.verify_incoming_https);
         assert!(tls.files.is_some() && tls.files == tls.https_files);
         let dc1 = DatacenterName::new("dc1").unwrap();
         assert_eq!(tls.rpc_auth(&dc1), ClientAuth::Node(Some(dc1.clone())));
         assert_eq!(tls.https_auth(), ClientAuth::Required);
-        let (tls, _) = resolve(&folder.text(&format!("{FLAT} verify_incoming_rpc = true"))).unwrap();
+        let (tls, _) = resolve(&dir.text(&format!("{FLAT} verify_incoming_rpc = true"))).unwrap();
         assert_eq!((tls.verify_incoming_rpc, tls.verify_incoming_https), (true, false));
     }
 
     #[test]
     fn certificate_enables_incoming_rpc_verification() {
-        let folder = Folder::new();
-        let resolve = |text: &str| resolve(&folder.text(&format!("{FLAT} {text}"))).unwrap();
+        let dir = TestDir::new();
+        let resolve = |text: &str| resolve(&dir.text(&format!("{FLAT} {text}"))).unwrap();
         for text in ["", "verify_incoming_https = false", "verify_incoming = false verify_incoming_rpc = true"] {
             let (tls, warnings) = resolve(text);
             let dc1 = DatacenterName::new("dc1").unwrap();
@@ -571,8 +573,8 @@ mod tests {
     /// A datacenter gets certificates host by host, as HashiCorp's guide has it.
     #[test]
     fn rpc_tls_is_optional_only_if_both_verifications_are_off() {
-        let folder = Folder::new();
-        let resolve = |text: &str| resolve(&folder.text(&format!("{FLAT} {text}"))).unwrap();
+        let dir = TestDir::new();
+        let resolve = |text: &str| resolve(&dir.text(&format!("{FLAT} {text}"))).unwrap();
         let one_side = "verify_incoming = false verify_outgoing = true";
         for text in ["", "verify_incoming = false", "verify_outgoing = false", one_side] {
             assert!(!resolve(text).0.is_optional_for_rpc, "{text}");
@@ -585,13 +587,13 @@ mod tests {
 
     #[test]
     fn specific_tls_keys_override_general_ones() {
-        let folder = Folder::new();
+        let dir = TestDir::new();
         let text = format!(
             "{FLAT} verify_incoming = true tls {{ defaults {{ verify_outgoing = true tls_min_version = \"TLSv1_3\" }} \
              https {{ verify_incoming = false cert_file = \"@/other.pem\" key_file = \"@/other-key.pem\" \
              tls_min_version = \"tls12\" }} }}"
         );
-        let (tls, warnings) = resolve(&folder.text(&text)).unwrap();
+        let (tls, warnings) = resolve(&dir.text(&text)).unwrap();
         assert!(tls.verify_incoming_rpc && !tls.verify_incoming_https);
         let files = tls.files.unwrap();
         let https = tls.https_files.unwrap();
@@ -604,26 +606,26 @@ mod tests {
 
     #[test]
     fn client_certificate_on_a_server_causes_a_warning() {
-        let folder = Folder::new();
+        let dir = TestDir::new();
         let text = "ca_file = \"@/ca.pem\" cert_file = \"@/client.pem\" key_file = \"@/client-key.pem\"";
-        let (_, warnings) = resolve(&folder.text(text)).unwrap();
+        let (_, warnings) = resolve(&dir.text(text)).unwrap();
         let [warning] = &warnings[..] else { panic!("{warnings:?}") };
         assert!(warning.text.contains("`tribune tls cert create -server -dc dc1`"), "{warning}");
     }
 
     #[test]
     fn a_certificate_alone_serves_https_only() {
-        let folder = Folder::new();
+        let dir = TestDir::new();
         let alone = "ports { https = 8501 } cert_file = \"@/server.pem\" key_file = \"@/server-key.pem\"";
-        let (tls, _) = resolve(&folder.text(alone)).unwrap();
+        let (tls, _) = resolve(&dir.text(alone)).unwrap();
         assert_eq!((tls.files.is_some(), tls.https_files.is_some()), (false, true));
         assert_eq!(tls.https_auth(), ClientAuth::None);
     }
 
     #[test]
     fn invalid_tls_settings_are_rejected_with_key_and_file() {
-        let folder = Folder::new();
-        let refuse = |text: &str, expected: &str| refuse(&folder.text(text), expected);
+        let dir = TestDir::new();
+        let refuse = |text: &str, expected: &str| refuse(&dir.text(text), expected);
         refuse("cert_file = \"@/server.pem\"", "server.pem: requires a key: also set key_file");
         refuse("key_file = \"@/server-key.pem\"", "server-key.pem: requires a certificate: also set cert_file");
         refuse("\n ca_file = \"@/no.pem\"", "-hcl:2:2: ca_file ");
@@ -646,11 +648,11 @@ mod tests {
 
     #[test]
     fn unusable_tls_file_causes_a_single_error() {
-        let folder = Folder::new();
+        let dir = TestDir::new();
         let more = "verify_incoming = true retry_join_wan = [\"10.0.0.1\"] ports { https = 8501 dns_tls = 853 dns_https = 8443 }";
         for files in ["key_file = \"@/no.pem\"", "key_file = \"@/other-key.pem\"", ""] {
             let text = format!("ca_file = \"@/ca.pem\" cert_file = \"@/server.pem\" {files} {more}");
-            let refused = resolve(&folder.text(&text)).unwrap_err().to_string();
+            let refused = resolve(&dir.text(&text)).unwrap_err().to_string();
             assert_eq!(refused.lines().count(), 1, "{refused}");
         }
     }
@@ -678,19 +680,19 @@ mod tests {
 
     #[test]
     fn wan_join_requires_certificates() {
-        let folder = Folder::new();
+        let dir = TestDir::new();
         refuse("retry_join_wan = [\"10.0.0.1\"]", "retry_join_wan needs certificates");
         refuse("start_join_wan = [\"10.0.0.1\"]", "`tribune tls ca create && tribune tls cert create -server -dc=dc1`");
-        refuse(&folder.text("retry_join_wan = [\"10.0.0.1\"] ca_file = \"@/ca.pem\""), "retry_join_wan needs");
-        resolve(&folder.text(&format!("{FLAT} retry_join_wan = [\"10.0.0.1\"]"))).unwrap();
+        refuse(&dir.text("retry_join_wan = [\"10.0.0.1\"] ca_file = \"@/ca.pem\""), "retry_join_wan needs");
+        resolve(&dir.text(&format!("{FLAT} retry_join_wan = [\"10.0.0.1\"]"))).unwrap();
         resolve("retry_join_wan = []").unwrap();
     }
 
     #[test]
     fn auto_encrypt_client_needs_only_the_ca() {
-        let folder = Folder::new();
+        let dir = TestDir::new();
         let resolve = |is_dev, text: &str| {
-            let files = vec![ConfigSource::Fragment(folder.text(text))];
+            let files = vec![ConfigSource::Fragment(dir.text(text))];
             let read = Settings::read(&ConfigSources { files, is_dev, ..ConfigSources::default() });
             read.map(|(settings, warnings)| (settings.tls, warnings)).map_err(|refused| refused.to_string())
         };

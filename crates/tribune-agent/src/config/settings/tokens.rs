@@ -62,7 +62,7 @@ impl AgentTokenPurpose {
     }
 
     /// Returns the description of the configuration key.
-    pub(crate) fn about(self) -> &'static str {
+    pub(crate) fn description(self) -> &'static str {
         match self {
             Self::Default => "token for requests and registrations that carry none",
             Self::Agent => "token for the agent's internal operations; falls back to `default`",

@@ -16,9 +16,9 @@ use crate::watch::{HttpWatchHandler, WatchDefinition, WatchHandler, WatchSubject
 const HTTP_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
 pub(super) fn resolve_watches(config: &mut Config) -> Vec<WatchDefinition> {
-    let about = "handlers to run when registry data changes, with the same fields as `tribune watch`";
+    let description = "handlers to run when registry data changes, with the same fields as `tribune watch`";
     let mut watches = Vec::new();
-    for node in config.read_blocks("watches", about) {
+    for node in config.read_blocks("watches", description) {
         match read_watch(&node) {
             Ok(watch) => watches.push(watch),
             // Skip only this watch, because the host may have other watches and services.

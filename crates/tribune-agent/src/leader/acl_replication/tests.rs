@@ -28,7 +28,7 @@ use tribune_remote::{ForwardError, Gateway, RpcService, WanRoute};
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A change counts everywhere within a second or two; the rest is for a busy machine.
 const COPIED_WITHIN: Duration = Duration::from_secs(10);
 
@@ -260,7 +260,7 @@ impl Federation {
 async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let begun = Instant::now();
     while !condition().await {
-        assert!(begun.elapsed() < PATIENCE, "never: {what}");
+        assert!(begun.elapsed() < TEST_TIMEOUT, "never: {what}");
         sleep(Duration::from_millis(10)).await;
     }
 }

@@ -12,7 +12,7 @@ use tribune_raft::{Config, RaftMethod, ReplicaStorage, ServerInfo};
 use super::*;
 
 const FAULT: &str = "TRIBUNE_PLANTED_FAULT";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const TTL: Duration = Duration::from_secs(10);
 const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
 
@@ -103,7 +103,7 @@ impl SimulatedDatacenter {
     async fn make_leader(&self, number: usize) {
         let begun = Instant::now();
         while !self.replicas[number].cluster().is_leader {
-            assert!(begun.elapsed() < PATIENCE, "server {number} does not lead");
+            assert!(begun.elapsed() < TEST_TIMEOUT, "server {number} does not lead");
             // The server may already be the leader by now.
             let _ = self.replicas[0].admin().transfer_leader(Some(&server_info(number).id)).await;
             sleep(Duration::from_millis(50)).await;

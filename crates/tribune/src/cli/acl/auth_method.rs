@@ -9,7 +9,7 @@ use tribune_client::acl::AuthMethodEntry;
 
 use super::object::{self, ManagedObject, set_if_given};
 use super::object_arguments::{ByName, DeleteArguments, ListArguments, ObjectFormat, ReadArguments};
-use super::object_text::{ObjectText, ShownObject};
+use super::object_text::{ObjectText, PrintableObject};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::read_text;
 use crate::cli::output::{CommandResult, row};
@@ -180,7 +180,7 @@ impl ManagedObject for AuthMethodEntry {
     }
 }
 
-impl ShownObject for AuthMethodEntry {
+impl PrintableObject for AuthMethodEntry {
     const HEADING: Option<&'static str> = Some("Name");
     const LABEL_WIDTH: usize = 15;
 

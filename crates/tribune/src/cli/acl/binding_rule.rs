@@ -6,7 +6,7 @@ use tribune_client::acl::{self, BindingRuleEntry};
 use super::grants::parse_variables;
 use super::object::{self, ManagedObject, set_if_given};
 use super::object_arguments::{ById, DeleteArguments, ListArguments, ObjectFormat, ReadArguments};
-use super::object_text::{ObjectText, ShownObject};
+use super::object_text::{ObjectText, PrintableObject};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, row};
 
@@ -147,7 +147,7 @@ impl ManagedObject for BindingRuleEntry {
     }
 }
 
-impl ShownObject for BindingRuleEntry {
+impl PrintableObject for BindingRuleEntry {
     const HEADING: Option<&'static str> = Some("ID");
 
     fn describe(&self, meta: bool) -> ObjectText {

@@ -41,9 +41,9 @@ mod tests {
 
     #[test]
     fn lint_succeeds_only_for_valid_rules() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let lint = |text: &str| {
-            let file = folder.path().join("rules.hcl");
+            let file = dir.path().join("rules.hcl");
             std::fs::write(&file, text).unwrap();
             run(&AclLintArguments { files: vec![file.to_string_lossy().into_owned()] }).unwrap()
         };

@@ -5,7 +5,7 @@ use tribune_client::acl::{self, AclEntry};
 use tribune_client::{ApiQuery, Client, Error};
 
 use super::object_arguments::ObjectFormat;
-use super::object_text::ShownObject;
+use super::object_text::PrintableObject;
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, succeed_with};
 
@@ -16,7 +16,7 @@ const UUID_LENGTH: usize = 36;
 pub(super) const ANONYMOUS_ID: &str = "00000000-0000-0000-0000-000000000002";
 
 /// A kind of object that commands can create, update and delete.
-pub(in crate::cli) trait ManagedObject: AclEntry + ShownObject {
+pub(in crate::cli) trait ManagedObject: AclEntry + PrintableObject {
     /// The name of the kind in messages.
     const NOUN: &'static str;
     /// The name of the key field in messages.

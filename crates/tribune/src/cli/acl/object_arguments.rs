@@ -7,7 +7,7 @@ use tribune_api::json;
 use tribune_client::acl;
 
 use super::object::{self, ManagedObject};
-use super::object_text::{ShownObject, format_list};
+use super::object_text::{PrintableObject, format_list};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, format_table, succeed_with};
 
@@ -37,14 +37,14 @@ fn parse_format(name: &str) -> Result<FormatName, String> {
 }
 
 impl ObjectFormat {
-    pub(super) fn print<T: ShownObject>(&self, object: &T) -> CommandResult {
+    pub(super) fn print<T: PrintableObject>(&self, object: &T) -> CommandResult {
         match self.format {
             FormatName::Json => succeed_with(json::to_vec(object, json::Layout::Pretty)?),
             FormatName::Pretty => succeed_with(object.describe(self.meta).format(T::LABEL_WIDTH) + "\n"),
         }
     }
 
-    pub(super) fn print_list<T: ShownObject>(&self, objects: &[T]) -> CommandResult {
+    pub(super) fn print_list<T: PrintableObject>(&self, objects: &[T]) -> CommandResult {
         match self.format {
             FormatName::Json => succeed_with(json::to_vec(objects, json::Layout::Pretty)?),
             FormatName::Pretty => succeed_with(format_list(objects, self.meta)),

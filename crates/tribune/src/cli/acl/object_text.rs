@@ -6,7 +6,7 @@ use tribune_api::json;
 use crate::cli::output::replace_controls;
 
 /// An object that commands can print.
-pub(in crate::cli) trait ShownObject: Serialize {
+pub(in crate::cli) trait PrintableObject: Serialize {
     /// The field used as the heading of a list entry. With `None`, list entries use the single-object format.
     const HEADING: Option<&'static str>;
     /// Column at which values start in the single-object format.
@@ -17,7 +17,7 @@ pub(in crate::cli) trait ShownObject: Serialize {
 }
 
 /// Formats a list of objects, followed by a blank line unless it is empty.
-pub(super) fn format_list<T: ShownObject>(objects: &[T], meta: bool) -> String {
+pub(super) fn format_list<T: PrintableObject>(objects: &[T], meta: bool) -> String {
     let format_entry = |object: &T| match T::HEADING {
         Some(heading) => object.describe(meta).format_entry(heading),
         None => object.describe(meta).format(T::LABEL_WIDTH),

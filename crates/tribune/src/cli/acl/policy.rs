@@ -7,7 +7,7 @@ use super::object::{self, ManagedObject, set_if_given};
 use super::object_arguments::{
     ByIdOrName, DeleteArguments, ListArguments, ObjectFormat, ObjectSelector, ReadArguments,
 };
-use super::object_text::{ObjectText, ShownObject};
+use super::object_text::{ObjectText, PrintableObject};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::read_text;
 use crate::cli::output::{CommandResult, row};
@@ -130,7 +130,7 @@ impl ManagedObject for PolicyEntry {
     }
 }
 
-impl ShownObject for PolicyEntry {
+impl PrintableObject for PolicyEntry {
     const HEADING: Option<&'static str> = Some("Name");
 
     fn describe(&self, meta: bool) -> ObjectText {

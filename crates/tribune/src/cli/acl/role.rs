@@ -6,7 +6,7 @@ use tribune_client::acl::{self, RoleEntry};
 use super::grants::{GrantArguments, KeptGrants, summarize_grants};
 use super::object::{self, ManagedObject, set_if_given};
 use super::object_arguments::{ByIdOrName, DeleteArguments, ListArguments, ObjectFormat, ReadArguments};
-use super::object_text::{ObjectText, ShownObject};
+use super::object_text::{ObjectText, PrintableObject};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, row};
 
@@ -126,7 +126,7 @@ impl ManagedObject for RoleEntry {
     }
 }
 
-impl ShownObject for RoleEntry {
+impl PrintableObject for RoleEntry {
     const HEADING: Option<&'static str> = Some("Name");
 
     fn describe(&self, meta: bool) -> ObjectText {

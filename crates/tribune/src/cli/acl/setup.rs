@@ -12,7 +12,7 @@ use anyhow::bail;
 use tribune_client::acl::TokenEntry;
 use tribune_client::{Client, Config, Error, SecretString};
 
-use super::object_text::ShownObject;
+use super::object_text::PrintableObject;
 use crate::cli::connection::{ConnectionArguments, block_on};
 use crate::cli::output::{CommandResult, print, request_failed};
 use agent_access::AgentAccess;

@@ -8,7 +8,7 @@ use tribune_client::acl::{self, PolicyTemplateBody};
 
 use super::grants::parse_variables;
 use super::object_arguments::ObjectFormat;
-use super::object_text::{ObjectText, ShownObject};
+use super::object_text::{ObjectText, PrintableObject};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::CommandResult;
 
@@ -88,7 +88,7 @@ fn require_name(name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl ShownObject for PolicyTemplateBody {
+impl PrintableObject for PolicyTemplateBody {
     const HEADING: Option<&'static str> = Some("Name");
     const LABEL_WIDTH: usize = 17;
 

@@ -11,7 +11,7 @@ use super::grants::{
 };
 use super::object::{self, ManagedObject, set_if_given};
 use super::object_arguments::{ById, DeleteArguments, ListArguments, ObjectFormat, ObjectSelector, ReadArguments};
-use super::object_text::{ObjectText, ShownObject};
+use super::object_text::{ObjectText, PrintableObject};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, row};
 
@@ -190,7 +190,7 @@ impl ManagedObject for TokenEntry {
     }
 }
 
-impl ShownObject for TokenEntry {
+impl PrintableObject for TokenEntry {
     const HEADING: Option<&'static str> = None;
     const LABEL_WIDTH: usize = 18;
 
@@ -204,7 +204,7 @@ impl ShownObject for TokenEntry {
     }
 }
 
-impl ShownObject for ExpandedTokenEntry {
+impl PrintableObject for ExpandedTokenEntry {
     const HEADING: Option<&'static str> = None;
     const LABEL_WIDTH: usize = TokenEntry::LABEL_WIDTH;
 

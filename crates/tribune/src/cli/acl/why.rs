@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
-use tribune_client::acl::{AclExplanation, AclQuestion, AclRuleSource, TokenEntry};
+use tribune_client::acl::{AclExplainRequest, AclExplanation, AclRuleSource, TokenEntry};
 use tribune_client::{Client, Error};
 
 use super::object;
@@ -29,7 +29,7 @@ pub(in crate::cli) struct AclWhyArguments {
 
 pub(super) fn run(arguments: &AclWhyArguments) -> CommandResult {
     let AclWhyArguments { accessor, words, scope } = arguments;
-    let mut question = parse_question(words)?;
+    let mut question = parse_request(words)?;
     if !accessor.is_empty() {
         question.accessor_id = object::determine_id::<TokenEntry>(scope, accessor)?;
     }
@@ -45,7 +45,7 @@ pub(super) fn run(arguments: &AclWhyArguments) -> CommandResult {
 }
 
 /// Parses arguments such as `key:write app/x`.
-fn parse_question(words: &[String]) -> anyhow::Result<AclQuestion> {
+fn parse_request(words: &[String]) -> anyhow::Result<AclExplainRequest> {
     let (permission, name) = match words {
         [] => bail!("Error! Missing RESOURCE:ACCESS argument, such as key:write app/x"),
         [permission] => (permission, ""),
@@ -55,11 +55,11 @@ fn parse_question(words: &[String]) -> anyhow::Result<AclQuestion> {
     let (resource, access) = permission
         .split_once(':')
         .with_context(|| format!("invalid permission {permission:?}: expected RESOURCE:ACCESS, such as key:write"))?;
-    Ok(AclQuestion {
+    Ok(AclExplainRequest {
         resource: resource.to_owned(),
         access: access.to_owned(),
         segment: name.to_owned(),
-        ..AclQuestion::default()
+        ..AclExplainRequest::default()
     })
 }
 
@@ -105,13 +105,13 @@ mod tests {
     #[test]
     fn permissions_are_parsed_in_the_format_of_denials() {
         let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        let asked = parse_question(&words("key:write app/x")).unwrap();
+        let asked = parse_request(&words("key:write app/x")).unwrap();
         assert_eq!((asked.resource.as_str(), asked.access.as_str(), asked.segment.as_str()), ("key", "write", "app/x"));
-        assert_eq!(parse_question(&words("operator:read")).unwrap().segment, "");
+        assert_eq!(parse_request(&words("operator:read")).unwrap().segment, "");
         for bad in ["key", "key:write a b"] {
-            assert!(parse_question(&words(bad)).is_err(), "{bad}");
+            assert!(parse_request(&words(bad)).is_err(), "{bad}");
         }
-        assert!(parse_question(&[]).is_err());
+        assert!(parse_request(&[]).is_err());
     }
 
     #[test]

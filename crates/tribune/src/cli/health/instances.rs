@@ -28,7 +28,7 @@ type FederatedCheckTimes = BTreeMap<(String, String, String), Timestamp>;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct JudgedInstance {
+struct InstanceWithVerdict {
     datacenter: String,
     node: String,
     #[serde(rename = "ServiceID")]
@@ -77,7 +77,7 @@ pub(super) fn show(
     let failing = entries.iter().filter(|entry| status_of(&entry.checks) != "passing");
     let asked = failing.map(|entry| &entry.node.datacenter).filter(|name| !unreachable.contains(name)).collect();
     let times = scope.connection.send(&failure, async |client| Ok(query_times(&client, asked).await))?;
-    let mut instances: Vec<_> = entries.into_iter().map(|entry| judge(entry, &times, &unreachable)).collect();
+    let mut instances: Vec<_> = entries.into_iter().map(|entry| evaluate(entry, &times, &unreachable)).collect();
     instances.sort_by_key(|instance| STATUSES.iter().position(|status| *status == instance.status));
     format.print(&instances, |instances| format_instances(instances, is_federated, Timestamp::now()))?;
     let [critical, warning, maintenance, passing] =
@@ -109,7 +109,7 @@ fn status_of(checks: &[HealthCheck]) -> &'static str {
     [MAINTENANCE, "critical", "warning"].into_iter().find(applies).unwrap_or("passing")
 }
 
-fn judge(entry: HealthEntry, times: &FederatedCheckTimes, unreachable: &[String]) -> JudgedInstance {
+fn evaluate(entry: HealthEntry, times: &FederatedCheckTimes, unreachable: &[String]) -> InstanceWithVerdict {
     let HealthEntry { node, service, checks } = entry;
     let status = status_of(&checks);
     let since =
@@ -120,7 +120,7 @@ fn judge(entry: HealthEntry, times: &FederatedCheckTimes, unreachable: &[String]
     failing.sort_by_key(|check| (since(check), check.service_id.is_empty()));
     let explain =
         |it: &HealthCheck| InstanceCause { check_id: it.check_id.clone(), since: since(it), cause: cause_of(it) };
-    JudgedInstance {
+    InstanceWithVerdict {
         causes: failing.into_iter().map(explain).collect(),
         cached: unreachable.contains(&node.datacenter),
         datacenter: node.datacenter,
@@ -145,7 +145,7 @@ fn cause_of(check: &HealthCheck) -> String {
 }
 
 /// Formats one row per instance. Further causes follow the first in the same cell.
-fn format_instances(instances: &[JudgedInstance], is_federated: bool, now: Timestamp) -> String {
+fn format_instances(instances: &[InstanceWithVerdict], is_federated: bool, now: Timestamp) -> String {
     let first_column = usize::from(!is_federated);
     let rows = instances.iter().map(|it| {
         let address = match it.port {
@@ -176,7 +176,7 @@ mod tests {
         let entry = json!({"Node": node, "Service": {"ID": "web", "Port": 80}, "Checks": checks});
         let at = |id: &str, second| (("dc1".into(), "n1".into(), id.into()), Timestamp::from_second(second).unwrap());
         let times = [at("own", 0), at("serfHealth", 3540)].into();
-        let instance = judge(serde_json::from_value(entry).unwrap(), &times, unreachable);
+        let instance = evaluate(serde_json::from_value(entry).unwrap(), &times, unreachable);
         let table = format_instances(&[instance], false, Timestamp::from_second(3600).unwrap());
         table.split_once("[::1]:80").unwrap().1.split_whitespace().collect::<Vec<_>>().join(" ")
     }

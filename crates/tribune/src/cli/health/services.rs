@@ -14,7 +14,7 @@ const HEADINGS: [&str; 7] = ["Service", "Status", "Since", "Passing", "Warning",
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct JudgedService<'a> {
+struct ServiceWithVerdict<'a> {
     #[serde(flatten)]
     summary: &'a ServiceSummary,
     status: &'static str,
@@ -30,14 +30,14 @@ pub(super) fn show(format: &OutputFormat, scope: &ScopeArguments) -> anyhow::Res
         bail!("No service instance is visible. With ACLs, use a token that has service:read and node:read.");
     };
     note_missing_results("services", summaries.len(), response.is_filtered);
-    let judge = |summary| JudgedService { summary, status: ServiceVerdict::of(summary).as_str() };
+    let judge = |summary| ServiceWithVerdict { summary, status: ServiceVerdict::of(summary).as_str() };
     let services = summaries.iter().map(judge).collect::<Vec<_>>();
     let now = Timestamp::now();
     format.print(&services, |services| format_table(&HEADINGS, services.iter().map(|service| cells(service, now))))?;
     Ok(worst)
 }
 
-fn cells(&JudgedService { summary, status }: &JudgedService<'_>, now: Timestamp) -> Vec<String> {
+fn cells(&ServiceWithVerdict { summary, status }: &ServiceWithVerdict<'_>, now: Timestamp) -> Vec<String> {
     let since = match summary.since.as_ref().and_then(|since| since.parse().ok()) {
         _ if ServiceVerdict::of(summary) == ServiceVerdict::Healthy => String::new(),
         Some(since) => format_age(since, now),

@@ -20,7 +20,7 @@ const YELLOW: &str = "33";
 /// Formats changes, keeping columns aligned across pages.
 #[derive(Debug)]
 pub(super) struct ChangePrinter {
-    has_colours: bool,
+    has_colors: bool,
     /// Whether a diff follows each change of a key or an ACL object.
     shows_diffs: bool,
     time_zone: TimeZone,
@@ -29,8 +29,8 @@ pub(super) struct ChangePrinter {
 }
 
 impl ChangePrinter {
-    pub(super) fn new(has_colours: bool, shows_diffs: bool) -> Self {
-        Self { has_colours, shows_diffs, time_zone: TimeZone::system(), subject_width: 0, description_width: 0 }
+    pub(super) fn new(has_colors: bool, shows_diffs: bool) -> Self {
+        Self { has_colors, shows_diffs, time_zone: TimeZone::system(), subject_width: 0, description_width: 0 }
     }
 
     /// Formats one line per change, and its diff if those are shown.
@@ -49,7 +49,7 @@ impl ChangePrinter {
     fn render_change(&self, change: &PastChangeBody) -> String {
         let time = self.format_time(&change.time);
         let width = self.subject_width;
-        let mut text = format!("{time}  {:width$}  {}", subject(change), self.describe(change, self.has_colours));
+        let mut text = format!("{time}  {:width$}  {}", subject(change), self.describe(change, self.has_colors));
         if let Some(author) = change.author.as_ref().map(describe_author).filter(|author| !author.is_empty()) {
             let padding = self.description_width.saturating_sub(self.describe(change, false).chars().count());
             text.push_str(&format!("{:padding$}  {author}", ""));
@@ -58,8 +58,8 @@ impl ChangePrinter {
         let diff = if self.shows_diffs { diff_lines(change) } else { Vec::new() };
         for line in diff {
             let line = match line.chars().next() {
-                Some('-') if self.has_colours => coloured(RED, &line),
-                Some('+') if self.has_colours => coloured(GREEN, &line),
+                Some('-') if self.has_colors => colored(RED, &line),
+                Some('+') if self.has_colors => colored(GREEN, &line),
                 _ => line,
             };
             text.push_str(&format!("    {line}\n"));
@@ -75,13 +75,13 @@ impl ChangePrinter {
     }
 
     /// Describes a change.
-    fn describe(&self, change: &PastChangeBody, has_colours: bool) -> String {
+    fn describe(&self, change: &PastChangeBody, has_colors: bool) -> String {
         let text = |field: &Option<String>| field.clone().unwrap_or_default();
         let status = |status: &str| match status {
-            _ if !has_colours => status.to_owned(),
-            "passing" => coloured(GREEN, status),
-            "warning" => coloured(YELLOW, status),
-            _ => coloured(RED, status),
+            _ if !has_colors => status.to_owned(),
+            "passing" => colored(GREEN, status),
+            "warning" => colored(YELLOW, status),
+            _ => colored(RED, status),
         };
         match change.kind.as_str() {
             "check" if is_maintenance(change) => match change.to.as_deref() {
@@ -121,8 +121,8 @@ impl ChangePrinter {
     }
 }
 
-fn coloured(colour: &str, text: &str) -> String {
-    format!("\x1b[{colour}m{text}\x1b[0m")
+fn colored(color: &str, text: &str) -> String {
+    format!("\x1b[{color}m{text}\x1b[0m")
 }
 
 fn is_maintenance(change: &PastChangeBody) -> bool {
@@ -239,7 +239,7 @@ mod tests {
              Dec 20 08:31:07  s2            elected leader of term 7\n\
              Dec 20 08:31:07  -             earlier changes are unavailable on this server\n"
         );
-        printer.has_colours = true;
+        printer.has_colors = true;
         assert!(printer.render(&changes[..1]).contains("\x1b[31mcritical\x1b[0m"));
     }
 

@@ -32,7 +32,7 @@ mod tests {
     const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
     /// Timeout for starting and reaping processes on a busy machine.
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     fn start(words: &[&str]) -> io::Result<OwnedChild> {
         let words: Vec<String> = words.iter().map(|&word| word.to_owned()).collect();
@@ -50,8 +50,8 @@ mod tests {
     #[tokio::test]
     async fn stopping_the_child_stops_its_descendants() {
         // The grandchild ignores SIGTERM, while the child exits immediately.
-        let folder = tempfile::tempdir().unwrap();
-        let ready = folder.path().join("ready");
+        let dir = tempfile::tempdir().unwrap();
+        let ready = dir.path().join("ready");
         let stubborn = format!("trap : TERM; touch {}; while :; do sleep 0.1; done", ready.display());
         let child = start(&["sh", "-c", &format!("sh -c '{stubborn}' & wait")]).unwrap();
         let group = Pid::from_raw(child.id().unwrap().cast_signed());
@@ -60,13 +60,13 @@ mod tests {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(PATIENCE, started).await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, started).await.unwrap();
         assert!(!child.stop().await, "it had to be killed");
         let gone = async {
             while killpg(group, None).is_ok() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(PATIENCE, gone).await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, gone).await.unwrap();
     }
 }

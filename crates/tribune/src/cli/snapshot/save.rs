@@ -63,8 +63,8 @@ fn saved_message(meta: &ArchiveMeta) -> String {
 /// Verifies a snapshot and then writes it to the target that `open` returns. Messages go to standard error, to keep
 /// them out of the data.
 fn save_to<W: Write>(arguments: &SnapshotSaveArguments, open: impl FnOnce() -> anyhow::Result<W>) -> CommandResult {
-    let folder = std::env::temp_dir();
-    let passing = folder.join(format!("tribune-snapshot-{}.unverified", uuid::Uuid::new_v4()));
+    let dir = std::env::temp_dir();
+    let passing = dir.join(format!("tribune-snapshot-{}.unverified", uuid::Uuid::new_v4()));
     let saved = download_snapshot(arguments, &passing).and_then(|()| verify_snapshot(&passing)).and_then(|meta| {
         let mut target = open()?;
         let copied = io::copy(&mut File::open(&passing)?, &mut target);

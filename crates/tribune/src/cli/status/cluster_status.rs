@@ -29,7 +29,7 @@ use crate::cli::federation::query_federation;
 use crate::cli::output::{error_text, request_failed};
 
 /// Timeout for one request. Anything slower is effectively down for its clients.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The status of a datacenter, its view of the other datacenters, and its critical checks.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -170,7 +170,7 @@ impl ClusterStatus {
     /// Queries the agent about `datacenter`, or about its own. Fails only if the agent or that datacenter does not
     /// respond. Later failures are recorded in the status.
     pub(super) async fn query(client: &Client, datacenter: Option<&str>) -> anyhow::Result<Self> {
-        let takeover = ask(client, takeover::route(), None).await.ok();
+        let takeover = fetch(client, takeover::route(), None).await.ok();
         let route_only = Self { takeover, ..Self::default() };
         if route_only.is_proxied() {
             return Ok(route_only);
@@ -180,7 +180,7 @@ impl ClusterStatus {
             Err(error) => return Err(explain_failure(client, &error).await),
         };
         if let Some(name) = datacenter.filter(|name| !name.eq_ignore_ascii_case(&own.config.datacenter)) {
-            let leader = ask(client, status::leader(), Some(name)).await.map_err(|why| {
+            let leader = fetch(client, status::leader(), Some(name)).await.map_err(|why| {
                 anyhow::anyhow!("Error querying datacenter {name}: {why}\nTo see its state: tribune federation")
             })?;
             let status = Self::query_servers(client, Some(name), async { !leader.is_empty() }).await;
@@ -196,7 +196,7 @@ impl ClusterStatus {
         });
         let xds = XdsStatus { port: number("xds", "port"), streams: number("xds", "streams") };
         let xds = own.stats.contains_key("xds").then_some(xds);
-        let has_leader = async { ask(client, status::leader(), None).await.is_ok_and(|address| !address.is_empty()) };
+        let has_leader = async { fetch(client, status::leader(), None).await.is_ok_and(|address| !address.is_empty()) };
         Ok(Self {
             blocked_by_acls: own.stats.remove("blocked_by_acls").unwrap_or_default(),
             left_out: own.stats.remove("left_out").unwrap_or_default(),
@@ -218,19 +218,19 @@ impl ClusterStatus {
     async fn query_servers(client: &Client, remote: Option<&str>, has_leader: impl Future<Output = bool>) -> Self {
         // An agent knows only the members of its own datacenter.
         let members =
-            async { if remote.is_some() { Ok(Vec::new()) } else { ask(client, agent::members(), None).await } };
+            async { if remote.is_some() { Ok(Vec::new()) } else { fetch(client, agent::members(), None).await } };
         let (has_leader, members, autopilot, federation, checks, kept, since, acl_copy) = tokio::join!(
             has_leader,
             members,
-            ask(client, operator::autopilot_state(), remote),
+            fetch(client, operator::autopilot_state(), remote),
             with_timeout(query_federation(client, remote)),
             // Use stale reads, so that checks are also shown without a leader.
-            ask(client, health::state("critical").stale(), remote),
-            ask(client, health::state("passing").stale().filter(format!("Output == {KEPT_OUTPUT:?}")), remote),
-            ask(client, operator::status_since(), remote),
-            ask(client, operator::acl_replication(), remote),
+            fetch(client, health::state("critical").stale(), remote),
+            fetch(client, health::state("passing").stale().filter(format!("Output == {KEPT_OUTPUT:?}")), remote),
+            fetch(client, operator::status_since(), remote),
+            fetch(client, operator::acl_replication(), remote),
         );
-        let leases = if has_leader { ask(client, catalog::leases(), remote).await } else { Ok(Vec::new()) };
+        let leases = if has_leader { fetch(client, catalog::leases(), remote).await } else { Ok(Vec::new()) };
         let mut unanswered = Vec::new();
         let mut members = or_note(members, "the members", &mut unanswered);
         let is_consul = matches!(federation, Ok(None));
@@ -272,7 +272,7 @@ impl ClusterStatus {
 async fn explain_failure(client: &Client, error: &Error) -> anyhow::Error {
     let failure = request_failed("Error querying agent", error);
     if matches!(error, Error::Refused { status: 403, .. })
-        && let Ok(replication) = ask(client, operator::acl_replication(), None).await
+        && let Ok(replication) = fetch(client, operator::acl_replication(), None).await
         && let Some(AclCopy { source, error: Some(why), .. }) = read_acl_copy(replication)
     {
         return anyhow::anyhow!("{failure:#}\nACL replication from {source} is failing: {why}");
@@ -301,7 +301,7 @@ fn or_note<T: Default>(answer: Result<T, String>, what: &str, unanswered: &mut V
     })
 }
 
-async fn ask<T: DeserializeOwned>(
+async fn fetch<T: DeserializeOwned>(
     client: &Client,
     question: ApiQuery<T>,
     datacenter: Option<&str>,
@@ -310,15 +310,15 @@ async fn ask<T: DeserializeOwned>(
     with_timeout(client.query(&question)).await.map(|answer| answer.value)
 }
 
-/// Limits a request to [`ANSWER_TIMEOUT`], and converts its error to text.
+/// Limits a request to [`RESPONSE_TIMEOUT`], and converts its error to text.
 fn with_timeout<T>(request: impl Future<Output = Result<T, Error>>) -> impl Future<Output = Result<T, String>> {
     // Boxed, because eight of these futures are awaited together.
     let request = Box::pin(request);
     async move {
-        match timeout(ANSWER_TIMEOUT, request).await {
+        match timeout(RESPONSE_TIMEOUT, request).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(error)) => Err(error.error_response().map_or_else(|| error_text(&error), |(_, why)| why.to_owned())),
-            Err(_) => Err(format!("no response within {} s", ANSWER_TIMEOUT.as_secs())),
+            Err(_) => Err(format!("no response within {} s", RESPONSE_TIMEOUT.as_secs())),
         }
     }
 }

@@ -27,12 +27,12 @@ const BOLD: &str = "1";
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReportStyle {
     pub(super) columns: usize,
-    pub(super) has_colours: bool,
+    pub(super) has_colors: bool,
 }
 
 impl ReportStyle {
-    fn coloured(self, colour: &str, text: &str) -> String {
-        if self.has_colours { format!("\x1b[{colour}m{text}\x1b[0m") } else { text.to_owned() }
+    fn colored(self, color: &str, text: &str) -> String {
+        if self.has_colors { format!("\x1b[{color}m{text}\x1b[0m") } else { text.to_owned() }
     }
 
     /// Renders a table whose first row is the header. Rows that start with the mark are problems.
@@ -41,8 +41,8 @@ impl ReportStyle {
         for (at, line) in align_columns(rows).lines().enumerate() {
             let line = fit(line, self.columns);
             let line = match at {
-                0 => self.coloured(BOLD, &line),
-                _ if line.starts_with(MARK) => self.coloured(RED, &line),
+                0 => self.colored(BOLD, &line),
+                _ if line.starts_with(MARK) => self.colored(RED, &line),
                 _ => line,
             };
             text.push_str(&format!("{line}\n"));
@@ -65,13 +65,13 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     }
     let clock = now.to_zoned(TimeZone::system()).strftime("%H:%M:%S").to_string();
     let verdict = match problems.len() {
-        0 => style.coloured(GREEN, &format!("{}: healthy", status.datacenter)),
-        1 => style.coloured(RED, &format!("{}: 1 problem", status.datacenter)),
-        count => style.coloured(RED, &format!("{}: {count} problems", status.datacenter)),
+        0 => style.colored(GREEN, &format!("{}: healthy", status.datacenter)),
+        1 => style.colored(RED, &format!("{}: 1 problem", status.datacenter)),
+        count => style.colored(RED, &format!("{}: {count} problems", status.datacenter)),
     };
     let mut text = format!("{verdict} at {clock}, as seen from {}\n", status.node);
     for Problem { what, next } in problems {
-        text.push_str(&format!("\n{}\n", style.coloured(RED, &paragraph(MARK, what, style))));
+        text.push_str(&format!("\n{}\n", style.colored(RED, &paragraph(MARK, what, style))));
         if !next.is_empty() {
             text.push_str(&format!("{}\n", paragraph("  ", next, style)));
         }
@@ -107,7 +107,7 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
         text.push_str(&format!("\n{line}\n"));
     }
     if !status.critical_checks.is_empty() {
-        text.push_str(&format!("\n{}\n", style.coloured(BOLD, "  Critical checks")));
+        text.push_str(&format!("\n{}\n", style.colored(BOLD, "  Critical checks")));
         for check in status.critical_checks.iter().take(CHECKS_MAX) {
             text.push_str(&check_lines(check, now, style));
         }
@@ -186,7 +186,7 @@ fn acl_copy_line(copy: &AclCopy, now: Timestamp, style: ReportStyle) -> String {
     };
     let mark = if copy.error.is_some() { MARK } else { "  " };
     let line = fit(&format!("{mark}ACL replication from {}: {confirmed}", copy.source), style.columns);
-    format!("\n{}\n", if copy.error.is_some() { style.coloured(RED, &line) } else { line })
+    format!("\n{}\n", if copy.error.is_some() { style.colored(RED, &line) } else { line })
 }
 
 fn maintenance_rows(all: &[MaintenanceStatus], now: Timestamp) -> Vec<Vec<String>> {
@@ -214,7 +214,7 @@ fn check_lines(check: &CriticalCheck, now: Timestamp, style: ReportStyle) -> Str
     let service = if check.service.is_empty() { String::new() } else { format!("{}: ", check.service) };
     let width = style.columns - since.chars().count() - 2;
     let head = fit(&format!("{MARK}{service}{} on {}", check.name, check.node), width);
-    let mut text = format!("{}\n", style.coloured(RED, &format!("{head:width$}  {since}")));
+    let mut text = format!("{}\n", style.colored(RED, &format!("{head:width$}  {since}")));
     if !check.cause.is_empty() {
         text.push_str(&format!("{}\n", fit(&format!("    {}", check.cause), style.columns)));
     }
@@ -284,7 +284,7 @@ mod tests {
         CriticalCheck { node, check_id, name, service, since: since.map(at), output: String::new(), cause }
     }
 
-    fn well() -> ClusterStatus {
+    fn healthy_status() -> ClusterStatus {
         ClusterStatus {
             kept_nodes: Vec::new(),
             datacenter: "dc1".into(),
@@ -310,7 +310,7 @@ mod tests {
 
     /// One server down, one datacenter unreachable, three critical checks.
     fn at_three_in_the_morning() -> ClusterStatus {
-        let mut status = ClusterStatus { failure_tolerance: Some(0), ..well() };
+        let mut status = ClusterStatus { failure_tolerance: Some(0), ..healthy_status() };
         let gamma = &mut status.servers[2];
         gamma.is_alive = false;
         gamma.is_healthy = false;
@@ -335,7 +335,7 @@ mod tests {
 
     fn report(status: &ClusterStatus) -> String {
         let problems = problem::find(status, at(0));
-        text(status, &problems, at(0), ReportStyle { columns: COLUMNS_MIN, has_colours: false })
+        text(status, &problems, at(0), ReportStyle { columns: COLUMNS_MIN, has_colors: false })
     }
 
     #[test]
@@ -377,21 +377,21 @@ mod tests {
 
     #[test]
     fn healthy_cluster_has_no_problem_markers() {
-        let report = report(&well());
+        let report = report(&healthy_status());
         assert!(report.starts_with("dc1: healthy at "), "{report}");
         assert!(!report.contains(MARK) && !report.contains("Critical"), "{report}");
     }
 
     #[test]
     fn a_consul_server_is_noted_but_is_not_a_problem() {
-        let report = report(&ClusterStatus { datacenters: None, ..well() });
+        let report = report(&ClusterStatus { datacenters: None, ..healthy_status() });
         assert!(report.starts_with("dc1: healthy at ") && report.contains("Consul does not report"), "{report}");
     }
 
     #[test]
     fn a_local_certificate_is_reported_once() {
         let expiry = |name| format!("A server certificate of datacenter {name} expires soon. Replace it.");
-        let mut status = ClusterStatus { federation_problems: vec![expiry("dc1"), expiry("dc2")], ..well() };
+        let mut status = ClusterStatus { federation_problems: vec![expiry("dc1"), expiry("dc2")], ..healthy_status() };
         status.servers[0].certificate_ends = Some(at(-3 * 24 * 3600));
         let report = report(&status);
         assert!(report.starts_with("dc1: 2 problems") && !report.contains("of datacenter dc1"), "{report}");
@@ -400,7 +400,7 @@ mod tests {
     #[test]
     fn acl_replication_age_and_error_are_reported() {
         let copy = AclCopy { source: "dc2".into(), confirmed: Some(at(7)), error: None };
-        let report_of = |copy| report(&ClusterStatus { acl_copy: Some(copy), ..well() });
+        let report_of = |copy| report(&ClusterStatus { acl_copy: Some(copy), ..healthy_status() });
         let healthy = report_of(copy.clone());
         assert!(healthy.contains("\n  ACL replication from dc2: in sync 7 s ago\n"), "{healthy}");
         let failing = report_of(AclCopy { error: Some("it lacks permission 'acl:write'".into()), ..copy });
@@ -412,7 +412,7 @@ mod tests {
     fn registrations_blocked_by_acls_are_a_problem() {
         let reason = "Permission denied: anonymous token lacks permission 'service:write' on \"web\".";
         let blocked_by_acls = ["service web", "service x"].map(|it| (it.to_owned(), reason.to_owned())).into();
-        let report = report(&ClusterStatus { blocked_by_acls, ..well() }).replace("\n  ", " ");
+        let report = report(&ClusterStatus { blocked_by_acls, ..healthy_status() }).replace("\n  ", " ");
         assert!(report.starts_with("dc1: 1 problem"), "{report}");
         assert!(report.contains("service web and 1 more on alpha cannot be registered: Permission denied"), "{report}");
         assert!(report.contains("set-agent-token default TOKEN"), "{report}");
@@ -421,7 +421,7 @@ mod tests {
     #[test]
     fn invalid_definitions_are_a_problem() {
         let left_out = ["a.hcl:3:1", "b.hcl:1:1"].map(|it| (it.to_owned(), "service \"web\": why".to_owned())).into();
-        let report = report(&ClusterStatus { left_out, ..well() }).replace("\n  ", " ");
+        let report = report(&ClusterStatus { left_out, ..healthy_status() }).replace("\n  ", " ");
         assert!(report.starts_with("dc1: 1 problem"), "{report}");
         assert!(
             report.contains("alpha skipped the invalid definition at a.hcl:3:1 and 1 more: service \"web\": why."),
@@ -431,7 +431,7 @@ mod tests {
 
     #[test]
     fn a_provisional_catalog_is_reported_with_its_age_and_changes() {
-        let mut status = well();
+        let mut status = healthy_status();
         let catalog = tribune_api::agent::ProvisionalSummary { since: at(180), differing_nodes: 4 };
         status.servers[1].provisional = Some(catalog);
         let report = report(&status).replace("\n  ", " ");
@@ -441,7 +441,7 @@ mod tests {
     #[test]
     fn only_a_new_server_is_reported_as_new() {
         let report_of = |role: &str| {
-            let mut status = well();
+            let mut status = healthy_status();
             status.servers[1] = ServerStatus { is_healthy: false, ..server("beta", role) };
             report(&status).replace("\n  ", " ")
         };
@@ -474,7 +474,7 @@ mod tests {
         let reason = "new disk".to_owned();
         let maintenance = vec![MaintenanceStatus { node, service_id: String::new(), since: Some(at(60)), reason }];
         let table = "\n  In maintenance  Node  Since  Reason\n  (whole node)    n1    1 min  new disk\n";
-        let planned = report(&ClusterStatus { maintenance: maintenance.clone(), ..well() });
+        let planned = report(&ClusterStatus { maintenance: maintenance.clone(), ..healthy_status() });
         assert!(planned.starts_with("dc1: healthy") && planned.ends_with(table), "{planned}");
         assert!(report(&ClusterStatus { maintenance, ..at_three_in_the_morning() }).ends_with(table));
     }
@@ -489,7 +489,8 @@ mod tests {
 
     #[test]
     fn servers_of_a_leaderless_remote_datacenter_get_no_verdict() {
-        let report = report(&ClusterStatus { is_remote: true, has_leader: false, servers: Vec::new(), ..well() });
+        let report =
+            report(&ClusterStatus { is_remote: true, has_leader: false, servers: Vec::new(), ..healthy_status() });
         assert!(report.contains("against one of its agents") && !report.contains("Last contact"), "{report}");
     }
 }

@@ -32,21 +32,21 @@ fn an_operator_handles_an_incident_in_the_browser() {
     let configuration = json!({"primary_datacenter": "dc1", "acl": acl, "ui_config": {"enabled": true},
         "performance": {"raft_multiplier": 5}});
     let members = vec![Member::new("dc1", 3, 2), Member::new("dc2", 1, 0)];
-    let folder = tempfile::tempdir().unwrap();
-    let Some(browser) = Browser::start(folder.path()) else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let Some(browser) = Browser::start(dir.path()) else { return };
     let with_default = json!({"acl": {"tokens": {"default": MANAGEMENT}}});
     let mut settings = FederationSettings { configuration, ..FederationSettings::linked(members) };
     tribune_integration::merge_json(&mut settings.configuration, &with_default);
     let federation = Federation::start_with(settings).unwrap();
     let mut console = Console { federation, browser: browser.unwrap(), maria: String::new(), deploy: String::new() };
-    console.browser.look_at(1600, false).unwrap();
+    console.browser.set_viewport(1600, false).unwrap();
     console.prepare();
     let mut backend = Backend::start("web", Ipv4Addr::LOCALHOST).unwrap();
     console.deploy_web(&backend);
     console.log_in(&console.maria);
     console.change_a_key_just_before_a_failure(&mut backend);
     console.find_where_the_service_is_healthy();
-    console.find_what_changed_and_roll_it_back();
+    console.find_and_revert_the_change();
     backend.revive().unwrap();
     console.drain_an_instance_on_another_host();
     let viewer = console.create_a_token();
@@ -155,7 +155,7 @@ impl Console {
         self.sees(".heading", "payroll 1 instance, all passing in dc2");
     }
 
-    fn find_what_changed_and_roll_it_back(&self) {
+    fn find_and_revert_the_change(&self) {
         self.open("dc1/services/web");
         let states = self.browser.run("return document.querySelector('.states').ariaLabel").unwrap();
         assert!(

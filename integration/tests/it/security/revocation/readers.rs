@@ -80,7 +80,7 @@ pub(super) fn of_agent(node: &TestNode) -> Vec<Reader> {
 
 /// Configures a watch of each datacenter, whose handler writes the last result to a file.
 pub(super) fn of_watches(node: &mut TestNode) -> Vec<Reader> {
-    let files = ["dc1", "dc2"].map(|datacenter| (datacenter, node.folder().join(format!("watch-{datacenter}"))));
+    let files = ["dc1", "dc2"].map(|datacenter| (datacenter, node.dir().join(format!("watch-{datacenter}"))));
     let watches = files.iter().map(|(datacenter, file)| {
         let script = format!("cat > {0}.new && mv {0}.new {0}", file.display());
         json!({"type": "service", "service": "payroll", "datacenter": datacenter, "token": READER, "args": ["sh", "-c", script]})

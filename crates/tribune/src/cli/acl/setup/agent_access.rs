@@ -14,7 +14,7 @@ use tribune_gossip::MemberStatus;
 use crate::cli::output::{error_text, request_failed};
 
 /// Timeout for a request to an agent. Most unreachable agents listen only on localhost.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of agents queried concurrently.
 const REQUESTS_MAX: usize = 16;
 
@@ -54,14 +54,15 @@ impl AgentAccess {
     /// Contacts the agent in `config`, the agents in `more`, and all live members.
     pub(super) async fn find_all(config: &Config, more: &[String]) -> anyhow::Result<Agents> {
         let own_address = config.addresses.first().context("no agent address specified")?;
-        let own = Self::ask(config, own_address).await.map_err(|why| anyhow::anyhow!("Error querying agent: {why}"))?;
+        let own =
+            Self::probe(config, own_address).await.map_err(|why| anyhow::anyhow!("Error querying agent: {why}"))?;
         let datacenter = own.datacenter.clone();
         let members = own.client.query(&agent::members()).await;
         let members = members.map_err(|error| request_failed("Error retrieving members", &error))?.value;
 
         let mut reached = vec![own];
         for address in more {
-            let found = Self::ask(config, &address.parse()?).await;
+            let found = Self::probe(config, &address.parse()?).await;
             reached.push(found.map_err(|why| anyhow::anyhow!("failed to reach the agent at {address}: {why}"))?);
         }
         let is_left = |member: &MemberBody| {
@@ -70,7 +71,7 @@ impl AgentAccess {
         let left: Vec<MemberBody> = members.into_iter().filter(is_left).collect();
         let ask = async |member: MemberBody| {
             let found = match address_of(&member, own_address) {
-                Some(address) => Self::ask(config, &address).await,
+                Some(address) => Self::probe(config, &address).await,
                 None => Err("address unknown; specify it with -agent".to_owned()),
             };
             // Another agent may be listening on the same address.
@@ -92,8 +93,8 @@ impl AgentAccess {
         Ok(Agents { datacenter, reached, unreached })
     }
 
-    async fn ask(config: &Config, address: &AgentAddress) -> Result<Self, String> {
-        let config = Config { addresses: vec![address.clone()], request_timeout: ANSWER_TIMEOUT, ..config.clone() };
+    async fn probe(config: &Config, address: &AgentAddress) -> Result<Self, String> {
+        let config = Config { addresses: vec![address.clone()], request_timeout: RESPONSE_TIMEOUT, ..config.clone() };
         let client = Client::new(config).map_err(|error| error.to_string())?;
         // The advice after the semicolon only applies to addresses that the user specified.
         let reason = |error| error_text(&error).split(';').next().unwrap_or_default().to_owned();

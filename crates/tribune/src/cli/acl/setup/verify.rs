@@ -93,8 +93,8 @@ async fn find_missing(manager: &Client, agents: &Agents) -> anyhow::Result<Vec<M
 /// Returns the agent's registrations that are missing from the catalog.
 async fn missing_in_catalog(manager: &Client, agent: &AgentAccess) -> anyhow::Result<Vec<MissingAnswer>> {
     let node = &agent.node;
-    let services = ask(&agent.client, agent::services()).await?;
-    let Some(registered) = ask(manager, catalog::node(node)).await? else {
+    let services = fetch(&agent.client, agent::services()).await?;
+    let Some(registered) = fetch(manager, catalog::node(node)).await? else {
         let text = format!("the catalog has no node {node}");
         return Ok(vec![MissingAnswer { text, is_refused: false }]);
     };
@@ -103,7 +103,7 @@ async fn missing_in_catalog(manager: &Client, agent: &AgentAccess) -> anyhow::Re
         return Ok(Vec::new());
     }
     // Only Tribune agents report the reason.
-    let blocked = ask(&agent.client, agent::info()).await?.stats.remove("blocked_by_acls").unwrap_or_default();
+    let blocked = fetch(&agent.client, agent::info()).await?.stats.remove("blocked_by_acls").unwrap_or_default();
     let describe = |(id, service): (String, NodeService)| {
         let reason = blocked.get(&format!("service {id}"));
         let why = reason.map(|reason| format!(" ({})", reason.trim_end_matches('.'))).unwrap_or_default();
@@ -119,10 +119,10 @@ async fn missing_in_catalog(manager: &Client, agent: &AgentAccess) -> anyhow::Re
 
 /// Returns the names that must resolve: all nodes, and services with a non-critical instance.
 async fn names_in_catalog(manager: &Client, datacenter: &str) -> anyhow::Result<BTreeSet<String>> {
-    let nodes = ask(manager, catalog::nodes()).await?;
+    let nodes = fetch(manager, catalog::nodes()).await?;
     let mut names: BTreeSet<String> = nodes.iter().map(|node| format!("{}.node.{datacenter}", node.node)).collect();
-    for service in ask(manager, catalog::services()).await?.into_keys().take(NAMES_MAX) {
-        let instances = ask(manager, health::service(&service)).await?;
+    for service in fetch(manager, catalog::services()).await?.into_keys().take(NAMES_MAX) {
+        let instances = fetch(manager, health::service(&service)).await?;
         if instances.iter().any(|entry| entry.checks.iter().all(|check| check.status != "critical")) {
             names.insert(format!("{service}.service.{datacenter}"));
         }
@@ -146,7 +146,7 @@ async fn missing_in_dns(node: &str, server: SocketAddr, domain: &str, names: &BT
         .await
 }
 
-async fn ask<T: DeserializeOwned>(client: &Client, question: ApiQuery<T>) -> anyhow::Result<T> {
+async fn fetch<T: DeserializeOwned>(client: &Client, question: ApiQuery<T>) -> anyhow::Result<T> {
     client
         .query(&question)
         .await

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
-use tribune_agent::data_dir::{DataDir, RAFT_FOLDER};
+use tribune_agent::data_dir::{DataDir, RAFT_DIR};
 use tribune_core::NodeName;
 use tribune_raft::ServerInfo;
 
@@ -42,8 +42,8 @@ pub(in crate::cli) fn run(arguments: &RaftRecoverArguments) -> CommandResult {
         ));
     }
     let servers = arguments.servers.iter().map(|text| parse_server(text)).collect::<anyhow::Result<Vec<_>>>()?;
-    let folder = data_dir.create_folder(RAFT_FOLDER)?;
-    let done = tribune_raft::recover_membership(&folder, &datacenter, own, &servers, arguments.salvage_journal)?;
+    let dir = data_dir.create_subdir(RAFT_DIR)?;
+    let done = tribune_raft::recover_membership(&dir, &datacenter, own, &servers, arguments.salvage_journal)?;
     succeed_with(format!(
         "Recovered: kept the log up to entry {}. Datacenter {datacenter} now has {} server(s).\n\
          The details are in {}. Start the servers once you have run this on all of them.\n\

@@ -13,9 +13,9 @@ const REMOVAL_PAUSE: Duration = Duration::from_millis(50);
 
 /// A directory that is removed recursively on drop.
 #[derive(Debug)]
-pub(super) struct DemoFolder(PathBuf);
+pub(super) struct DemoDir(PathBuf);
 
-impl DemoFolder {
+impl DemoDir {
     /// Creates a uniquely named directory under the system's temporary directory.
     pub(super) fn new() -> io::Result<Self> {
         let path = std::env::temp_dir().join(format!("tribune-demo-{}", uuid::Uuid::new_v4().simple()));
@@ -28,7 +28,7 @@ impl DemoFolder {
     }
 }
 
-impl Drop for DemoFolder {
+impl Drop for DemoDir {
     fn drop(&mut self) {
         // An agent that is being killed may still write a file during removal.
         for _ in 1..REMOVALS_MAX {
@@ -51,11 +51,11 @@ mod tests {
 
     #[test]
     fn demo_directory_is_private_and_removed_on_drop() {
-        let folder = DemoFolder::new().unwrap();
-        let path = folder.path().to_owned();
+        let dir = DemoDir::new().unwrap();
+        let path = dir.path().to_owned();
         std::fs::write(path.join("file"), "text").unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o700);
-        drop(folder);
+        drop(dir);
         assert!(!path.exists());
     }
 }
