@@ -37,7 +37,7 @@ async fn main() -> anyhow::Result<()> {
     let leader = status::leader();
     for _ in 0..QUERIES {
         let found = client.query(&web).await?;
-        let leads = client.query(&leader).await.map(|answer| answer.value).unwrap_or_default();
+        let leads = client.query(&leader).await.map(|response| response.value).unwrap_or_default();
         let freshness = match found.source {
             ResponseSource::Agent => String::new(),
             ResponseSource::LastKnown { age } => {

@@ -21,13 +21,13 @@ const BILLING: &str = "billing";
 async fn main() -> anyhow::Result<()> {
     let client = connect().await?;
     if let Some(name) = std::env::args().nth(1) {
-        let mut here = client.watch(health::service(&name).passing());
+        let mut local = client.watch(health::service(&name).passing());
         loop {
-            follow(&client, &name, &mut here).await?;
+            follow(&client, &name, &mut local).await?;
         }
     }
-    let mut here = client.watch(health::service(BILLING).passing());
-    follow(&client, BILLING, &mut here).await?;
+    let mut local = client.watch(health::service(BILLING).passing());
+    follow(&client, BILLING, &mut local).await?;
 
     println!("registering a local instance");
     let nearby = ServiceDefinition {
@@ -37,18 +37,18 @@ async fn main() -> anyhow::Result<()> {
         ..ServiceDefinition::default()
     };
     client.register_service(&nearby).await?;
-    follow(&client, BILLING, &mut here).await?;
+    follow(&client, BILLING, &mut local).await?;
 
     println!("deregistering the local instance");
     client.deregister_service("billing-nearby").await?;
-    follow(&client, BILLING, &mut here).await
+    follow(&client, BILLING, &mut local).await
 }
 
 /// Waits for the next local change and prints the instances to use from now on.
-async fn follow(client: &Client, name: &str, here: &mut Watch<Instances>) -> anyhow::Result<()> {
-    let Some(change) = here.next().await else { return Ok(()) };
+async fn follow(client: &Client, name: &str, local: &mut Watch<Instances>) -> anyhow::Result<()> {
+    let Some(change) = local.next().await else { return Ok(()) };
     let own = match change {
-        Ok(answer) => answer.value,
+        Ok(response) => response.value,
         // The local agents are unreachable, so other datacenters cannot be queried through them either.
         Err(error) => {
             println!("watch failed: {error}");
@@ -84,9 +84,9 @@ async fn find_elsewhere(client: &Client, name: &str) -> Result<Option<(String, I
     Ok(None)
 }
 
-fn print_instances(place: &str, instances: &[health::HealthEntry]) {
+fn print_instances(location: &str, instances: &[health::HealthEntry]) {
     for health::HealthEntry { node, service, .. } in instances {
         let address = if service.address.is_empty() { &node.address } else { &service.address };
-        println!("use {} at {address}:{} in {place}", service.id, service.port);
+        println!("use {} at {address}:{} in {location}", service.id, service.port);
     }
 }

@@ -37,9 +37,9 @@ async fn main() -> anyhow::Result<()> {
 /// Waits for the next change and prints it.
 async fn print_instances(name: &str, changes: &mut Watch<Instances>) {
     match changes.next().await {
-        Some(Ok(answer)) => {
-            let ports: Vec<u16> = answer.value.iter().map(|entry| entry.service.port).collect();
-            println!("index {}: {name} is available on ports {ports:?}", answer.index);
+        Some(Ok(response)) => {
+            let ports: Vec<u16> = response.value.iter().map(|entry| entry.service.port).collect();
+            println!("index {}: {name} is available on ports {ports:?}", response.index);
         }
         Some(Err(error)) => println!("watch failed, keeping the last result: {error}"),
         None => {}

@@ -116,9 +116,9 @@ impl TestedAgent {
 
     /// Sends a request to the agent under test and fails on status 500.
     fn send(&self, method: &str, path: &str, body: &str) -> Result<Response> {
-        let answer = self.send_any(method, path, body)?;
-        ensure!(answer.status != 500, "{method} {path}, {UNSERVED}: {}", answer.text());
-        Ok(answer)
+        let response = self.send_any(method, path, body)?;
+        ensure!(response.status != 500, "{method} {path}, {UNSERVED}: {}", response.text());
+        Ok(response)
     }
 
     /// Sends a request to the agent under test and accepts any status.
@@ -160,16 +160,16 @@ impl TestedAgent {
     }
 }
 
-fn expect_ok(method: &str, path: &str, answer: Response) -> Result<Response> {
-    ensure!(answer.status != 500, "{method} {path}, {UNSERVED}: {}", answer.text());
-    if answer.status != 200 {
-        bail!("{method} {path} returned {}: {}", answer.status, answer.text());
+fn expect_ok(method: &str, path: &str, response: Response) -> Result<Response> {
+    ensure!(response.status != 500, "{method} {path}, {UNSERVED}: {}", response.text());
+    if response.status != 200 {
+        bail!("{method} {path} returned {}: {}", response.status, response.text());
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Returns the response's `X-Consul-Index`.
-fn index(answer: &Response) -> Result<u64> {
-    let index = answer.header("x-consul-index").context("response has no X-Consul-Index")?;
+fn index(response: &Response) -> Result<u64> {
+    let index = response.header("x-consul-index").context("response has no X-Consul-Index")?;
     Ok(index.parse()?)
 }

@@ -38,7 +38,7 @@ impl Browser {
         let process = Client::start(program, &[&format!("--port={port}")], &dir.join("chromedriver.log"))?;
         let driver = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         eventually("chromedriver is ready", START_LIMIT, || {
-            Ok(Request::new("GET", "/status").send(driver).is_ok_and(|answer| answer.status == 200))
+            Ok(Request::new("GET", "/status").send(driver).is_ok_and(|response| response.status == 200))
         })?;
         let profile = format!("--user-data-dir={}", dir.join("browser").display());
         let arguments = ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", &profile];
@@ -46,17 +46,17 @@ impl Browser {
             "goog:chromeOptions": {"args": arguments}, "goog:loggingPrefs": {"browser": "ALL"},
         }});
         let mut browser = Self { driver, session: String::new(), _process: process };
-        let made = browser.call("", json!({"capabilities": options}))?;
-        browser.session = format!("/{}", made["sessionId"].as_str().context("no session")?);
+        let created = browser.call("", json!({"capabilities": options}))?;
+        browser.session = format!("/{}", created["sessionId"].as_str().context("no session")?);
         Ok(browser)
     }
 
     /// Sends one WebDriver command and returns its value.
     fn call(&self, command: &str, parameters: Value) -> Result<Value> {
         let target = format!("/session{}{command}", self.session);
-        let answer = Request::new("POST", &target).body(parameters.to_string()).send(self.driver)?;
-        let value = answer.json()?["value"].clone();
-        ensure!(answer.status == 200, "{command}: {value}");
+        let response = Request::new("POST", &target).body(parameters.to_string()).send(self.driver)?;
+        let value = response.json()?["value"].clone();
+        ensure!(response.status == 200, "{command}: {value}");
         Ok(value)
     }
 
@@ -125,12 +125,12 @@ impl Browser {
         Ok(self.run(&script)?.as_str().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" "))
     }
 
-    /// Waits until the text of the elements that match a CSS selector contains `wanted`, and returns it.
-    pub fn wait_for_text(&self, selector: &str, wanted: &str) -> Result<String> {
+    /// Waits until the text of the elements that match a CSS selector contains `expected`, and returns it.
+    pub fn wait_for_text(&self, selector: &str, expected: &str) -> Result<String> {
         let mut text = String::new();
-        let found = eventually(&format!("{selector} shows {wanted:?}"), ELEMENT_LIMIT, || {
+        let found = eventually(&format!("{selector} shows {expected:?}"), ELEMENT_LIMIT, || {
             text = self.text(selector).unwrap_or_default();
-            Ok(text.contains(wanted))
+            Ok(text.contains(expected))
         });
         found.with_context(|| format!("the page shows: {}", self.text("main").unwrap_or_default())).map(|()| text)
     }

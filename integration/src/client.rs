@@ -22,8 +22,8 @@ impl Client {
     /// Looks up a binary. If it is missing, prints that the test is skipped, or panics if `TRIBUNE_REQUIRE_CLIENTS=1`.
     pub fn find(name: &str) -> Option<PathBuf> {
         let path = std::env::var_os("PATH").unwrap_or_default();
-        let folders = std::env::split_paths(&path).chain(EXTRA_DIRS.map(PathBuf::from));
-        let found = folders.map(|dir| dir.join(name)).find(|file| file.is_file());
+        let dirs = std::env::split_paths(&path).chain(EXTRA_DIRS.map(PathBuf::from));
+        let found = dirs.map(|dir| dir.join(name)).find(|file| file.is_file());
         if found.is_none() {
             Self::missing(&format!("{name} is not installed: apt-get install {name}"));
         }

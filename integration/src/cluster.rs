@@ -189,8 +189,8 @@ impl TestCluster {
     pub fn leader(&self) -> Result<usize> {
         let mut found = None;
         for server in self.servers().filter(|server| self.nodes[*server].running()) {
-            let Ok(answer) = self.query_leader(server) else { continue };
-            let named = self.servers().find(|candidate| self.is_named(*candidate, &answer));
+            let Ok(response) = self.query_leader(server) else { continue };
+            let named = self.servers().find(|candidate| self.is_named(*candidate, &response));
             let Some(named) = named else { continue };
             if *found.get_or_insert(named) != named {
                 bail!("servers disagree about the leader");
@@ -222,8 +222,8 @@ impl TestCluster {
 
     /// Returns the Raft term that a server reports.
     pub fn term(&self, server: usize) -> Result<u64> {
-        let about = self.get(server, "/v1/agent/self")?.json()?;
-        let term = &about["Stats"]["raft"]["term"];
+        let agent_info = self.get(server, "/v1/agent/self")?.json()?;
+        let term = &agent_info["Stats"]["raft"]["term"];
         term.as_u64().or_else(|| term.as_str()?.parse().ok()).context("server reported no term")
     }
 
@@ -261,11 +261,11 @@ impl TestCluster {
     /// Waits until a server is a voter under its current ID and the ID it had before losing its data has been removed.
     pub fn wait_voting(&self, server: usize, limit: Duration) -> Result<()> {
         let votes = || {
-            let about = self.get(server, "/v1/agent/self")?.json()?;
+            let agent_info = self.get(server, "/v1/agent/self")?.json()?;
             let configuration = self.get_from_leader("/v1/operator/raft/configuration")?;
             let servers = configuration["Servers"].as_array().context("no list of servers")?;
-            let is_voter = |it: &Value| it["ID"] == about["Config"]["NodeID"] && it["Voter"] == true;
-            let has_log = about["Member"]["Tags"]["raft_recovery"].is_null();
+            let is_voter = |it: &Value| it["ID"] == agent_info["Config"]["NodeID"] && it["Voter"] == true;
+            let has_log = agent_info["Member"]["Tags"]["raft_recovery"].is_null();
             anyhow::Ok(has_log && servers.len() == self.servers().len() && servers.iter().any(is_voter))
         };
         // The leader may change during a request.
@@ -369,22 +369,22 @@ impl TestCluster {
     pub fn send_until_ok(&self, number: usize, request: &Request) -> Result<Response> {
         let Request { method, target, .. } = request;
         let mut last = Err(anyhow!("request was never sent"));
-        let answered = eventually(&format!("{method} {target} succeeds"), RETRY_LIMIT, || {
+        let result = eventually(&format!("{method} {target} succeeds"), RETRY_LIMIT, || {
             last = request.send_within(self.http(number), REQUEST_LIMIT);
-            Ok(last.as_ref().is_ok_and(|answer| answer.status != 500))
+            Ok(last.as_ref().is_ok_and(|response| response.status != 500))
         });
-        answered.map_err(|error| error.context(format!("{last:?}\n{}", self.log_tails())))?;
-        let answer = last?;
-        ensure!(answer.status == 200, "{method} {target} returned {}: {}", answer.status, answer.text());
-        Ok(answer)
+        result.map_err(|error| error.context(format!("{last:?}\n{}", self.log_tails())))?;
+        let response = last?;
+        ensure!(response.status == 200, "{method} {target} returned {}: {}", response.status, response.text());
+        Ok(response)
     }
 
     /// Sends a GET to the leader, retrying until one responds with 200.
     fn get_from_leader(&self, target: &str) -> Result<Value> {
         let mut good = None;
         eventually(&format!("the leader responds to {target}"), FORM_LIMIT, || {
-            let answer = self.leader().and_then(|leader| self.get(leader, target));
-            good = answer.ok().filter(|answer| answer.status == 200);
+            let response = self.leader().and_then(|leader| self.get(leader, target));
+            good = response.ok().filter(|response| response.status == 200);
             Ok(good.is_some())
         })
         .map_err(|error| error.context(self.log_tails()))?;
@@ -425,8 +425,8 @@ impl TestCluster {
         format!("{}:{}", host.address, ports.server)
     }
 
-    fn is_named(&self, server: usize, answer: &Response) -> bool {
-        answer.text() == format!("\"{}\"", self.peer_address(server))
+    fn is_named(&self, server: usize, response: &Response) -> bool {
+        response.text() == format!("\"{}\"", self.peer_address(server))
     }
 }
 

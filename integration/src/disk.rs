@@ -75,9 +75,9 @@ impl SmallDisk {
 
     /// Runs a command with the mount point as its last argument.
     fn run(&self, program: &str, arguments: &[&str]) -> Result<()> {
-        let said = Command::new(program).args(arguments).arg(self.dir.path()).output()?;
-        if !said.status.success() {
-            bail!("{program}: {}", String::from_utf8_lossy(&said.stderr).trim());
+        let output = Command::new(program).args(arguments).arg(self.dir.path()).output()?;
+        if !output.status.success() {
+            bail!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
         }
         Ok(())
     }

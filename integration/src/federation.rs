@@ -66,10 +66,10 @@ impl Member {
         Self { datacenter, label, servers, clients, hosts: Vec::new(), configuration: json!({}), joins: None }
     }
 
-    /// Merges `over` into the datacenter's configuration.
+    /// Merges `overrides` into the datacenter's configuration.
     #[must_use]
-    pub fn configured(mut self, over: &Value) -> Self {
-        merge_json(&mut self.configuration, over);
+    pub fn configured(mut self, overrides: &Value) -> Self {
+        merge_json(&mut self.configuration, overrides);
         self
     }
 
@@ -248,9 +248,9 @@ impl Federation {
 fn check_reaches(from: &TestCluster, number: usize, to: &TestCluster) -> Result<()> {
     let node = from.name(number);
     let datacenter = to.datacenter();
-    let answer = from.get(number, &format!("/v1/catalog/nodes?dc={datacenter}"))?;
-    let status = answer.status;
-    let text = answer.text();
+    let response = from.get(number, &format!("/v1/catalog/nodes?dc={datacenter}"))?;
+    let status = response.status;
+    let text = response.text();
     ensure!(status == 200 && text.contains(&to.name(0)), "{node} does not reach {datacenter}: {status} {text}");
     Ok(())
 }

@@ -78,19 +78,19 @@ impl Request {
             read.context("the server did not respond")?;
             bail!("the server closed the connection without a response");
         }
-        let answer = Response::parse(&received)?;
-        let promised = answer.header("content-length").and_then(|length| length.parse::<usize>().ok());
+        let response = Response::parse(&received)?;
+        let promised = response.header("content-length").and_then(|length| length.parse::<usize>().ok());
         // A response to HEAD has a `Content-Length` but no body.
-        if self.method != "HEAD" && promised.is_some_and(|promised| answer.body.len() < promised) {
-            bail!("response body truncated after {} bytes", answer.body.len());
+        if self.method != "HEAD" && promised.is_some_and(|promised| response.body.len() < promised) {
+            bail!("response body truncated after {} bytes", response.body.len());
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Sends a write and returns whether the server acknowledged it within `limit`. An unacknowledged write may still
     /// have been applied.
     pub fn acknowledged(&self, to: SocketAddr, limit: Duration) -> bool {
-        self.send_within(to, limit).is_ok_and(|answer| answer.status == 200 && answer.text() == "true")
+        self.send_within(to, limit).is_ok_and(|response| response.status == 200 && response.text() == "true")
     }
 
     fn bytes(&self) -> Vec<u8> {
@@ -143,11 +143,11 @@ impl Response {
             .filter_map(|line| line.split_once(':'))
             .map(|(name, value)| (name.to_owned(), value.trim().to_owned()))
             .collect();
-        let mut answer = Self { status, headers, body: Vec::new() };
+        let mut response = Self { status, headers, body: Vec::new() };
         let rest = &received[end + 4..];
-        let chunked = answer.header("transfer-encoding").is_some_and(|value| value.eq_ignore_ascii_case("chunked"));
-        answer.body = if chunked { dechunk(rest)? } else { rest.to_vec() };
-        Ok(answer)
+        let chunked = response.header("transfer-encoding").is_some_and(|value| value.eq_ignore_ascii_case("chunked"));
+        response.body = if chunked { dechunk(rest)? } else { rest.to_vec() };
+        Ok(response)
     }
 }
 

@@ -113,8 +113,8 @@ impl<'a, M: Model> Search<'a, M> {
         calls.sort_by_key(|call| history[*call].completed.unwrap_or(history[*call].sent));
         let (completed, incomplete): (_, Vec<usize>) =
             calls.iter().partition(|call| history[**call].completed.is_some());
-        let with_twin = |(place, call): (usize, &usize)| {
-            (*call, incomplete[..place].iter().copied().rfind(|other| history[*other].call == history[*call].call))
+        let with_twin = |(position, call): (usize, &usize)| {
+            (*call, incomplete[..position].iter().copied().rfind(|other| history[*other].call == history[*call].call))
         };
         let incomplete = incomplete.iter().enumerate().map(with_twin).collect();
         let mut search =
@@ -127,18 +127,19 @@ impl<'a, M: Model> Search<'a, M> {
     fn extend(&mut self, order: &PartialOrder<M::State>) {
         let history = self.history;
         let PartialOrder { done, state, assumed } = order;
-        let next_answer = history[self.completed[done.in_a_row]].completed;
+        let next_completion = history[self.completed[done.in_a_row]].completed;
         // Calls whose intervals touch count as concurrent.
-        let apply =
-            |call: usize| (Some(history[call].sent) <= next_answer).then(|| M::apply(state, &history[call].call))?;
-        for place in (done.in_a_row..self.completed.len()).filter(|place| !done.ahead.contains(place)) {
-            if let Some(state) = apply(self.completed[place]) {
-                self.add(PartialOrder { done: done.with(place), state, assumed: assumed.clone() });
+        let apply = |call: usize| {
+            (Some(history[call].sent) <= next_completion).then(|| M::apply(state, &history[call].call))?
+        };
+        for position in (done.in_a_row..self.completed.len()).filter(|position| !done.ahead.contains(position)) {
+            if let Some(state) = apply(self.completed[position]) {
+                self.add(PartialOrder { done: done.with(position), state, assumed: assumed.clone() });
             }
         }
-        for place in 0..self.incomplete.len() {
+        for position in 0..self.incomplete.len() {
             // Equal calls are interchangeable, so always take the earliest.
-            let (call, twin) = self.incomplete[place];
+            let (call, twin) = self.incomplete[position];
             if !assumed.contains(&call)
                 && twin.is_none_or(|twin| assumed.contains(&twin))
                 && let Some(state) = apply(call)
@@ -162,9 +163,9 @@ impl<'a, M: Model> Search<'a, M> {
 }
 
 impl DoneCalls {
-    fn with(&self, place: usize) -> Self {
+    fn with(&self, position: usize) -> Self {
         let Self { mut in_a_row, mut ahead } = self.clone();
-        ahead.insert(ahead.partition_point(|other| *other < place), place);
+        ahead.insert(ahead.partition_point(|other| *other < position), position);
         while ahead.first() == Some(&in_a_row) {
             ahead.remove(0);
             in_a_row += 1;

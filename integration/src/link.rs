@@ -170,9 +170,9 @@ impl Link {
             change(state);
             state.version += 1;
         });
-        let wanted = self.state.borrow().version * self.forwarders as u64;
+        let expected = self.state.borrow().version * self.forwarders as u64;
         eventually("the link applies the change", CHANGE_LIMIT, || {
-            Ok(self.counters.applied.load(Ordering::Relaxed) >= wanted)
+            Ok(self.counters.applied.load(Ordering::Relaxed) >= expected)
         })
     }
 }
@@ -242,8 +242,8 @@ mod tests {
     }
 
     fn fetch(entry: SocketAddr, limit: Duration) -> anyhow::Result<String> {
-        let answer = crate::http::Request::new("GET", "/").send_within(entry, limit)?;
-        Ok(answer.text())
+        let response = crate::http::Request::new("GET", "/").send_within(entry, limit)?;
+        Ok(response.text())
     }
 
     #[test]
@@ -277,9 +277,9 @@ mod tests {
         assert!(stream.read(&mut [0; 1]).is_err());
         link.set(LinkCondition::Open).unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        assert!(answer.ends_with("behind"), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.ends_with("behind"), "{response}");
     }
 
     #[test]

@@ -170,9 +170,9 @@ fn run(program: &str, arguments: &[&str], input: &str) -> Result<()> {
     if let Some(mut stdin) = child.stdin.take() {
         stdin.write_all(input.as_bytes())?;
     }
-    let said = child.wait_with_output()?;
-    if !said.status.success() {
-        bail!("`{program} {}`: {}", arguments.join(" "), String::from_utf8_lossy(&said.stderr).trim());
+    let output = child.wait_with_output()?;
+    if !output.status.success() {
+        bail!("`{program} {}`: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(())
 }
@@ -185,12 +185,12 @@ mod tests {
     fn reaches(network: &Network, from: usize, to: usize) -> bool {
         let connect = format!("echo > /dev/tcp/{}/9", network.hosts()[to].address);
         let wrapper = &network.hosts()[from].wrapper;
-        let said = Command::new(&wrapper[0])
+        let output = Command::new(&wrapper[0])
             .args(&wrapper[1..])
             .args(["timeout", "2", "bash", "-c", &connect])
             .output()
             .unwrap();
-        String::from_utf8_lossy(&said.stderr).contains("refused")
+        String::from_utf8_lossy(&output.stderr).contains("refused")
     }
 
     #[test]

@@ -152,21 +152,21 @@ impl TestNode {
 
     /// Sends a GET that must return 200, and parses the JSON body.
     pub fn json(&self, target: &str) -> Result<Value> {
-        let answer = self.get(target)?;
-        if answer.status != 200 {
-            bail!("GET {target} returned {}: {}", answer.status, answer.text());
+        let response = self.get(target)?;
+        if response.status != 200 {
+            bail!("GET {target} returned {}: {}", response.status, response.text());
         }
-        answer.json()
+        response.json()
     }
 
     /// Sends a PUT that must return 200, with a JSON body, or an empty one for null.
     pub fn put(&self, target: &str, body: &Value) -> Result<Response> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let answer = Request::new("PUT", target).body(body).send(self.http)?;
-        if answer.status != 200 {
-            bail!("PUT {target} returned {}: {}", answer.status, answer.text());
+        let response = Request::new("PUT", target).body(body).send(self.http)?;
+        if response.status != 200 {
+            bail!("PUT {target} returned {}: {}", response.status, response.text());
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Creates a policy with this name and these rules and a token that has it. Returns the token's secret.
@@ -219,9 +219,9 @@ impl TestNode {
         Ok(())
     }
 
-    /// Merges `over` into the configuration. Takes effect at the next start.
-    pub fn configure(&mut self, over: &Value) -> Result<()> {
-        merge_json(&mut self.settings.configuration, over);
+    /// Merges `overrides` into the configuration. Takes effect at the next start.
+    pub fn configure(&mut self, overrides: &Value) -> Result<()> {
+        merge_json(&mut self.settings.configuration, overrides);
         write_configuration(&self.settings, self.dir.path())
     }
 
@@ -270,9 +270,9 @@ impl TestNode {
     }
 
     fn responds(&self) -> bool {
-        let answer = Request::new("GET", "/v1/agent/self").send_within(self.http, REQUEST_LIMIT);
+        let response = Request::new("GET", "/v1/agent/self").send_within(self.http, REQUEST_LIMIT);
         // With ACLs enabled, a 403 also shows that the agent is up.
-        answer.is_ok_and(|answer| matches!(answer.status, 200 | 403))
+        response.is_ok_and(|response| matches!(response.status, 200 | 403))
     }
 
     fn leads(&self) -> bool {
@@ -346,14 +346,14 @@ fn ports(program: &Program) -> Result<Value> {
 }
 
 /// Merges objects recursively and replaces all other values.
-pub fn merge_json(under: &mut Value, over: &Value) {
-    match (under, over) {
-        (Value::Object(under), Value::Object(over)) => {
-            for (key, value) in over {
+pub fn merge_json(under: &mut Value, overrides: &Value) {
+    match (under, overrides) {
+        (Value::Object(under), Value::Object(overrides)) => {
+            for (key, value) in overrides {
                 merge_json(under.entry(key).or_insert(Value::Null), value);
             }
         }
-        (under, over) => *under = over.clone(),
+        (under, overrides) => *under = overrides.clone(),
     }
 }
 

@@ -128,11 +128,11 @@ impl CertificateFiles {
 }
 
 fn run(program: &Program, dir: &Path, arguments: &[&str]) -> Result<()> {
-    let said = Command::new(program.path()?).args(arguments).current_dir(dir).output()?;
-    if !said.status.success() {
-        let out = String::from_utf8_lossy(&said.stdout);
-        let error = String::from_utf8_lossy(&said.stderr);
-        bail!("`{}` failed ({}): {out}{error}", arguments.join(" "), said.status);
+    let output = Command::new(program.path()?).args(arguments).current_dir(dir).output()?;
+    if !output.status.success() {
+        let out = String::from_utf8_lossy(&output.stdout);
+        let error = String::from_utf8_lossy(&output.stderr);
+        bail!("`{}` failed ({}): {out}{error}", arguments.join(" "), output.status);
     }
     Ok(())
 }

@@ -173,13 +173,13 @@ impl Step {
             Ok(text) => fill(text, captured)?.into_bytes(),
             Err(_) => body.clone(),
         };
-        let answer = entry.send(Request { method: method.clone(), target: target.clone(), headers, body })?;
-        self.expected.check(&answer, captured).with_context(|| {
-            let head: String = answer.headers.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
-            let text: String = answer.text().chars().take(4000).collect();
-            format!("{method} {target} returned\n{}\n{head}\n{text}\n", answer.status)
+        let response = entry.send(Request { method: method.clone(), target: target.clone(), headers, body })?;
+        self.expected.check(&response, captured).with_context(|| {
+            let head: String = response.headers.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
+            let text: String = response.text().chars().take(4000).collect();
+            format!("{method} {target} returned\n{}\n{head}\n{text}\n", response.status)
         })?;
-        Ok(answer)
+        Ok(response)
     }
 }
 

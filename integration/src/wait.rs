@@ -9,14 +9,14 @@ use anyhow::{Result, bail};
 const BETWEEN: Duration = Duration::from_millis(20);
 
 /// Polls until `condition` holds. Fails after `limit`, or immediately if the condition returns an error.
-pub fn eventually(what: &str, limit: Duration, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+pub fn eventually(description: &str, limit: Duration, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
     let started = Instant::now();
     loop {
         if condition()? {
             return Ok(());
         }
         if started.elapsed() > limit {
-            bail!("timed out after {limit:?} waiting for: {what}");
+            bail!("timed out after {limit:?} waiting for: {description}");
         }
         std::thread::sleep(BETWEEN);
     }

@@ -16,7 +16,7 @@ pub fn startup_banner(settings: &Settings, daemon: &Daemon) -> String {
     let reach = &daemon.node.parts.advertised;
     let wan = reach.wan.map_or(-1, |wan| i32::from(wan.port()));
     let is_server = settings.cluster.is_server();
-    let founds_alone = settings.cluster.bootstraps_alone() && !settings.is_dev;
+    let bootstraps_alone = settings.cluster.bootstraps_alone() && !settings.is_dev;
     let segment = if is_server { "<all>" } else { "<default>" };
     let encrypted = settings.cluster.gossip_key.is_some();
     let secured = daemon.node.parts.security.uses_tls();
@@ -26,7 +26,7 @@ pub fn startup_banner(settings: &Settings, daemon: &Daemon) -> String {
         ("Node ID", format!("'{}'", daemon.node_id())),
         ("Node name", format!("'{}'", settings.identity.name)),
         ("Datacenter", format!("'{}' (Segment: '{segment}')", settings.datacenter)),
-        ("Server", format!("{is_server} (Bootstrap: {founds_alone})")),
+        ("Server", format!("{is_server} (Bootstrap: {bootstraps_alone})")),
         (
             "Client Addr",
             format!(

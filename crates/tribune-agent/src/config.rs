@@ -96,8 +96,8 @@ impl KnownKey {
         check: impl Fn(&ConfigValue) -> Result<(), String> + 'static,
     ) -> Self {
         let check = move |node: &ConfigNode, path: &str| {
-            let mistake = check(&node.value).err();
-            mistake.map(|expected| node.diagnostic(format!("{path} {expected}"))).into_iter().collect()
+            let error = check(&node.value).err();
+            error.map(|expected| node.diagnostic(format!("{path} {expected}"))).into_iter().collect()
         };
         Self { description, default, effect: KeyEffect::Silent, check: Box::new(check) }
     }
@@ -173,13 +173,13 @@ impl Config {
         let entries = self.sources.iter().flatten().filter_map(|source| source.value.block_entries()).flatten();
         let written = entries.filter(|(name, _)| kind.keys().contains(&name.to_ascii_lowercase().as_str()));
         let mut definitions = Vec::new();
-        let mut mistakes = Vec::new();
+        let mut errors = Vec::new();
         for (_, node) in written {
-            let (read, misunderstood) = definition::read(kind, node);
+            let (read, parse_errors) = definition::read(kind, node);
             definitions.extend(read);
-            mistakes.extend(misunderstood);
+            errors.extend(parse_errors);
         }
-        (definitions, mistakes)
+        (definitions, errors)
     }
 
     /// Returns the blocks of a key that holds one or more.

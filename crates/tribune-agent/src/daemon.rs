@@ -194,10 +194,10 @@ impl Daemon {
                     Ok(part) => self.node.consensus_failure().unwrap_or_else(|| format!("{part} exited unexpectedly")),
                     Err(error) => format!("internal task failed: {error}"),
                 }),
-                Some(joined) = self.join_tasks.join_next() => if let Ok(Err(why)) = joined {
-                    return DaemonExit::Failure(why);
+                Some(joined) = self.join_tasks.join_next() => if let Ok(Err(reason)) = joined {
+                    return DaemonExit::Failure(reason);
                 },
-                Some(why) = self.running_agent.wait_for_failure() => return DaemonExit::Failure(why),
+                Some(reason) = self.running_agent.wait_for_failure() => return DaemonExit::Failure(reason),
             }
         }
     }

@@ -78,15 +78,15 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens and locks the directory, creating it if necessary. `wanted_id` is the configured node ID. `drawn_id` is
+    /// Opens and locks the directory, creating it if necessary. `configured_id` is the configured node ID. `drawn_id` is
     /// used if no ID is configured or stored. On error, the contents are unchanged.
     pub(crate) fn open(
         path: &Path,
         datacenter: &DatacenterName,
-        wanted_id: Option<&str>,
+        configured_id: Option<&str>,
         drawn_id: &str,
     ) -> anyhow::Result<Self> {
-        Self::open_replacing(None, path, datacenter, wanted_id, drawn_id)
+        Self::open_replacing(None, path, datacenter, configured_id, drawn_id)
     }
 
     /// Like [`Self::open`]. A new directory starts with the node ID, gossip keys and tokens in `consul`, the data
@@ -95,14 +95,14 @@ impl DataDir {
         consul: Option<&Path>,
         path: &Path,
         datacenter: &DatacenterName,
-        wanted_id: Option<&str>,
+        configured_id: Option<&str>,
         drawn_id: &str,
     ) -> anyhow::Result<Self> {
         check_format(path)?;
         create_directory(path)?;
         let lock = lock_directory(path)?;
         check_marker(path, datacenter, consul)?;
-        let node_id = load_node_id(path, wanted_id, drawn_id)?;
+        let node_id = load_node_id(path, configured_id, drawn_id)?;
         Ok(Self { path: path.to_owned(), node_id, _lock: lock })
     }
 
@@ -116,8 +116,8 @@ impl DataDir {
         let datacenter = DatacenterName::new(marker.datacenter.as_str())
             .map_err(|error| damaged_file(&path.join(MARKER_FILE), error))?;
         let id = path.join(NODE_ID_FILE);
-        let kept = fs::read_to_string(&id).map_err(|source| io_error("read", &id, source, readable))?;
-        Ok((Self::open(path, &datacenter, None, kept.trim())?, marker.datacenter))
+        let persisted = fs::read_to_string(&id).map_err(|source| io_error("read", &id, source, readable))?;
+        Ok((Self::open(path, &datacenter, None, persisted.trim())?, marker.datacenter))
     }
 
     /// The node's UUID.
@@ -190,7 +190,7 @@ fn lock_directory(path: &Path) -> anyhow::Result<Flock<File>> {
 
 /// Rejects a directory that belongs to another datacenter. Initializes it if it is unused.
 fn check_marker(path: &Path, datacenter: &DatacenterName, consul: Option<&Path>) -> anyhow::Result<()> {
-    let shown = path.display();
+    let display_path = path.display();
     let Some(marker) = read_marker(path, datacenter.as_str(), "check that the user has read access")? else {
         consul.map(|consul| consul::copy_identity(consul, path)).transpose()?;
         return write_atomically(&path.join(MARKER_FILE), DataDirMarker::json_for(datacenter.as_str()), DEFAULT_MODE);
@@ -201,7 +201,7 @@ fn check_marker(path: &Path, datacenter: &DatacenterName, consul: Option<&Path>)
     ensure!(
         found == expected,
         RejectedDataDir(format!(
-            "data_dir {shown}: belongs to datacenter {found:?} according to {MARKER_FILE}, but this agent is in \
+            "data_dir {display_path}: belongs to datacenter {found:?} according to {MARKER_FILE}, but this agent is in \
              {expected:?}; set datacenter = {found:?}, or use a different data_dir. To rename a datacenter, run \
              `tribune snapshot save` under its old name, start the servers with empty data directories, and run \
              `tribune snapshot restore`"
@@ -230,28 +230,28 @@ fn read_marker(path: &Path, datacenter: &str, readable: &'static str) -> anyhow:
     )))
 }
 
-fn load_node_id(path: &Path, wanted: Option<&str>, drawn: &str) -> anyhow::Result<String> {
+fn load_node_id(path: &Path, configured: Option<&str>, generated: &str) -> anyhow::Result<String> {
     let file = path.join(NODE_ID_FILE);
-    let kept = match fs::read_to_string(&file) {
+    let persisted = match fs::read_to_string(&file) {
         Ok(text) => text.trim().to_lowercase(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let id = wanted.unwrap_or(drawn).to_owned();
+            let id = configured.unwrap_or(generated).to_owned();
             write_atomically(&file, &id, DEFAULT_MODE)?;
             return Ok(id);
         }
         Err(error) => return Err(io_error("read", &file, error, "check that the user has read access")),
     };
-    if uuid::Uuid::parse_str(&kept).is_err() {
-        return Err(damaged_file(&file, format!("{kept:?} is not a UUID")));
+    if uuid::Uuid::parse_str(&persisted).is_err() {
+        return Err(damaged_file(&file, format!("{persisted:?} is not a UUID")));
     }
-    if let Some(wanted) = wanted.filter(|wanted| *wanted != kept) {
+    if let Some(configured) = configured.filter(|configured| *configured != persisted) {
         bail!(RejectedDataDir(format!(
-            "data_dir {}: belongs to node {kept}, but node_id is {wanted}; remove node_id, or use a different \
+            "data_dir {}: belongs to node {persisted}, but node_id is {configured}; remove node_id, or use a different \
              data_dir",
             path.display()
         )));
     }
-    Ok(kept)
+    Ok(persisted)
 }
 
 /// Calls [`tribune_fs::replace_file`] and adds advice for the operator to its error.
@@ -260,8 +260,8 @@ pub(crate) fn write_atomically(file: &Path, content: impl AsRef<[u8]>, mode: u32
         .map_err(|source| io_error("write", file, source, "check that the disk has space and is not read-only"))
 }
 
-fn io_error(doing: &str, path: &Path, source: io::Error, advice: &str) -> anyhow::Error {
-    anyhow!("data_dir {}: cannot {doing}: {source}; {advice}", path.display())
+fn io_error(action: &str, path: &Path, source: io::Error, advice: &str) -> anyhow::Error {
+    anyhow!("data_dir {}: cannot {action}: {source}; {advice}", path.display())
 }
 
 fn damaged_file(file: &Path, detail: impl std::fmt::Display) -> anyhow::Error {

@@ -37,7 +37,7 @@ pub(crate) async fn resolve_host(text: &str, default_port: u16) -> anyhow::Resul
         return Ok(vec![address]);
     }
     let not_found =
-        |why: String| anyhow!("{text:?} does not resolve to an address: {why}; check the name, or use host:port");
+        |reason: String| anyhow!("{text:?} does not resolve to an address: {reason}; check the name, or use host:port");
     let (host, port) = match split_host_port(text) {
         (host, Some(port)) => (host, port.parse().map_err(|_| not_found(format!("{port:?} is not a port")))?),
         (host, None) => (host, default_port),

@@ -216,7 +216,7 @@ impl LeaderLoop {
         let unknown_nodes = quorum.unknown_node_policy(members, voters, Instant::now());
         match unknown_nodes {
             UnknownNodes::Remove if *guard != GuardState::Off => UnknownNodes::FailReplaced,
-            judged => judged,
+            verdict => verdict,
         }
     }
 
@@ -233,7 +233,7 @@ impl LeaderLoop {
 
     /// Reconciles the catalog with the members once; returns the index of the state that was compared.
     async fn reconcile_once(&self, term: u64, members: &[Member], unknown_nodes: UnknownNodes, state: &State) -> Index {
-        let begun = Instant::now();
+        let started = Instant::now();
         let seen = state.index();
         match reconcile_members(members, unknown_nodes, state.view(&self.authority)) {
             Ok(commands) => {
@@ -243,7 +243,7 @@ impl LeaderLoop {
             }
             Err(error) => warn!(%error, "failed to map a gossip member to a catalog node"),
         }
-        metrics::histogram!("leader.reconcile").record(begun.elapsed().as_secs_f64() * 1e3);
+        metrics::histogram!("leader.reconcile").record(started.elapsed().as_secs_f64() * 1e3);
         seen
     }
 

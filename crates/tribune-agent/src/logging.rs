@@ -157,18 +157,18 @@ impl LogHandle {
     fn write_event(&self, event: &Event<'_>) {
         let level = *event.metadata().level();
         let target = event.metadata().target();
-        let mut words = LogRecord::from_event(event);
+        let mut record = LogRecord::from_event(event);
         let now = Zoned::now();
         for monitor in self.0.monitors.load().iter().filter(|monitor| level <= monitor.level) {
             // If the queue is full, the monitor is too slow and misses the line.
-            let _ = monitor.lines.try_send(words.format_line(monitor.form, &now, level, target).into());
+            let _ = monitor.lines.try_send(record.format_line(monitor.form, &now, level, target).into());
         }
         if let Some(writer) = &self.0.writer
             && level <= **self.0.level.load()
             && let Some(left_out) = self.0.throttle.admit(event.metadata().callsite(), Instant::now())
         {
-            words.add_left_out(left_out);
-            writer.write(level, words.format_line(self.0.form, &now, level, target));
+            record.add_left_out(left_out);
+            writer.write(level, record.format_line(self.0.form, &now, level, target));
         }
     }
 }

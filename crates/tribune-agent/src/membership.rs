@@ -134,8 +134,9 @@ pub(crate) fn role_of_host(members: &[Gossiped], names: &[String]) -> Option<Pee
         let node = member.name.to_lowercase();
         let address = member.address.ip().to_string();
         // A node name is often the first label of the hostname.
-        let bears = |name: &String| *name == node || *name == address || name.split('.').next() == Some(node.as_str());
-        member.status != MemberStatus::Left && names.iter().any(bears)
+        let matches_name =
+            |name: &String| *name == node || *name == address || name.split('.').next() == Some(node.as_str());
+        member.status != MemberStatus::Left && names.iter().any(matches_name)
     };
     let role = |member: &Gossiped| if is_server(member) { PeerRole::Server } else { PeerRole::Client };
     members.iter().filter(is_named).map(role).min()

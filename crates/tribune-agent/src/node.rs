@@ -275,8 +275,8 @@ impl RunningNode {
         let (servers, clients): (Vec<_>, Vec<_>) = alive.partition(|member| membership::is_server(member));
         metrics::gauge!("members.servers").set(servers.len() as f64);
         metrics::gauge!("members.clients").set(clients.len() as f64);
-        if let Some(ends) = self.parts.security.certificate_expiry() {
-            let left = ends.duration_since(SystemTime::now()).unwrap_or_default();
+        if let Some(expires_at) = self.parts.security.certificate_expiry() {
+            let left = expires_at.duration_since(SystemTime::now()).unwrap_or_default();
             metrics::gauge!("agent.tls.cert.expiry").set(left.as_secs_f64());
         }
         if let Some(nacos) = &self.parts.nacos {
@@ -334,11 +334,11 @@ impl AgentOperations for RunningNode {
         };
         let refusals = self.parts.security.refusals.current();
         let to_api = |member| {
-            let mut shown = membership::api_member(member);
+            let mut body = membership::api_member(member);
             let addresses = [Some(member.address), membership::rpc_address(member)];
             let refusal = addresses.iter().flatten().find_map(|address| refusals.get(address));
-            shown.tags.extend(refusal.map(|why| (REFUSED_TAG.to_owned(), why.clone())));
-            shown
+            body.tags.extend(refusal.map(|reason| (REFUSED_TAG.to_owned(), reason.clone())));
+            body
         };
         members.iter().map(to_api).collect()
     }
@@ -400,7 +400,8 @@ impl AgentOperations for RunningNode {
         let addresses = retry_join::resolve_address(address, self.gossip_port(wan)).await.map_err(host_error)?;
         let failures = match federation {
             Some(federation) => {
-                let join = async |address: SocketAddr| federation.join(address).await.err().map(|why| (address, why));
+                let join =
+                    async |address: SocketAddr| federation.join(address).await.err().map(|reason| (address, reason));
                 join_all(addresses.iter().copied().map(join)).await.into_iter().flatten().collect()
             }
             None => self.parts.lan_pool.join(&addresses).await.failures,
@@ -408,7 +409,7 @@ impl AgentOperations for RunningNode {
         if failures.len() < addresses.len() {
             return Ok(());
         }
-        let reasons = failures.iter().map(|(address, why)| format!("Failed to join {address}: {why}"));
+        let reasons = failures.iter().map(|(address, reason)| format!("Failed to join {address}: {reason}"));
         Err(host_error(reasons.collect::<Vec<_>>().join("; ")))
     }
 

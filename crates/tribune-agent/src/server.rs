@@ -320,11 +320,11 @@ impl ServerAgent {
     /// Requests removal until it succeeds or is rejected, because an election aborts a removal in progress.
     async fn remove_own_vote(&self) -> Result<(), ClusterAdminError> {
         let admin = self.replica.admin();
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             match tokio::time::timeout(LEAVE_ATTEMPT_TIMEOUT, admin.remove_server(&self.own_info.id)).await {
                 // A new leader may not have heard from all the others yet.
-                Ok(Err(ClusterAdminError::BreaksQuorum(_))) if begun.elapsed() < LEAVE_ATTEMPT_TIMEOUT => {}
+                Ok(Err(ClusterAdminError::BreaksQuorum(_))) if started.elapsed() < LEAVE_ATTEMPT_TIMEOUT => {}
                 Err(_)
                 | Ok(Err(
                     ClusterAdminError::Unknown(_) | ClusterAdminError::InProgress | ClusterAdminError::NoLeader(_),

@@ -87,19 +87,19 @@ mod tests {
 
     #[test]
     fn only_cached_responses_have_an_age() {
-        let answer = |head: &HeaderMap| ApiQueryResponse::new((), head, ResponseSource::Agent);
-        assert_eq!(answer(&HeaderMap::new()).cache_age, None);
+        let response = |head: &HeaderMap| ApiQueryResponse::new((), head, ResponseSource::Agent);
+        assert_eq!(response(&HeaderMap::new()).cache_age, None);
         let age = (HeaderName::from_static(headers::AGE), HeaderValue::from_static("7"));
-        assert_eq!(answer(&HeaderMap::from_iter([age])).cache_age, Some(Duration::from_secs(7)));
+        assert_eq!(response(&HeaderMap::from_iter([age])).cache_age, Some(Duration::from_secs(7)));
     }
 
     #[test]
     fn incomplete_response_includes_the_reason() {
         let pair = |(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value));
         let head = [(headers::UNREACHABLE, "dc2,dc3"), (headers::RESULTS_FILTERED, "true")].map(pair);
-        let answer = ApiQueryResponse::new((), &HeaderMap::from_iter(head), ResponseSource::Agent);
-        assert!(answer.is_filtered && answer.unreachable == ["dc2", "dc3"], "{answer:?}");
-        let answer = ApiQueryResponse::new((), &HeaderMap::new(), ResponseSource::Agent);
-        assert!(!answer.is_filtered && answer.unreachable.is_empty(), "{answer:?}");
+        let response = ApiQueryResponse::new((), &HeaderMap::from_iter(head), ResponseSource::Agent);
+        assert!(response.is_filtered && response.unreachable == ["dc2", "dc3"], "{response:?}");
+        let response = ApiQueryResponse::new((), &HeaderMap::new(), ResponseSource::Agent);
+        assert!(!response.is_filtered && response.unreachable.is_empty(), "{response:?}");
     }
 }

@@ -220,9 +220,9 @@ mod tests {
         fn admit(&mut self, before: BreakerPhase) {
             let in_half_open = self.count_current_permits();
             match (before, self.breaker.try_acquire(self.now)) {
-                (BreakerPhase::Closed, answer) => self.permits.push(answer.expect("a closed breaker admits")),
-                (BreakerPhase::Open, answer) => {
-                    let left = answer.expect_err("an open breaker refuses");
+                (BreakerPhase::Closed, result) => self.permits.push(result.expect("a closed breaker admits")),
+                (BreakerPhase::Open, result) => {
+                    let left = result.expect_err("an open breaker refuses");
                     assert_eq!(self.opened.unwrap() + THRESHOLDS.cool_down, self.now + left);
                 }
                 (BreakerPhase::HalfOpen, Ok(permit)) => {

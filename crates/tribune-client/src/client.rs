@@ -90,9 +90,9 @@ impl Client {
         let request = &query.request;
         match self.send_with_retries(request).await {
             Ok(reply) => {
-                let answer = decode_response(&reply, ResponseSource::Agent)?;
+                let response = decode_response(&reply, ResponseSource::Agent)?;
                 self.inner.fallback_cache.lock().insert_response(request.cache_key(), &reply, current_instant());
-                Ok(answer)
+                Ok(response)
             }
             Err(error @ Error::Unavailable { .. }) => {
                 let known = self.inner.fallback_cache.lock().get_response(&request.cache_key(), current_instant());
@@ -117,7 +117,7 @@ impl Client {
     /// Sends a write and decodes the response.
     pub(crate) async fn send_change_and_decode<T: DeserializeOwned>(&self, request: &ApiRequest) -> Result<T, Error> {
         let reply = self.send_with_retries(request).await?;
-        decode_response(&reply, ResponseSource::Agent).map(|answer| answer.value)
+        decode_response(&reply, ResponseSource::Agent).map(|response| response.value)
     }
 
     /// Opens a response that is read as a stream.

@@ -32,7 +32,7 @@ impl FallbackCache {
         self.bytes += reply.body.len();
         self.responses.insert(key, (reply.clone(), now));
         while self.responses.len() > self.responses_max || self.bytes > CACHE_BYTES_MAX {
-            let oldest = self.responses.iter().min_by_key(|(_, (_, at))| *at).map(|(question, _)| question.clone());
+            let oldest = self.responses.iter().min_by_key(|(_, (_, at))| *at).map(|(query, _)| query.clone());
             let Some(oldest) = oldest else { break };
             self.remove_response(&oldest);
         }
@@ -64,8 +64,8 @@ mod tests {
         let mut known = FallbackCache::new(2);
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        for (number, question) in ["a", "b", "a", "c"].into_iter().enumerate() {
-            known.insert_response(question.into(), &reply(1), at(number as u64));
+        for (number, query) in ["a", "b", "a", "c"].into_iter().enumerate() {
+            known.insert_response(query.into(), &reply(1), at(number as u64));
         }
         assert!(known.get_response("b", at(9)).is_none());
         assert_eq!(known.get_response("a", at(9)).unwrap().1, Duration::from_secs(7));

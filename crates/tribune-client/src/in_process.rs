@@ -15,9 +15,11 @@ type RequestHandlerFn = dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<By
 pub struct InProcessAgent(Arc<RequestHandlerFn>);
 
 impl InProcessAgent {
-    /// Creates an agent that handles requests with `answer`. Request URIs have a path but no host.
-    pub fn new(answer: impl Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(answer))
+    /// Creates an agent that handles requests with `handler`. Request URIs have a path but no host.
+    pub fn new(
+        handler: impl Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync + 'static,
+    ) -> Self {
+        Self(Arc::new(handler))
     }
 
     pub(crate) async fn send(&self, request: reqwest::Request) -> Result<reqwest::Response, http::Error> {

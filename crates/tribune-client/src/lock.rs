@@ -122,7 +122,7 @@ where
     let mut failures = 0;
     while let Some(change) = changes.next().await {
         match change {
-            Ok(answer) if holds(&answer.value) => failures = 0,
+            Ok(response) if holds(&response.value) => failures = 0,
             Ok(_) => return gone.to_owned(),
             Err(error) if failures >= retries => return format!("failed to watch the lock: {error}"),
             Err(_) => {
@@ -196,7 +196,7 @@ impl DistributedLock {
         };
         tokio::select! {
             acquired = acquired => acquired,
-            why = self.lease.renew_until_lost(&self.client) => Err(LockError::SessionEnded(why)),
+            reason = self.lease.renew_until_lost(&self.client) => Err(LockError::SessionEnded(reason)),
         }
     }
 
@@ -212,8 +212,8 @@ impl DistributedLock {
             }
         };
         tokio::select! {
-            why = lost => why,
-            why = self.lease.renew_until_lost(&self.client) => why,
+            reason = lost => reason,
+            reason = self.lease.renew_until_lost(&self.client) => reason,
         }
     }
 

@@ -39,7 +39,7 @@ pub(crate) fn client_config(tls: &ClientTls) -> Result<ClientConfig, Error> {
     let builder = builder()?.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match (&tls.certificate, &tls.key) {
         (Some(certificate), Some(key)) => {
-            let unusable = |why: String| Error::InvalidConfig(format!("client certificate or key: {why}"));
+            let unusable = |reason: String| Error::InvalidConfig(format!("client certificate or key: {reason}"));
             let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<_, _>>();
             let chain = chain.map_err(|error| unusable(error.to_string()))?;
             let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| unusable(error.to_string()))?;

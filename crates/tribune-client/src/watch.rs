@@ -76,7 +76,7 @@ impl WatchLoop {
             let config = self.client.config();
             tokio::time::sleep(self.pacing.next_delay(&config.retry, rand::random())).await;
             let wait = config.watch_wait;
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             let request = self.request.clone();
             let request = match &self.cursor.hash {
                 Some(hash) => request.with_hash(hash, wait),
@@ -90,11 +90,11 @@ impl WatchLoop {
                 }
             };
             match seen {
-                Ok(Some(answer)) => {
+                Ok(Some(response)) => {
                     self.pacing = WatchPacing::Changed;
-                    return Ok(answer);
+                    return Ok(response);
                 }
-                Ok(None) => self.pacing = self.pacing.after_unchanged(asked.elapsed() >= wait / 2),
+                Ok(None) => self.pacing = self.pacing.after_unchanged(sent_at.elapsed() >= wait / 2),
                 Err(error) => {
                     self.pacing = self.pacing.after_error(&error);
                     debug!(%error, "watch request failed, retrying after a delay");
@@ -105,16 +105,16 @@ impl WatchLoop {
     }
 
     fn decode_change<T: DeserializeOwned>(&mut self, reply: RawResponse) -> Result<Option<ApiQueryResponse<T>>, Error> {
-        let answer = decode_response(&reply, ResponseSource::Agent)?;
+        let response = decode_response(&reply, ResponseSource::Agent)?;
         let hash = reply.headers.get(headers::CONTENT_HASH).and_then(|hash| hash.to_str().ok());
         self.cursor.hash = hash.map(str::to_owned);
-        if answer.index.0 == 0 && hash.is_none() {
+        if response.index.0 == 0 && hash.is_none() {
             return Err(Error::Malformed {
                 address: reply.address,
                 reason: "the response has no index, so this query cannot be watched; poll it instead".into(),
             });
         }
-        Ok(self.cursor.advance_to(answer.index.0, reply.body).then_some(answer))
+        Ok(self.cursor.advance_to(response.index.0, reply.body).then_some(response))
     }
 }
 

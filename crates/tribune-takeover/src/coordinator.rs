@@ -234,8 +234,8 @@ impl TakeoverCoordinator {
     async fn authorize_in_tribune(&self, token: &TokenSecret) -> Result<(), (StatusCode, String)> {
         let authority = self.config.authorizer.authorize(token).await.map_err(|error| error.to_string());
         let allowed =
-            authority.and_then(|it| it.require(Resource::Acl, "", Access::Write).map_err(|why| why.to_string()));
-        allowed.map_err(|why| (StatusCode::FORBIDDEN, why))
+            authority.and_then(|it| it.require(Resource::Acl, "", Access::Write).map_err(|reason| reason.to_string()));
+        allowed.map_err(|reason| (StatusCode::FORBIDDEN, reason))
     }
 
     /// Rejects most callers before they occupy the leader. Consul checks the token fully when it is asked for a

@@ -56,8 +56,8 @@ fn read_files(dir: &Path, mut take: impl FnMut(&[u8], Timestamp) -> Result<(), S
             continue;
         }
         match read_file(&path) {
-            Ok((content, modified)) => take(&content, modified).map_err(|why| {
-                format!("cannot import {}: {why}; to do without that registration, remove the file", path.display())
+            Ok((content, modified)) => take(&content, modified).map_err(|reason| {
+                format!("cannot import {}: {reason}; to do without that registration, remove the file", path.display())
             })?,
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => {}
             Err(error) => return Err(read_failure(&path, &error)),

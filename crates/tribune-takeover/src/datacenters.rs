@@ -111,8 +111,8 @@ impl ConsulDatacenters {
             let request = || Request::from_parts(head.clone(), Body::from(body.clone()));
             self.agents_of(datacenter)?.try_each(may_repeat, limit, |agent| agent.forward(request())).await
         };
-        forwarded.await.unwrap_or_else(|why| {
-            (StatusCode::INTERNAL_SERVER_ERROR, format!("No path to datacenter {datacenter}: {why}")).into_response()
+        forwarded.await.unwrap_or_else(|reason| {
+            (StatusCode::INTERNAL_SERVER_ERROR, format!("No path to datacenter {datacenter}: {reason}")).into_response()
         })
     }
 
@@ -154,7 +154,7 @@ impl ForeignCatalogs for ConsulDatacenters {
         let token = caller.secret().cloned().unwrap_or(TokenSecret::ANONYMOUS);
         let key = (datacenter.clone(), topic.clone(), token.clone());
         let state = self.lookups.try_get_with(key, Box::pin(self.look_up(datacenter, topic, &token))).await;
-        let state = state.map_err(|why| CallError::NotSent(why.to_string()))?;
+        let state = state.map_err(|reason| CallError::NotSent(reason.to_string()))?;
         // Consul has filtered the records by the token.
         Ok(FoundRecords::new(datacenter.clone(), state, Authority::unrestricted()))
     }

@@ -188,10 +188,10 @@ impl TakeoverParticipant {
         self.open(registry);
         survey?;
         if registry != recorded.registry {
-            let why = format!(
+            let reason = format!(
                 "{registry} is in charge here, but the servers have no record of that; remove the takeover block"
             );
-            return Some(self.build_report(Err(why), false));
+            return Some(self.build_report(Err(reason), false));
         }
         let copied = self.copy_registrations(registry, FIRST_RESULT_WAIT).await;
         if registry == ActiveRegistry::Tribune {

@@ -144,7 +144,7 @@ impl TakeoverParticipant {
                 (StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), text).into_response()
             }
             Ok(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-            Err(why) => (StatusCode::INTERNAL_SERVER_ERROR, why).into_response(),
+            Err(reason) => (StatusCode::INTERNAL_SERVER_ERROR, reason).into_response(),
         }
     }
 }

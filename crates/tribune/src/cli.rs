@@ -179,7 +179,7 @@ pub fn run(argv: impl IntoIterator<Item = OsString>) -> ExitCode {
     let tree = build_command_tree();
     let mut argv = argv.into_iter();
     let words = entrypoint::apply_entrypoint(&argv.next().unwrap_or_default(), argv.collect());
-    let misused = misuse_code(&words);
+    let usage_exit_code = misuse_code(&words);
     let words = match go_flags::read(&tree, words) {
         Ok(Invocation::Run(words)) => words,
         Ok(Invocation::Help(path)) => return end_with(output::succeed_with(help::text(tree, &path))),
@@ -190,7 +190,7 @@ pub fn run(argv: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
         Err(wrong) => {
             eprintln!("{wrong}");
-            return misused;
+            return usage_exit_code;
         }
     };
     let words = std::iter::once("tribune".into()).chain(words);
@@ -198,7 +198,7 @@ pub fn run(argv: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(arguments) => end_with(arguments.command.run()),
         Err(error) => {
             eprint!("{}", help::with_one_dash(&error.render().to_string()));
-            misused
+            usage_exit_code
         }
     }
 }

@@ -76,8 +76,8 @@ async fn run_until_signal(servers: u8, script: bool, keep_alive: bool) -> anyhow
         stage = RunningDemo::start(servers, screen) => stage?,
         _ = signals.next() => return Ok(ExitCode::FAILURE),
     };
-    let played = tokio::select! {
-        played = run_tour(&mut demo, script, keep_alive) => played,
+    let result = tokio::select! {
+        result = run_tour(&mut demo, script, keep_alive) => result,
         _ = signals.next() => {
             demo.screen.heading("Stopped by a signal");
             if script { Err(anyhow::anyhow!("the tour was interrupted")) } else { Ok(()) }
@@ -88,7 +88,7 @@ async fn run_until_signal(servers: u8, script: bool, keep_alive: bool) -> anyhow
         () = demo.stop_agents() => {}
         _ = signals.next() => {}
     }
-    played.map(|()| ExitCode::SUCCESS)
+    result.map(|()| ExitCode::SUCCESS)
 }
 
 async fn run_tour(demo: &mut RunningDemo, script: bool, keep_alive: bool) -> anyhow::Result<()> {
@@ -153,6 +153,6 @@ fn show_guide(demo: &mut RunningDemo, keys: &KeyPresses) {
 /// Returns the path of this binary, relative to the current directory if possible.
 fn program_path() -> String {
     let path = std::env::current_exe().unwrap_or_else(|_| "tribune".into());
-    let here = std::env::current_dir().unwrap_or_default();
-    path.strip_prefix(&here).unwrap_or(&path).display().to_string()
+    let current_dir = std::env::current_dir().unwrap_or_default();
+    path.strip_prefix(&current_dir).unwrap_or(&path).display().to_string()
 }

@@ -24,9 +24,9 @@ pub(crate) struct SrvAnswer {
 
 /// Queries the SRV records of `name`.
 pub(crate) async fn query_srv(server: SocketAddr, name: &str, timeout_after: Duration) -> anyhow::Result<SrvAnswer> {
-    let began = Instant::now();
+    let started = Instant::now();
     let (code, ports) = query(server, name, RecordType::SRV, timeout_after).await?;
-    Ok(SrvAnswer { code, ports, took: began.elapsed() })
+    Ok(SrvAnswer { code, ports, took: started.elapsed() })
 }
 
 /// Returns the response code of an A query, which shows whether `name` exists.

@@ -34,9 +34,9 @@ pub(crate) fn configuration() -> Value {
 /// Creates the policy and the token once the leader has created the management token.
 pub(crate) async fn set_up(connection: &mut Connection) -> Result<()> {
     let own = with_token(MANAGEMENT, "GET", "/v1/acl/token/self", "");
-    let begun = Instant::now();
+    let started = Instant::now();
     while connection.send(&own).await?.status != 200 {
-        ensure!(begun.elapsed() < START_LIMIT, "management token not available after {START_LIMIT:?}");
+        ensure!(started.elapsed() < START_LIMIT, "management token not available after {START_LIMIT:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let others = (USED.len()..RULES).map(|number| match number % 3 {
@@ -51,8 +51,8 @@ pub(crate) async fn set_up(connection: &mut Connection) -> Result<()> {
 }
 
 async fn create(connection: &mut Connection, path: &str, object: &Value) -> Result<()> {
-    let wanted = with_token(MANAGEMENT, "PUT", path, &object.to_string());
-    let Response { status, body, .. } = connection.send(&wanted).await?;
+    let request = with_token(MANAGEMENT, "PUT", path, &object.to_string());
+    let Response { status, body, .. } = connection.send(&request).await?;
     ensure!(status == 200, "{path} returned {status}: {}", String::from_utf8_lossy(&body));
     Ok(())
 }

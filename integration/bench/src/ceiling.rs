@@ -48,13 +48,13 @@ impl BareHyper {
     }
 
     fn start(
-        answer: impl Fn(&Request<Incoming>) -> io::Result<Response<Bytes>> + Send + Sync + 'static,
+        response: impl Fn(&Request<Incoming>) -> io::Result<Response<Bytes>> + Send + Sync + 'static,
     ) -> Result<Self> {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
         let runtime = Runtime::new()?;
-        runtime.spawn(serve(listener, Arc::new(answer)));
+        runtime.spawn(serve(listener, Arc::new(response)));
         Ok(Self { address, runtime: Some(runtime) })
     }
 }
@@ -69,15 +69,15 @@ impl Drop for BareHyper {
 
 type RequestHandlerFn = dyn Fn(&Request<Incoming>) -> io::Result<Response<Bytes>> + Send + Sync;
 
-async fn serve(listener: std::net::TcpListener, answer: Arc<RequestHandlerFn>) -> Result<Infallible> {
+async fn serve(listener: std::net::TcpListener, handler: Arc<RequestHandlerFn>) -> Result<Infallible> {
     let listener = TcpListener::from_std(listener)?;
     let mut connections = JoinSet::new();
     loop {
         let (stream, _) = listener.accept().await?;
-        let answer = Arc::clone(&answer);
+        let handler = Arc::clone(&handler);
         stream.set_nodelay(true)?;
         connections.spawn(async move {
-            let service = service_fn(|request| ready(answer(&request).map(|response| response.map(Full::new))));
+            let service = service_fn(|request| ready(handler(&request).map(|response| response.map(Full::new))));
             // Title-case header names, as Consul and Tribune send them.
             http1::Builder::new().title_case_headers(true).serve_connection(TokioIo::new(stream), service).await
         });
@@ -104,14 +104,14 @@ impl AppendFile {
     fn create() -> io::Result<Self> {
         let file = tempfile::tempfile()?;
         // Write the whole file first, so that later fsyncs need not update its metadata.
-        (0..FILE_BYTES).step_by(APPEND_BYTES).try_for_each(|place| file.write_all_at(&[0; APPEND_BYTES], place))?;
+        (0..FILE_BYTES).step_by(APPEND_BYTES).try_for_each(|offset| file.write_all_at(&[0; APPEND_BYTES], offset))?;
         file.sync_all()?;
         Ok(Self { file, appends: AtomicU64::new(0) })
     }
 
     fn append_durably(&self) -> io::Result<()> {
-        let place = self.appends.fetch_add(1, Ordering::Relaxed) * APPEND_BYTES as u64 % FILE_BYTES;
-        self.file.write_all_at(&[1; APPEND_BYTES], place)?;
+        let offset = self.appends.fetch_add(1, Ordering::Relaxed) * APPEND_BYTES as u64 % FILE_BYTES;
+        self.file.write_all_at(&[1; APPEND_BYTES], offset)?;
         self.file.sync_data()
     }
 }

@@ -32,9 +32,9 @@ pub(crate) fn write(path: &Path, run: &RunInfo, records: &Records, measure: Meas
         r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" role="img"><style>{STYLE}</style>"#
     );
     write!(svg, r#"<text class="title" x="0" y="20">{title}</text>"#)?;
-    for (place, program) in run.programs.iter().enumerate() {
-        let x = BARS_LEFT + place * 150;
-        let class = class_of(place);
+    for (position, program) in run.programs.iter().enumerate() {
+        let x = BARS_LEFT + position * 150;
+        let class = class_of(position);
         write!(svg, r#"<rect class="{class}" x="{x}" y="36" width="12" height="12" rx="2"/>"#)?;
         let name = program.version.split(" (").next().unwrap_or_default();
         write!(svg, r#"<text x="{}" y="47">{name}</text>"#, x + 18)?;
@@ -42,14 +42,14 @@ pub(crate) fn write(path: &Path, run: &RunInfo, records: &Records, measure: Meas
     for (row, size) in sizes.iter().enumerate() {
         let top = HEAD_HEIGHT + row * SIZE_HEIGHT;
         write!(svg, r#"<text x="0" y="{}">{} instances</text>"#, top + 20, number(*size as f64))?;
-        for (place, program) in run.programs.iter().enumerate() {
-            let y = top + place * (BAR_HEIGHT + 2);
+        for (position, program) in run.programs.iter().enumerate() {
+            let y = top + position * (BAR_HEIGHT + 2);
             let Some(value) = median(*size, &program.label) else {
                 write!(svg, r#"<text x="{BARS_LEFT}" y="{}">not measured</text>"#, y + 13)?;
                 continue;
             };
             let width = (value / longest * BARS_WIDTH as f64).max(2.0);
-            let class = class_of(place);
+            let class = class_of(position);
             write!(
                 svg,
                 r#"<rect class="{class}" x="{BARS_LEFT}" y="{y}" width="{width:.0}" height="{BAR_HEIGHT}" rx="2"/>"#
@@ -61,6 +61,6 @@ pub(crate) fn write(path: &Path, run: &RunInfo, records: &Records, measure: Meas
     fs::write(path, svg).with_context(|| format!("failed to write {}", path.display()))
 }
 
-fn class_of(place: usize) -> &'static str {
-    if place == 0 { "ours" } else { "peer" }
+fn class_of(position: usize) -> &'static str {
+    if position == 0 { "ours" } else { "peer" }
 }

@@ -86,9 +86,9 @@ pub(crate) async fn run(
     println!("{}", machine.line());
     let mut report = Vec::new();
     for (server, names, readings) in &servers {
-        let [came, failed] = [&names.next, &names.failed].map(|count| count.load(Ordering::Relaxed));
-        println!("{}: {came} names, {failed} failures; {}", label(server), verdict(readings));
-        report.push(json!({"server": label(server), "names": came, "failures": failed, "minutes": readings}));
+        let [success, failed] = [&names.next, &names.failed].map(|count| count.load(Ordering::Relaxed));
+        println!("{}: {success} names, {failed} failures; {}", label(server), verdict(readings));
+        report.push(json!({"server": label(server), "names": success, "failures": failed, "minutes": readings}));
     }
     let Some(path) = json else { return Ok(()) };
     report::write_json(path, &json!({"machine": machine, "needs": RESOURCES, "churn": report}))
@@ -99,17 +99,17 @@ async fn most_within_a_minute(
 ) -> Result<Vec<ResourceUsage>> {
     const MIB: f64 = (1 << 20) as f64;
     let started = Instant::now();
-    let mut most = vec![ResourceUsage::default(); servers.len()];
+    let mut peak = vec![ResourceUsage::default(); servers.len()];
     while started.elapsed() < MINUTE {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        for ((server, ..), most) in servers.iter().zip(&mut most) {
+        for ((server, ..), peak) in servers.iter().zip(&mut peak) {
             let memory = process::resident_bytes(server.pid())? as f64 / MIB;
             let files = process::open_files(server.pid())? as f64;
             let now = [memory, files, server.disk_bytes()? as f64 / MIB];
-            *most = std::array::from_fn(|need| most[need].max(now[need]));
+            *peak = std::array::from_fn(|need| peak[need].max(now[need]));
         }
     }
-    Ok(most)
+    Ok(peak)
 }
 
 fn verdict(readings: &[ResourceUsage]) -> String {
@@ -122,9 +122,9 @@ fn verdict(readings: &[ResourceUsage]) -> String {
 
 /// Returns whether the second half of the readings is at most slightly above the first.
 fn has_plateau(readings: &[f64]) -> bool {
-    let most = |readings: &[f64]| readings.iter().copied().fold(0.0, f64::max);
+    let peak = |readings: &[f64]| readings.iter().copied().fold(0.0, f64::max);
     let (first, second) = readings.split_at(readings.len() / 2);
-    !first.is_empty() && most(second) <= most(first) * PLATEAU_GROWTH
+    !first.is_empty() && peak(second) <= peak(first) * PLATEAU_GROWTH
 }
 
 /// Runs one client until it is canceled.
@@ -187,10 +187,10 @@ impl Client {
     }
 }
 
-async fn put(connection: &mut Connection, what: &str, body: &Value) -> Result<Response> {
-    let answer = connection.send(&request("PUT", &format!("/v1/catalog/{what}"), &body.to_string())).await?;
-    ensure!(answer.status == 200, "{what} returned {}", answer.status);
-    Ok(answer)
+async fn put(connection: &mut Connection, path: &str, body: &Value) -> Result<Response> {
+    let response = connection.send(&request("PUT", &format!("/v1/catalog/{path}"), &body.to_string())).await?;
+    ensure!(response.status == 200, "{path} returned {}", response.status);
+    Ok(response)
 }
 
 #[cfg(test)]

@@ -66,10 +66,10 @@ pub(crate) async fn load(address: SocketAddr, from: usize, to: usize) -> Result<
                 if number >= to {
                     return Ok(());
                 }
-                let answer = connection.send(&instance(number)).await?;
-                if answer.status != 200 {
-                    let text = String::from_utf8_lossy(&answer.body).into_owned();
-                    bail!("registration {number} returned {} {text}", answer.status);
+                let response = connection.send(&instance(number)).await?;
+                if response.status != 200 {
+                    let text = String::from_utf8_lossy(&response.body).into_owned();
+                    bail!("registration {number} returned {} {text}", response.status);
                 }
             }
         });

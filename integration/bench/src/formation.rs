@@ -32,9 +32,9 @@ impl Bench {
 
     /// Runs the three-server benchmarks, alternating between one cluster per binary.
     pub(crate) async fn clustered(&mut self, programs: &[Program]) -> Result<()> {
-        let wanted: Vec<_> =
+        let selected: Vec<_> =
             Figure::CLUSTERED.into_iter().filter(|figure| self.arguments.only.contains(figure)).collect();
-        if wanted.is_empty() {
+        if selected.is_empty() {
             return Ok(());
         }
         let mut clusters = Vec::new();
@@ -48,13 +48,13 @@ impl Bench {
             };
             clusters.push(tokio::task::block_in_place(|| TestCluster::start_with(settings))?);
         }
-        for figure in wanted {
+        for figure in selected {
             let failover = figure == Figure::Failover;
             let rounds = if failover { self.arguments.kills } else { self.arguments.rounds };
             let instances = self.arguments.sizes.last().copied().filter(|_| figure == Figure::Install).unwrap_or(0);
-            for turn in 0..rounds * programs.len() {
-                let round = turn / programs.len();
-                let which = (turn + turn / programs.len()) % programs.len();
+            for iteration in 0..rounds * programs.len() {
+                let round = iteration / programs.len();
+                let which = (iteration + iteration / programs.len()) % programs.len();
                 let label = &programs[which].label;
                 self.progress.set_status(format!("{label}: {figure:?}, round {} of {rounds}", round + 1));
                 let readings = figure.clustered(&mut clusters[which], instances, &self.options).await;
@@ -76,9 +76,9 @@ impl Bench {
                 federations.push(distance.start(program).await?);
             }
             let rounds = self.arguments.rounds;
-            for turn in 0..rounds * programs.len() {
-                let round = turn / programs.len();
-                let which = (turn + turn / programs.len()) % programs.len();
+            for iteration in 0..rounds * programs.len() {
+                let round = iteration / programs.len();
+                let which = (iteration + iteration / programs.len()) % programs.len();
                 let label = &programs[which].label;
                 self.progress.set_status(format!("{label}: wan, {distance:?}, round {} of {rounds}", round + 1));
                 let readings = figure::wan(&federations[which], distance, &self.options).await;
@@ -102,14 +102,14 @@ impl Bench {
         }
     }
 
-    fn note(&mut self, what: &str, instances: usize, label: &str, readings: Result<Readings>) {
+    fn note(&mut self, description: &str, instances: usize, label: &str, readings: Result<Readings>) {
         match readings {
             Ok(readings) => {
                 for (measure, value) in readings {
                     self.records.add(measure, instances, label, value);
                 }
             }
-            Err(error) => self.failures.push(format!("{what} of {label}: {error:#}")),
+            Err(error) => self.failures.push(format!("{description} of {label}: {error:#}")),
         }
     }
 }

@@ -85,8 +85,8 @@ where
             let mut pacer = RequestPacer::new(profile, client);
             let mut stats = LoadStats::new();
             while let Some(since) = pacer.next().await {
-                let answer = connection.send(&request(client, stats.responses)).await?;
-                stats.count(since.elapsed(), right(&answer));
+                let response = connection.send(&request(client, stats.responses)).await?;
+                stats.count(since.elapsed(), right(&response));
             }
             stats.elapsed = pacer.started.elapsed();
             anyhow::Ok(stats)

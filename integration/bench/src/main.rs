@@ -264,8 +264,8 @@ impl Bench {
     /// Runs all rounds of one benchmark, rotating which server goes first.
     async fn rounds_of(&mut self, figure: Figure, size: usize) {
         for round in 0..self.arguments.rounds {
-            for turn in 0..self.servers.len() {
-                let server = &self.servers[(turn + round) % self.servers.len()];
+            for iteration in 0..self.servers.len() {
+                let server = &self.servers[(iteration + round) % self.servers.len()];
                 let label = &server.program.label;
                 let number = round + 1;
                 let rounds = self.arguments.rounds;

@@ -17,11 +17,11 @@ impl Progress {
     }
 
     /// Sets the current step.
-    pub(crate) fn set_status(&self, doing: String) {
+    pub(crate) fn set_status(&self, action: String) {
         if self.0.is_hidden() {
-            eprintln!("{:>5} s  {doing}", self.0.elapsed().as_secs());
+            eprintln!("{:>5} s  {action}", self.0.elapsed().as_secs());
         } else {
-            self.0.set_message(doing);
+            self.0.set_message(action);
         }
     }
 

@@ -51,10 +51,10 @@ struct Ports {
 impl Program {
     /// Queries the binary's version, which also verifies that it runs.
     pub(crate) fn new(label: &str, path: &Path) -> Result<Self> {
-        let said = Command::new(path).arg("version").output();
-        let said = said.with_context(|| format!("failed to run {}: build or install it first", path.display()))?;
-        let said = String::from_utf8_lossy(&said.stdout);
-        let first = said.lines().next().unwrap_or("unknown version").to_owned();
+        let output = Command::new(path).arg("version").output();
+        let output = output.with_context(|| format!("failed to run {}: build or install it first", path.display()))?;
+        let output = String::from_utf8_lossy(&output.stdout);
+        let first = output.lines().next().unwrap_or("unknown version").to_owned();
         let age = if first.contains("v1.8.7") { " (released December 2020)" } else { "" };
         Ok(Self {
             label: label.to_owned(),
@@ -91,11 +91,11 @@ impl Server {
         fs::write(dir.path().join("agent.json"), configuration.to_string())?;
         let child = spawn(program, dir.path())?;
         let mut server = Self { program: program.clone(), dir, ports, child };
-        server.wait_until("a leader", START_LIMIT, "/v1/status/leader", |answer| answer.body.len() > 2).await?;
+        server.wait_until("a leader", START_LIMIT, "/v1/status/leader", |response| response.body.len() > 2).await?;
         if program.access_control {
             access::set_up(&mut Connection::open(server.http()).await?).await?;
         }
-        server.wait_until("its own node", START_LIMIT, "/v1/catalog/nodes", |answer| answer.body.len() > 2).await?;
+        server.wait_until("its own node", START_LIMIT, "/v1/catalog/nodes", |response| response.body.len() > 2).await?;
         Ok(server)
     }
 
@@ -116,15 +116,15 @@ impl Server {
         /// The kernel's block unit, independent of the file system's block size.
         const BLOCK_BYTES: u64 = 512;
         let mut blocks = 0;
-        let mut folders = vec![self.dir.path().join("data")];
-        while let Some(dir) = folders.pop() {
+        let mut dirs = vec![self.dir.path().join("data")];
+        while let Some(dir) = dirs.pop() {
             for entry in fs::read_dir(dir)? {
                 // Skip entries that are deleted during the scan.
                 let Ok(entry) = entry else { continue };
-                let Ok(about) = entry.metadata() else { continue };
-                blocks += about.blocks();
-                if about.is_dir() {
-                    folders.push(entry.path());
+                let Ok(metadata) = entry.metadata() else { continue };
+                blocks += metadata.blocks();
+                if metadata.is_dir() {
+                    dirs.push(entry.path());
                 }
             }
         }
@@ -146,7 +146,7 @@ impl Server {
     /// Waits until a GET returns 200 with a body that satisfies `good`.
     pub(crate) async fn wait_until(
         &mut self,
-        what: &str,
+        description: &str,
         limit: Duration,
         path: &str,
         good: impl Fn(&Response) -> bool,
@@ -156,15 +156,15 @@ impl Server {
             if let Some(status) = self.child.try_wait()? {
                 bail!("{} exited unexpectedly ({status}):\n{}", self.program.label, self.log_tail());
             }
-            if let Ok(answer) = self.get(path).await
-                && answer.status == 200
-                && good(&answer)
+            if let Ok(response) = self.get(path).await
+                && response.status == 200
+                && good(&response)
             {
                 return Ok(started.elapsed());
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        bail!("{}: timed out waiting for {what} after {limit:?}:\n{}", self.program.label, self.log_tail())
+        bail!("{}: timed out waiting for {description} after {limit:?}:\n{}", self.program.label, self.log_tail())
     }
 
     fn log_tail(&self) -> String {

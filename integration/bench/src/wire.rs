@@ -71,8 +71,8 @@ impl Connection {
         self.stream.write_all(request).await?;
         let head = self.head().await?;
         let fields = std::str::from_utf8(&self.buffer[..head.length])?.lines().filter_map(|line| line.split_once(": "));
-        let answer = fields.fold(hyper::Response::builder(), |answer, (name, value)| answer.header(name, value));
-        Ok(answer.status(head.status).body(self.body(&head).await?.into())?)
+        let response = fields.fold(hyper::Response::builder(), |response, (name, value)| response.header(name, value));
+        Ok(response.status(head.status).body(self.body(&head).await?.into())?)
     }
 
     async fn body(&mut self, head: &Head) -> Result<Vec<u8>> {

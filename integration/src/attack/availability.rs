@@ -43,18 +43,18 @@ impl AvailabilityProbe {
             Self::Restore => Request::new("PUT", "/v1/snapshot")
                 .body("no archive")
                 .send_within(target.http, RESPONSE_TIMEOUT)
-                .is_ok_and(|answer| answer.status != 429),
+                .is_ok_and(|response| response.status != 429),
         }
     }
 }
 
 /// Returns whether the server sends any byte in response to `greeting`.
 fn responds(to: SocketAddr, greeting: &[u8]) -> bool {
-    let answered = || {
+    let exchange = || {
         let mut stream = TcpStream::connect_timeout(&to, RESPONSE_TIMEOUT)?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         stream.write_all(greeting)?;
         stream.read_exact(&mut [0])
     };
-    answered().is_ok()
+    exchange().is_ok()
 }

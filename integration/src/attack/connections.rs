@@ -36,11 +36,12 @@ pub(super) fn idle_http(target: &AttackTarget) -> Result<u64> {
 
 /// Opens connections and closes them immediately.
 pub(super) fn churn_node(target: &AttackTarget) -> Result<u64> {
-    Ok(target.repeat_at_rate(2000, u64::MAX, |turn| drop(target.connect((turn % CLIENTS) as u8, target.node))))
+    Ok(target
+        .repeat_at_rate(2000, u64::MAX, |iteration| drop(target.connect((iteration % CLIENTS) as u8, target.node))))
 }
 
 /// Opens connections from each client in turn and holds them until the attack ends.
-fn idle(target: &AttackTarget, to: SocketAddr, per_second: u32, most: u64, clients: u64) -> u64 {
+fn idle(target: &AttackTarget, to: SocketAddr, per_second: u32, max: u64, clients: u64) -> u64 {
     let mut held = Vec::new();
-    target.repeat_at_rate(per_second, most, |turn| held.extend(target.connect((turn % clients) as u8, to)))
+    target.repeat_at_rate(per_second, max, |iteration| held.extend(target.connect((iteration % clients) as u8, to)))
 }

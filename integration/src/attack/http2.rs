@@ -46,27 +46,27 @@ pub(super) fn blocking_queries(target: &AttackTarget) -> Result<u64> {
 
 /// Requests large responses that cannot be shared between requests.
 pub(super) fn unread(target: &AttackTarget) -> Result<u64> {
-    attack(target, 1, UNREAD, 0, |turn| format!("/v1/health/service/large?filter=Service.Port!={turn}"))
+    attack(target, 1, UNREAD, 0, |iteration| format!("/v1/health/service/large?filter=Service.Port!={iteration}"))
 }
 
-/// Opens connections with `questions` requests each, and replaces every connection that the server closes.
+/// Opens connections with `requests` requests each, and replaces every connection that the server closes.
 fn attack(
     target: &AttackTarget,
     connections: u8,
-    questions: u32,
+    requests: u32,
     filler: usize,
     path: impl Fn(u32) -> String + Sync,
 ) -> Result<u64> {
-    let asked = AtomicU64::new(0);
+    let sent = AtomicU64::new(0);
     target.run_clients(connections, |client, _| {
         let mut connection = Http2Connection::open(target, client)?;
-        for turn in 0..questions {
-            connection.send_request(2 * turn + 1, &path(turn), filler)?;
-            asked.fetch_add(1, Ordering::Relaxed);
+        for iteration in 0..requests {
+            connection.send_request(2 * iteration + 1, &path(iteration), filler)?;
+            sent.fetch_add(1, Ordering::Relaxed);
         }
         connection.stay(target)
     });
-    Ok(asked.into_inner())
+    Ok(sent.into_inner())
 }
 
 /// One connection.

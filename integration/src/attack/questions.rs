@@ -40,16 +40,16 @@ pub fn load_service(http: SocketAddr, instances: usize) -> Result<()> {
 
 /// Sends unique filters that match almost nothing.
 pub(super) fn filters(target: &AttackTarget) -> Result<u64> {
-    Ok(target.run_clients(CLIENTS, |client, turn| {
-        let filter = format!("Service.Port==1%20or%20Service.Meta.version==%22{turn}%22");
+    Ok(target.run_clients(CLIENTS, |client, iteration| {
+        let filter = format!("Service.Port==1%20or%20Service.Meta.version==%22{iteration}%22");
         target.send_request(client, "GET", &format!("/v1/health/service/large?stale&filter={filter}"), b"")
     }))
 }
 
 /// Requests all instances, sorted by distance from a different node each time.
 pub(super) fn orders(target: &AttackTarget) -> Result<u64> {
-    Ok(target.run_clients(CLIENTS, |client, turn| {
-        target.send_request(client, "GET", &format!("/v1/health/service/large?stale&near=node-{turn}"), b"")
+    Ok(target.run_clients(CLIENTS, |client, iteration| {
+        target.send_request(client, "GET", &format!("/v1/health/service/large?stale&near=node-{iteration}"), b"")
     }))
 }
 
@@ -70,16 +70,16 @@ pub(super) fn template(target: &AttackTarget) -> Result<u64> {
 pub(super) fn random_names(target: &AttackTarget) -> Result<u64> {
     let socket = UdpSocket::bind((address(0), 0))?;
     socket.connect(target.dns)?;
-    Ok(target.repeat_at_rate(20_000, u64::MAX, |turn| {
+    Ok(target.repeat_at_rate(20_000, u64::MAX, |iteration| {
         // A full buffer drops queries, as a network would.
-        let _ = socket.send(&question(turn));
+        let _ = socket.send(&question(iteration));
     }))
 }
 
 /// An SRV question for a service that does not exist.
-fn question(turn: u64) -> Vec<u8> {
-    let name = format!("{:016x}", turn.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    let mut message = vec![(turn >> 8) as u8, turn as u8, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+fn question(iteration: u64) -> Vec<u8> {
+    let name = format!("{:016x}", iteration.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let mut message = vec![(iteration >> 8) as u8, iteration as u8, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in [name.as_str(), "service", "consul"] {
         message.push(label.len() as u8);
         message.extend_from_slice(label.as_bytes());

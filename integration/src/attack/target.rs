@@ -85,13 +85,13 @@ impl AttackTarget {
         tries.into_inner()
     }
 
-    /// Calls `act` at a fixed rate, at most `most` times. Returns the number of attempts.
-    pub(super) fn repeat_at_rate(&self, per_second: u32, most: u64, mut act: impl FnMut(u64)) -> u64 {
+    /// Calls `act` at a fixed rate, at most `max` times. Returns the number of attempts.
+    pub(super) fn repeat_at_rate(&self, per_second: u32, max: u64, mut act: impl FnMut(u64)) -> u64 {
         let started = Instant::now();
         let mut tries = 0;
         while self.time_left().is_some() {
             let due = (started.elapsed().as_secs_f64() * f64::from(per_second)) as u64;
-            while tries < due.min(most) && self.time_left().is_some() {
+            while tries < due.min(max) && self.time_left().is_some() {
                 act(tries);
                 tries += 1;
             }

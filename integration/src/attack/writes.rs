@@ -18,9 +18,9 @@ const BETWEEN: Duration = Duration::from_millis(500);
 
 /// Rewrites one large key, so that the log grows while the state does not.
 pub(super) fn large_key(target: &AttackTarget) -> Result<u64> {
-    Ok(target.run_clients(WRITERS, |client, turn| {
+    Ok(target.run_clients(WRITERS, |client, iteration| {
         let mut value = vec![b'x'; VALUE_BYTES];
-        value[..8].copy_from_slice(&turn.to_be_bytes());
+        value[..8].copy_from_slice(&iteration.to_be_bytes());
         target.send_request(client, "PUT", "/v1/kv/large", &value)
     }))
 }

@@ -18,13 +18,13 @@ pub(super) fn wakes(tested: &TestedAgent) -> Result<()> {
     let service = |port: u16| json!({"Node": node, "Address": "10.9.0.5", "Service": {"Service": name, "Port": port}});
     tested.catalog("register", service(1))?;
     expect_ok("PUT", &key, tested.send("PUT", &format!("/v1/kv/{key}"), "before")?)?;
-    let questions = [
+    let queries = [
         format!("/v1/health/service/{name}"),
         format!("/v1/catalog/service/{name}"),
         format!("/v1/catalog/node/{node}"),
         format!("/v1/kv/{key}"),
     ];
-    let blocked_queries = questions
+    let blocked_queries = queries
         .iter()
         .map(|path| Ok((path, index(&expect_ok("GET", path, tested.send("GET", path, "")?)?)?)))
         .collect::<Result<Vec<_>>>()?;
@@ -48,11 +48,11 @@ fn blocked(tested: &TestedAgent, path: &str, mut from: u64) -> Result<()> {
     let started = Instant::now();
     loop {
         let target = format!("{path}?index={from}&wait={}s", WAIT.as_secs());
-        let answer = expect_ok("GET", &target, tested.send("GET", &target, "")?)?;
-        let now = index(&answer)?;
+        let response = expect_ok("GET", &target, tested.send("GET", &target, "")?)?;
+        let now = index(&response)?;
         ensure!(now >= from, "{path}: index decreased from {from} to {now}");
         ensure!(started.elapsed() < WAIT, "{path} missed the change");
-        let text = answer.text();
+        let text = response.text();
         // Port 2, or the base64 of the new value.
         if text.contains("Port\":2,") || text.contains("YWZ0ZXI=") {
             ensure!(now > from, "{path}: index did not increase with the change");
@@ -67,11 +67,11 @@ pub(super) fn times_out(tested: &TestedAgent) -> Result<()> {
     let from = index(&expect_ok("GET", &path, tested.send("GET", &path, "")?)?)?;
     let started = Instant::now();
     let target = format!("{path}?index={}&wait=300ms", from + 1_000_000);
-    let answer = expect_ok("GET", &target, tested.send("GET", &target, "")?)?;
+    let response = expect_ok("GET", &target, tested.send("GET", &target, "")?)?;
     let waited = started.elapsed();
     ensure!(waited >= Duration::from_millis(300), "query returned after {waited:?}");
     ensure!(waited < WAIT / 2, "query returned after {waited:?}");
-    ensure!(answer.text() == "[]", "{}", answer.text());
+    ensure!(response.text() == "[]", "{}", response.text());
     Ok(())
 }
 

@@ -48,8 +48,8 @@ pub(super) fn outside_node(tested: &TestedAgent) -> Result<()> {
         "Service": {"Service": name, "Port": 5432, "Meta": {"version": "9"}},
         "Check": {"CheckID": "alive", "Name": "alive", "Status": "warning", "ServiceID": name},
     });
-    let answer = tested.catalog("register", body)?;
-    ensure!(answer.text() == "true", "{}", answer.text());
+    let response = tested.catalog("register", body)?;
+    ensure!(response.text() == "true", "{}", response.text());
     let found = tested.json(&format!("/v1/health/service/{name}"))?;
     ensure!(found[0]["Node"]["Address"] == "10.9.0.1" && found[0]["Checks"][0]["Status"] == "warning", "{found}");
     let on_node = tested.json(&format!("/v1/catalog/node/{node}"))?;
@@ -106,7 +106,7 @@ pub(super) fn dns(tested: &TestedAgent) -> Result<()> {
     let srv = format!("first.{name}.service.{label}consul.");
     let address = format!("{name}.service.{label}consul.");
     let mut last = String::new();
-    let answered = eventually("DNS answers", SHOW_LIMIT, || {
+    let result = eventually("DNS answers", SHOW_LIMIT, || {
         let ports = probe.query(&srv, RecordType::SRV)?;
         let addresses = probe.query(&address, RecordType::A)?;
         last = format!("{:?} {:?}", ports.answers, addresses.answers);
@@ -115,7 +115,7 @@ pub(super) fn dns(tested: &TestedAgent) -> Result<()> {
             |record: &hickory_proto::rr::Record| matches!(&record.data, RData::A(a) if a.0.octets() == [10, 9, 0, 3]);
         Ok(port && addresses.answers.iter().any(at))
     });
-    answered.with_context(|| format!("last answers: {last}"))?;
+    result.with_context(|| format!("last answers: {last}"))?;
     tested.catalog("deregister", json!({"Node": node})).map(drop)
 }
 
@@ -143,10 +143,10 @@ pub(super) fn lists(tested: &TestedAgent) -> Result<()> {
 pub(super) fn headers(tested: &TestedAgent) -> Result<()> {
     for mode in ["", "?stale", "?consistent"] {
         for path in ["/v1/catalog/nodes", "/v1/health/state/any", "/v1/catalog/services"] {
-            let answer = expect_ok("GET", path, tested.send("GET", &format!("{path}{mode}"), "")?)?;
-            ensure!(index(&answer)? > 0, "index 0");
-            ensure!(answer.header("x-consul-knownleader") == Some("true"), "{path}{mode}: {UNSERVED}");
-            let contact = answer.header("x-consul-lastcontact").context("no X-Consul-Lastcontact")?;
+            let response = expect_ok("GET", path, tested.send("GET", &format!("{path}{mode}"), "")?)?;
+            ensure!(index(&response)? > 0, "index 0");
+            ensure!(response.header("x-consul-knownleader") == Some("true"), "{path}{mode}: {UNSERVED}");
+            let contact = response.header("x-consul-lastcontact").context("no X-Consul-Lastcontact")?;
             contact.parse::<u64>().with_context(|| format!("X-Consul-Lastcontact: {contact}"))?;
         }
     }
@@ -161,16 +161,16 @@ pub(super) fn cached(tested: &TestedAgent) -> Result<()> {
     ensure!(first.header("x-cache").is_some(), "first response has no X-Cache");
     let mut last = String::new();
     let hit = eventually("a cache hit", SHOW_LIMIT, || {
-        let answer = expect_ok("GET", path, tested.send("GET", path, "")?)?;
-        last = format!("{:?}", answer.headers);
-        Ok(answer.header("x-cache") == Some("HIT") && answer.header("age").is_some())
+        let response = expect_ok("GET", path, tested.send("GET", path, "")?)?;
+        last = format!("{:?}", response.headers);
+        Ok(response.header("x-cache") == Some("HIT") && response.header("age").is_some())
     });
     hit.with_context(|| format!("last headers: {last}"))
 }
 
 pub(super) fn unknown_datacenter(tested: &TestedAgent) -> Result<()> {
-    let answer = Request::new("GET", "/v1/catalog/nodes?dc=nowhere").send(tested.address)?;
-    ensure!(answer.status == 500, "unexpected response: {}", answer.status);
-    ensure!(answer.text().contains("No path to datacenter"), "unexpected response: {}", answer.text());
+    let response = Request::new("GET", "/v1/catalog/nodes?dc=nowhere").send(tested.address)?;
+    ensure!(response.status == 500, "unexpected response: {}", response.status);
+    ensure!(response.text().contains("No path to datacenter"), "unexpected response: {}", response.text());
     Ok(())
 }

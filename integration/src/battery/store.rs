@@ -78,9 +78,9 @@ pub(super) fn sessions(tested: &TestedAgent) -> Result<()> {
     let freed = tested.json(&path)?;
     ensure!(freed[0].get("Session").is_none() && freed[0]["LockIndex"] == 2, "{freed}");
     is(tested, "DELETE", &path, "", "true")?;
-    let nobody = tested.send_any("PUT", &format!("{path}?acquire={one}"), "")?;
-    ensure!(nobody.status == 500, "a destroyed session acquired a lock: {}", nobody.text());
-    ensure!(nobody.text().contains("invalid session"), "{UNSERVED}: {}", nobody.text());
+    let without_session = tested.send_any("PUT", &format!("{path}?acquire={one}"), "")?;
+    ensure!(without_session.status == 500, "a destroyed session acquired a lock: {}", without_session.text());
+    ensure!(without_session.text().contains("invalid session"), "{UNSERVED}: {}", without_session.text());
     Ok(())
 }
 
@@ -108,14 +108,14 @@ pub(super) fn transactions(tested: &TestedAgent) -> Result<()> {
 /// Creates a session on the local node that is not tied to any check.
 fn session(tested: &TestedAgent, ttl: &str) -> Result<String> {
     let body = json!({"Node": tested.local_node, "TTL": ttl, "LockDelay": "0s", "NodeChecks": [], "Checks": []});
-    let answer = tested.put("/v1/session/create", &body)?.json()?;
-    Ok(answer["ID"].as_str().context("session response has no ID")?.to_owned())
+    let response = tested.put("/v1/session/create", &body)?.json()?;
+    Ok(response["ID"].as_str().context("session response has no ID")?.to_owned())
 }
 
 /// Sends a request that must return 200 with exactly the `expected` body.
 fn is(tested: &TestedAgent, method: &str, path: &str, body: &str, expected: &str) -> Result<()> {
-    let answer = expect_ok(method, path, tested.send(method, path, body)?)?;
-    let text = answer.text();
+    let response = expect_ok(method, path, tested.send(method, path, body)?)?;
+    let text = response.text();
     ensure!(text.trim_end() == expected, "{method} {path} returned {text:?} instead of {expected:?}");
     Ok(())
 }

@@ -66,10 +66,10 @@ where
 }
 
 fn seeds() -> impl Strategy<Value = Vec<CallSeed>> {
-    let fate = prop_oneof![
+    let outcome = prop_oneof![
         12 => Just(CallOutcome::Completed), 1 => Just(CallOutcome::Lost), 1 => Just(CallOutcome::Undone), 1 => Just(CallOutcome::Forged)
     ];
-    prop::collection::vec((0..12u8, 0..3u8, 0..35u64, 0..35u64, fate), 1..24)
+    prop::collection::vec((0..12u8, 0..3u8, 0..35u64, 0..35u64, outcome), 1..24)
 }
 
 /// Runs the seeds on a real object: `make` returns the call with its true result, and `forge` a false one.
@@ -82,14 +82,14 @@ fn simulate<M: Model>(
     let mut state = M::initial();
     let mut history = Vec::new();
     for (number, seed) in seeds.iter().enumerate() {
-        let (.., before, after, fate) = *seed;
+        let (.., before, after, outcome) = *seed;
         let now = 100 + 10 * number as u64;
         let call = make(number, seed, &state);
-        if fate != CallOutcome::Undone {
+        if outcome != CallOutcome::Undone {
             state = M::apply(&state, &call).expect("a correct result is accepted");
         }
         let event = |call, completed| Event { call, sent: now - before, completed };
-        match fate {
+        match outcome {
             CallOutcome::Completed => history.push(event(call, Some(now + after))),
             CallOutcome::Forged => history.push(event(forge(call), Some(now + after))),
             CallOutcome::Lost | CallOutcome::Undone => history.extend(lose(call).map(|call| event(call, None))),
@@ -106,7 +106,7 @@ fn index(number: usize) -> u64 {
 fn kv_history(seeds: &[CallSeed]) -> Vec<Event<KvCall>> {
     // The actual state of the key: its value, and the index of the call that wrote it.
     let mut truth: Option<(u32, u64)> = None;
-    let make = |number: usize, (kind, pick, .., fate): &CallSeed, _: &KeyState| {
+    let make = |number: usize, (kind, pick, .., outcome): &CallSeed, _: &KeyState| {
         let value = number as u32;
         let now = Some((number as u32, index(number)));
         let (call, after) = match kind {
@@ -119,7 +119,7 @@ fn kv_history(seeds: &[CallSeed]) -> Vec<Event<KvCall>> {
                 (KvCall::Swap { expected, value, done: Some(fits) }, if fits { now } else { truth })
             }
         };
-        if *fate != CallOutcome::Undone {
+        if *outcome != CallOutcome::Undone {
             truth = after;
         }
         call
@@ -141,13 +141,13 @@ fn kv_history(seeds: &[CallSeed]) -> Vec<Event<KvCall>> {
 fn lock_history(seeds: &[CallSeed]) -> Vec<Event<LockCall>> {
     let make = |_: usize, (kind, session, ..): &CallSeed, state: &<LockModel as Model>::State| {
         let session = u32::from(*session);
-        let answers = [true, false].map(Some).into_iter();
+        let results = [true, false].map(Some).into_iter();
         let possible = |call: &LockCall| LockModel::apply(state, call).is_some();
         let read =
             |holder: Option<u32>| (0..64).map(move |acquired| LockCall::Read { holder, acquired }).find(possible);
         match kind {
-            0..5 => answers.map(|done| LockCall::Acquire { session, done }).find(possible),
-            5..9 => answers.map(|done| LockCall::Release { session, done }).find(possible),
+            0..5 => results.map(|done| LockCall::Acquire { session, done }).find(possible),
+            5..9 => results.map(|done| LockCall::Release { session, done }).find(possible),
             _ => [None, Some(0), Some(1), Some(2)].into_iter().find_map(read),
         }
         .expect("some result is correct")
@@ -194,7 +194,7 @@ where
     M::Call: Clone + Debug,
 {
     let ours = check::<M>(history);
-    let honest = seeds.iter().all(|(.., fate)| *fate != CallOutcome::Forged);
+    let honest = seeds.iter().all(|(.., outcome)| *outcome != CallOutcome::Forged);
     assert!(!honest || ours == Verdict::Linearizable, "{ours:?}: {history:#?}");
     if !history.is_empty() {
         assert_eq!(ours == Verdict::Linearizable, reference_verdict::<M>(history), "{ours:?}: {history:#?}");

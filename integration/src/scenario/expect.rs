@@ -52,17 +52,17 @@ impl Expected {
         Ok(Self { status, headers, body })
     }
 
-    pub(super) fn check(&self, answer: &Response, captured: &mut Captured) -> Result<()> {
-        ensure!(answer.status == self.status, "status {} instead of {}", answer.status, self.status);
+    pub(super) fn check(&self, response: &Response, captured: &mut Captured) -> Result<()> {
+        ensure!(response.status == self.status, "status {} instead of {}", response.status, self.status);
         for (name, pattern) in &self.headers {
-            let value = answer.header(name).map_or(Value::Null, |value| Value::String(value.to_owned()));
+            let value = response.header(name).map_or(Value::Null, |value| Value::String(value.to_owned()));
             header(pattern, &value, captured).with_context(|| format!("header {name}"))?;
         }
-        self.body(answer, captured)
+        self.body(response, captured)
     }
 
-    fn body(&self, answer: &Response, captured: &mut Captured) -> Result<()> {
-        let text = answer.text();
+    fn body(&self, response: &Response, captured: &mut Captured) -> Result<()> {
+        let text = response.text();
         match &self.body {
             Body::Anything => Ok(()),
             Body::Empty => {
@@ -86,10 +86,10 @@ impl Expected {
             }
             Body::Json(expected) => {
                 ensure!(
-                    answer.header("content-type") == Some("application/json"),
+                    response.header("content-type") == Some("application/json"),
                     "the content type is not application/json"
                 );
-                matches(expected, &answer.json()?, captured)
+                matches(expected, &response.json()?, captured)
             }
         }
     }
@@ -185,5 +185,5 @@ fn string(pattern: &str, value: &Value, captured: &mut Captured) -> Result<()> {
 
 fn is_uuid(text: &str) -> bool {
     let groups: Vec<_> = text.split('-').map(str::len).collect();
-    groups == [8, 4, 4, 4, 12] && text.chars().all(|letter| letter == '-' || letter.is_ascii_hexdigit())
+    groups == [8, 4, 4, 4, 12] && text.chars().all(|character| character == '-' || character.is_ascii_hexdigit())
 }

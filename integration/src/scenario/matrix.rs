@@ -145,8 +145,8 @@ fn outline(response: &Response) -> String {
     if response.status >= 400 {
         text.push_str(&response.text());
     }
-    let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && letter != '-';
-    let mask = |word| if str::contains(word, |letter: char| letter.is_ascii_digit()) { "#" } else { word };
+    let is_separator = |character: char| !character.is_ascii_alphanumeric() && character != '-';
+    let mask = |word| if str::contains(word, |character: char| character.is_ascii_digit()) { "#" } else { word };
     format!("{}\n{}", response.status, text.split_inclusive(is_separator).map(mask).collect::<String>())
 }
 

@@ -106,7 +106,7 @@ fn expected(lines: &[&str]) -> Result<Expected> {
 /// Parses `Name: value`, where the name consists of letters, digits and dashes. JSON never has that form.
 fn header(line: &str) -> Option<(&str, &str)> {
     let (name, value) = line.split_once(':')?;
-    let named = !name.is_empty() && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '-');
+    let named = !name.is_empty() && name.chars().all(|character| character.is_ascii_alphanumeric() || character == '-');
     named.then_some((name, value.trim()))
 }
 

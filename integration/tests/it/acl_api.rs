@@ -154,15 +154,15 @@ impl Side {
         let path = words.next().unwrap();
         let body = words.next().unwrap_or_default();
         let request = Request::new(method, &format!("/v1/acl/{path}")).header("X-Consul-Token", &self.secret);
-        let answer = request.body(body).send_within(self.node.http(), LIMIT).unwrap();
-        let text = answer.text();
-        if let Ok(made) = answer.json()
+        let response = request.body(body).send_within(self.node.http(), LIMIT).unwrap();
+        let text = response.text();
+        if let Ok(created) = response.json()
             && let Some(name) = name
         {
-            let id = made["AccessorID"].as_str().or(made["ID"].as_str()).unwrap();
+            let id = created["AccessorID"].as_str().or(created["ID"].as_str()).unwrap();
             self.names.insert(name.to_owned(), id.to_owned());
             if self.secret.is_empty() {
-                made["SecretID"].as_str().unwrap().clone_into(&mut self.secret);
+                created["SecretID"].as_str().unwrap().clone_into(&mut self.secret);
             }
         }
         for id in uuid().find_iter(&text).map(|id| id.as_str().to_owned()) {
@@ -170,7 +170,7 @@ impl Side {
                 self.ids.push(id);
             }
         }
-        (answer.status, self.number(&text))
+        (response.status, self.number(&text))
     }
 
     fn number(&self, text: &str) -> String {

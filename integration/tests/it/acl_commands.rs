@@ -139,13 +139,13 @@ fn acl_commands_match_consul() {
     let mut ours = Side::start(&peer, &Program::Tribune.path().unwrap());
     let mut differences = Vec::new();
     for line in LINES.lines().filter(|line| !line.is_empty()) {
-        let (says_more, line) = line.strip_prefix("~ ").map_or((false, line), |line| (true, line));
+        let (allows_extra, line) = line.strip_prefix("~ ").map_or((false, line), |line| (true, line));
         let (expected, found) = match line.strip_prefix("= ") {
             Some(line) => (theirs.run(line), theirs.run_with(&ours.program, line)),
             None => (theirs.run_numbered(line), ours.run_numbered(line)),
         };
         let is_same = expected.code == found.code && expected.out == found.out;
-        if !is_same || (!says_more && expected.error != found.error) {
+        if !is_same || (!allows_extra && expected.error != found.error) {
             differences.push(format!("{line}\n--- consul\n{expected}\n--- tribune\n{found}"));
         }
     }
@@ -204,14 +204,14 @@ impl Side {
 
     fn run_with(&self, program: &std::path::Path, line: &str) -> Outcome {
         let line = self.names.iter().fold(line.to_owned(), |line, (name, id)| line.replace(&format!("{{{name}}}"), id));
-        let said = Command::new(program)
+        let output = Command::new(program)
             .args(split_words(&line))
             .env("CONSUL_HTTP_ADDR", self.node.http().to_string())
             .env("CONSUL_HTTP_TOKEN", &self.secret)
             .output()
             .unwrap();
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-        Outcome { code: said.status.code(), out: text(said.stdout), error: text(said.stderr) }
+        Outcome { code: output.status.code(), out: text(output.stdout), error: text(output.stderr) }
     }
 
     /// Runs a modifying command. Agent-generated values are replaced by numbers.
@@ -261,11 +261,11 @@ fn uuid() -> Regex {
 fn split_words(line: &str) -> Vec<String> {
     let mut words = vec![String::new()];
     let mut quoted = false;
-    for letter in line.chars() {
-        match letter {
+    for character in line.chars() {
+        match character {
             '\'' => quoted = !quoted,
             ' ' if !quoted => words.push(String::new()),
-            letter => words.last_mut().unwrap().push(letter),
+            character => words.last_mut().unwrap().push(character),
         }
     }
     words

@@ -23,11 +23,11 @@ fn setup_assigns_working_agent_and_dns_tokens() {
     let is_known = |name| dns.query(name, RecordType::A).unwrap().metadata.response_code == ResponseCode::NoError;
     assert!(!is_known("scenario.node.consul"), "without a token nothing is seen");
 
-    let said = run(&node, "", &["acl", "setup"]);
-    assert!(said.ends_with("The catalog and DNS are complete.\n"), "{said}");
+    let output = run(&node, "", &["acl", "setup"]);
+    assert!(output.ends_with("The catalog and DNS are complete.\n"), "{output}");
     assert!(is_known("scenario.node.consul") && is_known("consul.service.consul"));
 
-    let root = said.lines().find_map(|line| line.strip_prefix("SecretID:")).unwrap().trim();
+    let root = output.lines().find_map(|line| line.strip_prefix("SecretID:")).unwrap().trim();
     let tokens = run(&node, root, &["acl", "token", "list"]);
     run(&node, root, &["acl", "setup"]);
     assert_eq!(run(&node, root, &["acl", "token", "list"]), tokens, "existing objects are reused");
@@ -41,9 +41,9 @@ fn denied_registrations_are_reported_without_blocking_setup() {
     let settings = NodeSettings { program, configuration, ready: Ready::Responding, ..NodeSettings::default() };
     let mut node = TestNode::start_with(settings).unwrap();
     eventually("the service is refused, and DNS finds nothing", LIMIT, || {
-        let said = command(&node, ROOT, &["info"]).output()?;
-        let is_told = node.log().contains("the DNS token cannot read any node or service");
-        Ok(String::from_utf8_lossy(&said.stdout).contains("service web = ") && is_told)
+        let output = command(&node, ROOT, &["info"]).output()?;
+        let is_reported = node.log().contains("the DNS token cannot read any node or service");
+        Ok(String::from_utf8_lossy(&output.stdout).contains("service web = ") && is_reported)
     })
     .unwrap();
     let status = command(&node, ROOT, &["status"]).output().unwrap();
@@ -54,19 +54,19 @@ fn denied_registrations_are_reported_without_blocking_setup() {
     // Node writes are denied too until the leader has registered the node. Each denial suggests a command.
     assert!(words.contains("cannot be registered") && words.contains("tribune acl set"), "{text}");
 
-    let began = Instant::now();
+    let started = Instant::now();
     let setup = command(&node, ROOT, &["acl", "setup"]).output().unwrap();
     let text = String::from_utf8_lossy(&setup.stdout);
     assert!(text.contains("service web on ") && text.contains("'service:write' on \"web\""), "{text}");
-    assert!(!setup.status.success() && began.elapsed() < Duration::from_secs(30), "{:?}", began.elapsed());
-    let told = run(&node, ROOT, &["acl", "status"]);
-    assert!(told.contains("(none)") && told.contains("service:write"), "{told}");
+    assert!(!setup.status.success() && started.elapsed() < Duration::from_secs(30), "{:?}", started.elapsed());
+    let status_output = run(&node, ROOT, &["acl", "status"]);
+    assert!(status_output.contains("(none)") && status_output.contains("service:write"), "{status_output}");
 
     // An open log monitor does not delay shutdown.
     let monitor = ["monitor", "-log-level=trace"];
     let mut reader = command(&node, ROOT, &monitor).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = reader.stdout.take().unwrap();
-    let (sender, has_begun) = mpsc::channel();
+    let (sender, has_started) = mpsc::channel();
     let reading = std::thread::spawn(move || {
         let mut text = vec![0; 1];
         lines.read_exact(&mut text).and_then(|()| {
@@ -76,13 +76,13 @@ fn denied_registrations_are_reported_without_blocking_setup() {
     });
     eventually("the log is read", LIMIT, || {
         node.get("/v1/kv/a")?;
-        Ok(has_begun.try_recv().is_ok())
+        Ok(has_started.try_recv().is_ok())
     })
     .unwrap();
-    let began = Instant::now();
+    let started = Instant::now();
     node.signal(Signal::SIGINT).unwrap();
     node.wait_end().unwrap();
-    assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
     reader.wait().unwrap();
     reading.join().unwrap().unwrap();
 }
@@ -98,8 +98,8 @@ fn start_with_access_control() -> Option<TestNode> {
     let node = TestNode::start_with(settings).unwrap();
     eventually("access control is ready", LIMIT, || {
         // Until then, Consul reports that it has no leader or that ACLs are in legacy mode.
-        let answer = node.get("/v1/acl/token/self")?;
-        Ok(answer.status == 403 && node.log().contains("Created ACL anonymous token"))
+        let response = node.get("/v1/acl/token/self")?;
+        Ok(response.status == 403 && node.log().contains("Created ACL anonymous token"))
     })
     .unwrap();
     Some(node)
@@ -114,9 +114,9 @@ fn command(node: &TestNode, token: &str, words: &[&str]) -> Command {
 
 /// Runs a Tribune command, which must succeed, and returns its output.
 fn run(node: &TestNode, token: &str, words: &[&str]) -> String {
-    let said = command(node, token, words).output().unwrap();
-    let out = String::from_utf8_lossy(&said.stdout);
-    let error = String::from_utf8_lossy(&said.stderr);
-    assert!(said.status.success(), "{words:?} ended {}:\n{out}{error}", said.status);
+    let output = command(node, token, words).output().unwrap();
+    let out = String::from_utf8_lossy(&output.stdout);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{words:?} ended {}:\n{out}{error}", output.status);
     out.into_owned()
 }

@@ -51,16 +51,16 @@ impl Datacenter {
 
     /// A write that has to succeed.
     fn put(&self, node: usize, target: &str, token: &str, body: &Value) -> Response {
-        let answer = self.send_request(node, "PUT", target, token, body);
-        assert_eq!(answer.status, 200, "{target}: {}", answer.text());
-        answer
+        let response = self.send_request(node, "PUT", target, token, body);
+        assert_eq!(response.status, 200, "{target}: {}", response.text());
+        response
     }
 
     /// A new token with these rules.
     fn token(&self, name: &str, rules: &str) -> String {
         self.put(self.server, "/v1/acl/policy", MANAGEMENT, &json!({"Name": name, "Rules": rules}));
-        let made = self.put(self.server, "/v1/acl/token", MANAGEMENT, &json!({"Policies": [{"Name": name}]}));
-        made.json().unwrap()["SecretID"].as_str().unwrap().to_owned()
+        let created = self.put(self.server, "/v1/acl/token", MANAGEMENT, &json!({"Policies": [{"Name": name}]}));
+        created.json().unwrap()["SecretID"].as_str().unwrap().to_owned()
     }
 
     fn set_agent_token(&self, node: usize, name: &str, secret: &str) {
@@ -72,8 +72,8 @@ impl Datacenter {
         let probe = DnsProbe::new(self.cluster.node(node).dns());
         let mut last = None;
         let waited = eventually("DNS follows its token", LIMIT, || {
-            let answer = probe.query("web.service.consul", RecordType::SRV)?;
-            last = Some((answer.metadata.response_code, answer.answers.len()));
+            let response = probe.query("web.service.consul", RecordType::SRV)?;
+            last = Some((response.metadata.response_code, response.answers.len()));
             Ok(last == Some(expected))
         });
         assert!(waited.is_ok(), "node {node}: {last:?} instead of {expected:?}");
@@ -91,9 +91,9 @@ fn agents_enforce_acls_on_services_and_dns() {
         // Without a default token, anonymous requests are denied.
         dc.set_agent_token(node, "agent", MANAGEMENT);
         dc.set_agent_token(node, "default", "");
-        let nobody = Request::new("GET", "/v1/agent/self").send(dc.cluster.http(node)).unwrap();
-        assert_eq!(nobody.status, 403, "{}", nobody.text());
-        assert!(nobody.text().contains("'agent:read'"), "{}", nobody.text());
+        let anonymous = Request::new("GET", "/v1/agent/self").send(dc.cluster.http(node)).unwrap();
+        assert_eq!(anonymous.status, 403, "{}", anonymous.text());
+        assert!(anonymous.text().contains("'agent:read'"), "{}", anonymous.text());
         assert_eq!(dc.get(node, "/v1/agent/self", UNKNOWN).text(), "ACL not found");
         let id = format!("x{node}");
         dc.put(node, "/v1/agent/service/register", &web, &json!({"ID": id, "Name": "web", "Port": 80}));
@@ -130,9 +130,9 @@ fn agent_authorizes_cached_and_recovery_tokens_without_servers() {
     dc.set_agent_token(client, "default", "");
     assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     dc.cluster.kill(server).unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     let own = dc.get(client, "/v1/agent/self", RECOVERY);
-    assert_eq!((own.status, begun.elapsed() < DECISION_TIME_MAX), (200, true), "{}", own.text());
+    assert_eq!((own.status, started.elapsed() < DECISION_TIME_MAX), (200, true), "{}", own.text());
     for secret in [MANAGEMENT, RECOVERY, web.as_str()] {
         assert!(!own.text().contains(secret) && !dc.cluster.node(client).log().contains(secret));
     }
@@ -143,9 +143,9 @@ fn agent_authorizes_cached_and_recovery_tokens_without_servers() {
         (UNKNOWN, "/v1/agent/service/web", 403),
         (RECOVERY, "/v1/agent/service/web", 403),
     ] {
-        let begun = Instant::now();
-        let answer = dc.get(client, target, token);
-        assert_eq!(answer.status, status, "{}", answer.text());
-        assert!(begun.elapsed() < DECISION_TIME_MAX, "{:?}", begun.elapsed());
+        let started = Instant::now();
+        let response = dc.get(client, target, token);
+        assert_eq!(response.status, status, "{}", response.text());
+        assert!(started.elapsed() < DECISION_TIME_MAX, "{:?}", started.elapsed());
     }
 }

@@ -26,7 +26,7 @@ fn battery_passes_through_every_agent_of_a_cluster() {
     let failures: Vec<_> = tested_agents
         .into_iter()
         // Services are registered on the agent that the application queries.
-        .filter_map(|(name, asked)| inside(name, &cluster, asked).battery().err())
+        .filter_map(|(name, entry)| inside(name, &cluster, entry).battery().err())
         .map(|error| format!("{error:#}"))
         .collect();
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
@@ -37,19 +37,19 @@ fn battery_passes_across_datacenters_in_both_directions() {
     let members = vec![Member::new("dc1", 3, 1), Member::new("dc2", 3, 1)];
     let federation = Federation::start(members).unwrap();
     let mut failures = Vec::new();
-    for (here, there) in [(0, 1), (1, 0)] {
-        let asked = federation.dc(here);
-        let meant = federation.dc(there);
-        let (leader, followers) = asked.roles().unwrap();
-        let agents = [("leader", leader), ("follower", followers[0]), ("client", asked.clients().start)];
+    for (local, remote) in [(0, 1), (1, 0)] {
+        let entry = federation.dc(local);
+        let target = federation.dc(remote);
+        let (leader, followers) = entry.roles().unwrap();
+        let agents = [("leader", leader), ("follower", followers[0]), ("client", entry.clients().start)];
         for (name, agent) in agents {
-            let name = format!("{}-{name}", asked.datacenter());
-            let local_agent = meant.clients().start;
+            let name = format!("{}-{name}", entry.datacenter());
+            let local_agent = target.clients().start;
             let tested = TestedAgent {
-                datacenter: Some(meant.datacenter().to_owned()),
-                local_agent: meant.http(local_agent),
-                local_node: meant.name(local_agent),
-                ..inside(&name, asked, agent)
+                datacenter: Some(target.datacenter().to_owned()),
+                local_agent: target.http(local_agent),
+                local_node: target.name(local_agent),
+                ..inside(&name, entry, agent)
             };
             failures.extend(tested.battery().err().map(|error| format!("{error:#}")));
         }

@@ -149,11 +149,11 @@ async fn query_once(stream: &mut TcpStream, service: usize, after: Option<u64>) 
     // The response is short and not chunked, so it is complete as soon as it parses as JSON.
     loop {
         assert_ne!(stream.read_buf(&mut received).await.unwrap(), 0, "the server closed a watcher's connection");
-        if let Ok(answer) = Response::parse(&received)
-            && let Ok(body) = answer.json()
+        if let Ok(response) = Response::parse(&received)
+            && let Ok(body) = response.json()
         {
-            assert_eq!(answer.status, 200);
-            let index = answer.header("x-consul-index").unwrap().parse().unwrap();
+            assert_eq!(response.status, 200);
+            let index = response.header("x-consul-index").unwrap().parse().unwrap();
             return (index, body[0]["Service"]["Port"].as_u64().unwrap() - 1000);
         }
     }

@@ -41,13 +41,13 @@ fn request_with_curl(
     }
     let output = command.arg(format!("https://{to}{path}")).output().unwrap();
     let code = String::from_utf8_lossy(&output.stdout).into_owned();
-    let said = format!("{code} {}", String::from_utf8_lossy(&output.stderr));
+    let text = format!("{code} {}", String::from_utf8_lossy(&output.stderr));
     let result = match code.as_str() {
         _ if !output.status.success() => AccessResult::Refused,
         "401" | "403" => AccessResult::Forbidden,
         _ => AccessResult::Allowed,
     };
-    (result, said)
+    (result, text)
 }
 
 #[test]
@@ -119,9 +119,9 @@ fn ports_accept_only_authorized_certificates() {
     ];
     let wrong: Vec<_> = cases
         .into_iter()
-        .filter_map(|(who, to, identity, (method, path), expected)| {
-            let (result, said) = request_with_curl(&curl, to, identity, method, path);
-            (result != expected).then(|| format!("{who}: {result:?} instead of {expected:?}: {said}"))
+        .filter_map(|(caller, to, identity, (method, path), expected)| {
+            let (result, output) = request_with_curl(&curl, to, identity, method, path);
+            (result != expected).then(|| format!("{caller}: {result:?} instead of {expected:?}: {output}"))
         })
         .collect();
     assert!(wrong.is_empty(), "{}\n{}", wrong.join("\n"), cluster.log_tails());

@@ -155,8 +155,8 @@ impl ChaosCluster {
 
     fn has_snapshots(&self) -> bool {
         self.cluster.servers().all(|server| {
-            let about = self.cluster.node(server).json("/v1/agent/self").unwrap();
-            about["Stats"]["raft"]["last_snapshot_index"].as_str().is_some_and(|index| index != "0")
+            let agent_info = self.cluster.node(server).json("/v1/agent/self").unwrap();
+            agent_info["Stats"]["raft"]["last_snapshot_index"].as_str().is_some_and(|index| index != "0")
         })
     }
 }
@@ -241,16 +241,16 @@ fn format_history<C: Debug + Clone>(history: &[Event<C>]) -> String {
 impl ChaosEndpoint {
     /// Sends a read. Returns `None` without a successful response.
     fn read(&self, target: &str) -> Option<Response> {
-        let how = self.reads.choose(&mut rand::rng())?;
-        let request = Request::new("GET", &format!("{target}{how}"));
-        let answer = request.send_within(self.server, REQUEST_LIMIT).ok()?;
-        matches!(answer.status, 200 | 404).then_some(answer)
+        let consistency = self.reads.choose(&mut rand::rng())?;
+        let request = Request::new("GET", &format!("{target}{consistency}"));
+        let response = request.send_within(self.server, REQUEST_LIMIT).ok()?;
+        matches!(response.status, 200 | 404).then_some(response)
     }
 
     /// Sends a write. The outcome is its successful response, unknown, or definitely not applied.
     fn write(&self, method: &str, target: &str, body: &str) -> WriteOutcome {
         match Request::new(method, target).body(body).send_within(self.server, REQUEST_LIMIT) {
-            Ok(answer) if answer.status == 200 => WriteOutcome::Completed(answer.text().trim() == "true"),
+            Ok(response) if response.status == 200 => WriteOutcome::Completed(response.text().trim() == "true"),
             Ok(_) => WriteOutcome::Unknown,
             Err(error) if format!("{error:#}").contains("Connection refused") => WriteOutcome::NotSent,
             Err(_) => WriteOutcome::Unknown,

@@ -48,8 +48,8 @@ fn minority_rejects_writes_promptly_and_serves_stale_reads() {
     cluster.write("before", "yes").unwrap();
     // The write must reach the surviving server before the others are stopped.
     eventually("the write is everywhere", LIMIT, || {
-        let mut looks = cluster.servers().map(|server| cluster.get(server, "/v1/kv/before?stale&raw"));
-        Ok(looks.all(|look| look.is_ok_and(|answer| answer.text() == "yes")))
+        let mut polls = cluster.servers().map(|server| cluster.get(server, "/v1/kv/before?stale&raw"));
+        Ok(polls.all(|poll| poll.is_ok_and(|response| response.text() == "yes")))
     })
     .unwrap();
     let left = cluster.kill_all_but_one().unwrap();
@@ -59,14 +59,14 @@ fn minority_rejects_writes_promptly_and_serves_stale_reads() {
             let request = Request::new("PUT", target).body(body);
             // Consul's client agents first complain of each dead server that they try.
             let attempts = if Program::under_test().is_consul() { 20 } else { REFUSALS };
-            let mut said = String::new();
+            let mut output = String::new();
             let refused = (0..attempts).any(|_| {
-                let answer = request.send_within(cluster.http(agent), REFUSAL_LIMIT).unwrap();
-                assert_eq!(answer.status, 500, "{target} at {agent}: {}", answer.text());
-                said = answer.text();
-                said.contains("No cluster leader")
+                let response = request.send_within(cluster.http(agent), REFUSAL_LIMIT).unwrap();
+                assert_eq!(response.status, 500, "{target} at {agent}: {}", response.text());
+                output = response.text();
+                output.contains("No cluster leader")
             });
-            assert!(refused, "{target} at {agent}: {said}");
+            assert!(refused, "{target} at {agent}: {output}");
         }
     }
     let stale = cluster.get(left, "/v1/kv/before?stale").unwrap();
@@ -103,15 +103,15 @@ fn client_agent_serves_cached_data_without_servers() {
         cluster.kill(server).unwrap();
     }
     for _ in 0..20 {
-        let answer = probe.query("kept.service.consul.", RecordType::SRV).unwrap();
-        assert_eq!(answer.answers.len(), 1, "{answer:?}");
+        let response = probe.query("kept.service.consul.", RecordType::SRV).unwrap();
+        assert_eq!(response.answers.len(), 1, "{response:?}");
     }
-    let answer = cluster.get(client, cached).unwrap();
-    assert_eq!(answer.status, 200, "{}", answer.text());
+    let response = cluster.get(client, cached).unwrap();
+    assert_eq!(response.status, 200, "{}", response.text());
     // The record of its node may have been renewed meanwhile.
-    assert_eq!(answer.json().unwrap()[0]["Service"], before[0]["Service"]);
-    assert_eq!(answer.header("x-cache"), Some("HIT"));
-    answer.header("age").expect("a cached response has an age").parse::<u64>().unwrap();
+    assert_eq!(response.json().unwrap()[0]["Service"], before[0]["Service"]);
+    assert_eq!(response.header("x-cache"), Some("HIT"));
+    response.header("age").expect("a cached response has an age").parse::<u64>().unwrap();
     // The agent's own list takes changes, and they reach the catalog when there is one again.
     let late = json!({"Name": "late", "Port": 1});
     cluster.node(client).put("/v1/agent/service/register", &late).unwrap();
@@ -150,18 +150,18 @@ fn a_dead_client_agents_services_leave_dns_and_come_back_with_it() {
         let probes: Vec<_> = cluster.servers().map(|server| DnsProbe::new(cluster.node(server).dns())).collect();
         eventually(&format!("every server's DNS has {count} instances"), LIMIT, || {
             let counts = probes.iter().map(|probe| probe.query("mortal.service.consul.", RecordType::A));
-            Ok(counts.collect::<Result<Vec<_>, _>>()?.iter().all(|answer| answer.answers.len() == count))
+            Ok(counts.collect::<Result<Vec<_>, _>>()?.iter().all(|response| response.answers.len() == count))
         })
         .unwrap();
     };
     wait_for(&cluster, 1);
     cluster.kill(client).unwrap();
     wait_for(&cluster, 0);
-    let ask = |target: &str| cluster.send_until_ok(0, &Request::new("GET", target)).unwrap().json().unwrap();
-    let checks = ask(&format!("/v1/health/node/{}", cluster.name(client)));
+    let send_query = |target: &str| cluster.send_until_ok(0, &Request::new("GET", target)).unwrap().json().unwrap();
+    let checks = send_query(&format!("/v1/health/node/{}", cluster.name(client)));
     let serf = checks.as_array().unwrap().iter().find(|check| check["CheckID"] == "serfHealth").unwrap();
     assert_eq!(serf["Status"], "critical");
-    let all = ask("/v1/catalog/service/mortal");
+    let all = send_query("/v1/catalog/service/mortal");
     assert_eq!(all.as_array().unwrap().len(), 1, "a dead node's services stay in the catalog");
     cluster.restart(client).unwrap();
     wait_for(&cluster, 1);
@@ -275,20 +275,20 @@ fn a_rolling_replacement_of_all_servers_loses_no_write_and_fails_no_stale_read()
 pub(crate) fn restart_one_by_one(cluster: &mut TestCluster, order: &[usize], between: impl Fn(&mut TestNode)) {
     cluster.write("rolling/0", "0").unwrap();
     eventually("all servers have it", LIMIT, || {
-        let mut looks = cluster.servers().map(|server| cluster.get(server, "/v1/kv/rolling/0?stale"));
-        Ok(looks.all(|look| look.is_ok_and(|answer| answer.status == 200)))
+        let mut polls = cluster.servers().map(|server| cluster.get(server, "/v1/kv/rolling/0?stale"));
+        Ok(polls.all(|poll| poll.is_ok_and(|response| response.status == 200)))
     })
     .unwrap();
     let servers = cluster.server_addresses();
     let turns: Vec<_> = servers.iter().map(|_| AtomicU64::new(0)).collect();
-    let over = AtomicBool::new(false);
+    let stopped = AtomicBool::new(false);
     let written = AtomicU64::new(0);
     let reads = AtomicU64::new(0);
     thread::scope(|scope| {
-        let _until = SetOnDrop(&over);
+        let _until = SetOnDrop(&stopped);
         scope.spawn(|| {
             for number in 1.. {
-                if over.load(Ordering::Relaxed) {
+                if stopped.load(Ordering::Relaxed) {
                     return;
                 }
                 write_somewhere(&servers, number);
@@ -296,12 +296,12 @@ pub(crate) fn restart_one_by_one(cluster: &mut TestCluster, order: &[usize], bet
             }
         });
         for (server, address) in servers.iter().enumerate() {
-            let turn = &turns[server];
-            let over = &over;
+            let iteration = &turns[server];
+            let stopped = &stopped;
             let reads = &reads;
             scope.spawn(move || {
-                while !over.load(Ordering::Relaxed) {
-                    read(server, *address, turn);
+                while !stopped.load(Ordering::Relaxed) {
+                    read(server, *address, iteration);
                     reads.fetch_add(1, Ordering::Relaxed);
                 }
             });
@@ -329,9 +329,9 @@ pub(crate) fn restart_one_by_one(cluster: &mut TestCluster, order: &[usize], bet
     println!("{last} writes and {} stale reads in {} turns", reads.into_inner(), order.len());
     let list = Request::new("GET", "/v1/kv/rolling/?keys&consistent");
     let keys = cluster.send_until_ok(0, &list).unwrap().json().unwrap();
-    let there: std::collections::BTreeSet<_> =
+    let present: std::collections::BTreeSet<_> =
         keys.as_array().unwrap().iter().map(|key| key.as_str().unwrap().to_owned()).collect();
-    let lost: Vec<_> = (0..=last).filter(|number| !there.contains(&format!("rolling/{number}"))).collect();
+    let lost: Vec<_> = (0..=last).filter(|number| !present.contains(&format!("rolling/{number}"))).collect();
     assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
 }
 
@@ -346,11 +346,11 @@ fn write_somewhere(servers: &[SocketAddr], number: u64) {
 
 /// Performs a stale read of data that always exists. A server must serve it except during its own turn; turns are
 /// counted at their start and their end.
-fn read(server: usize, address: SocketAddr, turn: &AtomicU64) {
-    let before = turn.load(Ordering::Acquire);
-    let answer = Request::new("GET", "/v1/kv/rolling/0?stale&raw").send_within(address, LIMIT);
-    let given = answer.as_ref().is_ok_and(|answer| answer.status == 200 && answer.text() == "0");
-    let excused = before % 2 == 1 || turn.load(Ordering::Acquire) != before;
+fn read(server: usize, address: SocketAddr, iteration: &AtomicU64) {
+    let before = iteration.load(Ordering::Acquire);
+    let response = Request::new("GET", "/v1/kv/rolling/0?stale&raw").send_within(address, LIMIT);
+    let given = response.as_ref().is_ok_and(|response| response.status == 200 && response.text() == "0");
+    let excused = before % 2 == 1 || iteration.load(Ordering::Acquire) != before;
     // Consul's leader stops serving stale reads when it loses its followers.
-    assert!(given || excused || Program::under_test().is_consul(), "server {server} fails a stale read: {answer:?}");
+    assert!(given || excused || Program::under_test().is_consul(), "server {server} fails a stale read: {response:?}");
 }

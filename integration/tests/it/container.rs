@@ -32,8 +32,8 @@ fn an_agent_needs_only_what_a_compose_file_gives_it() {
         ]);
         let mut agent =
             command.env("CONSUL_LOCAL_CONFIG", configuration.to_string()).current_dir(&dir).spawn().unwrap();
-        let ask = || Request::new("GET", "/v1/agent/self").send(([127, 0, 0, 1], ports.http).into())?.json();
-        let itself = eventually("the agent responds", LIMIT, || Ok(ask().is_ok())).and_then(|()| ask());
+        let send_query = || Request::new("GET", "/v1/agent/self").send(([127, 0, 0, 1], ports.http).into())?.json();
+        let itself = eventually("the agent responds", LIMIT, || Ok(send_query().is_ok())).and_then(|()| send_query());
         end_program(&mut agent);
         let settings = &itself.unwrap()["DebugConfig"];
         assert_eq!(

@@ -57,11 +57,11 @@ fn write_until_killed(node: &mut TestNode, versions_by_writer: &mut [WriterVersi
         for (writer, versions) in versions_by_writer.iter_mut().enumerate() {
             let dead = &dead;
             scope.spawn(move || {
-                for turn in 0.. {
+                for iteration in 0.. {
                     if dead.load(Ordering::Relaxed) {
                         return;
                     }
-                    write(address, writer, versions, turn % INSTANCES);
+                    write(address, writer, versions, iteration % INSTANCES);
                 }
             });
         }
@@ -89,12 +89,12 @@ fn write(address: SocketAddr, writer: usize, versions: &mut WriterVersions, inst
 
 /// Compares the restarted server's state with a writer's records. Returns the registrations found.
 fn verify(node: &TestNode, writer: usize, versions: &mut WriterVersions) -> usize {
-    let answer = node.get(&format!("/v1/health/service/crash-{writer}?consistent")).unwrap().json().unwrap();
-    let found = answer.as_array().unwrap();
+    let response = node.get(&format!("/v1/health/service/crash-{writer}?consistent")).unwrap().json().unwrap();
+    let found = response.as_array().unwrap();
     for (instance, known) in versions.iter_mut().enumerate() {
         let id = format!("crash-{writer}-{instance}");
-        let there = found.iter().find(|entry| entry["Service"]["ID"] == id.as_str());
-        let version = there.map_or(0, whole_version);
+        let stored = found.iter().find(|entry| entry["Service"]["ID"] == id.as_str());
+        let version = stored.map_or(0, whole_version);
         let KnownVersions { acknowledged, attempted } = *known;
         assert!(version >= acknowledged, "{id}: version {acknowledged} was acknowledged, but {version} is stored");
         assert!(version <= attempted, "{id}: version {version} was never sent, only up to {attempted}");

@@ -21,9 +21,9 @@ pub(crate) fn register(cluster: &TestCluster, node: usize, service: &str) {
 /// The numbers of the nodes on which the DNS server of `agent` finds a service that [`register`] added.
 pub(crate) fn nodes_in_dns(cluster: &TestCluster, agent: usize, service: &str) -> Vec<usize> {
     let probe = DnsProbe::new(cluster.node(agent).dns());
-    let answer = probe.query_tcp(&format!("{service}.service.consul."), RecordType::SRV).unwrap();
+    let response = probe.query_tcp(&format!("{service}.service.consul."), RecordType::SRV).unwrap();
     let port = |text: String| text.split(' ').nth(2).unwrap().parse::<usize>().unwrap();
-    let mut nodes: Vec<usize> = answer.answers.iter().map(|record| port(record.data.to_string()) - 1000).collect();
+    let mut nodes: Vec<usize> = response.answers.iter().map(|record| port(record.data.to_string()) - 1000).collect();
     nodes.sort_unstable();
     nodes
 }

@@ -89,9 +89,9 @@ impl Machine {
 
     /// Runs a command on this host and returns its output, or an error with its message.
     fn run(&self, arguments: &[&str]) -> Result<String> {
-        let said = command(&self.host, self.dir.path())?.args(arguments).output()?;
-        ensure!(said.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&said.stderr));
-        Ok(String::from_utf8(said.stdout)?)
+        let output = command(&self.host, self.dir.path())?.args(arguments).output()?;
+        ensure!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?)
     }
 
     /// Waits until `count` lines of a command's output contain `word`.

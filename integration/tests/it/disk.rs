@@ -53,7 +53,7 @@ fn assert_available_with_one_full_disk(choose: impl FnOnce(&TestCluster) -> usiz
     let full = choose(&cluster);
     disks[full].fill().unwrap();
     // The messages with which the system and the agent report a full disk.
-    let says = |log: &str| {
+    let contains = |log: &str| {
         let log = log.to_lowercase();
         log.contains("no space left") || (log.contains("free") && log.contains("disk"))
     };
@@ -65,7 +65,7 @@ fn assert_available_with_one_full_disk(choose: impl FnOnce(&TestCluster) -> usiz
     eventually("the server reports its full disk", LIMIT, || {
         write(&format!("filler/{written}"), &"x".repeat(PADDING_BYTES));
         written += 1;
-        Ok(says(&cluster.node(full).log()))
+        Ok(contains(&cluster.node(full).log()))
     })
     .unwrap();
     // The other servers stay available, whichever is the leader now.
@@ -127,8 +127,8 @@ fn register(node: &TestNode, number: usize) -> Result<(u16, String)> {
     let tags = ["x".repeat(PADDING_BYTES)];
     let service = json!({"ID": id, "Service": "filler", "Port": 1 + number, "Tags": tags});
     let body = json!({"Node": "filler", "Address": "10.0.0.1", "Service": service});
-    let answer = Request::new("PUT", "/v1/catalog/register").body(body.to_string()).send(node.http())?;
-    Ok((answer.status, answer.text()))
+    let response = Request::new("PUT", "/v1/catalog/register").body(body.to_string()).send(node.http())?;
+    Ok((response.status, response.text()))
 }
 
 fn assert_all_registered(node: &TestNode, acknowledged: usize) {

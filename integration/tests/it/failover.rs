@@ -64,7 +64,7 @@ fn a_paused_leader_is_replaced_and_follows_when_it_comes_back() {
     .unwrap();
     // Requests queue in the paused leader's socket and are handled when it resumes.
     thread::scope(|scope| {
-        let asked: Vec<_> = (0..8)
+        let sent: Vec<_> = (0..8)
             .map(|_| {
                 let read = Request::new("GET", "/v1/kv/paused?consistent&raw");
                 let address = cluster.http(old);
@@ -72,8 +72,8 @@ fn a_paused_leader_is_replaced_and_follows_when_it_comes_back() {
             })
             .collect();
         cluster.resume(old).unwrap();
-        for answer in asked.into_iter().filter_map(|thread| thread.join().unwrap().ok()) {
-            assert!(answer.status != 200 || answer.text() == "new", "a consistent read was stale");
+        for response in sent.into_iter().filter_map(|thread| thread.join().unwrap().ok()) {
+            assert!(response.status != 200 || response.text() == "new", "a consistent read was stale");
         }
     });
     // The paused server may be reelected once it has caught up, but must not continue its old term.
@@ -136,9 +136,9 @@ fn watchers_see_every_change_with_monotonic_indexes_across_failovers() {
         }
         version
     });
-    for (question, answers) in &seen {
-        for pair in answers.windows(2) {
-            assert!(pair[1].1 >= pair[0].1, "{question}: an older version came later: {answers:?}");
+    for (query, responses) in &seen {
+        for pair in responses.windows(2) {
+            assert!(pair[1].1 >= pair[0].1, "{query}: an older version came later: {responses:?}");
         }
     }
 }
@@ -178,15 +178,15 @@ fn run_with_watchers(
     change(cluster, 0);
     let mut agents = cluster.server_addresses();
     agents.push(cluster.http(cluster.clients().start));
-    let questions = [SERVICE, "/v1/kv/watched?raw"];
+    let queries = [SERVICE, "/v1/kv/watched?raw"];
     let seen: Vec<(&str, WatcherHistory)> = thread::scope(|scope| {
         let _until = SetOnDrop(&progress.stopped);
         let watchers: Vec<_> = (0..WATCHERS)
             .map(|number| {
-                let question = questions[number % 2];
+                let query = queries[number % 2];
                 let agents = &agents;
                 let progress = &progress;
-                scope.spawn(move || (question, watch(question, agents, number, progress)))
+                scope.spawn(move || (query, watch(query, agents, number, progress)))
             })
             .collect();
         let last = action(cluster, &progress);
@@ -196,12 +196,12 @@ fn run_with_watchers(
         watchers.into_iter().map(|watcher| watcher.join().unwrap()).collect()
     });
     let mut versions: BTreeMap<(&str, u64), u64> = BTreeMap::new();
-    for (question, answers) in &seen {
-        let falls = answers.windows(2).any(|pair| pair[1].0 < pair[0].0);
-        assert!(!falls, "{question}: the index fell: {answers:?}");
-        for (index, version) in answers {
-            let known = *versions.entry((question, *index)).or_insert(*version);
-            assert_eq!(known, *version, "{question}: two versions at index {index}");
+    for (query, responses) in &seen {
+        let falls = responses.windows(2).any(|pair| pair[1].0 < pair[0].0);
+        assert!(!falls, "{query}: the index fell: {responses:?}");
+        for (index, version) in responses {
+            let known = *versions.entry((query, *index)).or_insert(*version);
+            assert_eq!(known, *version, "{query}: two versions at index {index}");
         }
     }
     seen
@@ -225,7 +225,7 @@ fn change(cluster: &TestCluster, version: u64) {
 }
 
 /// Watches a query up to the last version, switching to another agent whenever one fails.
-fn watch(question: &str, agents: &[SocketAddr], number: usize, progress: &Progress) -> WatcherHistory {
+fn watch(query: &str, agents: &[SocketAddr], number: usize, progress: &Progress) -> WatcherHistory {
     let mut seen = WatcherHistory::new();
     let mut agent = number / 2;
     let mut failing = None;
@@ -233,31 +233,31 @@ fn watch(question: &str, agents: &[SocketAddr], number: usize, progress: &Progre
     while !progress.stopped.load(Ordering::Acquire) {
         let before = seen.last().copied();
         let index = before.map_or(0, |(index, _)| index);
-        let target = format!("{question}&index={index}&wait={}s", WAIT.as_secs());
-        let asked_at = progress.acknowledged.load(Ordering::Acquire);
-        let asked = Instant::now();
-        let answer = Request::new("GET", &target).send_within(agents[agent % agents.len()], WATCH_LIMIT);
-        let Some((new, version)) = answer.ok().and_then(|answer| read(question, &answer)) else {
+        let target = format!("{query}&index={index}&wait={}s", WAIT.as_secs());
+        let acknowledged_before = progress.acknowledged.load(Ordering::Acquire);
+        let sent = Instant::now();
+        let response = Request::new("GET", &target).send_within(agents[agent % agents.len()], WATCH_LIMIT);
+        let Some((new, version)) = response.ok().and_then(|response| read(query, &response)) else {
             agent += 1;
             thread::sleep(Duration::from_millis(20));
             let since = *failing.get_or_insert_with(Instant::now);
-            assert!(since.elapsed() < LIMIT, "{question}: no agent responds");
+            assert!(since.elapsed() < LIMIT, "{query}: no agent responds");
             continue;
         };
         failing = None;
-        let waited = asked.elapsed() >= WAIT;
+        let waited = sent.elapsed() >= WAIT;
         let changed = before.is_none_or(|(_, before)| version != before);
-        assert!(!changed || !waited, "{question}: no watcher was woken for version {version}");
+        assert!(!changed || !waited, "{query}: no watcher was woken for version {version}");
         // A key may be written twice with one value, when the first acknowledgement was lost.
-        let woken_for_nothing = question == SERVICE && before == Some((new, version)) && !waited;
-        assert!(!woken_for_nothing, "{question}: woken after {:?} at index {new}", asked.elapsed());
+        let woken_for_nothing = query == SERVICE && before == Some((new, version)) && !waited;
+        assert!(!woken_for_nothing, "{query}: woken after {:?} at index {new}", sent.elapsed());
         progress.seen[number].store(version, Ordering::Release);
         // A default read reflects every write acknowledged before it was sent, unless it is served by a leader that has
         // just been deposed. In that case the next response does.
-        if version >= asked_at {
+        if version >= acknowledged_before {
             unseen_since = Instant::now();
         }
-        assert!(unseen_since.elapsed() < LIMIT, "{question}: version {asked_at} was missed, {version} is seen");
+        assert!(unseen_since.elapsed() < LIMIT, "{query}: version {acknowledged_before} was missed, {version} is seen");
         seen.push((new, version));
         if version >= progress.last.load(Ordering::Acquire) {
             break;
@@ -267,15 +267,15 @@ fn watch(question: &str, agents: &[SocketAddr], number: usize, progress: &Progre
 }
 
 /// Returns the index and version of a successful response.
-fn read(question: &str, answer: &tribune_integration::Response) -> Option<(u64, u64)> {
-    if answer.status != 200 {
+fn read(query: &str, response: &tribune_integration::Response) -> Option<(u64, u64)> {
+    if response.status != 200 {
         return None;
     }
-    let index = answer.header("x-consul-index")?.parse().ok()?;
-    let port = if question.contains("/kv/") {
-        answer.text().parse().ok()?
+    let index = response.header("x-consul-index")?.parse().ok()?;
+    let port = if query.contains("/kv/") {
+        response.text().parse().ok()?
     } else {
-        answer.json().ok()?[0]["Service"]["Port"].as_u64()?
+        response.json().ok()?[0]["Service"]["Port"].as_u64()?
     };
     Some((index, port - 1000))
 }

@@ -59,17 +59,17 @@ fn query_marker_service(
 ) -> (Option<Response>, Duration) {
     let started = Instant::now();
     let target = format!("/v1/health/service/whereabouts?dc={}{more}", to.datacenter());
-    let answer = Request::new("GET", &target).send_within(from.http(agent), promised(LIMIT)).ok();
-    if let Some(answer) = answer.as_ref().filter(|answer| answer.status == 200) {
-        let body = answer.json().unwrap();
+    let response = Request::new("GET", &target).send_within(from.http(agent), promised(LIMIT)).ok();
+    if let Some(response) = response.as_ref().filter(|response| response.status == 200) {
+        let body = response.json().unwrap();
         assert_eq!(body.as_array().unwrap().len(), 1, "{body}");
         assert_eq!(body[0]["Service"]["Meta"]["home"], to.datacenter(), "from the wrong datacenter");
     }
-    (answer, started.elapsed())
+    (response, started.elapsed())
 }
 
 fn query_succeeds(from: &TestCluster, agent: usize, to: &TestCluster, more: &str) -> bool {
-    query_marker_service(from, agent, to, more).0.is_some_and(|answer| answer.status == 200)
+    query_marker_service(from, agent, to, more).0.is_some_and(|response| response.status == 200)
 }
 
 /// Returns whether an operation succeeds quickly at least once. A stalled machine spoils one attempt, but a bug spoils
@@ -86,16 +86,16 @@ fn is_quick(limit: Duration, mut done: impl FnMut() -> bool) -> bool {
 fn assert_undisturbed(cluster: &TestCluster) {
     for agent in cluster.servers().chain(cluster.clients()).filter(|agent| cluster.node(*agent).running()) {
         for path in ["/v1/health/service/whereabouts", "/v1/catalog/nodes?stale", "/v1/kv/absent"] {
-            let mut said = String::new();
+            let mut output = String::new();
             let was_quick = is_quick(LOCAL_LIMIT, || {
-                let answer = cluster.get(agent, path).unwrap();
-                said = format!("{} {}", answer.status, answer.text());
-                let needs_nobody = path.ends_with("?stale") && cluster.servers().contains(&agent);
-                let may_fail = answer.status == 500 && !needs_nobody;
-                assert!(matches!(answer.status, 200 | 404) || may_fail, "{path}: {said}");
-                answer.status != 500
+                let response = cluster.get(agent, path).unwrap();
+                output = format!("{} {}", response.status, response.text());
+                let is_local_read = path.ends_with("?stale") && cluster.servers().contains(&agent);
+                let may_fail = response.status == 500 && !is_local_read;
+                assert!(matches!(response.status, 200 | 404) || may_fail, "{path}: {output}");
+                response.status != 500
             });
-            assert!(was_quick, "{path} was slow or failed each time, at last: {said}");
+            assert!(was_quick, "{path} was slow or failed each time, at last: {output}");
         }
     }
 }
@@ -119,8 +119,8 @@ fn wait_healed(federation: &Federation) -> Duration {
 /// Asserts that an event for a datacenter reaches only the agents there.
 fn assert_events_are_forwarded(from: &TestCluster, agent: usize, to: &TestCluster) {
     let name = format!("from-{}", from.name(agent));
-    let there = to.datacenter();
-    let fire = format!("/v1/event/fire/{name}?dc={there}");
+    let remote = to.datacenter();
+    let fire = format!("/v1/event/fire/{name}?dc={remote}");
     from.send_until_ok(agent, &Request::new("PUT", &fire)).unwrap();
     let has_it = |cluster: &TestCluster, agent: usize, more: &str| {
         let list = cluster.get(agent, &format!("/v1/event/list?name={name}{more}"))?;
@@ -128,17 +128,17 @@ fn assert_events_are_forwarded(from: &TestCluster, agent: usize, to: &TestCluste
     };
     eventually("the event arrives", LIMIT, || has_it(to, 0, "")).unwrap();
     // Every agent lists the events that it has received, regardless of the requested datacenter.
-    assert!(!has_it(from, agent, &format!("&dc={there}")).unwrap(), "it was sent locally as well");
+    assert!(!has_it(from, agent, &format!("&dc={remote}")).unwrap(), "it was sent locally as well");
 }
 
 #[test]
 fn two_datacenters_reach_each_other() {
     let federation = Federation::start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)]).unwrap();
     register_marker_service(&federation);
-    for (here, there) in [(0, 1), (1, 0)] {
-        let from = federation.dc(here);
+    for (local, remote) in [(0, 1), (1, 0)] {
+        let from = federation.dc(local);
         for agent in from.servers().chain(from.clients()) {
-            let to = federation.dc(there);
+            let to = federation.dc(remote);
             let nearest_first = json!([from.datacenter(), to.datacenter()]);
             eventually("both datacenters are listed, the local one first", LIMIT, || {
                 Ok(from.get(agent, "/v1/catalog/datacenters")?.json()? == nearest_first)
@@ -158,16 +158,16 @@ fn two_datacenters_reach_each_other() {
 #[test]
 fn identical_remote_queries_are_coalesced() {
     let federation = Federation::start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)]).unwrap();
-    let here = federation.dc(0);
-    let there = federation.dc(1);
+    let local = federation.dc(0);
+    let remote = federation.dc(1);
     for number in 0..300 {
         let service = json!({"ID": format!("many-{number}"), "Service": "many", "Port": 1000 + number});
         let body = json!({"Node": format!("node-{number}"), "Address": "10.0.0.1", "Service": service});
-        there.node(0).put("/v1/catalog/register", &body).unwrap();
+        remote.node(0).put("/v1/catalog/register", &body).unwrap();
     }
     let target = "/v1/health/service/many?dc=dc2";
     let quiet = federation.traffic(1).from_target;
-    let plain = here.send_until_ok(0, &Request::new("GET", target)).unwrap();
+    let plain = local.send_until_ok(0, &Request::new("GET", target)).unwrap();
     let one = federation.traffic(1).from_target - quiet;
     let before = federation.traffic(1).from_target;
     thread::scope(|scope| {
@@ -175,8 +175,8 @@ fn identical_remote_queries_are_coalesced() {
             scope.spawn(|| {
                 for _ in 0..EQUAL_REQUESTS / REQUESTS_AT_ONCE {
                     let cached = Request::new("GET", &format!("{target}&cached"));
-                    let answer = here.send_until_ok(0, &cached).unwrap();
-                    assert_eq!(answer.body.len(), plain.body.len());
+                    let response = local.send_until_ok(0, &cached).unwrap();
+                    assert_eq!(response.body.len(), plain.body.len());
                 }
             });
         }
@@ -191,10 +191,10 @@ fn remote_queries_work_without_a_local_leader() {
     let mut federation = Federation::start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)]).unwrap();
     register_marker_service(&federation);
     let left = federation.dc_mut(0).kill_all_but_one().unwrap();
-    let here = federation.dc(0);
-    let there = federation.dc(1);
-    for agent in [left, here.clients().start] {
-        let reached = || Ok(query_succeeds(here, agent, there, ""));
+    let local = federation.dc(0);
+    let remote = federation.dc(1);
+    for agent in [left, local.clients().start] {
+        let reached = || Ok(query_succeeds(local, agent, remote, ""));
         eventually("the remote datacenter responds", promised(LIMIT), reached).unwrap();
     }
 }

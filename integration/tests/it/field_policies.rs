@@ -98,8 +98,8 @@ fn real_world_policies_grant_exactly_the_intended_access() {
         let secret = node.token(&format!("field-{number}"), rules).unwrap();
         let mut user = PolicyUser { node: &node, secret, last_id: String::new() };
         for line in lines {
-            if let Err(answer) = user.check(line) {
-                writeln!(wrong, "{title}\n    {line}\n    was answered {answer}").unwrap();
+            if let Err(response) = user.check(line) {
+                writeln!(wrong, "{title}\n    {line}\n    was answered {response}").unwrap();
             }
         }
     }
@@ -125,12 +125,12 @@ impl PolicyUser<'_> {
         let method = word();
         let path = word();
         let body = word();
-        let answer = self.send_request(method, path, body);
-        if answer.status.to_string() != status || !answer.text().contains(expected) {
-            return Err(format!("{}: {}", answer.status, answer.text()));
+        let response = self.send_request(method, path, body);
+        if response.status.to_string() != status || !response.text().contains(expected) {
+            return Err(format!("{}: {}", response.status, response.text()));
         }
         if method == "PUT"
-            && let Some(id) = created_id(&answer)
+            && let Some(id) = created_id(&response)
         {
             self.last_id = id;
         }
@@ -144,7 +144,7 @@ impl PolicyUser<'_> {
 }
 
 /// Returns the ID of the object that a request created, if any.
-fn created_id(answer: &Response) -> Option<String> {
-    let made: Value = answer.json().ok()?;
-    made["AccessorID"].as_str().or(made["ID"].as_str()).map(str::to_owned)
+fn created_id(response: &Response) -> Option<String> {
+    let created: Value = response.json().ok()?;
+    created["AccessorID"].as_str().or(created["ID"].as_str()).map(str::to_owned)
 }

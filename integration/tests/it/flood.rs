@@ -21,18 +21,18 @@ const FLOOD: usize = 90;
 #[test]
 fn slow_and_half_open_clients_do_not_hold_up_others() {
     let node = TestNode::start().unwrap();
-    let beginnings: [&[u8]; 4] = [
+    let prefixes: [&[u8]; 4] = [
         b"",
         b"GET /v1/agent/se",
         b"PUT /v1/agent/service/register HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{\"Name\": ",
         b"PUT /v1/catalog/register HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n4\r\n{\"No",
     ];
-    let stuck: Vec<_> = (0..HALF_OPEN).map(|turn| opened(node.http(), beginnings[turn % 4])).collect();
+    let stuck: Vec<_> = (0..HALF_OPEN).map(|iteration| opened(node.http(), prefixes[iteration % 4])).collect();
     let slow_dns = opened(node.dns(), &[0, 30, 1]);
-    for turn in 0..20 {
-        node.put("/v1/agent/service/register", &json!({"Name": "web", "Port": turn})).unwrap();
-        let answer = DnsProbe::new(node.dns()).query("web.service.consul", RecordType::SRV).unwrap();
-        assert_eq!(answer.answers.len(), 1);
+    for iteration in 0..20 {
+        node.put("/v1/agent/service/register", &json!({"Name": "web", "Port": iteration})).unwrap();
+        let response = DnsProbe::new(node.dns()).query("web.service.consul", RecordType::SRV).unwrap();
+        assert_eq!(response.answers.len(), 1);
         let over_tcp = DnsProbe::new(node.dns()).query_tcp("web.service.consul", RecordType::SRV).unwrap();
         assert_eq!(over_tcp.answers.len(), 1);
     }
@@ -47,12 +47,12 @@ fn connections_beyond_the_limit_get_an_error_response() {
     let configuration = json!({"limits": {"http_max_conns_per_client": ALLOWED}});
     let node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
     let mut flood: Vec<_> = (0..FLOOD).map(|_| opened(node.http(), b"")).collect();
-    let told = flood.iter_mut().filter_map(read_refusal).count();
-    assert!(told > 0, "none of {FLOOD} connections was rejected at the limit of {ALLOWED}");
-    assert!(told <= FLOOD - ALLOWED + 2, "{told} of {FLOOD} were refused, {ALLOWED} are allowed");
+    let rejected = flood.iter_mut().filter_map(read_refusal).count();
+    assert!(rejected > 0, "none of {FLOOD} connections was rejected at the limit of {ALLOWED}");
+    assert!(rejected <= FLOOD - ALLOWED + 2, "{rejected} of {FLOOD} were refused, {ALLOWED} are allowed");
     drop(flood);
     eventually("the flood is forgotten", LIMIT, || {
-        Ok(node.get("/v1/status/leader").is_ok_and(|answer| answer.status == 200))
+        Ok(node.get("/v1/status/leader").is_ok_and(|response| response.status == 200))
     })
     .unwrap();
 }
@@ -72,19 +72,19 @@ fn malformed_datagrams_do_not_disrupt_dns() {
     bad.push([&[0x12, 0x34, 0x81], &good[3..]].concat());
     bad.push(vec![0xff; 60_000]);
     for bytes in &bad {
-        let answer = probe.datagram(bytes, Duration::from_millis(20)).unwrap();
-        if let Some(answer) = answer {
-            assert!(answer.len() <= 512.max(bytes.len()), "{} bytes in response to {}", answer.len(), bytes.len());
+        let response = probe.datagram(bytes, Duration::from_millis(20)).unwrap();
+        if let Some(response) = response {
+            assert!(response.len() <= 512.max(bytes.len()), "{} bytes in response to {}", response.len(), bytes.len());
         }
     }
-    let answer = probe.query("web.service.consul", RecordType::SRV).unwrap();
-    assert_eq!(answer.metadata.response_code, ResponseCode::NoError);
-    assert_eq!(answer.answers.len(), 1);
+    let response = probe.query("web.service.consul", RecordType::SRV).unwrap();
+    assert_eq!(response.metadata.response_code, ResponseCode::NoError);
+    assert_eq!(response.answers.len(), 1);
 }
 
-fn opened(address: SocketAddr, beginning: &[u8]) -> TcpStream {
+fn opened(address: SocketAddr, prefix: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.write_all(beginning).unwrap();
+    stream.write_all(prefix).unwrap();
     stream
 }
 
@@ -95,10 +95,14 @@ fn read_refusal(stream: &mut TcpStream) -> Option<Response> {
     match stream.read_to_end(&mut received) {
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock) => None,
         _ => {
-            let answer = Response::parse(&received).expect("a rejected connection receives the reason");
-            assert_eq!(answer.status, 429);
-            assert!(answer.text().contains("Your IP is issuing too many concurrent connections"), "{}", answer.text());
-            Some(answer)
+            let response = Response::parse(&received).expect("a rejected connection receives the reason");
+            assert_eq!(response.status, 429);
+            assert!(
+                response.text().contains("Your IP is issuing too many concurrent connections"),
+                "{}",
+                response.text()
+            );
+            Some(response)
         }
     }
 }

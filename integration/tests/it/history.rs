@@ -21,12 +21,12 @@ impl Reader {
     fn read_until(&mut self, server: SocketAddr, count: usize) {
         let read = eventually("the reader has seen every key", LIMIT, || {
             let target = format!("/v1/tribune/history?prefix=history/&limit=7&wait=1s&after={}", self.cursor);
-            let Ok(answer) = Request::new("GET", &target).send_within(server, LIMIT) else { return Ok(false) };
-            assert_ne!(answer.status, 410, "something is missing: {}", answer.text());
-            if answer.status != 200 {
+            let Ok(response) = Request::new("GET", &target).send_within(server, LIMIT) else { return Ok(false) };
+            assert_ne!(response.status, 410, "something is missing: {}", response.text());
+            if response.status != 200 {
                 return Ok(false);
             }
-            let page = answer.json()?;
+            let page = response.json()?;
             for change in page["Changes"].as_array().unwrap() {
                 assert_eq!(change["What"], "written", "{change}");
                 self.seen.push(change["Key"].as_str().unwrap().to_owned());
@@ -46,8 +46,8 @@ fn write_keys(cluster: &TestCluster, written: &mut usize) {
 }
 
 fn all_changes(cluster: &TestCluster, server: usize) -> Value {
-    let answer = cluster.get(server, "/v1/tribune/history?prefix=history/&limit=1000").unwrap().json().unwrap();
-    let mut changes = answer["Changes"].clone();
+    let response = cluster.get(server, "/v1/tribune/history?prefix=history/&limit=1000").unwrap().json().unwrap();
+    let mut changes = response["Changes"].clone();
     // Each server records the time at which it applied the change.
     changes.as_array_mut().unwrap().iter_mut().for_each(|change| drop(change.as_object_mut().unwrap().remove("Time")));
     changes
@@ -83,9 +83,9 @@ fn history_returns_each_change_once_across_servers() {
 
     let expected: Vec<String> = (0..written).map(|number| format!("history/{number:04}")).collect();
     assert_eq!(reader.seen, expected);
-    let told = all_changes(&cluster, 0);
-    assert_eq!(told.as_array().unwrap().len(), written);
+    let history = all_changes(&cluster, 0);
+    assert_eq!(history.as_array().unwrap().len(), written);
     for server in [1, 2] {
-        assert_eq!(all_changes(&cluster, server), told, "server {server} has a different history");
+        assert_eq!(all_changes(&cluster, server), history, "server {server} has a different history");
     }
 }

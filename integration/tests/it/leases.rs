@@ -22,16 +22,16 @@ fn send_request(cluster: &TestCluster, method: &str, target: &str, body: &Value)
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let request = Request::new(method, target).body(body);
     let running = cluster.servers().filter(|server| cluster.node(*server).running());
-    let mut answers = running.filter_map(|server| request.send_within(cluster.http(server), REQUEST_LIMIT).ok());
-    answers.find(|answer| answer.status == 200)?.json().ok()
+    let mut responses = running.filter_map(|server| request.send_within(cluster.http(server), REQUEST_LIMIT).ok());
+    responses.find(|response| response.status == 200)?.json().ok()
 }
 
 fn session(cluster: &TestCluster, ttl: Duration) -> String {
     let [ttl, delay] = [ttl, DELAY].map(|time| format!("{}s", time.as_secs()));
     let body = json!({"TTL": ttl, "LockDelay": delay, "NodeChecks": [], "Checks": []});
     let create = Request::new("PUT", "/v1/session/create").body(body.to_string());
-    let made = cluster.send_until_ok(0, &create).unwrap().json().unwrap();
-    made["ID"].as_str().unwrap().to_owned()
+    let created = cluster.send_until_ok(0, &create).unwrap().json().unwrap();
+    created["ID"].as_str().unwrap().to_owned()
 }
 
 fn acquire(cluster: &TestCluster, key: &str, session: &str) -> Option<bool> {
@@ -58,8 +58,8 @@ fn renewed_lock_survives_failovers_and_never_expires_early() {
     }
     let renew = |cluster: &TestCluster, server: usize, session: &str| {
         let request = Request::new("PUT", &format!("/v1/session/renew/{session}"));
-        let answer = request.send_within(cluster.http(server), REQUEST_LIMIT);
-        answer.is_ok_and(|answer| answer.status == 200)
+        let response = request.send_within(cluster.http(server), REQUEST_LIMIT);
+        response.is_ok_and(|response| response.status == 200)
     };
     // The last sign of life of the one, through a follower as all that follow.
     let follower = cluster.followers().unwrap()[0];
@@ -83,11 +83,11 @@ fn renewed_lock_survives_failovers_and_never_expires_early() {
         for session in [&renewed, &next] {
             renew(&cluster, through.unwrap(), session);
         }
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         if let Some(holder) = holder(&cluster, "left") {
             assert!(holder.is_some() || since.elapsed() >= LEFT_TTL * 2, "the lock was lost early");
             is_free = holder.is_none();
-            held = if is_free { held } else { asked };
+            held = if is_free { held } else { sent_at };
         }
         if !killed && since.elapsed() > LEFT_TTL / 2 {
             let leader = cluster.wait_leader().unwrap();

@@ -109,11 +109,11 @@ fn metric_names_match_consul_dashboards() {
     let clients = cluster.clients();
     // A client agent counts failed calls once there was one.
     let after_failure = listed.extract_if(.., |listed| listed.name == "consul_client_rpc_failed").collect::<Vec<_>>();
-    let all_there = eventually("all metrics are exported", LIMIT, || {
+    let all_exported = eventually("all metrics are exported", LIMIT, || {
         missing = missing_metrics(&listed, &offered(&cluster, servers.clone()), &offered(&cluster, clients.clone()));
         Ok(missing.is_empty())
     });
-    assert!(all_there.is_ok(), "{} are missing:\n{}", missing.len(), missing.join("\n"));
+    assert!(all_exported.is_ok(), "{} are missing:\n{}", missing.len(), missing.join("\n"));
 
     servers.try_for_each(|server| cluster.kill(server)).unwrap();
     eventually("failed calls are counted", LIMIT, || {
@@ -178,9 +178,9 @@ fn make_requests(cluster: &TestCluster, agent: usize) {
         let mut text = String::new();
         // The agent's own node, or its service, may not be in the catalog yet.
         eventually(&line, LIMIT, || {
-            let answer = request.send(cluster.http(agent))?;
-            text = answer.text();
-            Ok(answer.status == 200)
+            let response = request.send(cluster.http(agent))?;
+            text = response.text();
+            Ok(response.status == 200)
         })
         .unwrap_or_else(|error| panic!("{error:#}: {text}"));
         let created = serde_json::from_str::<Value>(&text).ok().and_then(|body| Some(body["ID"].as_str()?.to_owned()));
@@ -199,9 +199,9 @@ fn make_requests(cluster: &TestCluster, agent: usize) {
 fn offered(cluster: &TestCluster, agents: Range<usize>) -> BTreeMap<String, Metric> {
     agents
         .flat_map(|agent| {
-            let answer = cluster.node(agent).get("/v1/agent/metrics?format=prometheus").unwrap();
-            assert_eq!(answer.status, 200, "{}", answer.text());
-            read_metrics(&answer.text())
+            let response = cluster.node(agent).get("/v1/agent/metrics?format=prometheus").unwrap();
+            assert_eq!(response.status, 200, "{}", response.text());
+            read_metrics(&response.text())
         })
         .collect()
 }

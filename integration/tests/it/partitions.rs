@@ -56,8 +56,8 @@ fn wait_for(cluster: &TestCluster, server: usize, key: &str, value: &str) {
 
 /// The leader that a server names, if any.
 fn named(cluster: &TestCluster, server: usize) -> Option<usize> {
-    let answer = cluster.get(server, "/v1/status/leader?stale").ok()?.text();
-    cluster.servers().find(|leader| answer.contains(&cluster.peer_address(*leader)))
+    let response = cluster.get(server, "/v1/status/leader?stale").ok()?.text();
+    cluster.servers().find(|leader| response.contains(&cluster.peer_address(*leader)))
 }
 
 /// Returns whether a leader survives a fault without an election at least once. A stalled machine occasionally causes
@@ -132,11 +132,11 @@ fn five_servers_in_a_chain_elect_a_leader() {
 fn rejoining_follower_does_not_disrupt_the_leader() {
     let Some((cluster, network)) = start_with(3, long_election_timeout()) else { return };
     let stayed = stays(&cluster, |leader, followers| {
-        let away = followers[0];
-        network.part(&[away], &[leader, followers[1]]).unwrap();
+        let isolated = followers[0];
+        network.part(&[isolated], &[leader, followers[1]]).unwrap();
         let last = write_meanwhile(&cluster, leader);
         network.heal().unwrap();
-        wait_for(&cluster, away, &last, "written");
+        wait_for(&cluster, isolated, &last, "written");
     });
     assert!(stayed || Program::under_test().is_consul(), "there was an election for nothing each time");
 }
@@ -157,12 +157,12 @@ fn minority_leader_acknowledges_no_writes_and_serves_no_stale_data() {
     .unwrap();
     for server in &minority {
         let lost = Request::new("PUT", "/v1/kv/lost").body("lost");
-        let answer = lost.send_within(cluster.http(*server), REFUSAL_LIMIT).unwrap();
-        assert_eq!(answer.status, 500, "server {server} of the smaller side: {}", answer.text());
+        let response = lost.send_within(cluster.http(*server), REFUSAL_LIMIT).unwrap();
+        assert_eq!(response.status, 500, "server {server} of the smaller side: {}", response.text());
         for mode in ["raw", "raw&consistent"] {
             let read = Request::new("GET", &format!("/v1/kv/sides?{mode}"));
-            let answer = read.send_within(cluster.http(*server), REFUSAL_LIMIT).unwrap();
-            assert_ne!(answer.status, 200, "{mode} at server {server}: {}", answer.text());
+            let response = read.send_within(cluster.http(*server), REFUSAL_LIMIT).unwrap();
+            assert_ne!(response.status, 200, "{mode} at server {server}: {}", response.text());
         }
         let stale = cluster.get(*server, "/v1/kv/sides?raw&stale").unwrap();
         assert_eq!((stale.status, stale.text().as_str()), (200, "old"));

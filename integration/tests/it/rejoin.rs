@@ -55,47 +55,47 @@ fn a_restarted_server_keeps_its_services_in_dns_all_the_time() {
 /// Restarts the first server and returns its downtime. If that was short, the other servers must have kept its services
 /// in DNS throughout.
 fn restart_watched(cluster: &mut TestCluster, signal: Signal, probes: &[DnsProbe]) -> Duration {
-    let over = AtomicBool::new(false);
+    let stopped = AtomicBool::new(false);
     let (absence, seen) = thread::scope(|scope| {
-        let until = SetOnDrop(&over);
-        let watchers: Vec<_> = probes.iter().map(|probe| scope.spawn(|| watch(probe, &over))).collect();
-        let began = Instant::now();
+        let until = SetOnDrop(&stopped);
+        let watchers: Vec<_> = probes.iter().map(|probe| scope.spawn(|| watch(probe, &stopped))).collect();
+        let started = Instant::now();
         cluster.node(0).signal(signal).unwrap();
         cluster.node_mut(0).wait_end().unwrap();
         cluster.restart(0).unwrap();
-        let absence = began.elapsed();
+        let absence = started.elapsed();
         cluster.wait_formed().unwrap();
         drop(until);
         (absence, watchers.into_iter().map(|watcher| watcher.join().unwrap()).collect::<Vec<_>>())
     });
-    for (asked, gone) in seen {
+    for (queries, missing) in seen {
         assert!(
-            asked > 0 && (gone.is_empty() || absence >= ABSENCE_MAX),
-            "down for {absence:?}, and of {asked} answers these had no instance: {gone:?}"
+            queries > 0 && (missing.is_empty() || absence >= ABSENCE_MAX),
+            "down for {absence:?}, and of {queries} answers these had no instance: {missing:?}"
         );
     }
     absence
 }
 
-/// Queries until `over` is set. Returns the number of queries and the names that had no instance.
-fn watch(probe: &DnsProbe, over: &AtomicBool) -> (usize, Vec<&'static str>) {
-    let mut asked = 0;
-    let mut gone = Vec::new();
-    while !over.load(Ordering::Relaxed) {
+/// Queries until `stopped` is set. Returns the number of queries and the names that had no instance.
+fn watch(probe: &DnsProbe, stopped: &AtomicBool) -> (usize, Vec<&'static str>) {
+    let mut queries = 0;
+    let mut missing = Vec::new();
+    while !stopped.load(Ordering::Relaxed) {
         for name in SERVICES {
-            asked += 1;
+            queries += 1;
             if instances(probe, name) != Some(1) {
-                gone.push(name);
+                missing.push(name);
             }
         }
         thread::sleep(Duration::from_millis(10));
     }
-    (asked, gone)
+    (queries, missing)
 }
 
 fn instances(probe: &DnsProbe, name: &str) -> Option<usize> {
-    let answer = probe.query(&format!("{name}.service.consul."), RecordType::SRV).ok()?;
-    Some(answer.answers.len())
+    let response = probe.query(&format!("{name}.service.consul."), RecordType::SRV).ok()?;
+    Some(response.answers.len())
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn datacenter_recovers_from_a_full_restart_with_new_addresses() {
 }
 
 fn has_service(cluster: &TestCluster) -> bool {
-    cluster.get(0, "/v1/health/service/kept?passing").is_ok_and(|answer| answer.text().contains("\"kept\""))
+    cluster.get(0, "/v1/health/service/kept?passing").is_ok_and(|response| response.text().contains("\"kept\""))
 }
 
 fn lan(cluster: &TestCluster, server: usize) -> String {
@@ -177,11 +177,11 @@ fn assert_wiped_server_rejoins(extra: &[Value]) {
     cluster.kill(lost).unwrap();
     std::fs::remove_dir_all(cluster.node(lost).data_dir()).unwrap();
     let probe = DnsProbe::new(cluster.node(lost).dns());
-    let over = AtomicBool::new(false);
+    let stopped = AtomicBool::new(false);
     let refusals = AtomicUsize::new(0);
     let denials = thread::scope(|scope| {
-        let until = SetOnDrop(&over);
-        let watcher = scope.spawn(|| poll_server_records(&probe, &over, &refusals));
+        let until = SetOnDrop(&stopped);
+        let watcher = scope.spawn(|| poll_server_records(&probe, &stopped, &refusals));
         // The peers send their data only after the empty server has been queried.
         others.iter().for_each(|other| cluster.pause(*other).unwrap());
         cluster.node_mut(lost).relaunch().unwrap();
@@ -190,7 +190,7 @@ fn assert_wiped_server_rejoins(extra: &[Value]) {
         cluster.wait_formed().unwrap();
         eventually("the server has caught up", LIMIT, || {
             // Without data it may keep a request longer than a status request waits.
-            Ok(cluster.get(lost, "/v1/kv/kept?stale&raw").is_ok_and(|answer| answer.text() == "yes"))
+            Ok(cluster.get(lost, "/v1/kv/kept?stale&raw").is_ok_and(|response| response.text() == "yes"))
         })
         .unwrap();
         drop(until);
@@ -211,13 +211,13 @@ fn assert_wiped_server_rejoins(extra: &[Value]) {
     cluster.write("after", "yes").unwrap();
 }
 
-/// Queries the service that every datacenter has until `over` is set. Returns how often its existence was denied.
+/// Queries the service that every datacenter has until `stopped` is set. Returns how often its existence was denied.
 /// Refusals are counted as they occur.
-fn poll_server_records(probe: &DnsProbe, over: &AtomicBool, refusals: &AtomicUsize) -> usize {
+fn poll_server_records(probe: &DnsProbe, stopped: &AtomicBool, refusals: &AtomicUsize) -> usize {
     let mut denials = 0;
-    while !over.load(Ordering::Relaxed) {
-        if let Ok(answer) = probe.query("consul.service.consul.", RecordType::A) {
-            let code = answer.metadata.response_code;
+    while !stopped.load(Ordering::Relaxed) {
+        if let Ok(response) = probe.query("consul.service.consul.", RecordType::A) {
+            let code = response.metadata.response_code;
             refusals.fetch_add(usize::from(code == ResponseCode::ServFail), Ordering::Relaxed);
             denials += usize::from(code == ResponseCode::NXDomain);
         }
@@ -236,9 +236,9 @@ fn a_client_agent_refuses_the_data_of_another_datacenter() {
     agent.put("/v1/agent/service/register", &json!({"Name": "kept", "Port": 1})).unwrap();
     agent.kill().unwrap();
     agent.configure(&json!({"datacenter": "dc2"})).unwrap();
-    let (status, said) = agent.start_refused().unwrap();
-    assert_eq!(status.code(), Some(78), "a restart cannot help: {said}");
-    assert!(said.contains("belongs to datacenter \"dc1\""), "{said}");
+    let (status, output) = agent.start_refused().unwrap();
+    assert_eq!(status.code(), Some(78), "a restart cannot help: {output}");
+    assert!(output.contains("belongs to datacenter \"dc1\""), "{output}");
     agent.configure(&json!({"datacenter": "dc1"})).unwrap();
     agent.restart().unwrap();
     assert!(agent.get("/v1/agent/services").unwrap().text().contains("kept"), "the refused start changed it");
@@ -254,8 +254,8 @@ fn a_snapshot_carries_the_data_to_a_renamed_datacenter() {
     let snapshot = server.get("/v1/snapshot").unwrap().body;
     server.kill().unwrap();
     server.configure(&json!({"datacenter": "renamed"})).unwrap();
-    let (_, said) = server.start_refused().unwrap();
-    assert!(said.contains("`tribune snapshot save`") && said.contains("`tribune snapshot restore`"), "{said}");
+    let (_, output) = server.start_refused().unwrap();
+    assert!(output.contains("`tribune snapshot save`") && output.contains("`tribune snapshot restore`"), "{output}");
     std::fs::remove_dir_all(server.data_dir()).unwrap();
     server.restart().unwrap();
     let restored = Request::new("PUT", "/v1/snapshot").body(snapshot).send(server.http()).unwrap();
@@ -294,8 +294,8 @@ fn a_server_with_the_data_of_another_cluster_is_refused_and_changes_nothing() {
         assert_eq!(cluster.alive_members(0).unwrap(), own);
         assert_eq!(cluster.passing_nodes().unwrap(), own);
         assert_eq!(cluster.voters().unwrap(), [cluster.peer_address(0)]);
-        let whose = cluster.node(0).get("/v1/kv/whose?raw").unwrap();
-        assert_eq!(format!("{}-server-0", whose.text()), own[0]);
+        let owner = cluster.node(0).get("/v1/kv/whose?raw").unwrap();
+        assert_eq!(format!("{}-server-0", owner.text()), own[0]);
     }
 }
 

@@ -23,21 +23,21 @@ fn wait_for_output(cluster: &TestCluster, line: &str, code: i32, parts: &[&str])
 #[test]
 fn a_remote_datacenter_is_described_or_reported_as_unreachable() {
     let mut federation = Federation::start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)]).unwrap();
-    let here = federation.dc(0);
-    let there = federation.dc(1);
-    here.node(0).put("/v1/agent/service/register", &json!({"Name": "web"})).unwrap();
+    let local = federation.dc(0);
+    let remote = federation.dc(1);
+    local.node(0).put("/v1/agent/service/register", &json!({"Name": "web"})).unwrap();
     let check = json!({"TCP": "127.0.0.1:1", "Interval": "1s"});
-    there.node(0).put("/v1/agent/service/register", &json!({"Name": "web", "Check": check})).unwrap();
+    remote.node(0).put("/v1/agent/service/register", &json!({"Name": "web", "Check": check})).unwrap();
 
-    let server = format!("Version {} leader", there.name(0));
+    let server = format!("Version {} leader", remote.name(0));
     let cause = "connection refused (127.0.0.1:1)";
-    wait_for_output(here, "status -datacenter=dc2", 2, &["dc2: 1 problem", &server, "dc2 local", cause]);
-    wait_for_output(here, "health -datacenter=dc2", 3, &["web down"]);
+    wait_for_output(local, "status -datacenter=dc2", 2, &["dc2: 1 problem", &server, "dc2 local", cause]);
+    wait_for_output(local, "health -datacenter=dc2", 3, &["web down"]);
     let known_age = format!(" s {cause} dc1 web");
-    wait_for_output(here, "health -datacenter=_all web", 2, &["Cause dc2 web", &known_age]);
+    wait_for_output(local, "health -datacenter=_all web", 2, &["Cause dc2 web", &known_age]);
 
     federation.dc_mut(1).kill(0).unwrap();
-    let here = federation.dc(0);
-    wait_for_output(here, "status -datacenter=dc2", 1, &["Error querying datacenter dc2"]);
-    wait_for_output(here, "health -datacenter=_all web", 2, &["Datacenter dc2 is unreachable", "critical (cached)"]);
+    let local = federation.dc(0);
+    wait_for_output(local, "status -datacenter=dc2", 1, &["Error querying datacenter dc2"]);
+    wait_for_output(local, "health -datacenter=_all web", 2, &["Datacenter dc2 is unreachable", "critical (cached)"]);
 }

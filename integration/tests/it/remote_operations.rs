@@ -84,15 +84,15 @@ fn status_on_host(cluster: &TestCluster, tokens: &PartyTokens) -> String {
 fn refuse_tokens_without_permission(cluster: &TestCluster) {
     let nodes = r#"node_prefix "" { policy = "read" }"#;
     let reader = cluster.node(0).token("reader", &format!(r#"{nodes} service "web" {{ policy = "read" }}"#)).unwrap();
-    let stranger = cluster.node(0).token("stranger", nodes).unwrap();
+    let outsider = cluster.node(0).token("stranger", nodes).unwrap();
     let refusal = |token: &str, id: &str| {
         let target = format!("/v1/tribune/maintenance?node={}&service-id={id}&enable=true", cluster.name(HOST));
         let response = send(cluster.node(0), token, "PUT", &target);
         (response.status, response.text().replace(id, ""))
     };
     assert_eq!(refusal(&reader, "Web-1").0, 403);
-    assert_eq!(refusal(&stranger, "Web-1").0, 404);
-    assert_eq!(refusal(&stranger, "Web-1"), refusal(&stranger, "Web-2"));
+    assert_eq!(refusal(&outsider, "Web-1").0, 404);
+    assert_eq!(refusal(&outsider, "Web-1"), refusal(&outsider, "Web-2"));
     wait_for_checks(cluster, &[]);
 }
 
@@ -183,8 +183,8 @@ fn list_servers(federation: &Federation) {
     // Without a quorum. On a busy machine, one prompt response is enough to show that nothing waits for these servers.
     [1, 2].into_iter().for_each(|server| cluster.pause(server).unwrap());
     let is_prompt = |target: &str, is_expected: &dyn Fn(&Value) -> bool| {
-        let begun = Instant::now();
-        Ok(is_expected(&cluster.node(0).json(target)?) && begun.elapsed() < Duration::from_secs(1))
+        let started = Instant::now();
+        Ok(is_expected(&cluster.node(0).json(target)?) && started.elapsed() < Duration::from_secs(1))
     };
     let has_own_disk = |body: &Value| (0..3).all(|at| has_disk(&body["Servers"][at]) == (at == 0));
     eventually("the servers are listed", LIMIT, || is_prompt("/v1/tribune/servers", &has_own_disk)).unwrap();

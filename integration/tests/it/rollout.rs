@@ -25,10 +25,10 @@ const REQUEST_PAUSE: Duration = Duration::from_millis(20);
 /// Sends `requests` to each of `agents` for as long as `change` runs, and returns those that failed. An agent is spared
 /// while its mutex is held.
 fn failures_during(agents: &[Mutex<SocketAddr>], requests: &[Request], change: impl FnOnce()) -> Vec<String> {
-    let over = AtomicBool::new(false);
+    let stopped = AtomicBool::new(false);
     let send_until_over = |agent: &Mutex<SocketAddr>| {
         let mut failures = Vec::new();
-        for request in requests.iter().cycle().take_while(|_| !over.load(Ordering::Acquire)) {
+        for request in requests.iter().cycle().take_while(|_| !stopped.load(Ordering::Acquire)) {
             let Ok(address) = agent.lock() else { break };
             match request.send_within(*address, LIMIT) {
                 Ok(response) if response.status == 200 => {}
@@ -41,7 +41,7 @@ fn failures_during(agents: &[Mutex<SocketAddr>], requests: &[Request], change: i
         failures
     };
     thread::scope(|scope| {
-        let until = SetOnDrop(&over);
+        let until = SetOnDrop(&stopped);
         let senders: Vec<_> = agents.iter().map(|agent| scope.spawn(|| send_until_over(agent))).collect();
         change();
         drop(until);
@@ -130,8 +130,8 @@ fn certificates_and_their_ca_are_replaced_on_disk() {
     let path = |agent: usize, key: &str| Path::new(files[agent][key].as_str().unwrap());
     let renewed = ["server", "server", "client"].map(|role| new.issue_expiring_in(NEW_LIFETIME, role, "dc1").unwrap());
     let [old_ca, new_ca] = [path(0, "ca_file"), &renewed[0].authority].map(|path| fs::read_to_string(path).unwrap());
-    let wait_for_all = |what: &str, holds: &dyn Fn(usize) -> bool| {
-        eventually(what, LIMIT, || Ok(agents.clone().all(holds)))
+    let wait_for_all = |description: &str, holds: &dyn Fn(usize) -> bool| {
+        eventually(description, LIMIT, || Ok(agents.clone().all(holds)))
             .map_err(|it| it.context(cluster.log_tails()))
             .unwrap();
     };

@@ -16,9 +16,9 @@ fn every_server_reports_the_clients_of_a_service() {
     cluster.send_until_ok(agent, &Request::new("PUT", "/v1/agent/service/register").body(service)).unwrap();
     let mut index = String::new();
     eventually("the service is in the catalog", LIMIT, || {
-        let answer = cluster.get(0, "/v1/health/service/web")?;
-        index = answer.header("x-consul-index").unwrap_or_default().to_owned();
-        Ok(answer.json()? != json!([]))
+        let response = cluster.get(0, "/v1/health/service/web")?;
+        index = response.header("x-consul-index").unwrap_or_default().to_owned();
+        Ok(response.json()? != json!([]))
     })
     .unwrap();
     let server = cluster.http(0);
@@ -26,10 +26,10 @@ fn every_server_reports_the_clients_of_a_service() {
         // The catalog may still change for other reasons.
         loop {
             let watch = format!("/v1/health/service/web?wait=30s&index={index}");
-            let answer =
+            let response =
                 Request::new("GET", &watch).header("User-Agent", "watcher/1.0 (x)").send_within(server, LIMIT)?;
-            answer.header("x-consul-index").unwrap_or_default().clone_into(&mut index);
-            if answer.text().contains("_service_maintenance") {
+            response.header("x-consul-index").unwrap_or_default().clone_into(&mut index);
+            if response.text().contains("_service_maintenance") {
                 return anyhow::Ok(());
             }
         }
@@ -40,12 +40,12 @@ fn every_server_reports_the_clients_of_a_service() {
     cluster.send_until_ok(0, &Request::new("POST", "/v1/query").body(query)).unwrap();
     cluster.send_until_ok(0, &Request::new("GET", "/v1/query/nearby/execute").header("User-Agent", "query")).unwrap();
 
-    let told = |server| -> anyhow::Result<Value> {
+    let clients_at = |server| -> anyhow::Result<Value> {
         Ok(cluster.get(server, "/v1/tribune/clients?service=web")?.json()?["Services"][0]["Clients"].clone())
     };
     for server in cluster.servers() {
         eventually("all clients are reported", LIMIT, || {
-            let clients = told(server)?;
+            let clients = clients_at(server)?;
             let has = |program: &str, waiting: u32| {
                 clients.as_array().is_some_and(|all| {
                     all.iter().any(|client| client["Program"] == program && client["Waiting"] == waiting)
@@ -59,7 +59,7 @@ fn every_server_reports_the_clients_of_a_service() {
     cluster.send_until_ok(agent, &Request::new("PUT", maintenance)).unwrap();
     watching.join().unwrap().unwrap();
     eventually("no blocking query remains", LIMIT, || {
-        Ok(told(2)?.as_array().unwrap().iter().all(|client| client["Waiting"] == 0))
+        Ok(clients_at(2)?.as_array().unwrap().iter().all(|client| client["Waiting"] == 0))
     })
     .unwrap();
 }

@@ -253,19 +253,19 @@ fn files_are_short_and_descriptively_named() {
 
 #[test]
 fn type_names_are_unique() {
-    let mut homes: BTreeMap<String, PathBuf> = BTreeMap::new();
+    let mut definitions: BTreeMap<String, PathBuf> = BTreeMap::new();
     let is_product = |file: &PathBuf| {
-        let folders = file.components().any(|part| part.as_os_str() == "src");
-        folders && file.starts_with(repository().join("crates")) && !file.ends_with("tests.rs")
+        let dirs = file.components().any(|part| part.as_os_str() == "src");
+        dirs && file.starts_with(repository().join("crates")) && !file.ends_with("tests.rs")
     };
     for file in sources().into_iter().filter(is_product) {
         for name in types_in(&fs::read_to_string(&file).unwrap()) {
-            let other = homes.insert(name.clone(), file.clone());
-            let is_alone = other.is_none() || SHARED_TYPE_NAMES.contains(&name.as_str());
-            assert!(is_alone, "{name} is in {} and in {}", file.display(), other.unwrap_or_default().display());
+            let other = definitions.insert(name.clone(), file.clone());
+            let is_unique = other.is_none() || SHARED_TYPE_NAMES.contains(&name.as_str());
+            assert!(is_unique, "{name} is in {} and in {}", file.display(), other.unwrap_or_default().display());
         }
     }
-    assert!(homes.len() > 500, "only {} types were found", homes.len());
+    assert!(definitions.len() > 500, "only {} types were found", definitions.len());
 }
 
 /// The structs, enums and traits that a file defines at its top level.
@@ -282,17 +282,17 @@ fn types_in(text: &str) -> impl Iterator<Item = String> {
 #[test]
 fn scenario_directories_match_the_endpoints() {
     let dir = repository().join("integration/scenarios");
-    let folders: BTreeSet<_> =
+    let dirs: BTreeSet<_> =
         entries(&dir).iter().map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect();
     for endpoint in ENDPOINTS {
-        assert!(folders.contains(endpoint), "no scenario for {endpoint}");
+        assert!(dirs.contains(endpoint), "no scenario for {endpoint}");
     }
     for scenario in Scenario::all(&dir).unwrap() {
         let name = scenario.path().parent().unwrap().file_name().unwrap().to_str().unwrap();
-        let asked = scenario
+        let calls_endpoint = scenario
             .targets()
             .any(|target| target.strip_prefix("/v1/").is_some_and(|path| path.replace('/', "-").starts_with(name)));
-        assert!(asked || SHARED.contains(&name), "{} never calls its endpoint", scenario.path().display());
+        assert!(calls_endpoint || SHARED.contains(&name), "{} never calls its endpoint", scenario.path().display());
     }
 }
 
@@ -311,10 +311,10 @@ fn paths_in_architecture_exist() {
     let named: Vec<&str> = map.split('`').filter(|word| word.contains('/') && !word.contains(' ')).collect();
     let paths = named.iter().filter(|word| word.ends_with(".rs"));
     let bases = ["", "crates", "crates/tribune-raft/tests"].map(|base| repository().join(base));
-    let (there, missing): (Vec<&str>, Vec<&str>) =
+    let (existing, missing): (Vec<&str>, Vec<&str>) =
         paths.partition(|path| bases.iter().any(|base| base.join(path).exists()));
     assert!(missing.is_empty(), "ARCHITECTURE.md names paths that do not exist: {missing:?}");
-    assert!(there.len() > 20, "only {} paths were found", there.len());
+    assert!(existing.len() > 20, "only {} paths were found", existing.len());
 }
 
 #[test]
@@ -369,11 +369,11 @@ fn dependencies(manifest: &Path) -> Vec<String> {
 /// Every Rust file of the workspace.
 fn sources() -> Vec<PathBuf> {
     let mut found = Vec::new();
-    let mut folders: Vec<_> = ["crates", "integration", "examples"].map(|name| repository().join(name)).into();
-    while let Some(dir) = folders.pop() {
+    let mut dirs: Vec<_> = ["crates", "integration", "examples"].map(|name| repository().join(name)).into();
+    while let Some(dir) = dirs.pop() {
         for path in entries(&dir) {
             if path.is_dir() && path.file_name().is_some_and(|name| name != "target") {
-                folders.push(path);
+                dirs.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 found.push(path);
             }

@@ -169,10 +169,10 @@ impl AgentTokenStore {
         let is_overruled = |kind: &AgentTokenPurpose| {
             let old = sources.configured.get(*kind);
             let new = configured.get(*kind);
-            old != new && sources.set.get(kind).is_some_and(|kept| kept.as_ref() != new)
+            old != new && sources.set.get(kind).is_some_and(|persisted| persisted.as_ref() != new)
         };
-        let kept = sources.set.keys().filter(|_| self.file.is_some());
-        kept.copied().filter(is_overruled).collect()
+        let persisted = sources.set.keys().filter(|_| self.file.is_some());
+        persisted.copied().filter(is_overruled).collect()
     }
 
     fn apply(&self, sources: &TokenSources) {

@@ -65,16 +65,16 @@ fn choose_cluster(before: Option<&ChosenCluster>, servers: &[&GossipMember], now
         }
     }
     let final_choice = before.filter(|before| now.duration_since(before.choice_started) >= CHOICE_OPEN_TIME);
-    let kept = final_choice.and_then(|chosen| follow_cluster(chosen, &clusters));
+    let retained = final_choice.and_then(|chosen| follow_cluster(chosen, &clusters));
     let largest = || clusters.iter().max_by_key(|(_, servers)| (alive_servers(servers).count(), servers.len()));
     // Once no server of a cluster is left, the choice starts again.
-    let begun = before.filter(|_| final_choice.is_none() || kept.is_some());
-    let id = kept.or_else(|| largest().map(|(id, _)| *id))?;
+    let started = before.filter(|_| final_choice.is_none() || retained.is_some());
+    let id = retained.or_else(|| largest().map(|(id, _)| *id))?;
     Some(ChosenCluster {
         id: id.to_owned(),
         servers: clusters.remove(id)?.iter().chain(&without_cluster).map(|server| server.id.clone()).collect(),
         foreign_servers: clusters.values().flatten().map(|server| server.name.clone()).collect(),
-        choice_started: begun.map_or(now, |before| before.choice_started),
+        choice_started: started.map_or(now, |before| before.choice_started),
     })
 }
 

@@ -6,10 +6,10 @@ use tribune_api::hcl::{ConfigNode, ConfigValue, Diagnostic, SourceLocation, near
 use super::{Config, ConfigError, KeyEffect};
 
 impl Config {
-    /// Records an error for a key. `why` is appended to the key's name.
-    pub(crate) fn refuse(&mut self, key: &str, why: &str) {
+    /// Records an error for a key. `reason` is appended to the key's name.
+    pub(crate) fn refuse(&mut self, key: &str, reason: &str) {
         let location = self.location_of(key);
-        self.refusals.push(Diagnostic { location, text: format!("{key} {why}") });
+        self.refusals.push(Diagnostic { location, text: format!("{key} {reason}") });
     }
 
     /// Records an error at the location of `node`.
@@ -33,10 +33,10 @@ impl Config {
         std::mem::take(&mut self.left_out)
     }
 
-    /// Records a warning for a key. `why` is appended to the key's name.
-    pub(crate) fn warn(&mut self, key: &str, why: &str) {
+    /// Records a warning for a key. `reason` is appended to the key's name.
+    pub(crate) fn warn(&mut self, key: &str, reason: &str) {
         let location = self.location_of(key);
-        self.warnings.push(Diagnostic { location, text: format!("{key} {why}") });
+        self.warnings.push(Diagnostic { location, text: format!("{key} {reason}") });
     }
 
     /// Records a warning at the location of `node`.
@@ -61,29 +61,29 @@ impl Config {
     /// have caused the other errors.
     pub(crate) fn finish(self) -> Result<Vec<Diagnostic>, ConfigError> {
         let checked = self.check_keys();
-        let (refused, told): (Vec<_>, Vec<_>) = self.faults.into_iter().partition(|_| self.refuses_faults);
+        let (refused, reported): (Vec<_>, Vec<_>) = self.faults.into_iter().partition(|_| self.refuses_faults);
         let refused = refused.into_iter().map(|(fault, _)| fault);
-        let (mut warnings, mistakes) = match checked {
+        let (mut warnings, errors) = match checked {
             Ok(warnings) => (warnings, self.refusals),
-            Err(ConfigError(mistakes)) => (Vec::new(), mistakes),
+            Err(ConfigError(errors)) => (Vec::new(), errors),
         };
-        let mistakes: Vec<_> = mistakes.into_iter().chain(refused).collect();
+        let errors: Vec<_> = errors.into_iter().chain(refused).collect();
         warnings.extend(self.warnings);
-        warnings.extend(told.into_iter().map(|(fault, effect)| Diagnostic { text: fault.text + effect, ..fault }));
-        if mistakes.is_empty() { Ok(warnings) } else { Err(ConfigError(mistakes)) }
+        warnings.extend(reported.into_iter().map(|(fault, effect)| Diagnostic { text: fault.text + effect, ..fault }));
+        if errors.is_empty() { Ok(warnings) } else { Err(ConfigError(errors)) }
     }
 
     /// Returns warnings for ignored keys, or errors for unknown keys and invalid values.
     pub(crate) fn check_keys(&self) -> Result<Vec<Diagnostic>, ConfigError> {
-        let mut mistakes = Vec::new();
+        let mut errors = Vec::new();
         let mut warnings = Vec::new();
         for source in &self.sources {
             match source {
-                Ok(source) => self.check_block(source, "", &mut mistakes, &mut warnings),
-                Err(mistake) => mistakes.push(mistake.clone()),
+                Ok(source) => self.check_block(source, "", &mut errors, &mut warnings),
+                Err(error) => errors.push(error.clone()),
             }
         }
-        if mistakes.is_empty() { Ok(warnings) } else { Err(ConfigError(mistakes)) }
+        if errors.is_empty() { Ok(warnings) } else { Err(ConfigError(errors)) }
     }
 
     /// `section` is the block's path with a trailing dot, or empty.
@@ -91,25 +91,25 @@ impl Config {
         &self,
         block: &ConfigNode,
         section: &str,
-        mistakes: &mut Vec<Diagnostic>,
+        errors: &mut Vec<Diagnostic>,
         warnings: &mut Vec<Diagnostic>,
     ) {
         let Some(entries) = block.value.block_entries() else {
             let path = section.trim_end_matches('.');
             let found = block.value.kind_name();
-            return mistakes.push(block.diagnostic(format!("{path} must be a block {{ … }}, not {found}")));
+            return errors.push(block.diagnostic(format!("{path} must be a block {{ … }}, not {found}")));
         };
         for (name, node) in entries {
             let path = format!("{section}{}", name.to_ascii_lowercase());
             let inner = format!("{path}.");
             if let Some(key) = self.keys.get(&path) {
-                mistakes.extend((key.check)(node, &path));
+                errors.extend((key.check)(node, &path));
                 let warning = key.effect.warning(&path, &node.value).map(|text| node.diagnostic(text));
                 warnings.extend(warning.filter(|warning| !warnings.contains(warning)));
             } else if self.keys.keys().any(|key| key.starts_with(&inner)) {
-                self.check_block(node, &inner, mistakes, warnings);
+                self.check_block(node, &inner, errors, warnings);
             } else {
-                mistakes.push(node.diagnostic(self.unknown_key_message(name, section)));
+                errors.push(node.diagnostic(self.unknown_key_message(name, section)));
             }
         }
     }
@@ -142,7 +142,7 @@ impl KeyEffect {
     /// Returns the warning for a value at a path. A value that enables nothing (`false`, `""`, an empty list) needs
     /// none.
     fn warning(self, path: &str, value: &ConfigValue) -> Option<String> {
-        let asks_for_nothing = match value {
+        let is_disabled = match value {
             ConfigValue::Bool(it) => !it,
             ConfigValue::Text(it) => it.is_empty(),
             ConfigValue::List(items) => items.is_empty(),
@@ -151,7 +151,7 @@ impl KeyEffect {
             ConfigValue::Null => true,
         };
         match self {
-            Self::Unsupported(meaning) if !asks_for_nothing => {
+            Self::Unsupported(meaning) if !is_disabled => {
                 let meaning = if meaning.is_empty() { String::new() } else { format!(": {meaning}") };
                 Some(format!("{path} is recognized but ignored by this version{meaning}"))
             }

@@ -60,25 +60,25 @@ impl DefinitionKind {
 
 /// Reads one definition or a list, and returns any errors. Invalid parts are left in place for the decoder to reject.
 pub(super) fn read(kind: DefinitionKind, node: &ConfigNode) -> (Vec<ConfigNode>, Vec<Diagnostic>) {
-    let mut mistakes = Vec::new();
-    (read_definitions(kind, node, &mut mistakes), mistakes)
+    let mut errors = Vec::new();
+    (read_definitions(kind, node, &mut errors), errors)
 }
 
-fn read_definitions(kind: DefinitionKind, node: &ConfigNode, mistakes: &mut Vec<Diagnostic>) -> Vec<ConfigNode> {
+fn read_definitions(kind: DefinitionKind, node: &ConfigNode, errors: &mut Vec<Diagnostic>) -> Vec<ConfigNode> {
     match &node.value {
-        ConfigValue::Map(_) => vec![rename_fields(kind, &[], node, mistakes)],
-        ConfigValue::List(items) => items.iter().flat_map(|item| read_definitions(kind, item, mistakes)).collect(),
+        ConfigValue::Map(_) => vec![rename_fields(kind, &[], node, errors)],
+        ConfigValue::List(items) => items.iter().flat_map(|item| read_definitions(kind, item, errors)).collect(),
         ConfigValue::Null => Vec::new(),
         other => {
             let [name, _] = kind.keys();
             let found = other.kind_name();
-            mistakes.push(node.diagnostic(format!("a {name} definition must be a block {{ … }}, not {found}")));
+            errors.push(node.diagnostic(format!("a {name} definition must be a block {{ … }}, not {found}")));
             vec![node.clone()]
         }
     }
 }
 
-fn rename_fields(kind: DefinitionKind, path: &[&str], node: &ConfigNode, mistakes: &mut Vec<Diagnostic>) -> ConfigNode {
+fn rename_fields(kind: DefinitionKind, path: &[&str], node: &ConfigNode, errors: &mut Vec<Diagnostic>) -> ConfigNode {
     let ConfigValue::Map(entries) = node.value.unwrap_single_item() else { return node.clone() };
     let known = kind.known_fields(path);
     let mut renamed = Entries::with_capacity(entries.len());
@@ -86,15 +86,15 @@ fn rename_fields(kind: DefinitionKind, path: &[&str], node: &ConfigNode, mistake
         let field = known.as_ref().map_or(Some(name), |known| known.get(&plain_name(name)));
         let Some(field) = field else {
             let names: Vec<&str> = known.iter().flat_map(|known| known.values()).map(String::as_str).collect();
-            mistakes.push(value.diagnostic(unknown_field_message(name, &names)));
+            errors.push(value.diagnostic(unknown_field_message(name, &names)));
             renamed.push((name.clone(), value.clone()));
             continue;
         };
         if CHECK_HOLDERS.contains(&path) && (field == "check" || field == "checks") {
-            let checks = read_definitions(DefinitionKind::Check, value, mistakes);
+            let checks = read_definitions(DefinitionKind::Check, value, errors);
             add_items(&mut renamed, field, value, checks);
         } else {
-            let inner = rename_fields(kind, &[path, &[field]].concat(), value, mistakes);
+            let inner = rename_fields(kind, &[path, &[field]].concat(), value, errors);
             renamed.push((field.clone(), inner));
         }
     }
@@ -133,15 +133,15 @@ mod tests {
 
     fn check(text: &str, expected: serde_json::Value) {
         let node = parse(text, "x.hcl", ConfigFormat::Hcl).unwrap();
-        let (found, mistakes) = read(DefinitionKind::Service, &node);
-        assert_eq!(mistakes, []);
+        let (found, errors) = read(DefinitionKind::Service, &node);
+        assert_eq!(errors, []);
         assert_eq!(found[0].to_json(), expected);
     }
 
     fn refuse(text: &str, expected: &str) {
         let node = parse(text, "x.hcl", ConfigFormat::Hcl).unwrap();
-        let (_, mistakes) = read(DefinitionKind::Service, &node);
-        let texts: Vec<String> = mistakes.iter().map(ToString::to_string).collect();
+        let (_, errors) = read(DefinitionKind::Service, &node);
+        let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert!(texts.iter().any(|text| text.contains(expected)), "{texts:?}");
     }
 

@@ -318,11 +318,11 @@ mod tests {
         let (settings, _) = resolve(server, false).unwrap();
         assert_eq!(settings.network.advertise.to_string(), "10.1.2.3");
         assert_eq!(settings.network.client, ["127.0.0.1".parse::<IpAddr>().unwrap()]);
-        let why = |text| resolve(text, false).unwrap_err().to_string();
-        assert!(why("server = true bootstrap_expect = 1").contains("data_dir must be set to the directory"));
-        let both = why("server = true data_dir = \"/x\" bootstrap = true\nbootstrap_expect = 3");
+        let reason = |text| resolve(text, false).unwrap_err().to_string();
+        assert!(reason("server = true bootstrap_expect = 1").contains("data_dir must be set to the directory"));
+        let both = reason("server = true data_dir = \"/x\" bootstrap = true\nbootstrap_expect = 3");
         assert!(both.contains("-hcl:2:1: bootstrap_expect and bootstrap are mutually exclusive"), "{both}");
-        let client = why("data_dir = \"/x\" bootstrap_expect = 3");
+        let client = reason("data_dir = \"/x\" bootstrap_expect = 3");
         assert!(client.contains("bootstrap_expect is for servers"), "{client}");
     }
 
@@ -410,9 +410,10 @@ mod tests {
         assert_eq!(settings.primary_datacenter, plain.datacenter);
         assert_eq!((settings.dns.recursors, settings.http.block_endpoints), (Vec::new(), Vec::new()));
         assert_eq!((settings.cluster.lan.retry_join, settings.cluster.wan.start_join), (vec!["a".into()], Vec::new()));
-        for (key, why) in [("bind_addr", "bind_addr cannot be empty"), ("datacenter", "datacenter cannot be empty")] {
+        for (key, reason) in [("bind_addr", "bind_addr cannot be empty"), ("datacenter", "datacenter cannot be empty")]
+        {
             let refused = with(&format!("\n{key} = \"\"")).unwrap_err().to_string();
-            assert!(refused.contains(why), "{refused}");
+            assert!(refused.contains(reason), "{refused}");
         }
     }
 

@@ -36,13 +36,13 @@ const UNENFORCED_KEYS: &[(&str, EnablesProtection, &str)] = &[
 impl Config {
     /// Rejects every protection that is enabled but would not be enforced.
     pub(crate) fn refuse_unenforced(&mut self) {
-        for (key, asks_for_protection, advice) in UNENFORCED_KEYS {
+        for (key, enables_protection, advice) in UNENFORCED_KEYS {
             let values = self.find(key).into_iter().map(|node| match node.to_json() {
                 // JSON that was converted from HCL wraps values in lists.
                 Value::Array(mut items) if items.len() == 1 => items.remove(0),
                 value => value,
             });
-            let requests: Vec<bool> = values.map(|value| asks_for_protection(&value)).collect();
+            let requests: Vec<bool> = values.map(|value| enables_protection(&value)).collect();
             // These keys are merged across files. For other keys the last file wins.
             let is_merged = ["config_entries.bootstrap", "segments"].contains(key);
             if requests.last() == Some(&true) || (is_merged && requests.contains(&true)) {

@@ -27,7 +27,7 @@ impl CacheFiles {
     /// Fails for a name that no agent can be configured with. Names come from other datacenters.
     fn path_of(&self, datacenter: &DatacenterName) -> io::Result<PathBuf> {
         let name = parse_datacenter(datacenter.as_str());
-        let name = name.map_err(|why| io::Error::other(format!("the datacenter name {why}")))?;
+        let name = name.map_err(|reason| io::Error::other(format!("the datacenter name {reason}")))?;
         Ok(self.dir.join(format!("{name}.{EXTENSION}")))
     }
 }

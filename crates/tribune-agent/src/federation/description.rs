@@ -247,11 +247,11 @@ pub(super) fn observe_server(member: &GossipMember, address: SocketAddr) -> WanS
 /// Returns the description that follows from an observation, or `None` if the known one stands.
 fn revise_sibling(known: Option<&WanServer>, previous: Option<&WanServer>, observed: &WanServer) -> Option<WanServer> {
     let Some(known) = known else { return (observed.status != WanServerStatus::Left).then(|| observed.clone()) };
-    let is_news = match previous {
+    let has_changed = match previous {
         Some(previous) => previous.status != observed.status,
         None => observed.status != WanServerStatus::Alive,
     };
-    if !is_news || (known.status, observed.status) == (WanServerStatus::Left, WanServerStatus::Failed) {
+    if !has_changed || (known.status, observed.status) == (WanServerStatus::Left, WanServerStatus::Failed) {
         return None;
     }
     Some(WanServer { status: observed.status, ..known.clone() })

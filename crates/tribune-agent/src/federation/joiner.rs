@@ -116,7 +116,7 @@ impl WanJoiner {
             let round = self.try_names(&joining.retry_join).await;
             let is_alone = !round.has_joined_other && self.federation.reachability().is_empty();
             let failure = round.failures.iter().next().filter(|_| is_alone);
-            self.federation.join_failure.store(failure.map(|(target, why)| Arc::new(format!("{target}: {why}"))));
+            self.federation.join_failure.store(failure.map(|(target, reason)| Arc::new(format!("{target}: {reason}"))));
             attempts = if failure.is_some() { attempts + 1 } else { 0 };
             if joining.retry_max.is_some_and(|max| attempts >= max) {
                 return Err(format!("failed to join the WAN pool after {attempts} attempts (retry_max)"));
@@ -181,7 +181,7 @@ impl WanJoiner {
                     self.responded.extend(names);
                     self.datacenters.insert(address, datacenter);
                 }
-                Err(why) => drop(round.failures.insert(address.to_string(), why)),
+                Err(reason) => drop(round.failures.insert(address.to_string(), reason)),
             }
         }
         self.warn_of(&round.failures);
@@ -190,15 +190,15 @@ impl WanJoiner {
 
     /// Logs failures when they differ from the last ones, and otherwise only rarely.
     fn warn_of(&mut self, failures: &BTreeMap<String, String>) {
-        let lines: Vec<String> = failures.iter().map(|(target, why)| format!("{target}: {why}")).collect();
+        let lines: Vec<String> = failures.iter().map(|(target, reason)| format!("{target}: {reason}")).collect();
         let is_repeated = |(last, at): &(Vec<String>, Instant)| {
             at.elapsed() < if *last == lines { WARNING_INTERVAL } else { PAUSE_MAX }
         };
         if lines.is_empty() || self.warned.as_ref().is_some_and(is_repeated) {
             return;
         }
-        for (address, why) in failures {
-            warn!(pool = "WAN", %address, %why, "failed to join");
+        for (address, reason) in failures {
+            warn!(pool = "WAN", %address, why = %reason, "failed to join");
         }
         self.warned = Some((lines, Instant::now()));
     }

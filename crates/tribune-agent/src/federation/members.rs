@@ -42,7 +42,7 @@ impl Federation {
             other.cache_age = self.mirror.cache_age(&other.entry.name);
             is_alone &= !other.entry.is_member();
         }
-        status.join_failure = self.join_failure.load_full().filter(|_| is_alone).map(|why| String::clone(&why));
+        status.join_failure = self.join_failure.load_full().filter(|_| is_alone).map(|reason| String::clone(&reason));
         status
     }
 
@@ -80,14 +80,17 @@ impl Federation {
         let statistics = |status: &DatacenterStatus| {
             let entry = &status.entry;
             let members = members_of(status);
-            let ends = entry.current_servers().filter_map(|(_, it)| it.tags.get(CERTIFICATE_END_TAG)?.parse().ok());
+            let expires_at =
+                entry.current_servers().filter_map(|(_, it)| it.tags.get(CERTIFICATE_END_TAG)?.parse().ok());
             LinkStatistics {
                 datacenter: entry.name.clone(),
                 gateways: entry.current_servers().count(),
                 gateways_up: members.iter().filter(|member| member.status == MemberStatus::Alive).count(),
                 round_trip: status.round_trip,
                 last_answer: self.links.last_contact(&entry.name).max(self.forwarder.last_contact(&entry.name)),
-                certificate_expiry: ends.min().map(|ends| Duration::from_secs(ends).saturating_sub(now)),
+                certificate_expiry: expires_at
+                    .min()
+                    .map(|expires_at| Duration::from_secs(expires_at).saturating_sub(now)),
                 cache_age: status.cache_age,
             }
         };

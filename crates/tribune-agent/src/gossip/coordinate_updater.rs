@@ -79,7 +79,7 @@ impl CoordinateUpdater {
         let coordinate = locator.coordinate();
         metrics::histogram!("serf.coordinate.adjustment-ms", "network" => "lan")
             .record(before.distance_to(&coordinate).as_secs_f64() * 1e3);
-        if stored.is_some_and(|told| !has_moved(&told, &coordinate)) {
+        if stored.is_some_and(|published| !has_moved(&published, &coordinate)) {
             return Ok(());
         }
         let placed = NodeCoordinate { node: self.node.clone(), coordinate };
@@ -107,10 +107,10 @@ fn choose_peers<'m>(
     measured: &'m [PeerRoundTrip],
     seed: u64,
 ) -> Vec<&'m PeerRoundTrip> {
-    let is_here = catalog.cached(&Topic::Coordinates, reader).is_some();
-    let most = if is_here { usize::MAX } else { PEERS_QUERIED_MAX };
+    let is_cached = catalog.cached(&Topic::Coordinates, reader).is_some();
+    let peers_max = if is_cached { usize::MAX } else { PEERS_QUERIED_MAX };
     let start = usize::try_from(seed % measured.len().max(1) as u64).unwrap_or(0);
-    measured.iter().cycle().skip(start).take(measured.len().min(most)).collect()
+    measured.iter().cycle().skip(start).take(measured.len().min(peers_max)).collect()
 }
 
 fn has_moved(from: &Coordinate, to: &Coordinate) -> bool {
@@ -161,10 +161,10 @@ mod tests {
         assert!((30..50).contains(&distance.as_millis()), "{distance:?}");
         // An unchanged coordinate is not written again.
         let index = state.index();
-        let place = *state.coordinate("n1").unwrap();
+        let coordinate = *state.coordinate("n1").unwrap();
         let mut again = updater("n1");
         again.run_round(&[], 7).await;
-        assert_eq!(replica.state().coordinate("n1"), Some(&place));
+        assert_eq!(replica.state().coordinate("n1"), Some(&coordinate));
         assert_eq!(replica.state().index(), index);
         replica.shutdown().await;
     }

@@ -51,9 +51,9 @@ impl KeyringServers for TlsKeyringServers {
             calls.push(async move { self.client.post(&to, KEYRING_PATH, request, deadline).await });
         }
         let mut failure = "no server is known".to_owned();
-        while let Some(answer) = calls.next().await {
-            match answer {
-                Ok(answer) => return Ok(answer),
+        while let Some(response) = calls.next().await {
+            match response {
+                Ok(response) => return Ok(response),
                 Err(error) => failure = error.reason().to_owned(),
             }
         }

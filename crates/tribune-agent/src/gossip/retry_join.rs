@@ -138,8 +138,8 @@ impl PoolJoiner {
 
     async fn join_addresses(&self, addresses: &[SocketAddr]) -> bool {
         let outcome = self.pool.join(addresses).await;
-        for (address, why) in &outcome.failures {
-            warn!(pool = "LAN", %address, %why, "failed to join");
+        for (address, reason) in &outcome.failures {
+            warn!(pool = "LAN", %address, why = %reason, "failed to join");
         }
         if outcome.joined > 0 {
             info!(pool = "LAN", count = outcome.joined, "Join completed");
@@ -150,12 +150,12 @@ impl PoolJoiner {
 
 /// Resolves an entry of the configuration, which may also be a join string that calls a provider or runs a program.
 pub(crate) async fn resolve_configured(entry: &str, default_port: u16) -> anyhow::Result<Vec<SocketAddr>> {
-    let Some(source) = JoinSource::parse(entry).map_err(|why| anyhow!(why))? else {
+    let Some(source) = JoinSource::parse(entry).map_err(|reason| anyhow!(reason))? else {
         return resolve_address(entry, default_port).await;
     };
-    let names = source.discover().await.map_err(|why| {
+    let names = source.discover().await.map_err(|reason| {
         metrics::counter!("tribune.join.discovery_failures").increment(1);
-        anyhow!(why)
+        anyhow!(reason)
     })?;
     let lookups = join_all(names.iter().map(|name| resolve_address(name, default_port))).await;
     let (found, failed): (Vec<_>, Vec<_>) = lookups.into_iter().partition(Result::is_ok);

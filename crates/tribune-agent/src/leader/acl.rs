@@ -198,7 +198,7 @@ impl AclDuties {
 
     /// Proposes a change and returns whether it was applied.
     async fn propose(&self, term: u64, change: AclChange) -> bool {
-        let what = match &change {
+        let description = match &change {
             AclChange::Put { .. } => "created a built-in ACL object",
             AclChange::Bootstrap { .. } => "created the configured initial management token",
             AclChange::Admit { .. } => "admitted this datacenter as the primary",
@@ -208,7 +208,7 @@ impl AclDuties {
         match self.replica.propose_as_leader(term, &Authority::unrestricted(), Command::Acl(Box::new(change))).await {
             Ok(CommandOutcome::Refused(refusal)) => warn!(?refusal, "ACL maintenance change was rejected"),
             Ok(_) => {
-                info!("{what}");
+                info!("{description}");
                 return true;
             }
             Err(error @ (Error::NoLeader(_) | Error::Deposed(_))) => {
@@ -348,13 +348,13 @@ mod tests {
         assert_eq!(authorizer.authorize(&other).await, Err(AuthorizeError::UnknownToken));
         let too_early = authorizer.authorize(&first).await;
         assert!(matches!(too_early, Err(AuthorizeError::Call(_))), "{too_early:?}");
-        let mut asked = std::pin::pin!(authorizer.authorize(&first));
-        let at_once = tokio::time::timeout(Duration::from_millis(100), &mut asked).await;
+        let mut authorization = std::pin::pin!(authorizer.authorize(&first));
+        let at_once = tokio::time::timeout(Duration::from_millis(100), &mut authorization).await;
         assert!(at_once.is_err(), "authorized before the token exists");
         let config = AclDutiesConfig { initial_management: Some(first.clone()), ..primary() };
         let stop = CancellationToken::new();
         tokio::spawn(AclDuties::new(replica.clone(), config).run(stop.clone()));
-        assert!(asked.await.is_ok());
+        assert!(authorization.await.is_ok());
         stop.cancel();
     }
 

@@ -186,8 +186,8 @@ impl ReplicationRun<'_> {
         let (_, digests) = self.own_digests(synced).await?;
         // Unless the local ACLs have diverged, a primary that has not changed need not compare anything.
         let known = synced.filter(|point| point.digests == digests).map_or(Index(0), |point| point.index);
-        let mut question = AclCopyRequest { known, first: 0, digests, wait_ms: 0 };
-        let mut update = self.fetch_from_primary(&question).await?;
+        let mut request = AclCopyRequest { known, first: 0, digests, wait_ms: 0 };
+        let mut update = self.fetch_from_primary(&request).await?;
         // Any change made while the remaining pages are fetched has a higher index.
         let index = update.index;
         loop {
@@ -196,9 +196,9 @@ impl ReplicationRun<'_> {
                 self.write_change(change).await?;
             }
             let Some(next) = update.next else { break };
-            question.known = Index(0);
-            question.first = next;
-            update = self.fetch_from_primary(&question).await?;
+            request.known = Index(0);
+            request.first = next;
+            update = self.fetch_from_primary(&request).await?;
         }
         if is_former_primary(self.replica.state().acl()) {
             self.propose(Command::Acl(Box::new(AclChange::HashGlobalSecrets))).await?;
@@ -208,10 +208,10 @@ impl ReplicationRun<'_> {
     }
 
     /// Returns a response of the primary if its origin is acceptable, after recording that origin.
-    async fn fetch_from_primary(&self, question: &AclCopyRequest) -> anyhow::Result<AclUpdate> {
+    async fn fetch_from_primary(&self, request: &AclCopyRequest) -> anyhow::Result<AclUpdate> {
         let AclReplicator { forwarder, token, status, .. } = self.replicator;
         let authority = token().map_or(Authority::Unrestricted, Authority::Bearer);
-        let response = forwarder.fetch_acl_update(&self.primary, question, &authority).await;
+        let response = forwarder.fetch_acl_update(&self.primary, request, &authority).await;
         status.update(|status| status.source_origin = response.as_ref().ok().map(|it| it.origin.clone()));
         let update = response.map_err(|error| self.explain_call_error(error))?;
         self.adopt_origin(&update.origin).await?;

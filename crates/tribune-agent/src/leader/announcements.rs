@@ -18,10 +18,10 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Logs leader changes until `stop`.
 pub(crate) async fn announce_leaders(replica: Replica, stop: CancellationToken) {
-    let mut news = LeaderChanges::new(Instant::now());
+    let mut changes = LeaderChanges::new(Instant::now());
     while stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
         let leader = replica.cluster().leader.map(|leader| leader.name.to_string());
-        match news.observe(leader, Instant::now()) {
+        match changes.observe(leader, Instant::now()) {
             Some(Announcement::Elected(payload)) => info!(payload, "New leader elected"),
             Some(Announcement::Missing(time)) => warn!(
                 seconds = time.as_secs(),
@@ -78,11 +78,11 @@ mod tests {
 
     #[test]
     fn election_is_announced_once_and_leader_loss_after_a_delay() {
-        let begun = Instant::now();
-        let mut news = LeaderChanges::new(begun);
+        let started = Instant::now();
+        let mut changes = LeaderChanges::new(started);
         let mut observe = |second, leader: &str| {
             let leader = Some(leader.to_owned()).filter(|name| !name.is_empty());
-            news.observe(leader, begun + Duration::from_secs(second))
+            changes.observe(leader, started + Duration::from_secs(second))
         };
         let elected = |name: &str| Some(Announcement::Elected(name.to_owned()));
         assert_eq!([observe(1, ""), observe(2, "a"), observe(3, "a")], [None, elected("a"), None]);

@@ -70,11 +70,11 @@ impl CertifiedServers {
                 .iter()
                 .any(|it| it.id == server.id && it.name == server.name.as_str() && it.status == MemberStatus::Alive)
         };
-        let living: Vec<&ServerInfo> = cluster.servers.iter().map(|it| &it.server).filter(is_alive).collect();
+        let alive: Vec<&ServerInfo> = cluster.servers.iter().map(|it| &it.server).filter(is_alive).collect();
         let is_trusted = |member: &&GossipMember| {
             let is_unproven =
                 membership::is_server(member) && unproven.contains(&(member.id.clone(), call_address(member)));
-            !is_unproven && !living.iter().any(|server| server.id == member.id && server.name.as_str() != member.name)
+            !is_unproven && !alive.iter().any(|server| server.id == member.id && server.name.as_str() != member.name)
         };
         members.iter().filter(is_trusted).cloned().collect()
     }
@@ -115,9 +115,9 @@ impl CertifiedServers {
             let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
             (confirms_identity(rpc_client, &to, &id).await, (id, address))
         });
-        let mut answers = stream::iter(calls).buffer_unordered(CALLS_MAX);
-        while let Some(answer) = answers.next().await {
-            match answer {
+        let mut responses = stream::iter(calls).buffer_unordered(CALLS_MAX);
+        while let Some(response) = responses.next().await {
+            match response {
                 (true, (id, address)) => {
                     self.certified.lock().insert(id, address);
                     self.newly_certified.notify_one();

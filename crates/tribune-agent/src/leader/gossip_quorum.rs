@@ -31,14 +31,14 @@ impl GossipQuorum {
         voters: impl Iterator<Item = &'a str>,
         now: Instant,
     ) -> UnknownNodes {
-        let lives = |id: &str| members.iter().any(|it| it.node.id == id && it.liveness == Liveness::Alive);
+        let is_alive = |id: &str| members.iter().any(|it| it.node.id == id && it.liveness == Liveness::Alive);
         let mut all = 0;
-        let mut living = 0;
+        let mut alive = 0;
         for voter in voters {
             all += 1;
-            living += usize::from(lives(voter));
+            alive += usize::from(is_alive(voter));
         }
-        self.majority_since = (living * 2 > all).then(|| self.majority_since.unwrap_or(now));
+        self.majority_since = (alive * 2 > all).then(|| self.majority_since.unwrap_or(now));
         match self.majority_since {
             Some(since) if now.duration_since(since) >= QUORUM_TIME_MIN => UnknownNodes::Remove,
             Some(since) if now.duration_since(since) >= REPLACEMENT_TIME_MIN => UnknownNodes::FailReplaced,
@@ -67,17 +67,17 @@ mod tests {
     fn node_removal_requires_a_minute_of_gossip_quorum() {
         let mut quorum = GossipQuorum::default();
         let start = Instant::now();
-        let mut look = |members: &[&str], seconds: u64| {
+        let mut observe = |members: &[&str], seconds: u64| {
             let members: Vec<Member> = members.iter().map(|id| member(id)).collect();
             quorum.unknown_node_policy(&members, ["a", "b", "c"].into_iter(), start + Duration::from_secs(seconds))
         };
-        assert_eq!(look(&["a", "agent"], 0), UnknownNodes::Keep);
-        assert_eq!(look(&["a", "agent"], 3600), UnknownNodes::Keep, "a leader that sees no other voter");
-        assert_eq!(look(&["a", "c"], 3601), UnknownNodes::Keep, "the others may follow");
-        assert_eq!(look(&["a", "b", "c"], 3660), UnknownNodes::FailReplaced);
-        assert_eq!(look(&["a", "b"], 3661), UnknownNodes::Remove);
-        assert_eq!(look(&["a"], 3662), UnknownNodes::Keep);
-        assert_eq!(look(&["a", "b"], 3663), UnknownNodes::Keep, "counted anew");
+        assert_eq!(observe(&["a", "agent"], 0), UnknownNodes::Keep);
+        assert_eq!(observe(&["a", "agent"], 3600), UnknownNodes::Keep, "a leader that sees no other voter");
+        assert_eq!(observe(&["a", "c"], 3601), UnknownNodes::Keep, "the others may follow");
+        assert_eq!(observe(&["a", "b", "c"], 3660), UnknownNodes::FailReplaced);
+        assert_eq!(observe(&["a", "b"], 3661), UnknownNodes::Remove);
+        assert_eq!(observe(&["a"], 3662), UnknownNodes::Keep);
+        assert_eq!(observe(&["a", "b"], 3663), UnknownNodes::Keep, "counted anew");
     }
 
     #[test]

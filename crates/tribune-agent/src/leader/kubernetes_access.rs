@@ -60,9 +60,9 @@ pub(super) fn due_changes(
     ];
     let rules = rules.into_iter().zip(FIRST_RULE_ID..).filter_map(|((account, bind_type, name), id)| {
         let id = AclId::from_bytes(id.to_be_bytes());
-        let wanted = account.as_ref().map(|account| binding_rule(id.clone(), account, bind_type, name));
-        match (wanted, acl.binding_rule(&id)) {
-            (wanted, stored) if wanted.as_ref() == stored => None,
+        let desired = account.as_ref().map(|account| binding_rule(id.clone(), account, bind_type, name));
+        match (desired, acl.binding_rule(&id)) {
+            (desired, stored) if desired.as_ref() == stored => None,
             (Some(rule), stored) => {
                 Some(AclChange::Put { object: AclObject::BindingRule(rule), is_new: stored.is_none() })
             }

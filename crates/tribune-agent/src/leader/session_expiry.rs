@@ -110,14 +110,14 @@ impl SessionLeases {
         }
         self.leases.lock().get_or_insert_default();
         self.leases_started.notify_waiters();
-        let mut answered = Instant::now();
+        let mut confirmed_at = Instant::now();
         loop {
             // Succeeds only while a quorum responds.
             let Ok(state) = self.replica.read(ReadConsistency::Default).await else {
                 sleep(RETRY_PAUSE).await;
                 continue;
             };
-            let silence = std::mem::replace(&mut answered, Instant::now()).elapsed();
+            let silence = std::mem::replace(&mut confirmed_at, Instant::now()).elapsed();
             let expired = self.update_leases(&state, silence);
             if expired.is_empty() {
                 self.wait_for_deadline(state.index()).await;
@@ -157,11 +157,11 @@ impl SessionLeases {
         let ExpiredLeases { sessions, lock_delays: delays } = expired;
         if !sessions.is_empty() {
             let count = sessions.len();
-            let begun = Instant::now();
+            let started = Instant::now();
             debug!(sessions = count, "session TTLs expired");
 
             self.propose_change(term, SessionChange::Expire { term, sessions }).await;
-            metrics::histogram!("session_ttl.invalidate").record_many(begun.elapsed().as_secs_f64() * 1e3, count);
+            metrics::histogram!("session_ttl.invalidate").record_many(started.elapsed().as_secs_f64() * 1e3, count);
         }
         if !delays.is_empty() {
             self.propose_change(term, SessionChange::EndDelays(delays)).await;
@@ -235,16 +235,16 @@ impl SessionLeases {
 
 #[async_trait]
 impl LeaderService for SessionLeases {
-    async fn handle(&self, question: Bytes) -> Result<Bytes, String> {
-        match SessionRenewal::decode_request(&question) {
+    async fn handle(&self, body: Bytes) -> Result<Bytes, String> {
+        match SessionRenewal::decode_request(&body) {
             Some(id) => {
-                let begun = Instant::now();
+                let started = Instant::now();
                 let renewal = self.renew_session(&id).await;
-                metrics::histogram!("session.renew").record(begun.elapsed().as_secs_f64() * 1e3);
+                metrics::histogram!("session.renew").record(started.elapsed().as_secs_f64() * 1e3);
                 renewal.map(|renewal| Bytes::from_static(renewal.as_str().as_bytes()))
             }
             None => {
-                let request = serde_json::from_slice(&question).or(Err("this server does not support the request"))?;
+                let request = serde_json::from_slice(&body).or(Err("this server does not support the request"))?;
                 serde_json::to_vec(&self.nodes.answer(&request)).map(Bytes::from).map_err(|error| error.to_string())
             }
         }
@@ -318,10 +318,10 @@ mod tests {
         }
     }
 
-    async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-        let begun = Instant::now();
+    async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+        let started = Instant::now();
         while !condition().await {
-            assert!(begun.elapsed() < TEST_TIMEOUT, "{what}");
+            assert!(started.elapsed() < TEST_TIMEOUT, "{description}");
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -333,13 +333,13 @@ mod tests {
         let id = datacenter.create(1, Some(TTL), Duration::ZERO).await;
         eventually("the leader keeps the leases", async || datacenter.renew(&id).await.is_ok()).await;
         let written = datacenter.replica.cluster().last_log;
-        let begun = Instant::now();
+        let started = Instant::now();
         // When the last renewal was sent: the server counts from a little later.
-        let mut renewed = begun;
-        while begun.elapsed() < TTL * 2 {
+        let mut renewed = started;
+        while started.elapsed() < TTL * 2 {
             renewed = Instant::now();
-            let answer = datacenter.renew(&id).await.unwrap();
-            assert_eq!(SessionRenewal::from_bytes(&answer), Some(SessionRenewal::Renewed));
+            let response = datacenter.renew(&id).await.unwrap();
+            assert_eq!(SessionRenewal::from_bytes(&response), Some(SessionRenewal::Renewed));
             sleep(Duration::from_millis(50)).await;
         }
         assert!(datacenter.session_exists(&id));
@@ -358,10 +358,10 @@ mod tests {
         let one = datacenter.create(1, None, delay).await;
         let two = datacenter.create(2, None, delay).await;
         assert!(datacenter.acquire(&one).await);
-        let begun = Instant::now();
+        let started = Instant::now();
         datacenter.propose(Command::Session(Box::new(SessionChange::Destroy(one)))).await;
         eventually("the key can be had again", async || datacenter.acquire(&two).await).await;
-        assert!(begun.elapsed() >= delay, "it could be had too early");
+        assert!(started.elapsed() >= delay, "it could be had too early");
         datacenter.end(task).await;
     }
 
@@ -384,8 +384,8 @@ mod tests {
             sleep(Duration::from_millis(100)).await;
             sessions.run(stop).await;
         });
-        let answer = datacenter.renew(&id).await.unwrap();
-        assert_eq!(SessionRenewal::from_bytes(&answer), Some(SessionRenewal::Renewed));
+        let response = datacenter.renew(&id).await.unwrap();
+        assert_eq!(SessionRenewal::from_bytes(&response), Some(SessionRenewal::Renewed));
         datacenter.end(task).await;
     }
 }

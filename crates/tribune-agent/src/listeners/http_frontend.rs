@@ -328,10 +328,10 @@ impl Backend {
             {
                 let method = request.method().clone();
                 let uri = request.uri().clone();
-                let begun = Instant::now();
+                let started = Instant::now();
                 let forward = async |request| uplink.handle(request).await.into_response();
                 let response = Box::pin(service.handle_by_forwarding(take(request), forward)).await;
-                metrics.record_response(&method, uri.path(), response.status(), begun.elapsed());
+                metrics.record_response(&method, uri.path(), response.status(), started.elapsed());
                 response
             }
             Self::Server(_, service, _) | Self::Client(_, service, _) => service.handle(request).await,

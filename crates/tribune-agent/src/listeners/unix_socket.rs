@@ -40,8 +40,8 @@ impl Drop for UnixSocketFile {
 /// permissions are set.
 pub(crate) fn listen(path: &Path, settings: &UnixSocketSettings) -> anyhow::Result<(UnixListener, UnixSocketFile)> {
     // Flatten the cause into one message, because the log shows only the outermost error.
-    open_socket(path, settings).map_err(|why| {
-        anyhow!("cannot listen on the Unix socket {} (keys addresses and unix_sockets): {why:#}", path.display())
+    open_socket(path, settings).map_err(|reason| {
+        anyhow!("cannot listen on the Unix socket {} (keys addresses and unix_sockets): {reason:#}", path.display())
     })
 }
 
@@ -120,8 +120,8 @@ mod tests {
             let error = listen(path, settings).err().unwrap().to_string();
             assert!(error.contains(expected), "{error}");
         };
-        let nobody = UnixSocketSettings { user: Some("no such user".into()), ..UnixSocketSettings::default() };
-        refuse(&path, &nobody, "no user \"no such user\"");
+        let unknown_user = UnixSocketSettings { user: Some("no such user".into()), ..UnixSocketSettings::default() };
+        refuse(&path, &unknown_user, "no user \"no such user\"");
         refuse(&dir.path().join("a/b.sock"), &UnixSocketSettings::default(), "its directory does not exist");
         fs::write(&path, "notes").unwrap();
         refuse(&path, &UnixSocketSettings::default(), "a file that is not a socket exists");

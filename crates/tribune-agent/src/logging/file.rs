@@ -65,7 +65,7 @@ impl LogFileSettings {
 
     /// Removes the oldest files beyond `files_max`; the one being written does not count.
     fn remove_old_files(&self) -> io::Result<()> {
-        let Some(kept) = self.files_max else { return Ok(()) };
+        let Some(files_max) = self.files_max else { return Ok(()) };
         let dir = self.path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let (stem, extension) = self.name_parts();
         let mut ours: Vec<(u128, PathBuf)> = Vec::new();
@@ -78,7 +78,7 @@ impl LogFileSettings {
             }
         }
         ours.sort_unstable();
-        let surplus = ours.len().saturating_sub(kept + 1);
+        let surplus = ours.len().saturating_sub(files_max + 1);
         ours.into_iter().take(surplus).try_for_each(|(_, path)| fs::remove_file(path))
     }
 }

@@ -29,9 +29,9 @@ pub(super) struct LogRecord {
 
 impl LogRecord {
     pub(super) fn from_event(event: &Event<'_>) -> Self {
-        let mut words = Self::default();
-        event.record(&mut words);
-        words
+        let mut record = Self::default();
+        event.record(&mut record);
+        record
     }
 
     /// Adds the number of similar lines that were suppressed before this one.
@@ -41,11 +41,11 @@ impl LogRecord {
         }
     }
 
-    fn add_field(&mut self, field: &Field, word: Value) {
-        match (field.name(), word) {
+    fn add_field(&mut self, field: &Field, field_value: Value) {
+        match (field.name(), field_value) {
             ("message", Value::String(text)) => self.message = text,
             ("message", value) => self.message = value.to_string(),
-            (name, word) => self.fields.push((name, word)),
+            (name, field_value) => self.fields.push((name, field_value)),
         }
     }
 
@@ -61,13 +61,13 @@ impl LogRecord {
         let level = format!("[{level}]");
         let mut line =
             format!("{} {level:<7} {}: {}", format_time(now), module_name(target), escape_control(&self.message));
-        for (at, (name, word)) in self.fields.iter().enumerate() {
+        for (at, (name, field_value)) in self.fields.iter().enumerate() {
             line.push_str(if at == 0 { ": " } else { " " });
-            let shown = match word {
+            let rendered = match field_value {
                 Value::String(text) => quoted_if_needed(text),
                 value => value.to_string(),
             };
-            let _ = write!(line, "{name}={shown}");
+            let _ = write!(line, "{name}={rendered}");
         }
         line.push('\n');
         line
@@ -79,8 +79,8 @@ impl LogRecord {
         object.insert("@message".into(), self.message.clone().into());
         object.insert("@module".into(), module_name(target).into());
         object.insert("@timestamp".into(), now.strftime("%Y-%m-%dT%H:%M:%S%.6f%:z").to_string().into());
-        for (name, word) in &self.fields {
-            object.insert((*name).into(), word.clone());
+        for (name, field_value) in &self.fields {
+            object.insert((*name).into(), field_value.clone());
         }
         format!("{}\n", Value::Object(object))
     }
@@ -179,10 +179,10 @@ mod tests {
             sample_record().format_line(LogFormat::Text, &noon(), Level::INFO, "tribune_dns::handler"),
             "2021-03-01T12:00:00.123Z [INFO]  agent.dns: member\\njoined: node=\"a b\" dc=dc1 count=3\n"
         );
-        let abroad: Zoned = "2021-03-01T12:00:00.123+02:00[+02:00]".parse().unwrap();
+        let with_offset: Zoned = "2021-03-01T12:00:00.123+02:00[+02:00]".parse().unwrap();
         assert!(
             sample_record()
-                .format_text(&abroad, Level::ERROR, "x")
+                .format_text(&with_offset, Level::ERROR, "x")
                 .starts_with("2021-03-01T12:00:00.123+0200 [ERROR] x: ")
         );
     }

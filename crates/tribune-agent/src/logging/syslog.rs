@@ -155,10 +155,10 @@ mod tests {
     fn first_reachable_syslog_socket_is_used() {
         let dir = tempfile::tempdir().unwrap();
         let missing = dir.path().join("a");
-        let there = dir.path().join("b");
+        let existing = dir.path().join("b");
         assert_eq!(connect(&[&missing]).unwrap_err().kind(), io::ErrorKind::NotFound);
-        let daemon = UnixDatagram::bind(&there).unwrap();
-        let socket = Some(connect(&[&missing, &there]).unwrap());
+        let daemon = UnixDatagram::bind(&existing).unwrap();
+        let socket = Some(connect(&[&missing, &existing]).unwrap());
         let facility = SyslogFacility::default();
         let mut sender = SyslogSender { facility, socket, retry_at: Instant::now(), lost: 2 };
         sender.write(Level::INFO, "hello\n");

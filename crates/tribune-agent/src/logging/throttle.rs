@@ -38,10 +38,10 @@ mod tests {
             callsite: &CALLSITE, kind: tracing::metadata::Kind::EVENT
         };
         let throttle = CallsiteThrottle::default();
-        let begun = Instant::now();
+        let started = Instant::now();
         let admit = |now| throttle.admit(CALLSITE.metadata().callsite(), now);
-        assert_eq!((0..5 * LINES_MAX).filter_map(|_| admit(begun)).count() as u32, LINES_MAX);
-        assert_eq!(admit(begun + INTERVAL), Some(4 * u64::from(LINES_MAX)));
-        assert_eq!(admit(begun + INTERVAL), Some(0));
+        assert_eq!((0..5 * LINES_MAX).filter_map(|_| admit(started)).count() as u32, LINES_MAX);
+        assert_eq!(admit(started + INTERVAL), Some(4 * u64::from(LINES_MAX)));
+        assert_eq!(admit(started + INTERVAL), Some(0));
     }
 }

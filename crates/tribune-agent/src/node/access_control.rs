@@ -149,17 +149,17 @@ impl RunningNode {
         let enabled = self.settings.load().acl.enabled;
         let own = u8::from(enabled).to_string();
         let mut changes = pool.changes();
-        let mut told = BTreeSet::new();
+        let mut reported = BTreeSet::new();
         loop {
             changes.mark_unchanged();
             let members = pool.members();
             let others = members.iter().filter(|member| membership::is_server(member));
             let differing = others.filter(|member| member.tags.get(ACCESS_CONTROL_TAG).is_some_and(|tag| *tag != own));
             let differing: BTreeSet<String> = differing.map(|member| member.name.clone()).collect();
-            for server in differing.difference(&told) {
+            for server in differing.difference(&reported) {
                 warn!(server, enabled, "another server has a different acl.enabled: set the same value on all agents");
             }
-            told = differing;
+            reported = differing;
             if changes.changed().await.is_err() {
                 return;
             }

@@ -74,7 +74,7 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
     stats.extend(nacos_section(node).into_iter().chain(xds_section(node)));
     let refusals = node.parts.security.refusals.current();
     if !refusals.is_empty() {
-        let reasons = refusals.into_iter().map(|(address, why)| (address.to_string(), why)).collect();
+        let reasons = refusals.into_iter().map(|(address, reason)| (address.to_string(), reason)).collect();
         stats.insert("refused_connections".to_owned(), reasons);
     }
     let named = [
@@ -95,9 +95,10 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
         RunningRole::Client(uplink) => {
             let members = node.parts.lan_pool.members();
             let known = members.iter().filter(|member| membership::is_server(member)).count();
-            let answered = uplink.last_contact().map_or("never".to_owned(), |heard| go_duration(heard.elapsed()));
+            let last_contact =
+                uplink.last_contact().map_or("never".to_owned(), |contact| go_duration(contact.elapsed()));
             let entries =
-                [("known_servers", known.to_string()), ("last_answer", answered), ("server", "false".to_owned())];
+                [("known_servers", known.to_string()), ("last_answer", last_contact), ("server", "false".to_owned())];
             stats.extend([named_section("consul", entries)]);
         }
     }
@@ -155,10 +156,11 @@ fn link_sections(federation: &Federation) -> Vec<(String, StatsSection)> {
 }
 
 /// Reports the expiry of the certificate presented to other nodes.
-fn certificate_section(ends: SystemTime) -> (String, StatsSection) {
-    let left = ends.duration_since(SystemTime::now()).unwrap_or_default();
-    let ends = ends.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let entries = [("expires_in_seconds", left.as_secs().to_string()), ("expires_unix", ends.as_secs().to_string())];
+fn certificate_section(expires_at: SystemTime) -> (String, StatsSection) {
+    let left = expires_at.duration_since(SystemTime::now()).unwrap_or_default();
+    let expires_at = expires_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let entries =
+        [("expires_in_seconds", left.as_secs().to_string()), ("expires_unix", expires_at.as_secs().to_string())];
     named_section("tls", entries)
 }
 

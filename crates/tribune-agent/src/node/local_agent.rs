@@ -70,7 +70,7 @@ fn needs_consul_import(settings: &Settings) -> bool {
 /// Imports the services and checks that were registered through Consul's API.
 async fn import_consul_registrations(settings: &Settings, agent: &LocalAgent) -> anyhow::Result<()> {
     let (Some(consul), Some(own)) = (&settings.consul_data_dir, &settings.data_dir) else { return Ok(()) };
-    let imported = tribune_takeover::read_registrations(consul).map_err(|why| anyhow!("data_dir: {why}"))?;
+    let imported = tribune_takeover::read_registrations(consul).map_err(|reason| anyhow!("data_dir: {reason}"))?;
     let services = imported.services.len();
     let checks = imported.checks.len();
     let in_mesh = imported.services.iter().filter(|(instance, _)| instance.mesh.is_some());

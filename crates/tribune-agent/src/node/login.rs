@@ -76,7 +76,7 @@ impl RunningNode {
     fn login_authorities(&self, login: &LoginSettings) -> Vec<Vec<u8>> {
         let settings = self.settings.load();
         let Some(files) = settings.tls.files.as_ref().filter(|_| login.address.is_some()) else { return Vec::new() };
-        let in_folder = files.ca_path.iter().flat_map(|dir| list_dir(dir).unwrap_or_default());
-        files.ca_file.iter().cloned().chain(in_folder).map(|path| std::fs::read(path).unwrap_or_default()).collect()
+        let in_dir = files.ca_path.iter().flat_map(|dir| list_dir(dir).unwrap_or_default());
+        files.ca_file.iter().cloned().chain(in_dir).map(|path| std::fs::read(path).unwrap_or_default()).collect()
     }
 }

@@ -61,8 +61,8 @@ impl RunningNode {
     }
 }
 
-pub(super) fn host_error(why: impl ToString) -> OperationError {
-    OperationError::Failed(why.to_string())
+pub(super) fn host_error(reason: impl ToString) -> OperationError {
+    OperationError::Failed(reason.to_string())
 }
 
 #[async_trait]
@@ -94,9 +94,9 @@ impl ServerOperations for RunningNode {
         let cluster = server.replica.cluster();
         let others = cluster.servers.iter().map(|it| &it.server).filter(|it| it.id != self.record.id.as_str());
         let deadline = Instant::now() + timeout;
-        let answers = others.map(async |other| {
+        let responses = others.map(async |other| {
             let member = members.iter().find(|member| member.id == other.id);
-            let answer = async {
+            let response = async {
                 if member.is_some_and(|member| member.status == MemberStatus::Failed) {
                     return Err(host_error("gossip lists the server as failed"));
                 }
@@ -104,11 +104,11 @@ impl ServerOperations for RunningNode {
                 let sent = server.rpc_client.send(&server.current_endpoint(other), request, deadline).await;
                 collect_response(sent.map_err(host_error)?).await
             };
-            let answer = tokio::time::timeout_at(deadline, answer).await;
-            let answer = answer.unwrap_or_else(|_| Err(host_error(format!("no response within {timeout:?}"))));
-            (member.map_or(&other.id, |member| &member.name).clone(), answer)
+            let response = tokio::time::timeout_at(deadline, response).await;
+            let response = response.unwrap_or_else(|_| Err(host_error(format!("no response within {timeout:?}"))));
+            (member.map_or(&other.id, |member| &member.name).clone(), response)
         });
-        join_all(answers).await
+        join_all(responses).await
     }
 
     fn list_servers(&self, caller: &Authority) -> ServersBody {
@@ -142,9 +142,9 @@ impl ServerOperations for RunningNode {
     ) -> Result<Response<Bytes>, OperationError> {
         let federation = self.federation().ok_or_else(|| host_error(NO_PATH_TO_DATACENTER))?;
         let request = build_request(call)?.map(Full::new);
-        let asking = async { collect_response(federation.forwarder.handle(datacenter, request).await).await };
-        let answered = tokio::time::timeout(FORWARD_TIMEOUT, asking).await;
-        answered.map_err(|_| host_error("the remote datacenter did not respond in time"))?
+        let forwarding = async { collect_response(federation.forwarder.handle(datacenter, request).await).await };
+        let result = tokio::time::timeout(FORWARD_TIMEOUT, forwarding).await;
+        result.map_err(|_| host_error("the remote datacenter did not respond in time"))?
     }
 
     fn remote_catalogs(&self) -> Option<Arc<dyn RemoteCatalogs>> {
@@ -234,8 +234,8 @@ impl ServerOperations for RunningNode {
                 Ok(vec![KeyringPool { wan: true, ..lan.clone() }, lan])
             }
             (Err(KeyringError::NotEncrypted), _) => {
-                let why = "Keyring is empty (encryption not enabled)".to_owned();
-                let messages = BTreeMap::from([(self.record.name.to_string(), why)]);
+                let reason = "Keyring is empty (encryption not enabled)".to_owned();
+                let messages = BTreeMap::from([(self.record.name.to_string(), reason)]);
                 Err(keyring_failure(&datacenter, "1/1 nodes reported failure", &messages))
             }
             (Err(error), _) => Err(keyring_failure(&datacenter, &error.to_string(), error.messages())),
@@ -276,10 +276,10 @@ fn build_request(call: ForwardedCall) -> Result<Request<Bytes>, OperationError> 
 async fn collect_response(response: Response<RemoteBody>) -> Result<Response<Bytes>, OperationError> {
     let (head, body) = response.into_parts();
     let body = collect_body(body, RESPONSE_BYTES_MAX, FORWARD_TIMEOUT).await.map_err(host_error)?;
-    let mut answer = Response::new(body);
-    *answer.status_mut() = head.status;
-    *answer.headers_mut() = head.headers;
-    Ok(answer)
+    let mut reply = Response::new(body);
+    *reply.status_mut() = head.status;
+    *reply.headers_mut() = head.headers;
+    Ok(reply)
 }
 
 async fn apply_keyring_command(pool: &GossipPool, operation: &KeyringCommand) -> Result<KeyringReport, KeyringError> {
@@ -294,7 +294,7 @@ async fn apply_keyring_command(pool: &GossipPool, operation: &KeyringCommand) ->
 /// Formats a keyring error and the per-member errors in Consul's multi-error format.
 fn keyring_failure(datacenter: &str, error: &str, messages: &BTreeMap<String, String>) -> OperationError {
     let all = [format!("{datacenter} (LAN) error: {error}")].into_iter();
-    let all = all.chain(messages.iter().map(|(node, why)| format!("{node}: {why}")));
+    let all = all.chain(messages.iter().map(|(node, reason)| format!("{node}: {reason}")));
     let count = if messages.is_empty() { "1 error".to_owned() } else { format!("{} errors", messages.len() + 1) };
     host_error(format!("{count} occurred:\n{}\n", all.map(|line| format!("\t* {line}\n")).collect::<String>()))
 }

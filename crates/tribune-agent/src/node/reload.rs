@@ -80,8 +80,8 @@ impl RunningNode {
 
     /// Advertises the expiry of the current certificate to the other members.
     async fn announce_certificate_end(&self) {
-        if let Some((name, ends)) = self.parts.security.certificate_end_tag()
-            && let Err(error) = self.parts.lan_pool.set_tag(&name, Some(ends)).await
+        if let Some((name, expires_at)) = self.parts.security.certificate_end_tag()
+            && let Err(error) = self.parts.lan_pool.set_tag(&name, Some(expires_at)).await
         {
             warn!(%error, "failed to advertise the new certificate's expiry");
         }

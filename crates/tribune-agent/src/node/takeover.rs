@@ -116,7 +116,7 @@ fn create_clients(api: &ConsulApiSettings) -> anyhow::Result<Vec<ConsulApi>> {
     let create = |url: &http::Uri| {
         // Plain HTTP must work on a host without a trust store.
         let tls = ClientTls { skip_verify: url.scheme_str() == Some("http"), ..tls.clone() };
-        ConsulApi::new(&ConsulEndpoint { url: url.clone(), tls }).map_err(|why| anyhow!(why))
+        ConsulApi::new(&ConsulEndpoint { url: url.clone(), tls }).map_err(|reason| anyhow!(reason))
     };
     api.urls.iter().map(create).collect()
 }

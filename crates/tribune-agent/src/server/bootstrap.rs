@@ -145,7 +145,7 @@ impl Bootstrapper {
     }
 
     async fn try_bootstrap(&self, servers: &[ServerInfo]) {
-        let begun = Instant::now();
+        let started = Instant::now();
         let request = BootstrapVoteRequest { bootstrapper: self.own_info.id.clone() };
         for server in servers {
             let vote = if server.id == self.own_info.id {
@@ -167,7 +167,7 @@ impl Bootstrapper {
                 }
             }
         }
-        if begun.elapsed() > VOTE_BINDING_TIME / 2 {
+        if started.elapsed() > VOTE_BINDING_TIME / 2 {
             return warn!("bootstrap vote took too long; retrying");
         }
         match self.replica.admin().bootstrap(servers, rand::random()).await {
@@ -189,14 +189,14 @@ mod tests {
     #[tokio::test]
     async fn bootstrap_vote_is_granted_to_one_server_at_a_time() {
         let voter = BootstrapVoter::default();
-        let begun = Instant::now();
-        assert_eq!(voter.grant_vote("a", begun), BootstrapVote::Granted);
-        assert_eq!(voter.grant_vote("b", begun), BootstrapVote::GrantedToOther { bootstrapper: "a".to_owned() });
-        assert_eq!(voter.grant_vote("a", begun + VOTE_BINDING_TIME / 2), BootstrapVote::Granted);
+        let started = Instant::now();
+        assert_eq!(voter.grant_vote("a", started), BootstrapVote::Granted);
+        assert_eq!(voter.grant_vote("b", started), BootstrapVote::GrantedToOther { bootstrapper: "a".to_owned() });
+        assert_eq!(voter.grant_vote("a", started + VOTE_BINDING_TIME / 2), BootstrapVote::Granted);
         assert_eq!(
-            voter.grant_vote("b", begun + VOTE_BINDING_TIME),
+            voter.grant_vote("b", started + VOTE_BINDING_TIME),
             BootstrapVote::GrantedToOther { bootstrapper: "a".to_owned() }
         );
-        assert_eq!(voter.grant_vote("b", begun + VOTE_BINDING_TIME * 2), BootstrapVote::Granted);
+        assert_eq!(voter.grant_vote("b", started + VOTE_BINDING_TIME * 2), BootstrapVote::Granted);
     }
 }

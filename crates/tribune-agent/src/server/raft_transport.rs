@@ -37,7 +37,7 @@ impl RaftTransport for HttpRaftTransport {
         let address = self.server_addresses.next_address(server);
         let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
         let path = format!("/raft/{}", method.as_str());
-        let answered = match method {
+        let result = match method {
             // Only one of each is in flight at a time, and writes and reads wait for them.
             RaftMethod::AppendEntries => self.log_client.post_sequential(&to, &path, body, deadline).await,
             RaftMethod::ReadIndex | RaftMethod::CurrentVote => {
@@ -54,7 +54,7 @@ impl RaftTransport for HttpRaftTransport {
                 self.request_client.post(&to, &path, body, deadline).await
             }
         };
-        self.server_addresses.record_call(server, address, answered.is_ok());
-        answered
+        self.server_addresses.record_call(server, address, result.is_ok());
+        result
     }
 }

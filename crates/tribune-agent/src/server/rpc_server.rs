@@ -171,7 +171,7 @@ impl RpcServer {
             return Err((StatusCode::FORBIDDEN, "this call requires TLS; set a certificate on all servers".to_owned()));
         }
         let sealed = read_body(request, KEYRING_REQUEST_BYTES_MAX, BODY_TIMEOUT).await?;
-        self.pool.handle_sealed_keyring_request(&sealed).map_err(|why| (StatusCode::FORBIDDEN, why))
+        self.pool.handle_sealed_keyring_request(&sealed).map_err(|reason| (StatusCode::FORBIDDEN, reason))
     }
 
     fn issuer(&self) -> Result<&CertificateIssuer, RpcRefusal> {
@@ -230,8 +230,8 @@ async fn call_raft(
         return Err((StatusCode::NOT_FOUND, format!("this version does not support /raft/{method}")));
     };
     let body = read_body(request, BODY_BYTES_MAX, BODY_TIMEOUT).await?;
-    let answer = server.replica.serve(method, body).await;
-    answer.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+    let response = server.replica.serve(method, body).await;
+    response.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
 async fn get_identity(State(server): State<Arc<RpcServer>>) -> Result<Vec<u8>, RpcRefusal> {
@@ -266,12 +266,12 @@ async fn handle_on_request_runtime(
     request: Request,
 ) -> Result<Response, RpcRefusal> {
     let request_runtime = server.request_runtime.clone();
-    let answer = async move {
+    let reply = async move {
         let mut response = server.handle_request(request).await?;
         server.rpc_service.add_leader_hint(&mut response);
         Ok(response)
     };
-    run_on(&request_runtime, answer).await
+    run_on(&request_runtime, reply).await
 }
 
 /// Reads a request body, subject to a size limit and a timeout.

@@ -57,13 +57,15 @@ pub fn render_json(metrics: &MetricsRegistry, settings: &TelemetrySettings) -> B
     let last = metrics.last.load();
     let end = last.as_ref().as_ref().map_or_else(SystemTime::now, |closed| closed.end);
     let mut body = Body { timestamp: format_interval_start(end), ..Body::default() };
-    for shown in visible_series(metrics, settings) {
-        match shown.kind {
-            MetricKind::Gauge => {
-                body.gauges.push(GaugeValue { name: shown.name, value: shown.summary.total, labels: shown.labels })
-            }
-            MetricKind::Counter if shown.summary.count > 0 => body.counters.push(to_sample(shown)),
-            MetricKind::Sample if shown.summary.count > 0 => body.samples.push(to_sample(shown)),
+    for visible in visible_series(metrics, settings) {
+        match visible.kind {
+            MetricKind::Gauge => body.gauges.push(GaugeValue {
+                name: visible.name,
+                value: visible.summary.total,
+                labels: visible.labels,
+            }),
+            MetricKind::Counter if visible.summary.count > 0 => body.counters.push(to_sample(visible)),
+            MetricKind::Sample if visible.summary.count > 0 => body.samples.push(to_sample(visible)),
             MetricKind::Counter | MetricKind::Sample => {}
         }
     }
@@ -85,10 +87,10 @@ pub fn render_prometheus(metrics: &MetricsRegistry, settings: &TelemetrySettings
     };
     let mut text = String::new();
     let mut last_name = String::new();
-    for shown in select_series(metrics, settings, summary).iter().filter(|shown| shown.summary.idle <= idle_max) {
-        let name = prometheus_name(&shown.name);
+    for visible in select_series(metrics, settings, summary).iter().filter(|visible| visible.summary.idle <= idle_max) {
+        let name = prometheus_name(&visible.name);
         if name != last_name {
-            let kind = match shown.kind {
+            let kind = match visible.kind {
                 MetricKind::Counter => "counter",
                 MetricKind::Gauge => "gauge",
                 MetricKind::Sample => "summary",
@@ -96,37 +98,37 @@ pub fn render_prometheus(metrics: &MetricsRegistry, settings: &TelemetrySettings
             let _ = writeln!(text, "# HELP {name} {name}\n# TYPE {name} {kind}");
             last_name.clone_from(&name);
         }
-        write_series(&mut text, &name, shown);
+        write_series(&mut text, &name, visible);
     }
     render_process_metrics(&mut text);
     Some(text)
 }
 
-fn write_series(text: &mut String, name: &str, shown: &VisibleSeries) {
-    let labels = label_text(&shown.labels);
-    let total = prometheus_number(shown.summary.total);
-    if shown.kind != MetricKind::Sample {
+fn write_series(text: &mut String, name: &str, visible: &VisibleSeries) {
+    let labels = label_text(&visible.labels);
+    let total = prometheus_number(visible.summary.total);
+    if visible.kind != MetricKind::Sample {
         let _ = writeln!(text, "{name}{labels} {total}");
         return;
     }
-    let mut with_quantile = shown.labels.clone();
+    let mut with_quantile = visible.labels.clone();
     for (label, fraction) in QUANTILES {
         with_quantile.insert("quantile".to_owned(), label.to_owned());
-        let value = prometheus_number(quantile(&shown.summary.values, fraction));
+        let value = prometheus_number(quantile(&visible.summary.values, fraction));
         let _ = writeln!(text, "{name}{} {value}", label_text(&with_quantile));
     }
-    let _ = writeln!(text, "{name}_sum{labels} {total}\n{name}_count{labels} {}", shown.summary.total_count);
+    let _ = writeln!(text, "{name}_sum{labels} {total}\n{name}_count{labels} {}", visible.summary.total_count);
 }
 
 /// Renders the last interval in the human-readable format that SIGUSR1 prints.
 pub fn render_text(metrics: &MetricsRegistry, settings: &TelemetrySettings) -> String {
     let last = metrics.last.load();
     let time = format_interval_start(last.as_ref().as_ref().map_or_else(SystemTime::now, |closed| closed.end));
-    let mut shown = visible_series(metrics, settings);
-    shown.retain(|series| series.kind == MetricKind::Gauge || series.summary.count > 0);
-    shown.sort_by_key(|series| series.kind);
+    let mut visible = visible_series(metrics, settings);
+    visible.retain(|series| series.kind == MetricKind::Gauge || series.summary.count > 0);
+    visible.sort_by_key(|series| series.kind);
     let mut text = String::new();
-    for series in shown {
+    for series in visible {
         let name = series.flat_name();
         let it = &series.summary;
         let _ = match series.kind {
@@ -165,7 +167,7 @@ fn select_series(
     settings: &TelemetrySettings,
     summary: impl Fn(&Key, &MetricSeries) -> Option<SeriesSummary>,
 ) -> Vec<VisibleSeries> {
-    let mut shown = Vec::new();
+    let mut visible = Vec::new();
     for (key, series) in metrics.series.load().iter() {
         // A series is registered before its first write.
         let Some(summary) = summary(key, series).filter(|summary| summary.total_count > 0) else { continue };
@@ -175,12 +177,12 @@ fn select_series(
         }
         let name = full_name(key.name(), series.kind(), settings);
         let series = VisibleSeries { name, labels, kind: series.kind(), summary };
-        shown.extend(series.under_older_name().filter(|_| settings.has_older_names));
-        shown.push(series);
+        visible.extend(series.under_older_name().filter(|_| settings.has_older_names));
+        visible.push(series);
     }
-    shown.retain(|series| passes_filter(&series.name, settings));
-    shown.sort_by(|a, b| (&a.name, &a.labels).cmp(&(&b.name, &b.labels)));
-    shown
+    visible.retain(|series| passes_filter(&series.name, settings));
+    visible.sort_by(|a, b| (&a.name, &a.labels).cmp(&(&b.name, &b.labels)));
+    visible
 }
 
 /// Gauges carry the host's name, as Consul's do, unless that is turned off.
@@ -198,10 +200,10 @@ fn passes_filter(name: &str, settings: &TelemetrySettings) -> bool {
     fitting.max_by_key(|(prefix, _)| prefix.len()).map_or(settings.filter_default, |(_, shows)| *shows)
 }
 
-fn to_sample(shown: VisibleSeries) -> SampledValue {
-    let summary = shown.summary;
+fn to_sample(visible: VisibleSeries) -> SampledValue {
+    let summary = visible.summary;
     SampledValue {
-        name: shown.name,
+        name: visible.name,
         count: summary.count,
         rate: summary.sum / INTERVAL.as_secs_f64(),
         sum: summary.sum,
@@ -209,14 +211,14 @@ fn to_sample(shown: VisibleSeries) -> SampledValue {
         max: summary.max,
         mean: summary.mean(),
         stddev: summary.stddev(),
-        labels: shown.labels,
+        labels: visible.labels,
     }
 }
 
 fn format_interval_start(time: SystemTime) -> String {
     let seconds = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-    let begun = seconds - seconds % INTERVAL.as_secs();
-    let time = Timestamp::from_second(i64::try_from(begun).unwrap_or(0)).unwrap_or_default();
+    let started = seconds - seconds % INTERVAL.as_secs();
+    let time = Timestamp::from_second(i64::try_from(started).unwrap_or(0)).unwrap_or_default();
     time.strftime("%Y-%m-%d %H:%M:%S +0000 UTC").to_string()
 }
 
@@ -304,8 +306,8 @@ mod tests {
             let line = text
                 .lines()
                 .find_map(|line| line.strip_prefix(&format!("consul_api_http{{{labels},quantile=\"{quantile}\"}} ")));
-            let shown: f64 = line.unwrap().parse().unwrap();
-            assert!((shown - value).abs() < value / 30.0, "{quantile}: {shown}");
+            let visible: f64 = line.unwrap().parse().unwrap();
+            assert!((visible - value).abs() < value / 30.0, "{quantile}: {visible}");
         }
         assert!(text.contains(&format!("consul_api_http_sum{{{labels}}} 6\n")), "{text}");
         assert!(text.contains(&format!("consul_api_http_count{{{labels}}} 3\n")), "{text}");

@@ -114,8 +114,8 @@ impl SinkProtocol {
     fn render(&self, metrics: &MetricsRegistry, settings: &TelemetrySettings) -> Vec<String> {
         let has_tags = matches!(self, Self::Dogstatsd(_));
         let host_name = settings.host_name.clone().filter(|_| !has_tags);
-        let shown = visible_series(metrics, &TelemetrySettings { host_name, ..settings.clone() });
-        shown.iter().flat_map(|series| self.render_series(series)).collect()
+        let visible = visible_series(metrics, &TelemetrySettings { host_name, ..settings.clone() });
+        visible.iter().flat_map(|series| self.render_series(series)).collect()
     }
 
     fn render_series(&self, series: &VisibleSeries) -> Vec<String> {

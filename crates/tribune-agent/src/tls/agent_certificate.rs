@@ -77,13 +77,13 @@ impl CertificateRenewal {
     }
 
     async fn keep_rpc_certificate(&self) {
-        let mut kept_min = Duration::ZERO;
+        let mut renewal_delay = Duration::ZERO;
         loop {
             self.retry_until_issued("servers", || self.renew()).await;
             self.refusals.forget_refused_certificate();
             let since = Instant::now();
-            self.wait_until_due(kept_min).await;
-            kept_min = next_renewal_delay(kept_min, since.elapsed());
+            self.wait_until_due(renewal_delay).await;
+            renewal_delay = next_renewal_delay(renewal_delay, since.elapsed());
         }
     }
 
@@ -106,10 +106,10 @@ impl CertificateRenewal {
         let mut token_changes = self.tokens.subscribe();
         while let Err(error) = renew().await {
             // Log each distinct error only once in a row.
-            let why = format!("{error:#}");
-            if why != reported && backoff.delay() >= REPORTED_FROM {
-                warn!(purpose, %why, "failed to obtain an auto_encrypt certificate; retrying");
-                reported = why;
+            let reason = format!("{error:#}");
+            if reason != reported && backoff.delay() >= REPORTED_FROM {
+                warn!(purpose, why = %reason, "failed to obtain an auto_encrypt certificate; retrying");
+                reported = reason;
             }
             let _elapsed = timeout(backoff.next_delay(), token_changes.changed()).await;
         }
@@ -166,7 +166,7 @@ impl CertificateRenewal {
 
     /// Waits until half of the certificate's lifetime has passed, all servers reject it, or the server certificate that
     /// issued it has been replaced. The last precedes the removal of an old CA, so that no request fails afterward.
-    async fn wait_until_due(&self, kept_min: Duration) {
+    async fn wait_until_due(&self, renewal_delay: Duration) {
         let schedule = RenewalSchedule::new(self.credentials.expiry(), SystemTime::now());
         let issuer_end = self.credentials.issuer_expiry().and_then(|end| end.duration_since(UNIX_EPOCH).ok());
         let issuer_end = issuer_end.map(|end| end.as_secs().to_string());
@@ -178,7 +178,7 @@ impl CertificateRenewal {
             }
             let is_outdated = replaced_due.is_some_and(|due| Instant::now() >= due)
                 || refuse_all(&self.servers(), |server| self.refusals.is_refused_by(server));
-            if is_outdated && schedule.since.elapsed() >= kept_min {
+            if is_outdated && schedule.since.elapsed() >= renewal_delay {
                 return;
             }
             sleep(DUE_CHECK_INTERVAL).await;
@@ -190,8 +190,8 @@ impl CertificateRenewal {
     fn is_issuer_replaced(&self, issuer_end: &str) -> bool {
         let members = self.pool.members();
         let servers = members.iter().filter(|it| membership::is_server(it) && it.status != MemberStatus::Left);
-        let mut ends = servers.map(|server| server.tags.get(membership::CERTIFICATE_END_TAG)).peekable();
-        ends.peek().is_some() && ends.all(|end| end.is_some_and(|end| end != issuer_end))
+        let mut expires_at = servers.map(|server| server.tags.get(membership::CERTIFICATE_END_TAG)).peekable();
+        expires_at.peek().is_some() && expires_at.all(|end| end.is_some_and(|end| end != issuer_end))
     }
 }
 
@@ -220,11 +220,11 @@ impl RenewalSchedule {
 }
 
 /// Returns the minimum time to keep the next certificate, given the previous minimum and how long that one was in use.
-fn next_renewal_delay(kept_min: Duration, lasted: Duration) -> Duration {
-    if lasted > 2 * RENEWAL_DELAY_MAX {
+fn next_renewal_delay(renewal_delay: Duration, lifetime: Duration) -> Duration {
+    if lifetime > 2 * RENEWAL_DELAY_MAX {
         Duration::ZERO
     } else {
-        Backoff::new(RENEWAL_DELAY_MIN, RENEWAL_DELAY_MAX).delay_after(kept_min)
+        Backoff::new(RENEWAL_DELAY_MIN, RENEWAL_DELAY_MAX).delay_after(renewal_delay)
     }
 }
 
@@ -241,12 +241,12 @@ mod tests {
 
     #[test]
     fn renewal_after_rejection_is_immediate_then_backs_off() {
-        let mut kept = vec![Duration::ZERO];
+        let mut delays = vec![Duration::ZERO];
         for _ in 0..8 {
-            let last = kept[kept.len() - 1];
-            kept.push(next_renewal_delay(last, last));
+            let last = delays[delays.len() - 1];
+            delays.push(next_renewal_delay(last, last));
         }
-        assert_eq!(kept.iter().map(Duration::as_secs).collect::<Vec<_>>(), [0, 1, 2, 4, 8, 16, 20, 20, 20]);
+        assert_eq!(delays.iter().map(Duration::as_secs).collect::<Vec<_>>(), [0, 1, 2, 4, 8, 16, 20, 20, 20]);
         assert_eq!(next_renewal_delay(RENEWAL_DELAY_MAX, Duration::from_secs(3600)), Duration::ZERO);
     }
 

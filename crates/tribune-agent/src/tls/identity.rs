@@ -16,11 +16,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns whether the server with `id` responds at `to`.
 pub(crate) async fn confirms_identity(rpc_client: &NodeClient, to: &NodeEndpoint, id: &str) -> bool {
-    let question = Request::post(IDENTITY_PATH).body(Bytes::new()).unwrap_or_default();
-    match rpc_client.send(to, question, Instant::now() + RESPONSE_TIMEOUT).await {
+    let request = Request::post(IDENTITY_PATH).body(Bytes::new()).unwrap_or_default();
+    match rpc_client.send(to, request, Instant::now() + RESPONSE_TIMEOUT).await {
         Ok(response) if response.status() == StatusCode::OK => {
-            let answer = collect_body(response.into_body(), NAME_BYTES_MAX, RESPONSE_TIMEOUT).await;
-            answer.is_ok_and(|answer| rmp_serde::from_slice(&answer).is_ok_and(|there: String| there == id))
+            let reply = collect_body(response.into_body(), NAME_BYTES_MAX, RESPONSE_TIMEOUT).await;
+            reply.is_ok_and(|reply| rmp_serde::from_slice(&reply).is_ok_and(|reported_id: String| reported_id == id))
         }
         _ => false,
     }

@@ -76,9 +76,9 @@ impl NodeSecurity {
         }
         let credentials = [&self.rpc, &self.https];
         let configured = credentials.into_iter().flatten().flat_map(TlsCredentials::authorities).collect();
-        let shown = credentials.into_iter().flatten().find_map(TlsCredentials::own_certificate);
+        let presented = credentials.into_iter().flatten().find_map(TlsCredentials::own_certificate);
         let certificate = settings.shows_certificate_to_checks.then(|| ProbeCertificate {
-            certificate: shown,
+            certificate: presented,
             agent_name: settings.server_name.clone().unwrap_or_else(|| self.node_name.clone()),
         });
         self.probe_credentials.replace(TrustedAuthorities { of_host: of_host.certs, configured }, certificate);
@@ -248,8 +248,8 @@ impl NodeSecurity {
 
     /// Returns the certificate's expiry as a gossip tag.
     pub(crate) fn certificate_end_tag(&self) -> Option<(String, String)> {
-        let ends = self.certificate_expiry()?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
-        Some((CERTIFICATE_END_TAG.to_owned(), ends.as_secs().to_string()))
+        let expires_at = self.certificate_expiry()?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+        Some((CERTIFICATE_END_TAG.to_owned(), expires_at.as_secs().to_string()))
     }
 }
 

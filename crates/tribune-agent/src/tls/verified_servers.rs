@@ -106,11 +106,11 @@ impl VerifiedServers {
             changes.borrow_and_update();
             let members = pool.members();
             called.retain(|_, at| at.elapsed() < RETRY_PAUSE);
-            let mut doubtful = self.servers_to_verify(&members, &former);
-            let is_settled = doubtful.is_empty();
-            doubtful.retain(|address, _| !called.contains_key(address));
-            called.extend(doubtful.keys().map(|address| (*address, Instant::now())));
-            self.verify(doubtful, security, datacenter).await;
+            let mut candidates = self.servers_to_verify(&members, &former);
+            let is_settled = candidates.is_empty();
+            candidates.retain(|address, _| !called.contains_key(address));
+            called.extend(candidates.keys().map(|address| (*address, Instant::now())));
+            self.verify(candidates, security, datacenter).await;
             self.follow_gossip(&members);
             self.write_file(&mut saved).await;
             if let Ok(Err(_)) = timeout(if is_settled { Duration::MAX } else { RETRY_PAUSE }, changes.changed()).await {
@@ -142,8 +142,9 @@ impl VerifiedServers {
                 && membership::is_server(member)
                 && membership::rpc_address(member).is_some_and(|at| !verified.get(&at).is_some_and(is_verified))
         });
-        let doubtful = former.iter().filter(is_displaced).chain(known().filter(|it| !is_listed(it))).chain(unverified);
-        doubtful.filter_map(|server| Some((membership::rpc_address(server)?, server.clone()))).collect()
+        let candidates =
+            former.iter().filter(is_displaced).chain(known().filter(|it| !is_listed(it))).chain(unverified);
+        candidates.filter_map(|server| Some((membership::rpc_address(server)?, server.clone()))).collect()
     }
 
     async fn verify(&self, servers: BTreeMap<SocketAddr, GossipMember>, security: &NodeSecurity, dc: &DatacenterName) {
@@ -157,8 +158,8 @@ impl VerifiedServers {
                 confirms_identity(client, &NodeEndpoint { address, datacenter: dc.clone() }, &member.id).await;
             (address, member, responds)
         });
-        let mut answers = stream::iter(calls).buffer_unordered(CALLS_MAX);
-        while let Some((address, member, responds)) = answers.next().await {
+        let mut responses = stream::iter(calls).buffer_unordered(CALLS_MAX);
+        while let Some((address, member, responds)) = responses.next().await {
             self.record_call(address, member, responds);
         }
     }

@@ -39,12 +39,12 @@ impl ConfiguredWatches {
     /// Runs the watches until `stop`, which also aborts running handlers. `trust` verifies the certificates of HTTP
     /// handlers.
     pub(crate) async fn run(&self, agent: InProcessAgent, trust: ProbeCredentials, stop: CancellationToken) {
-        let mut wanted = self.0.subscribe();
+        let mut desired = self.0.subscribe();
         let mut running = Vec::<(WatchDefinition, DropGuard)>::new();
         let mut tasks = JoinSet::new();
         loop {
             let mut before = std::mem::take(&mut running);
-            let definitions = wanted.borrow_and_update().clone();
+            let definitions = desired.borrow_and_update().clone();
             for definition in definitions {
                 let known = before.iter().position(|(known, _)| *known == definition);
                 if let Some(at) = known {
@@ -53,7 +53,7 @@ impl ConfiguredWatches {
                 }
                 let stop = CancellationToken::new();
                 let watch = definition.clone();
-                tasks.spawn(follow_changes(watch, agent.clone(), trust.clone(), wanted.clone(), stop.clone()));
+                tasks.spawn(follow_changes(watch, agent.clone(), trust.clone(), desired.clone(), stop.clone()));
                 running.push((definition, stop.drop_guard()));
             }
             // The remaining watches were removed. Dropping them stops them once their handlers finish.
@@ -61,7 +61,7 @@ impl ConfiguredWatches {
             tokio::select! {
                 () = stop.cancelled() => break,
                 // The channel cannot close while `self` holds the sender.
-                _ = wanted.changed() => {}
+                _ = desired.changed() => {}
                 Some(Err(broken)) = tasks.join_next() => error!(%broken, "watch task failed; restart the agent to run it again"),
             }
         }
@@ -74,7 +74,7 @@ async fn follow_changes(
     watch: WatchDefinition,
     agent: InProcessAgent,
     trust: ProbeCredentials,
-    wanted: watch::Receiver<Vec<WatchDefinition>>,
+    desired: watch::Receiver<Vec<WatchDefinition>>,
     stop: CancellationToken,
 ) {
     let (client, query) = match (watch.build_client(agent), watch.build_query()) {
@@ -88,8 +88,8 @@ async fn follow_changes(
     while let Some(Some(change)) = stop.run_until_cancelled(changes.next()).await {
         match change {
             // `stop` is canceled only shortly after the configuration changes.
-            Ok(_) if !wanted.borrow().contains(&watch) => return,
-            Ok(answer) => run_handler(&watch, &trust, &mut format, answer).await,
+            Ok(_) if !desired.borrow().contains(&watch) => return,
+            Ok(response) => run_handler(&watch, &trust, &mut format, response).await,
             Err(error) if outage.is_new(Instant::now()) => {
                 warn!(watch_type = watch.subject.kind, %error, "Watch errored: retrying with backoff");
             }
@@ -106,9 +106,9 @@ impl Outage {
     /// Records a failure and returns whether to log a warning.
     fn is_new(&mut self, now: Instant) -> bool {
         let same = self.0.filter(|(_, last)| now - *last < OUTAGE_GAP);
-        let begun = same.map_or(now, |(begun, _)| begun);
-        self.0 = Some((begun, now));
-        now - begun >= OUTAGE_TOLERATED
+        let started = same.map_or(now, |(started, _)| started);
+        self.0 = Some((started, now));
+        now - started >= OUTAGE_TOLERATED
     }
 }
 
@@ -116,11 +116,11 @@ async fn run_handler(
     watch: &WatchDefinition,
     trust: &ProbeCredentials,
     format: &mut WatchFormat,
-    answer: ApiQueryResponse<Box<RawValue>>,
+    response: ApiQueryResponse<Box<RawValue>>,
 ) {
     let watch_handler = watch.handler.name();
-    let ended = match format.format_response(answer.value.get()) {
-        Ok(json) => watch.handler.run(trust, answer.index, &json).await,
+    let ended = match format.format_response(response.value.get()) {
+        Ok(json) => watch.handler.run(trust, response.index, &json).await,
         Err(error) => Err(error.to_string()),
     };
     match ended {
@@ -135,9 +135,9 @@ mod tests {
 
     #[test]
     fn only_sustained_outages_are_reported() {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut outage = Outage::default();
-        let mut is_new = |second| outage.is_new(begun + Duration::from_secs(second));
+        let mut is_new = |second| outage.is_new(started + Duration::from_secs(second));
         assert_eq!([0, 2, 6, 36, 600, 601, 610].map(&mut is_new), [false, false, true, true, false, false, true]);
     }
 }

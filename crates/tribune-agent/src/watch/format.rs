@@ -25,7 +25,7 @@ impl WatchFormat {
     /// Formats a response as single-line JSON.
     pub fn format_response(&mut self, json: &str) -> anyhow::Result<String> {
         let read_keys = || serde_json::from_str::<Vec<KvPair>>(json);
-        let shown = match self {
+        let rendered = match self {
             Self::Raw => json.to_owned(),
             Self::Key => serde_json::to_string(&read_keys()?.first())?,
             Self::Keys => serde_json::to_string(&Some(read_keys()?).filter(|keys| !keys.is_empty()))?,
@@ -39,7 +39,7 @@ impl WatchFormat {
                 serde_json::to_string(&events[known.map_or(0, |at| at + 1)..])?
             }
         };
-        Ok(compact_json(&shown))
+        Ok(compact_json(&rendered))
     }
 }
 
@@ -47,13 +47,13 @@ impl WatchFormat {
 fn compact_json(json: &str) -> String {
     let mut in_string = false;
     let mut escaped = false;
-    let kept = |letter: &char| {
-        let keeps = in_string || !letter.is_ascii_whitespace();
+    let kept = |character: &char| {
+        let keeps = in_string || !character.is_ascii_whitespace();
         if in_string {
-            in_string = escaped || *letter != '"';
-            escaped = !escaped && *letter == '\\';
+            in_string = escaped || *character != '"';
+            escaped = !escaped && *character == '\\';
         } else {
-            in_string = *letter == '"';
+            in_string = *character == '"';
         }
         keeps
     };

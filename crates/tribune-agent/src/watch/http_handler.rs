@@ -37,16 +37,16 @@ impl HttpWatchHandler {
             .header(tribune_api::headers::INDEX, index.0)
             .headers(self.headers.clone());
         let mut response = request.body(body).send().await.map_err(|error| root_cause(&error))?;
-        let mut answer = Vec::new();
+        let mut reply = Vec::new();
         while let Ok(Some(chunk)) = response.chunk().await
-            && answer.len() < OUTPUT_BYTES_MAX
+            && reply.len() < OUTPUT_BYTES_MAX
         {
-            answer.extend_from_slice(&chunk);
+            reply.extend_from_slice(&chunk);
         }
-        answer.truncate(OUTPUT_BYTES_MAX);
-        let answer = String::from_utf8_lossy(&answer).into_owned();
+        reply.truncate(OUTPUT_BYTES_MAX);
+        let reply = String::from_utf8_lossy(&reply).into_owned();
         let status = response.status();
-        if status.is_success() { Ok(answer) } else { Err(format!("the handler returned {status}: {}", answer.trim())) }
+        if status.is_success() { Ok(reply) } else { Err(format!("the handler returned {status}: {}", reply.trim())) }
     }
 
     /// Returns only the URL's host, because the path is often a secret that authorizes posting.

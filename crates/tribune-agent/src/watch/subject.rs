@@ -97,15 +97,15 @@ mod tests {
 
     #[test]
     fn invalid_subjects_are_rejected_with_consuls_messages() {
-        let told = |subject: WatchSubject| subject.build_query().unwrap_err().to_string();
-        assert!(told(WatchSubject::default()).starts_with("Watch type must be specified"));
-        assert_eq!(told(subject("foo")), "Unsupported watch type: foo");
-        assert_eq!(told(subject("key")), "Must specify a single key to watch");
-        assert_eq!(told(subject("keyprefix")), "Must specify a single prefix to watch");
-        assert_eq!(told(subject("service")), "Must specify a single service to watch");
-        assert_eq!(told(subject("agent_service")), "Must specify a single service_id to watch");
+        let error_of = |subject: WatchSubject| subject.build_query().unwrap_err().to_string();
+        assert!(error_of(WatchSubject::default()).starts_with("Watch type must be specified"));
+        assert_eq!(error_of(subject("foo")), "Unsupported watch type: foo");
+        assert_eq!(error_of(subject("key")), "Must specify a single key to watch");
+        assert_eq!(error_of(subject("keyprefix")), "Must specify a single prefix to watch");
+        assert_eq!(error_of(subject("service")), "Must specify a single service to watch");
+        assert_eq!(error_of(subject("agent_service")), "Must specify a single service_id to watch");
         let both = WatchSubject { service: "a".into(), state: "b".into(), ..subject("checks") };
-        assert_eq!(told(both), "Cannot specify service and state");
+        assert_eq!(error_of(both), "Cannot specify service and state");
     }
 
     #[test]

@@ -12,10 +12,10 @@ impl Client {
     /// own.
     pub async fn explain_acl(
         &self,
-        question: &AclExplainRequest,
+        input: &AclExplainRequest,
         datacenter: Option<&str>,
     ) -> Result<AclExplanation, Error> {
-        let request = ApiRequest::new(Method::POST, &["tribune", "acl", "explain"]).with_json(question)?;
+        let request = ApiRequest::new(Method::POST, &["tribune", "acl", "explain"]).with_json(input)?;
         self.send_change_and_decode(&request.in_datacenter(datacenter)).await
     }
 }

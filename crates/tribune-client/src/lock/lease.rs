@@ -38,15 +38,15 @@ impl SessionLease {
         loop {
             let end = self.renewed + self.ttl;
             sleep_until(self.next.min(end)).await;
-            let begun = Instant::now();
-            if begun >= end {
+            let started = Instant::now();
+            if started >= end {
                 return "failed to renew the session within its TTL".to_owned();
             }
             let renewal = tokio::time::timeout_at(end, client.renew_session(&self.id)).await;
             match renewal {
                 Ok(Ok(true)) => {
-                    self.renewed = begun;
-                    self.next = begun + self.ttl / 2;
+                    self.renewed = started;
+                    self.next = started + self.ttl / 2;
                 }
                 Ok(Ok(false)) => return "the session has ended".to_owned(),
                 Ok(Err(error)) => {

@@ -25,8 +25,8 @@ impl KvMutex {
         let mut is_free = false;
         loop {
             // A free key may be in its lock delay, and the key does not change when the delay ends.
-            let patience = if is_free { RETRY_PAUSE } else { Duration::MAX };
-            if let Ok(change) = tokio::time::timeout(patience, changes.next()).await {
+            let wait_max = if is_free { RETRY_PAUSE } else { Duration::MAX };
+            if let Ok(change) = tokio::time::timeout(wait_max, changes.next()).await {
                 let found = change.ok_or(LockError::NotHeld)??.value.0.unwrap_or_default();
                 if !found.key.is_empty() && found.flags != LOCK_FLAGS {
                     return Err(LockError::Conflict(self.key.clone()));

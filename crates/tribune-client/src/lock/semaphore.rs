@@ -74,8 +74,8 @@ impl KvSemaphore {
         if holders.limit != self.holders_max {
             return Err(LockError::Limit { found: holders.limit, wanted: self.holders_max });
         }
-        let lives = |session: &str| pairs.iter().any(|pair| pair.session == session && pair.key != key);
-        holders.holders.retain(|session, _| lives(session));
+        let is_alive = |session: &str| pairs.iter().any(|pair| pair.session == session && pair.key != key);
+        holders.holders.retain(|session, _| is_alive(session));
         Ok(SemaphoreHolders { modify_index: pair.modify_index, ..holders })
     }
 

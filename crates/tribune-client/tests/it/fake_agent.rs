@@ -32,13 +32,13 @@ pub(crate) struct FakeAgent {
 }
 
 impl FakeAgent {
-    /// Starts an agent. `answer` is given the number of the request, from 0, and its path with parameters.
-    pub(crate) async fn start(answer: impl Fn(usize, &str) -> Reply + Send + Sync + 'static) -> Self {
+    /// Starts an agent. `handler` is given the number of the request, from 0, and its path with parameters.
+    pub(crate) async fn start(handler: impl Fn(usize, &str) -> Reply + Send + Sync + 'static) -> Self {
         let seen = Arc::new(AtomicUsize::new(0));
-        let answer = Arc::new(answer);
+        let handler = Arc::new(handler);
         let count = seen.clone();
         let router = Router::new().fallback(move |request: Request| {
-            let reply = answer(count.fetch_add(1, Ordering::SeqCst), &request.uri().to_string());
+            let reply = handler(count.fetch_add(1, Ordering::SeqCst), &request.uri().to_string());
             respond(reply)
         });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

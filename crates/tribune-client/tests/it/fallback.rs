@@ -15,8 +15,8 @@ async fn client_fails_over_and_stays_on_the_working_agent() {
     let config = Config { request_timeout: Duration::from_secs(3), ..config(&addresses) };
     let client = Client::new(config).unwrap();
     for _ in 0..5 {
-        let answer = client.query(&catalog::datacenters()).await.unwrap();
-        assert_eq!(answer.source, ResponseSource::Agent);
+        let response = client.query(&catalog::datacenters()).await.unwrap();
+        assert_eq!(response.source, ResponseSource::Agent);
     }
     assert_eq!((slow.request_count(), second.request_count()), (1, 5));
 }
@@ -25,17 +25,17 @@ async fn client_fails_over_and_stays_on_the_working_agent() {
 async fn fallback_response_has_an_age_and_is_optional() {
     let server = FakeAgent::start(|_, _| Reply::Json(9, r#"{"web":["v1"]}"#.into())).await;
     let client = server.client();
-    let question = catalog::services();
-    client.query(&question).await.unwrap();
+    let query = catalog::services();
+    client.query(&query).await.unwrap();
     server.stop().await;
 
-    let old = client.query(&question).await.unwrap();
+    let old = client.query(&query).await.unwrap();
     assert!(matches!(old.source, ResponseSource::LastKnown { .. }), "{:?}", old.source);
     assert_eq!(old.value["web"], ["v1"]);
     assert_eq!(old.index.0, 9);
     assert!(matches!(old.require_fresh(), Err(Error::Outdated { .. })));
 
-    let other = client.query(&question.clone().datacenter("dc2")).await;
+    let other = client.query(&query.clone().datacenter("dc2")).await;
     assert!(matches!(other, Err(Error::Unavailable { .. })), "a different query has no cached response: {other:?}");
 }
 

@@ -14,10 +14,10 @@ async fn parameters_and_names_reach_the_agent() {
         Reply::Json(5, "[]".into())
     })
     .await;
-    let question = health::service("a/b").passing().tag("x").datacenter("dc2").stale();
-    let question = question.node_meta("rack", "7").filter("Node == n");
-    let answer = server.client().query(&question).await.unwrap();
-    assert_eq!((answer.value.len(), answer.index.0, answer.known_leader), (0, 5, false));
+    let query = health::service("a/b").passing().tag("x").datacenter("dc2").stale();
+    let query = query.node_meta("rack", "7").filter("Node == n");
+    let response = server.client().query(&query).await.unwrap();
+    assert_eq!((response.value.len(), response.index.0, response.known_leader), (0, 5, false));
 }
 
 #[tokio::test]

@@ -25,8 +25,8 @@ async fn read_is_retried_after_errors() {
         _ => names(r#"["dc1"]"#),
     })
     .await;
-    let answer = server.client().query(&catalog::datacenters()).await.unwrap();
-    assert_eq!(answer.require_fresh().unwrap(), ["dc1"]);
+    let response = server.client().query(&catalog::datacenters()).await.unwrap();
+    assert_eq!(response.require_fresh().unwrap(), ["dc1"]);
     assert_eq!(server.request_count(), 4);
 }
 

@@ -145,8 +145,8 @@ async fn unusable_certificates_are_refused_at_once() {
     let garbage = ClientTls { authorities: vec![b"garbage".to_vec()], ..ClientTls::default() };
     let broken = ClientTls { key: Some(b"garbage".to_vec()), ..authority.client_tls() };
     for tls in [half, garbage, broken] {
-        let told = query_datacenters(&address, tls).await;
-        assert!(matches!(told, Err(Error::InvalidConfig(_))), "{told:?}");
+        let result = query_datacenters(&address, tls).await;
+        assert!(matches!(result, Err(Error::InvalidConfig(_))), "{result:?}");
     }
 }
 

@@ -39,9 +39,9 @@ async fn watch_yields_each_change_once_and_blocks_on_its_index() {
 
 #[tokio::test]
 async fn watch_restarts_when_the_index_decreases() {
-    let asked: &'static Mutex<Vec<String>> = Box::leak(Box::default());
+    let requests: &'static Mutex<Vec<String>> = Box::leak(Box::default());
     let server = FakeAgent::start(|number, uri| {
-        asked.lock().unwrap().push(uri.replace("/v1/catalog/services", ""));
+        requests.lock().unwrap().push(uri.replace("/v1/catalog/services", ""));
         match number {
             0 => services(100, "a"),
             1 => services(5, "b"),
@@ -54,8 +54,8 @@ async fn watch_restarts_when_the_index_decreases() {
     let watch = server.client().watch(catalog::services());
     let seen: Vec<_> = watch.take(3).map(|change| change.unwrap().index.0).collect().await;
     assert_eq!(seen, [100, 5, 6]);
-    let asked = asked.lock().unwrap();
-    assert_eq!(asked[..], ["", "?index=100&wait=60000ms", "", "?index=5&wait=60000ms"]);
+    let requests = requests.lock().unwrap();
+    assert_eq!(requests[..], ["", "?index=100&wait=60000ms", "", "?index=5&wait=60000ms"]);
 }
 
 #[tokio::test]
@@ -68,10 +68,10 @@ async fn watch_yields_errors_and_continues() {
     })
     .await;
     let watch = server.client().watch(catalog::services());
-    let told: Vec<_> = watch.take(4).collect().await;
-    assert!(matches!(told[1], Err(Error::Unavailable { .. })), "{:?}", told[1]);
-    assert!(matches!(told[2], Err(Error::Malformed { .. })), "{:?}", told[2]);
-    assert!(told[3].as_ref().unwrap().value.contains_key("b"));
+    let results: Vec<_> = watch.take(4).collect().await;
+    assert!(matches!(results[1], Err(Error::Unavailable { .. })), "{:?}", results[1]);
+    assert!(matches!(results[2], Err(Error::Malformed { .. })), "{:?}", results[2]);
+    assert!(results[3].as_ref().unwrap().value.contains_key("b"));
 }
 
 #[tokio::test]
@@ -94,14 +94,14 @@ async fn dropping_a_watch_cancels_its_request() {
     .await;
     let mut watch = server.client().watch(catalog::services());
     watch.next().await.unwrap().unwrap();
-    let asked_again = async {
+    let queried_again = async {
         while server.request_count() < 2 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     tokio::select! {
         change = watch.next() => panic!("nothing changed: {change:?}"),
-        () = asked_again => {}
+        () = queried_again => {}
     }
     drop(watch);
     tokio::time::sleep(Duration::from_millis(100)).await;

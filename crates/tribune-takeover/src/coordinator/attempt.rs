@@ -147,7 +147,7 @@ impl<'a> TakeoverAttempt<'a> {
     {
         self.begin_step("Holding requests");
         let state = self.confirmed_state().await?.takeover().paused();
-        let begun = Instant::now();
+        let started = Instant::now();
         self.expect_reports();
         self.coordinator.commit(self.term, state).await?;
         let copying = async {
@@ -159,7 +159,7 @@ impl<'a> TakeoverAttempt<'a> {
             Ok::<_, String>((copy(reports).await?, confirmed))
         };
         let too_long = |_| format!("the pause would have exceeded {} s", PAUSE_MAX.as_secs());
-        let (copied, confirmed) = timeout_at(begun + PAUSE_MAX, copying).await.map_err(too_long)??;
+        let (copied, confirmed) = timeout_at(started + PAUSE_MAX, copying).await.map_err(too_long)??;
         let unconfirmed: Vec<_> =
             (self.config.members)().into_iter().filter(|it| !confirmed.contains(&it.name)).collect();
         self.note(findings::of_members(&unconfirmed));
@@ -169,7 +169,7 @@ impl<'a> TakeoverAttempt<'a> {
             return Err(format!("these agents have not held their requests: {}", list_names(&joined)));
         }
         self.coordinator.commit(self.term, state.resumed_on(target)).await?;
-        let pause = begun.elapsed();
+        let pause = started.elapsed();
         metrics::histogram!("tribune.takeover.pause").record(pause.as_secs_f64() * 1e3);
         self.coordinator.update_job(|job| job.pause_millis = u64::try_from(pause.as_millis()).ok());
         Ok(copied)

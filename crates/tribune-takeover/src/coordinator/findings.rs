@@ -30,8 +30,13 @@ pub(super) fn finding(severity: FindingSeverity, text: impl Into<String>) -> Tak
 }
 
 /// Returns a finding about `names`, if there are any.
-pub(super) fn about(severity: FindingSeverity, what: &str, names: &[String], advice: &str) -> Option<TakeoverFinding> {
-    (!names.is_empty()).then(|| finding(severity, format!("{what}: {}. {advice}", list_names(names))))
+pub(super) fn about(
+    severity: FindingSeverity,
+    description: &str,
+    names: &[String],
+    advice: &str,
+) -> Option<TakeoverFinding> {
+    (!names.is_empty()).then(|| finding(severity, format!("{description}: {}. {advice}", list_names(names))))
 }
 
 /// Finds the members that cannot hold their requests.
@@ -69,8 +74,8 @@ pub(super) fn of_handback(origin: &ConsulOrigin, members: &[TakeoverMember]) -> 
 /// Compares the default ACL policy of Consul, from `/v1/agent/self`, with Tribune's.
 pub(super) fn of_default_policy(agent: &Value, own: DefaultPolicy) -> Option<TakeoverFinding> {
     // Later versions nest the setting.
-    let places = [&agent["DebugConfig"], &agent["DebugConfig"]["ACLResolverSettings"]];
-    let theirs = places.iter().find_map(|it| it["ACLDefaultPolicy"].as_str()).unwrap_or("unknown");
+    let sections = [&agent["DebugConfig"], &agent["DebugConfig"]["ACLResolverSettings"]];
+    let theirs = sections.iter().find_map(|it| it["ACLDefaultPolicy"].as_str()).unwrap_or("unknown");
     let (severity, own) = match (theirs, own) {
         ("deny", DefaultPolicy::Allow) => (Error, "allow"),
         ("unknown", DefaultPolicy::Allow) => (Warning, "allow"),

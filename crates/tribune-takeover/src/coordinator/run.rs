@@ -62,8 +62,8 @@ impl TakeoverAttempt<'_> {
         self.wait_until_ready().await?;
         let index = self.switch(ActiveRegistry::Tribune, |reports| self.copy_in_pause(reports)).await?;
         self.begin_step("Looking for writes that bypassed the proxy");
-        if let Err(why) = self.report_later_writes(index).await {
-            self.note([finding(Note, format!("Could not look for writes that bypassed the proxy: {why}"))]);
+        if let Err(reason) = self.report_later_writes(index).await {
+            self.note([finding(Note, format!("Could not look for writes that bypassed the proxy: {reason}"))]);
         }
         Ok(())
     }
@@ -182,10 +182,10 @@ impl TakeoverAttempt<'_> {
         let copied = state.view(&everything).keys_under("").filter(|entry| entry.created.0 <= index);
         let deleted =
             copied.filter(|it| !in_consul.contains_key(&it.value.key)).map(|it| format!("{} (deleted)", it.value.key));
-        let what = "Keys that a client has changed directly in Consul since the final snapshot";
+        let description = "Keys that a client has changed directly in Consul since the final snapshot";
         self.note(about(
             Warning,
-            what,
+            description,
             &written.chain(deleted).collect::<Vec<_>>(),
             "Tribune does not have these changes.",
         ));

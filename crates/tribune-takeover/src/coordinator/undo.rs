@@ -53,8 +53,8 @@ impl TakeoverAttempt<'_> {
         let copy = self.restore_in_consul(&foreign).await?;
         self.switch(ActiveRegistry::Consul, |_| async {
             self.begin_step("Sending the latest changes");
-            let Err(why) = self.patch_consul(&copy).await else { return Ok(()) };
-            self.note([finding(Note, format!("The pause included a second restore, because {why}."))]);
+            let Err(reason) = self.patch_consul(&copy).await else { return Ok(()) };
+            self.note([finding(Note, format!("The pause included a second restore, because {reason}."))]);
             self.begin_step("Restoring the final snapshot");
             self.restore_in_consul(&foreign).await.map(drop)
         })

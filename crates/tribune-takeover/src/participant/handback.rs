@@ -139,11 +139,11 @@ fn check_removals(own: &AgentSnapshot, in_consul: &ImportedRegistrations) -> Vec
 /// Removes the services that are gone. Consul removes a sidecar with its service.
 fn service_removals(own: &AgentSnapshot, in_consul: &ImportedRegistrations) -> Vec<AgentWrite> {
     let is_gone = |id: &str| own.service(id).is_none();
-    let goes_with_service = |instance: &ServiceInstance| {
+    let belongs_to_service = |instance: &ServiceInstance| {
         let service = instance.id.as_str().strip_suffix("-sidecar-proxy");
         instance.mesh.as_ref().is_some_and(|role| role.is_sidecar) && service.is_some_and(is_gone)
     };
-    let gone = in_consul.services.iter().filter(|(it, _)| is_gone(it.id.as_str()) && !goes_with_service(it));
+    let gone = in_consul.services.iter().filter(|(it, _)| is_gone(it.id.as_str()) && !belongs_to_service(it));
     gone.map(|(it, token)| {
         AgentWrite::new(&format!("service/deregister/{}", PercentEncoded(it.id.as_str())), token.clone(), &())
     })

@@ -137,9 +137,9 @@ async fn run_until_shutdown(mut daemon: Daemon, settings: &Settings, signals: &m
             },
             ending = daemon.wait_for_exit() => match ending {
                 DaemonExit::Leave => break ("leave requested through the API".to_owned(), true),
-                DaemonExit::Failure(why) => {
-                    error!(%why, "agent stopping after a fatal error");
-                    break (why, false);
+                DaemonExit::Failure(cause) => {
+                    error!(why = %cause, "agent stopping after a fatal error");
+                    break (cause, false);
                 }
             },
         }

@@ -82,30 +82,30 @@ impl ScopeArguments {
     }
 
     /// Runs a query in this scope.
-    pub(super) fn query<T: DeserializeOwned>(&self, failure: &str, question: ApiQuery<T>) -> anyhow::Result<T> {
-        self.connection.query(failure, self.apply_to(question))
+    pub(super) fn query<T: DeserializeOwned>(&self, failure: &str, query: ApiQuery<T>) -> anyhow::Result<T> {
+        self.connection.query(failure, self.apply_to(query))
     }
 
     /// Runs a query in this scope, and returns the whole response.
     pub(super) fn query_response<T: DeserializeOwned>(
         &self,
         failure: &str,
-        question: ApiQuery<T>,
+        query: ApiQuery<T>,
     ) -> anyhow::Result<ApiQueryResponse<T>> {
-        self.connection.send(failure, async |client| client.query(&self.apply_to(question)).await)
+        self.connection.send(failure, async |client| client.query(&self.apply_to(query)).await)
     }
 
     /// Adds the scope to a request.
-    pub(super) fn apply_to<T>(&self, question: ApiQuery<T>) -> ApiQuery<T> {
-        let question = in_datacenter(question, self.datacenter());
-        if self.stale { question.stale() } else { question }
+    pub(super) fn apply_to<T>(&self, query: ApiQuery<T>) -> ApiQuery<T> {
+        let query = in_datacenter(query, self.datacenter());
+        if self.stale { query.stale() } else { query }
     }
 }
 
 impl ConnectionArguments {
     /// Runs a query against the agent. `failure` prefixes any error.
-    pub(super) fn query<T: DeserializeOwned>(&self, failure: &str, question: ApiQuery<T>) -> anyhow::Result<T> {
-        self.send(failure, async |client| Ok(client.query(&question).await?.value))
+    pub(super) fn query<T: DeserializeOwned>(&self, failure: &str, query: ApiQuery<T>) -> anyhow::Result<T> {
+        self.send(failure, async |client| Ok(client.query(&query).await?.value))
     }
 
     /// Runs requests to the agent on this thread. `failure` prefixes any error.
@@ -205,10 +205,10 @@ pub(super) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> an
 }
 
 /// Directs a query to `datacenter`, if there is one.
-pub(super) fn in_datacenter<T>(question: ApiQuery<T>, datacenter: Option<&str>) -> ApiQuery<T> {
+pub(super) fn in_datacenter<T>(query: ApiQuery<T>, datacenter: Option<&str>) -> ApiQuery<T> {
     match datacenter {
-        Some(name) => question.datacenter(name),
-        None => question,
+        Some(name) => query.datacenter(name),
+        None => query,
     }
 }
 

@@ -58,8 +58,8 @@ pub(super) fn run(arguments: &DebugArguments) -> CommandResult {
     if arguments.duration < arguments.interval {
         bail!("duration must be at least the interval, {}", GoDuration::from(arguments.interval));
     }
-    let begun = unix_seconds();
-    let base = arguments.output.clone().unwrap_or_else(|| format!("tribune-debug-{begun}").into());
+    let started = unix_seconds();
+    let base = arguments.output.clone().unwrap_or_else(|| format!("tribune-debug-{started}").into());
     let client = arguments.connection.build_client()?;
     if !arguments.archive {
         DirBuilder::new().mode(0o700).create(&base).with_context(|| format!("Error creating {}", base.display()))?;
@@ -71,7 +71,7 @@ pub(super) fn run(arguments: &DebugArguments) -> CommandResult {
     let file = create_archive(&archive)?;
     let gathered = block_on(capture_files(&client, arguments));
     let written = gathered.and_then(|files| {
-        write_archive(file, begun, &files).with_context(|| format!("Error writing {}", archive.display()))
+        write_archive(file, started, &files).with_context(|| format!("Error writing {}", archive.display()))
     });
     written.inspect_err(|_| {
         // Remove the partial archive on a best-effort basis.
@@ -83,8 +83,8 @@ pub(super) fn run(arguments: &DebugArguments) -> CommandResult {
 type ArchivedFiles = Vec<(String, Vec<u8>)>;
 
 impl DebugArguments {
-    fn captures(&self, what: &str) -> bool {
-        self.capture.is_empty() || self.capture.iter().any(|wanted| wanted == what)
+    fn captures(&self, target: &str) -> bool {
+        self.capture.is_empty() || self.capture.iter().any(|requested| requested == target)
     }
 }
 
@@ -93,20 +93,20 @@ async fn capture_files(client: &Client, arguments: &DebugArguments) -> anyhow::R
     print("Starting debugger and capturing static information...\n")?;
     let mut files = ArchivedFiles::new();
     let fixed = [("agent", agent::info().raw()), ("cluster", agent::members().raw()), ("host", agent::host().raw())];
-    for (what, question) in fixed.into_iter().filter(|(what, _)| arguments.captures(what)) {
-        let answer =
-            client.query(&question).await.map_err(|error| request_failed("Error querying target agent", &error))?;
-        files.push((format!("{what}.json"), answer.value.get().as_bytes().to_vec()));
+    for (target, query) in fixed.into_iter().filter(|(target, _)| arguments.captures(target)) {
+        let response =
+            client.query(&query).await.map_err(|error| request_failed("Error querying target agent", &error))?;
+        files.push((format!("{target}.json"), response.value.get().as_bytes().to_vec()));
     }
     print(format!("Beginning capture for {}...\n", GoDuration::from(arguments.duration)))?;
     let until = Instant::now() + arguments.duration;
-    let figures = capture_metrics(client, arguments, until);
+    let metrics = capture_metrics(client, arguments, until);
     let log = capture_log(client, arguments.captures("logs"), until);
     tokio::select! {
         // An agent that denies the log request does so immediately.
-        gathered = async { tokio::try_join!(async { Ok(figures.await) }, log) } => {
-            let (figures, log) = gathered?;
-            files.extend(figures);
+        gathered = async { tokio::try_join!(async { Ok(metrics.await) }, log) } => {
+            let (metrics, log) = gathered?;
+            files.extend(metrics);
             files.extend(log.map(|log| ("agent.log".to_owned(), log)));
         }
         _ = tokio::signal::ctrl_c() => eprintln!("Interrupted: saving only the static information"),
@@ -119,19 +119,19 @@ async fn capture_metrics(client: &Client, arguments: &DebugArguments, until: Ins
     if !arguments.captures("metrics") {
         return files;
     }
-    let question: ApiQuery<Box<RawValue>> = agent::metrics().raw();
+    let query: ApiQuery<Box<RawValue>> = agent::metrics().raw();
     let mut ticks = tokio::time::interval(arguments.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while tokio::time::timeout_at(until, ticks.tick()).await.is_ok() {
-        if let Ok(answer) = client.query(&question).await {
-            files.push((format!("{}/metrics.json", unix_seconds()), answer.value.get().as_bytes().to_vec()));
+        if let Ok(response) = client.query(&query).await {
+            files.push((format!("{}/metrics.json", unix_seconds()), response.value.get().as_bytes().to_vec()));
         }
     }
     files
 }
 
-async fn capture_log(client: &Client, wanted: bool, until: Instant) -> anyhow::Result<Option<Vec<u8>>> {
-    if !wanted {
+async fn capture_log(client: &Client, requested: bool, until: Instant) -> anyhow::Result<Option<Vec<u8>>> {
+    if !requested {
         return Ok(None);
     }
     let opened = client.stream_log("debug", false).await;
@@ -152,14 +152,14 @@ fn create_archive(archive: &Path) -> anyhow::Result<File> {
     opened.with_context(|| format!("Error creating {}", archive.display()))
 }
 
-fn write_archive(file: File, begun: u64, files: &ArchivedFiles) -> anyhow::Result<()> {
+fn write_archive(file: File, started: u64, files: &ArchivedFiles) -> anyhow::Result<()> {
     let mut tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     for (name, bytes) in files {
         let mut header = tar::Header::new_gnu();
         header.set_size(bytes.len() as u64);
         header.set_mode(0o600);
-        header.set_mtime(begun);
-        tar.append_data(&mut header, format!("tribune-debug-{begun}/{name}"), bytes.as_slice())?;
+        header.set_mtime(started);
+        tar.append_data(&mut header, format!("tribune-debug-{started}/{name}"), bytes.as_slice())?;
     }
     let mut file = tar.into_inner().and_then(GzEncoder::finish)?;
     Ok(file.flush().and_then(|()| file.sync_all())?)

@@ -73,7 +73,7 @@ pub(super) async fn query_federation(
     datacenter: Option<&str>,
 ) -> Result<Option<FederationBody>, Error> {
     match client.query(&in_datacenter(federation::status(), datacenter)).await {
-        Ok(answer) => Ok(Some(answer.value)),
+        Ok(response) => Ok(Some(response.value)),
         Err(Error::Refused { status: 404, .. }) => Ok(None),
         Err(error) => Err(error),
     }

@@ -63,8 +63,9 @@ pub(super) fn read(tree: &Command, words: Vec<OsString>) -> Result<Invocation, S
     let Some(flags) = read_flags(command, &mut words)? else { return Ok(Invocation::Help(path)) };
     let mut data: Vec<OsString> = words.collect();
     // A trailing -h is a request for help, not a value to store.
-    let asks = !runs_a_child(command) && data.iter().take_while(|word| *word != "--").any(|word| is_help(word));
-    if wants_help || asks {
+    let requests_help =
+        !runs_a_child(command) && data.iter().take_while(|word| *word != "--").any(|word| is_help(word));
+    if wants_help || requests_help {
         return Ok(Invocation::Help(path));
     }
     if !data.is_empty() && IGNORES_ARGUMENTS.contains(&command.get_name()) {

@@ -42,16 +42,16 @@ pub(super) fn with_one_dash(text: &str) -> String {
 }
 
 fn shorten_flags(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let mut rendered = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((before, behind)) = rest.split_once("--") {
         let begins = !before.ends_with(|last: char| last.is_alphanumeric() || last == '-');
         let is_flag = begins && behind.starts_with(|first: char| first.is_ascii_lowercase());
-        shown.push_str(before);
-        shown.push_str(if is_flag { "-" } else { "--" });
+        rendered.push_str(before);
+        rendered.push_str(if is_flag { "-" } else { "--" });
         rest = behind;
     }
-    shown + rest
+    rendered + rest
 }
 
 #[cfg(test)]
@@ -69,8 +69,8 @@ mod tests {
 
     #[test]
     fn flag_descriptions_are_aligned() {
-        let said =
+        let help =
             with_one_dash("  -h, --help   Shows\n               this\n      --a <B>  With --c\n               and d\n");
-        assert_eq!(said, "  -h, -help    Shows\n               this\n      -a <B>   With -c\n               and d\n");
+        assert_eq!(help, "  -h, -help    Shows\n               this\n      -a <B>   With -c\n               and d\n");
     }
 }

@@ -140,9 +140,9 @@ async fn read_past(
     let mut cursor = None;
     let mut before = None;
     while past.len() < limit || cursor.is_none() {
-        let wanted = PAGE.min(limit - past.len()).max(1);
-        let question = scope.apply_to(selection.newest(wanted, before.as_deref()));
-        let page = client.query(&question).await.map_err(|error| request_failed(FAILED, &error))?.value;
+        let page_size = PAGE.min(limit - past.len()).max(1);
+        let query = scope.apply_to(selection.newest(page_size, before.as_deref()));
+        let page = client.query(&query).await.map_err(|error| request_failed(FAILED, &error))?.value;
         cursor.get_or_insert(page.cursor);
         past.extend(page.changes);
         before = page.older;
@@ -195,8 +195,8 @@ async fn follow(
     let selection = HistorySelection { since: None, ..selection };
     loop {
         match client.query(&scope.apply_to(selection.after(&cursor, WAIT))).await {
-            Ok(answer) => {
-                let HistoryBody { cursor: next, changes, .. } = answer.value;
+            Ok(response) => {
+                let HistoryBody { cursor: next, changes, .. } = response.value;
                 show(printer, &changes)?;
                 cursor = next;
             }

@@ -62,12 +62,12 @@ pub(super) fn run(arguments: &KeyringArguments) -> CommandResult {
         _ => bail!("Only a single action is allowed"),
     }
     let datacenter = arguments.datacenter.as_deref().filter(|name| !name.is_empty());
-    if let [(key, change, doing)] = changes[..] {
+    if let [(key, change, action)] = changes[..] {
         if local_only {
             bail!("Error validating local-only: local-only can only be set for list requests");
         }
         arguments.format.require_text("with -list or -list-primary")?;
-        print(format!("==> {doing}...\n"))?;
+        print(format!("==> {action}...\n"))?;
         let send = async |client: Client| client.change_keyring(change, key, relay_factor, datacenter).await;
         return succeed_with(format_skipped(&arguments.connection.send("error", send)?));
     }
@@ -75,11 +75,11 @@ pub(super) fn run(arguments: &KeyringArguments) -> CommandResult {
     if !arguments.format.is_json() {
         print(format!("==> Gathering {which} encryption keys...\n"))?;
     }
-    let mut question = operator::keyring(relay_factor, local_only);
+    let mut query = operator::keyring(relay_factor, local_only);
     if let Some(name) = datacenter {
-        question = question.datacenter(name);
+        query = query.datacenter(name);
     }
-    let pools = arguments.connection.query("error", question)?;
+    let pools = arguments.connection.query("error", query)?;
     arguments.format.print(&pools, |pools| pools.iter().map(|pool| format_pool(pool, list_primary)).collect())
 }
 

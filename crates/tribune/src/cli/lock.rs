@@ -153,17 +153,17 @@ async fn run_program(
             return true;
         }
     };
-    let (why, is_lost) = tokio::select! {
+    let (reason, is_lost) = tokio::select! {
         biased;
         status = child.wait() => {
             child.release();
             arguments.print_verbose("Child terminated, releasing lock");
             return !status.is_ok_and(|status| status.success());
         }
-        why = lock.wait_until_lost() => (format!("Lock lost, killing child: {why}"), true),
+        reason = lock.wait_until_lost() => (format!("Lock lost, killing child: {reason}"), true),
         _ = stop.next() => ("Shutdown triggered, killing child".to_owned(), false),
     };
-    report(&why);
+    report(&reason);
     arguments.print_verbose(&format!("Terminating child pid {}", child.id().unwrap_or_default()));
     if !child.stop().await {
         arguments.print_verbose("Child did not exit after grace period, killing");

@@ -73,14 +73,14 @@ pub(super) fn run(arguments: &MaintArguments) -> CommandResult {
     }
     arguments.format.require_text("without -enable and -disable")?;
     let reason = enable.then_some(arguments.reason.as_str());
-    let (doing, state) = if enable { ("enabling", "enabled") } else { ("disabling", "disabled") };
+    let (action, state) = if enable { ("enabling", "enabled") } else { ("disabling", "disabled") };
     let service = arguments.service.as_str();
     if service.is_empty() {
-        let failure = format!("Error {doing} node maintenance");
+        let failure = format!("Error {action} node maintenance");
         connection.send(&failure, async |client| client.set_node_maintenance(reason).await)?;
         return succeed_with(format!("Node maintenance is now {state}\n"));
     }
-    let failure = format!("Error {doing} service maintenance");
+    let failure = format!("Error {action} service maintenance");
     connection.send(&failure, async |client| client.set_service_maintenance(service, reason).await)?;
     succeed_with(format!("Service maintenance is now {state} for {service:?}\n"))
 }
@@ -92,9 +92,9 @@ fn change_through_servers(arguments: &MaintArguments, node: &str) -> CommandResu
     }
     let service_id = Some(arguments.service.as_str()).filter(|id| !id.is_empty());
     let change = MaintenanceParameters { node, service_id, enable, reason: &arguments.reason };
-    let (doing, state) = if enable { ("enabling", "enabled") } else { ("disabling", "disabled") };
+    let (action, state) = if enable { ("enabling", "enabled") } else { ("disabling", "disabled") };
     let send = async |client: Client| client.set_maintenance(change, arguments.datacenter.as_deref()).await;
-    let outcome = arguments.connection.send(&format!("Error {doing} maintenance"), send)?;
+    let outcome = arguments.connection.send(&format!("Error {action} maintenance"), send)?;
     let done = match service_id {
         Some(id) => format!("Service maintenance is now {state} for {id:?} on node {node:?}\n"),
         None => format!("Node maintenance is now {state} for {node:?}\n"),

@@ -44,8 +44,8 @@ fn parse_segment(name: &str) -> Result<(), String> {
 
 pub(super) fn run(arguments: &MembersArguments) -> CommandResult {
     let status = Regex::new(&arguments.status).context("Failed to compile status regexp")?;
-    let question = if arguments.wan { agent::members().wan() } else { agent::members() };
-    let mut members = arguments.connection.query("Error retrieving members", question)?;
+    let query = if arguments.wan { agent::members().wan() } else { agent::members() };
+    let mut members = arguments.connection.query("Error retrieving members", query)?;
     if arguments.wan && members.iter().all(|member| member.tags.contains_key(ALONE_TAG)) {
         eprintln!(
             "This agent is not part of a federation: query a server (-http-addr=IP:8500) that has a certificate \
@@ -67,8 +67,8 @@ pub(super) fn run(arguments: &MembersArguments) -> CommandResult {
 /// Describes each member that the queried agent cannot connect to.
 fn format_refusals(members: &[MemberBody]) -> String {
     let refused = members.iter().map(|member| (&member.name, tag_value(member, REFUSED_TAG)));
-    let refused = refused.filter(|(_, why)| !why.is_empty());
-    refused.map(|(name, why)| format!("\nThis agent has no connection to {name}: {why}\n")).collect()
+    let refused = refused.filter(|(_, reason)| !reason.is_empty());
+    refused.map(|(name, reason)| format!("\nThis agent has no connection to {name}: {reason}\n")).collect()
 }
 
 fn format_members(mut members: Vec<MemberBody>, detailed: bool) -> String {

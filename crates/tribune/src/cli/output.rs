@@ -76,13 +76,13 @@ pub(super) async fn stdout_closed() {
     future::pending().await
 }
 
-/// Notes on standard error that a list of `things` is empty or incomplete, and that ACLs may be the reason. Agents do
+/// Notes on standard error that a list of `noun` is empty or incomplete, and that ACLs may be the reason. Agents do
 /// not tell callers without a token whether a list was filtered.
-pub(super) fn note_missing_results(things: &str, count: usize, is_filtered: bool) {
+pub(super) fn note_missing_results(noun: &str, count: usize, is_filtered: bool) {
     if is_filtered {
-        eprintln!("Some {things} are hidden, because the token may not read them.");
+        eprintln!("Some {noun} are hidden, because the token may not read them.");
     } else if count == 0 {
-        eprintln!("No {things} found. With ACLs, only those that the token may read are listed.");
+        eprintln!("No {noun} found. With ACLs, only those that the token may read are listed.");
     }
 }
 
@@ -118,23 +118,23 @@ pub(super) fn indent_json(json: &str) -> String {
     let mut depth = 0_usize;
     let mut in_string = false;
     let mut escaped = false;
-    let mut letters = json.trim().chars().peekable();
+    let mut chars = json.trim().chars().peekable();
     let line = |text: &mut String, depth: usize| {
         text.push('\n');
         (0..depth).for_each(|_| text.push_str("    "));
     };
-    while let Some(letter) = letters.next() {
+    while let Some(character) = chars.next() {
         if in_string {
-            text.push(letter);
-            in_string = escaped || letter != '"';
-            escaped = !escaped && letter == '\\';
+            text.push(character);
+            in_string = escaped || character != '"';
+            escaped = !escaped && character == '\\';
             continue;
         }
-        match letter {
+        match character {
             '{' | '[' => {
-                text.push(letter);
-                while letters.next_if(|next| next.is_ascii_whitespace()).is_some() {}
-                if let Some(end) = letters.next_if(|next| matches!(next, '}' | ']')) {
+                text.push(character);
+                while chars.next_if(|next| next.is_ascii_whitespace()).is_some() {}
+                if let Some(end) = chars.next_if(|next| matches!(next, '}' | ']')) {
                     text.push(end);
                 } else {
                     depth += 1;
@@ -144,17 +144,17 @@ pub(super) fn indent_json(json: &str) -> String {
             '}' | ']' => {
                 depth = depth.saturating_sub(1);
                 line(&mut text, depth);
-                text.push(letter);
+                text.push(character);
             }
             ',' => {
-                text.push(letter);
+                text.push(character);
                 line(&mut text, depth);
             }
             ':' => text.push_str(": "),
             blank if blank.is_ascii_whitespace() => {}
-            letter => {
-                in_string = letter == '"';
-                text.push(letter);
+            character => {
+                in_string = character == '"';
+                text.push(character);
             }
         }
     }
@@ -245,16 +245,16 @@ mod tests {
             request_failed("Error enabling service maintenance", &refused).to_string(),
             "Error enabling service maintenance: Unexpected response code: 404 (No such service)"
         );
-        let said = |reason: &str| {
+        let message_for = |reason: &str| {
             let last = AttemptFailure::Connect { address: "http://127.0.0.1:1".into(), reason: reason.into() };
             request_failed("Error listing nodes", &Error::Unavailable { attempts: 1, last }).to_string()
         };
-        let text = said("Connection refused (os error 111)");
+        let text = message_for("Connection refused (os error 111)");
         assert!(
             text.starts_with("Error listing nodes: cannot connect to http://127.0.0.1:1: connection refused; is an")
         );
         assert!(
-            said("invalid peer certificate: UnknownIssuer")
+            message_for("invalid peer certificate: UnknownIssuer")
                 .ends_with("UnknownIssuer; specify the agent's CA with -ca-file or CONSUL_CACERT")
         );
     }

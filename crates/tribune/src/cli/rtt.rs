@@ -41,7 +41,7 @@ pub(super) fn run(arguments: &RttArguments) -> CommandResult {
         let nodes = connection.query("Error getting coordinates", coordinate::nodes())?.into_iter();
         (nodes.map(|entry| (entry.node, entry.coord)).collect(), "LAN")
     };
-    let place = |name: &str| {
+    let coordinate_of = |name: &str| {
         coordinates.get(name).with_context(|| {
             format!(
                 "Could not find a coordinate for node {name:?}; a new node has none until its first measurements, \
@@ -49,7 +49,7 @@ pub(super) fn run(arguments: &RttArguments) -> CommandResult {
             )
         })
     };
-    succeed_with(format_estimate(first, place(first)?, &second, place(&second)?, which)?)
+    succeed_with(format_estimate(first, coordinate_of(first)?, &second, coordinate_of(&second)?, which)?)
 }
 
 /// Returns the coordinates of the servers of all datacenters, keyed by `node.datacenter`.
@@ -70,8 +70,8 @@ fn format_estimate(
     to: &CoordinateBody,
     which: &str,
 ) -> anyhow::Result<String> {
-    let place = |coordinate| tribune_core::coordinate::Coordinate::try_from(coordinate);
-    let distance = place(from)?.distance_to(&place(to)?).as_secs_f64() * 1000.0;
+    let coordinate_of = |coordinate| tribune_core::coordinate::Coordinate::try_from(coordinate);
+    let distance = coordinate_of(from)?.distance_to(&coordinate_of(to)?).as_secs_f64() * 1000.0;
     Ok(format!("Estimated {first} <-> {second} rtt: {distance:.3} ms (using {which} coordinates)\n"))
 }
 
@@ -81,13 +81,13 @@ mod tests {
 
     #[test]
     fn the_estimate_is_in_milliseconds() {
-        let place = |first: f64| CoordinateBody {
+        let coordinate_of = |first: f64| CoordinateBody {
             vec: [first, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0].to_vec(),
             error: 1.5,
             adjustment: 0.0,
             height: 10e-6,
         };
-        let text = format_estimate("n1", &place(0.0), "n2", &place(0.0006), "LAN").unwrap();
+        let text = format_estimate("n1", &coordinate_of(0.0), "n2", &coordinate_of(0.0006), "LAN").unwrap();
         assert_eq!(text, "Estimated n1 <-> n2 rtt: 0.620 ms (using LAN coordinates)\n");
     }
 }

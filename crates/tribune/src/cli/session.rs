@@ -37,8 +37,8 @@ struct VisibleLocks {
 }
 
 pub(super) fn run(SessionSubcommand::List(arguments): &SessionSubcommand) -> CommandResult {
-    let question = arguments.node.as_deref().map_or_else(session::list, session::on_node);
-    let response = arguments.scope.query_response("Error listing sessions", question.raw())?;
+    let query = arguments.node.as_deref().map_or_else(session::list, session::on_node);
+    let response = arguments.scope.query_response("Error listing sessions", query.raw())?;
     let mut sessions: Vec<SessionEntry> = serde_json::from_str(response.value.get())?;
     note_missing_results("sessions", sessions.len(), response.is_filtered);
     if sessions.is_empty() {

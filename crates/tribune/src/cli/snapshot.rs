@@ -29,12 +29,12 @@ pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
 
 /// Builds the error for a file that cannot be opened, with Consul's wording.
 fn open_failed(file: &Path, error: &std::io::Error) -> anyhow::Error {
-    let why = match error.kind() {
+    let reason = match error.kind() {
         std::io::ErrorKind::NotFound => "no such file or directory".to_owned(),
         std::io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
         _ => error.to_string(),
     };
-    anyhow!("Error opening snapshot file: open {}: {why}", file.display())
+    anyhow!("Error opening snapshot file: open {}: {reason}", file.display())
 }
 
 /// Returns the command's single file argument.

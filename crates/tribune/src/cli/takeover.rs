@@ -69,11 +69,11 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
     }
     let target = if action == TakeoverAction::Undo { ActiveRegistry::Consul } else { ActiveRegistry::Tribune };
     let verdict = match (action, job.error.as_deref().map(replace_controls), registry?) {
-        (TakeoverAction::Check, Some(why), _) => bail!("Not ready: {why}."),
+        (TakeoverAction::Check, Some(reason), _) => bail!("Not ready: {reason}."),
         (TakeoverAction::Check, None, _) => {
             format!("Ready. To switch: tribune takeover run{}", if arguments.force { " -force" } else { "" })
         }
-        (_, Some(why), registry) if registry != target => bail!("Error: {why}. {registry} is still in charge."),
+        (_, Some(reason), registry) if registry != target => bail!("Error: {reason}. {registry} is still in charge."),
         _ => match job.pause_millis {
             Some(millis) => format!("{target} is in charge. Requests were held for {millis} ms."),
             None => format!("{target} is in charge."),
@@ -96,7 +96,7 @@ async fn start_job(client: &Client, action: TakeoverAction, force: bool) -> anyh
 
 /// Prints the steps of a job to standard error until it ends, or until it can no longer be read.
 async fn follow_job(client: &Client, mut job: TakeoverJob) -> TakeoverJob {
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut last_read = Instant::now();
     let mut printed = 0;
     while !job.done {
@@ -111,7 +111,7 @@ async fn follow_job(client: &Client, mut job: TakeoverJob) -> TakeoverJob {
             Err(_) => {}
         }
         for step in job.steps.iter().skip(std::mem::replace(&mut printed, job.steps.len())) {
-            eprintln!("{:5.1} s  {}", begun.elapsed().as_secs_f32(), replace_controls(step));
+            eprintln!("{:5.1} s  {}", started.elapsed().as_secs_f32(), replace_controls(step));
         }
     }
     job

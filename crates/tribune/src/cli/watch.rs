@@ -69,14 +69,14 @@ struct SubjectArguments {
 
 pub(super) fn run(arguments: &WatchArguments) -> CommandResult {
     let subject = arguments.subject.to_subject()?;
-    let question = subject.build_query()?;
+    let query = subject.build_query()?;
     let mut format = subject.output_format();
     let Some(handler) = ChildCommand::new(&arguments.child, arguments.shell) else {
-        let answer = arguments.scope.query(QUERY_FAILED, question)?;
-        return succeed_with(indent_json(&format.format_response(answer.get())?));
+        let response = arguments.scope.query(QUERY_FAILED, query)?;
+        return succeed_with(indent_json(&format.format_response(response.get())?));
     };
     let client = arguments.scope.connection.build_client()?;
-    block_on(run_on_changes(&client, arguments.scope.apply_to(question), format, &handler))
+    block_on(run_on_changes(&client, arguments.scope.apply_to(query), format, &handler))
 }
 
 impl SubjectArguments {
@@ -103,12 +103,12 @@ impl SubjectArguments {
 /// Runs the program on every change, until a signal. Fails if the first query fails, and retries later failures.
 async fn run_on_changes(
     client: &Client,
-    question: RawQuery,
+    query: RawQuery,
     mut format: WatchFormat,
     handler: &ChildCommand,
 ) -> CommandResult {
     let mut stop = HandledSignals::for_termination()?;
-    let mut changes = client.watch(question);
+    let mut changes = client.watch(query);
     let mut is_first = true;
     loop {
         let change = tokio::select! {
@@ -116,9 +116,9 @@ async fn run_on_changes(
             _ = stop.next() => return Ok(ExitCode::SUCCESS),
         };
         match change {
-            Ok(answer) => {
-                let json = format.format_response(answer.value.get())?;
-                if handler.run(answer.index, &json, stop.next()).await?.is_break() {
+            Ok(response) => {
+                let json = format.format_response(response.value.get())?;
+                if handler.run(response.index, &json, stop.next()).await?.is_break() {
                     return Ok(ExitCode::SUCCESS);
                 }
             }

@@ -39,20 +39,23 @@ pub(super) fn server_table(plan: &DemoPlan) -> String {
 
 /// Returns the URL of the web UI.
 pub(super) fn web_address(plan: &DemoPlan) -> String {
-    plan.nodes.first().map(|here| format!("http://{}/ui/", here.http)).unwrap_or_default()
+    plan.nodes.first().map(|local_node| format!("http://{}/ui/", local_node.http)).unwrap_or_default()
 }
 
 /// Renders commands for another terminal. `program` is the path of this binary.
 pub(super) fn commands(plan: &DemoPlan, program: &str) -> String {
-    let (Some(here), Some(there)) = (plan.nodes.first(), plan.nodes.last()) else { return String::new() };
+    let (Some(local_node), Some(remote_node)) = (plan.nodes.first(), plan.nodes.last()) else { return String::new() };
     let local = dns_name(WEB, None);
-    let remote = dns_name(BILLING, Some(there.datacenter));
-    let dc = format!("&dc={}", there.datacenter);
+    let remote = dns_name(BILLING, Some(remote_node.datacenter));
+    let dc = format!("&dc={}", remote_node.datacenter);
     let stale_max = STALE_MAX.as_secs();
-    let http = here.http;
+    let http = local_node.http;
     let lines = [
-        ("look up local instances, or those of the other datacenter if none is healthy", dig_command(here, &local)),
-        ("look up instances in the other datacenter", dig_command(here, &remote)),
+        (
+            "look up local instances, or those of the other datacenter if none is healthy",
+            dig_command(local_node, &local),
+        ),
+        ("look up instances in the other datacenter", dig_command(local_node, &remote)),
         ("the same over HTTP", curl_command("", http, &health_path(BILLING, &dc))),
         (
             "from the cache, even with the link cut: see X-Cache and Age",

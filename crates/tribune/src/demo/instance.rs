@@ -101,15 +101,15 @@ pub(super) mod tests {
 
     /// Returns the whole response from an address, or an empty string if the connection fails or breaks.
     pub(in crate::demo) async fn fetch(address: SocketAddr) -> String {
-        let mut answer = String::new();
+        let mut response = String::new();
         let exchange = async {
             let mut stream = TcpStream::connect(address).await?;
             stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
-            stream.read_to_string(&mut answer).await
+            stream.read_to_string(&mut response).await
         };
         // The bytes received so far are the response.
         let _ = timeout(RESPONSE_TIMEOUT, exchange).await.unwrap();
-        answer
+        response
     }
 
     #[tokio::test]
@@ -119,9 +119,9 @@ pub(super) mod tests {
         let mut instance = DemoInstance::new("web-1", "dc1", address);
         for _ in 0..2 {
             instance.start().await.unwrap();
-            let answer = fetch(address).await;
-            assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-            assert!(answer.ends_with(&format!("\r\n\r\nweb-1 in dc1 at {address}\n")), "{answer}");
+            let response = fetch(address).await;
+            assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
+            assert!(response.ends_with(&format!("\r\n\r\nweb-1 in dc1 at {address}\n")), "{response}");
             instance.stop().await;
             assert!(!instance.is_running());
             assert_eq!(fetch(address).await, "");

@@ -105,12 +105,12 @@ impl DemoPlan {
         for node in &mut self.nodes {
             let services: &[&'static str] =
                 if node.datacenter == DATACENTERS[0] { &[WEB] } else { &[WEB, WEB, BILLING, BILLING] };
-            for (place, &service) in (1..).zip(services) {
+            for (position, &service) in (1..).zip(services) {
                 let (number, base) = if service == WEB {
                     webs += 1;
                     (webs, 8080)
                 } else {
-                    (place - 2, 9090)
+                    (position - 2, 9090)
                 };
                 let port = choose(base + number, &[node.address])?;
                 let address = SocketAddr::from((node.address, port));

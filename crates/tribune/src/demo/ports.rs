@@ -30,8 +30,8 @@ impl DemoClaim {
                 Err(error) => return Err(error),
             }
         }
-        let why = format!("{CLAIMS_MAX} demos are already running on this machine, or port {CLAIM_PORT} is in use");
-        Err(io::Error::new(io::ErrorKind::AddrInUse, why))
+        let reason = format!("{CLAIMS_MAX} demos are already running on this machine, or port {CLAIM_PORT} is in use");
+        Err(io::Error::new(io::ErrorKind::AddrInUse, reason))
     }
 }
 

@@ -36,9 +36,9 @@ pub(super) async fn kill_quorum(demo: &mut RunningDemo) -> anyhow::Result<()> {
     demo.screen.heading(&format!("Restarted {}", format_list(&killed)));
     let name = dns_name(WEB, None);
     let expected = offered_webs(demo);
-    let is_so =
+    let condition =
         |_: &DemoPlan, view: &DemoView| view.leaders.contains_key(FIRST) && view.dns_ports(FIRST, &name) == expected;
-    let waited = demo.wait_until(&format!("waiting for {FIRST} to recover"), STEP_TIMEOUT, is_so).await?;
+    let waited = demo.wait_until(&format!("waiting for {FIRST} to recover"), STEP_TIMEOUT, condition).await?;
     report_wait(
         demo,
         FIRST,
@@ -58,10 +58,10 @@ async fn wait_for_removal(demo: &mut RunningDemo, survivor: &PlannedNode) -> any
         demo.screen.done("DNS", "no instance of web is reachable, so the last known ones stay", None);
         return Ok(());
     }
-    let is_so = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name) == expected;
-    let waited = demo.wait_until("waiting for gossip to detect the failures", STEP_TIMEOUT, is_so).await?;
-    let came = format!("their instances are gone: {name} {}", on_ports(&expected));
-    report_wait(demo, "DNS", waited, &came, &format!("their instances are still in {name}"));
+    let condition = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name) == expected;
+    let waited = demo.wait_until("waiting for gossip to detect the failures", STEP_TIMEOUT, condition).await?;
+    let success = format!("their instances are gone: {name} {}", on_ports(&expected));
+    report_wait(demo, "DNS", waited, &success, &format!("their instances are still in {name}"));
     Ok(())
 }
 
@@ -76,8 +76,8 @@ async fn register_without_leader(demo: &mut RunningDemo, survivor: &PlannedNode)
         waited = found.is_ok_and(|found| found.ports == [NEW_PORT]).then(|| started_at.elapsed());
         demo.refresh_view().await?;
     }
-    let came = format!("registered {NEW_SERVICE} without a leader: {name} {}", on_ports(&[NEW_PORT]));
-    report_wait(demo, "DNS", waited, &came, &format!("{name} does not resolve"));
+    let success = format!("registered {NEW_SERVICE} without a leader: {name} {}", on_ports(&[NEW_PORT]));
+    report_wait(demo, "DNS", waited, &success, &format!("{name} does not resolve"));
     demo.screen.done(
         "why",
         &format!("{} serves a provisional catalog; keys and locks wait for a quorum", survivor.name),

@@ -128,24 +128,24 @@ impl RunningDemo {
         Ok(())
     }
 
-    /// Refreshes the view until `is_so` holds. Returns the elapsed time, or `None` if `limit` is reached first.
+    /// Refreshes the view until `condition` holds. Returns the elapsed time, or `None` if `limit` is reached first.
     pub(super) async fn wait_until(
         &mut self,
-        what: &str,
+        description: &str,
         limit: Duration,
-        is_so: impl Fn(&DemoPlan, &DemoView) -> bool,
+        condition: impl Fn(&DemoPlan, &DemoView) -> bool,
     ) -> anyhow::Result<Option<Duration>> {
         let started_at = Instant::now();
         loop {
             let next = tokio::time::Instant::now() + TICK;
             self.refresh_view().await?;
-            if is_so(&self.plan, &self.view) {
+            if condition(&self.plan, &self.view) {
                 return Ok(Some(started_at.elapsed()));
             }
             if started_at.elapsed() > limit {
                 return Ok(None);
             }
-            self.screen.waiting(what, started_at.elapsed());
+            self.screen.waiting(description, started_at.elapsed());
             tokio::time::sleep_until(next).await;
         }
     }

@@ -78,11 +78,11 @@ impl Screen {
     }
 
     /// Shows a progress line with the elapsed time, on a terminal only. The next output replaces it.
-    pub(super) fn waiting(&mut self, what: &str, since: Duration) {
+    pub(super) fn waiting(&mut self, description: &str, since: Duration) {
         if !self.is_terminal {
             return;
         }
-        let line = format!("\r\x1b[K  … {what}  {:.1} s", since.as_secs_f32());
+        let line = format!("\r\x1b[K  … {description}  {:.1} s", since.as_secs_f32());
         self.is_waiting = true;
         self.print_raw(&line);
     }

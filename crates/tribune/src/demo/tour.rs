@@ -122,21 +122,21 @@ async fn query_services(demo: &mut RunningDemo) {
     let agent = demo.first_running_node().client.clone();
     let webs = expected_count(demo, WEB, FIRST);
     let billings = expected_count(demo, BILLING, SECOND);
-    let answer = query_until_count(&agent, &healthy(WEB), webs).await;
-    report_response(demo, "HTTP", &format!("web in {FIRST}"), answer, webs);
+    let response = query_until_count(&agent, &healthy(WEB), webs).await;
+    report_response(demo, "HTTP", &format!("web in {FIRST}"), response, webs);
     check_dns(demo, BILLING, SECOND).await;
-    let answer = query_until_count(&agent, &healthy(BILLING).datacenter(SECOND), billings).await;
-    report_response(demo, "HTTP", &format!("billing in {SECOND}"), answer, billings);
-    let there = demo.plan.servers(SECOND).next().map(|node| node.client.clone());
-    if let Some(there) = there {
-        let answer = query_until_count(&there, &healthy(WEB).datacenter(FIRST), webs).await;
-        report_response(demo, "HTTP", &format!("web in {FIRST}, queried from {SECOND}"), answer, webs);
+    let response = query_until_count(&agent, &healthy(BILLING).datacenter(SECOND), billings).await;
+    report_response(demo, "HTTP", &format!("billing in {SECOND}"), response, billings);
+    let remote = demo.plan.servers(SECOND).next().map(|node| node.client.clone());
+    if let Some(remote) = remote {
+        let response = query_until_count(&remote, &healthy(WEB).datacenter(FIRST), webs).await;
+        report_response(demo, "HTTP", &format!("web in {FIRST}, queried from {SECOND}"), response, webs);
     }
     let query = healthy(BILLING).datacenter(SECOND).cached();
     // The first query fills the cache if it is still empty.
     let _ = query_until_count(&agent, &query, billings).await;
-    let answer = query_until_count(&agent, &query, billings).await;
-    report_response(demo, "HTTP cached", &format!("billing in {SECOND}"), answer, billings);
+    let response = query_until_count(&agent, &query, billings).await;
+    report_response(demo, "HTTP cached", &format!("billing in {SECOND}"), response, billings);
 }
 
 fn healthy(service: &str) -> InstancesQuery {
@@ -153,10 +153,10 @@ async fn query_timed(agent: &Client, query: &InstancesQuery) -> TimedResponse {
 async fn query_until_count(agent: &Client, query: &InstancesQuery, expected: usize) -> TimedResponse {
     let started_at = Instant::now();
     loop {
-        let (answer, took) = query_timed(agent, query).await;
-        let is_found = answer.as_ref().is_ok_and(|answer| answer.value.len() == expected);
+        let (response, took) = query_timed(agent, query).await;
+        let is_found = response.as_ref().is_ok_and(|response| response.value.len() == expected);
         if is_found || started_at.elapsed() > STEP_TIMEOUT {
-            return (answer, took);
+            return (response, took);
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -166,16 +166,22 @@ fn expected_count(demo: &RunningDemo, service: &str, datacenter: &str) -> usize 
     demo.plan.service_ports(service, datacenter).len()
 }
 
-fn report_response(demo: &mut RunningDemo, subject: &str, what: &str, (answer, took): TimedResponse, expected: usize) {
-    let (is_right, text) = match answer {
-        Ok(answer) => {
-            let age = answer.cache_age.map(|age| format!(", from the cache, {} s old", age.as_secs()));
-            let count = answer.value.len();
+fn report_response(
+    demo: &mut RunningDemo,
+    subject: &str,
+    description: &str,
+    (response, took): TimedResponse,
+    expected: usize,
+) {
+    let (is_right, text) = match response {
+        Ok(response) => {
+            let age = response.cache_age.map(|age| format!(", from the cache, {} s old", age.as_secs()));
+            let count = response.value.len();
             (count == expected, format_count(count, "instance") + &age.unwrap_or_default())
         }
         Err(error) => (false, failure_text(&error)),
     };
-    demo.report_result(is_right, subject, &format!("{what}: {text}"), Some(took));
+    demo.report_result(is_right, subject, &format!("{description}: {text}"), Some(took));
 }
 
 /// Returns the agent's error response if there is one, and otherwise the client error.
@@ -222,15 +228,16 @@ pub(super) async fn toggle_instance(demo: &mut RunningDemo) -> anyhow::Result<()
     };
     demo.screen.heading(&format!("{id} at {address} {verb}"));
     let name = dns_name(WEB, None);
-    let is_so = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name).contains(&address.port()) != stops;
-    let what = format!("waiting for {id} to be {seen} DNS");
-    let (woken, waited) = tokio::join!(next_change(changes, before), demo.wait_until(&what, STEP_TIMEOUT, is_so));
+    let condition = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name).contains(&address.port()) != stops;
+    let description = format!("waiting for {id} to be {seen} DNS");
+    let (woken, waited) =
+        tokio::join!(next_change(changes, before), demo.wait_until(&description, STEP_TIMEOUT, condition));
     report_wait(demo, "DNS", waited?, &format!("{id} is {seen} {name}"), &format!("{id} is not {seen} {name}"));
-    let (is_right, told, took) = match woken {
+    let (is_right, message, took) = match woken {
         Ok((count, took)) => (true, format!("returned {}", format_count(count, "instance")), Some(took)),
         Err(error) => (false, format!("failed: {error}"), None),
     };
-    demo.report_result(is_right, "HTTP", &format!("a blocking query {told}"), took);
+    demo.report_result(is_right, "HTTP", &format!("a blocking query {message}"), took);
     Ok(())
 }
 
@@ -250,10 +257,10 @@ pub(super) async fn toggle_failover(demo: &mut RunningDemo) -> anyhow::Result<()
     demo.screen.heading(&format!("All instances of web in {FIRST} {verb}"));
     let name = dns_name(WEB, None);
     let expected = offered_webs(demo);
-    let is_so = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name) == expected;
-    let waited = demo.wait_until(&format!("waiting for {name} to fail {direction}"), STEP_TIMEOUT, is_so).await?;
-    let came = format!("{name} failed {direction} to {target} and {}", on_ports(&expected));
-    report_wait(demo, "DNS", waited, &came, &format!("{name} has not failed {direction} to {target}"));
+    let condition = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name) == expected;
+    let waited = demo.wait_until(&format!("waiting for {name} to fail {direction}"), STEP_TIMEOUT, condition).await?;
+    let success = format!("{name} failed {direction} to {target} and {}", on_ports(&expected));
+    report_wait(demo, "DNS", waited, &success, &format!("{name} has not failed {direction} to {target}"));
     if stops {
         demo.screen.done("why", "the sameness group \"demo\" sets DefaultForFailover", None);
     }
@@ -261,9 +268,15 @@ pub(super) async fn toggle_failover(demo: &mut RunningDemo) -> anyhow::Result<()
 }
 
 /// Reports whether an effect appeared within [`STEP_TIMEOUT`], and how long it took.
-pub(super) fn report_wait(demo: &mut RunningDemo, subject: &str, waited: Option<Duration>, came: &str, missing: &str) {
+pub(super) fn report_wait(
+    demo: &mut RunningDemo,
+    subject: &str,
+    waited: Option<Duration>,
+    success: &str,
+    missing: &str,
+) {
     match waited {
-        Some(_) => demo.report_result(true, subject, came, waited),
+        Some(_) => demo.report_result(true, subject, success, waited),
         None => {
             let text = format!("{missing} after {}", format_duration(STEP_TIMEOUT));
             demo.report_result(false, subject, &text, None);
@@ -283,7 +296,7 @@ async fn next_change(
 }
 
 async fn next_count(changes: &mut Watch<Vec<HealthEntry>>, before: Option<usize>) -> anyhow::Result<usize> {
-    let counts = changes.map_ok(|answer| answer.value.len());
+    let counts = changes.map_ok(|response| response.value.len());
     let mut others = counts.try_filter(|count| ready(Some(*count) != before));
     others.try_next().await?.context("the watch stopped unexpectedly")
 }
@@ -300,12 +313,12 @@ async fn cut_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
     let _ = query_until_count(&agent, &healthy(BILLING).datacenter(SECOND).cached(), expected).await;
     demo.link.cut();
     demo.screen.heading(&format!("The link between {FIRST} and {SECOND} is cut"));
-    let (answer, took) = query_until_failure(&agent, &healthy(BILLING).datacenter(SECOND)).await;
-    let (is_right, text) = match answer {
+    let (response, took) = query_until_failure(&agent, &healthy(BILLING).datacenter(SECOND)).await;
+    let (is_right, text) = match response {
         Ok(_) => (false, format!("?dc={SECOND} still responds")),
         Err(error) => {
-            let is_told = error.error_response().is_some_and(|(status, _)| status >= 500);
-            (is_told && took <= FAILURE_MAX, format!("?dc={SECOND} fails: {}", failure_text(&error)))
+            let is_reported = error.error_response().is_some_and(|(status, _)| status >= 500);
+            (is_reported && took <= FAILURE_MAX, format!("?dc={SECOND} fails: {}", failure_text(&error)))
         }
     };
     demo.report_result(is_right, "HTTP", &text, Some(took));
@@ -313,8 +326,8 @@ async fn cut_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
     check_dns(demo, WEB, FIRST).await;
     demo.wait_until("waiting for the cached response to age", CUT_WAIT, |_, _| false).await?;
     let query = healthy(BILLING).datacenter(SECOND).cached_if_error(STALE_MAX);
-    let answer = query_timed(&agent, &query).await;
-    report_response(demo, "HTTP cached", &format!("billing in {SECOND}"), answer, expected);
+    let response = query_timed(&agent, &query).await;
+    report_response(demo, "HTTP cached", &format!("billing in {SECOND}"), response, expected);
     Ok(())
 }
 
@@ -335,7 +348,7 @@ async fn heal_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
     demo.screen.heading(&format!("The link between {FIRST} and {SECOND} is restored"));
     let started_at = Instant::now();
     let agent = demo.first_running_node().client.clone();
-    let answered = loop {
+    let responded = loop {
         if agent.query(&healthy(BILLING).datacenter(SECOND)).await.is_ok() {
             break Some(started_at.elapsed());
         }
@@ -345,11 +358,11 @@ async fn heal_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
         demo.screen.waiting(&format!("waiting for {SECOND}"), started_at.elapsed());
         tokio::time::sleep(PAUSE).await;
     };
-    let came = format!("?dc={SECOND} responds again");
+    let success = format!("?dc={SECOND} responds again");
     let missing = format!("?dc={SECOND} does not respond");
-    report_wait(demo, "HTTP", answered, &came, &missing);
-    let what = "waiting for the datacenters to reconnect";
-    let joined = demo.wait_until(what, STEP_TIMEOUT, |_, view| view.is_joined()).await?;
+    report_wait(demo, "HTTP", responded, &success, &missing);
+    let description = "waiting for the datacenters to reconnect";
+    let joined = demo.wait_until(description, STEP_TIMEOUT, |_, view| view.is_joined()).await?;
     let took = joined.map(|_| started_at.elapsed());
     report_wait(demo, "federation", took, "the datacenters have reconnected", "still disconnected");
     Ok(())
@@ -373,13 +386,13 @@ pub(super) async fn kill_leader(demo: &mut RunningDemo) -> anyhow::Result<()> {
     demo.process(&killed)?.start()?;
     let name = dns_name(WEB, None);
     let expected = offered_webs(demo);
-    let is_so = |plan: &DemoPlan, view: &DemoView| {
+    let condition = |plan: &DemoPlan, view: &DemoView| {
         let is_offered = view.dns_ports(FIRST, &name) == expected;
         describe_cluster(plan, view, FIRST).is_some() && view.informed.contains(&killed) && is_offered
     };
-    let waited = demo.wait_until(&format!("waiting for {killed} to rejoin"), STEP_TIMEOUT, is_so).await?;
-    let came = format!("{killed} restarted and rejoined with its instance");
-    report_wait(demo, FIRST, waited, &came, &format!("{killed} has not rejoined"));
+    let waited = demo.wait_until(&format!("waiting for {killed} to rejoin"), STEP_TIMEOUT, condition).await?;
+    let success = format!("{killed} restarted and rejoined with its instance");
+    report_wait(demo, FIRST, waited, &success, &format!("{killed} has not rejoined"));
     Ok(())
 }
 
@@ -407,26 +420,29 @@ pub(super) fn ports_on(demo: &RunningDemo, server: &str) -> Vec<u16> {
 /// Waits for a new leader while counting successful DNS lookups, then until the killed server is marked as failed.
 async fn wait_for_successor(demo: &mut RunningDemo, killed: &str) -> anyhow::Result<()> {
     let started_at = Instant::now();
-    let looks = Cell::new(0);
-    let answers = Cell::new(0);
+    let polls = Cell::new(0);
+    let responses = Cell::new(0);
     let name = dns_name(WEB, None);
-    let is_so = |_: &DemoPlan, view: &DemoView| {
-        looks.set(looks.get() + 1);
-        answers.set(answers.get() + u32::from(!view.dns_ports(FIRST, &name).is_empty()));
+    let condition = |_: &DemoPlan, view: &DemoView| {
+        polls.set(polls.get() + 1);
+        responses.set(responses.get() + u32::from(!view.dns_ports(FIRST, &name).is_empty()));
         view.leaders.get(FIRST).is_some_and(|leader| leader != killed)
     };
-    let waited = demo.wait_until(&format!("waiting for {FIRST} to elect a new leader"), STEP_TIMEOUT, is_so).await?;
+    let waited =
+        demo.wait_until(&format!("waiting for {FIRST} to elect a new leader"), STEP_TIMEOUT, condition).await?;
     let leader = demo.view.leaders.get(FIRST).cloned().unwrap_or_default();
     report_wait(demo, FIRST, waited, &format!("{leader} is the new leader"), "no new leader");
-    let looks = looks.get();
-    let answers = answers.get();
-    let text = format!("{name} resolved in {answers} of {looks} lookups during the election");
-    demo.report_result(answers == looks, "DNS", &text, None);
+    let polls = polls.get();
+    let responses = responses.get();
+    let text = format!("{name} resolved in {responses} of {polls} lookups during the election");
+    demo.report_result(responses == polls, "DNS", &text, None);
     let lost: Vec<u16> = ports_on(demo, killed);
-    let is_so = |_: &DemoPlan, view: &DemoView| !view.dns_ports(FIRST, &name).iter().any(|port| lost.contains(port));
-    let waited = demo.wait_until(&format!("waiting for {killed} to be marked as failed"), STEP_TIMEOUT, is_so).await?;
-    let came = format!("{killed} is marked as failed: its instance is gone from {name}");
+    let condition =
+        |_: &DemoPlan, view: &DemoView| !view.dns_ports(FIRST, &name).iter().any(|port| lost.contains(port));
+    let waited =
+        demo.wait_until(&format!("waiting for {killed} to be marked as failed"), STEP_TIMEOUT, condition).await?;
+    let success = format!("{killed} is marked as failed: its instance is gone from {name}");
     let missing = format!("the instance on {killed} is still in {name}");
-    report_wait(demo, "DNS", waited.map(|_| started_at.elapsed()), &came, &missing);
+    report_wait(demo, "DNS", waited.map(|_| started_at.elapsed()), &success, &missing);
     Ok(())
 }

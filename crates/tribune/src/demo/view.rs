@@ -99,22 +99,22 @@ impl DemoView {
 
     /// Describes the changes since `before`, one per line.
     pub(super) fn changes_since(&self, before: &Self) -> Vec<String> {
-        let mut news = Vec::new();
+        let mut changes = Vec::new();
         for datacenter in DATACENTERS {
             match (before.leaders.get(datacenter), self.leaders.get(datacenter)) {
-                (old, Some(new)) if old != Some(new) => news.push(format!("{datacenter}: {new} is the leader")),
-                (Some(old), None) => news.push(format!("{datacenter}: no leader (was {old})")),
+                (old, Some(new)) if old != Some(new) => changes.push(format!("{datacenter}: {new} is the leader")),
+                (Some(old), None) => changes.push(format!("{datacenter}: no leader (was {old})")),
                 _ => {}
             }
         }
         for (name, status) in &self.servers {
             if before.servers.get(name).is_some_and(|old| old != status) {
-                news.push(format!("{name} {}", describe_status(*status)));
+                changes.push(format!("{name} {}", describe_status(*status)));
             }
         }
         for ((from, name), status) in &self.remote {
             if before.remote.get(&(from, name.clone())) != Some(status) {
-                news.push(format!("{from} sees that {name} {}", describe_status(*status)));
+                changes.push(format!("{from} sees that {name} {}", describe_status(*status)));
             }
         }
         for ((from, name), ports) in &self.offered {
@@ -130,9 +130,9 @@ impl DemoView {
             if !new.is_empty() {
                 line.push_str(&format!("; new: {}", format_list(&new)));
             }
-            news.push(line);
+            changes.push(line);
         }
-        news
+        changes
     }
 }
 
@@ -233,8 +233,8 @@ mod tests {
     #[test]
     fn first_view_reports_leaders_and_remote_datacenters() {
         let first = view(Some("dc1-1"), MemberStatus::Alive, &[8081]);
-        let news = first.changes_since(&DemoView::default());
-        assert_eq!(news.len(), 3, "{news:?}");
+        let changes = first.changes_since(&DemoView::default());
+        assert_eq!(changes.len(), 3, "{changes:?}");
         assert!(first.is_joined());
         assert!(!view(None, MemberStatus::Failed, &[]).is_joined());
     }

@@ -48,7 +48,7 @@ impl Node {
         let address = daemon.http_addresses[0].to_string();
         let node = Self { runtime, daemon: Some(daemon), address };
         // The leader adds it after the node itself.
-        node.until("catalog services", |said| said.out.contains("consul"));
+        node.until("catalog services", |output| output.out.contains("consul"));
         node
     }
 
@@ -74,21 +74,21 @@ impl Node {
 
     /// Repeats the command until its output satisfies `awaited`.
     pub(crate) fn until(&self, line: &str, awaited: impl Fn(&CliOutput) -> bool) -> CliOutput {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
-            let said = self.run(line);
-            if awaited(&said) {
-                return said;
+            let output = self.run(line);
+            if awaited(&output) {
+                return output;
             }
-            assert!(began.elapsed() < TEST_TIMEOUT, "{line}: {said:?}");
+            assert!(started.elapsed() < TEST_TIMEOUT, "{line}: {output:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
     pub(crate) fn check(&self, line: &str, code: i32, out: &str, err: &str) {
-        let said = self.run(line);
-        assert_eq!((said.code, said.out.as_str()), (code, out), "{line}: {said:?}");
-        assert!(said.err.starts_with(err) && said.err.is_empty() == err.is_empty(), "{line}: {said:?}");
+        let output = self.run(line);
+        assert_eq!((output.code, output.out.as_str()), (code, out), "{line}: {output:?}");
+        assert!(output.err.starts_with(err) && output.err.is_empty() == err.is_empty(), "{line}: {output:?}");
     }
 }
 
@@ -164,8 +164,8 @@ fn snapshot_save_writes_only_to_its_destination() {
 #[test]
 fn status_reports_cluster_health() {
     let node = Node::start();
-    let well = node.until("status", |said| said.code == 0);
-    assert!(well.out.starts_with("dc1: healthy at ") && well.out.contains("alpha"), "{well:?}");
+    let healthy = node.until("status", |output| output.code == 0);
+    assert!(healthy.out.starts_with("dc1: healthy at ") && healthy.out.contains("alpha"), "{healthy:?}");
     let federation = node.run("federation");
     assert!(federation.code == 0 && federation.out.contains("\ndc1         local"), "{federation:?}");
     assert!(node.run("federation -format=json").out.contains("\"State\": \"local\""));
@@ -175,15 +175,16 @@ fn status_reports_cluster_health() {
     assert!(forced.code == 0 && forced.err.contains("alpha is alive, so force-leave has no effect"), "{forced:?}");
     node.check("services register -name=web", 0, "Registered service: web\n", "");
     node.check("maint -enable -service=web -reason=disk", 0, "Service maintenance is now enabled for \"web\"\n", "");
-    let planned = node.until("status", |said| said.out.contains("In maintenance"));
+    let planned = node.until("status", |output| output.out.contains("In maintenance"));
     assert!(planned.code == 0 && planned.out.ends_with("  disk\n"), "{planned:?}");
     let check = r#"{"Name": "port", "TCP": "127.0.0.1:1", "Interval": "1s"}"#;
     node.send("PUT", "/v1/agent/service/register", &format!(r#"{{"Name": "db", "Check": {check}}}"#));
-    node.until("status", |said| said.out.contains("\n    connection refused (127.0.0.1:1)\n"));
-    let ill = node.until("status", |said| said.out.contains("since ") && !said.out.contains("start unknown"));
-    assert_eq!(ill.code, 2, "{ill:?}");
-    assert!(ill.out.contains("! 1 check is critical, see below."), "{ill:?}");
-    assert!(ill.out.contains("! db: port on alpha"), "{ill:?}");
+    node.until("status", |output| output.out.contains("\n    connection refused (127.0.0.1:1)\n"));
+    let unhealthy =
+        node.until("status", |output| output.out.contains("since ") && !output.out.contains("start unknown"));
+    assert_eq!(unhealthy.code, 2, "{unhealthy:?}");
+    assert!(unhealthy.out.contains("! 1 check is critical, see below."), "{unhealthy:?}");
+    assert!(unhealthy.out.contains("! db: port on alpha"), "{unhealthy:?}");
     let json = node.run("status -format=json");
     assert!(json.code == 2 && json.out.starts_with("{\"Healthy\":false,"), "{json:?}");
     let mut watch = node.command("status -watch").stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
@@ -205,9 +206,9 @@ fn status_watch_separates_reports_with_a_blank_line() {
     let lines = std::io::BufReader::new(watch.stdout.take().unwrap());
     let lines: Vec<String> = std::io::BufRead::lines(lines)
         .map_while(Result::ok)
-        .scan(0, |looks, line| {
-            *looks += i32::from(line.starts_with("dc1: "));
-            (*looks < 2).then_some(line)
+        .scan(0, |reports, line| {
+            *reports += i32::from(line.starts_with("dc1: "));
+            (*reports < 2).then_some(line)
         })
         .collect();
     assert_eq!(lines.last().unwrap(), "", "{lines:?}");
@@ -227,12 +228,12 @@ fn streaming_commands_exit_when_stdout_closes() {
 
 /// Waits for the end of a program that was left alone.
 fn wait(program: &mut Child) -> ExitStatus {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         if let Some(status) = program.try_wait().unwrap() {
             return status;
         }
-        if began.elapsed() > TEST_TIMEOUT {
+        if started.elapsed() > TEST_TIMEOUT {
             program.kill().unwrap();
         }
         std::thread::sleep(Duration::from_millis(20));
@@ -243,8 +244,8 @@ fn wait(program: &mut Child) -> ExitStatus {
 fn failed_join_reports_the_address_once() {
     let node = Node::start();
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let said = node.run(&format!("join {free}"));
-    assert!(said.err.contains(&format!("(Failed to join {free}: Connection refused")), "{said:?}");
+    let output = node.run(&format!("join {free}"));
+    assert!(output.err.contains(&format!("(Failed to join {free}: Connection refused")), "{output:?}");
 }
 
 #[test]
@@ -269,8 +270,8 @@ fn wan_join_detects_a_consul_server() {
             }
         }
     });
-    let said = node.run(&format!("join -wan {address}"));
-    assert!(said.err.contains(&format!("(Failed to join {address}: the peer is a Consul agent")), "{said:?}");
+    let output = node.run(&format!("join -wan {address}"));
+    assert!(output.err.contains(&format!("(Failed to join {address}: the peer is a Consul agent")), "{output:?}");
 }
 
 #[test]
@@ -279,10 +280,10 @@ fn keyring_error_names_the_rejecting_member() {
     let install = || node.run(&format!("keyring -install={}", node.run("keygen").out.trim()));
     let taken = (0..16).take_while(|_| install().code == 0).count();
     assert_eq!(taken, 15, "a keyring has room for 16 keys");
-    let said = install();
-    assert_eq!(said.code, 1, "{said:?}");
+    let output = install();
+    assert_eq!(output.code, 1, "{output:?}");
     for part in ["1/1 nodes reported failure", "alpha: the keyring holds 16 keys already"] {
-        assert!(said.err.contains(part), "{said:?}");
+        assert!(output.err.contains(part), "{output:?}");
     }
 }
 
@@ -291,7 +292,7 @@ fn service_event_is_not_delivered_to_later_registrations() {
     let node = Node::start();
     let fire = |words: &str| assert_eq!(node.run(&format!("event {words}")).code, 0, "{words}");
     // Once a later event has arrived, the earlier ones have been processed.
-    let arrived = |name: &str| node.until("watch -type=event", |said| said.out.contains(name)).out;
+    let arrived = |name: &str| node.until("watch -type=event", |output| output.out.contains(name)).out;
     fire("-name=deploy -service=web");
     fire("-name=first");
     arrived("first");
@@ -318,10 +319,10 @@ Registered service: web\nRegistered service: x1\nRegistered service: x2\n",
     );
     node.check("services register -name=api -port 80 -tag=t -meta=k=v", 0, "Registered service: api\n", "");
     let all = "api         t\nconsul      \nweb         a,b\nx1          \nx2\n";
-    node.until("catalog services -tags", |said| said.out == all);
+    node.until("catalog services -tags", |output| output.out == all);
     node.check(&format!("services deregister {json}"), 0, "Deregistered service: w1\n", "");
     node.check("services deregister -id=api", 0, "Deregistered service: api\n", "");
-    node.until("catalog services", |said| said.out == "consul\nx1\nx2\n");
+    node.until("catalog services", |output| output.out == "consul\nx1\nx2\n");
     node.check("services register", 1, "", "Service registration requires at least one argument or flags.");
     node.check(&format!("services register -name=a {hcl}"), 1, "", "Service registration requires arguments or -id");
     node.check("services register nofile.json", 1, "", "Error: config: Open failed on nofile.json");
@@ -370,13 +371,13 @@ fn watch_prints_once_or_runs_a_handler_on_each_change() {
     let mut watch =
         node.command("watch -type=services sh -c").arg(format!("'{script}'")).stdout(Stdio::null()).spawn().unwrap();
     let lines = |count: usize| {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             let text = std::fs::read_to_string(&seen).unwrap_or_default();
             if text.lines().count() >= count {
                 return text;
             }
-            assert!(began.elapsed() < TEST_TIMEOUT, "{text:?}");
+            assert!(started.elapsed() < TEST_TIMEOUT, "{text:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
     };
@@ -396,30 +397,31 @@ fn leave_waits_for_shutdown_and_later_commands_fail() {
     let address = node.address.clone();
     node.check("monitor -log-level=foo", 1, "", "Error starting monitor: Unexpected response code: 400");
     let mut daemon = node.daemon.take().unwrap();
-    let (ask, asked) = tokio::sync::oneshot::channel();
+    let (leave_sender, leave_requested) = tokio::sync::oneshot::channel();
     let (allow, allowed) = tokio::sync::oneshot::channel();
     let leaving = node.runtime.spawn(async move {
         daemon.wait_for_exit().await;
-        ask.send(()).unwrap();
+        leave_sender.send(()).unwrap();
         allowed.await.unwrap();
         daemon.stop(true).await;
     });
     let mut leave = node.command("leave").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    node.runtime.block_on(asked).unwrap();
+    node.runtime.block_on(leave_requested).unwrap();
     assert!(node.run("members").out.contains("alive"));
     assert!(leave.try_wait().unwrap().is_none(), "the command returned before the agent had left");
     allow.send(()).unwrap();
-    let said = CliOutput::from(leave.wait_with_output().unwrap());
-    assert_eq!((said.code, said.out.as_str()), (0, "Graceful leave complete\n"), "{said:?}");
+    let output = CliOutput::from(leave.wait_with_output().unwrap());
+    assert_eq!((output.code, output.out.as_str()), (0, "Graceful leave complete\n"), "{output:?}");
     // It has left by then, so nothing is waited for before the next command.
-    let said = CliOutput::from(
+    let output = CliOutput::from(
         Command::new(env!("CARGO_BIN_EXE_tribune")).args(["members", "-http-addr", &address]).output().unwrap(),
     );
-    assert_eq!(said.code, 1);
+    assert_eq!(output.code, 1);
     assert!(
-        said.err
+        output
+            .err
             .starts_with(&format!("Error retrieving members: cannot connect to http://{address}: connection refused")),
-        "{said:?}"
+        "{output:?}"
     );
     node.runtime.block_on(leaving).unwrap();
 }
@@ -507,7 +509,7 @@ fn a_program_runs_while_the_lock_is_held() {
     // Two at once; the third waits for longer than it is given.
     let hold = || node.command("lock -n=2 s sleep 1000").spawn().unwrap();
     let mut holders = [hold(), hold()];
-    node.until("kv get s/.lock", |said| said.out.matches("true").count() == 2);
+    node.until("kv get s/.lock", |output| output.out.matches("true").count() == 2);
     let refused = node.run("lock -n=2 -timeout=300ms s true");
     assert!(refused.err.contains("timeout during lock acquisition"), "{refused:?}");
     let conflict = node.run("lock -n=3 s true");
@@ -521,11 +523,11 @@ fn a_program_runs_while_the_lock_is_held() {
 
     // Of a holder that was killed nothing stays once its session has ended.
     let mut killed = node.command("lock -n=2 t sleep 20").spawn().unwrap();
-    node.until("kv get t/.lock", |said| said.out.contains("true"));
+    node.until("kv get t/.lock", |output| output.out.contains("true"));
     killed.kill().unwrap();
     killed.wait().unwrap();
     destroy_contenders(&node, "t/");
-    node.until("kv get -keys -separator= t/", |said| said.out == "t/.lock\n");
+    node.until("kv get -keys -separator= t/", |output| output.out == "t/.lock\n");
 }
 
 /// Ends the sessions of all that hold a semaphore or wait for it.
@@ -563,8 +565,8 @@ fn empty_variables_and_flags_count_as_unset() {
     ] {
         command.env(format!("CONSUL_{name}"), "");
     }
-    let said = CliOutput::from(command.output().unwrap());
-    assert_eq!((said.code, said.out.as_str()), (0, "dc1\n"), "{said:?}");
+    let output = CliOutput::from(command.output().unwrap());
+    assert_eq!((output.code, output.out.as_str()), (0, "dc1\n"), "{output:?}");
     // Behind these flags the variables still count, of which one names the node.
     node.check("catalog datacenters -http-addr= -token= -token-file= -ca-file= -client-cert=", 0, "dc1\n", "");
 }
@@ -572,9 +574,9 @@ fn empty_variables_and_flags_count_as_unset() {
 #[test]
 fn usage_errors_have_specific_exit_codes() {
     let code = |words: &[&str]| {
-        let said = CliOutput::from(Command::new(env!("CARGO_BIN_EXE_tribune")).args(words).output().unwrap());
-        assert!(!said.err.is_empty() && said.out.is_empty(), "{said:?}");
-        said.code
+        let output = CliOutput::from(Command::new(env!("CARGO_BIN_EXE_tribune")).args(words).output().unwrap());
+        assert!(!output.err.is_empty() && output.out.is_empty(), "{output:?}");
+        output.code
     };
     // The exit code keeps a service manager from restarting a misconfigured agent.
     assert_eq!([code(&["agent", "-bogus"]), code(&["agent", "word"]), code(&["agent", "-dns-port=x"])], [78; 3]);

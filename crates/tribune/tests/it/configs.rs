@@ -49,10 +49,10 @@ fn federation_examples_are_consistent() {
     });
     assert_eq!((dc1.datacenter.as_str(), dc2.datacenter.as_str()), ("dc1", "dc2"));
     assert_eq!(client.datacenter, dc1.datacenter);
-    for (here, there) in [(&dc1, &dc2), (&dc2, &dc1)] {
-        let joined = &here.cluster.wan.retry_join;
-        let told = there.network.advertise_wan.to_string();
-        assert!(joined.contains(&told), "{told} is not among {joined:?}");
+    for (local, remote) in [(&dc1, &dc2), (&dc2, &dc1)] {
+        let joined = &local.cluster.wan.retry_join;
+        let advertised = remote.network.advertise_wan.to_string();
+        assert!(joined.contains(&advertised), "{advertised} is not among {joined:?}");
     }
     let key = |settings: &Settings| settings.cluster.gossip_key.clone();
     assert!(key(&dc1).is_some() && key(&dc1) == key(&client) && key(&dc1) != key(&dc2));

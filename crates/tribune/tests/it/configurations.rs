@@ -35,17 +35,18 @@ fn read_verdicts() -> Vec<Verdict> {
 fn prepare_files() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let run = |line: &str| {
-        let made = Command::new(env!("CARGO_BIN_EXE_tribune")).args(line.split(' ')).current_dir(dir.path()).output();
-        assert!(made.unwrap().status.success(), "{line}");
+        let created =
+            Command::new(env!("CARGO_BIN_EXE_tribune")).args(line.split(' ')).current_dir(dir.path()).output();
+        assert!(created.unwrap().status.success(), "{line}");
     };
     run("tls ca create");
     run("tls cert create -server -dc east");
-    for (made, named) in [
+    for (created, named) in [
         ("consul-agent-ca.pem", "ca.pem"),
         ("east-server-consul-0.pem", "server.pem"),
         ("east-server-consul-0-key.pem", "server-key.pem"),
     ] {
-        fs::rename(dir.path().join(made), dir.path().join(named)).unwrap();
+        fs::rename(dir.path().join(created), dir.path().join(named)).unwrap();
     }
     fs::write(dir.path().join("host.json"), r#"{"advertise_addr": "10.20.0.99"}"#).unwrap();
     let certificates = dir.path().display().to_string();
@@ -60,8 +61,8 @@ fn prepare_files() -> TempDir {
 fn validate(program: &str, dir: &Path, file: &str) -> (&'static str, String) {
     let mut command = Command::new(program);
     let output = command.arg("validate").args([dir.join("host.json"), dir.join(file)]).output().unwrap();
-    let said = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap()).concat();
-    (if output.status.success() { "accepted" } else { "refused" }, said)
+    let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap()).concat();
+    (if output.status.success() { "accepted" } else { "refused" }, text)
 }
 
 #[test]
@@ -69,9 +70,9 @@ fn configurations_validate_as_the_table_specifies() {
     let dir = prepare_files();
     let mut wrong = Vec::new();
     for Verdict { file, tribune, reason, .. } in read_verdicts() {
-        let (verdict, said) = validate(env!("CARGO_BIN_EXE_tribune"), dir.path(), &file);
-        if verdict != tribune || (verdict == "refused" && !said.contains(&reason)) {
-            wrong.push(format!("{file}: {verdict}\n{said}"));
+        let (verdict, output) = validate(env!("CARGO_BIN_EXE_tribune"), dir.path(), &file);
+        if verdict != tribune || (verdict == "refused" && !output.contains(&reason)) {
+            wrong.push(format!("{file}: {verdict}\n{output}"));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -82,8 +83,8 @@ fn consul_validates_configurations_as_the_table_specifies() {
     let Ok(consul) = std::env::var("TRIBUNE_TEST_PEER") else { return };
     let dir = prepare_files();
     for Verdict { file, consul: expected, .. } in read_verdicts() {
-        let (verdict, said) = validate(&consul, dir.path(), &file);
-        assert_eq!(verdict, expected, "{file}: {said}");
+        let (verdict, output) = validate(&consul, dir.path(), &file);
+        assert_eq!(verdict, expected, "{file}: {output}");
     }
 }
 

@@ -41,9 +41,9 @@ async fn start_beside(files: Vec<ConfigSource>, requests: Handle) -> anyhow::Res
 async fn send_request(address: SocketAddr, request: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 pub(crate) async fn get(address: SocketAddr, path: &str) -> String {
@@ -217,8 +217,8 @@ async fn a_server_without_federation_lists_itself() {
     let dir = tempfile::tempdir().unwrap();
     let server = start(dir.path(), "").await.unwrap();
     let members = json(server.http_addresses[0], "/v1/agent/members?wan=1").await;
-    let shown = ["Name", "Addr", "Status"].map(|field| members[0][field].to_string());
-    assert_eq!(shown, ["\"one.dc1\"", "\"127.0.0.1\"", "1"], "{members}");
+    let fields = ["Name", "Addr", "Status"].map(|field| members[0][field].to_string());
+    assert_eq!(fields, ["\"one.dc1\"", "\"127.0.0.1\"", "1"], "{members}");
     assert_eq!(members.as_array().map(Vec::len), Some(1));
     server.stop(false).await;
 }
@@ -231,18 +231,18 @@ async fn recursors_may_be_names() {
     let server = start(dir.path(), &format!("recursors = [\"no.such.invalid\", {name:?}]")).await.unwrap();
     let client = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     // A recursive query for the address of `a.example`.
-    let question = b"\x00\x07\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x01a\x07example\x00\x00\x01\x00\x01";
+    let query = b"\x00\x07\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x01a\x07example\x00\x00\x01\x00\x01";
     let mut bytes = [0; 512];
-    let asked = async {
+    let queried = async {
         loop {
-            client.send_to(question, server.dns_addresses[0]).await.unwrap();
+            client.send_to(query, server.dns_addresses[0]).await.unwrap();
             let forwarded = tokio::time::timeout(Duration::from_millis(200), recursor.recv(&mut bytes)).await;
             if let Ok(length) = forwarded {
                 return length.unwrap();
             }
         }
     };
-    let length = tokio::time::timeout(JOIN_TIMEOUT, asked).await.expect("the recursor is queried");
+    let length = tokio::time::timeout(JOIN_TIMEOUT, queried).await.expect("the recursor is queried");
     assert!(bytes[..length].windows(8).any(|part| part == b"\x07example"));
     server.stop(false).await;
 }
@@ -274,9 +274,9 @@ async fn a_unix_socket_serves_programs_of_this_host() {
     // Clients send arbitrary `Host` headers.
     let mut stream = UnixStream::connect(&path).await.unwrap();
     stream.write_all(b"GET /v1/agent/self HTTP/1.1\r\nHost: some.name\r\n\r\n").await.unwrap();
-    let mut start_of_answer = [0; 12];
-    stream.read_exact(&mut start_of_answer).await.unwrap();
-    assert_eq!(String::from_utf8_lossy(&start_of_answer), "HTTP/1.1 200");
+    let mut response_prefix = [0; 12];
+    stream.read_exact(&mut response_prefix).await.unwrap();
+    assert_eq!(String::from_utf8_lossy(&response_prefix), "HTTP/1.1 200");
     // All local processes count as one client, however they connect.
     let refused = get(daemon.http_addresses[0], "/v1/agent/self").await;
     assert!(refused.starts_with("HTTP/1.1 429"), "{refused}");
@@ -322,9 +322,9 @@ const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn request_overload_causes_no_election_or_member_failure() {
     let requests = Builder::new_multi_thread().worker_threads(REQUEST_THREADS).enable_all().build().unwrap();
-    let folders: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
+    let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let mut servers = Vec::new();
-    for (number, dir) in folders.iter().enumerate() {
+    for (number, dir) in dirs.iter().enumerate() {
         let one_of_three =
             format!("bootstrap_expect = 3 node_name = \"server-{number}\" performance {{ raft_multiplier = 10 }}");
         let files = Vec::from([text(dir.path(), ""), one_of_three].map(ConfigSource::Fragment));
@@ -365,7 +365,7 @@ async fn request_overload_causes_no_election_or_member_failure() {
         assert_eq!(term(server).await, before, "there was an election");
         let members = json(server.http_addresses[0], "/v1/agent/members").await;
         let alive = members.as_array().unwrap().iter().filter(|member| member["Status"] == 1);
-        assert_eq!(alive.count(), folders.len(), "{members}");
+        assert_eq!(alive.count(), dirs.len(), "{members}");
     }
     // Stop last, because stopping the leader causes an election.
     for server in servers {
@@ -379,7 +379,7 @@ async fn term(server: &Daemon) -> serde_json::Value {
 }
 
 pub(crate) async fn json(address: SocketAddr, path: &str) -> serde_json::Value {
-    let answer = get(address, path).await;
-    let (_, body) = answer.split_once("\r\n\r\n").unwrap();
+    let response = get(address, path).await;
+    let (_, body) = response.split_once("\r\n\r\n").unwrap();
     serde_json::from_str(body).unwrap_or_default()
 }

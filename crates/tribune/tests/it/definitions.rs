@@ -36,20 +36,20 @@ async fn invalid_definition_does_not_affect_valid_ones() {
     let dir = tempfile::tempdir().unwrap();
     let wrong = WRONG_CHECKS.iter().enumerate();
     let wrong: Vec<String> = wrong.map(|(at, (text, _))| text.replace('?', &format!("c{at}"))).collect();
-    let sound = "service { name = \"sound\" port = 80 check { ttl = \"1h\" status = \"passing\" } }";
-    let daemon = start(dir.path(), &format!("{} {WRONG_SERVICES} {sound}", wrong.join(" "))).await.unwrap();
+    let valid = "service { name = \"sound\" port = 80 check { ttl = \"1h\" status = \"passing\" } }";
+    let daemon = start(dir.path(), &format!("{} {WRONG_SERVICES} {valid}", wrong.join(" "))).await.unwrap();
     let address = daemon.http_addresses[0];
-    for (at, (text, why)) in WRONG_CHECKS.iter().enumerate() {
+    for (at, (text, reason)) in WRONG_CHECKS.iter().enumerate() {
         let id = if text.starts_with("service") { format!("service:c{at}") } else { format!("c{at}") };
         let mut check = Value::Null;
-        let told = async {
-            while !check["Output"].as_str().is_some_and(|output| output.contains(why)) {
+        let reported = async {
+            while !check["Output"].as_str().is_some_and(|output| output.contains(reason)) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 check = json(address, "/v1/agent/checks").await[&id].take();
             }
         };
-        let told = tokio::time::timeout(TEST_TIMEOUT, told).await;
-        assert!(told.is_ok() && check["Status"] == "critical", "{text}: {check}");
+        let reported = tokio::time::timeout(TEST_TIMEOUT, reported).await;
+        assert!(reported.is_ok() && check["Status"] == "critical", "{text}: {check}");
     }
     let services = json(address, "/v1/agent/services").await;
     let registered: Vec<&String> = services.as_object().unwrap().keys().collect();

@@ -38,14 +38,14 @@ impl Demo {
     /// Waits for an output line that contains `text`. The remaining output is discarded.
     fn wait_for_output(&mut self, text: &'static str) {
         let mut lines = BufReader::new(self.child.stdout.take().unwrap()).lines();
-        let (found, shown) = mpsc::channel();
+        let (found, output) = mpsc::channel();
         std::thread::spawn(move || {
             // The receiver is gone if the test has already failed.
             let _ = found.send(lines.any(|line| line.unwrap().contains(text)));
             lines.for_each(drop);
         });
-        match shown.recv_timeout(TEST_TIMEOUT) {
-            Ok(shown) => assert!(shown, "it ended before it showed {text:?}"),
+        match output.recv_timeout(TEST_TIMEOUT) {
+            Ok(output) => assert!(output, "it ended before it showed {text:?}"),
             Err(_) => panic!("it did not show {text:?} within {TEST_TIMEOUT:?}"),
         }
     }
@@ -53,12 +53,12 @@ impl Demo {
     /// Returns all output until the demo exits on its own.
     fn read_all_output(&mut self) -> String {
         let mut output = self.child.stdout.take().unwrap();
-        let (ended, shown) = mpsc::channel();
+        let (ended, was_shown) = mpsc::channel();
         std::thread::spawn(move || {
             // The receiver is gone if the test has already failed.
             let _ = ended.send(std::io::read_to_string(&mut output).unwrap());
         });
-        shown.recv_timeout(TEST_TIMEOUT).unwrap()
+        was_shown.recv_timeout(TEST_TIMEOUT).unwrap()
     }
 
     fn signal(&self, signal: Signal) {
@@ -99,10 +99,10 @@ fn processes_matching(path: &Path) -> usize {
     lines.filter(|line| String::from_utf8_lossy(line).contains(text)).count()
 }
 
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < TEST_TIMEOUT, "{what}: not after {TEST_TIMEOUT:?}");
+fn until(description: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < TEST_TIMEOUT, "{description}: not after {TEST_TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -122,12 +122,12 @@ fn sigterm_stops_the_demo_and_cleans_up() {
 fn scripted_tour_completes() {
     let saw_everything = (0..TOURS).any(|_| {
         let mut demo = Demo::start(&["-script"]);
-        let shown = demo.read_all_output();
+        let output = demo.read_all_output();
         let was_good = demo.wait_for_exit().success();
         assert_eq!((demo.agents(), demo.files()), (0, 0));
-        assert_eq!(was_good, shown.contains("Tour completed in"), "{shown}");
-        assert!(!was_good || shown.contains("web.service.consul failed over to dc2"), "{shown}");
-        println!("{shown}");
+        assert_eq!(was_good, output.contains("Tour completed in"), "{output}");
+        assert!(!was_good || output.contains("web.service.consul failed over to dc2"), "{output}");
+        println!("{output}");
         was_good
     });
     assert!(saw_everything, "every tour failed");
@@ -137,11 +137,11 @@ fn scripted_tour_completes() {
 fn a_key_kills_the_quorum_and_discovery_continues() {
     let mut demo = Demo::start(&[]);
     demo.child.stdin.take().unwrap().write_all(b"kq").unwrap();
-    let shown = demo.read_all_output();
+    let output = demo.read_all_output();
     for text in ["their instances are gone", "registered search without a leader", "has a leader again"] {
-        assert!(shown.contains(text), "{shown}");
+        assert!(output.contains(text), "{output}");
     }
-    assert!(demo.wait_for_exit().success(), "{shown}");
+    assert!(demo.wait_for_exit().success(), "{output}");
 }
 
 /// The demo's files are left behind, but no agent keeps running.

@@ -54,9 +54,9 @@ fn listings_print_json() {
         ("acl status", "/DefaultPolicy", json!("deny")),
         ("acl datacenter list", "/0/Datacenter", json!("dc1")),
     ] {
-        let said = node.run(&format!("{line} -format=json"));
-        assert_eq!(said.code, 0, "{line}: {said:?}");
-        assert_eq!(parse(&said.out).pointer(pointer), Some(&expected), "{line}: {said:?}");
+        let output = node.run(&format!("{line} -format=json"));
+        assert_eq!(output.code, 0, "{line}: {output:?}");
+        assert_eq!(parse(&output.out).pointer(pointer), Some(&expected), "{line}: {output:?}");
     }
     assert_eq!(parse(&node.run("kv get -format=json app/a").out)["Key"], "app/a");
     assert!(parse(&node.run("validate -keys -format=json").out)[0]["Meaning"].is_string());
@@ -120,13 +120,13 @@ fn health_lists_problems_first_and_exits_accordingly() {
     };
     assert_eq!(node.run("services register -name=api").code, 0);
     assert_eq!(node.run("maint -enable -service=api -reason=upgrade").code, 0);
-    let planned = node.until("health api", |said| said.out.contains("maintenance"));
+    let planned = node.until("health api", |output| output.out.contains("maintenance"));
     assert!(planned.code == 0 && planned.out.ends_with("  upgrade\n"), "{planned:?}");
     assert_eq!(node.run("health").code, 0);
 
     register("web", "web-1", "passing");
     register("web", "web-2", "critical");
-    let web = node.until("health web", |said| !said.out.contains("unknown"));
+    let web = node.until("health web", |output| !output.out.contains("unknown"));
     let rows = squeeze(&web.out);
     assert!(rows.starts_with("Instance Node Address Status Since Cause\nweb-2 ext 10.0.0.1:80 critical "), "{web:?}");
     assert!(web.code == 2 && rows.ends_with(" disk full (probe)\nweb-1 ext 10.0.0.1:80 passing - -\n"), "{web:?}");
@@ -169,7 +169,7 @@ fn history_shows_authors_and_diffs_and_rejects_unknown_names() {
     assert_eq!(node.run("kv put limit a\nb").code, 0);
     assert_eq!(node.run(&format!("kv put -token={token} limit a\nc")).code, 0);
     let diff = "  by \"ci\" from 127.0.0.1 via alpha.dc1\n      a\n    - b\n    + c\n";
-    node.until("history -key=limit", |said| said.out.ends_with(diff));
+    node.until("history -key=limit", |output| output.out.ends_with(diff));
     let own = parse(&node.run(&format!("acl token read -self -format=json -token={token}")).out);
     let by_ci = node.run(&format!("history -author={}", &own["AccessorID"].as_str().unwrap()[..8]));
     assert!(by_ci.out.lines().count() == 1 && by_ci.out.contains("key limit  written"), "{by_ci:?}");
@@ -180,7 +180,7 @@ fn history_shows_authors_and_diffs_and_rejects_unknown_names() {
     node.check("history -node=nowhere", 1, "", "No such node \"nowhere\"");
     node.send("PUT", "/v1/catalog/register", r#"{"Node": "gone", "Address": "::1", "Service": {"Service": "old"}}"#);
     node.send("PUT", "/v1/catalog/deregister", r#"{"Node": "gone"}"#);
-    node.until("history -service=old", |said| said.code == 0 && said.out.contains("old on gone"));
+    node.until("history -service=old", |output| output.code == 0 && output.out.contains("old on gone"));
     let past = node.run("history -service=old -node=gone -kind=key");
     assert!(past.code == 0 && past.err.starts_with("No changes found."), "{past:?}");
 }

@@ -49,7 +49,7 @@ fn errors_name_the_curve() {
     ] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tribune"));
         let output = command.args(line.split(' ')).current_dir(dir.path()).output().unwrap();
-        let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert!(!output.status.success() && said.contains("P-521 keys are not supported"), "{line}: {said}");
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(!output.status.success() && printed.contains("P-521 keys are not supported"), "{line}: {printed}");
     }
 }

@@ -114,17 +114,17 @@ async fn a_handler_can_be_called_by_http() {
     let watches = format!("watches {{ type = \"key\" key = \"a\" handler_type = \"http\" {config} }}");
     let daemon = start(dir.path(), &watches).await.unwrap();
     let (mut stream, _) = tokio::time::timeout(TEST_TIMEOUT, listener.accept()).await.unwrap().unwrap();
-    let mut asked = String::new();
-    while !asked.ends_with("null\n") {
+    let mut request = String::new();
+    while !request.ends_with("null\n") {
         let mut bytes = [0; 1024];
         let length = stream.read(&mut bytes).await.unwrap();
-        assert!(length > 0, "{asked}");
-        asked.push_str(&String::from_utf8_lossy(&bytes[..length]));
+        assert!(length > 0, "{request}");
+        request.push_str(&String::from_utf8_lossy(&bytes[..length]));
     }
     stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
-    assert!(asked.starts_with("POST /hook HTTP/1.1\r\n"), "{asked}");
+    assert!(request.starts_with("POST /hook HTTP/1.1\r\n"), "{request}");
     for header in ["x-consul-index: ", "content-type: application/json", "x-for: a", "x-for: b"] {
-        assert!(asked.contains(header), "{header}: {asked}");
+        assert!(request.contains(header), "{header}: {request}");
     }
     daemon.stop(false).await;
 }

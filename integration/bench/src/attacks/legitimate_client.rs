@@ -81,15 +81,15 @@ impl LegitimateClient {
 
     fn query_http(&self) -> bool {
         let path = format!("/v1/health/service/{}?passing", service_of(0));
-        let answer = Request::new("GET", &path).send_within(self.target.http, RESPONSE_TIMEOUT);
-        answer.is_ok_and(|answer| answer.status == 200 && answer.body.len() > "[]".len())
+        let response = Request::new("GET", &path).send_within(self.target.http, RESPONSE_TIMEOUT);
+        response.is_ok_and(|response| response.status == 200 && response.body.len() > "[]".len())
     }
 
     fn query_dns(&self) -> bool {
-        let answer = DnsProbe::new(self.target.dns).datagram(&srv_question(&service_of(0), None), RESPONSE_TIMEOUT);
+        let response = DnsProbe::new(self.target.dns).datagram(&srv_question(&service_of(0), None), RESPONSE_TIMEOUT);
         // No error, and at least one record.
-        answer.is_ok_and(|answer| {
-            answer.is_some_and(|answer| answer.len() > 12 && answer[3] & 0x0f == 0 && answer[7] > 0)
+        response.is_ok_and(|response| {
+            response.is_some_and(|response| response.len() > 12 && response[3] & 0x0f == 0 && response[7] > 0)
         })
     }
 
@@ -125,21 +125,21 @@ impl ServedRequests {
     }
 }
 
-/// Calls `ask` at a fixed rate, whether or not responses arrive.
-fn repeat_at_rate(per_second: u32, until: Instant, ask: impl Fn() -> bool + Sync) -> Result<LoadStats> {
+/// Calls `send_query` at a fixed rate, whether or not responses arrive.
+fn repeat_at_rate(per_second: u32, until: Instant, send_query: impl Fn() -> bool + Sync) -> Result<LoadStats> {
     let started = Instant::now();
     let count = (until - started).as_secs_f64() * f64::from(per_second);
     thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS)
             .map(|client| {
-                let ask = &ask;
+                let send_query = &send_query;
                 scope.spawn(move || {
                     let mut stats = LoadStats::new();
-                    for turn in (client..count as u32).step_by(CLIENTS as usize) {
-                        let due = started + Duration::from_secs(1) * turn / per_second;
+                    for iteration in (client..count as u32).step_by(CLIENTS as usize) {
+                        let due = started + Duration::from_secs(1) * iteration / per_second;
                         thread::sleep(due.saturating_duration_since(Instant::now()));
-                        let answered = Instant::now() < until && ask();
-                        stats.count(due.elapsed(), answered);
+                        let succeeded = Instant::now() < until && send_query();
+                        stats.count(due.elapsed(), succeeded);
                     }
                     stats
                 })

@@ -29,15 +29,15 @@ pub(super) async fn round(cluster: &TestCluster, options: &LoadOptions) -> Resul
     let salt = salt()?;
     let profile = |clients| LoadProfile { clients, duration: options.duration, rate: None };
     let mut readings = Readings::new();
-    let register = move |client: usize, turn: u64| catalog(client, turn, salt);
+    let register = move |client: usize, iteration: u64| catalog(client, iteration, salt);
     readings.push((REGISTER_ONE, run(leader, profile(1), register).await?));
     let before = written(cluster)?;
-    let stats = load::run(leader, profile(MANY), register, |answer| answer.status == 200).await?;
+    let stats = load::run(leader, profile(MANY), register, |response| response.status == 200).await?;
     ensure!(stats.wrong == 0, "{} of {} registrations were rejected", stats.wrong, stats.responses);
     readings.push((REGISTER_MANY, stats.per_second()));
     readings.push((REGISTER_BYTES, (written(cluster)? - before) as f64 / stats.responses as f64));
     for (measure, clients) in [(PUT_ONE, 1), (PUT_MANY, MANY)] {
-        let put = move |client: usize, turn: u64| put(client, turn, salt);
+        let put = move |client: usize, iteration: u64| put(client, iteration, salt);
         readings.push((measure, run(leader, profile(clients), put).await?));
     }
     fill(leader).await?;
@@ -47,8 +47,8 @@ pub(super) async fn round(cluster: &TestCluster, options: &LoadOptions) -> Resul
     Ok(readings)
 }
 
-fn read(client: usize, turn: u64) -> Bytes {
-    request("GET", &format!("/v1/kv/bench/{client}/{}?consistent", turn % KEYS), "")
+fn read(client: usize, iteration: u64) -> Bytes {
+    request("GET", &format!("/v1/kv/bench/{client}/{}?consistent", iteration % KEYS), "")
 }
 
 /// Returns the total bytes that the servers have written to disk so far.
@@ -59,9 +59,9 @@ pub(super) fn written(cluster: &TestCluster) -> Result<u64> {
 /// Writes every key that the read benchmark uses.
 async fn fill(leader: SocketAddr) -> Result<()> {
     let mut connection = Connection::open(leader).await?;
-    for (client, turn) in (0..MANY).flat_map(|client| (0..KEYS).map(move |turn| (client, turn))) {
-        let answer = connection.send(&put(client, turn, 0)).await?;
-        ensure!(answer.status == 200, "KV put returned {}", answer.status);
+    for (client, iteration) in (0..MANY).flat_map(|client| (0..KEYS).map(move |iteration| (client, iteration))) {
+        let response = connection.send(&put(client, iteration, 0)).await?;
+        ensure!(response.status == 200, "KV put returned {}", response.status);
     }
     Ok(())
 }

@@ -43,9 +43,9 @@ async fn write_until_acknowledged(address: SocketAddr) {
     let put = request("PUT", "/v1/kv/failover", "written");
     loop {
         if let Ok(mut connection) = Connection::open(address).await
-            && let Ok(answer) = connection.send(&put).await
-            && answer.status == 200
-            && answer.body.starts_with(b"true")
+            && let Ok(response) = connection.send(&put).await
+            && response.status == 200
+            && response.body.starts_with(b"true")
         {
             return;
         }

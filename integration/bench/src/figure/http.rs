@@ -72,9 +72,10 @@ async fn one_mode(server: &Server, instances: usize, options: &LoadOptions, flag
 
 async fn run(address: SocketAddr, profile: LoadProfile, requests: Vec<Bytes>) -> Result<load::LoadStats> {
     let count = requests.len();
-    let pick = move |client: usize, turn: u64| requests[(client * 61 + turn as usize) % count].clone();
+    let pick = move |client: usize, iteration: u64| requests[(client * 61 + iteration as usize) % count].clone();
     let stats =
-        load::run(address, profile, pick, |answer| answer.status == 200 && answer.body.len() >= BODY_BYTES_MIN).await?;
+        load::run(address, profile, pick, |response| response.status == 200 && response.body.len() >= BODY_BYTES_MIN)
+            .await?;
     ensure!(stats.wrong == 0, "{} of {} responses were wrong", stats.wrong, stats.responses);
     Ok(stats)
 }

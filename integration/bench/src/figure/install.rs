@@ -67,14 +67,14 @@ async fn wait_until_filled(cluster: &mut TestCluster, leader: SocketAddr, follow
 async fn registrations_per_second(leader: SocketAddr, duration: Duration) -> Result<f64> {
     let profile = LoadProfile { clients: MANY, duration, rate: None };
     let salt = salt()?;
-    run(leader, profile, move |client, turn| catalog(client, turn, salt)).await
+    run(leader, profile, move |client, iteration| catalog(client, iteration, salt)).await
 }
 
 /// Returns the server's applied log index. Ordinary reads cannot show progress, because Consul forwards them to the
 /// leader while it has no data.
 async fn applied(server: SocketAddr) -> Result<u64> {
-    let answer = Connection::open(server).await?.send(&request("GET", "/v1/agent/self", "")).await?;
-    let about: Value = serde_json::from_slice(&answer.body)?;
-    let applied = about["Stats"]["raft"]["applied_index"].as_str().context("no applied_index")?;
+    let response = Connection::open(server).await?.send(&request("GET", "/v1/agent/self", "")).await?;
+    let agent_info: Value = serde_json::from_slice(&response.body)?;
+    let applied = agent_info["Stats"]["raft"]["applied_index"].as_str().context("no applied_index")?;
     Ok(applied.parse()?)
 }

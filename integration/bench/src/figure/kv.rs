@@ -21,12 +21,13 @@ pub(super) async fn round(server: &Server, options: &LoadOptions) -> Result<Read
     for (measure, clients) in [(PUT_ONE, 1), (PUT_MANY, MANY)] {
         let profile = LoadProfile { clients, duration: options.duration, rate: None };
         let salt = salt()?;
-        readings.push((measure, run(server.http(), profile, move |client, turn| put(client, turn, salt)).await?));
+        readings
+            .push((measure, run(server.http(), profile, move |client, iteration| put(client, iteration, salt)).await?));
     }
     Ok(readings)
 }
 
-pub(super) fn put(client: usize, turn: u64, salt: u64) -> Bytes {
-    let body = format!("value {turn} of client {client} since {salt}");
-    request("PUT", &format!("/v1/kv/bench/{client}/{}", turn % KEYS), &body)
+pub(super) fn put(client: usize, iteration: u64, salt: u64) -> Bytes {
+    let body = format!("value {iteration} of client {client} since {salt}");
+    request("PUT", &format!("/v1/kv/bench/{client}/{}", iteration % KEYS), &body)
 }

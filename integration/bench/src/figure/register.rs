@@ -41,7 +41,8 @@ const AGENT_MANY: Measure = Measure::higher("agent register, 64 clients", "regis
 pub(super) async fn round(server: &Server, options: &LoadOptions) -> Result<Readings> {
     let salt = salt()?;
     let profile = |clients| LoadProfile { clients, duration: options.duration, rate: None };
-    let register = |address, clients| run(address, profile(clients), move |client, turn| catalog(client, turn, salt));
+    let register =
+        |address, clients| run(address, profile(clients), move |client, iteration| catalog(client, iteration, salt));
     let disk = block_in_place(|| durable_appends_per_second(options.duration))?;
     let bare = block_in_place(BareHyper::appending)?;
     let hyper = register(bare.address, 1).await?;
@@ -55,7 +56,8 @@ pub(super) async fn round(server: &Server, options: &LoadOptions) -> Result<Read
         (CATALOG_MANY, many),
     ];
     for (measure, clients) in [(AGENT_ONE, 1), (AGENT_MANY, MANY)] {
-        let rate = run(server.http(), profile(clients), move |client, turn| agent(client, turn, salt)).await?;
+        let rate =
+            run(server.http(), profile(clients), move |client, iteration| agent(client, iteration, salt)).await?;
         readings.push((measure, rate));
     }
     Ok(readings)
@@ -70,25 +72,25 @@ pub(super) async fn run<R>(address: SocketAddr, profile: LoadProfile, request: R
 where
     R: Fn(usize, u64) -> Bytes + Send + Sync + 'static,
 {
-    let stats = load::run(address, profile, request, |answer| answer.status == 200).await?;
+    let stats = load::run(address, profile, request, |response| response.status == 200).await?;
     ensure!(stats.wrong == 0, "{} of {} requests were rejected", stats.wrong, stats.responses);
     Ok(stats.per_second())
 }
 
-fn port(turn: u64, ring: u64, salt: u64) -> u16 {
-    1024 + ((turn / ring + salt) % 60_000) as u16
+fn port(iteration: u64, ring: u64, salt: u64) -> u16 {
+    1024 + ((iteration / ring + salt) % 60_000) as u16
 }
 
-pub(super) fn catalog(client: usize, turn: u64, salt: u64) -> Bytes {
-    let number = client * CATALOG_RING as usize + (turn % CATALOG_RING) as usize;
+pub(super) fn catalog(client: usize, iteration: u64, salt: u64) -> Bytes {
+    let number = client * CATALOG_RING as usize + (iteration % CATALOG_RING) as usize;
     let service = format!("ring-{:04}", number / 10);
-    request("PUT", "/v1/catalog/register", &registration(&service, number, port(turn, CATALOG_RING, salt)))
+    request("PUT", "/v1/catalog/register", &registration(&service, number, port(iteration, CATALOG_RING, salt)))
 }
 
-fn agent(client: usize, turn: u64, salt: u64) -> Bytes {
-    let id = format!("own-{client:02}-{}", turn % AGENT_RING);
+fn agent(client: usize, iteration: u64, salt: u64) -> Bytes {
+    let id = format!("own-{client:02}-{}", iteration % AGENT_RING);
     let body = json!({
-        "Name": format!("own-{client:02}"), "ID": id, "Port": port(turn, AGENT_RING, salt),
+        "Name": format!("own-{client:02}"), "ID": id, "Port": port(iteration, AGENT_RING, salt),
         "Tags": ["v1", "primary"], "Meta": {"version": "1.4.2"},
         "Check": {"TTL": "1h", "Status": "passing"},
     });

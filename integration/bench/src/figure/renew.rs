@@ -60,14 +60,14 @@ where
 {
     let before = written(cluster)?;
     let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
-    let stats = load::run(address, profile, renew, |answer| answer.status == 200).await?;
+    let stats = load::run(address, profile, renew, |response| response.status == 200).await?;
     ensure!(stats.wrong == 0, "{} of {} renewals were rejected", stats.wrong, stats.responses);
     let written = written(cluster)? - before;
     Ok(vec![(rate, stats.per_second()), (bytes, written as f64 / stats.responses as f64)])
 }
 
 async fn put(connection: &mut Connection, path: &str, body: &Value) -> Result<Value> {
-    let answer = connection.send(&request("PUT", path, &body.to_string())).await?;
-    ensure!(answer.status == 200, "PUT {path}: {} {}", answer.status, String::from_utf8_lossy(&answer.body));
-    Ok(serde_json::from_slice(&answer.body).unwrap_or_default())
+    let response = connection.send(&request("PUT", path, &body.to_string())).await?;
+    ensure!(response.status == 200, "PUT {path}: {} {}", response.status, String::from_utf8_lossy(&response.body));
+    Ok(serde_json::from_slice(&response.body).unwrap_or_default())
 }

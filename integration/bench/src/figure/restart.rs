@@ -20,6 +20,6 @@ pub(crate) async fn once(server: &mut Server, instances: usize) -> Result<f64> {
     let whole = |body: &[u8]| {
         serde_json::from_slice::<Vec<serde_json::Value>>(body).is_ok_and(|found| found.len() == INSTANCES_PER_SERVICE)
     };
-    let waited = server.wait_until("a complete response", LIMIT, &path, |answer| whole(&answer.body)).await;
+    let waited = server.wait_until("a complete response", LIMIT, &path, |response| whole(&response.body)).await;
     Ok(waited.unwrap_or(LIMIT).as_secs_f64())
 }

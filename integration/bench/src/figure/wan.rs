@@ -87,12 +87,12 @@ impl Distance {
 
 /// Runs one round of all measures at this distance.
 pub(crate) async fn round(federation: &Federation, distance: Distance, options: &LoadOptions) -> Result<Readings> {
-    let here = federation.dc(0).http(0);
-    let there = federation.dc(1).http(0);
+    let local_node = federation.dc(0).http(0);
+    let remote_node = federation.dc(1).http(0);
     let measures = if distance == Distance::Near { NEAR } else { FAR };
     let rate = async |more: String| {
         let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
-        let stats = run_queries(here, profile, more.clone()).await?;
+        let stats = run_queries(local_node, profile, more.clone()).await?;
         ensure!(stats.wrong == 0, "{} of {} responses to ?passing{more} were wrong", stats.wrong, stats.responses);
         Ok(stats.per_second())
     };
@@ -101,9 +101,9 @@ pub(crate) async fn round(federation: &Federation, distance: Distance, options: 
     let of_local = 100.0 * cached / rate(String::new()).await?;
     let mut readings = vec![(measures.plain, plain), (measures.cached, cached), (measures.of_local, of_local)];
     readings.push((measures.dns, dns_rate(federation, options).await?));
-    readings.push((measures.change, change_to_watcher(here, there).await?));
+    readings.push((measures.change, change_to_watcher(local_node, remote_node).await?));
     if distance == Distance::Far {
-        readings.extend(local(federation, here, options).await?);
+        readings.extend(local(federation, local_node, options).await?);
     }
     Ok(readings)
 }
@@ -116,45 +116,44 @@ async fn run_queries(address: SocketAddr, profile: LoadProfile, more: String) ->
             request("GET", &format!("/v1/health/service/{name}?passing{more}"), "")
         })
         .collect();
-    let pick = move |client: usize, turn: u64| requests[(client * 61 + turn as usize) % services].clone();
+    let pick = move |client: usize, iteration: u64| requests[(client * 61 + iteration as usize) % services].clone();
     // A response with ten instances cannot be shorter.
-    load::run(address, profile, pick, |answer| answer.status == 200 && answer.body.len() > 3000).await
+    load::run(address, profile, pick, |response| response.status == 200 && response.body.len() > 3000).await
 }
 
 async fn dns_rate(federation: &Federation, options: &LoadOptions) -> Result<f64> {
     let services = INSTANCES / INSTANCES_PER_SERVICE;
     let names = (0..services).map(|service| service_of(service * INSTANCES_PER_SERVICE));
-    let questions: Arc<Vec<_>> = Arc::new(names.map(|name| dns::question(&name, Some(DATACENTER))).collect());
+    let queries: Arc<Vec<_>> = Arc::new(names.map(|name| dns::question(&name, Some(DATACENTER))).collect());
     let address = federation.dc(0).node(0).dns();
     let duration = options.duration;
-    tokio::task::spawn_blocking(move || Ok(dns::query_at_full_speed(address, &questions, duration)?.per_second()))
-        .await?
+    tokio::task::spawn_blocking(move || Ok(dns::query_at_full_speed(address, &queries, duration)?.per_second())).await?
 }
 
-/// Returns the median time from sending a change to `there` until a watcher at `here` receives it, in milliseconds.
-async fn change_to_watcher(here: SocketAddr, there: SocketAddr) -> Result<f64> {
-    let mut watcher = Connection::open(here).await?;
-    let mut writer = Connection::open(there).await?;
+/// Returns the median time from sending a change to `remote_node` until a watcher at `local_node` receives it, in milliseconds.
+async fn change_to_watcher(local_node: SocketAddr, remote_node: SocketAddr) -> Result<f64> {
+    let mut watcher = Connection::open(local_node).await?;
+    let mut writer = Connection::open(remote_node).await?;
     let number = 9_200_000;
     let change = |port| request("PUT", "/v1/catalog/register", &registration("far", number, port));
     let salt = super::register::salt()? % 30_000;
     writer.send(&change(1024 + salt as u16)).await?;
     let path = format!("/v1/health/service/far?dc={DATACENTER}");
     let mut times = Vec::new();
-    for turn in 1..=CHANGES {
+    for iteration in 1..=CHANGES {
         let now = watcher.send(&request("GET", &path, "")).await?;
         let index = now.index.context("response has no X-Consul-Index")?;
-        let port = 1024 + salt as u16 + turn;
+        let port = 1024 + salt as u16 + iteration;
         let sign = format!("\"Port\":{port}");
         let wait = async {
             let mut index = index;
             loop {
                 let target = format!("{path}&index={index}&wait=60s");
-                let answer = watcher.send(&request("GET", &target, "")).await?;
-                if answer.body.windows(sign.len()).any(|part| part == sign.as_bytes()) {
+                let response = watcher.send(&request("GET", &target, "")).await?;
+                if response.body.windows(sign.len()).any(|part| part == sign.as_bytes()) {
                     return anyhow::Ok(Instant::now());
                 }
-                index = answer.index.context("response has no X-Consul-Index")?;
+                index = response.index.context("response has no X-Consul-Index")?;
             }
         };
         let write = async {
@@ -173,9 +172,9 @@ async fn change_to_watcher(here: SocketAddr, there: SocketAddr) -> Result<f64> {
 }
 
 /// Measures local latency, first normally and then while clients keep querying an unreachable remote datacenter.
-async fn local(federation: &Federation, here: SocketAddr, options: &LoadOptions) -> Result<Readings> {
+async fn local(federation: &Federation, local_node: SocketAddr, options: &LoadOptions) -> Result<Readings> {
     let profile = LoadProfile { clients: LOCAL_CLIENTS, duration: options.duration, rate: Some(LOCAL_RATE) };
-    let undisturbed = run_queries(here, profile, String::new()).await?;
+    let undisturbed = run_queries(local_node, profile, String::new()).await?;
     tokio::task::block_in_place(|| federation.set_all(LinkCondition::Silent))?;
     let mut retrying = tokio::task::JoinSet::new();
     for _ in 0..RETRYING_CLIENTS {
@@ -183,20 +182,20 @@ async fn local(federation: &Federation, here: SocketAddr, options: &LoadOptions)
             let path = format!("/v1/health/service/{}?dc={DATACENTER}", service_of(0));
             let lost = request("GET", &path, "");
             // Ignore the responses: these requests only exist to cause contention.
-            while let Ok(mut connection) = Connection::open(here).await {
+            while let Ok(mut connection) = Connection::open(local_node).await {
                 let _ = connection.send(&lost).await;
             }
         });
     }
-    let cut_off = run_queries(here, profile, String::new()).await;
+    let cut_off = run_queries(local_node, profile, String::new()).await;
     retrying.shutdown().await;
     tokio::task::block_in_place(|| {
         federation.set_all(LinkCondition::Open)?;
         federation.wait_joined()
     })?;
     let cut_off = cut_off?;
-    for (how, stats) in [("baseline", &undisturbed), ("partitioned", &cut_off)] {
-        ensure!(stats.wrong == 0, "{how}: {} of {} local responses were wrong", stats.wrong, stats.responses);
+    for (scenario, stats) in [("baseline", &undisturbed), ("partitioned", &cut_off)] {
+        ensure!(stats.wrong == 0, "{scenario}: {} of {} local responses were wrong", stats.wrong, stats.responses);
     }
     Ok(vec![(UNDISTURBED, undisturbed.p99_ms()), (CUT_OFF, cut_off.p99_ms())])
 }

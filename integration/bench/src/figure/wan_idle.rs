@@ -143,8 +143,8 @@ fn servers_of(federation: &Federation) -> impl Iterator<Item = (&TestCluster, us
 fn wait_for_discovery(federation: &Federation) -> Result<Duration> {
     let started = Instant::now();
     for (cluster, server) in servers_of(federation) {
-        let what = format!("{} lists all datacenters", cluster.name(server));
-        let listed = eventually(&what, DISCOVERY_LIMIT.saturating_sub(started.elapsed()), || {
+        let description = format!("{} lists all datacenters", cluster.name(server));
+        let listed = eventually(&description, DISCOVERY_LIMIT.saturating_sub(started.elapsed()), || {
             let names = cluster.get(server, "/v1/catalog/datacenters").and_then(|response| response.json());
             Ok(names.is_ok_and(|names| names.as_array().map(Vec::len) == Some(federation.dcs().len())))
         });

@@ -109,8 +109,8 @@ async fn park_watchers(
 pub(super) async fn measure_group(server: &Server, watchers: usize) -> Result<(f64, f64)> {
     let (group, mut watching) = park_watchers(server, watchers).await?;
     let mut writer = Connection::open(server.http()).await?;
-    for turn in 0..DISTURBANCES {
-        change(&mut writer, "other", OTHERS_FROM, 1024 + turn).await?;
+    for iteration in 0..DISTURBANCES {
+        change(&mut writer, "other", OTHERS_FROM, 1024 + iteration).await?;
     }
     until_idle(server).await?;
     let false_wakes = group.false_wakes.load(Ordering::Relaxed);
@@ -141,16 +141,16 @@ async fn watch(
 ) -> Result<(Instant, Connection)> {
     let permit = group.opening.acquire().await?;
     let mut connection = Connection::open(address).await?;
-    let mut answer = connection.send(&request("GET", "/v1/health/service/watched", "")).await?;
+    let mut response = connection.send(&request("GET", "/v1/health/service/watched", "")).await?;
     drop(permit);
     blocked.send(()).await?;
     loop {
-        let index = answer.index.context("response has no X-Consul-Index")?;
+        let index = response.index.context("response has no X-Consul-Index")?;
         let path = format!("/v1/health/service/watched?index={index}&wait=120s");
-        answer = connection.send(&request("GET", &path, "")).await?;
-        ensure!(answer.status == 200, "blocking query returned {}", answer.status);
+        response = connection.send(&request("GET", &path, "")).await?;
+        ensure!(response.status == 200, "blocking query returned {}", response.status);
         let woken = Instant::now();
-        if memchr::memmem::find(&answer.body, group.sign.as_bytes()).is_some() {
+        if memchr::memmem::find(&response.body, group.sign.as_bytes()).is_some() {
             return Ok((woken, connection));
         }
         group.false_wakes.fetch_add(1, Ordering::Relaxed);
@@ -170,7 +170,7 @@ pub(super) async fn until_idle(server: &Server) -> Result<()> {
 
 pub(super) async fn change(writer: &mut Connection, service: &str, number: usize, port: u16) -> Result<()> {
     let body = registration(service, number, port);
-    let answer = writer.send(&request("PUT", "/v1/catalog/register", &body)).await?;
-    ensure!(answer.status == 200, "registration returned {}", answer.status);
+    let response = writer.send(&request("PUT", "/v1/catalog/register", &body)).await?;
+    ensure!(response.status == 200, "registration returned {}", response.status);
     Ok(())
 }

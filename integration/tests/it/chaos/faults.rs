@@ -125,7 +125,7 @@ impl<'a> FaultInjector<'a> {
         let write = Request::new("PUT", "/v1/kv/room").body(value.clone());
         // One that is about to end still forwards writes, but none reaches its own state.
         let read = Request::new("GET", "/v1/kv/room?stale&raw");
-        let has_it = |address| read.send_within(address, REQUEST_LIMIT).is_ok_and(|answer| answer.text() == value);
+        let has_it = |address| read.send_within(address, REQUEST_LIMIT).is_ok_and(|response| response.text() == value);
         let mut ended = false;
         eventually("a server whose disk has room again takes a write or has ended", LIMIT, || {
             ended = self.cluster.node_mut(server).has_ended()?;

@@ -69,8 +69,8 @@ impl Client {
     }
 
     fn read(&mut self, endpoint: &ChaosEndpoint, key: &str, target: &str) -> CallOutcome<KvCall> {
-        let Some(answer) = endpoint.read(target) else { return CallOutcome::NoEffect };
-        let found = entry(&answer);
+        let Some(response) = endpoint.read(target) else { return CallOutcome::NoEffect };
+        let found = entry(&response);
         self.seen.insert(key.to_owned(), found.map_or(0, |(_, index)| index));
         CallOutcome::Known(KvCall::Read(found))
     }
@@ -83,11 +83,11 @@ impl Client {
 }
 
 /// The value and the ModifyIndex, if the key exists.
-fn entry(answer: &Response) -> Option<(u32, u64)> {
-    if answer.status == 404 {
+fn entry(response: &Response) -> Option<(u32, u64)> {
+    if response.status == 404 {
         return None;
     }
-    let body = answer.json().unwrap();
+    let body = response.json().unwrap();
     let value = BASE64_STANDARD.decode(body[0]["Value"].as_str().unwrap()).unwrap();
     Some((String::from_utf8(value).unwrap().parse().unwrap(), body[0]["ModifyIndex"].as_u64().unwrap()))
 }

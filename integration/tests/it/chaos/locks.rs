@@ -15,8 +15,8 @@ fn locks_have_one_holder_while_servers_are_killed_stopped_and_cut_off() {
     let create = Request::new("PUT", "/v1/session/create").body(body.to_string());
     let sessions: Vec<String> = (0..CLIENTS)
         .map(|_| {
-            let answer = chaos.cluster.send_until_ok(0, &create).unwrap().json().unwrap();
-            answer["ID"].as_str().unwrap().to_owned()
+            let response = chaos.cluster.send_until_ok(0, &create).unwrap().json().unwrap();
+            response["ID"].as_str().unwrap().to_owned()
         })
         .collect();
     chaos.check_linearizable::<LockModel, _>(|client| {
@@ -42,11 +42,11 @@ fn call(endpoint: &ChaosEndpoint, key: &str, client: usize, sessions: &[String])
 }
 
 fn read(endpoint: &ChaosEndpoint, target: &str, sessions: &[String]) -> CallOutcome<LockCall> {
-    let Some(answer) = endpoint.read(target) else { return CallOutcome::NoEffect };
-    if answer.status == 404 {
+    let Some(response) = endpoint.read(target) else { return CallOutcome::NoEffect };
+    if response.status == 404 {
         return CallOutcome::Known(LockCall::Read { holder: None, acquired: 0 });
     }
-    let body = answer.json().unwrap();
+    let body = response.json().unwrap();
     let number = |session: &str| sessions.iter().position(|known| known == session).unwrap();
     let holder = body[0]["Session"].as_str().map(|session| u32::try_from(number(session)).unwrap());
     CallOutcome::Known(LockCall::Read { holder, acquired: body[0]["LockIndex"].as_u64().unwrap() })

@@ -52,10 +52,10 @@ fn call(endpoint: &ChaosEndpoint, service: &str, version: u32) -> CallOutcome<Ca
 
 fn list(endpoint: &ChaosEndpoint, service: &str) -> CallOutcome<CatalogCall> {
     let kind = if rand::rng().random() { "catalog" } else { "health" };
-    let Some(answer) = endpoint.read(&format!("/v1/{kind}/service/{service}")) else {
+    let Some(response) = endpoint.read(&format!("/v1/{kind}/service/{service}")) else {
         return CallOutcome::NoEffect;
     };
-    let found = answer.json().unwrap();
+    let found = response.json().unwrap();
     let instances = found.as_array().unwrap().iter().map(|entry| match kind {
         "catalog" => instance(&entry["ServiceID"], &entry["ServiceMeta"]),
         _ => instance(&entry["Service"]["ID"], &entry["Service"]["Meta"]),

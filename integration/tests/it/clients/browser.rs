@@ -145,9 +145,9 @@ fn ui_is_navigable_by_keyboard() {
     let browser = browser.unwrap();
     browser.open(&address(&node, "")).unwrap();
     let is_at = |path: &str| {
-        let wanted = format!("/ui/dc1{path}");
-        eventually(&format!("the browser shows {wanted}"), LIMIT, || {
-            Ok(browser.run("return location.pathname + location.search")? == wanted.as_str())
+        let expected = format!("/ui/dc1{path}");
+        eventually(&format!("the browser shows {expected}"), LIMIT, || {
+            Ok(browser.run("return location.pathname + location.search")? == expected.as_str())
         })
         .unwrap();
     };

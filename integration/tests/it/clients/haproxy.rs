@@ -44,8 +44,8 @@ fn wait_for(front: u16, expected: &[&str]) {
 /// Returns the name of the server that responded, or the error.
 fn serving_backend(front: u16) -> String {
     match Request::new("GET", "/").send(([127, 0, 0, 1], front).into()) {
-        Ok(answer) if answer.status == 200 => answer.text(),
-        Ok(answer) => format!("status {}", answer.status),
+        Ok(response) if response.status == 200 => response.text(),
+        Ok(response) => format!("status {}", response.status),
         Err(error) => format!("{error:#}"),
     }
 }

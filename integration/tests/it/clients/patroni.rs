@@ -61,8 +61,8 @@ impl Member {
     /// Waits until a key of the cluster has this in its value.
     fn wait_for(&self, node: &TestNode, key: &str, text: &str) {
         let waited = eventually("Patroni writes its key", LIMIT, || {
-            let answer = node.get(&format!("/v1/kv/service/pg/{key}?raw"))?;
-            Ok(answer.status == 200 && answer.text().contains(text))
+            let response = node.get(&format!("/v1/kv/service/pg/{key}?raw"))?;
+            Ok(response.status == 200 && response.text().contains(text))
         });
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         assert!(waited.is_ok(), "{key} never had {text}; Patroni's log:\n{log}");

@@ -65,18 +65,18 @@ impl Prometheus {
         Self { _program: Client::start(program, &arguments, &log).unwrap(), port, log }
     }
 
-    /// Waits until Prometheus's targets satisfy `are_wanted` and returns them.
-    fn wait_for_targets(&self, what: &str, are_wanted: impl Fn(&[Value]) -> bool) -> Vec<Value> {
+    /// Waits until Prometheus's targets satisfy `is_expected` and returns them.
+    fn wait_for_targets(&self, description: &str, is_expected: impl Fn(&[Value]) -> bool) -> Vec<Value> {
         let mut targets = Vec::new();
-        let done = eventually(what, LIMIT, || {
-            let Ok(answer) = Request::new("GET", "/api/v1/targets").send(([127, 0, 0, 1], self.port).into()) else {
+        let done = eventually(description, LIMIT, || {
+            let Ok(response) = Request::new("GET", "/api/v1/targets").send(([127, 0, 0, 1], self.port).into()) else {
                 return Ok(false);
             };
-            if answer.status != 200 {
+            if response.status != 200 {
                 return Ok(false);
             }
-            targets = answer.json()?["data"]["activeTargets"].as_array().cloned().unwrap_or_default();
-            Ok(are_wanted(&targets))
+            targets = response.json()?["data"]["activeTargets"].as_array().cloned().unwrap_or_default();
+            Ok(is_expected(&targets))
         });
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         assert!(done.is_ok(), "targets: {targets:#?}\n{log}");

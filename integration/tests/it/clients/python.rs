@@ -12,10 +12,10 @@ fn a_python_client_reads_writes_and_locks_keys() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../integration/tests/it/clients/python/kv.py");
     let port = node.http().port().to_string();
     let output = Command::new(python).args([script, &port]).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
+    let text = String::from_utf8_lossy(&output.stdout);
     assert!(
-        output.status.success() && said.contains("all as expected"),
-        "{said}{}",
+        output.status.success() && text.contains("all as expected"),
+        "{text}{}",
         String::from_utf8_lossy(&output.stderr)
     );
 }

@@ -59,8 +59,8 @@ fn agents_take_over_their_data_directories_and_no_instance_goes_missing() {
         assert!(has_length(2)(&root.get("/v1/health/service/web?passing")), "{}", root.get("/v1/health/service/web"));
         assert_eq!(root.get("/v1/kv/app/leader")[0]["Session"], session);
     };
-    let begun = Instant::now();
-    eventually("the downtime ends", LIMIT, || Ok((assert_intact(), begun.elapsed() > DOWNTIME).1)).unwrap();
+    let started = Instant::now();
+    eventually("the downtime ends", LIMIT, || Ok((assert_intact(), started.elapsed() > DOWNTIME).1)).unwrap();
     assert_eq!(root.get("/v1/catalog/node/gone")["Node"]["Node"], "gone");
     tribune.restart(client).unwrap();
     let is_removed = || root.get("/v1/catalog/node/gone").is_null();

@@ -37,8 +37,8 @@ fn migrate_first(site: &Site, other: &Site) -> TestCluster {
         let query = |labels: &str, kind| {
             DnsProbe::new(tribune.node(host).dns()).query(&format!("{labels}.{name}.consul."), kind).unwrap()
         };
-        let answer = query("v1.web.service", RecordType::SRV).to_string();
-        assert!(answer.contains(&format!("80 {name}-client-0.node.{name}.consul.")), "{answer}");
+        let response = query("v1.web.service", RecordType::SRV).to_string();
+        assert!(response.contains(&format!("80 {name}-client-0.node.{name}.consul.")), "{response}");
         assert_eq!(query(&format!("{name}-client-0.node"), RecordType::A).answers.len(), 1);
         assert_eq!(query("none.service", RecordType::A).metadata.response_code, ResponseCode::NXDomain);
     }

@@ -117,9 +117,9 @@ impl Workload {
     }
 
     fn request(&self, api: Api, method: &str, target: &str, body: &str) -> Result<Response> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let response = api.try_send(method, target, body).with_context(|| target.to_owned())?;
-        self.slowest_micros.fetch_max(u64::try_from(begun.elapsed().as_micros())?, SeqCst);
+        self.slowest_micros.fetch_max(u64::try_from(started.elapsed().as_micros())?, SeqCst);
         ensure!(response.status == 200, "{method} {target}: {} {}", response.status, response.text());
         Ok(response)
     }
@@ -143,8 +143,8 @@ impl Workload {
     fn discover(&self, dns: SocketAddr) -> Result<()> {
         let passing = self.request(self.app, "GET", "/v1/health/service/web?passing", "")?.json()?;
         ensure!(has_length(2)(&passing), "the passing instances are {passing}");
-        let answer = DnsProbe::new(dns).query("web.service.consul.", RecordType::SRV)?;
-        ensure!(answer.answers.len() == 2, "the DNS answer is {answer}");
+        let response = DnsProbe::new(dns).query("web.service.consul.", RecordType::SRV)?;
+        ensure!(response.answers.len() == 2, "the DNS answer is {response}");
         Ok(())
     }
 

@@ -37,9 +37,9 @@ fn read(cluster: &TestCluster, target: &str, token: &str) -> Response {
 
 /// Creates an object and returns its representation.
 fn create(cluster: &TestCluster, target: &str, body: &Value) -> Value {
-    let made = send_request(cluster, "PUT", target, MANAGEMENT, body);
-    assert_eq!(made.status, 200, "{target}: {}", made.text());
-    made.json().unwrap()
+    let created = send_request(cluster, "PUT", target, MANAGEMENT, body);
+    assert_eq!(created.status, 200, "{target}: {}", created.text());
+    created.json().unwrap()
 }
 
 fn secret(token: &Value) -> &str {
@@ -103,10 +103,10 @@ fn replicated_tokens_work_without_the_primary() {
     })
     .unwrap();
     assert_eq!(read(other, "/v1/kv/a", MANAGEMENT).status, 200);
-    let begun = Instant::now();
+    let started = Instant::now();
     let refused = read(other, "/v1/kv/a", UNKNOWN);
     assert_eq!((refused.status, refused.text().as_str()), (403, "ACL not found"));
-    assert!(begun.elapsed() < REFUSAL_LIMIT, "{:?}", begun.elapsed());
+    assert!(started.elapsed() < REFUSAL_LIMIT, "{:?}", started.elapsed());
     let policy = json!({"Name": "late", "Rules": ""});
     let failed = send_request(other, "PUT", "/v1/acl/policy", MANAGEMENT, &policy);
     assert_eq!(failed.status, 500);
@@ -114,8 +114,8 @@ fn replicated_tokens_work_without_the_primary() {
     federation.set_all(LinkCondition::Open).unwrap();
     eventually("policies can be created again", LIMIT, || {
         // The request that got no response may still have been applied.
-        let answer = send_request(other, "PUT", "/v1/acl/policy", MANAGEMENT, &policy);
-        Ok(answer.status == 200 || answer.text().contains("already exists"))
+        let response = send_request(other, "PUT", "/v1/acl/policy", MANAGEMENT, &policy);
+        Ok(response.status == 200 || response.text().contains("already exists"))
     })
     .unwrap();
 }

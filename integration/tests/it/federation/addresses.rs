@@ -24,45 +24,45 @@ fn addresses_of(entry: &Value) -> Value {
 }
 
 fn get(from: &TestCluster, agent: usize, target: &str) -> Value {
-    let answer = from.send_until_ok(agent, &Request::new("GET", target)).unwrap();
-    assert_eq!(answer.header(HEADER), Some("true"), "{target}");
-    answer.json().unwrap()
+    let response = from.send_until_ok(agent, &Request::new("GET", target)).unwrap();
+    assert_eq!(response.header(HEADER), Some("true"), "{target}");
+    response.json().unwrap()
 }
 
 #[test]
 fn wan_address_translation_applies_only_to_remote_datacenters() {
     let federation = federation();
-    let here = federation.dc(0);
-    let there = federation.dc(1);
+    let local = federation.dc(0);
+    let remote = federation.dc(1);
     // Agents add `wan_ipv4` with the plain address to every instance, which must not hide `wan`.
     let instance = json!({"Service": "remote", "Port": 80, "Address": "10.9.9.9",
                           "TaggedAddresses": {"wan": {"Address": "203.0.113.9", "Port": 8080},
                                               "wan_ipv4": {"Address": "10.9.9.9", "Port": 80}}});
     let body = json!({"Node": "outside", "Address": "10.2.0.2", "TaggedAddresses": {"wan": "198.51.100.2"},
                       "Service": instance});
-    there.node(0).put("/v1/catalog/register", &body).unwrap();
+    remote.node(0).put("/v1/catalog/register", &body).unwrap();
     let query = json!({"Name": "far", "Service": {"Service": "remote", "Failover": {"Datacenters": ["dc2"]}}});
-    let made = Request::new("POST", "/v1/query").body(query.to_string());
-    assert_eq!(made.send_within(here.http(0), LIMIT).unwrap().status, 200);
+    let created = Request::new("POST", "/v1/query").body(query.to_string());
+    assert_eq!(created.send_within(local.http(0), LIMIT).unwrap().status, 200);
     let wan = json!(["198.51.100.2", "203.0.113.9", 8080]);
-    for agent in here.servers().chain(here.clients()) {
+    for agent in local.servers().chain(local.clients()) {
         for target in ["/v1/health/service/remote?dc=dc2", "/v1/catalog/service/remote?dc=dc2"] {
-            let known = || Ok(here.get(agent, target)?.text().contains("outside"));
+            let known = || Ok(local.get(agent, target)?.text().contains("outside"));
             eventually("the instance is known", LIMIT, known).unwrap();
-            assert_eq!(addresses_of(&get(here, agent, target)[0]), wan, "{target} at {}", here.name(agent));
+            assert_eq!(addresses_of(&get(local, agent, target)[0]), wan, "{target} at {}", local.name(agent));
         }
         // A datacenter that is slow for a moment is passed over.
         let mut found = Value::Null;
         eventually("the query finds the instance", LIMIT, || {
-            found = get(here, agent, "/v1/query/far/execute")["Nodes"][0].clone();
+            found = get(local, agent, "/v1/query/far/execute")["Nodes"][0].clone();
             Ok(!found.is_null())
         })
         .unwrap();
         assert_eq!(addresses_of(&found), wan);
-        let node = get(here, agent, "/v1/catalog/node/outside?dc=dc2");
+        let node = get(local, agent, "/v1/catalog/node/outside?dc=dc2");
         let service = &node["Services"]["remote"];
         assert_eq!(json!([node["Node"]["Address"], service["Address"], service["Port"]]), wan);
-        let probe = DnsProbe::new(here.node(agent).dns());
+        let probe = DnsProbe::new(local.node(agent).dns());
         let mut found = Vec::new();
         eventually("DNS finds the instance", LIMIT, || {
             found = probe.query("far.query.consul.", RecordType::A)?.answers;
@@ -72,6 +72,6 @@ fn wan_address_translation_applies_only_to_remote_datacenters() {
         assert!(matches!(&found[0].data, RData::A(ip) if ip.to_string() == "203.0.113.9"), "{found:?}");
     }
     // In its own datacenter it is where it is.
-    let own = get(there, 0, "/v1/health/service/remote");
+    let own = get(remote, 0, "/v1/health/service/remote");
     assert_eq!(addresses_of(&own[0]), json!(["10.2.0.2", "10.9.9.9", 80]));
 }

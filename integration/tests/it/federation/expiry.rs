@@ -27,20 +27,22 @@ fn expired_certificate_is_rejected_until_replaced() {
     register_marker_service(&federation);
     let brief = federation.authority().issue_expiring_in(LIFE, "server", "dc2").unwrap();
     show(&mut federation, &brief);
-    let ways = [(0, 1), (1, 0)];
-    for (here, there) in ways {
-        let from = federation.dc(here);
-        let to = federation.dc(there);
+    let directions = [(0, 1), (1, 0)];
+    for (local, remote) in directions {
+        let from = federation.dc(local);
+        let to = federation.dc(remote);
         eventually("it is good yet", LIMIT, || Ok(query_succeeds(from, 0, to, ""))).unwrap();
     }
     eventually("both are cut off", LIMIT, || {
-        Ok(ways.iter().all(|(here, there)| !query_succeeds(federation.dc(*here), 0, federation.dc(*there), "")))
+        Ok(directions
+            .iter()
+            .all(|(local, remote)| !query_succeeds(federation.dc(*local), 0, federation.dc(*remote), "")))
     })
     .unwrap();
     for _ in 0..20 {
-        for (here, there) in ways {
-            assert!(!query_succeeds(federation.dc(here), 0, federation.dc(there), ""), "{there} accepted {here}");
-            assert_undisturbed(federation.dc(here));
+        for (local, remote) in directions {
+            assert!(!query_succeeds(federation.dc(local), 0, federation.dc(remote), ""), "{remote} accepted {local}");
+            assert_undisturbed(federation.dc(local));
         }
     }
     let next = federation.authority().server("dc2").unwrap();

@@ -25,12 +25,12 @@ fn federation() -> Federation {
 
 /// Fills the cache of every agent in the first datacenter with the second's response.
 fn warm_caches(federation: &Federation) {
-    let here = federation.dc(0);
-    let there = federation.dc(1);
-    for agent in here.servers().chain(here.clients()) {
+    let local = federation.dc(0);
+    let remote = federation.dc(1);
+    for agent in local.servers().chain(local.clients()) {
         let hit = || {
-            let answer = query_marker_service(here, agent, there, "&cached").0;
-            Ok(answer.is_some_and(|answer| answer.header("x-cache") == Some("HIT")))
+            let response = query_marker_service(local, agent, remote, "&cached").0;
+            Ok(response.is_some_and(|response| response.header("x-cache") == Some("HIT")))
         };
         eventually("the response is cached", LIMIT, hit).unwrap();
         eventually("the service resolves in DNS", LIMIT, || Ok(dns_port(federation, agent)? == Some(MARKER_PORT)))
@@ -41,8 +41,8 @@ fn warm_caches(federation: &Federation) {
 /// Returns the port that an agent of the first datacenter resolves over DNS for the second's marker service.
 fn dns_port(federation: &Federation, agent: usize) -> anyhow::Result<Option<u16>> {
     let probe = DnsProbe::new(federation.dc(0).node(agent).dns());
-    let answer = probe.query("whereabouts.service.dc2.consul.", RecordType::SRV)?;
-    Ok(answer.answers.iter().find_map(|record| match &record.data {
+    let response = probe.query("whereabouts.service.dc2.consul.", RecordType::SRV)?;
+    Ok(response.answers.iter().find_map(|record| match &record.data {
         RData::SRV(srv) => Some(srv.port),
         _ => None,
     }))
@@ -51,9 +51,9 @@ fn dns_port(federation: &Federation, agent: usize) -> anyhow::Result<Option<u16>
 /// Waits until the first datacenter's history has exactly these events for its link to the second.
 fn wait_link_history(federation: &Federation, expected: &[&str]) {
     eventually("the history records the link change", LIMIT, || {
-        let told = federation.dc(0).get(0, "/v1/tribune/history?kind=datacenter")?.json()?;
-        let changes: Vec<_> = told["Changes"].as_array().into_iter().flatten().collect();
-        assert!(changes.iter().all(|change| change["Datacenter"] == "dc2"), "{told}");
+        let history = federation.dc(0).get(0, "/v1/tribune/history?kind=datacenter")?.json()?;
+        let changes: Vec<_> = history["Changes"].as_array().into_iter().flatten().collect();
+        assert!(changes.iter().all(|change| change["Datacenter"] == "dc2"), "{history}");
         Ok(changes.iter().map(|change| change["What"].as_str().unwrap_or_default()).eq(expected.iter().copied()))
     })
     .unwrap();
@@ -61,34 +61,34 @@ fn wait_link_history(federation: &Federation, expected: &[&str]) {
 
 /// Asserts that while the second datacenter is unreachable, plain requests fail in time, cached ones are served with
 /// their age, and the first datacenter is unaffected.
-fn assert_cut_off(federation: &Federation, how: &str) {
-    let here = federation.dc(0);
-    let there = federation.dc(1);
-    for agent in here.servers().chain(here.clients()) {
-        assert_undisturbed(here);
+fn assert_cut_off(federation: &Federation, scenario: &str) {
+    let local = federation.dc(0);
+    let remote = federation.dc(1);
+    for agent in local.servers().chain(local.clients()) {
+        assert_undisturbed(local);
         let limit = promised(REFUSAL_LIMIT);
         eventually("an uncached query fails promptly", promised(LIMIT), || {
-            let (answer, took) = query_marker_service(here, agent, there, "");
+            let (response, took) = query_marker_service(local, agent, remote, "");
             // Data that was already in flight may still arrive.
-            Ok(answer.is_some_and(|answer| answer.status == 500) && took < limit)
+            Ok(response.is_some_and(|response| response.status == 500) && took < limit)
         })
-        .unwrap_or_else(|error| panic!("{how}: {error:#}"));
-        let how = format!("{how}, {}", here.name(agent));
+        .unwrap_or_else(|error| panic!("{scenario}: {error:#}"));
+        let scenario = format!("{scenario}, {}", local.name(agent));
         let was_quick = is_quick(limit, || {
-            let answer = query_marker_service(here, agent, there, "&cached").0;
-            let answer = answer.unwrap_or_else(|| panic!("{how}: a cached query failed"));
-            assert_eq!(answer.status, 200, "{how}: {}", answer.text());
-            assert_eq!(answer.header("x-cache"), Some("HIT"), "{how}: {:?}", answer.headers);
-            answer.header("age").expect("a cached response has an age").parse::<u64>().is_ok()
+            let response = query_marker_service(local, agent, remote, "&cached").0;
+            let response = response.unwrap_or_else(|| panic!("{scenario}: a cached query failed"));
+            assert_eq!(response.status, 200, "{scenario}: {}", response.text());
+            assert_eq!(response.header("x-cache"), Some("HIT"), "{scenario}: {:?}", response.headers);
+            response.header("age").expect("a cached response has an age").parse::<u64>().is_ok()
         });
-        assert!(was_quick, "{how}: cached responses were slow each time");
+        assert!(was_quick, "{scenario}: cached responses were slow each time");
         // DNS keeps serving its last good answer, unlike Consul's.
         if !Program::under_test().is_consul() {
             let was_quick = is_quick(limit, || {
-                assert_eq!(dns_port(federation, agent).unwrap(), Some(MARKER_PORT), "{how}");
+                assert_eq!(dns_port(federation, agent).unwrap(), Some(MARKER_PORT), "{scenario}");
                 true
             });
-            assert!(was_quick, "{how}: DNS was slow each time");
+            assert!(was_quick, "{scenario}: DNS was slow each time");
         }
     }
 }
@@ -112,12 +112,12 @@ fn link_failure_is_isolated_and_recovers() {
 #[test]
 fn lost_connections_are_opened_again() {
     let federation = federation();
-    let here = federation.dc(0);
-    let there = federation.dc(1);
+    let local = federation.dc(0);
+    let remote = federation.dc(1);
     for _ in 0..10 {
         federation.lose_connections().unwrap();
-        for agent in here.servers().chain(here.clients()) {
-            let again = || Ok(query_succeeds(here, agent, there, ""));
+        for agent in local.servers().chain(local.clients()) {
+            let again = || Ok(query_succeeds(local, agent, remote, ""));
             eventually("the next query succeeds", promised(HEALED_LIMIT), again).unwrap();
         }
     }
@@ -127,18 +127,18 @@ fn lost_connections_are_opened_again() {
 fn slow_link_only_adds_latency() {
     let federation = federation();
     federation.delay(Duration::from_millis(500)).unwrap();
-    let here = federation.dc(0);
-    let there = federation.dc(1);
-    for agent in here.servers().chain(here.clients()) {
+    let local = federation.dc(0);
+    let remote = federation.dc(1);
+    for agent in local.servers().chain(local.clients()) {
         eventually("the remote datacenter responds", promised(HEALED_LIMIT), || {
-            let (answer, took) = query_marker_service(here, agent, there, "");
-            let is_good = answer.is_some_and(|answer| answer.status == 200);
+            let (response, took) = query_marker_service(local, agent, remote, "");
+            let is_good = response.is_some_and(|response| response.status == 200);
             // An error response may arrive sooner.
             assert!(!is_good || took >= Duration::from_millis(500), "it took only {took:?}");
             Ok(is_good)
         })
         .unwrap();
-        assert_undisturbed(here);
+        assert_undisturbed(local);
     }
 }
 
@@ -153,12 +153,12 @@ fn a_dead_gateway_is_replaced_by_another() {
         // The marker is registered on the first server, which keeps running.
         let victim = federation.dc(1).followers().unwrap().into_iter().find(|server| *server != 0).unwrap();
         federation.dc_mut(1).kill(victim).unwrap();
-        let here = federation.dc(0);
-        let there = federation.dc(1);
-        let answers: Vec<_> = (0..40).map(|round| query_marker_service(here, round % 2, there, "")).collect();
-        let is_bad = |answer: &Option<Response>| answer.as_ref().is_none_or(|answer| answer.status != 200);
-        let failures = answers.iter().filter(|(answer, _)| is_bad(answer)).count();
-        let longest = answers.iter().map(|(_, took)| *took).max().unwrap();
+        let local = federation.dc(0);
+        let remote = federation.dc(1);
+        let responses: Vec<_> = (0..40).map(|round| query_marker_service(local, round % 2, remote, "")).collect();
+        let is_bad = |response: &Option<Response>| response.as_ref().is_none_or(|response| response.status != 200);
+        let failures = responses.iter().filter(|(response, _)| is_bad(response)).count();
+        let longest = responses.iter().map(|(_, took)| *took).max().unwrap();
         println!("{failures} of 40 queries failed after a gateway died, the longest took {longest:?}");
         federation.dc_mut(1).restart(victim).unwrap();
         federation.dc_mut(1).wait_formed().unwrap();
@@ -185,12 +185,12 @@ fn datacenter_failure_is_isolated_and_recovers() {
     println!("killed: back after {:?}", wait_healed(&federation));
     wait_link_history(&federation, &["unreachable", "reachable"]);
     // Writes pass again too, and land where they belong.
-    let here = federation.dc(0);
-    let there = federation.dc(1);
-    here.send_until_ok(0, &Request::new("PUT", "/v1/kv/after?dc=dc2").body("back")).unwrap();
-    assert_eq!(there.send_until_ok(0, &Request::new("GET", "/v1/kv/after?raw")).unwrap().text(), "back");
+    let local = federation.dc(0);
+    let remote = federation.dc(1);
+    local.send_until_ok(0, &Request::new("PUT", "/v1/kv/after?dc=dc2").body("back")).unwrap();
+    assert_eq!(remote.send_until_ok(0, &Request::new("GET", "/v1/kv/after?raw")).unwrap().text(), "back");
     eventually("the local datacenter reports the key as missing", LIMIT, || {
-        let own = here.get(0, "/v1/kv/after")?;
+        let own = local.get(0, "/v1/kv/after")?;
         assert_ne!(own.status, 200, "written locally: {}", own.text());
         Ok(own.status == 404)
     })

@@ -66,8 +66,8 @@ fn three_datacenters_survive_partitions_one_way_links_and_packet_loss() {
 /// While the first two datacenters cannot reach each other directly.
 fn assert_third_is_reached(federation: &Federation) {
     federation.dcs().iter().for_each(assert_undisturbed);
-    for (here, there) in [(0, 2), (1, 2), (2, 0), (2, 1)] {
-        let reached = || Ok(reaches(federation.dc(here), federation.dc(there)));
+    for (local, remote) in [(0, 2), (1, 2), (2, 0), (2, 1)] {
+        let reached = || Ok(reaches(federation.dc(local), federation.dc(remote)));
         eventually("a reachable datacenter responds", promised(HEALED_LIMIT), reached).unwrap();
     }
     let from = federation.dc(0);

@@ -19,31 +19,31 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 /// instances.
 fn found(federation: &Federation, agent: usize, name: &str) -> (ResponseCode, Vec<(u16, String)>) {
     let probe = DnsProbe::new(federation.dc(0).node(agent).dns());
-    let mut answer = None;
+    let mut response = None;
     let was_quick = is_quick(DNS_LIMIT, || {
-        answer = Some(probe.query(name, RecordType::SRV).unwrap());
+        response = Some(probe.query(name, RecordType::SRV).unwrap());
         true
     });
     assert!(was_quick || Program::under_test().is_consul(), "{name} was answered slowly each time");
-    let answer = answer.unwrap();
-    let instances = answer.answers.iter().filter_map(|record| match &record.data {
+    let response = response.unwrap();
+    let instances = response.answers.iter().filter_map(|record| match &record.data {
         RData::SRV(srv) => Some((srv.port, srv.target.to_ascii())),
         _ => None,
     });
-    (answer.metadata.response_code, instances.collect())
+    (response.metadata.response_code, instances.collect())
 }
 
 /// Waits until every agent of the first datacenter finds the mark of this one.
 fn wait_found(federation: &Federation, name: &str, datacenter: usize, limit: Duration) {
-    let here = federation.dc(0);
-    for agent in here.servers().chain(here.clients()) {
-        let what = format!("{} finds {name} in datacenter {datacenter}", here.name(agent));
-        eventually(&what, limit, || {
+    let local = federation.dc(0);
+    for agent in local.servers().chain(local.clients()) {
+        let description = format!("{} finds {name} in datacenter {datacenter}", local.name(agent));
+        eventually(&description, limit, || {
             let (_, instances) = found(federation, agent, name);
             let Some((port, target)) = instances.first() else { return Ok(false) };
-            let is_there = usize::from(*port) == 1000 + datacenter && instances.len() == 1;
+            let exists = usize::from(*port) == 1000 + datacenter && instances.len() == 1;
             // Names in the answer belong to the failover datacenter.
-            Ok(is_there && target.contains(&format!(".{}.consul", federation.dc(datacenter).datacenter())))
+            Ok(exists && target.contains(&format!(".{}.consul", federation.dc(datacenter).datacenter())))
         })
         .unwrap();
     }
@@ -58,8 +58,8 @@ fn prepared_query_over_dns_fails_over_to_a_reachable_datacenter() {
     let client = federation.dc(0).clients().start;
     let service = json!({"Service": "whereabouts", "Failover": {"Datacenters": ["dc2", "dc3"]}});
     let query = json!({"Name": "nearby", "Service": service});
-    let made = Request::new("POST", "/v1/query").body(query.to_string());
-    assert_eq!(made.send_within(federation.dc(0).http(server), LIMIT).unwrap().status, 200);
+    let created = Request::new("POST", "/v1/query").body(query.to_string());
+    assert_eq!(created.send_within(federation.dc(0).http(server), LIMIT).unwrap().status, 200);
     wait_found(&federation, "nearby.query.consul.", 0, LIMIT);
     let gone = federation.dc(0).node(server).put("/v1/agent/service/deregister/whereabouts", &json!(null));
     assert_eq!(gone.unwrap().status, 200);

@@ -72,8 +72,8 @@ fn a_server_of_another_datacenter_does_not_join_the_lan() {
     let federation = Federation::start(members).unwrap();
     let location = federation.dc(1).location(0);
     let join = format!("/v1/agent/join/{}:{}", location.host.address, location.ports.serf_lan);
-    let answer = Request::new("PUT", &join).send(federation.dc(0).http(0)).unwrap();
-    assert_eq!(answer.status, 500, "{}", answer.text());
+    let response = Request::new("PUT", &join).send(federation.dc(0).http(0)).unwrap();
+    assert_eq!(response.status, 500, "{}", response.text());
     for number in 0..2 {
         let cluster = federation.dc(number);
         assert_eq!(cluster.alive_members(0).unwrap(), [cluster.name(0)]);

@@ -52,16 +52,16 @@ impl Lab {
                 let terminal = step.terminal.as_deref().unwrap_or_default();
                 let (succeeded, output) = self.call("run", &[host, page, terminal, &step.script]);
                 let passed = succeeded != step.fails && step.expected.iter().all(|text| output.contains(text));
-                let place = format!("{page}:{} on {host}", step.line);
+                let location = format!("{page}:{} on {host}", step.line);
                 if passed {
-                    println!("--- {place} ({:.1?})\n{output}", self.started.elapsed());
+                    println!("--- {location} ({:.1?})\n{output}", self.started.elapsed());
                     break;
                 }
                 if !step.retry || Instant::now() > deadline {
                     let logs = self.call("logs", &[]).1;
                     let script = &step.script;
                     let expected = &step.expected;
-                    panic!("{logs}\n{place} failed:\n{script}\n\nexpected: {expected:?}\noutput:\n{output}");
+                    panic!("{logs}\n{location} failed:\n{script}\n\nexpected: {expected:?}\noutput:\n{output}");
                 }
                 std::thread::sleep(RETRY_INTERVAL);
             }

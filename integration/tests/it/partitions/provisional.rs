@@ -62,8 +62,9 @@ fn put(cluster: &TestCluster, agent: usize, target: &str, body: &str) {
 }
 
 fn ports_in_dns(cluster: &TestCluster, agent: usize, name: &str) -> Result<BTreeSet<u16>> {
-    let answers = DnsProbe::new(cluster.node(agent).dns()).query(&format!("{name}.consul."), RecordType::SRV)?.answers;
-    Ok(answers.iter().filter_map(|it| if let RData::SRV(srv) = &it.data { Some(srv.port) } else { None }).collect())
+    let responses =
+        DnsProbe::new(cluster.node(agent).dns()).query(&format!("{name}.consul."), RecordType::SRV)?.answers;
+    Ok(responses.iter().filter_map(|it| if let RData::SRV(srv) = &it.data { Some(srv.port) } else { None }).collect())
 }
 
 fn wait_for_dns(
@@ -73,8 +74,10 @@ fn wait_for_dns(
     is_expected: impl Fn(&BTreeSet<u16>) -> bool,
 ) {
     for agent in agents {
-        let is_so = || Ok(ports_in_dns(cluster, agent, &format!("{service}.service")).is_ok_and(|it| is_expected(&it)));
-        let waited = eventually(&format!("DNS of {} has the change of {service}", cluster.name(agent)), LIMIT, is_so);
+        let condition =
+            || Ok(ports_in_dns(cluster, agent, &format!("{service}.service")).is_ok_and(|it| is_expected(&it)));
+        let waited =
+            eventually(&format!("DNS of {} has the change of {service}", cluster.name(agent)), LIMIT, condition);
         waited.map_err(|error| error.context(cluster.log_tails())).unwrap();
     }
 }
@@ -92,8 +95,8 @@ fn is_provisional(cluster: &TestCluster, server: usize) -> bool {
     cluster.get(server, &format!("{WEB}&stale")).is_ok_and(|it| it.header(PROVISIONAL) == Some("true"))
 }
 
-fn report_measurement(what: &str, since: Instant, goal: &str) {
-    println!("figure: {what} = {:.2} s (goal {goal})", since.elapsed().as_secs_f64());
+fn report_measurement(description: &str, since: Instant, goal: &str) {
+    println!("figure: {description} = {:.2} s (goal {goal})", since.elapsed().as_secs_f64());
 }
 
 /// Follows web until it has the instance [`LAST`]. Like some clients, it keeps the highest index that it has seen.
@@ -101,9 +104,9 @@ fn watch(agent: SocketAddr) -> JoinHandle<Observations> {
     thread::spawn(move || {
         let mut seen = Observations::new();
         let mut index = 0;
-        let begun = Instant::now();
+        let started = Instant::now();
         while !seen.last().is_some_and(|(_, ports)| ports.contains(&LAST)) {
-            assert!(begun.elapsed() < 5 * LIMIT, "the watcher at {agent} missed a change: {seen:?}");
+            assert!(started.elapsed() < 5 * LIMIT, "the watcher at {agent} missed a change: {seen:?}");
             let request = Request::new("GET", &format!("{WEB}&stale&index={index}&wait=2m"));
             match request.send_within(agent, Duration::from_secs(150)) {
                 Ok(response) if response.status == 200 => {
@@ -139,19 +142,19 @@ fn change_during_outage(cluster: &TestCluster, side: &[usize]) {
         wait_for_dns(cluster, [ISOLATED], "probe", |ports| ports.contains(&(*client as u16)));
     }
     assert!(is_provisional(cluster, ISOLATED));
-    let begun = Instant::now();
+    let started = Instant::now();
     register(cluster, CLIENTS[0], "web", NEW);
-    report_measurement("agent API call", begun, "1 s");
+    report_measurement("agent API call", started, "1 s");
     wait_for_dns(cluster, side.to_vec(), "web", |ports| ports.contains(&NEW));
-    report_measurement("registration in DNS", begun, "1 s");
-    for (what, client, target, port) in [
+    report_measurement("registration in DNS", started, "1 s");
+    for (description, client, target, port) in [
         ("failed check in DNS", CLIENTS[1], format!("/v1/agent/check/fail/service:{FAILING}"), FAILING),
         ("deregistration in DNS", CLIENTS[0], format!("/v1/agent/service/deregister/{DEREGISTERED}"), DEREGISTERED),
     ] {
-        let begun = Instant::now();
+        let started = Instant::now();
         put(cluster, client, &target, "");
         wait_for_dns(cluster, side.to_vec(), "web", |ports| !ports.contains(&port));
-        report_measurement(what, begun, "1 s");
+        report_measurement(description, started, "1 s");
     }
     register(cluster, ISOLATED, "own", 1);
     wait_for_dns(cluster, [ISOLATED], "own", |ports| ports.contains(&1));
@@ -163,9 +166,9 @@ fn wait_for_unreachable_host(cluster: &TestCluster, side: &[usize]) {
         Ok(!cluster.alive_members(ISOLATED)?.contains(&cluster.name(CLIENTS[2])))
     })
     .unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     wait_for_dns(cluster, side.to_vec(), "web", |ports| !ports.contains(&UNREACHABLE));
-    report_measurement("removal of an unreachable host after its detection", begun, "1 s");
+    report_measurement("removal of an unreachable host after its detection", started, "1 s");
     assert_eq!(ports_in_dns(cluster, ISOLATED, "db.service").unwrap(), [5432].into());
 }
 
@@ -188,7 +191,7 @@ fn wait_for_handover(cluster: &TestCluster, watchers: Vec<JoinHandle<Observation
     let provisional_index = index_of(&cluster.get(CLIENTS[0], &format!("{WEB}&stale")).unwrap());
     let read = |target: &str| cluster.send_until_ok(ISOLATED, &Request::new("GET", target)).unwrap();
     read(WEB);
-    let begun = Instant::now();
+    let started = Instant::now();
     eventually("the log has every change", LIMIT, || {
         let all = read("/v1/health/service/web");
         let failing = read("/v1/health/state/critical").text();
@@ -199,9 +202,9 @@ fn wait_for_handover(cluster: &TestCluster, watchers: Vec<JoinHandle<Observation
         Ok(ports.contains(&NEW) && !ports.contains(&DEREGISTERED) && failing.contains("service:8004") && has_own)
     })
     .unwrap();
-    report_measurement("changes in the log after a leader returns", begun, "1 s");
+    report_measurement("changes in the log after a leader returns", started, "1 s");
     eventually("the provisional catalog ends", LIMIT, || Ok(!is_provisional(cluster, ISOLATED))).unwrap();
-    report_measurement("end of the provisional catalog", begun, "15 s");
+    report_measurement("end of the provisional catalog", started, "15 s");
     assert!(index_of(&read(WEB)) >= provisional_index);
     register(cluster, CLIENTS[0], "web", LAST);
     watchers.into_iter().map(|watcher| watcher.join().unwrap()).collect()

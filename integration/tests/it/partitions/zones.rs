@@ -28,11 +28,11 @@ fn lose_the_leaders_zone(clients: usize) {
         .unwrap();
 
     network.part(&lost, &survivors).unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     eventually("the zone leaves DNS", REMOVAL_LIMIT, || Ok(in_dns("web") == survivors && in_dns("local").is_empty()))
         .map_err(|error| error.context(cluster.log_tails()))
         .unwrap();
-    println!("3 of {count} members left DNS after {:.1} s", begun.elapsed().as_secs_f64());
+    println!("3 of {count} members left DNS after {:.1} s", started.elapsed().as_secs_f64());
 }
 
 #[test]

@@ -21,8 +21,8 @@ fn idle_connections_leave_room_for_others_and_the_log() {
     let wrapper = vec!["prlimit".to_owned(), format!("--nofile={OPEN_FILES}")];
     let node = TestNode::start_with(NodeSettings { wrapper, ..NodeSettings::default() }).unwrap();
     let idle: Vec<_> = (0..IDLE).map(|_| TcpStream::connect(node.http()).unwrap()).collect();
-    for turn in 0..20 {
-        node.put("/v1/agent/service/register", &json!({"Name": "web", "Port": turn})).unwrap();
+    for iteration in 0..20 {
+        node.put("/v1/agent/service/register", &json!({"Name": "web", "Port": iteration})).unwrap();
     }
     drop(idle);
     let log = node.log();
@@ -36,7 +36,7 @@ fn refused_connection_logs_are_throttled() {
     let flood: Vec<_> = (0..500).map(|_| TcpStream::connect(node.http()).unwrap()).collect();
     eventually("the refusals are logged", LIMIT, || Ok(node.log().contains("rejected connection"))).unwrap();
     drop(flood);
-    let is_served = || node.get("/v1/status/leader").is_ok_and(|answer| answer.status == 200);
+    let is_served = || node.get("/v1/status/leader").is_ok_and(|response| response.status == 200);
     eventually("the flood is forgotten", LIMIT, || Ok(is_served())).unwrap();
     let lines = node.log().lines().filter(|line| line.contains("rejected connection")).count();
     assert!((1..5).contains(&lines), "{lines} lines about 490 connections");
@@ -53,6 +53,6 @@ fn slow_restore_upload_does_not_block_another() {
     slow.read_exact(&mut word).unwrap();
     assert_eq!(&word, b"HTTP/1.1 100");
     let restore = Request::new("PUT", "/v1/snapshot").body("not an archive".to_owned());
-    let answer = restore.send(node.http()).unwrap();
-    assert_eq!(answer.status, 500, "{}", answer.text());
+    let response = restore.send(node.http()).unwrap();
+    assert_eq!(response.status, 500, "{}", response.text());
 }

@@ -12,9 +12,9 @@ fn cross_site_pages_can_neither_read_nor_write() {
     // The page's own name points to this host now.
     for host in ["evil.example:8500", "evil.example", "localhost.evil.example"] {
         for method in ["GET", "PUT"] {
-            let answer = send(Request::new(method, "/v1/kv/x?raw").header("Host", host).body("y"));
-            assert_eq!(answer.status, 403, "{method} for {host}");
-            assert!(answer.text().contains("http_config.allowed_hosts"), "{}", answer.text());
+            let response = send(Request::new(method, "/v1/kv/x?raw").header("Host", host).body("y"));
+            assert_eq!(response.status, 403, "{method} for {host}");
+            assert!(response.text().contains("http_config.allowed_hosts"), "{}", response.text());
         }
     }
     // A cross-origin request that a browser sends without a preflight.

@@ -70,10 +70,10 @@ impl GuardedDatacenter {
 
     /// Waits until the leader has reconciled the members that it knows now.
     fn wait_for_round(&self, marker: &str) {
-        let stranger = Outsider::start(&json!({"node_name": marker}));
-        stranger.join(self.cluster.location(0));
+        let outsider = Outsider::start(&json!({"node_name": marker}));
+        outsider.join(self.cluster.location(0));
         eventually("the leader registers a new member", LIMIT, || Ok(!self.catalog_node(marker).is_null())).unwrap();
-        stranger.leave();
+        outsider.leave();
     }
 
     fn stop(&mut self, number: usize) {
@@ -158,13 +158,13 @@ fn impostors_brought_by_a_joiner_displace_no_living_member() {
 #[test]
 fn client_agent_keeps_its_verified_server_despite_an_earlier_impostor() {
     let mut dc = GuardedDatacenter::start(1, 1);
-    let gossip_folder = dc.cluster.node(1).data_dir().join("serf");
+    let gossip_dir = dc.cluster.node(1).data_dir().join("serf");
     let impostor = dc.impostor(0);
     // Builds that verify no servers never write the file, and fail below.
-    let _ = eventually("the server is verified", LIMIT, || Ok(gossip_folder.join("servers.json").exists()));
+    let _ = eventually("the server is verified", LIMIT, || Ok(gossip_dir.join("servers.json").exists()));
     dc.cluster.kill(1).unwrap();
     dc.cluster.move_to(1, Host::loopback()).unwrap();
-    let _ = std::fs::remove_file(gossip_folder.join("local.snapshot"));
+    let _ = std::fs::remove_file(gossip_dir.join("local.snapshot"));
     dc.cluster.node_mut(1).configure(&json!({"retry_join": [gossip_address(&impostor.location)]})).unwrap();
     dc.cluster.node_mut(1).relaunch().unwrap();
     let write = Request::new("PUT", "/v1/kv/k").body("v");
@@ -235,11 +235,11 @@ fn a_member_with_the_name_or_id_of_an_external_node_does_not_change_it() {
     let external = json!({"Node": "db", "ID": id, "Address": "10.0.0.9", "Service": {"Service": "db"}});
     dc.cluster.node(0).put("/v1/catalog/register", &external).unwrap();
     let before = dc.catalog_node("db");
-    let strangers = [json!({"node_name": "db"}), json!({"node_name": "thief", "node_id": id})];
-    let strangers = strangers.map(|configuration| Outsider::start(&configuration));
-    strangers.iter().for_each(|stranger| stranger.join(dc.cluster.location(0)));
+    let outsiders = [json!({"node_name": "db"}), json!({"node_name": "thief", "node_id": id})];
+    let outsiders = outsiders.map(|configuration| Outsider::start(&configuration));
+    outsiders.iter().for_each(|outsider| outsider.join(dc.cluster.location(0)));
     dc.wait_for_round("marker-1");
-    strangers.into_iter().for_each(Outsider::leave);
+    outsiders.into_iter().for_each(Outsider::leave);
     dc.wait_for_round("marker-2");
     assert_eq!((dc.catalog_node("db"), dc.liveness("db")), (before, Value::Null));
 }
@@ -248,15 +248,15 @@ fn a_member_with_the_name_or_id_of_an_external_node_does_not_change_it() {
 fn a_server_without_a_certificate_neither_changes_nor_reads_the_keyring() {
     let dc = GuardedDatacenter::start(1, 1);
     assert_eq!(change_keyring(dc.cluster.node(1), "POST", NEW_KEY).status, 200);
-    let stranger = Outsider::start(&json!({"node_name": "stranger", "server": true}));
-    stranger.join(dc.cluster.location(0));
-    stranger.join(dc.cluster.location(1));
-    eventually("the outsider lists all members", LIMIT, || Ok(listed(&stranger.node, &dc.cluster.name(1)).is_some()))
+    let outsider = Outsider::start(&json!({"node_name": "stranger", "server": true}));
+    outsider.join(dc.cluster.location(0));
+    outsider.join(dc.cluster.location(1));
+    eventually("the outsider lists all members", LIMIT, || Ok(listed(&outsider.node, &dc.cluster.name(1)).is_some()))
         .unwrap();
-    let listing = stranger.node.get(KEYRING).unwrap().text();
+    let listing = outsider.node.get(KEYRING).unwrap().text();
     assert!(listing.contains(KEY) && !listing.contains(NEW_KEY), "{listing}");
     for (method, key) in [("POST", OUTSIDER_KEY), ("PUT", OUTSIDER_KEY), ("DELETE", KEY), ("DELETE", NEW_KEY)] {
-        assert_eq!(change_keyring(&stranger.node, method, key).status, 500, "{method}");
+        assert_eq!(change_keyring(&outsider.node, method, key).status, 500, "{method}");
     }
     for agent in 0..2 {
         assert_eq!(saved_keys(dc.cluster.node(agent)), [KEY, NEW_KEY]);
@@ -272,12 +272,12 @@ fn rotated_keys_reach_a_returning_agent_but_no_outsider() {
         let response = change_keyring(dc.cluster.node(1), method, NEW_KEY);
         assert_eq!(response.status, 200, "{}", response.text());
     }
-    let stranger = Outsider::start(&json!({"node_name": "stranger"}));
-    stranger.join(dc.cluster.location(0));
+    let outsider = Outsider::start(&json!({"node_name": "stranger"}));
+    outsider.join(dc.cluster.location(0));
     dc.cluster.restart(2).unwrap();
     eventually("the agent has the new key", LIMIT, || Ok(saved_keys(dc.cluster.node(2))[0] == NEW_KEY)).unwrap();
-    assert_eq!(saved_keys(&stranger.node), [KEY]);
-    drop(stranger);
+    assert_eq!(saved_keys(&outsider.node), [KEY]);
+    drop(outsider);
     eventually("the old key is removed", LIMIT, || Ok(change_keyring(dc.cluster.node(1), "DELETE", KEY).status == 200))
         .unwrap();
     let keys: BTreeSet<String> = (0..2).flat_map(|agent| saved_keys(dc.cluster.node(agent))).collect();

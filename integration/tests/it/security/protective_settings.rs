@@ -56,7 +56,7 @@ fn check_pool_is_confined(setting: &str, authority: Option<&CertificateAuthority
     let hosts = [(); 5].map(|()| Host::loopback());
     let allowed = [0, 1, 2].map(|number| format!("{}/32", hosts[number].address));
     let guarded = PoolAgent::start("guarded", &hosts[0], authority, json!({setting: allowed}));
-    let friend = PoolAgent::start("friend", &hosts[1], authority, json!({}));
+    let member = PoolAgent::start("friend", &hosts[1], authority, json!({}));
     let outsider = PoolAgent::start("outsider", &hosts[3], authority, json!({}));
     assert!(!outsider.join(&guarded) && !guarded.join(&outsider));
 
@@ -66,8 +66,8 @@ fn check_pool_is_confined(setting: &str, authority: Option<&CertificateAuthority
     assert!(!false_source.join(&guarded) && !false_address.join(&guarded) && !guarded.join(&false_address));
 
     // An allowed member without restrictions cannot introduce forbidden members.
-    assert!(outsider.join(&friend) && friend.join(&guarded));
-    eventually("the allowed member is listed", LIMIT, || Ok(guarded.lists(&friend))).unwrap();
+    assert!(outsider.join(&member) && member.join(&guarded));
+    eventually("the allowed member is listed", LIMIT, || Ok(guarded.lists(&member))).unwrap();
     assert!(![outsider, false_source, false_address].iter().any(|other| guarded.lists(other)));
 }
 

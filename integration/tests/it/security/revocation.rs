@@ -104,11 +104,11 @@ fn start_readers(federation: &mut Federation) -> Vec<Reader> {
 
 /// Waits until each reader sees the private data, or none does.
 fn expect(readers: &[&Reader], is_granted: bool, step: &str) {
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut behind = readers.to_vec();
     // A round takes a while itself, so a reader fails only in one that began after the limit.
     let rounds = eventually(step, LIMIT, || {
-        let is_last = begun.elapsed() > FOLLOW_LIMIT;
+        let is_last = started.elapsed() > FOLLOW_LIMIT;
         behind.retain(|reader| (reader.sees)() != Some(is_granted));
         Ok(behind.is_empty() || is_last)
     });
@@ -120,7 +120,7 @@ fn expect(readers: &[&Reader], is_granted: bool, step: &str) {
         readers.len(),
         names.join("\n")
     );
-    println!("{:>5} ms for {} readers: {step}", begun.elapsed().as_millis(), readers.len());
+    println!("{:>5} ms for {} readers: {step}", started.elapsed().as_millis(), readers.len());
 }
 
 #[test]

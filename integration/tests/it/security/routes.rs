@@ -46,20 +46,20 @@ fn disguises(path: &str) -> [String; 5] {
 
 /// Returns the calls that get a response other than "not found".
 fn served_variants(to: SocketAddr, call: &str) -> Vec<String> {
-    let mut answered = Vec::new();
+    let mut served = Vec::new();
     for path in disguises(call) {
         for query in ["", "?dc=dc1", "?dc=dc2"] {
             let request = Request::new("POST", &format!("{path}{query}"))
                 .header("Content-Type", "text/plain")
                 .header("x-tribune-via", "dc2")
                 .body(DELETE_ALL);
-            let answer = request.send(to).unwrap();
-            if !(300..500).contains(&answer.status) {
-                answered.push(format!("{path}{query} at {to}: {} {:?}", answer.status, answer.text()));
+            let response = request.send(to).unwrap();
+            if !(300..500).contains(&response.status) {
+                served.push(format!("{path}{query} at {to}: {} {:?}", response.status, response.text()));
             }
         }
     }
-    answered
+    served
 }
 
 #[test]
@@ -109,9 +109,9 @@ fn clients_are_not_served_on_the_port_between_nodes() {
             .body(DELETE_ALL),
     ];
     for request in requests {
-        let answer = request.send(port).unwrap();
-        assert_eq!(answer.status, 403, "{request:?}: {}", answer.text());
-        assert!(answer.text().contains("8500"), "{}", answer.text());
+        let response = request.send(port).unwrap();
+        assert_eq!(response.status, 403, "{request:?}: {}", response.text());
+        assert!(response.text().contains("8500"), "{}", response.text());
     }
     assert_eq!(cluster.get(1, "/v1/kv/kept?raw").unwrap().text(), "yes");
 }

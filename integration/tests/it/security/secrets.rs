@@ -15,8 +15,8 @@ fn check_passwords_appear_in_no_response_or_log() {
     let url = format!("http://u:{PASSWORD}@127.0.0.1:2/?token={PASSWORD}");
     let header = json!({"Authorization": [PASSWORD]});
     let check = json!({"CheckID": "c", "HTTP": url, "Header": header, "Interval": "1s"});
-    let answer = node.put("/v1/agent/service/register", &json!({"Name": "web", "Check": check})).unwrap();
-    assert_eq!(answer.status, 200, "{}", answer.text());
+    let response = node.put("/v1/agent/service/register", &json!({"Name": "web", "Check": check})).unwrap();
+    assert_eq!(response.status, 200, "{}", response.text());
 
     eventually("the catalog has the check's output", LIMIT, || {
         Ok(node.get("/v1/health/checks/web")?.text().contains("HTTP GET http://u:***@127.0.0.1:2/"))

@@ -29,11 +29,11 @@ fn write(node: &TestNode, key: impl Fn(usize) -> String + Sync, writes: usize, r
                 for number in 0..writes {
                     let number = number * CLIENTS + client;
                     let put = Request::new("PUT", &format!("/v1/kv/{}", key(number))).body(value(number));
-                    let answer = put.send_within(node.http(), LIMIT).unwrap();
-                    match answer.status {
+                    let response = put.send_within(node.http(), LIMIT).unwrap();
+                    match response.status {
                         200 => drop(written.fetch_add(1, Ordering::SeqCst)),
                         _ => {
-                            assert!(answer.text().contains("free"), "{}", answer.text());
+                            assert!(response.text().contains("free"), "{}", response.text());
                             refused += 1;
                         }
                     }

@@ -195,8 +195,8 @@ impl Agent {
     }
 
     fn check_dns(&self, name: &str, code: ResponseCode, error: Option<u16>, addresses: &[&str]) -> Result<()> {
-        let answer = self.query(name, RecordType::A)?;
-        let found = (answer.metadata.response_code, extended_error(&answer), a_records(&answer));
+        let response = self.query(name, RecordType::A)?;
+        let found = (response.metadata.response_code, extended_error(&response), a_records(&response));
         let expected = (code, error, addresses.iter().map(ToString::to_string).collect::<Vec<_>>());
         ensure!(found == expected, "{}: {name} returned {found:?} instead of {expected:?}", self.name);
         Ok(())
@@ -257,15 +257,15 @@ pub(crate) fn node_addresses(response: &Response) -> Result<Vec<String>> {
     entries.map(|entry| Ok(entry["Node"]["Address"].as_str().context("node has no address")?.to_owned())).collect()
 }
 
-fn a_records(answer: &Message) -> Vec<String> {
-    let records = answer.answers.iter().filter(|record| matches!(record.data, RData::A(_)));
+fn a_records(response: &Message) -> Vec<String> {
+    let records = response.answers.iter().filter(|record| matches!(record.data, RData::A(_)));
     let mut addresses: Vec<_> = records.map(|record| record.data.to_string()).collect();
     addresses.sort();
     addresses
 }
 
-fn extended_error(answer: &Message) -> Option<u16> {
-    match answer.edns.as_ref()?.option(EdnsCode::from(EXTENDED_ERROR))? {
+fn extended_error(response: &Message) -> Option<u16> {
+    match response.edns.as_ref()?.option(EdnsCode::from(EXTENDED_ERROR))? {
         EdnsOption::Unknown(_, data) => data.first_chunk().copied().map(u16::from_be_bytes),
         _ => None,
     }

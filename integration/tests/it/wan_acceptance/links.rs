@@ -19,7 +19,7 @@ const HISTORY: &str = "/v1/tribune/history?kind=datacenter";
 const ATTEMPTS: usize = 3;
 
 /// Starts a read every 100 ms while `disturb` runs. No read may fail, in at least one attempt.
-fn assert_link_tolerates(what: &str, agent: &Agent, disturb: impl Fn() -> Result<()> + Sync) {
+fn assert_link_tolerates(description: &str, agent: &Agent, disturb: impl Fn() -> Result<()> + Sync) {
     let attempt = |_| {
         wait("the link is up", || agent.reaches("hub"));
         let results: Vec<_> = thread::scope(|scope| {
@@ -29,14 +29,18 @@ fn assert_link_tolerates(what: &str, agent: &Agent, disturb: impl Fn() -> Result
                 reads.push(scope.spawn(|| agent.reaches("hub")));
                 sleep(Duration::from_millis(100));
             }
-            step(what, || disturbance.join().unwrap());
+            step(description, || disturbance.join().unwrap());
             reads.into_iter().map(|read| read.join().unwrap()).collect()
         });
         let failed = results.iter().filter(|result| result.is_err()).count();
-        report_measurement(&format!("failed reads during {what}"), format!("{failed} of {}", results.len()), "0");
+        report_measurement(
+            &format!("failed reads during {description}"),
+            format!("{failed} of {}", results.len()),
+            "0",
+        );
         failed == 0
     };
-    assert!((0..ATTEMPTS).any(attempt), "reads failed during {what} in every attempt");
+    assert!((0..ATTEMPTS).any(attempt), "reads failed during {description} in every attempt");
 }
 
 #[test]
@@ -190,8 +194,8 @@ fn status_reports_the_cause_of_a_link_failure() {
         is_rejected(&hub, "edge", &["expired"])
     });
 
-    let stranger = step("create another CA", || CertificateAuthority::create(&Program::Tribune));
-    lab.restart(1, &step("issue its certificate", || stranger.server("edge")).configuration());
+    let outsider = step("create another CA", || CertificateAuthority::create(&Program::Tribune));
+    lab.restart(1, &step("issue its certificate", || outsider.server("edge")).configuration());
     for (agent, other) in [(&hub, "edge"), (&edge, "hub")] {
         wait("the reason is the CA", || is_rejected(agent, other, &["unknown ca", "issuer", "authority", " ca "]));
         wait("status shows the rejection", || agent.reports(&[other, "rejected"]));

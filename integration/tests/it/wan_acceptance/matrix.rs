@@ -31,9 +31,9 @@ fn populate(agent: &Agent) -> Result<()> {
 fn measure(hub: &Agent, path: &str, loads: usize) -> Result<(Duration, Duration)> {
     let mut times = Vec::new();
     for _ in 0..loads {
-        let begun = Instant::now();
+        let started = Instant::now();
         let bytes = hub.get(path)?.body.len();
-        times.push(begun.elapsed());
+        times.push(started.elapsed());
         ensure!(bytes <= PAGE_BYTES_MAX, "{path} has {bytes} bytes");
         std::thread::sleep(Duration::from_secs(2));
     }
@@ -60,10 +60,10 @@ fn the_matrix_of_fifty_datacenters_is_small_and_waits_for_none() {
     };
     wait("every cell of the first page is known", || shows("0/1<", 24 * DATACENTERS));
     report_measurement("matrix, uncompressed bytes", step("load", || hub.get(MATRIX)).body.len(), "100,000");
-    let report = |what: &str, path: &str, loads| {
-        let (median, longest) = step(what, || measure(hub, path, loads));
-        timing(&format!("{what}, median"), median, "200 ms");
-        timing(&format!("{what}, longest of {loads}"), longest, "200 ms");
+    let report = |description: &str, path: &str, loads| {
+        let (median, longest) = step(description, || measure(hub, path, loads));
+        timing(&format!("{description}, median"), median, "200 ms");
+        timing(&format!("{description}, longest of {loads}"), longest, "200 ms");
     };
     report("matrix", MATRIX, 9);
     step("silence a datacenter", || lab.dc(1).pause(0));

@@ -13,19 +13,19 @@ const INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs a step that must succeed at the first attempt.
 #[track_caller]
-pub(crate) fn step<T>(what: &str, action: impl FnOnce() -> Result<T>) -> T {
+pub(crate) fn step<T>(description: &str, action: impl FnOnce() -> Result<T>) -> T {
     match action() {
         Ok(value) => value,
-        Err(error) => panic!("step failed: {what}: {error:#}"),
+        Err(error) => panic!("step failed: {description}: {error:#}"),
     }
 }
 
 /// Repeats a check until it succeeds, and returns the time that took.
 #[track_caller]
-pub(crate) fn wait(what: &str, mut check: impl FnMut() -> Result<()>) -> Duration {
+pub(crate) fn wait(description: &str, mut check: impl FnMut() -> Result<()>) -> Duration {
     let started = Instant::now();
     while let Err(error) = check() {
-        assert!(started.elapsed() < LIMIT, "step timed out: {what}: {error:#}");
+        assert!(started.elapsed() < LIMIT, "step timed out: {description}: {error:#}");
         sleep(INTERVAL);
     }
     started.elapsed()
@@ -33,20 +33,20 @@ pub(crate) fn wait(what: &str, mut check: impl FnMut() -> Result<()>) -> Duratio
 
 /// Repeats a check for some seconds. It must succeed every time.
 #[track_caller]
-pub(crate) fn hold(what: &str, seconds: u64, mut check: impl FnMut() -> Result<()>) {
+pub(crate) fn hold(description: &str, seconds: u64, mut check: impl FnMut() -> Result<()>) {
     let started = Instant::now();
     while started.elapsed().as_secs() < seconds {
-        step(what, &mut check);
+        step(description, &mut check);
         sleep(4 * INTERVAL);
     }
 }
 
 /// Prints a measurement next to its goal.
-pub(crate) fn report_measurement(what: &str, measured: impl Display, goal: &str) {
-    println!("figure: {what} = {measured} (goal {goal})");
+pub(crate) fn report_measurement(description: &str, measured: impl Display, goal: &str) {
+    println!("figure: {description} = {measured} (goal {goal})");
 }
 
 /// Prints a measured time next to its goal.
-pub(crate) fn timing(what: &str, measured: Duration, goal: &str) {
-    report_measurement(what, format!("{:.2} s", measured.as_secs_f64()), goal);
+pub(crate) fn timing(description: &str, measured: Duration, goal: &str) {
+    report_measurement(description, format!("{:.2} s", measured.as_secs_f64()), goal);
 }

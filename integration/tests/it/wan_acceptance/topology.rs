@@ -77,10 +77,10 @@ fn relays_and_reverse_tunnels_need_no_configuration() {
     wait("all is well in a spoke", || a.run("status").map(drop));
 
     step("close the way into one spoke", || lab.cut_one_way(0, 1));
-    for (number, what) in [(1, "edge"), (0, "hub")] {
+    for (number, description) in [(1, "edge"), (0, "hub")] {
         lab.restart(number, &defaults());
         let took = wait("the hub reaches the outbound-only edge", || hub.reaches("a"));
-        timing(&format!("hub reaches an outbound-only edge after the {what} starts"), took, "5 s");
+        timing(&format!("hub reaches an outbound-only edge after the {description} starts"), took, "5 s");
         wait("the state says so", || hub.shows("a", "State", "inbound only"));
         wait("the other spoke reaches it too", || b.reaches("a"));
     }

@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn invalid_acl_settings_are_rejected() {
-        for (text, why) in [
+        for (text, reason) in [
             ("default_policy = \"maybe\"", "Unsupported default ACL policy: maybe; use allow or deny"),
             ("down_policy = \"maybe\"", "Unsupported down ACL policy: maybe"),
             ("token_ttl = \"soon\"", "acl.token_ttl must be a duration"),
@@ -246,7 +246,7 @@ mod tests {
             ("tokens { agent = 7 }", "acl.tokens.agent must be a string, not a number"),
         ] {
             let refused = resolve(&format!("acl {{ {text} }}")).unwrap_err().to_string();
-            assert!(refused.contains(why), "{refused}");
+            assert!(refused.contains(reason), "{refused}");
         }
     }
 

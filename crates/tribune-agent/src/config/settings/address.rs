@@ -93,7 +93,7 @@ pub(super) fn read_list(config: &mut Config, key: &str, description: &'static st
         }
         match expand_templates(&text, &HostAddresses::read()) {
             Ok(plain) => expanded.extend(plain.split_whitespace().map(str::to_owned)),
-            Err(why) => config.refuse(key, &why),
+            Err(reason) => config.refuse(key, &reason),
         }
     }
     expanded
@@ -277,7 +277,7 @@ mod tests {
             let found = reachable_address(&host(interfaces, "eth0"), is_ipv6).map(|ip| ip.to_string());
             match expected {
                 Ok(ip) => assert_eq!(found.as_deref(), Ok(ip), "{interfaces:?}"),
-                Err(why) => assert!(found.unwrap_err().contains(why), "{interfaces:?}"),
+                Err(reason) => assert!(found.unwrap_err().contains(reason), "{interfaces:?}"),
             }
         };
         check(&[LOOPBACK], false, Ok("127.0.0.1"));

@@ -15,9 +15,9 @@ pub(super) fn resolve_checks(config: &mut Config, network: &NetworkSettings, htt
     let is_loopback = matches!(network.client.first(), Some(IpAddr::V4(ip)) if ip.is_loopback());
     let is_open = config.is_written("client_addr") && !is_loopback && http.allow_write_from.is_empty();
     if anyone && is_open {
-        let why = "lets any client that can reach the HTTP port run programs on this host; prefer \
+        let reason = "lets any client that can reach the HTTP port run programs on this host; prefer \
              enable_local_script_checks, or set http_config.allow_write_http_from";
-        config.warn("enable_script_checks", why);
+        config.warn("enable_script_checks", reason);
     }
     let scripts = match (anyone, files) {
         (true, _) => ScriptPolicy::Anyone,

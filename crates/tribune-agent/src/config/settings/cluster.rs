@@ -150,8 +150,9 @@ fn resolve_role(config: &mut Config) -> NodeRole {
         config.refuse("bootstrap_expect", "and bootstrap are mutually exclusive: keep only bootstrap_expect");
     }
     if expected >= 2 && expected.is_multiple_of(2) {
-        let why = format!("is {expected}: an even number of servers tolerates no more failures than one server fewer");
-        config.warn("bootstrap_expect", &why);
+        let reason =
+            format!("is {expected}: an even number of servers tolerates no more failures than one server fewer");
+        config.warn("bootstrap_expect", &reason);
     }
     if config.is_dev && expected > 1 {
         config.refuse("bootstrap_expect", "and -dev are mutually exclusive: -dev runs a single-server datacenter");
@@ -207,16 +208,16 @@ fn resolve_joining(config: &mut Config, suffix: &str, rejoin_after_leave: bool) 
     if joining.reconnect_timeout.is_zero() {
         joining.reconnect_timeout = tribune_gossip::RECONNECT_TIMEOUT;
     } else if is_lan && joining.reconnect_timeout < RECONNECT_TIMEOUT_USUAL {
-        let why = "is less than 8h: hosts that are down overnight are forgotten and must join again";
-        config.warn(&reconnect_timeout, why);
+        let reason = "is less than 8h: hosts that are down overnight are forgotten and must join again";
+        config.warn(&reconnect_timeout, reason);
     }
     joining
 }
 
 fn read_join_list(config: &mut Config, key: &str, description: &'static str) -> Vec<String> {
     let entries = address::read_list(config, key, description);
-    for why in entries.iter().filter_map(|entry| JoinSource::parse(entry).err()) {
-        config.refuse(key, &format!("has an invalid entry: {why}"));
+    for reason in entries.iter().filter_map(|entry| JoinSource::parse(entry).err()) {
+        config.refuse(key, &format!("has an invalid entry: {reason}"));
     }
     entries
 }
@@ -227,15 +228,15 @@ fn resolve_encryption_stage(config: &mut Config) -> EncryptionStage {
     let description = "encrypt outgoing gossip; turn it off only while enabling encryption in a running datacenter";
     let outgoing = config.get("encrypt_verify_outgoing", true, description);
     if incoming && !outgoing {
-        let why = "= false has no effect unless encrypt_verify_incoming is false too: other agents with this \
+        let reason = "= false has no effect unless encrypt_verify_incoming is false too: other agents with this \
                    configuration would reject the plaintext";
-        config.warn("encrypt_verify_outgoing", why);
+        config.warn("encrypt_verify_outgoing", reason);
     }
     if incoming {
         return EncryptionStage::Enforced;
     }
-    let why = "is false: hosts without the gossip key can join; remove it as soon as all agents encrypt";
-    config.warn("encrypt_verify_incoming", why);
+    let reason = "is false: hosts without the gossip key can join; remove it as soon as all agents encrypt";
+    config.warn("encrypt_verify_incoming", reason);
     if outgoing { EncryptionStage::AcceptsPlaintext } else { EncryptionStage::SendsPlaintext }
 }
 

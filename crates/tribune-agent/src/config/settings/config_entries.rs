@@ -21,7 +21,7 @@ pub(super) fn resolve_config_entries(config: &mut Config) -> Vec<ConfigEntry> {
         let entry = document.into_entry().map_err(|error| error.message);
         match entry.and_then(|entry| refuse_conflict(&entries, &entry).map(|()| entry)) {
             Ok(entry) => entries.push(entry),
-            Err(why) => config.refuse_node(&node, format!("{KEY} has an invalid entry: {why}")),
+            Err(reason) => config.refuse_node(&node, format!("{KEY} has an invalid entry: {reason}")),
         }
     }
     entries

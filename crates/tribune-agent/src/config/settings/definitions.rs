@@ -23,11 +23,11 @@ pub(super) fn read_definitions(config: &mut Config) -> FileDefinitions {
     for node in read_nodes(config, DefinitionKind::Service) {
         match read_service(config, &node) {
             Ok(service) => add_service(config, &node, service, &mut definitions),
-            Err(why) => {
+            Err(reason) => {
                 let written = node.to_json();
                 let id = written["id"].as_str().or(written["name"].as_str()).map(InstanceId::new);
                 definitions.unusable_services.extend(id.and_then(Result::ok));
-                config.leave_out(node.diagnostic(format!("service {:?}: {why}", name_of(&written))), LEFT_OUT);
+                config.leave_out(node.diagnostic(format!("service {:?}: {reason}", name_of(&written))), LEFT_OUT);
             }
         }
     }
@@ -45,7 +45,7 @@ pub(super) fn read_definitions(config: &mut Config) -> FileDefinitions {
                 }
                 definitions.checks.push(check);
             }
-            Err(why) => config.leave_out(node.diagnostic(format!("{named}: {why}")), LEFT_OUT),
+            Err(reason) => config.leave_out(node.diagnostic(format!("{named}: {reason}")), LEFT_OUT),
         }
     }
     definitions
@@ -53,9 +53,9 @@ pub(super) fn read_definitions(config: &mut Config) -> FileDefinitions {
 
 /// Returns the raw definitions, and reports unparsable parts at their source location.
 fn read_nodes(config: &mut Config, kind: DefinitionKind) -> Vec<ConfigNode> {
-    let (nodes, mistakes) = config.read_definitions(kind);
-    for mistake in mistakes {
-        config.report_invalid_definition(mistake, "");
+    let (nodes, errors) = config.read_definitions(kind);
+    for error in errors {
+        config.report_invalid_definition(error, "");
     }
     nodes
 }
@@ -85,8 +85,8 @@ fn find_fault(
     mut check: AgentCheckDefinition,
 ) -> AgentCheckDefinition {
     if !check.status.is_empty() && status_from_text(&check.status).is_none() {
-        let why = format!("{named}: invalid status {:?}: use passing, warning or critical", check.status);
-        report_invalid(config, node, &why, "; the check starts as critical");
+        let reason = format!("{named}: invalid status {:?}: use passing, warning or critical", check.status);
+        report_invalid(config, node, &reason, "; the check starts as critical");
         check.status.clear();
     }
     // Within a service a check needs neither a name nor an id.
@@ -142,12 +142,8 @@ pub fn read_services(sources: &ConfigSources) -> Result<Vec<Value>, ConfigError>
     // A key is known only if it is read.
     Settings::resolve(&mut config);
     config.check_keys()?;
-    let (services, mistakes) = config.read_definitions(DefinitionKind::Service);
-    if mistakes.is_empty() {
-        Ok(services.iter().map(ConfigNode::to_json).collect())
-    } else {
-        Err(ConfigError(mistakes))
-    }
+    let (services, errors) = config.read_definitions(DefinitionKind::Service);
+    if errors.is_empty() { Ok(services.iter().map(ConfigNode::to_json).collect()) } else { Err(ConfigError(errors)) }
 }
 
 fn report_invalid(config: &mut Config, node: &ConfigNode, fault: &str, effect: &'static str) {

@@ -33,8 +33,8 @@ pub(super) fn resolve_dns(
         "sequential" => RecursorStrategy::Sequential,
         "random" => RecursorStrategy::Random,
         _ => {
-            let why = format!("must be \"sequential\" or \"random\", not {strategy:?}");
-            config.refuse("dns_config.recursor_strategy", &why);
+            let reason = format!("must be \"sequential\" or \"random\", not {strategy:?}");
+            config.refuse("dns_config.recursor_strategy", &reason);
             RecursorStrategy::default()
         }
     };
@@ -87,8 +87,8 @@ fn seconds(span: Duration) -> u32 {
 }
 
 fn parse_domain(config: &mut Config, key: &str, text: &str) -> DomainName {
-    let domain = naming::parse_domain(text).unwrap_or_else(|why| {
-        config.refuse(key, &why);
+    let domain = naming::parse_domain(text).unwrap_or_else(|reason| {
+        config.refuse(key, &reason);
         ".".to_owned()
     });
     DomainName::parse(&domain).unwrap_or_else(|| unreachable!("{domain} is short enough for a name"))
@@ -110,8 +110,8 @@ fn parse_recursors(config: &mut Config, recursors: &mut Vec<SocketAddr>) -> Vec<
             Some(address) => recursors.push(address),
             None if is_host_name(text) || has_zone(text) => has_names = true,
             None => {
-                let why = format!("must contain addresses such as \"8.8.8.8\" or \"8.8.8.8:53\", not {text:?}");
-                config.refuse("recursors", &why);
+                let reason = format!("must contain addresses such as \"8.8.8.8\" or \"8.8.8.8:53\", not {text:?}");
+                config.refuse("recursors", &reason);
             }
         }
     }

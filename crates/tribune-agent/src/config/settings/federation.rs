@@ -69,7 +69,7 @@ fn read_datacenters(
         match naming::parse_datacenter(&text) {
             Ok(name) if name == *own || names.contains(&name) => {}
             Ok(name) => names.push(name),
-            Err(why) => config.refuse(key, &why),
+            Err(reason) => config.refuse(key, &reason),
         }
     }
     names

@@ -126,14 +126,14 @@ pub(super) fn resolve_connections(config: &mut Config) -> [AcceptorLimits; 2] {
     .map(|(mut limits, connections, handshake)| {
         let connections = format!("limits.{connections}");
         let handshake = format!("limits.{handshake}");
-        let mut most = limits.per_client_max.and_then(|max| i64::try_from(max).ok()).unwrap_or(0);
+        let mut per_client_max = limits.per_client_max.and_then(|max| i64::try_from(max).ok()).unwrap_or(0);
         config.read_within(
             &connections,
             -1..=i64::MAX,
-            &mut most,
+            &mut per_client_max,
             "maximum connections per client address; 0 means no limit",
         );
-        limits.per_client_max = usize::try_from(most).ok().filter(|max| *max > 0);
+        limits.per_client_max = usize::try_from(per_client_max).ok().filter(|max| *max > 0);
         // The default does not apply to loopback addresses, because local proxies and sidecars carry the requests of
         // many clients.
         limits.loopback_limited = config.is_written(&connections);

@@ -34,8 +34,8 @@ pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {
     });
     let is_dns_label = |c: char| c.is_ascii_alphanumeric() || c == '-';
     if !name.as_str().chars().all(is_dns_label) || name.as_str().len() > 63 {
-        let why = "will not be discoverable via DNS: use a-z, 0-9 and -, at most 63 characters";
-        config.warn("node_name", &format!("{:?} {why}", name.as_str()));
+        let reason = "will not be discoverable via DNS: use a-z, 0-9 and -, at most 63 characters";
+        config.warn("node_name", &format!("{:?} {reason}", name.as_str()));
     }
     let description = "UUID of this node; by default generated once and stored in the data directory";
     let id = config.get("node_id", None::<String>, description);
@@ -54,9 +54,9 @@ pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {
     meta.extend(zone.map(|zone| (LOCALITY_ZONE_KEY.to_owned(), zone)));
     for (key, value) in &meta {
         // Reserved keys are case-insensitive.
-        if let Err(why) = validate_meta_pair(&key.to_ascii_lowercase(), value) {
-            let why = format!("has an invalid pair {key:?}: {why}; keys may contain A-Z, a-z, 0-9, _ and -");
-            config.refuse("node_meta", &why);
+        if let Err(reason) = validate_meta_pair(&key.to_ascii_lowercase(), value) {
+            let reason = format!("has an invalid pair {key:?}: {reason}; keys may contain A-Z, a-z, 0-9, _ and -");
+            config.refuse("node_meta", &reason);
         }
     }
     IdentitySettings { name, id, meta, host_name }
@@ -77,8 +77,8 @@ pub(super) fn resolve_datacenters(config: &mut Config) -> (DatacenterName, Datac
 }
 
 fn parse_datacenter(config: &mut Config, key: &str, name: &str) -> DatacenterName {
-    naming::parse_datacenter(name).unwrap_or_else(|why| {
-        config.refuse(key, &why);
+    naming::parse_datacenter(name).unwrap_or_else(|reason| {
+        config.refuse(key, &reason);
         DatacenterName::new("dc1").unwrap_or_else(|_| unreachable!("dc1 is a valid name"))
     })
 }

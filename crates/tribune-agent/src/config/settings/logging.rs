@@ -16,8 +16,8 @@ pub(super) fn resolve_logging(config: &mut Config) -> LoggingSettings {
     let description = "minimum log level: trace, debug, info, warn or error";
     let level = config.get("log_level", default.to_owned(), description);
     let level = tribune_http::parse_log_level(&level).unwrap_or_else(|| {
-        let why = format!("is invalid: unknown log level {level:?}: use trace, debug, info, warn or error");
-        config.refuse("log_level", &why);
+        let reason = format!("is invalid: unknown log level {level:?}: use trace, debug, info, warn or error");
+        config.refuse("log_level", &reason);
         tracing::Level::INFO
     });
     let is_json = config.get("log_json", false, "write the log as JSON");
@@ -48,8 +48,8 @@ fn resolve_syslog_facility(config: &mut Config) -> SyslogFacility {
     if facility.is_empty() {
         return SyslogFacility::default();
     }
-    facility.parse().unwrap_or_else(|why: String| {
-        config.refuse("syslog_facility", &why);
+    facility.parse().unwrap_or_else(|reason: String| {
+        config.refuse("syslog_facility", &reason);
         SyslogFacility::default()
     })
 }

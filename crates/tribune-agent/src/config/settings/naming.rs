@@ -45,7 +45,7 @@ mod tests {
     fn datacenters_are_plain_and_in_lower_case() {
         assert_eq!(parse_datacenter("DC_1-a").map(|it| it.to_string()), Ok("dc_1-a".to_owned()));
         for text in ["", "d c", "dc.1", "dc/1", "dcé"] {
-            assert!(parse_datacenter(text).is_err_and(|why| why.starts_with("must consist of")), "{text}");
+            assert!(parse_datacenter(text).is_err_and(|reason| reason.starts_with("must consist of")), "{text}");
         }
         assert!(parse_datacenter(&"d".repeat(2000)).is_err());
     }
@@ -56,7 +56,7 @@ mod tests {
         assert_eq!(parse_domain("internal.example_1"), Ok("internal.example_1".to_owned()));
         let long = format!("{}.x", "a".repeat(64));
         for text in ["", ".", "a b", "a..b", ".consul", "../consul", "a/b", long.as_str(), &"a.".repeat(150)] {
-            assert!(parse_domain(text).is_err_and(|why| why.starts_with("must be a DNS domain")), "{text}");
+            assert!(parse_domain(text).is_err_and(|reason| reason.starts_with("must be a DNS domain")), "{text}");
         }
     }
 }

@@ -89,8 +89,8 @@ pub(super) fn refuse_tls_ports(config: &mut Config, network: &NetworkSettings) {
         ("ports.xds_tls", &network.xds_tls),
     ] {
         if !addresses.is_empty() {
-            let why = "needs a certificate: set cert_file and key_file (`tribune tls cert create` generates them)";
-            config.refuse(key, why);
+            let reason = "needs a certificate: set cert_file and key_file (`tribune tls cert create` generates them)";
+            config.refuse(key, reason);
         }
     }
 }
@@ -102,7 +102,7 @@ fn node_socket(bind: IpAddr, advertised: IpAddr, port: u16) -> SocketAddr {
 }
 
 fn is_hostname(text: &str) -> bool {
-    text.contains(|letter: char| letter.is_ascii_alphabetic()) && !text.contains([' ', ':', '/', '{'])
+    text.contains(|character: char| character.is_ascii_alphabetic()) && !text.contains([' ', ':', '/', '{'])
 }
 
 struct NetworkResolver<'a> {
@@ -116,8 +116,8 @@ impl NetworkResolver<'_> {
         let description = "bind address for traffic between nodes; defaults to all addresses";
         let bind = self.address("bind_addr", description);
         if bind.is_none() && self.config.is_written("bind_addr") {
-            let why = "cannot be empty: set an address of this host, or omit the key to listen on all addresses";
-            self.config.refuse("bind_addr", why);
+            let reason = "cannot be empty: set an address of this host, or omit the key to listen on all addresses";
+            self.config.refuse("bind_addr", reason);
         }
         let bind = bind.unwrap_or(any);
         let lan = self.address("serf_lan", "bind address for LAN gossip; defaults to `bind_addr`");
@@ -238,8 +238,8 @@ impl NetworkResolver<'_> {
     }
 
     fn reachable_address(&mut self, is_ipv6: bool) -> IpAddr {
-        address::reachable_address(&self.host, is_ipv6).unwrap_or_else(|why| {
-            self.config.refuse("advertise_addr", &format!("is not set, and {why}"));
+        address::reachable_address(&self.host, is_ipv6).unwrap_or_else(|reason| {
+            self.config.refuse("advertise_addr", &format!("is not set, and {reason}"));
             LOOPBACK
         })
     }
@@ -257,8 +257,8 @@ impl NetworkResolver<'_> {
         let Some(port) = self.port(port, default_port, description) else { return Default::default() };
         let written = written.map(|text| {
             let parsed = address::parse_listen_addresses(&text, &self.host);
-            parsed.unwrap_or_else(|why| {
-                self.config.refuse(addresses, &why);
+            parsed.unwrap_or_else(|reason| {
+                self.config.refuse(addresses, &reason);
                 Default::default()
             })
         });
@@ -292,9 +292,9 @@ impl NetworkResolver<'_> {
         let fixed = http.iter().filter(|address| address.port() != 0);
         let grpc = fixed.map(|it| Some(SocketAddr::new(it.ip(), it.port().checked_add(GRPC_PORT_OFFSET)?)));
         let grpc = grpc.collect::<Option<Vec<_>>>().unwrap_or_else(|| {
-            let why =
+            let reason =
                 format!("must be at most {}: gRPC uses this port + {GRPC_PORT_OFFSET}", u16::MAX - GRPC_PORT_OFFSET);
-            self.config.refuse("ports.nacos", &why);
+            self.config.refuse("ports.nacos", &reason);
             Vec::new()
         });
         (http, grpc)
@@ -325,8 +325,8 @@ impl NetworkResolver<'_> {
             for (earlier, taken) in &interfaces[..at] {
                 let clash = addresses.iter().find(|address| address.port() != 0 && taken.contains(address));
                 if let Some(address) = clash {
-                    let why = format!("must differ from ports.{earlier}: both are {address}");
-                    self.config.refuse(&format!("ports.{name}"), &why);
+                    let reason = format!("must differ from ports.{earlier}: both are {address}");
+                    self.config.refuse(&format!("ports.{name}"), &reason);
                 }
             }
         }
@@ -340,8 +340,8 @@ impl NetworkResolver<'_> {
 
     /// Parses an address. Returns `None` if a template matches nothing on this host.
     fn parse_address(&mut self, key: &str, text: &str) -> Option<IpAddr> {
-        let found = address::parse_address(text, &self.host).unwrap_or_else(|why| {
-            self.config.refuse(key, &why);
+        let found = address::parse_address(text, &self.host).unwrap_or_else(|reason| {
+            self.config.refuse(key, &reason);
             Some(LOOPBACK)
         });
         self.warn_of_nothing(key, text, found.is_none());
@@ -349,8 +349,8 @@ impl NetworkResolver<'_> {
     }
 
     fn parse_addresses(&mut self, key: &str, text: &str) -> Vec<IpAddr> {
-        let found = address::parse_addresses(text, &self.host).unwrap_or_else(|why| {
-            self.config.refuse(key, &why);
+        let found = address::parse_addresses(text, &self.host).unwrap_or_else(|reason| {
+            self.config.refuse(key, &reason);
             vec![LOOPBACK]
         });
         self.warn_of_nothing(key, text, found.is_empty());

@@ -67,7 +67,7 @@ pub(super) fn resolve_takeover(
                 // All datacenters can then share one file.
                 Ok((name, _)) if name == *own => {}
                 Ok((name, api)) => drop(datacenters.insert(name, api)),
-                Err(why) => config.refuse_node(node, format!("{DATACENTER} {name:?}: {why}")),
+                Err(reason) => config.refuse_node(node, format!("{DATACENTER} {name:?}: {reason}")),
             }
         }
     }
@@ -113,7 +113,7 @@ fn resolve_agent(config: &mut Config, network: &NetworkSettings) -> Option<Consu
             }
             api.urls.push(url);
         }
-        Err(why) => config.refuse(HTTP, &why),
+        Err(reason) => config.refuse(HTTP, &reason),
     }
     let dns = dns.parse().ok();
     match dns {
@@ -153,7 +153,7 @@ fn read_datacenter(node: &ConfigNode) -> Result<ConsulApiSettings, String> {
     if urls.is_empty() {
         return Err("http must list the URL of at least one of its agents".to_owned());
     }
-    let urls = urls.iter().map(|url| parse_url(url).map_err(|why| format!("http {why}")));
+    let urls = urls.iter().map(|url| parse_url(url).map_err(|reason| format!("http {reason}")));
     Ok(ConsulApiSettings { urls: urls.collect::<Result<_, _>>()?, ..api })
 }
 

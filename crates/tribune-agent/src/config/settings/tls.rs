@@ -134,16 +134,16 @@ impl TlsResolver<'_> {
         };
         self.refuse_plain_federation(&rpc_files);
         let (shows_certificate_to_checks, server_name) = self.resolve_checks(&rpc_files);
-        let verify_incoming_https = of_https.as_ref().is_some_and(|(_, is_wanted)| *is_wanted);
+        let verify_incoming_https = of_https.as_ref().is_some_and(|(_, is_enabled)| *is_enabled);
         let https_awaits_certificate = awaits_certificate && !https_files.has_certificate();
         let is_verified = https_awaits_certificate || verify_incoming_rpc && is_same;
         if let (Some((key, true)), true) = (&of_https, serves_https && !is_verified) {
             self.require_certificates(key, &https_files);
         }
         if serves_https && !https_awaits_certificate && !https_files.has_certificate() {
-            let why = "is not served: it needs a certificate; set cert_file and key_file (`tribune tls cert create` \
+            let reason = "is not served: it needs a certificate; set cert_file and key_file (`tribune tls cert create` \
                  generates them)";
-            self.config.warn("ports.https", why);
+            self.config.warn("ports.https", reason);
         }
         let for_https = match https_awaits_certificate {
             true if https_files.has_authority() => Some(https_files.files),
@@ -240,8 +240,8 @@ impl TlsResolver<'_> {
         if general.as_ref().is_some_and(|(path, _)| path.starts_with("tls.")) {
             return general;
         }
-        let own = own.map(|is_wanted| (own_key.to_owned(), is_wanted));
-        general.into_iter().chain(own).max_by_key(|(_, is_wanted)| *is_wanted)
+        let own = own.map(|is_enabled| (own_key.to_owned(), is_enabled));
+        general.into_iter().chain(own).max_by_key(|(_, is_enabled)| *is_enabled)
     }
 
     /// Returns whether plaintext is allowed with nodes that lack TLS, which requires both verify keys to be explicitly
@@ -256,10 +256,10 @@ impl TlsResolver<'_> {
         else {
             return false;
         };
-        let why = "is false, and so is verify_incoming: traffic with nodes that lack certificates is unencrypted, \
+        let reason = "is false, and so is verify_incoming: traffic with nodes that lack certificates is unencrypted, \
                    and any host that can reach a server's RPC port (ports.server) is trusted as a server; remove \
                    both keys as soon as all nodes have certificates";
-        self.config.warn(&key, why);
+        self.config.warn(&key, reason);
         true
     }
 
@@ -284,8 +284,8 @@ impl TlsResolver<'_> {
             drop(self.read::<bool>("https", key, description));
             let written = self.read::<bool>("internal_rpc", key, description).next();
             if let (Some((path, true)), false) = (&written, named.has_authority()) {
-                let why = "needs a CA to verify servers: set ca_file (`tribune tls ca create` generates one)";
-                self.config.refuse(path, why);
+                let reason = "needs a CA to verify servers: set ca_file (`tribune tls ca create` generates one)";
+                self.config.refuse(path, reason);
             }
             written
         })
@@ -300,19 +300,19 @@ impl TlsResolver<'_> {
         let awaits =
             self.config.get("auto_encrypt.tls", false, description) && !self.is_server && !named.has_certificate();
         if awaits && !named.has_authority() {
-            let why = "needs the servers' CA to verify them: set ca_file";
-            self.config.refuse("auto_encrypt.tls", why);
+            let reason = "needs the servers' CA to verify them: set ca_file";
+            self.config.refuse("auto_encrypt.tls", reason);
         }
         let can_issue = named.has_authority() && named.has_certificate();
         if issues && !can_issue {
-            let why = "has no effect without a server certificate: set ca_file, cert_file and key_file (`tribune tls \
+            let reason = "has no effect without a server certificate: set ca_file, cert_file and key_file (`tribune tls \
                        cert create -server` generates them)";
-            self.config.warn("auto_encrypt.allow_tls", why);
+            self.config.warn("auto_encrypt.allow_tls", reason);
         } else if issues && !self.config.is_written("encrypt") {
-            let why = "issues a certificate to any host that can reach the RPC port (ports.server), which can then \
+            let reason = "issues a certificate to any host that can reach the RPC port (ports.server), which can then \
                        read and write all data; set encrypt (`tribune keygen`) to limit this to agents with the \
                        gossip key";
-            self.config.warn("auto_encrypt.allow_tls", why);
+            self.config.warn("auto_encrypt.allow_tls", reason);
         }
         (issues && can_issue, awaits)
     }
@@ -325,8 +325,8 @@ impl TlsResolver<'_> {
              defaults to the node name";
         let server_name = self.config.get("server_name", String::new(), description);
         if shows && !named.has_certificate() {
-            let why = "needs a certificate: set cert_file and key_file";
-            self.config.warn("enable_agent_tls_for_checks", why);
+            let reason = "needs a certificate: set cert_file and key_file";
+            self.config.warn("enable_agent_tls_for_checks", reason);
         }
         (shows, Some(server_name).filter(|name| !name.is_empty()))
     }
@@ -339,47 +339,47 @@ impl TlsResolver<'_> {
         for key in ["start_join_wan", "retry_join_wan"] {
             let addresses = self.config.peek::<Vec<String>>(key).unwrap_or_default();
             if addresses.iter().any(|address| !address.is_empty()) {
-                let why = format!(
+                let reason = format!(
                     "needs certificates, because traffic between datacenters requires mutual TLS: run `tribune tls \
                      ca create && tribune tls cert create -server -dc={}`, set ca_file, cert_file and key_file to \
                      the generated files, and use the same CA in all datacenters",
                     self.datacenter
                 );
-                self.config.refuse(key, &why);
+                self.config.refuse(key, &reason);
             }
         }
     }
 
     /// Whether other nodes must present a certificate.
     fn verifies_nodes(&mut self, written: Option<(String, bool)>, named: &ConfiguredTlsFiles) -> bool {
-        let can_ask = named.has_authority() && named.has_certificate();
+        let has_credentials = named.has_authority() && named.has_certificate();
         match written {
             Some((key, true)) => {
                 self.require_certificates(&key, named);
                 true
             }
             Some((key, false)) => {
-                if can_ask && self.is_server {
-                    let why = "is false: any host that can reach the RPC port (ports.server) is trusted as a client \
+                if has_credentials && self.is_server {
+                    let reason = "is false: any host that can reach the RPC port (ports.server) is trusted as a client \
                                agent without a certificate, and can read and write all data regardless of \
                                http_config; remove the key to require certificates";
-                    self.config.warn(&key, why);
+                    self.config.warn(&key, reason);
                 }
                 false
             }
-            None => can_ask,
+            None => has_credentials,
         }
     }
 
     /// Rejects a key that requires client certificates if this node has no CA or no certificate.
     fn require_certificates(&mut self, key: &str, named: &ConfiguredTlsFiles) {
         if !named.has_authority() {
-            let why = "needs a CA to verify certificates: set ca_file (`tribune tls ca create` generates one)";
-            self.config.refuse(key, why);
+            let reason = "needs a CA to verify certificates: set ca_file (`tribune tls ca create` generates one)";
+            self.config.refuse(key, reason);
         } else if !named.has_certificate() {
-            let why = "needs a certificate for this node: set cert_file and key_file (`tribune tls cert create` \
+            let reason = "needs a certificate for this node: set cert_file and key_file (`tribune tls cert create` \
                        generates them)";
-            self.config.refuse(key, why);
+            self.config.refuse(key, reason);
         }
     }
 
@@ -388,8 +388,8 @@ impl TlsResolver<'_> {
             "tls12" | "tlsv1.2" | "tls.auto" | "" => TlsVersion::V1_2,
             "tls13" | "tlsv1.3" => TlsVersion::V1_3,
             "tls10" | "tls11" | "tlsv1.0" | "tlsv1.1" => {
-                let why = "specifies an insecure TLS version; the minimum supported version is 1.2";
-                self.config.warn(path, why);
+                let reason = "specifies an insecure TLS version; the minimum supported version is 1.2";
+                self.config.warn(path, reason);
                 TlsVersion::V1_2
             }
             _ => {
@@ -416,8 +416,8 @@ impl TlsResolver<'_> {
                 self.warn_of_certificate(named, &tls, accepts_host_names);
             }
             Err(error) => {
-                let why = format!("{}: {}", error.path.display(), error.why);
-                self.config.refuse(named.key_paths.get(error.key).map_or(error.key, String::as_str), &why);
+                let reason = format!("{}: {}", error.path.display(), error.why);
+                self.config.refuse(named.key_paths.get(error.key).map_or(error.key, String::as_str), &reason);
             }
         }
         Some(named.files.clone())
@@ -431,14 +431,14 @@ impl TlsResolver<'_> {
             let time = jiff::Timestamp::try_from(time).unwrap_or_default();
             time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
         };
-        let why = format!(
+        let reason = format!(
             "contains a certificate that is not valid yet: it is valid from {}, and this host's clock reads {}; \
              correct the clock, or this node cannot connect to any other",
             time(from),
             time(now)
         );
         let path = named.key_paths.get(key).or_else(|| named.key_paths.get("ca_path"));
-        self.config.warn(path.map_or(key, String::as_str), &why);
+        self.config.warn(path.map_or(key, String::as_str), &reason);
     }
 
     /// Warns about certificates that other nodes will reject.
@@ -467,11 +467,11 @@ impl TlsResolver<'_> {
                 true => "it is valid only within this datacenter, for the member whose name or address it contains",
                 false => "other nodes may reject it",
             };
-            let why = format!(
+            let reason = format!(
                 "{file}: the certificate does not contain the name {role}.{dc}.{domain}, so {consequence}; `tribune \
                  tls cert create -{role} -dc {dc}` generates one that does"
             );
-            self.config.warn(path, &why);
+            self.config.warn(path, &reason);
         }
     }
 }
@@ -634,8 +634,8 @@ mod tests {
         refuse("ca_file = \"@/ca-key.pem\"", "contains no certificate");
         refuse("ca_file = \"@/server.pem\"", "contains no CA certificate");
         refuse("ca_path = \"@/ca.pem\"", "ca_path ");
-        let strangers = "cert_file = \"@/server.pem\" key_file = \"@/other-key.pem\"";
-        refuse(strangers, "does not match the key in key_file");
+        let mismatched = "cert_file = \"@/server.pem\" key_file = \"@/other-key.pem\"";
+        refuse(mismatched, "does not match the key in key_file");
         refuse("cert_file = \"@/server.pem\" key_file = \"@/other.pem\"", "contains no private key");
         refuse("verify_incoming = true", "verify_incoming needs a CA to verify certificates");
         refuse("verify_incoming = true ca_file = \"@/ca.pem\"", "verify_incoming needs a certificate for this node");

@@ -22,7 +22,7 @@ pub(super) fn resolve_watches(config: &mut Config) -> Vec<WatchDefinition> {
         match read_watch(&node) {
             Ok(watch) => watches.push(watch),
             // Skip only this watch, because the host may have other watches and services.
-            Err(why) => config.leave_out(node.diagnostic(format!("invalid watch: {why}")), "; it is skipped"),
+            Err(reason) => config.leave_out(node.diagnostic(format!("invalid watch: {reason}")), "; it is skipped"),
         }
     }
     watches
@@ -153,28 +153,28 @@ mod tests {
     fn resolve(text: &str) -> Result<(Vec<WatchDefinition>, Vec<String>), String> {
         let files = vec![ConfigSource::Fragment(text.to_owned())];
         let read = Settings::read(&ConfigSources { files, is_dev: true, ..ConfigSources::default() });
-        let (settings, told) = read.map_err(|refused| refused.to_string())?;
-        Ok((settings.watches, told.iter().map(ToString::to_string).collect()))
+        let (settings, warnings) = read.map_err(|refused| refused.to_string())?;
+        Ok((settings.watches, warnings.iter().map(ToString::to_string).collect()))
     }
 
     fn leave_out(watch: &str, expected: &str) {
-        let sound = "{ type = \"nodes\" args = [\"a\"] }";
-        let (watches, told) = resolve(&format!("watches = [{{ {watch} }}, {sound}]")).unwrap();
-        let [told] = &told[..] else { panic!("{watch}: {told:?}") };
-        assert!(told.contains(expected) && told.ends_with("; it is skipped"), "{watch}: {told}");
+        let valid = "{ type = \"nodes\" args = [\"a\"] }";
+        let (watches, warnings) = resolve(&format!("watches = [{{ {watch} }}, {valid}]")).unwrap();
+        let [warnings] = &warnings[..] else { panic!("{watch}: {warnings:?}") };
+        assert!(warnings.contains(expected) && warnings.ends_with("; it is skipped"), "{watch}: {warnings}");
         assert_eq!(watches.len(), 1, "the others are run");
     }
 
     #[test]
     fn watches_are_read_as_consul_reads_them() {
-        let (watches, told) = resolve(
+        let (watches, warnings) = resolve(
             "watches = [{ type = \"service\" service = \"web\" tag = \"a\" passingonly = true args = [\"x\", \"y\"] }]
              watches { type = \"key\" key = \"k\" handler_type = \"http\" stale = true token = \"t0p\" http_handler_config {
                path = \"http://h/x\" header { x-foo = [\"1\", \"2\"] } timeout = \"3s\" } }
              watches { type = \"event\" handler = \"a | b\" }",
         )
         .unwrap();
-        assert!(told.is_empty(), "{told:?}");
+        assert!(warnings.is_empty(), "{warnings:?}");
         let [service, key, event] = &watches[..] else { panic!("{watches:?}") };
         assert_eq!((&service.subject.tags[..], service.subject.passing_only), (&["a".to_owned()][..], true));
         assert_eq!(service.handler, WatchHandler::Program(vec!["x".into(), "y".into()]));

@@ -257,10 +257,10 @@ impl Federation {
     }
 }
 
-async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let begun = Instant::now();
+async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let started = Instant::now();
     while !condition().await {
-        assert!(begun.elapsed() < TEST_TIMEOUT, "never: {what}");
+        assert!(started.elapsed() < TEST_TIMEOUT, "never: {description}");
         sleep(Duration::from_millis(10)).await;
     }
 }
@@ -282,11 +282,11 @@ async fn replicated_acl_changes_apply_and_survive_a_partition() {
     eventually("all are copied", async || copy.accessors() == BTreeSet::from([id(2), id(3), id(8)])).await;
     assert_eq!(copy.may_read_keys("two").await, Ok(true));
 
-    let begun = Instant::now();
+    let started = Instant::now();
     primary.change(vec![policy(id(1), "reader", Vec::new())], vec![AclKey::Token(id(3))]).await;
     eventually("a removed token is unknown", async || copy.may_read_keys("three").await.is_err()).await;
     eventually("new rules count", async || copy.may_read_keys("two").await == Ok(false)).await;
-    assert!(begun.elapsed() < COPIED_WITHIN, "{:?}", begun.elapsed());
+    assert!(started.elapsed() < COPIED_WITHIN, "{:?}", started.elapsed());
     eventually("replication reports success", async || status.load().last_success.is_some()).await;
     assert_eq!(status.load().current_error(), None);
 
@@ -294,9 +294,9 @@ async fn replicated_acl_changes_apply_and_survive_a_partition() {
     primary.change(vec![AclObject::Token(token(4, "four", &id(1)))], Vec::new()).await;
     eventually("the failure is reported", async || status.load().current_error().is_some()).await;
     assert_eq!(copy.may_read_keys("two").await, Ok(false), "a replicated token keeps working");
-    let begun = Instant::now();
+    let started = Instant::now();
     assert_eq!(copy.may_read_keys("four").await, Err(AuthorizeError::UnknownToken));
-    assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
     copy.link.is_cut.store(false, Ordering::Relaxed);
     eventually("missed changes are replicated", async || copy.may_read_keys("four").await.is_ok()).await;
     eventually("replication recovers", async || status.load().current_error().is_none()).await;
@@ -306,18 +306,18 @@ async fn replicated_acl_changes_apply_and_survive_a_partition() {
 #[tokio::test(flavor = "multi_thread")]
 async fn replication_requires_a_valid_token_with_acl_read() {
     let federation = Federation::start().await;
-    let Federation { primary, copy, token: shown, .. } = &federation;
+    let Federation { primary, copy, token: replication_token, .. } = &federation;
     let may_read = policy(id(1), "acl-reader", vec![Rule::exact(Resource::Acl, "", AccessLevel::Read)]);
     let anonymous = AclToken { accessor: ANONYMOUS_TOKEN, ..token(0, "anonymous", &id(1)) };
     let tokens = [anonymous, token(3, "reader", &id(1)), token(4, "weak", &id(2))].map(AclObject::Token);
     primary.change([may_read].into_iter().chain(tokens).collect(), Vec::new()).await;
     let replicating = federation.replicate();
     federation.wait_for_error("has no replication token").await;
-    *shown.lock() = Some(TokenSecret::new("weak"));
+    *replication_token.lock() = Some(TokenSecret::new("weak"));
     federation.wait_for_error("lacks permission 'acl:read'").await;
     assert_eq!(copy.replica.state().acl().objects().count(), 0);
 
-    *shown.lock() = Some(TokenSecret::new("reader"));
+    *replication_token.lock() = Some(TokenSecret::new("reader"));
     eventually("the admission is replicated", async || copy.replica.state().acl().admission(&dc("dc2")).is_some())
         .await;
     assert_eq!(copy.accessors().len(), 3);

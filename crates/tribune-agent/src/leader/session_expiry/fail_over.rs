@@ -101,9 +101,9 @@ impl SimulatedDatacenter {
 
     /// Transfers leadership to this server.
     async fn make_leader(&self, number: usize) {
-        let begun = Instant::now();
+        let started = Instant::now();
         while !self.replicas[number].cluster().is_leader {
-            assert!(begun.elapsed() < TEST_TIMEOUT, "server {number} does not lead");
+            assert!(started.elapsed() < TEST_TIMEOUT, "server {number} does not lead");
             // The server may already be the leader by now.
             let _ = self.replicas[0].admin().transfer_leader(Some(&server_info(number).id)).await;
             sleep(Duration::from_millis(50)).await;
@@ -112,11 +112,11 @@ impl SimulatedDatacenter {
 
     /// Renews a session repeatedly for the given duration, asserting that it still exists.
     async fn renew_session(&self, id: &SessionId, span: Duration) {
-        let begun = Instant::now();
-        let mut renewed = begun;
-        while begun.elapsed() < span {
-            let answer = self.replicas[0].call_leader(SessionRenewal::encode_request(id).into()).await;
-            match answer.as_ref().map(|word| SessionRenewal::from_bytes(word)) {
+        let started = Instant::now();
+        let mut renewed = started;
+        while started.elapsed() < span {
+            let response = self.replicas[0].call_leader(SessionRenewal::encode_request(id).into()).await;
+            match response.as_ref().map(|bytes| SessionRenewal::from_bytes(bytes)) {
                 Ok(Some(SessionRenewal::Renewed)) => renewed = Instant::now(),
                 Ok(other) => {
                     panic!("FOUND: a session was renewed {:?} ago and now: {other:?}", renewed.elapsed())
@@ -125,8 +125,8 @@ impl SimulatedDatacenter {
                 Err(_) => assert!(renewed.elapsed() < TTL, "no renewal got a response"),
             }
             let state = self.replicas[0].read(ReadConsistency::Default).await.unwrap();
-            let is_there = state.view(&Authority::unrestricted()).session(id).is_some();
-            assert!(is_there, "FOUND: a session ended {:?} after its renewal", renewed.elapsed());
+            let exists = state.view(&Authority::unrestricted()).session(id).is_some();
+            assert!(exists, "FOUND: a session ended {:?} after its renewal", renewed.elapsed());
             sleep(RENEWAL_PAUSE).await;
         }
     }
@@ -201,8 +201,9 @@ async fn a_primary_that_cannot_renew_has_stopped_before_the_next_one_starts() {
         assert!(datacenter.acquire(&primary).await);
         sleep(LOOP_WAIT).await;
         let renewed = Instant::now();
-        let answer = datacenter.replicas[0].call_leader(SessionRenewal::encode_request(&primary).into()).await.unwrap();
-        assert_eq!(SessionRenewal::from_bytes(&answer), Some(SessionRenewal::Renewed));
+        let response =
+            datacenter.replicas[0].call_leader(SessionRenewal::encode_request(&primary).into()).await.unwrap();
+        assert_eq!(SessionRenewal::from_bytes(&response), Some(SessionRenewal::Renewed));
         // From now on the primary is unreachable.
         sleep(Duration::from_secs(after)).await;
         datacenter.make_leader(next_leader).await;
@@ -232,10 +233,10 @@ async fn a_session_is_not_reported_as_expired_before_that_is_committed() {
     while leader.cluster().last_log == last_log {
         sleep(Duration::from_millis(10)).await;
     }
-    let answer = leader.call_leader(SessionRenewal::encode_request(&id).into()).await;
-    assert!(answer.is_err(), "{answer:?} for a session that still exists");
+    let response = leader.call_leader(SessionRenewal::encode_request(&id).into()).await;
+    assert!(response.is_err(), "{response:?} for a session that still exists");
     datacenter.fabric.clear_faults();
-    let answer = leader.call_leader(SessionRenewal::encode_request(&id).into()).await.unwrap();
-    assert_eq!(SessionRenewal::from_bytes(&answer), Some(SessionRenewal::Unknown));
+    let response = leader.call_leader(SessionRenewal::encode_request(&id).into()).await.unwrap();
+    assert_eq!(SessionRenewal::from_bytes(&response), Some(SessionRenewal::Unknown));
     datacenter.stop_servers().await;
 }

@@ -198,11 +198,11 @@ pub(super) fn warn_of_losses(before: &GrantsEntry, after: &GrantsEntry) {
     let roles = (before.roles.len(), after.roles.len(), "roles");
     let services = (before.service_identities.len(), after.service_identities.len(), "service-identities");
     let nodes = (before.node_identities.len(), after.node_identities.len(), "node-identities");
-    for (before, after, what) in [policies, roles, services, nodes] {
+    for (before, after, description) in [policies, roles, services, nodes] {
         if before > 0 && after == 0 {
             eprintln!(
-                "warning: this update removes the token's {}; use -merge-{what} to keep them",
-                what.replace('-', " ")
+                "warning: this update removes the token's {}; use -merge-{description} to keep them",
+                description.replace('-', " ")
             );
         }
     }

@@ -80,13 +80,13 @@ pub(super) fn read_current<T: ManagedObject>(scope: &ScopeArguments, key: &str) 
 pub(super) fn query_one<T: ManagedObject>(
     scope: &ScopeArguments,
     failure: &str,
-    question: ApiQuery<T>,
+    query: ApiQuery<T>,
     field: &str,
     value: &str,
 ) -> anyhow::Result<T> {
-    let question = scope.apply_to(question);
-    let found = scope.connection.send(failure, async |client| match client.query(&question).await {
-        Ok(answer) => Ok(Some(answer.value)),
+    let query = scope.apply_to(query);
+    let found = scope.connection.send(failure, async |client| match client.query(&query).await {
+        Ok(response) => Ok(Some(response.value)),
         Err(Error::Refused { status: 404, .. }) => Ok(None),
         Err(error) => Err(error),
     })?;

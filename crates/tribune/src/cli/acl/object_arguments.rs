@@ -171,8 +171,8 @@ impl ListArguments {
         self.run_with::<T>(acl::list())
     }
 
-    pub(super) fn run_with<T: ManagedObject>(&self, question: tribune_client::ApiQuery<Vec<T>>) -> CommandResult {
-        let objects = self.scope.query(&format!("Failed to retrieve the {} list", T::NOUN), question)?;
+    pub(super) fn run_with<T: ManagedObject>(&self, query: tribune_client::ApiQuery<Vec<T>>) -> CommandResult {
+        let objects = self.scope.query(&format!("Failed to retrieve the {} list", T::NOUN), query)?;
         let default = if io::stdout().is_terminal() && !self.meta { "table" } else { "pretty" };
         let format = match self.format.as_deref().unwrap_or(default) {
             "table" => return succeed_with(format_table(T::COLUMNS, objects.iter().map(T::cells))),

@@ -58,9 +58,9 @@ impl ObjectText {
         }
     }
 
-    /// Adds the hash and indexes if `wanted` is set. Not every object has a hash.
-    pub(super) fn meta_if(self, wanted: bool, hash: &str, created: u64, modified: u64) -> Self {
-        if !wanted {
+    /// Adds the hash and indexes if `enabled` is set. Not every object has a hash.
+    pub(super) fn meta_if(self, enabled: bool, hash: &str, created: u64, modified: u64) -> Self {
+        if !enabled {
             return self;
         }
         let text = self.field_if_set("Hash", Some(hex_of_base64(hash)));

@@ -29,11 +29,11 @@ pub(in crate::cli) struct AclWhyArguments {
 
 pub(super) fn run(arguments: &AclWhyArguments) -> CommandResult {
     let AclWhyArguments { accessor, words, scope } = arguments;
-    let mut question = parse_request(words)?;
+    let mut request = parse_request(words)?;
     if !accessor.is_empty() {
-        question.accessor_id = object::determine_id::<TokenEntry>(scope, accessor)?;
+        request.accessor_id = object::determine_id::<TokenEntry>(scope, accessor)?;
     }
-    let explain = async |client: Client| match client.explain_acl(&question, scope.datacenter()).await {
+    let explain = async |client: Client| match client.explain_acl(&request, scope.datacenter()).await {
         Err(Error::Refused { status: 404, .. }) => Ok(None),
         explained => explained.map(Some),
     };
@@ -63,9 +63,9 @@ fn parse_request(words: &[String]) -> anyhow::Result<AclExplainRequest> {
     })
 }
 
-fn format_explanation(asked: &str, explanation: &AclExplanation) -> String {
+fn format_explanation(requested: &str, explanation: &AclExplanation) -> String {
     let AclExplanation { allowed, rule, default_policy, granted_by, change } = explanation;
-    let mut text = format!("{asked} is {}\n", if *allowed { "allowed" } else { "denied" });
+    let mut text = format!("{requested} is {}\n", if *allowed { "allowed" } else { "denied" });
     if rule.is_empty() {
         text.push_str(&format!("   because no rule of the token matches, and default_policy is {default_policy:?}\n"));
     } else {
@@ -105,8 +105,11 @@ mod tests {
     #[test]
     fn permissions_are_parsed_in_the_format_of_denials() {
         let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        let asked = parse_request(&words("key:write app/x")).unwrap();
-        assert_eq!((asked.resource.as_str(), asked.access.as_str(), asked.segment.as_str()), ("key", "write", "app/x"));
+        let requested = parse_request(&words("key:write app/x")).unwrap();
+        assert_eq!(
+            (requested.resource.as_str(), requested.access.as_str(), requested.segment.as_str()),
+            ("key", "write", "app/x")
+        );
         assert_eq!(parse_request(&words("operator:read")).unwrap().segment, "");
         for bad in ["key", "key:write a b"] {
             assert!(parse_request(&words(bad)).is_err(), "{bad}");

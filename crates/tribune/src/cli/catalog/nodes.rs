@@ -53,20 +53,17 @@ pub(super) fn run(arguments: &CatalogNodesArguments) -> CommandResult {
     succeed_with(format_nodes(&nodes, arguments.detailed))
 }
 
-fn query_filtered<T: DeserializeOwned>(
-    arguments: &CatalogNodesArguments,
-    mut question: ApiQuery<T>,
-) -> anyhow::Result<T> {
+fn query_filtered<T: DeserializeOwned>(arguments: &CatalogNodesArguments, mut query: ApiQuery<T>) -> anyhow::Result<T> {
     if let Some(node) = &arguments.near {
-        question = question.near(node);
+        query = query.near(node);
     }
     if let Some(expression) = &arguments.filter {
-        question = question.filter(expression);
+        query = query.filter(expression);
     }
     for (key, value) in &arguments.node_meta {
-        question = question.node_meta(key, value);
+        query = query.node_meta(key, value);
     }
-    arguments.scope.query("Error listing nodes", question)
+    arguments.scope.query("Error listing nodes", query)
 }
 
 /// Returns the node that an instance runs on.

@@ -36,8 +36,8 @@ pub(super) fn run(arguments: &CatalogServicesArguments) -> CommandResult {
     let services = match &arguments.node {
         None => arguments.scope.query("Error listing services", apply_filters(catalog::services(), arguments))?,
         Some(node) => {
-            let question = apply_filters(catalog::node(node), arguments);
-            let node = arguments.scope.query("Error listing services for node", question)?;
+            let query = apply_filters(catalog::node(node), arguments);
+            let node = arguments.scope.query("Error listing services for node", query)?;
             let mut services = TagsByService::new();
             for instance in node.into_iter().flat_map(|node| node.services.into_values()) {
                 services.entry(instance.service).or_default().extend(instance.tags);
@@ -55,8 +55,8 @@ pub(super) fn run(arguments: &CatalogServicesArguments) -> CommandResult {
     succeed_with(format_services(services, arguments.tags))
 }
 
-fn apply_filters<T>(question: ApiQuery<T>, arguments: &CatalogServicesArguments) -> ApiQuery<T> {
-    arguments.node_meta.iter().fold(question, |question, (key, value)| question.node_meta(key, value))
+fn apply_filters<T>(query: ApiQuery<T>, arguments: &CatalogServicesArguments) -> ApiQuery<T> {
+    arguments.node_meta.iter().fold(query, |query, (key, value)| query.node_meta(key, value))
 }
 
 /// Formats one service per line. As in Consul, only the last line has its trailing spaces trimmed.

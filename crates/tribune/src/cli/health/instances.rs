@@ -75,8 +75,8 @@ pub(super) fn show(
     }
     note_missing_results("instances", entries.len(), response.is_filtered);
     let failing = entries.iter().filter(|entry| status_of(&entry.checks) != "passing");
-    let asked = failing.map(|entry| &entry.node.datacenter).filter(|name| !unreachable.contains(name)).collect();
-    let times = scope.connection.send(&failure, async |client| Ok(query_times(&client, asked).await))?;
+    let datacenters = failing.map(|entry| &entry.node.datacenter).filter(|name| !unreachable.contains(name)).collect();
+    let times = scope.connection.send(&failure, async |client| Ok(query_times(&client, datacenters).await))?;
     let mut instances: Vec<_> = entries.into_iter().map(|entry| evaluate(entry, &times, &unreachable)).collect();
     instances.sort_by_key(|instance| STATUSES.iter().position(|status| *status == instance.status));
     format.print(&instances, |instances| format_instances(instances, is_federated, Timestamp::now()))?;
@@ -89,14 +89,14 @@ pub(super) fn show(
 
 /// Asks each datacenter when its failing checks changed. Omits the datacenters that do not respond.
 async fn query_times(client: &Client, datacenters: BTreeSet<&String>) -> FederatedCheckTimes {
-    let ask = async |datacenter: &String| {
-        let question = history::status_since(None).datacenter(datacenter);
-        let response = tokio::time::timeout(SINCE_TIMEOUT, client.query(&question)).await.ok()?.ok()?;
+    let send_query = async |datacenter: &String| {
+        let query = history::status_since(None).datacenter(datacenter);
+        let response = tokio::time::timeout(SINCE_TIMEOUT, client.query(&query)).await.ok()?.ok()?;
         let checks = response.value.into_iter();
         let times = checks.filter_map(|it| Some(((datacenter.clone(), it.node, it.check_id), it.since?.parse().ok()?)));
         Some(times.collect::<Vec<_>>())
     };
-    join_all(datacenters.into_iter().map(ask)).await.into_iter().flatten().flatten().collect()
+    join_all(datacenters.into_iter().map(send_query)).await.into_iter().flatten().flatten().collect()
 }
 
 /// Returns the status that a check gives to an instance. A passing maintenance check is about to be removed.

@@ -30,8 +30,8 @@ pub(super) fn show(format: &OutputFormat, scope: &ScopeArguments) -> anyhow::Res
         bail!("No service instance is visible. With ACLs, use a token that has service:read and node:read.");
     };
     note_missing_results("services", summaries.len(), response.is_filtered);
-    let judge = |summary| ServiceWithVerdict { summary, status: ServiceVerdict::of(summary).as_str() };
-    let services = summaries.iter().map(judge).collect::<Vec<_>>();
+    let evaluate = |summary| ServiceWithVerdict { summary, status: ServiceVerdict::of(summary).as_str() };
+    let services = summaries.iter().map(evaluate).collect::<Vec<_>>();
     let now = Timestamp::now();
     format.print(&services, |services| format_table(&HEADINGS, services.iter().map(|service| cells(service, now))))?;
     Ok(worst)

@@ -175,10 +175,10 @@ fn acl_subject(change: &PastChangeBody) -> String {
     }
 }
 
-/// Appends the non-empty details to `what`.
-fn join_details(what: &str, details: &[String]) -> String {
+/// Appends the non-empty details to `action`.
+fn join_details(action: &str, details: &[String]) -> String {
     let details: Vec<&str> = details.iter().map(String::as_str).filter(|detail| !detail.is_empty()).collect();
-    if details.is_empty() { what.to_owned() } else { format!("{what}  {}", printable(&details.join(": "))) }
+    if details.is_empty() { action.to_owned() } else { format!("{action}  {}", printable(&details.join(": "))) }
 }
 
 fn first_line(text: &str) -> String {
@@ -200,11 +200,11 @@ mod tests {
 
     use super::*;
 
-    fn change(kind: &str, what: &str) -> PastChangeBody {
+    fn change(kind: &str, action: &str) -> PastChangeBody {
         PastChangeBody {
             time: "2026-12-20T08:31:07.12Z".to_owned(),
             kind: kind.to_owned(),
-            what: what.to_owned(),
+            what: action.to_owned(),
             ..PastChangeBody::default()
         }
     }

@@ -43,6 +43,6 @@ pub(super) fn run(arguments: &KvDeleteArguments) -> CommandResult {
     if !arguments.scope.connection.send(&failure, async |client| client.delete(&delete).await)? {
         bail!("Error! Did not delete key {key}: CAS failed");
     }
-    let what = if arguments.recurse { "keys with prefix" } else { "key" };
-    succeed_with(format!("Success! Deleted {what}: {key}\n"))
+    let target = if arguments.recurse { "keys with prefix" } else { "key" };
+    succeed_with(format!("Success! Deleted {target}: {key}\n"))
 }

@@ -61,9 +61,9 @@ pub(super) fn run(arguments: &KvGetArguments) -> CommandResult {
         return succeed_with_json(&pair);
     }
     let format = if arguments.detailed { format_details } else { format_value };
-    let mut shown = format(&pair, arguments.base64);
-    shown.push(b'\n');
-    succeed_with(shown)
+    let mut rendered = format(&pair, arguments.base64);
+    rendered.push(b'\n');
+    succeed_with(rendered)
 }
 
 fn format_tree(pairs: &[KvPair], arguments: &KvGetArguments) -> Vec<u8> {

@@ -40,7 +40,7 @@ pub(super) fn run(arguments: &KvImportArguments) -> CommandResult {
             let key = format!("{}{}", arguments.prefix, entry.key);
             let value = STANDARD
                 .decode(&entry.value)
-                .map_err(|why| anyhow!("Error base 64 decoding value for key {key}: {why}"))?;
+                .map_err(|reason| anyhow!("Error base 64 decoding value for key {key}: {reason}"))?;
             let put = KvPutRequest::new(&key, value).flags(entry.flags);
             let put = arguments.scope.datacenter().into_iter().fold(put, KvPutRequest::datacenter);
             let failure = format!("Error! Failed writing data for key {key}");

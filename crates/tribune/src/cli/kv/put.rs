@@ -51,7 +51,7 @@ pub(super) fn run(arguments: &KvPutArguments) -> CommandResult {
         bail!("Error! Failed writing data: Invalid key. Key must not begin with a '/': {key}");
     }
     let value = match arguments.base64 {
-        true => STANDARD.decode(value).map_err(|why| anyhow!("Error! Cannot base 64 decode data: {why}"))?,
+        true => STANDARD.decode(value).map_err(|reason| anyhow!("Error! Cannot base 64 decode data: {reason}"))?,
         false => value,
     };
     let put = apply_conditions(arguments, KvPutRequest::new(key, value).flags(arguments.flags))?;

@@ -54,9 +54,9 @@ mod tests {
 
     #[test]
     fn errors_name_the_file_and_the_key() {
-        let told = |name: &str, text: &str| read_as(name, text).unwrap_err().to_string();
-        assert!(told("bad.json", "{").contains("bad.json"));
-        let unknown = told("bad.hcl", "service {\n name = \"x\"\n bogus = 1\n}\n");
+        let error_of = |name: &str, text: &str| read_as(name, text).unwrap_err().to_string();
+        assert!(error_of("bad.json", "{").contains("bad.json"));
+        let unknown = error_of("bad.hcl", "service {\n name = \"x\"\n bogus = 1\n}\n");
         assert!(unknown.contains("bad.hcl:3") && unknown.contains("bogus"), "{unknown}");
         let missing = read(&["/no/such/file.json".into()]).unwrap_err().to_string();
         assert_eq!(missing, "Error: config: Open failed on /no/such/file.json");

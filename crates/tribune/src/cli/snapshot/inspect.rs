@@ -31,16 +31,16 @@ pub(in crate::cli) fn run(arguments: &SnapshotInspectArguments) -> CommandResult
 
 fn format_text(inspection: &ArchiveInspection) -> String {
     let meta = &inspection.meta;
-    let facts = [
+    let fields = [
         ("ID", meta.id.clone()),
         ("Size", meta.size.to_string()),
         ("Index", meta.index.to_string()),
         ("Term", meta.term.to_string()),
         ("Version", meta.version.to_string()),
     ];
-    let facts: String = facts.iter().map(|(name, value)| format!("{name:<13}{value}\n")).collect();
+    let fields: String = fields.iter().map(|(name, value)| format!("{name:<13}{value}\n")).collect();
     if let Some(report) = &inspection.conversion {
-        return format!("{facts}{:<13}Consul\n\n{}", "Format", format_conversion(report, "imported"));
+        return format!("{fields}{:<13}Consul\n\n{}", "Format", format_conversion(report, "imported"));
     }
     let mut rows = vec![row(["Type", "Count", "Size"])];
     rows.extend(
@@ -48,7 +48,7 @@ fn format_text(inspection: &ArchiveInspection) -> String {
     );
     let bytes: u64 = inspection.kinds.values().map(|kind| kind.bytes).sum();
     rows.push(row(["Total", "", &bytes.to_string()]));
-    format!("{facts}\n{}", align_columns(&rows))
+    format!("{fields}\n{}", align_columns(&rows))
 }
 
 fn format_json(inspection: &ArchiveInspection) -> String {

@@ -180,8 +180,8 @@ impl ClusterStatus {
             Err(error) => return Err(explain_failure(client, &error).await),
         };
         if let Some(name) = datacenter.filter(|name| !name.eq_ignore_ascii_case(&own.config.datacenter)) {
-            let leader = fetch(client, status::leader(), Some(name)).await.map_err(|why| {
-                anyhow::anyhow!("Error querying datacenter {name}: {why}\nTo see its state: tribune federation")
+            let leader = fetch(client, status::leader(), Some(name)).await.map_err(|reason| {
+                anyhow::anyhow!("Error querying datacenter {name}: {reason}\nTo see its state: tribune federation")
             })?;
             let status = Self::query_servers(client, Some(name), async { !leader.is_empty() }).await;
             return Ok(Self { datacenter: name.to_owned(), node: own.config.node_name, ..status });
@@ -273,41 +273,41 @@ async fn explain_failure(client: &Client, error: &Error) -> anyhow::Error {
     let failure = request_failed("Error querying agent", error);
     if matches!(error, Error::Refused { status: 403, .. })
         && let Ok(replication) = fetch(client, operator::acl_replication(), None).await
-        && let Some(AclCopy { source, error: Some(why), .. }) = read_acl_copy(replication)
+        && let Some(AclCopy { source, error: Some(reason), .. }) = read_acl_copy(replication)
     {
-        return anyhow::anyhow!("{failure:#}\nACL replication from {source} is failing: {why}");
+        return anyhow::anyhow!("{failure:#}\nACL replication from {source} is failing: {reason}");
     }
     failure
 }
 
-fn read_acl_copy(answer: AclReplicationBody) -> Option<AclCopy> {
+fn read_acl_copy(response: AclReplicationBody) -> Option<AclCopy> {
     // The API represents "never" as the year 1.
     let time = |text: &str| text.parse().ok().filter(|at: &Timestamp| at.as_second() > 0);
-    let confirmed = time(&answer.last_success);
-    let failed = time(&answer.last_error);
-    let is_failing = failed > confirmed || (confirmed.is_none() && !answer.last_error_message.is_empty());
-    answer.enabled.then(|| AclCopy {
-        source: answer.source_datacenter,
+    let confirmed = time(&response.last_success);
+    let failed = time(&response.last_error);
+    let is_failing = failed > confirmed || (confirmed.is_none() && !response.last_error_message.is_empty());
+    response.enabled.then(|| AclCopy {
+        source: response.source_datacenter,
         confirmed,
-        error: is_failing.then_some(answer.last_error_message),
+        error: is_failing.then_some(response.last_error_message),
     })
 }
 
 /// Returns the response, or records the failure and returns the default value.
-fn or_note<T: Default>(answer: Result<T, String>, what: &str, unanswered: &mut Vec<String>) -> T {
-    answer.unwrap_or_else(|why| {
-        unanswered.push(format!("{what} ({why})"));
+fn or_note<T: Default>(response: Result<T, String>, description: &str, unanswered: &mut Vec<String>) -> T {
+    response.unwrap_or_else(|reason| {
+        unanswered.push(format!("{description} ({reason})"));
         T::default()
     })
 }
 
 async fn fetch<T: DeserializeOwned>(
     client: &Client,
-    question: ApiQuery<T>,
+    query: ApiQuery<T>,
     datacenter: Option<&str>,
 ) -> Result<T, String> {
-    let question = in_datacenter(question, datacenter);
-    with_timeout(client.query(&question)).await.map(|answer| answer.value)
+    let query = in_datacenter(query, datacenter);
+    with_timeout(client.query(&query)).await.map(|response| response.value)
 }
 
 /// Limits a request to [`RESPONSE_TIMEOUT`], and converts its error to text.
@@ -316,8 +316,10 @@ fn with_timeout<T>(request: impl Future<Output = Result<T, Error>>) -> impl Futu
     let request = Box::pin(request);
     async move {
         match timeout(RESPONSE_TIMEOUT, request).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(error)) => Err(error.error_response().map_or_else(|| error_text(&error), |(_, why)| why.to_owned())),
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(error)) => {
+                Err(error.error_response().map_or_else(|| error_text(&error), |(_, reason)| reason.to_owned()))
+            }
             Err(_) => Err(format!("no response within {} s", RESPONSE_TIMEOUT.as_secs())),
         }
     }
@@ -333,8 +335,8 @@ fn is_alive(member: &MemberBody) -> bool {
 
 /// Returns the servers that have not left.
 fn servers(members: &[MemberBody]) -> impl Iterator<Item = &MemberBody> {
-    let there = |member: &&MemberBody| MemberStatus::from_number(member.status) != Some(MemberStatus::Left);
-    members.iter().filter(|member| tag(member, "role") == Some("consul")).filter(there)
+    let is_present = |member: &&MemberBody| MemberStatus::from_number(member.status) != Some(MemberStatus::Left);
+    members.iter().filter(|member| tag(member, "role") == Some("consul")).filter(is_present)
 }
 
 /// Returns the stopped servers that Autopilot has removed from Raft, as it does after scaling down. They still count as
@@ -354,7 +356,7 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
     let furthest = reports().find(|it| it.status == "leader").map(|leader| leader.last_index);
     let of_member = |member: &MemberBody| {
         let report = reports().find(|it| it.name == member.name);
-        let ends = tag(member, CERTIFICATE_END_TAG).and_then(|seconds| seconds.parse().ok());
+        let expires_at = tag(member, CERTIFICATE_END_TAG).and_then(|seconds| seconds.parse().ok());
         let mut server = ServerStatus {
             name: member.name.clone(),
             address: member.addr.clone(),
@@ -363,7 +365,7 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
             recovery_awaits: tag(member, RECOVERY_TAG).map(str::to_owned),
             provisional: member.provisional_catalog(),
             version: tag(member, "tribune").or_else(|| tag(member, "build")).unwrap_or_default().to_owned(),
-            certificate_ends: ends.and_then(|seconds| Timestamp::from_second(seconds).ok()),
+            certificate_ends: expires_at.and_then(|seconds| Timestamp::from_second(seconds).ok()),
             ..ServerStatus::default()
         };
         if let Some(report) = report {
@@ -396,13 +398,13 @@ fn remote_server_statuses(autopilot: &AutopilotState) -> Vec<ServerStatus> {
 
 /// Adds Autopilot's data about a server.
 fn add_report(server: &mut ServerStatus, report: &AutopilotServer, furthest: Option<u64>) {
-    let heard: Option<GoDuration> = report.last_contact.parse().ok();
+    let last_contact: Option<GoDuration> = report.last_contact.parse().ok();
     server.role.clone_from(&report.status);
     server.is_healthy = report.healthy && server.is_alive;
     server.since = report.stable_since.parse().ok();
     if report.status != "leader" && server.is_alive {
         server.lag = furthest.map(|furthest| furthest.saturating_sub(report.last_index));
-        server.last_contact_ms = heard.and_then(|it| u64::try_from(it.0).ok()).map(|nanos| nanos / 1_000_000);
+        server.last_contact_ms = last_contact.and_then(|it| u64::try_from(it.0).ok()).map(|nanos| nanos / 1_000_000);
     }
 }
 

@@ -156,11 +156,11 @@ fn federation(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
 
 fn outdated_acl(copy: &AclCopy) -> Option<Problem> {
     let source = &copy.source;
-    let why = copy.error.as_ref()?;
+    let reason = copy.error.as_ref()?;
     let next = format!(
         "Tokens deleted in {source} since then still work here. Also check {source}: tribune status -http-addr=ADDRESS"
     );
-    Some(problem(format!("ACL replication from {source} is failing: {why}."), next))
+    Some(problem(format!("ACL replication from {source} is failing: {reason}."), next))
 }
 
 fn overdue_lease(lease: &NodeLeaseBody) -> Option<Problem> {
@@ -190,9 +190,9 @@ fn and_more(count: usize) -> String {
 }
 
 fn left_out_definitions(status: &ClusterStatus) -> Option<Problem> {
-    let (place, why) = status.left_out.first_key_value()?;
+    let (location, reason) = status.left_out.first_key_value()?;
     let more = and_more(status.left_out.len());
-    let what = format!("{} skipped the invalid definition at {place}{more}: {why}.", status.node);
+    let what = format!("{} skipped the invalid definition at {location}{more}: {reason}.", status.node);
     let next = "Fix that agent's files until tribune validate passes, then run tribune reload there.";
     Some(problem(what, next.to_owned()))
 }
@@ -223,8 +223,8 @@ fn describe_earlier_failures(checks: &[CriticalCheck], node: &str) -> String {
 }
 
 fn old_certificate(server: &ServerStatus, now: Timestamp) -> Option<Problem> {
-    let ends = server.certificate_ends?;
-    let days = (ends.as_second() - now.as_second()).div_euclid(24 * 3600);
+    let expires_at = server.certificate_ends?;
+    let days = (expires_at.as_second() - now.as_second()).div_euclid(24 * 3600);
     let when = match days {
         ..0 => "has expired".to_owned(),
         0 => "expires today".to_owned(),

@@ -139,18 +139,20 @@ fn server_rows(servers: &[ServerStatus], now: Timestamp) -> Vec<Vec<String>> {
             (true, role) => role,
         };
         let contact = match (server.last_contact_ms, server.since) {
-            (Some(heard), _) => format!("{heard} ms"),
+            (Some(last_contact), _) => format!("{last_contact} ms"),
             (None, Some(since)) if !server.is_alive => format!("{} ago", format_age(since, now)),
             _ => "-".to_owned(),
         };
-        let ends = server.certificate_ends.map(|ends| ends.to_zoned(TimeZone::UTC).strftime("%Y-%m-%d").to_string());
+        let expires_at = server
+            .certificate_ends
+            .map(|expires_at| expires_at.to_zoned(TimeZone::UTC).strftime("%Y-%m-%d").to_string());
         vec![
             marked(!server.is_healthy, &server.name),
             state.to_owned(),
             server.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
             contact,
             fit(&server.version, 10),
-            ends.unwrap_or_else(|| "-".to_owned()),
+            expires_at.unwrap_or_else(|| "-".to_owned()),
         ]
     });
     std::iter::once(heading.to_vec()).chain(rows).collect()
@@ -223,7 +225,7 @@ fn check_lines(check: &CriticalCheck, now: Timestamp, style: ReportStyle) -> Str
 
 /// Truncates text to `width` and removes control characters, because check output is untrusted.
 fn fit(text: &str, width: usize) -> String {
-    let shown: Vec<char> = text.chars().filter(|letter| !letter.is_control()).collect();
+    let shown: Vec<char> = text.chars().filter(|character| !character.is_control()).collect();
     match shown.len() > width {
         true => shown[..width - 1].iter().chain(&['…']).collect(),
         false => shown.into_iter().collect(),

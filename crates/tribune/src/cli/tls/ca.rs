@@ -43,7 +43,7 @@ pub(super) fn create(arguments: &CaCreateArguments) -> CommandResult {
     if !arguments.name_constraint && !arguments.additional_name_constraint.is_empty() {
         bail!("-additional-name-constraint requires -name-constraint");
     }
-    let domain = naming::parse_domain(&arguments.domain).map_err(|why| anyhow!("-domain {why}"))?;
+    let domain = naming::parse_domain(&arguments.domain).map_err(|reason| anyhow!("-domain {reason}"))?;
     let pair = KeyPairFiles::for_ca(&domain);
     for taken in [&pair.certificate, &pair.key] {
         if Path::new(taken).exists() {

@@ -65,8 +65,8 @@ pub(super) fn create(arguments: &CertCreateArguments) -> CommandResult {
     if arguments.node.is_some() && holder != CertificateHolder::Server {
         bail!("-node requires -server");
     }
-    let domain = naming::parse_domain(&arguments.domain).map_err(|why| anyhow!("-domain {why}"))?;
-    let datacenter = naming::parse_datacenter(&arguments.dc).map_err(|why| anyhow!("-dc {why}"))?;
+    let domain = naming::parse_domain(&arguments.domain).map_err(|reason| anyhow!("-domain {reason}"))?;
+    let datacenter = naming::parse_datacenter(&arguments.dc).map_err(|reason| anyhow!("-dc {reason}"))?;
     let of_domain = KeyPairFiles::for_ca(&domain);
     let ca = KeyPairFiles {
         certificate: arguments.ca.clone().unwrap_or(of_domain.certificate),

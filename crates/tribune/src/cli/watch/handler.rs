@@ -89,12 +89,12 @@ mod tests {
 
     #[tokio::test]
     async fn handler_failure_is_reported() {
-        let told = |words: &[&str]| {
+        let error_of = |words: &[&str]| {
             let handler = handler(words);
             async move { handler.run(Index(1), "null", pending::<()>()).await.unwrap_err().to_string() }
         };
-        assert_eq!(told(&["false"]).await, "Error executing handler: exit status 1");
-        assert!(told(&["/no/such/program"]).await.starts_with("Error starting handler"));
+        assert_eq!(error_of(&["false"]).await, "Error executing handler: exit status 1");
+        assert!(error_of(&["/no/such/program"]).await.starts_with("Error starting handler"));
     }
 
     #[test]

@@ -106,21 +106,21 @@ fn call_filter(name: &str, arguments: &[TemplateValue], host: &HostAddresses) ->
         _ => return None,
     };
     Some(match (name, options) {
-        ("include", [TemplateValue::Text(by), TemplateValue::Text(wanted)]) => {
-            include(by, wanted, &addresses).map(TemplateValue::Addresses)
+        ("include", [TemplateValue::Text(by), TemplateValue::Text(pattern)]) => {
+            include(by, pattern, &addresses).map(TemplateValue::Addresses)
         }
-        ("exclude", [TemplateValue::Text(by), TemplateValue::Text(wanted)]) => {
-            exclude(by, wanted, &addresses).map(TemplateValue::Addresses)
+        ("exclude", [TemplateValue::Text(by), TemplateValue::Text(pattern)]) => {
+            exclude(by, pattern, &addresses).map(TemplateValue::Addresses)
         }
         ("sort", [TemplateValue::Text(keys)]) => sort(keys, addresses, host).map(TemplateValue::Addresses),
         ("unique", [TemplateValue::Text(by)]) => unique(by, addresses).map(TemplateValue::Addresses),
-        ("math", [TemplateValue::Text(what), TemplateValue::Text(number)]) => {
-            let results = addresses.iter().map(|address| calculate(what, number, address));
+        ("math", [TemplateValue::Text(operation), TemplateValue::Text(number)]) => {
+            let results = addresses.iter().map(|address| calculate(operation, number, address));
             results.collect::<Result<_, _>>().map(TemplateValue::Addresses)
         }
         ("limit", [number]) => {
-            let kept = usize::try_from(number.to_number()?).ok()?;
-            Ok(TemplateValue::Addresses(addresses.into_iter().take(kept).collect()))
+            let count = usize::try_from(number.to_number()?).ok()?;
+            Ok(TemplateValue::Addresses(addresses.into_iter().take(count).collect()))
         }
         ("offset", [number]) => skip(number.to_number()?, addresses).map(TemplateValue::Addresses),
         ("attr" | "Attr", [TemplateValue::Text(attribute)]) => {

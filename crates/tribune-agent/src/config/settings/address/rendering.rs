@@ -19,7 +19,7 @@ pub(super) fn expand_templates(text: &str, host: &HostAddresses) -> Result<Strin
         renderer.render(&nodes, &TemplateValue::Addresses(host.addresses.clone()))?;
         Ok(renderer.result)
     });
-    expanded.map_err(|why| format!("contains an invalid template, {text:?}: {why}"))
+    expanded.map_err(|reason| format!("contains an invalid template, {text:?}: {reason}"))
 }
 
 struct TemplateRenderer<'a> {

@@ -17,10 +17,10 @@ type Test = Box<dyn Fn(&InterfaceAddress) -> bool>;
 /// before IPv6, and larger networks before smaller ones.
 pub(super) const USUAL_ORDER: &str = "default,type,size";
 
-/// Returns the addresses that match any alternative in `wanted` (`a|b`), in the order of the alternatives.
-pub(super) fn include(by: &str, wanted: &str, all: &[InterfaceAddress]) -> Result<Vec<InterfaceAddress>, String> {
+/// Returns the addresses that match any alternative in `pattern` (`a|b`), in the order of the alternatives.
+pub(super) fn include(by: &str, pattern: &str, all: &[InterfaceAddress]) -> Result<Vec<InterfaceAddress>, String> {
     let mut included: Vec<InterfaceAddress> = Vec::new();
-    for test in parse_tests(by, wanted)? {
+    for test in parse_tests(by, pattern)? {
         let more = all.iter().filter(|address| test(address) && !included.contains(address));
         let more: Vec<_> = more.cloned().collect();
         included.extend(more);
@@ -28,15 +28,15 @@ pub(super) fn include(by: &str, wanted: &str, all: &[InterfaceAddress]) -> Resul
     Ok(included)
 }
 
-/// Returns the addresses that match none of the alternatives in `wanted`.
-pub(super) fn exclude(by: &str, wanted: &str, all: &[InterfaceAddress]) -> Result<Vec<InterfaceAddress>, String> {
-    let tests = parse_tests(by, wanted)?;
+/// Returns the addresses that match none of the alternatives in `pattern`.
+pub(super) fn exclude(by: &str, pattern: &str, all: &[InterfaceAddress]) -> Result<Vec<InterfaceAddress>, String> {
+    let tests = parse_tests(by, pattern)?;
     Ok(all.iter().filter(|address| !tests.iter().any(|test| test(address))).cloned().collect())
 }
 
-fn parse_tests(by: &str, wanted: &str) -> Result<Vec<Test>, String> {
-    let pattern = || Regex::new(wanted).map_err(|_| format!("{wanted:?} is not a valid regular expression"));
-    let alternatives = wanted.split('|').map(str::to_ascii_lowercase);
+fn parse_tests(by: &str, filter: &str) -> Result<Vec<Test>, String> {
+    let pattern = || Regex::new(filter).map_err(|_| format!("{filter:?} is not a valid regular expression"));
+    let alternatives = filter.split('|').map(str::to_ascii_lowercase);
     let test: Test = match by.to_ascii_lowercase().as_str() {
         "address" => {
             let pattern = pattern()?;
@@ -51,17 +51,17 @@ fn parse_tests(by: &str, wanted: &str) -> Result<Vec<Test>, String> {
             Box::new(move |_| has_none)
         }
         "size" => {
-            let bits: u8 = wanted.parse().map_err(|_| format!("{wanted:?} is not a prefix length such as \"24\""))?;
+            let bits: u8 = filter.parse().map_err(|_| format!("{filter:?} is not a prefix length such as \"24\""))?;
             Box::new(move |address| address.network.prefix_len() == bits)
         }
-        "flag" | "flags" => flag_test(wanted)?,
+        "flag" | "flags" => flag_test(filter)?,
         "type" => {
             let types: Vec<String> = alternatives.collect();
-            if let Some(odd) = types.iter().find(|it| !["ip", "ipv4", "ipv6", "unix"].contains(&it.as_str())) {
-                return Err(format!("{odd:?} is not an address type: use \"IPv4\", \"IPv6\" or \"IP\""));
+            if let Some(invalid) = types.iter().find(|it| !["ip", "ipv4", "ipv6", "unix"].contains(&it.as_str())) {
+                return Err(format!("{invalid:?} is not an address type: use \"IPv4\", \"IPv6\" or \"IP\""));
             }
             let own = |address: &InterfaceAddress| if address.ip().is_ipv4() { "ipv4" } else { "ipv6" };
-            Box::new(move |address| types.iter().any(|wanted| wanted == "ip" || wanted == own(address)))
+            Box::new(move |address| types.iter().any(|filter| filter == "ip" || filter == own(address)))
         }
         "network" => return alternatives.map(|text| network_test(&text)).collect(),
         "rfc" | "rfcs" => return alternatives.map(|number| rfc_test(&number)).collect(),
@@ -91,10 +91,10 @@ fn rfc_test(number: &str) -> Result<Test, String> {
 
 /// Matches if the interface has all requested flags or the address has any requested property. For example,
 /// `up|forwardable` matches every address of an interface that is up.
-fn flag_test(wanted: &str) -> Result<Test, String> {
+fn flag_test(pattern: &str) -> Result<Test, String> {
     let mut flags = Vec::new();
     let mut properties: Vec<fn(&InterfaceAddress) -> bool> = Vec::new();
-    for word in wanted.to_ascii_lowercase().split('|') {
+    for word in pattern.to_ascii_lowercase().split('|') {
         match word {
             "up" => flags.push((InterfaceFlags::IFF_UP, true)),
             "down" => flags.push((InterfaceFlags::IFF_UP, false)),
@@ -187,12 +187,12 @@ fn compare(
     let Some((a, b)) = pair else { return Ok(Ordering::Equal) };
     let is_default = |it: &InterfaceAddress| host.default_interface.as_ref() == Some(&it.interface);
     let is_private = |it: &InterfaceAddress| is_in_rfc(SPECIAL_PURPOSE, &it.network) == Some(true);
-    let are_alike = a.ip().is_ipv4() == b.ip().is_ipv4();
+    let same_family = a.ip().is_ipv4() == b.ip().is_ipv4();
     let order = match name {
-        "address" if are_alike => a.ip().cmp(&b.ip()),
-        "size" if are_alike => a.network.prefix_len().cmp(&b.network.prefix_len()),
+        "address" if same_family => a.ip().cmp(&b.ip()),
+        "size" if same_family => a.network.prefix_len().cmp(&b.network.prefix_len()),
         "default" => is_default(b).cmp(&is_default(a)),
-        "private" if are_alike => is_private(b).cmp(&is_private(a)),
+        "private" if same_family => is_private(b).cmp(&is_private(a)),
         "private" if is_private(a) => Ordering::Less,
         "name" => a.interface.cmp(&b.interface),
         "type" => a.ip().is_ipv6().cmp(&b.ip().is_ipv6()),
@@ -212,7 +212,7 @@ pub(super) fn unique(by: &str, mut addresses: Vec<InterfaceAddress>) -> Result<V
 }
 
 /// Adds a number to an address, or to its network address while wrapping within the network, or masks it to a prefix.
-pub(super) fn calculate(what: &str, number: &str, address: &InterfaceAddress) -> Result<InterfaceAddress, String> {
+pub(super) fn calculate(operation: &str, number: &str, address: &InterfaceAddress) -> Result<InterfaceAddress, String> {
     let bits = address_bits(address.ip());
     let prefix = address.network.prefix_len();
     let host_mask = |prefix: u8| match address.network.max_prefix_len() - prefix {
@@ -223,7 +223,7 @@ pub(super) fn calculate(what: &str, number: &str, address: &InterfaceAddress) ->
         let number = Some(number).filter(|it| it.starts_with(['+', '-'])).and_then(|it| it.parse::<i64>().ok());
         number.map(|it| i128::from(it) as u128).ok_or_else(|| "math needs a signed number, such as \"+1\"".to_owned())
     };
-    match what.to_ascii_lowercase().as_str() {
+    match operation.to_ascii_lowercase().as_str() {
         "address" => address.with_address(bits.wrapping_add(summand()?), prefix),
         "network" => {
             let mask = host_mask(prefix);
@@ -235,6 +235,6 @@ pub(super) fn calculate(what: &str, number: &str, address: &InterfaceAddress) ->
                 length.ok_or_else(|| format!("{number:?} is not a valid prefix length for {}", address.ip()))?;
             address.with_address(bits & !host_mask(length), length.min(prefix))
         }
-        _ => Err(format!("math does not support {what:?}: use \"address\", \"network\" or \"mask\"")),
+        _ => Err(format!("math does not support {operation:?}: use \"address\", \"network\" or \"mask\"")),
     }
 }

@@ -187,8 +187,8 @@ impl<'a> TemplateParser<'a> {
         if !self.rest.starts_with('.') {
             return Vec::new();
         }
-        let is_part = |letter: char| letter.is_alphanumeric() || letter == '_' || letter == '.';
-        let length = self.rest.find(|letter| !is_part(letter)).unwrap_or(self.rest.len());
+        let is_part = |character: char| character.is_alphanumeric() || character == '_' || character == '.';
+        let length = self.rest.find(|character| !is_part(character)).unwrap_or(self.rest.len());
         let (fields, rest) = self.rest.split_at(length);
         self.rest = rest;
         fields.split('.').filter(|name| !name.is_empty()).map(str::to_owned).collect()
@@ -238,13 +238,13 @@ impl<'a> TemplateParser<'a> {
             self.rest = rest;
             return Ok(TemplateToken::Literal(TemplateValue::Text(literal)));
         }
-        let is_part = |letter: char| letter.is_alphanumeric() || "_.$+-".contains(letter);
-        let length = text.find(|letter: char| !is_part(letter)).unwrap_or(text.len());
+        let is_part = |character: char| character.is_alphanumeric() || "_.$+-".contains(character);
+        let length = text.find(|character: char| !is_part(character)).unwrap_or(text.len());
         let (word, rest) = text.split_at(length);
         self.rest = rest;
         match text.chars().next() {
             None => Err("unterminated action: }} is missing".to_owned()),
-            Some(odd) if word.is_empty() => Err(format!("unexpected character {odd:?}")),
+            Some(invalid) if word.is_empty() => Err(format!("unexpected character {invalid:?}")),
             Some(_) => Ok(word
                 .parse()
                 .map_or(TemplateToken::Word(word), |number| TemplateToken::Literal(TemplateValue::Number(number)))),
@@ -283,16 +283,16 @@ fn parse_word(word: &str) -> TemplateOperand {
 /// Returns the string up to the closing quote, and the remaining input.
 fn read_quoted(text: &str) -> Option<(String, &str)> {
     let mut literal = String::new();
-    let mut letters = text.char_indices();
-    while let Some((at, letter)) = letters.next() {
-        match letter {
+    let mut chars = text.char_indices();
+    while let Some((at, character)) = chars.next() {
+        match character {
             '"' => return Some((literal, &text[at + 1..])),
-            '\\' => literal.push(match letters.next()?.1 {
+            '\\' => literal.push(match chars.next()?.1 {
                 'n' => '\n',
                 't' => '\t',
                 other => other,
             }),
-            _ => literal.push(letter),
+            _ => literal.push(character),
         }
     }
     None

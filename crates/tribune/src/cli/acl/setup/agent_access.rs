@@ -55,7 +55,7 @@ impl AgentAccess {
     pub(super) async fn find_all(config: &Config, more: &[String]) -> anyhow::Result<Agents> {
         let own_address = config.addresses.first().context("no agent address specified")?;
         let own =
-            Self::probe(config, own_address).await.map_err(|why| anyhow::anyhow!("Error querying agent: {why}"))?;
+            Self::probe(config, own_address).await.map_err(|cause| anyhow::anyhow!("Error querying agent: {cause}"))?;
         let datacenter = own.datacenter.clone();
         let members = own.client.query(&agent::members()).await;
         let members = members.map_err(|error| request_failed("Error retrieving members", &error))?.value;
@@ -63,13 +63,13 @@ impl AgentAccess {
         let mut reached = vec![own];
         for address in more {
             let found = Self::probe(config, &address.parse()?).await;
-            reached.push(found.map_err(|why| anyhow::anyhow!("failed to reach the agent at {address}: {why}"))?);
+            reached.push(found.map_err(|cause| anyhow::anyhow!("failed to reach the agent at {address}: {cause}"))?);
         }
         let is_left = |member: &MemberBody| {
             member.status == MemberStatus::Alive as u8 && !reached.iter().any(|agent| agent.node == member.name)
         };
         let left: Vec<MemberBody> = members.into_iter().filter(is_left).collect();
-        let ask = async |member: MemberBody| {
+        let send_query = async |member: MemberBody| {
             let found = match address_of(&member, own_address) {
                 Some(address) => Self::probe(config, &address).await,
                 None => Err("address unknown; specify it with -agent".to_owned()),
@@ -81,10 +81,10 @@ impl AgentAccess {
             });
             found.map_err(|reason| (member.name, reason))
         };
-        let answers: Vec<_> = stream::iter(left).map(ask).buffered(REQUESTS_MAX).collect().await;
+        let responses: Vec<_> = stream::iter(left).map(send_query).buffered(REQUESTS_MAX).collect().await;
         let mut unreached = Vec::new();
-        for answer in answers {
-            match answer {
+        for response in responses {
+            match response {
                 Ok(agent) => reached.push(agent),
                 Err(silent) => unreached.push(silent),
             }

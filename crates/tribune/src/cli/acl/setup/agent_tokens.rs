@@ -150,6 +150,6 @@ async fn make_dns_policy(manager: &Client) -> anyhow::Result<()> {
         rules: Some(DNS_RULES.to_owned()),
         ..PolicyEntry::default()
     };
-    let made = manager.create_acl_object(&policy, None).await;
-    made.map(drop).map_err(|error| request_failed("Failed to create new policy", &error))
+    let created = manager.create_acl_object(&policy, None).await;
+    created.map(drop).map_err(|error| request_failed("Failed to create new policy", &error))
 }

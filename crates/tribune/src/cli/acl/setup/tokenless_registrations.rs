@@ -11,7 +11,7 @@ use crate::cli::acl::object::ANONYMOUS_ID;
 /// Describes the registrations and the fix. Returns an empty string if there are none.
 pub(super) async fn describe(manager: &Client, agents: &Agents) -> String {
     // Consul does not count denials.
-    let refusals = manager.query(&acl::refusals()).await.map(|answer| answer.value).unwrap_or_default();
+    let refusals = manager.query(&acl::refusals()).await.map(|response| response.value).unwrap_or_default();
     let of_agents = agents.reached.iter().flat_map(|agent| {
         let services = agent.services_without_token.iter();
         services.map(|(id, name)| (name.clone(), format!("service {id} on {}", agent.node)))
@@ -27,7 +27,7 @@ fn format_registrations(
     agents: &BTreeSet<&str>,
     refusals: &RefusalsBody,
 ) -> String {
-    let mut found: Vec<String> = services.iter().map(|(_, what)| what.clone()).collect();
+    let mut found: Vec<String> = services.iter().map(|(_, description)| description.clone()).collect();
     let written = refusals.refusals.iter().filter(|refusal| {
         refusal.accessor_id == ANONYMOUS_ID
             && refusal.access == "write"

@@ -42,16 +42,16 @@ struct MissingAnswer {
 
 /// Waits until nothing is missing, printing progress. Returns the entries that are still missing.
 pub(super) async fn wait_until_complete(manager: &Client, agents: &Agents) -> anyhow::Result<Vec<String>> {
-    let began = Instant::now();
-    let mut told = BTreeSet::new();
+    let started = Instant::now();
+    let mut reported = BTreeSet::new();
     loop {
         let missing = find_missing(manager, agents).await?;
-        if is_settled(&missing, began.elapsed()) {
+        if is_settled(&missing, started.elapsed()) {
             return Ok(missing.into_iter().map(|missing| missing.text).collect());
         }
-        if began.elapsed() > SILENT_WAIT {
+        if started.elapsed() > SILENT_WAIT {
             for MissingAnswer { text, .. } in missing {
-                if told.insert(text.clone()) {
+                if reported.insert(text.clone()) {
                     eprintln!("Waiting up to {} s: {text}", COMPLETE_TIMEOUT.as_secs());
                 }
             }
@@ -106,9 +106,9 @@ async fn missing_in_catalog(manager: &Client, agent: &AgentAccess) -> anyhow::Re
     let blocked = fetch(&agent.client, agent::info()).await?.stats.remove("blocked_by_acls").unwrap_or_default();
     let describe = |(id, service): (String, NodeService)| {
         let reason = blocked.get(&format!("service {id}"));
-        let why = reason.map(|reason| format!(" ({})", reason.trim_end_matches('.'))).unwrap_or_default();
+        let cause = reason.map(|reason| format!(" ({})", reason.trim_end_matches('.'))).unwrap_or_default();
         let text = format!(
-            "the catalog has no service {id:?} on {node}{why}: register it with a token that has write access \
+            "the catalog has no service {id:?} on {node}{cause}: register it with a token that has write access \
              (tribune acl token create -service-identity={})",
             service.service
         );
@@ -146,11 +146,11 @@ async fn missing_in_dns(node: &str, server: SocketAddr, domain: &str, names: &BT
         .await
 }
 
-async fn fetch<T: DeserializeOwned>(client: &Client, question: ApiQuery<T>) -> anyhow::Result<T> {
+async fn fetch<T: DeserializeOwned>(client: &Client, query: ApiQuery<T>) -> anyhow::Result<T> {
     client
-        .query(&question)
+        .query(&query)
         .await
-        .map(|answer| answer.value)
+        .map(|response| response.value)
         .map_err(|error| request_failed("Error querying agent", &error))
 }
 

@@ -79,8 +79,8 @@ c      id-c      10.0.0.1:8300  follower  false  3
         assert!(detailed.contains("leader    true   3             20            _\n"), "{detailed}");
         assert!(detailed.contains("19            1 commit\n") && detailed.contains("7             13 commits\n"));
         // Only the leader knows the replication progress of the followers.
-        let told_by_follower = format_peers(&[server("alpha", true, None), server("b", false, Some(19))], true);
-        assert!(told_by_follower.contains("leader    true   3             unknown       _\n"), "{told_by_follower}");
-        assert!(told_by_follower.contains("19            unknown\n"), "{told_by_follower}");
+        let follower_output = format_peers(&[server("alpha", true, None), server("b", false, Some(19))], true);
+        assert!(follower_output.contains("leader    true   3             unknown       _\n"), "{follower_output}");
+        assert!(follower_output.contains("19            unknown\n"), "{follower_output}");
     }
 }

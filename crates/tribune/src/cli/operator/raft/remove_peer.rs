@@ -20,7 +20,7 @@ pub(in crate::cli) struct RaftRemovePeerArguments {
 }
 
 pub(in crate::cli) fn run(arguments: &RaftRemovePeerArguments) -> CommandResult {
-    let (peer, told) = match (arguments.address.as_str(), arguments.id.as_str()) {
+    let (peer, description) = match (arguments.address.as_str(), arguments.id.as_str()) {
         ("", "") => bail!("Error removing peer: an address or id is required for the peer to remove"),
         ("", id) => (PeerSelector::Id(id), format!("Removed peer with id {id:?}\n")),
         (address, "") => (PeerSelector::Address(address), format!("Removed peer with address {address:?}\n")),
@@ -28,5 +28,5 @@ pub(in crate::cli) fn run(arguments: &RaftRemovePeerArguments) -> CommandResult 
     };
     let scope = &arguments.scope;
     scope.connection.send("Error removing peer", async |client| client.remove_peer(peer, scope.datacenter()).await)?;
-    succeed_with(told)
+    succeed_with(description)
 }
