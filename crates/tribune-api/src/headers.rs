@@ -9,7 +9,7 @@ use std::time::Duration;
 use tribune_core::ReadConsistency;
 
 use crate::error::ApiError;
-use crate::query_parameters::{QueryParameters, routed_path};
+use crate::query_parameters::routed_path;
 
 /// The index of a response; never 0.
 pub const INDEX: &str = "x-consul-index";
@@ -68,20 +68,6 @@ pub fn consistency_name(consistency: ReadConsistency) -> &'static str {
     }
 }
 
-/// Returns a request's token from `?token`, `X-Consul-Token` or an `Authorization` bearer, in that order.
-pub fn find_token<'a>(
-    query: &'a QueryParameters,
-    header: Option<&'a str>,
-    authorization: Option<&'a str>,
-) -> Option<&'a str> {
-    let bearer = || {
-        let (scheme, rest) = authorization?.trim().split_once(' ')?;
-        scheme.eq_ignore_ascii_case("bearer").then(|| rest.trim())
-    };
-    let given = |text: &&str| !text.is_empty();
-    query.get_non_empty("token").or(header.filter(given)).or_else(|| bearer().filter(given))
-}
-
 /// Rejects an `X-Consul-Namespace` other than the default namespace.
 pub fn refuse_namespace(header: Option<&str>) -> Result<(), ApiError> {
     match header {
@@ -128,16 +114,6 @@ impl CacheControl {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn tokens_have_an_order_of_precedence() {
-        let query = QueryParameters::parse("token=q").unwrap();
-        let none = QueryParameters::default();
-        assert_eq!(find_token(&query, Some("h"), Some("Bearer b")), Some("q"));
-        assert_eq!(find_token(&none, Some("h"), Some("Bearer b")), Some("h"));
-        assert_eq!(find_token(&none, Some(""), Some("bearer  b ")), Some("b"));
-        assert_eq!(find_token(&none, None, Some("Basic b")), None);
-    }
 
     #[test]
     fn cache_control_takes_seconds() {

@@ -25,6 +25,7 @@ pub mod headers;
 pub mod origin;
 pub mod query_parameters;
 pub mod read_scope;
+pub mod request_token;
 pub mod timestamp;
 
 pub mod decode;

@@ -10,13 +10,14 @@ use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
 use http::header::{CONNECTION, HOST, TE, TRANSFER_ENCODING, UPGRADE};
-use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version};
+use http::{HeaderMap, Method, StatusCode, Uri, Version};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use rustls_pki_types::ServerName;
 use tribune_api::headers;
+use tribune_api::request_token::{token_header_value, token_or_anonymous};
 use tribune_client::ClientTls;
 use tribune_core::acl::TokenSecret;
 use tribune_net::collect_body;
@@ -158,17 +159,13 @@ impl ConsulApi {
 
 /// Sets the token header. A secret that is invalid in a header becomes one that Consul does not know.
 pub(crate) fn set_token(headers: &mut HeaderMap, token: &TokenSecret) {
-    let mut value = HeaderValue::from_str(token.expose_secret()).unwrap_or(HeaderValue::from_static("invalid"));
-    value.set_sensitive(true);
-    headers.insert(headers::TOKEN, value);
+    headers.insert(headers::TOKEN, token_header_value(token.expose_secret()));
 }
 
 /// Returns the token of a request, or the anonymous one. Consul would otherwise grant its agent's default token.
 pub(crate) fn request_token(request: &Request) -> TokenSecret {
     let query = tribune_api::QueryParameters::parse(request.uri().query().unwrap_or_default()).unwrap_or_default();
-    let text = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or("invalid"));
-    headers::find_token(&query, text(headers::TOKEN), text("authorization"))
-        .map_or(TokenSecret::ANONYMOUS, TokenSecret::new)
+    token_or_anonymous(&query, request.headers())
 }
 
 fn remove_connection_headers(headers: &mut HeaderMap) {

@@ -4,9 +4,9 @@ use std::future::ready;
 
 use axum::extract::Request;
 use futures::future::Either;
-use http::header::AUTHORIZATION;
 use http::{HeaderMap, Uri};
-use tribune_api::{ApiError, QueryParameters, headers};
+use tribune_api::request_token::token_or_anonymous;
+use tribune_api::{ApiError, QueryParameters};
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, AuthorizeError, Authorizer};
 
@@ -84,10 +84,7 @@ pub(crate) fn request_token(uri: &Uri, headers: &HeaderMap) -> Result<TokenSecre
         Some(query) => QueryParameters::parse(query)?,
         None => QueryParameters::default(),
     };
-    // A header that is not valid text is rejected as an unknown token.
-    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("invalid"));
-    let token = headers::find_token(&query, text(headers::TOKEN), text(AUTHORIZATION.as_str()));
-    Ok(token.map_or(TokenSecret::ANONYMOUS, TokenSecret::new))
+    Ok(token_or_anonymous(&query, headers))
 }
 
 impl From<AuthorizeError> for Error {

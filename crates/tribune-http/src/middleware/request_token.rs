@@ -2,37 +2,29 @@
 //! for the token, and no logged or cached URL contains a secret.
 
 use axum::extract::Request;
-use http::header::{AUTHORIZATION, LOCATION};
+use http::header::LOCATION;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, StatusCode, Uri};
 use tribune_api::query_parameters::may_name;
+use tribune_api::request_token::{TOKEN_PARAMETER, find_token, token_header_value};
 use tribune_api::{QueryParameters, headers};
 use tribune_core::acl::TokenSecret;
 
 const TOKEN: HeaderName = HeaderName::from_static(headers::TOKEN);
 
-/// Placeholder for a value that cannot be a token.
-const NO_TOKEN: &str = "invalid";
-
-/// The parameter that holds a token.
-const PARAMETER: &str = "token";
-
 /// Moves a request's token from the query string to the header, using `default` if there is none. Returns the original
 /// query parameter.
 pub fn move_token_to_header(request: &mut Request, default: Option<&TokenSecret>) -> Option<String> {
     let moved = take_parameter(request.uri_mut());
-    let text = |name: &HeaderName| request.headers().get(name).map(|value| value.to_str().unwrap_or(NO_TOKEN));
-    let none = QueryParameters::default();
-    let query = moved.as_deref().and_then(|parameter| QueryParameters::parse(parameter).ok()).unwrap_or(none);
-    let shown = headers::find_token(&query, text(&TOKEN), text(&AUTHORIZATION));
-    // A token that is already in a header stays there.
-    let effective = if query.get_non_empty(PARAMETER).is_some() { shown } else { None };
-    let effective = effective.or_else(|| default.filter(|_| shown.is_none()).map(TokenSecret::expose_secret));
-    if let Some(effective) = effective {
-        // A value that is invalid in a header cannot be a token and is rejected as unknown.
-        let mut value = HeaderValue::from_str(effective).unwrap_or(HeaderValue::from_static(NO_TOKEN));
-        value.set_sensitive(true);
-        request.headers_mut().insert(TOKEN, value);
+    let query = moved.as_deref().and_then(|parameter| QueryParameters::parse(parameter).ok()).unwrap_or_default();
+
+    let token = match find_token(&query, request.headers()) {
+        // A token that is already in a header stays there.
+        Some(_) => query.get_non_empty(TOKEN_PARAMETER),
+        None => default.map(TokenSecret::expose_secret),
+    };
+    if let Some(token) = token {
+        request.headers_mut().insert(TOKEN, token_header_value(token));
     }
     moved
 }
@@ -49,9 +41,9 @@ pub fn restore_in_redirect(response: &mut axum::response::Response, parameter: O
 
 /// Removes the token parameter from the query string, however it is escaped. Other parameters are unchanged.
 fn take_parameter(uri: &mut Uri) -> Option<String> {
-    let query = uri.query().filter(|query| may_name(query, PARAMETER))?;
+    let query = uri.query().filter(|query| may_name(query, TOKEN_PARAMETER))?;
     let is_token = |part: &&str| {
-        QueryParameters::parse(part).is_ok_and(|parameters| parameters.pairs().any(|(name, _)| name == PARAMETER))
+        QueryParameters::parse(part).is_ok_and(|parameters| parameters.pairs().any(|(name, _)| name == TOKEN_PARAMETER))
     };
     let (taken, kept): (Vec<&str>, Vec<&str>) = query.split('&').partition(is_token);
     // The first occurrence wins.
@@ -92,7 +84,7 @@ mod tests {
         check("/v1/kv/a", &[("authorization", "bearer b")], Some("d"), ("/v1/kv/a", None));
         check("/v1/kv/a", &[("authorization", "Basic b")], Some("d"), ("/v1/kv/a", Some("d")));
         check("/v1/kv/a", &[], None, ("/v1/kv/a", None));
-        check("/v1/kv/a?token=%0Ax", &[], Some("d"), ("/v1/kv/a", Some(NO_TOKEN)));
+        check("/v1/kv/a?token=%0Ax", &[], Some("d"), ("/v1/kv/a", Some("invalid")));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use http_body::Body;
 use tokio::time::Instant;
 use tribune_api::address_translation::{ADDRESSES_PARAMETER, WAN_ADDRESSES};
 use tribune_api::query_parameters::{WaitLimits, routed_path};
+use tribune_api::request_token::{TOKEN_PARAMETER, bearer_token, find_token, token_header_value};
 use tribune_api::session::SessionCreateRequest;
 use tribune_api::{ApiError, EntrySettings, OriginAgent, QueryParameters, headers};
 use tribune_core::acl::TokenSecret;
@@ -34,8 +35,6 @@ pub(crate) const CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-tribune
 pub(crate) const TO_CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-tribune-to-cluster");
 /// The caller's token.
 pub(crate) const TOKEN_HEADER: HeaderName = HeaderName::from_static(headers::TOKEN);
-/// Replaces a token that is not a valid header value. It matches no token, which differs from presenting none.
-const NO_TOKEN: &str = "invalid";
 /// Prefix of the headers reserved for node-to-node requests.
 const INTERNAL_PREFIX: &str = "x-tribune-";
 /// The headers with that prefix that clients receive.
@@ -125,7 +124,7 @@ impl ForwardedRequest {
         let mut headers = move_token(&query, strip_hop_headers(head.headers));
         // The agent has already checked the origin, and node-to-node ports reject requests that have one.
         headers.remove(header::ORIGIN);
-        query.remove("token");
+        query.remove(TOKEN_PARAMETER);
         query.shorten_datacenter();
         Ok(Self { method: head.method, target, query, headers, body, kind, origin, hold: HoldPolicy::Always })
     }
@@ -385,24 +384,15 @@ pub(crate) fn read_via(headers: &HeaderMap) -> Vec<String> {
     all.flat_map(|list| list.split(',')).map(|name| name.trim().to_owned()).collect()
 }
 
-/// Returns the token of a client's request.
-pub(crate) fn request_token<'a>(query: &'a QueryParameters, headers: &'a HeaderMap) -> Option<&'a str> {
-    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    headers::find_token(query, text(headers::TOKEN), text("authorization"))
-}
-
 /// Moves a request's token from any location into a single header that is never logged.
 fn move_token(query: &QueryParameters, mut headers: HeaderMap) -> HeaderMap {
-    let is_unreadable = headers.get(TOKEN_HEADER).is_some_and(|value| value.to_str().is_err());
-    let shown = request_token(query, &headers).or(is_unreadable.then_some(NO_TOKEN));
-    let value = shown.map(|token| HeaderValue::from_str(token).unwrap_or(HeaderValue::from_static(NO_TOKEN)));
+    let value = find_token(query, &headers).map(token_header_value);
+
     headers.remove(TOKEN_HEADER);
-    let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    if headers::find_token(&QueryParameters::default(), None, authorization).is_some() {
+    if bearer_token(&headers).is_some() {
         headers.remove(header::AUTHORIZATION);
     }
-    if let Some(mut value) = value {
-        value.set_sensitive(true);
+    if let Some(value) = value {
         headers.insert(TOKEN_HEADER, value);
     }
     headers
@@ -548,5 +538,16 @@ mod tests {
             let refused = from_client_request(Request::put("/v1/kv/a").body(body).unwrap()).await.unwrap_err();
             assert!(matches!(refused, ForwardError::Refused(actual, _) if actual == status), "{refused:?}");
         }
+    }
+
+    #[test]
+    fn malformed_token_header_is_not_replaced_by_the_bearer() {
+        let mut headers = HeaderMap::new();
+        headers.insert(TOKEN_HEADER, HeaderValue::from_bytes(b"\xff").unwrap());
+        headers.insert(header::AUTHORIZATION, HeaderValue::from_static("Bearer b"));
+
+        let moved = move_token(&QueryParameters::default(), headers);
+        assert_eq!(moved[TOKEN_HEADER], "invalid");
+        assert!(!moved.contains_key(header::AUTHORIZATION));
     }
 }

@@ -8,13 +8,12 @@ use axum::response::IntoResponse;
 use http::{Method, StatusCode};
 use tribune_api::query_parameters::{may_name, routed_path};
 use tribune_api::read_scope::{is_served_from_remote_cache, supports_all_datacenters};
+use tribune_api::request_token::token_or_anonymous;
 use tribune_api::{OriginAgent, QueryParameters};
-use tribune_core::acl::TokenSecret;
 use tribune_core::federation::ALL_DATACENTERS;
 use tribune_core::{Authorizer, DatacenterName};
 
 use crate::forward::error::ForwardError;
-use crate::forward::request::request_token;
 use crate::forward::target::ApiPath;
 use crate::wan::forwarder::Forwarder;
 
@@ -78,7 +77,7 @@ impl DcLayer {
             return false;
         };
         let origin = request.extensions().get::<Arc<OriginAgent>>();
-        let secret = || request_token(query, request.headers()).map_or(TokenSecret::ANONYMOUS, TokenSecret::new);
+        let secret = || token_or_anonymous(query, request.headers());
         origin.map_or(self.use_cache, |origin| origin.settings.use_cache)
             && !matches!(forwarder.topology().route(&datacenter), Err(ForwardError::UnknownDatacenter))
             && (self.authorizer.default_policy().is_none() || self.authorizer.cached(&secret()).is_some())
