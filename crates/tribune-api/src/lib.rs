@@ -22,6 +22,7 @@
 
 pub mod error;
 pub mod headers;
+pub mod in_process;
 pub mod origin;
 pub mod query_parameters;
 pub mod read_scope;

@@ -9,6 +9,7 @@ use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tracing::debug;
+use tribune_api::in_process::InProcessAgent;
 
 use crate::api_query::ApiQuery;
 use crate::api_query_response::{ApiQueryResponse, ResponseSource};
@@ -16,7 +17,6 @@ use crate::config::{Config, SecretString};
 use crate::endpoint::{AgentEndpoint, AttemptError, RawResponse, current_instant};
 use crate::error::{AttemptFailure, Error};
 use crate::fallback_cache::FallbackCache;
-use crate::in_process::InProcessAgent;
 use crate::request::ApiRequest;
 use crate::retry::RetryBudget;
 use crate::watch::{Watch, start_watch};

@@ -10,12 +10,12 @@ use reqwest::Url;
 use tribune_api::error::{
     NO_CLUSTER_LEADER, NO_KNOWN_SERVERS, NO_PATH_TO_DATACENTER, NOT_READY, REMOTE_DC_UNREACHABLE,
 };
+use tribune_api::in_process::InProcessAgent;
 
 use crate::agent_address::AgentAddress;
 use crate::circuit_breaker::{BreakerPermit, CircuitBreaker};
 use crate::config::{ClientTls, Config};
 use crate::error::{AttemptFailure, Error};
-use crate::in_process::InProcessAgent;
 use crate::request::ApiRequest;
 use crate::tls_config;
 
@@ -115,7 +115,7 @@ impl AgentEndpoint {
         }
         if let Some(agent) = &self.in_process {
             let request = builder.build().map_err(|error| invalid_request(&error))?;
-            return agent.send(request).await.map_err(|error| invalid_request(&error));
+            return send_in_process(agent, request).await.map_err(|error| invalid_request(&error));
         }
         builder.send().await.map_err(|error| {
             let address = self.address.clone();
@@ -233,6 +233,21 @@ impl Drop for AgentPermit<'_> {
 
 pub(crate) fn current_instant() -> Instant {
     tokio::time::Instant::now().into_std()
+}
+
+async fn send_in_process(agent: &InProcessAgent, request: reqwest::Request) -> Result<reqwest::Response, http::Error> {
+    let path = request.url().path();
+    let target = request.url().query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
+    let body = request.body().and_then(reqwest::Body::as_bytes).map(Bytes::copy_from_slice).unwrap_or_default();
+
+    // The headers include the token.
+    let mut head = http::Request::builder().method(request.method()).uri(target);
+    for (name, value) in request.headers() {
+        head = head.header(name, value);
+    }
+
+    let pending = agent.send(head, None, body)?;
+    Ok(pending.await.into_inner().into())
 }
 
 /// Classifies a response whose status is not a success.

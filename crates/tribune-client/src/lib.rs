@@ -32,8 +32,6 @@ mod request;
 
 mod api_query;
 
-mod in_process;
-
 mod endpoint;
 mod tls_config;
 
@@ -72,5 +70,5 @@ pub use api_query_response::{ApiQueryResponse, ResponseSource};
 pub use client::Client;
 pub use config::{ClientTls, Config, SecretString};
 pub use error::{AttemptFailure, Error};
-pub use in_process::InProcessAgent;
+pub use tribune_api::in_process::InProcessAgent;
 pub use watch::Watch;

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::USER_AGENT;
-use http::{Method, Request, Response, StatusCode};
+use http::{Method, Request, StatusCode};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout_at};
-use tribune_api::headers;
+use tribune_api::in_process::{ApiResponse, InProcessAgent};
+use tribune_api::request_token::token_header_value;
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, Authorizer};
 use tribune_net::{ClientAddress, ClientConnection};
@@ -43,16 +44,14 @@ pub(crate) struct NacosCaller {
 #[derive(Clone)]
 pub(crate) struct AgentApi {
     pub(crate) host: Arc<dyn NacosHost>,
+    agent: InProcessAgent,
     authorizer: Arc<dyn Authorizer>,
     started: Instant,
 }
 
-/// A response with status 200 or 404.
-pub(crate) struct ApiResponse(Response<Bytes>);
-
 impl AgentApi {
-    pub(crate) fn new(host: Arc<dyn NacosHost>, authorizer: Arc<dyn Authorizer>) -> Self {
-        Self { host, authorizer, started: Instant::now() }
+    pub(crate) fn new(host: Arc<dyn NacosHost>, agent: InProcessAgent, authorizer: Arc<dyn Authorizer>) -> Self {
+        Self { host, agent, authorizer, started: Instant::now() }
     }
 
     pub(crate) fn has_access_control(&self) -> bool {
@@ -119,20 +118,20 @@ impl AgentApi {
         self.send(request, caller.token.as_ref(), body).await
     }
 
+    /// Sends a request. Any status but 200 and 404 is an error.
     async fn send(
         &self,
-        mut request: http::request::Builder,
+        request: http::request::Builder,
         token: Option<&TokenSecret>,
         body: Bytes,
     ) -> Result<ApiResponse, Error> {
-        if let Some(token) = token {
-            request = request.header(headers::TOKEN, token.expose_secret());
-        }
+        let token = token.map(|token| token_header_value(token.expose_secret()));
+        let pending = self.agent.send(request, token, body).map_err(|error| Error::Invalid(error.to_string()))?;
+        let response = pending.await;
 
-        let response = self.host.call_api(request.body(body).map_err(|error| Error::Invalid(error.to_string()))?).await;
-        let reason = || String::from_utf8_lossy(response.body()).lines().next().unwrap_or_default().to_owned();
+        let reason = || response.text().lines().next().unwrap_or_default().to_owned();
         match response.status() {
-            StatusCode::OK | StatusCode::NOT_FOUND => Ok(ApiResponse(response)),
+            StatusCode::OK | StatusCode::NOT_FOUND => Ok(response),
             StatusCode::FORBIDDEN => Err(Error::Denied(reason())),
             StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE => Err(Error::Invalid(reason())),
             status if status.is_redirection() => {
@@ -143,26 +142,14 @@ impl AgentApi {
     }
 }
 
-impl ApiResponse {
-    /// Returns the index for a blocking query, which is at least 1.
-    pub(crate) fn index(&self) -> u64 {
-        let index = self.0.headers().get(headers::INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
-        index.unwrap_or(1).max(1)
+/// Decodes a response, unless it has status 404.
+pub(crate) fn decode<T: DeserializeOwned>(response: &ApiResponse) -> Result<T, Error> {
+    if response.status() == StatusCode::NOT_FOUND {
+        return Err(Error::NotFound(response.text()));
     }
+    response.decode().map_err(undecodable)
+}
 
-    pub(crate) fn has_header(&self, name: &str) -> bool {
-        self.0.headers().contains_key(name)
-    }
-
-    pub(crate) fn is_not_found(&self) -> bool {
-        self.0.status() == StatusCode::NOT_FOUND
-    }
-
-    pub(crate) fn decode<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        if self.is_not_found() {
-            return Err(Error::NotFound(String::from_utf8_lossy(self.0.body()).into_owned()));
-        }
-        serde_json::from_slice(self.0.body())
-            .map_err(|error| Error::Failed(format!("failed to decode the response of the agent's API: {error}")))
-    }
+pub(crate) fn undecodable(error: serde_json::Error) -> Error {
+    Error::Failed(format!("failed to decode the response of the agent's API: {error}"))
 }

@@ -1,14 +1,15 @@
 //! Configurations, each stored as the value of one key. Nacos has no empty configurations, so an empty value counts as
 //! missing.
 
-use http::Method;
+use http::{Method, StatusCode};
 use md5::{Digest, Md5};
+use tribune_api::in_process::ApiResponse;
 use tribune_api::kv::KvPair;
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_core::Authority;
 use tribune_core::acl::{Access, Resource, TokenSecret};
 
-use crate::agent_api::{AgentApi, ApiResponse, NacosCaller};
+use crate::agent_api::{AgentApi, NacosCaller, decode};
 use crate::error::Error;
 use crate::names::ConfigName;
 use crate::watches::{FollowedSubject, WatchPosition};
@@ -23,7 +24,8 @@ pub(crate) struct StoredContent {
 
 impl StoredContent {
     fn from_response(response: &ApiResponse) -> Result<Self, Error> {
-        let pair = if response.is_not_found() { None } else { response.decode::<Vec<KvPair>>()?.pop() };
+        let pair =
+            if response.status() == StatusCode::NOT_FOUND { None } else { decode::<Vec<KvPair>>(response)?.pop() };
         let read =
             |pair: KvPair| Self { text: String::from_utf8_lossy(&pair.value).into(), modify_index: pair.modify_index };
         Ok(pair.map(read).unwrap_or_default())
@@ -68,12 +70,12 @@ impl ConfigName {
             target = format!("{target}?cas={}", current.modify_index);
         }
 
-        let is_stored: bool = api.write(Method::PUT, &target, caller, content.into()).await?.decode()?;
+        let is_stored: bool = decode(&api.write(Method::PUT, &target, caller, content.into()).await?)?;
         if is_stored { Ok(()) } else { Err(conflict()) }
     }
 
     pub(crate) async fn remove(&self, api: &AgentApi, caller: &NacosCaller) -> Result<(), Error> {
-        api.write(Method::DELETE, &self.path(), caller, bytes::Bytes::new()).await?.decode::<bool>().map(drop)
+        decode::<bool>(&api.write(Method::DELETE, &self.path(), caller, bytes::Bytes::new()).await?).map(drop)
     }
 
     fn path(&self) -> String {
@@ -99,7 +101,7 @@ impl FollowedSubject for ConfigName {
             Some(after) => api.get(&format!("{}?stale&index={}", self.path(), after.index), token).await?,
             None => api.get_latest(&self.path(), token).await?,
         };
-        let position = WatchPosition { index: response.index(), depends_on_time: false };
+        let position = WatchPosition { index: response.index().max(1), depends_on_time: false };
         Ok((StoredContent::from_response(&response)?.md5(), position))
     }
 

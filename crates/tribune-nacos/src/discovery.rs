@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
 use serde::de::IgnoredAny;
 use tribune_api::headers;
 use tribune_api::health::HealthEntry;
+use tribune_api::in_process::ApiResponse;
+use tribune_api::prepared_query::QueryExecuteResponse;
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_core::{Authority, FoldedName};
 
-use crate::agent_api::{AgentApi, ApiResponse};
+use crate::agent_api::{AgentApi, decode, undecodable};
 use crate::error::Error;
 use crate::names::{ServiceGroup, ServiceSource};
 use crate::service_info::HostList;
@@ -18,14 +19,6 @@ use crate::watches::{FollowedSubject, WatchPosition};
 
 /// The cost of a watch that repeats its request every second or is served by another datacenter.
 const INDIRECT_COST: usize = 16;
-
-/// The result of a prepared query.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ExecutedQuery {
-    service: String,
-    nodes: Option<Vec<HealthEntry>>,
-}
 
 impl FollowedSubject for ServiceSource {
     type Value = HostList;
@@ -50,10 +43,11 @@ impl FollowedSubject for ServiceSource {
     ) -> Result<(HostList, WatchPosition), Error> {
         let response = request_instances(api, self, token, after).await?;
         let (service, entries) = match self {
-            Self::Local(service) | Self::Remote { service, .. } => (service.clone(), response.decode()?),
+            Self::Local(service) | Self::Remote { service, .. } => (service.clone(), decode(&response)?),
             Self::PreparedQuery(_) => {
-                let query: ExecutedQuery = response.decode()?;
-                (FoldedName::new(&query.service), query.nodes.unwrap_or_default())
+                let query: QueryExecuteResponse = decode(&response)?;
+                let nodes: Option<Vec<HealthEntry>> = serde_json::from_str(query.nodes.get()).map_err(undecodable)?;
+                (FoldedName::new(&query.service), nodes.unwrap_or_default())
             }
         };
         if entries.is_empty() {
@@ -64,7 +58,10 @@ impl FollowedSubject for ServiceSource {
         // A provisional catalog has no leader that would remove the instances of failed agents.
         Ok((
             hosts,
-            WatchPosition { index: response.index(), depends_on_time: response.has_header(headers::PROVISIONAL) },
+            WatchPosition {
+                index: response.index().max(1),
+                depends_on_time: response.has_header(headers::PROVISIONAL),
+            },
         ))
     }
 
@@ -133,7 +130,7 @@ pub(crate) async fn list_services(
     page_number: Option<u32>,
     page_size: Option<u32>,
 ) -> Result<(usize, Vec<String>), Error> {
-    let services: BTreeMap<String, IgnoredAny> = api.get_latest("/v1/catalog/services", token).await?.decode()?;
+    let services: BTreeMap<String, IgnoredAny> = decode(&api.get_latest("/v1/catalog/services", token).await?)?;
     let names: Vec<&str> = services.keys().filter_map(|service| group.member_name(service)).collect();
     let size = page_size.map_or(usize::MAX, |size| size as usize);
     let skipped = size.saturating_mul(page_number.unwrap_or(1).saturating_sub(1) as usize);

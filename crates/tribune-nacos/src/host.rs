@@ -3,8 +3,6 @@
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use bytes::Bytes;
-use http::{Request, Response};
 use tribune_core::acl::TokenSecret;
 
 use crate::registry::{ForwardOutcome, ForwardedChange};
@@ -23,9 +21,6 @@ pub trait NacosHost: Send + Sync + 'static {
 
     /// Returns whether a node's agent has been failed for longer than applications have to move to another.
     fn has_long_failed(&self, node: &str) -> bool;
-
-    /// Handles a request to the agent's HTTP API.
-    async fn call_api(&self, request: Request<Bytes>) -> Response<Bytes>;
 
     /// Returns how many blocking queries the Nacos server may keep open.
     fn watches_max(&self) -> usize;

@@ -16,7 +16,7 @@ use tribune_core::ephemeral::{EPHEMERAL_KEY, is_ephemeral};
 use tribune_core::{Authority, FoldedName, HealthStatus, InstanceId, ServiceInstance, ServiceName};
 use tribune_local::{LocalAgent, RegistrationOrigin};
 
-use crate::agent_api::{AgentApi, NacosCaller};
+use crate::agent_api::{AgentApi, NacosCaller, decode};
 use crate::claims::{ClaimTable, HeartbeatExpiry};
 use crate::discovery::health_path;
 use crate::error::Error;
@@ -256,7 +256,7 @@ impl InstanceRegistry {
         mode: &str,
     ) -> Result<Vec<HealthEntry>, Error> {
         let target = format!("{}?{mode}", health_path(change.service.as_str()));
-        let mut entries: Vec<HealthEntry> = self.api.get(&target, change.token.as_ref()).await?.decode()?;
+        let mut entries: Vec<HealthEntry> = decode(&self.api.get(&target, change.token.as_ref()).await?)?;
         entries.retain(|entry| FoldedName::new(&entry.service.id) == id.folded());
         Ok(entries)
     }

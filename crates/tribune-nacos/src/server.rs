@@ -9,6 +9,7 @@ use http_body_util::Full;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tribune_api::in_process::InProcessAgent;
 use tribune_core::Authorizer;
 use tribune_local::LocalAgent;
 use tribune_net::RequestBody;
@@ -60,12 +61,13 @@ impl NacosServer {
     /// Creates a server. When `stop` is cancelled it disconnects its clients, but leaves their instances registered.
     pub fn new(
         host: Arc<dyn NacosHost>,
+        api: InProcessAgent,
         authorizer: Arc<dyn Authorizer>,
         agent: LocalAgent,
         stop: CancellationToken,
     ) -> Self {
         let quota = WatchQuota::new(host.watches_max());
-        let api = AgentApi::new(host, authorizer);
+        let api = AgentApi::new(host, api, authorizer);
         let tasks = TaskTracker::new();
         Self {
             registry: InstanceRegistry::new(api.clone(), agent),

@@ -4,7 +4,8 @@
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response, StatusCode};
-use tribune_ui::{Api, Config};
+use tribune_api::in_process::InProcessAgent;
+use tribune_ui::Config;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -28,7 +29,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         session_ttl: std::time::Duration::from_secs(3600),
     };
 
-    let api = Api::new(move |request| forward(client.clone(), agent.clone(), request));
+    let api = InProcessAgent::new(move |request| forward(client.clone(), agent.clone(), request));
     let listener = tokio::net::TcpListener::bind(own).await?;
     println!("http://{}/ui/", listener.local_addr()?);
     axum::serve(listener, tribune_ui::router(api, config)).await?;

@@ -1,20 +1,20 @@
-//! An in-process client for the agent's HTTP API. Every request carries the user's token, so a page cannot show or do
+//! The agent's HTTP API on behalf of a user. Every request carries the user's token, so a page cannot show or do
 //! anything that the user could not do through the API.
 
 mod patience;
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::header::{AGE, USER_AGENT};
-use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http::header::USER_AGENT;
+use http::request::Builder;
+use http::{HeaderValue, Method, Request, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tribune_api::headers::{INDEX, TOKEN};
+use tribune_api::in_process::{ApiResponse, InProcessAgent, PendingApiResponse};
 use tribune_api::query_parameters::PercentEncoded;
 
 pub(crate) use self::patience::CURRENT_AGE_MAX;
@@ -29,27 +29,19 @@ pub(crate) const FOLLOW_WAIT: &str = "50s";
 /// Pause after a blocking query has failed, so that a live page does not reload in a tight loop.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-type RequestHandler = dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync;
+/// Boxed, so that the generic methods, which are compiled for each response type, contain little more than decoding.
+type ApiFuture<'a, T = ApiResponse> = BoxFuture<'a, Result<T, ApiFailure>>;
 
 /// The HTTP API from which pages are rendered.
-#[derive(Clone)]
-pub struct Api {
-    handler: Arc<RequestHandler>,
+#[derive(Debug, Clone)]
+pub(crate) struct Api {
+    agent: InProcessAgent,
     late: Arc<LateRequests>,
 }
 
 impl Api {
-    /// Creates an API that handles requests by calling `handler`. Request URIs have a path but no host.
-    pub fn new(
-        handler: impl Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync + 'static,
-    ) -> Self {
-        Self { handler: Arc::new(handler), late: Arc::default() }
-    }
-}
-
-impl fmt::Debug for Api {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Api")
+    pub(crate) fn new(agent: InProcessAgent) -> Self {
+        Self { agent, late: Arc::default() }
     }
 }
 
@@ -140,12 +132,15 @@ impl ApiSession {
 
     /// Performs a stale read, which works without a leader. Returns cached data if a remote datacenter does not respond.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: ApiTarget) -> Result<DecodedResponse<T>, ApiFailure> {
+        decode(&self.read_stale(path).await?)
+    }
+
+    fn read_stale(&self, path: ApiTarget) -> ApiFuture<'_> {
         let path = path.parameter("stale", "");
-        let response = match self.is_remote {
-            true => self.read_or_use_cache(path).await?,
-            false => self.call(Method::GET, path, Bytes::new()).await?,
-        };
-        decode(&response)
+        if self.is_remote {
+            return Box::pin(self.read_or_use_cache(path));
+        }
+        self.call(Method::GET, path, Bytes::new())
     }
 
     /// Performs a read that reflects every acknowledged write.
@@ -161,7 +156,17 @@ impl ApiSession {
         &self,
         path: ApiTarget,
     ) -> Result<DecodedResponse<T>, ApiFailure> {
-        if self.fetch_has_leader().await { self.get_current(path).await } else { self.get(path).await }
+        decode(&self.read_latest(path).await?)
+    }
+
+    fn read_latest(&self, path: ApiTarget) -> ApiFuture<'_> {
+        Box::pin(async move {
+            if self.fetch_has_leader().await {
+                self.call(Method::GET, path, Bytes::new()).await
+            } else {
+                self.read_stale(path).await
+            }
+        })
     }
 
     /// Blocks until the result changes or `wait` elapses. `known` is a page version, which starts with the index. Does
@@ -172,23 +177,27 @@ impl ApiSession {
         known: Option<&str>,
         wait: &str,
     ) -> Result<DecodedResponse<T>, ApiFailure> {
-        if let Some(index) = known.and_then(|version| version.split('/').next()) {
-            let blocking = path.clone().parameter("index", index).parameter("wait", wait).parameter("stale", "");
-            if let Some(response) = self.wait_for(blocking).await? {
-                return Ok(response);
+        decode(&self.read_when_changed(path, known, wait).await?)
+    }
+
+    fn read_when_changed<'a>(&'a self, path: ApiTarget, known: Option<&'a str>, wait: &'a str) -> ApiFuture<'a> {
+        let index = known.and_then(|version| version.split('/').next());
+        Box::pin(async move {
+            if let Some(index) = index {
+                let blocking = path.clone().parameter("index", index).parameter("wait", wait).parameter("stale", "");
+                if let Some(response) = self.wait_for(blocking).await? {
+                    return Ok(response);
+                }
             }
-        }
-        self.get(path).await
+            self.read_stale(path).await
+        })
     }
 
     /// Runs a blocking query without holding the render permit. Returns `None` if the datacenter is unavailable, so that
     /// the page can fall back to cached data.
-    pub(crate) async fn wait_for<T: DeserializeOwned>(
-        &self,
-        path: ApiTarget,
-    ) -> Result<Option<DecodedResponse<T>>, ApiFailure> {
-        let waiting = async {
-            match self.get_current(path).await {
+    pub(crate) fn wait_for(&self, path: ApiTarget) -> ApiFuture<'_, Option<ApiResponse>> {
+        let waiting = async move {
+            match self.call(Method::GET, path, Bytes::new()).await {
                 Err(failure) if failure.status.is_server_error() => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                     Ok(None)
@@ -196,7 +205,7 @@ impl ApiSession {
                 response => response.map(Some),
             }
         };
-        self.page_permit.pause(waiting).await
+        Box::pin(self.page_permit.pause(waiting))
     }
 
     /// Returns the result, or the default value if the request fails. Only for details whose absence claims nothing.
@@ -204,7 +213,7 @@ impl ApiSession {
         match self.get(path).await {
             Ok(response) => response.value,
             Err(failure) => {
-                tracing::debug!(%failure, "failed to load part of a UI page");
+                log_omission(&failure);
                 T::default()
             }
         }
@@ -218,7 +227,7 @@ impl ApiSession {
 
     /// Sends a `PUT` request and returns the response body.
     pub(crate) async fn put(&self, path: ApiTarget, body: impl Into<Bytes>) -> Result<Bytes, ApiFailure> {
-        Ok(self.call(Method::PUT, path, body.into()).await?.into_body())
+        Ok(self.call(Method::PUT, path, body.into()).await?.into_inner().into_body())
     }
 
     /// Sends a request with a JSON body and decodes the response.
@@ -232,33 +241,25 @@ impl ApiSession {
     }
 
     /// Sends a request. Any status but 2xx is a failure.
-    pub(crate) async fn call(
-        &self,
-        method: Method,
-        path: ApiTarget,
-        body: Bytes,
-    ) -> Result<Response<Bytes>, ApiFailure> {
-        let is_read = method == Method::GET;
-        let response = self.release_permit_if_slow((self.api.handler)(self.build_request(method, path, body)?)).await;
-        if is_read { self.accept_read(response) } else { require_success(response) }
+    pub(crate) fn call(&self, method: Method, path: ApiTarget, body: Bytes) -> ApiFuture<'_> {
+        Box::pin(async move {
+            let is_read = method == Method::GET;
+            let pending = self.start(Request::builder().method(method), path, body)?;
+            let response = self.release_permit_if_slow(pending).await;
+            if is_read { self.accept_read(response) } else { require_success(response) }
+        })
     }
 
-    fn build_request(&self, method: Method, path: ApiTarget, body: Bytes) -> Result<Request<Bytes>, ApiFailure> {
+    fn start(&self, request: Builder, path: ApiTarget, body: Bytes) -> Result<PendingApiResponse, ApiFailure> {
         self.require_active_login()?;
+
         let ApiTarget(target) = path.parameter("dc", &self.datacenter);
-        let mut request = Request::new(body);
-        *request.method_mut() = method;
-        let invalid = |error: http::uri::InvalidUri| ApiFailure::new(StatusCode::BAD_REQUEST, error.to_string());
-        *request.uri_mut() = target.parse().map_err(invalid)?;
-        if let Some(token) = &self.token {
-            request.headers_mut().insert(TOKEN, token.clone());
-        }
-        request.headers_mut().insert(USER_AGENT, PROGRAM);
-        request.extensions_mut().insert(self.reader);
-        Ok(request)
+        let request = request.uri(target).header(USER_AGENT, PROGRAM).extension(self.reader);
+        let pending = self.api.agent.send(request, self.token.clone(), body);
+        pending.map_err(|error| ApiFailure::new(StatusCode::BAD_REQUEST, error.to_string()))
     }
 
-    fn accept_read(&self, response: Response<Bytes>) -> Result<Response<Bytes>, ApiFailure> {
+    fn accept_read(&self, response: ApiResponse) -> Result<ApiResponse, ApiFailure> {
         self.require_active_login()?;
         require_success(response)
     }
@@ -272,29 +273,27 @@ impl ApiSession {
     }
 }
 
-fn require_success(response: Response<Bytes>) -> Result<Response<Bytes>, ApiFailure> {
+fn log_omission(failure: &ApiFailure) {
+    tracing::debug!(%failure, "failed to load part of a UI page");
+}
+
+fn require_success(response: ApiResponse) -> Result<ApiResponse, ApiFailure> {
     let status = response.status();
     if status.is_success() {
         return Ok(response);
     }
-    let text = String::from_utf8_lossy(response.body()).trim().to_owned();
+    let text = response.text();
     Err(ApiFailure::new(status, if text.is_empty() { status.to_string() } else { text }))
 }
 
 /// Decodes a response. The value may borrow from it.
-pub(crate) fn decode<'a, T: Deserialize<'a>>(response: &'a Response<Bytes>) -> Result<DecodedResponse<T>, ApiFailure> {
-    let value = serde_json::from_slice(response.body()).map_err(|error| {
-        ApiFailure::new(StatusCode::BAD_GATEWAY, format!("failed to decode the API response: {error}"))
-    })?;
-    Ok(DecodedResponse { value, index: header_number(response, INDEX).unwrap_or_default(), age: age_of(response) })
+pub(crate) fn decode<'a, T: Deserialize<'a>>(response: &'a ApiResponse) -> Result<DecodedResponse<T>, ApiFailure> {
+    let value = response.decode().map_err(undecodable)?;
+    Ok(DecodedResponse { value, index: response.index(), age: response.age() })
 }
 
-fn age_of(response: &Response<Bytes>) -> Option<Duration> {
-    header_number(response, AGE.as_str()).map(Duration::from_secs)
-}
-
-fn header_number(response: &Response<Bytes>, name: &str) -> Option<u64> {
-    response.headers().get(name)?.to_str().ok()?.parse().ok()
+fn undecodable(error: serde_json::Error) -> ApiFailure {
+    ApiFailure::new(StatusCode::BAD_GATEWAY, format!("failed to decode the API response: {error}"))
 }
 
 #[cfg(test)]

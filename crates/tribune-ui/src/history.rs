@@ -104,7 +104,7 @@ pub(crate) async fn wait_for_change(
     let path = ApiTarget::new("/v1/tribune/history").parameter("after", known).parameter("limit", "1");
     // Stale, so that pages stay live while there is no leader.
     let path = with_filters(path, chosen).parameter("wait", wait).parameter("stale", "");
-    match api.wait_for::<PastChanges>(path).await {
+    match api.wait_for(path).await {
         // An expired cursor should not prevent rendering the current state.
         Err(failure) if failure.status != StatusCode::GONE => Err(failure),
         _ => Ok(()),

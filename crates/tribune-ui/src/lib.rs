@@ -52,8 +52,10 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::{get, post};
 use http::Uri;
+use tribune_api::in_process::InProcessAgent;
 
-pub use api::Api;
+use crate::api::Api;
+
 pub use login_sessions::LoginSessions;
 pub use render_limit::ReaderAddress;
 
@@ -96,7 +98,8 @@ impl Site {
 }
 
 /// Returns a router that serves the UI under [`Config::content_path`].
-pub fn router(api: Api, config: Config) -> Router {
+pub fn router(agent: InProcessAgent, config: Config) -> Router {
+    let api = Api::new(agent);
     let base = config.content_path.clone();
     let cookie_name = session::cookie_name(&config);
     let site = Arc::new(Site {

@@ -194,7 +194,7 @@ impl Daemon {
     /// Starts the configured watches.
     fn start_watches(&mut self) {
         let watches = self.node.parts.watches.clone();
-        let agent = self.node.parts.frontend.clone().into_agent();
+        let agent = self.node.parts.frontend.clone().into_watch_agent();
         let trust = self.node.parts.security.probe_credentials.clone();
         let stop = self.stop_serving.clone();
         let watching = async move {

@@ -21,8 +21,8 @@ use ipnet::IpNet;
 use tower::Service;
 use tracing::debug;
 use tribune_api::headers;
+use tribune_api::in_process::InProcessAgent;
 use tribune_api::query_parameters::routed_path;
-use tribune_client::InProcessAgent;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{DatacenterName, ForeignCatalogs as _};
 use tribune_http::{
@@ -158,26 +158,32 @@ impl HttpFrontend {
         })
     }
 
-    /// Converts the front end into an agent for the configured watches, which count as clients of their services.
-    pub(crate) fn into_agent(self) -> InProcessAgent {
+    /// Converts the front end into an agent for callers in this process. `prepare` is applied to each request.
+    pub(crate) fn into_agent(self, prepare: fn(&mut http::Request<Bytes>)) -> InProcessAgent {
         InProcessAgent::new(move |mut request| {
-            request.headers_mut().insert(USER_AGENT, HeaderValue::from_static("tribune-watch"));
+            prepare(&mut request);
             Box::pin(self.clone().handle_in_process(request))
+        })
+    }
+
+    /// Converts the front end into an agent for the configured watches, which count as clients of their services.
+    pub(crate) fn into_watch_agent(self) -> InProcessAgent {
+        self.into_agent(|request| {
+            request.headers_mut().insert(USER_AGENT, HeaderValue::from_static("tribune-watch"));
         })
     }
 
     /// Converts the front end into the API for the web UI, which makes requests on behalf of its users.
-    pub(crate) fn into_page_api(self) -> tribune_ui::Api {
-        tribune_ui::Api::new(move |mut request| {
+    pub(crate) fn into_page_api(self) -> InProcessAgent {
+        self.into_agent(|request| {
             if let Some(ReaderAddress(address)) = request.extensions().get().copied() {
                 request.extensions_mut().insert(ClientAddress(address));
             }
-            Box::pin(self.clone().handle_in_process(request))
         })
     }
 
     /// Handles an in-process request and buffers the whole response body.
-    pub(crate) async fn handle_in_process(self, request: http::Request<Bytes>) -> http::Response<Bytes> {
+    async fn handle_in_process(self, request: http::Request<Bytes>) -> http::Response<Bytes> {
         let (head, body) = self.answer(&mut request.map(Body::from)).await.into_parts();
         match axum::body::to_bytes(body, tribune_client::Config::RESPONSE_BYTES_MAX).await {
             Ok(body) => Response::from_parts(head, body),

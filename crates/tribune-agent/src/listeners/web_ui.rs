@@ -8,9 +8,10 @@ use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tower::ServiceExt;
+use tribune_api::in_process::InProcessAgent;
 use tribune_net::ClientAddress;
 use tribune_raft::lower_thread_priority;
-use tribune_ui::{Api, LoginSessions, ReaderAddress};
+use tribune_ui::{LoginSessions, ReaderAddress};
 
 use crate::config::settings::Settings;
 use crate::runtimes::run_on;
@@ -24,7 +25,7 @@ pub(crate) struct WebInterface {
 
 impl WebInterface {
     /// Creates the web UI on top of `api`.
-    pub(crate) fn new(api: Api, sessions: LoginSessions, settings: &Settings, path: String) -> Self {
+    pub(crate) fn new(api: InProcessAgent, sessions: LoginSessions, settings: &Settings, path: String) -> Self {
         let config = tribune_ui::Config {
             content_path: path.clone(),
             datacenter: settings.datacenter.to_string(),

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use tracing::error;
 use tribune_client::acl::LoginRequest;
 use tribune_client::circuit_breaker::BreakerThresholds;
-use tribune_client::{Client, ClientTls, Config, InProcessAgent};
+use tribune_client::{Client, ClientTls, Config};
 use tribune_core::acl::TokenSecret;
 
 use super::RunningNode;
@@ -58,7 +58,7 @@ impl RunningNode {
         } else {
             // The rules for clients, such as `allow_write_http_from`, do not apply to the agent itself.
             let api = self.parts.frontend.clone().for_nodes();
-            let agent = InProcessAgent::new(move |request| Box::pin(api.clone().handle_in_process(request)));
+            let agent = api.into_agent(|_| {});
             Client::in_process(agent, config)?
         };
         let credential = || async {

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::response::IntoResponse;
-use bytes::Bytes;
 use futures::future::join_all;
-use http::{Request, Response, StatusCode};
+use http::{Request, StatusCode};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
@@ -72,7 +71,8 @@ impl NacosFrontend {
         });
         let agent = parts.local_agent.clone();
         let stop = stop.child_token();
-        let server = NacosServer::new(host.clone(), parts.authorizer.clone(), agent.clone(), stop.clone());
+        let api = parts.frontend.clone().into_agent(|_| {});
+        let server = NacosServer::new(host.clone(), api, parts.authorizer.clone(), agent.clone(), stop.clone());
         Self { server: Arc::new(server), host, agent, stop }
     }
 
@@ -161,10 +161,6 @@ impl NacosHost for NacosAgent {
 
     fn has_long_failed(&self, node: &str) -> bool {
         self.member(node).is_some_and(|it| it.status != MemberStatus::Alive && it.since.elapsed() >= FAILOVER_GRACE)
-    }
-
-    async fn call_api(&self, request: Request<Bytes>) -> Response<Bytes> {
-        self.frontend.clone().handle_in_process(request).await
     }
 
     fn watches_max(&self) -> usize {

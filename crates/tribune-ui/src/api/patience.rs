@@ -10,14 +10,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::{BoxFuture, Either, select};
+use futures::future::{Either, select};
 use http::header::CACHE_CONTROL;
-use http::{HeaderValue, Method, Response, StatusCode};
+use http::{HeaderValue, Method, Request, StatusCode};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tribune_api::in_process::{ApiResponse, PendingApiResponse};
 
-use super::{ApiFailure, ApiSession, ApiTarget, age_of};
+use super::{ApiFailure, ApiSession, ApiTarget};
 
 /// The time that a page waits for a datacenter that it is not about.
 const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_millis(80);
@@ -37,14 +38,12 @@ const CURRENT: HeaderValue = HeaderValue::from_static("max-age=1, stale-if-error
 const RECENT: HeaderValue = HeaderValue::from_static("max-age=4, stale-if-error=604800");
 const ANY_AGE: HeaderValue = HeaderValue::from_static("max-age=604800, stale-if-error=604800");
 
-type PendingResponse = BoxFuture<'static, Response<Bytes>>;
-
 /// The requests that no page waits for anymore.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct LateRequests(Mutex<JoinSet<()>>);
 
 impl LateRequests {
-    fn finish(&self, request: PendingResponse) {
+    fn finish(&self, request: PendingApiResponse) {
         let mut tasks = self.0.lock();
         while tasks.try_join_next().is_some() {}
         if tasks.len() < LATE_REQUESTS_MAX {
@@ -55,14 +54,14 @@ impl LateRequests {
 
 impl ApiSession {
     /// Reads from a remote datacenter that the page is about. Without cached data, it waits for the API's own timeout.
-    pub(super) async fn read_or_use_cache(&self, path: ApiTarget) -> Result<Response<Bytes>, ApiFailure> {
+    pub(super) async fn read_or_use_cache(&self, path: ApiTarget) -> Result<ApiResponse, ApiFailure> {
         if self.is_silent.load(Ordering::Relaxed) {
             return self.race_with_cache(path, CURRENT, OPTIONAL_READ_TIMEOUT, CACHE_LOOKUP_MAX).await;
         }
         let response = self.race_with_cache(path, CURRENT, CACHE_FALLBACK_DELAY, Duration::MAX).await;
         if response
             .as_ref()
-            .map_or_else(|failure| failure.status.is_server_error(), |it| age_of(it) > Some(RESPONSIVE_AGE_MAX))
+            .map_or_else(|failure| failure.status.is_server_error(), |it| it.age() > Some(RESPONSIVE_AGE_MAX))
         {
             self.is_silent.store(true, Ordering::Relaxed);
         }
@@ -71,7 +70,7 @@ impl ApiSession {
 
     /// Performs a stale read for a page that does not depend on it. A remote datacenter gets [`OPTIONAL_READ_TIMEOUT`] to respond;
     /// without cached data, the read then fails with 504.
-    pub(crate) async fn read_optional(&self, path: ApiTarget) -> Result<Response<Bytes>, ApiFailure> {
+    pub(crate) async fn read_optional(&self, path: ApiTarget) -> Result<ApiResponse, ApiFailure> {
         let path = path.parameter("stale", "");
         match self.is_remote {
             true => self.race_with_cache(path, RECENT, OPTIONAL_READ_TIMEOUT, CACHE_LOOKUP_MAX).await,
@@ -86,13 +85,12 @@ impl ApiSession {
         freshness: HeaderValue,
         first: Duration,
         then: Duration,
-    ) -> Result<Response<Bytes>, ApiFailure> {
-        let start = |freshness| {
-            let mut request = self.build_request(Method::GET, path.clone().parameter("cached", ""), Bytes::new())?;
-            request.headers_mut().insert(CACHE_CONTROL, freshness);
-            Ok((self.api.handler)(request))
+    ) -> Result<ApiResponse, ApiFailure> {
+        let start = |freshness: HeaderValue| {
+            let request = Request::builder().header(CACHE_CONTROL, freshness);
+            self.start(request, path.clone().parameter("cached", ""), Bytes::new())
         };
-        let mut fresh: PendingResponse = start(freshness)?;
+        let mut fresh = start(freshness)?;
         if let Ok(response) = timeout(first, &mut fresh).await {
             return self.accept_read(response);
         }

@@ -147,7 +147,7 @@ pub(crate) async fn delete(request: PageRequest, body: Bytes) -> Response {
     let done = async {
         let fields = request.form_token.accept(&body)?;
         let path = ApiTarget::new("/v1/kv").segment(name).parameter("cas", fields.get("index").unwrap_or_default());
-        if request.api.call(Method::DELETE, path, Bytes::new()).await?.body().trim_ascii() != b"true" {
+        if request.api.call(Method::DELETE, path, Bytes::new()).await?.text() != "true" {
             return Err(modified_concurrently());
         }
         Ok(request.link_below("kv", &name[..name.rfind('/').map_or(0, |at| at + 1)]))

@@ -13,7 +13,8 @@ use http::header::{COOKIE, HeaderMap, LOCATION, SET_COOKIE};
 use http::{Request, Response, StatusCode};
 use serde_json::{Value, json};
 use tower::ServiceExt;
-use tribune_ui::{Api, Config};
+use tribune_api::in_process::InProcessAgent;
+use tribune_ui::Config;
 
 /// Breaks out of text, attributes, scripts and addresses where something forgets to escape it.
 const HOSTILE: &str = r#""'><script>alert(1)</script><img src=x onerror=alert(1)> javascript:alert(1)"#;
@@ -39,7 +40,7 @@ impl Site {
     fn over(responses: StubResponses) -> Self {
         let requests = RequestLog::default();
         let notes = requests.clone();
-        let api = Api::new(move |request: Request<Bytes>| {
+        let api = InProcessAgent::new(move |request: Request<Bytes>| {
             let token = request.headers().get("x-consul-token").map_or("", |token| token.to_str().unwrap()).to_owned();
             let method = request.method().to_string();
             let path = request.uri().to_string();
