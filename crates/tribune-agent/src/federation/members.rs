@@ -158,5 +158,13 @@ pub(crate) fn local_status(datacenter: DatacenterName, lan: &GossipPool, own_id:
 
 fn local_row(entry: DatacenterEntry, age: Duration) -> DatacenterStatus {
     let since = SystemTime::now().checked_sub(age).map_or(Timestamp(0), Timestamp::from);
-    DatacenterStatus { entry, state: LinkState::Local, since, reason: String::new(), round_trip: None, cache_age: None }
+    DatacenterStatus {
+        entry,
+        state: LinkState::Local,
+        since,
+        reason: String::new(),
+        conflict: None,
+        round_trip: None,
+        cache_age: None,
+    }
 }

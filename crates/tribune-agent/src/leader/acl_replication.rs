@@ -220,7 +220,7 @@ impl ReplicationRun<'_> {
 
     /// Adds advice if the link has rejected the primary because another cluster has taken its name.
     fn explain_call_error(&self, error: CallError) -> anyhow::Error {
-        if error.reason().contains(&format!("two datacenters are called '{}'", self.primary)) {
+        if matches!(error, CallError::Refused(_)) && self.replicator.topology.is_name_contested(&self.primary) {
             return anyhow!("{}; {}", error.reason(), self.advice(&self.replica.state()));
         }
         error.into()

@@ -109,8 +109,8 @@ fn describe_cut_off(datacenter: &DatacenterStatus, disclosure: FederationDisclos
 }
 
 fn is_reason_of(conflict: &NameConflict, datacenter: &DatacenterStatus) -> bool {
-    let names_both = [&conflict.owner, &conflict.claimant].iter().all(|id| datacenter.reason.contains(id.0.as_str()));
-    datacenter.state == LinkState::Rejected && names_both
+    let is_same = |other: &NameConflict| other.owner == conflict.owner && other.claimant == conflict.claimant;
+    datacenter.state == LinkState::Rejected && datacenter.conflict.as_ref().is_some_and(is_same)
 }
 
 fn describe_conflict(conflict: &NameConflict, disclosure: FederationDisclosure) -> String {

@@ -33,7 +33,15 @@ fn datacenter(text: &str, state: LinkState, reason: &str) -> DatacenterStatus {
     entry.servers.insert("s1".into(), server);
 
     let since = Timestamp(NOW * 1000);
-    DatacenterStatus { entry, state, since, reason: reason.to_owned(), round_trip: None, cache_age: None }
+    DatacenterStatus {
+        entry,
+        state,
+        since,
+        reason: reason.to_owned(),
+        conflict: None,
+        round_trip: None,
+        cache_age: None,
+    }
 }
 
 fn with_server(mut datacenter: DatacenterStatus, change: impl FnMut(&mut WanServer)) -> DatacenterStatus {
@@ -109,7 +117,10 @@ fn losing_all_other_datacenters_is_one_problem() {
 fn a_conflict_is_reported_once() {
     let with_conflict = |hub| FederationStatus { conflicts: vec![conflict()], ..federation([hub]) };
     check(&with_conflict(datacenter("hub", LinkState::Direct, "")), &["id-new (10.0.0.2:8302)"]);
-    check(&with_conflict(datacenter("hub", LinkState::Rejected, &conflict().to_string())), &["id-new"]);
+
+    let rejected = datacenter("hub", LinkState::Rejected, "any wording");
+    check(&with_conflict(rejected.clone()), &["any wording", "id-new"]);
+    check(&with_conflict(DatacenterStatus { conflict: Some(conflict()), ..rejected }), &["any wording"]);
 }
 
 #[test]

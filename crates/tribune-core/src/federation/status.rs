@@ -30,6 +30,8 @@ pub struct DatacenterStatus {
     pub since: Timestamp,
     /// Why it is not reached directly. Empty if it is.
     pub reason: String,
+    /// The name conflict that `reason` describes, if it describes one.
+    pub conflict: Option<NameConflict>,
     /// The round-trip time, if it is reachable and has been measured.
     pub round_trip: Option<Duration>,
     /// The time since its cached services were last confirmed. `None` if none are cached.

@@ -131,6 +131,7 @@ impl ServerOperations for Others {
             state: LinkState::Local,
             since: Timestamp(0),
             reason: String::new(),
+            conflict: None,
             round_trip: None,
             cache_age: None,
         };

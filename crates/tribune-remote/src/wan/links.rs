@@ -326,6 +326,11 @@ impl WanTopology for Links {
         self.0.restricted.read().iter().any(|pattern| matches_pattern(pattern, datacenter.as_str()))
     }
 
+    fn is_name_contested(&self, datacenter: &DatacenterName) -> bool {
+        let conflict = self.0.table.read().links.get(datacenter).and_then(|link| link.health.conflict());
+        conflict.is_some_and(|conflict| conflict.datacenter == *datacenter)
+    }
+
     fn suspect(&self, datacenter: &DatacenterName) {
         let table = self.0.table.read();
         let link = table.links.get(datacenter).and_then(|link| match &link.state.0 {
@@ -352,7 +357,7 @@ impl WanTopology for Links {
             match (endpoint, &link.health) {
                 (Some(endpoint), _) => Some(Ok(endpoint.clone())),
                 (None, LinkHealth::Connecting) if link.may_dial || link.state.0.is_none() => None,
-                (None, LinkHealth::Down { reason, is_rejected: true }) => {
+                (None, LinkHealth::Down { reason, is_rejected: true, .. }) => {
                     Some(Err(ForwardError::refused(http::StatusCode::SERVICE_UNAVAILABLE, reason.clone())))
                 }
                 (None, _) if table.stream_endpoint(datacenter).is_some() => {

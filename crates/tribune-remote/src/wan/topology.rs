@@ -40,6 +40,9 @@ pub trait WanTopology: EndpointDiscovery {
     /// Returns whether `federation.restricted` matches a datacenter.
     fn is_restricted(&self, datacenter: &DatacenterName) -> bool;
 
+    /// Returns whether the link to a datacenter is down because another cluster responds under its name.
+    fn is_name_contested(&self, datacenter: &DatacenterName) -> bool;
+
     /// Checks the link to a datacenter soon, because a request has failed.
     fn suspect(&self, datacenter: &DatacenterName);
 

@@ -104,6 +104,10 @@ impl WanTopology for StaticTopology {
         self.restricted.lock().unwrap().contains(datacenter)
     }
 
+    fn is_name_contested(&self, _: &DatacenterName) -> bool {
+        false
+    }
+
     fn suspect(&self, datacenter: &DatacenterName) {
         self.suspected.lock().unwrap().insert(datacenter.clone());
     }

@@ -125,6 +125,10 @@ impl WanTopology for BothKnown {
         false
     }
 
+    fn is_name_contested(&self, _: &DatacenterName) -> bool {
+        false
+    }
+
     fn suspect(&self, _: &DatacenterName) {}
 
     fn heartbeat_interval(&self) -> Duration {

@@ -152,7 +152,11 @@ impl Links {
                 let is_tunnel = self.0.transports.tunnels.is_open(datacenter);
                 LinkHealth::Up { endpoint: endpoint.clone(), peer: *peer, is_tunnel }
             }
-            Err(failure) => LinkHealth::Down { reason: failure.reason.clone(), is_rejected: failure.is_rejected },
+            Err(failure) => LinkHealth::Down {
+                reason: failure.reason.clone(),
+                is_rejected: failure.is_rejected,
+                conflict: failure.conflict.clone(),
+            },
         };
         self.update(|table| {
             table.set_health(datacenter, health);

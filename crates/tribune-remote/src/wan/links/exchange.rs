@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use http::StatusCode;
 use tokio::time::Instant;
-use tribune_core::federation::Promotion;
+use tribune_core::federation::{NameConflict, Promotion};
 use tribune_core::{CallError, DatacenterName};
 use tribune_net::{NodeEndpoint, NodeTransport, WAN_SILENCE_MAX, collect_body, wait_for_silence};
 
@@ -28,6 +28,8 @@ const REASON_BYTES_MAX: usize = 1024;
 pub(super) struct LinkFailure {
     pub(super) reason: String,
     pub(super) is_rejected: bool,
+    /// The name conflict for which either side rejects the other.
+    pub(super) conflict: Option<Box<NameConflict>>,
     /// The servers of a datacenter that rejects this one's identity.
     pub(super) servers: Vec<SocketAddr>,
 }
@@ -35,7 +37,7 @@ pub(super) struct LinkFailure {
 impl From<CallError> for LinkFailure {
     fn from(error: CallError) -> Self {
         let is_rejected = matches!(error, CallError::Refused(_));
-        Self { reason: error.reason().to_owned(), is_rejected, servers: Vec::new() }
+        Self { reason: error.reason().to_owned(), is_rejected, ..Self::default() }
     }
 }
 
@@ -60,12 +62,13 @@ impl Links {
             LinkResponse::Rejected(mut rejection) => {
                 let mut table = self.0.table.write();
                 let about_us = rejection.conflict.take().filter(|it| Some(&it.claimant) == table.directory.identity());
-                if let Some(conflict) = about_us.filter(|it| it.to_string().len() <= REASON_BYTES_MAX) {
-                    table.directory.note_conflict(&conflict, Instant::now());
+                let conflict = about_us.filter(|it| it.to_string().len() <= REASON_BYTES_MAX).map(Box::new);
+                if let Some(conflict) = &conflict {
+                    table.directory.note_conflict(conflict, Instant::now());
                 }
                 rejection.reason.truncate(rejection.reason.floor_char_boundary(REASON_BYTES_MAX));
                 rejection.servers.truncate(ANNOUNCED_SERVERS_MAX);
-                Err(LinkFailure { reason: rejection.reason, is_rejected: true, servers: rejection.servers })
+                Err(LinkFailure { reason: rejection.reason, is_rejected: true, conflict, servers: rejection.servers })
             }
         }
     }
@@ -123,7 +126,12 @@ impl Links {
         let entries = || update.entries.iter().filter(|entry| entry.is_within_limits());
         if let Some(own) = entries().find(|entry| entry.name == *peer) {
             let claimed = self.update(|table| table.directory.claim(own, now, SystemTime::now().into()));
-            claimed.map_err(|rejection| CallError::Refused(rejection.reason))?;
+            claimed.map_err(|rejection| LinkFailure {
+                reason: rejection.reason,
+                is_rejected: true,
+                conflict: rejection.conflict.map(Box::new),
+                servers: Vec::new(),
+            })?;
         } else if update.position_of(requested).is_none() {
             // Another cluster of the same name could otherwise take the link over by not identifying itself.
             return Err(CallError::Refused("the server did not describe its datacenter".to_owned()).into());

@@ -70,7 +70,8 @@ impl Links {
         });
         let elapsed = link.map_or(self.0.started, |link| link.state.1).elapsed();
         let since = SystemTime::now().checked_sub(elapsed).map_or(Timestamp(0), Timestamp::from);
-        DatacenterStatus { entry: entry.clone(), state, since, reason, round_trip, cache_age: None }
+        let conflict = link.and_then(|link| link.health.conflict());
+        DatacenterStatus { entry: entry.clone(), state, since, reason, conflict, round_trip, cache_age: None }
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use tribune_core::federation::{DATACENTERS_MAX, DatacenterEntry, LinkState, Promotion};
+use tribune_core::federation::{DATACENTERS_MAX, DatacenterEntry, LinkState, NameConflict, Promotion};
 use tribune_core::{DatacenterName, NAME_BYTES_MAX};
 use tribune_net::NodeEndpoint;
 
@@ -77,7 +77,17 @@ pub(super) struct DatacenterLink {
 pub(super) enum LinkHealth {
     Connecting,
     Up { endpoint: NodeEndpoint, peer: PeerQuality, is_tunnel: bool },
-    Down { reason: String, is_rejected: bool },
+    Down { reason: String, is_rejected: bool, conflict: Option<Box<NameConflict>> },
+}
+
+impl LinkHealth {
+    /// Returns the name conflict that keeps the link down, if there is one.
+    pub(super) fn conflict(&self) -> Option<NameConflict> {
+        match self {
+            Self::Down { conflict, .. } => conflict.as_deref().cloned(),
+            Self::Connecting | Self::Up { .. } => None,
+        }
+    }
 }
 
 /// How useful a server that responds is.
