@@ -524,7 +524,14 @@ paths:
                 required: [Datacenters, Problems]
                 properties:
                   Datacenters: {type: array, items: {$ref: "#/components/schemas/DatacenterState"}}
-                  Problems: {type: array, items: {type: string}, description: Each ends with what to do.}
+                  Problems:
+                    type: array
+                    items:
+                      type: object
+                      required: [Text]
+                      properties:
+                        Text: {type: string, description: Ends with what to do.}
+                        CertificateOf: {type: string, description: The datacenter whose server certificate expires.}
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 

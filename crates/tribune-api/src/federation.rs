@@ -10,7 +10,7 @@ use tribune_core::{DatacenterName, Timestamp};
 
 use crate::timestamp::format_rfc3339;
 
-pub use problems::{is_certificate_problem, primary_disagreement};
+pub use problems::primary_disagreement;
 
 /// The server tag that holds its version.
 const VERSION_TAG: &str = "tribune";
@@ -23,8 +23,19 @@ const CERTIFICATE_END_TAG: &str = "tls_ends";
 pub struct FederationBody {
     /// The local datacenter, then the others by name.
     pub datacenters: Vec<DatacenterBody>,
-    /// The problems in prose. The last sentence of each says what to do.
-    pub problems: Vec<String>,
+    /// The problems, most severe first.
+    pub problems: Vec<FederationProblem>,
+}
+
+/// A problem of the federation.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FederationProblem {
+    /// The problem in prose. The last sentence says what to do.
+    pub text: String,
+    /// The datacenter whose server certificate expires, if that is the problem.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate_of: Option<String>,
 }
 
 /// The state of one datacenter.
@@ -94,7 +105,7 @@ impl FederationBody {
         };
         Self {
             datacenters: status.datacenters.iter().map(describe).collect(),
-            problems: problems::find(status, now, disclosure).iter().map(|problem| printable(problem)).collect(),
+            problems: problems::find(status, now, disclosure),
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tribune_core::Timestamp;
 use tribune_core::federation::{DatacenterStatus, FederationStatus, LinkState, NameConflict, WanServerStatus};
 
-use super::{FederationDisclosure, first_certificate_end, list_distinct};
+use super::{FederationDisclosure, FederationProblem, first_certificate_end, list_distinct, printable};
 use crate::timestamp::format_rfc3339;
 
 /// A certificate that expires within this time is reported. Two weeks leave time to replace it after a holiday.
@@ -51,13 +51,12 @@ pub fn primary_disagreement(status: &FederationStatus) -> Option<String> {
     ))
 }
 
-/// Returns whether a problem is about the expiry of a certificate in `datacenter`.
-pub fn is_certificate_problem(problem: &str, datacenter: &str) -> bool {
-    problem.starts_with(&certificate_subject(datacenter))
-}
-
 /// Returns all problems, most severe first.
-pub(super) fn find(status: &FederationStatus, now: Timestamp, disclosure: FederationDisclosure) -> Vec<String> {
+pub(super) fn find(
+    status: &FederationStatus,
+    now: Timestamp,
+    disclosure: FederationDisclosure,
+) -> Vec<FederationProblem> {
     let members = || status.datacenters.iter().filter(|it| !it.entry.is_removed);
     let others = members().filter(|it| it.state != LinkState::Local).count();
     let cut_off: Vec<_> = members().filter(|it| !it.state.is_reachable()).collect();
@@ -69,8 +68,13 @@ pub(super) fn find(status: &FederationStatus, now: Timestamp, disclosure: Federa
     problems.extend(conflicts.map(|conflict| describe_conflict(conflict, disclosure)));
     problems.extend(status.join_failure.as_deref().map(|error| describe_join_failure(error, disclosure)));
     problems.extend(primary_disagreement(status));
-    problems.extend(members().filter_map(|it| describe_old_certificate(it, now, disclosure)));
-    problems
+
+    let certificates = members().filter_map(|datacenter| {
+        let text = printable(&describe_old_certificate(datacenter, now, disclosure)?);
+        Some(FederationProblem { text, certificate_of: Some(datacenter.entry.name.to_string()) })
+    });
+    let general = problems.iter().map(|text| FederationProblem { text: printable(text), certificate_of: None });
+    general.chain(certificates).collect()
 }
 
 /// Returns whether there are several datacenters, and all are unreachable or all are rejected for the same reason.
@@ -137,14 +141,10 @@ fn describe_old_certificate(
         return None;
     }
     let when = if end <= now { "has expired" } else { "expires soon" };
-    let summary = format!("{}{when}", certificate_subject(datacenter.entry.name.as_str()));
+    let summary = format!("A server certificate of datacenter {} {when}", datacenter.entry.name);
     let next = "Create a new one with `tribune tls cert create -server`, replace the old one, and run `tribune reload` \
                 there.";
     Some(explain(&summary, &format!("that of {server}, at {}", format_rfc3339(end)), next, disclosure))
-}
-
-fn certificate_subject(datacenter: &str) -> String {
-    format!("A server certificate of datacenter {datacenter} ")
 }
 
 /// Builds a problem from a statement that anyone may read, its cause, and the next step.

@@ -74,7 +74,7 @@ fn describe(status: &FederationStatus, disclosure: FederationDisclosure) -> Fede
 fn check(status: &FederationStatus, expected: &[&str]) {
     let problems = describe(status, FederationDisclosure::Full).problems;
     assert_eq!(problems.len(), expected.len(), "{problems:#?}");
-    assert!(problems.iter().zip(expected).all(|(problem, part)| problem.contains(part)), "{problems:#?}");
+    assert!(problems.iter().zip(expected).all(|(problem, part)| problem.text.contains(part)), "{problems:#?}");
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn certificates_are_reported_within_two_weeks_of_expiry() {
     check(&ending(NOW - 1), &["datacenter a has expired"]);
     check(&ending(u64::MAX), &[]);
     let problems = describe(&ending(NOW), FederationDisclosure::Summary).problems;
-    assert!(is_certificate_problem(&problems[0], "a") && !is_certificate_problem(&problems[0], "dc1"));
+    assert_eq!(problems[0].certificate_of.as_deref(), Some("a"));
 }
 
 #[test]

@@ -49,7 +49,7 @@ pub(crate) fn problems(federation: &FederationState) -> Markup {
             p.notice.warn {
                 (Condition::Warning.sign())
                 // Commands are quoted in backticks.
-                @for (at, part) in problem.split('`').enumerate() { @if at % 2 == 1 { code { (part) } } @else { (part) } }
+                @for (at, part) in problem.text.split('`').enumerate() { @if at % 2 == 1 { code { (part) } } @else { (part) } }
             }
         }
     }

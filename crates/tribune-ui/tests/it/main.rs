@@ -112,7 +112,7 @@ const HOSTILE_AGENT: StubResponses = &[
     ("/v1/internal/acl/authorize", || json!([{"Allow": true}])),
     ("/v1/acl/role/", || json!({"Name": HOSTILE, "Description": HOSTILE, "NodeIdentities": [{"NodeName": HOSTILE}]})),
     ("/v1/tribune/datacenters", || {
-        json!({"Problems": [HOSTILE], "Datacenters": [{"Name": HOSTILE, "State": HOSTILE, "Since": HOSTILE,
+        json!({"Problems": [{"Text": HOSTILE}], "Datacenters": [{"Name": HOSTILE, "State": HOSTILE, "Since": HOSTILE,
             "Reason": HOSTILE, "Primary": HOSTILE, "Version": HOSTILE, "ClusterID": HOSTILE, "CacheAge": -1},
             {"Name": "dc1", "State": format!("relayed via {HOSTILE}"), "RoundTrip": -1}]})
     }),
@@ -409,7 +409,7 @@ async fn unreachable_datacenter_appears_in_the_headline() {
         ("/v1/catalog/datacenters", || json!(["dc1", "dc2"])),
         ("/v1/status/leader", || json!("10.0.0.1:8300")),
         ("/v1/tribune/datacenters", || {
-            json!({"Problems": ["Check the network."], "Datacenters": [{"Name": "dc1", "State": "local"},
+            json!({"Problems": [{"Text": "Check the network."}], "Datacenters": [{"Name": "dc1", "State": "local"},
                 {"Name": "dc2", "State": "unreachable", "Since": "2026-12-20T08:31:07Z", "Reason": "timed out",
                  "Primary": "dc1", "Version": "0.1.0", "ClusterID": "x"}]})
         }),

@@ -98,7 +98,8 @@ fn show(arguments: &FederationArguments) -> CommandResult {
 fn describe(body: &FederationBody, now: Timestamp) -> String {
     let mut rows = vec![row(table::HEADINGS)];
     rows.extend(body.datacenters.iter().map(|datacenter| table::cells(datacenter, now)));
-    let problems = body.problems.iter().map(|it| format!("\n! {}\n", wrap_text(it, PROBLEM_COLUMNS).join("\n  ")));
+    let problems =
+        body.problems.iter().map(|it| format!("\n! {}\n", wrap_text(&it.text, PROBLEM_COLUMNS).join("\n  ")));
     std::iter::once(align_columns(&rows)).chain(problems).collect()
 }
 
@@ -141,7 +142,7 @@ mod tests {
 
     #[test]
     fn the_table_is_followed_by_the_problems() {
-        let body = json!({"Problems": ["Datacenter edge is gone. Look for it."], "Datacenters": [
+        let body = json!({"Problems": [{"Text": "Datacenter edge is gone. Look for it."}], "Datacenters": [
             {"Name": "hub", "State": "direct", "Since": "2027-01-15T07:00:00Z", "Servers": 3, "ServersAlive": 2,
              "RoundTrip": 0.018, "Reason": "", "Primary": "hub", "Version": "0.1.0", "ClusterID": "x",
              "CertificateExpires": "2027-06-01T00:00:00Z", "CacheAge": 1.5},

@@ -12,6 +12,7 @@ use tribune_agent::membership::{CERTIFICATE_END_TAG, RECOVERY_TAG};
 use tribune_api::GoDuration;
 use tribune_api::agent::ProvisionalSummary;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
+use tribune_api::federation::FederationProblem;
 use tribune_client::agent::{self, MemberBody};
 use tribune_client::catalog::{self, NodeLeaseBody};
 use tribune_client::federation::DatacenterBody;
@@ -50,7 +51,7 @@ pub(super) struct ClusterStatus {
     pub(super) datacenters: Option<Vec<DatacenterBody>>,
     /// The problems that the server found in the federation. The JSON output has them among the other problems.
     #[serde(skip)]
-    pub(super) federation_problems: Vec<String>,
+    pub(super) federation_problems: Vec<FederationProblem>,
     /// The critical checks, except those of nodes and instances in maintenance.
     pub(super) critical_checks: Vec<CriticalCheck>,
     pub(super) maintenance: Vec<MaintenanceStatus>,

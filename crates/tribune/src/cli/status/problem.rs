@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use serde::Serialize;
 use tribune_agent::membership::AWAITS_LOG;
-use tribune_api::federation::is_certificate_problem;
+use tribune_api::federation::FederationProblem;
 use tribune_api::node_lease::NodeLeaseBody;
 
 use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, ServerStatus};
@@ -146,12 +146,13 @@ fn unhealthy(server: &ServerStatus) -> Problem {
 /// Returns the server's problems, except for a local certificate that [`old_certificate`] reports.
 fn federation(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     let has_old_certificate = status.servers.iter().any(|server| old_certificate(server, now).is_some());
-    let is_duplicate = |text: &str| has_old_certificate && is_certificate_problem(text, &status.datacenter);
-    let split = |text: &String| match text.rsplit_once(". ") {
+    let is_duplicate =
+        |it: &FederationProblem| has_old_certificate && it.certificate_of.as_ref() == Some(&status.datacenter);
+    let split = |FederationProblem { text, .. }: &FederationProblem| match text.rsplit_once(". ") {
         Some((what, next)) => problem(format!("{what}."), next.to_owned()),
         None => problem(text.clone(), String::new()),
     };
-    status.federation_problems.iter().filter(|text| !is_duplicate(text)).map(split).collect()
+    status.federation_problems.iter().filter(|it| !is_duplicate(it)).map(split).collect()
 }
 
 fn outdated_acl(copy: &AclCopy) -> Option<Problem> {

@@ -240,6 +240,7 @@ fn paragraph(mark: &str, text: &str, style: ReportStyle) -> String {
 
 #[cfg(test)]
 mod tests {
+    use tribune_api::federation::FederationProblem;
     use tribune_client::federation::DatacenterDetails;
 
     use super::*;
@@ -324,7 +325,10 @@ mod tests {
         let mut lost = datacenter("dc3", "unreachable", 0, None);
         lost.details.as_mut().unwrap().reason = "a reason that is too long for the table".into();
         datacenters.push(lost);
-        status.federation_problems.push("Datacenter dc3 is unreachable: timed out. Check the network.".into());
+        status.federation_problems.push(FederationProblem {
+            text: "Datacenter dc3 is unreachable: timed out. Check the network.".into(),
+            certificate_of: None,
+        });
         let refused =
             "Get \"http://10.0.1.3:80/health\": dial tcp 10.0.1.3:80: connection refused by \u{1b}[2Jthe host";
         status.critical_checks = vec![
@@ -392,7 +396,10 @@ mod tests {
 
     #[test]
     fn a_local_certificate_is_reported_once() {
-        let expiry = |name| format!("A server certificate of datacenter {name} expires soon. Replace it.");
+        let expiry = |name: &str| FederationProblem {
+            text: format!("A server certificate of datacenter {name} expires soon. Replace it."),
+            certificate_of: Some(name.to_owned()),
+        };
         let mut status = ClusterStatus { federation_problems: vec![expiry("dc1"), expiry("dc2")], ..healthy_status() };
         status.servers[0].certificate_ends = Some(at(-3 * 24 * 3600));
         let report = report(&status);
