@@ -134,7 +134,7 @@ mod tests {
         let others: Vec<_> = (1..=3).map(|network| take(&format!("2001:db8:0:{network}::1"))).collect();
         assert!(!is_revoked(&modest) && !others.iter().any(is_revoked), "permits are free again");
         let _last = take("2001:db8:0:9::1");
-        assert!(is_revoked(&modest), "of equals the one that was idle for longest");
+        assert!(is_revoked(&modest), "ties evict the longest idle permit");
     }
 
     #[test]

@@ -169,7 +169,7 @@ async fn member_refutes_forged_leaving_flag() {
     let [a, b, c] = cluster(["a", "b", "c"]).await;
     let version = a.peer().await.generation.get() + NEARLY_TOO_FAR;
     a.push(vec![MemberMetadata { leaving: true, ..metadata("b", version) }], Vec::new()).await;
-    eventually("all believe b itself", async || {
+    eventually("all members accept the refutation", async || {
         let at_a = a.metadata("b").await.unwrap();
         at_a.version > GossipVersion::new(version) && !at_a.leaving && a.alive() == 3 && c.alive() == 3
     })

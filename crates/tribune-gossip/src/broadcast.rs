@@ -24,11 +24,11 @@ pub(crate) enum BroadcastEffect {
     MetadataChanged(MemberKey),
     /// The tags of a known member changed.
     TagsChanged,
-    /// Newer metadata must be fetched, preferably from the member that announced them.
+    /// Newer metadata must be fetched, preferably from the member that announced it.
     FetchMetadata { key: MemberKey, from: MemberKey },
     /// Another member holds conflicting metadata about this node, with a version at least as high as the local one.
     RefuteMetadata { version: GossipVersion },
-    /// The metadata would change a member's role, so that member must confirm them.
+    /// The metadata would change a member's role, so that member must confirm it.
     DisputeMetadata(Box<MemberMetadata>),
     /// A new event was stored.
     EventAdded,
@@ -134,7 +134,7 @@ impl BroadcastStore {
         self.force_left.retain(|key, _| known(*key));
     }
 
-    /// Stores metadata from any source, unless it needs confirmation by their member. Returns whether it is new.
+    /// Stores metadata from any source, unless it needs confirmation by its member. Returns whether it is new.
     pub(crate) fn accept_metadata(&mut self, metadata: MemberMetadata) -> bool {
         let older = self.metadata.get(&metadata.key()).filter(|known| known.version < metadata.version);
         if !older.is_some_and(|known| self.guarded.are_changed(known, &metadata)) {

@@ -101,7 +101,7 @@ mod tests {
         let interval = Duration::from_secs(1);
         assert!(!isolation.is_isolated(second(start, 2), 5, interval));
         assert!(isolation.is_isolated(second(start, 3), 5, interval));
-        assert!(!isolation.is_isolated(second(start, 3), 2, interval), "with two others it may well be them");
+        assert!(!isolation.is_isolated(second(start, 3), 2, interval), "two peers may both have failed");
         isolation.record_contact(second(start, 3));
         assert!(!isolation.is_isolated(second(start, 4), 5, interval));
     }

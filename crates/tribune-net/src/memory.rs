@@ -215,7 +215,11 @@ mod tests {
         assert_eq!((held(&client), held(&all)), (response.len(), response.len()));
         let last_chunk = readers.remove(0).split_off(response.len() - 1);
         drop(readers);
-        assert_eq!((held(&client), held(&all)), (response.len(), response.len()), "a piece holds all of it");
+        assert_eq!(
+            (held(&client), held(&all)),
+            (response.len(), response.len()),
+            "one chunk keeps the whole reservation"
+        );
         drop(last_chunk);
         assert_eq!((held(&client), held(&all)), (0, 0));
         assert!(all.responses.lock().is_empty());

@@ -26,9 +26,9 @@ tokio::task_local! {
     static CHUNK_SENT_AT: Cell<Option<Instant>>;
 }
 
-fn note_chunk(given: Option<Instant>) {
+fn note_chunk(sent_at: Option<Instant>) {
     // Responses over reverse tunnels are not monitored, because the peer is a node.
-    let _unwatched = CHUNK_SENT_AT.try_with(|it| it.set(given));
+    let _unwatched = CHUNK_SENT_AT.try_with(|it| it.set(sent_at));
 }
 
 /// Runs `sending` with the task-local that detects stalled responses.
@@ -41,8 +41,8 @@ pub(crate) fn with_stall_detection<F: Future>(sending: F) -> impl Future<Output 
 pub(crate) async fn wait_for_stall(stall_max: Duration) {
     let mut timer = pin!(sleep(stall_max));
     std::future::poll_fn(|cx| {
-        let Ok(Some(given)) = CHUNK_SENT_AT.try_with(Cell::get) else { return Poll::Pending };
-        let due = given + stall_max;
+        let Ok(Some(sent_at)) = CHUNK_SENT_AT.try_with(Cell::get) else { return Poll::Pending };
+        let due = sent_at + stall_max;
         if timer.deadline() != due {
             timer.as_mut().reset(due);
         }

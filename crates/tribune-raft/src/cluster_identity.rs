@@ -200,7 +200,7 @@ mod tests {
         let one = identity("one", Some("aa"));
         let two = identity("two", Some("aa"));
         assert_eq!(check(&one, "two", &two), Ok(()));
-        assert_eq!(check(&one, "two", &identity("two", None)), Ok(()), "a new server is taken in");
+        assert_eq!(check(&one, "two", &identity("two", None)), Ok(()), "a new server is accepted");
         let refused = |from: &ClusterIdentity, to: &str, at: &ClusterIdentity, cause: &str| {
             let reason = check(from, to, at).unwrap_err();
             assert!(reason.contains(cause), "{reason}");

@@ -399,7 +399,7 @@ mod tests {
             (left.is_some(), held.purged.unwrap().index, held.entries.len())
         };
         assert_eq!([purge(75), purge(75), purge(75)], [(true, 29, 70), (true, 59, 40), (false, 75, 24)]);
-        assert_eq!(purge(500), (false, 500, 0), "nothing is left that the next entry would not follow");
+        assert_eq!(purge(500), (false, 500, 0), "purging past the end empties the log");
     }
 
     #[tokio::test]

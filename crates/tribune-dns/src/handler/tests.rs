@@ -141,7 +141,7 @@ fn unauthorized_catalog_lookup_returns_servfail() {
         config.authorize(is_known.then_some(&Authority::anonymous()));
         for handler in [&whole, &by_topic] {
             assert_eq!(code(handler, "db.service.consul"), Some(expected), "{is_known}");
-            assert_eq!(code(handler, "example.org"), Some(5), "it has nothing to do with the catalog");
+            assert_eq!(code(handler, "example.org"), Some(5), "external names do not depend on the catalog");
         }
     }
 }
@@ -195,8 +195,8 @@ async fn recursion_flood_evicts_only_its_own_queries() {
     let mut flood: Vec<_> = (0..1500).map(|number| lookup(1, &format!("n{number}.example.org"))).collect();
     let other = lookup(2, "example.org");
     // The oldest questions of the flood are answered at once, without the recursor.
-    let given_up = flood.remove(1500 - RECURSIONS_MAX);
-    assert_eq!(handler.run_deferred(given_up).await.unwrap()[3] & 0x0f, 2, "SERVFAIL");
+    let evicted = flood.remove(1500 - RECURSIONS_MAX);
+    assert_eq!(handler.run_deferred(evicted).await.unwrap()[3] & 0x0f, 2, "SERVFAIL");
     let waits = |deferred: Box<DeferredQuery>| handler.run_deferred(deferred).now_or_never().is_none();
     assert!(waits(flood.pop().unwrap()) && waits(other) && waits(elsewhere));
 }

@@ -255,7 +255,7 @@ async fn tcp_connection_is_reused_and_closed_when_idle() {
                 let error = receive_tcp(stream).unwrap_err();
                 assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "the server kept the connection");
             };
-            // The only place is taken; a second connection gets it, for the first one is idle.
+            // At the limit, a second connection evicts the idle first one.
             let mut first = std::mem::replace(&mut stream, connect());
             is_closed(&mut first);
             // The server closes a connection that stalls within a message.

@@ -87,7 +87,7 @@ async fn restart_with_new_address_and_role_propagates() {
     drop(b);
     let moved = start("b", |_| {}).await;
     assert_eq!(moved.pool.join(&[a.address]).await.joined, 1);
-    eventually("c has it from a", async || {
+    eventually("c learns the new address from a", async || {
         c.sees("b", &BTreeMap::new()) && c.pool.members().iter().any(|member| member.address == moved.address)
     })
     .await;

@@ -148,7 +148,7 @@ impl GossipEngine {
     }
 
     /// Merges metadata about other members. New metadata about a known member is broadcast so that it also reaches that
-    /// member, which refutes them if they are false.
+    /// member, which refutes it if it is false.
     pub(super) fn merge_metadata(&mut self, newer_metadata: Vec<MemberMetadata>) {
         for metadata in newer_metadata {
             let mut broadcasts = self.broadcasts.lock();

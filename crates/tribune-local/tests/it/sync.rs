@@ -238,7 +238,7 @@ async fn sync_interval_scales_with_cluster_size() {
         running.stop().await;
         catalog.reads.load(Ordering::Relaxed)
     };
-    // Once in one to two minutes, and four times that with eight times as many nodes as are compared so often.
+    // One full sync every one to two minutes. Eight times as many nodes quadruple the interval.
     assert!((60..=121).contains(&compared(128).await));
     assert!((15..=31).contains(&compared(1024).await));
 }

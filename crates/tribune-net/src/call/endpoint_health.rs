@@ -404,7 +404,7 @@ mod tests {
         let both = [candidate(1, Some(10)), candidate(2, Some(10))];
         let endpoint = &both[0].endpoint;
         peers.note_success(endpoint, None, now);
-        // Three on one connection, which breaks.
+        // Three requests fail together when their connection breaks.
         for after in 1..=3 {
             let broke = now + secs(after);
             assert!(!peers.note_failure(endpoint, EndpointFailure::ResponseLost(now), broke, 1), "no probe is needed");
@@ -427,7 +427,10 @@ mod tests {
             !peers.note_failure(endpoint, EndpointFailure::ResponseLost(sent), lost, 1),
             "a success resets the count"
         );
-        assert!(peers.note_failure(endpoint, EndpointFailure::Unreachable, lost, 1), "and one that is gone is gone");
+        assert!(
+            peers.note_failure(endpoint, EndpointFailure::Unreachable, lost, 1),
+            "an unreachable endpoint is ejected immediately"
+        );
     }
 
     #[test]
@@ -439,7 +442,7 @@ mod tests {
         peers.note_success(endpoint, None, now);
         peers.note_leader(endpoint, false, now);
         assert_eq!(firsts(&mut peers, &both, now), [0, 1000]);
-        assert_eq!(peers.rank(&both, now, 1).len(), 2, "it is still there");
+        assert_eq!(peers.rank(&both, now, 1).len(), 2, "the server is not ejected");
         let later = now + secs(20);
         peers.note_success(endpoint, None, later);
         assert_eq!(firsts(&mut peers, &both, later), [1000, 0], "the server may have a leader by now");

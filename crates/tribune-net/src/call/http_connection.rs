@@ -328,12 +328,12 @@ mod tests {
     use super::*;
 
     /// A stream whose peer rejects our certificate and closes after a given number of writes.
-    struct Slammed {
+    struct RejectingStream {
         writes: usize,
         is_closed: bool,
     }
 
-    impl AsyncRead for Slammed {
+    impl AsyncRead for RejectingStream {
         fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
             if !self.is_closed {
                 return Poll::Pending;
@@ -343,7 +343,7 @@ mod tests {
         }
     }
 
-    impl AsyncWrite for Slammed {
+    impl AsyncWrite for RejectingStream {
         fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
             self.is_closed = self.writes == 0;
             if self.is_closed {
@@ -366,7 +366,8 @@ mod tests {
     async fn rejection_is_reported_despite_failed_write() {
         for writes in 0..2 {
             let origin = RequestOrigin { scheme: Scheme::HTTPS, authority: Authority::from_static("peer") };
-            let refused = match open_http2(Slammed { writes, is_closed: false }, origin, KeepAlive::NODES).await {
+            let refused = match open_http2(RejectingStream { writes, is_closed: false }, origin, KeepAlive::NODES).await
+            {
                 Ok((_connection, mut driver, protocol)) => driver.wait_for_preface(protocol).await.err(),
                 Err(error) => Some(error),
             };

@@ -95,19 +95,19 @@ impl TlsFiles {
 
 /// An unusable certificate or key. The message names the configuration key, the file, and a remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{key} {}: {why}", path.display())]
+#[error("{key} {}: {reason}", path.display())]
 pub struct TlsError {
     /// The configuration key.
     pub key: &'static str,
     /// The file.
     pub path: PathBuf,
     /// The problem and its remedy.
-    pub why: String,
+    pub reason: String,
 }
 
 impl TlsError {
     pub(crate) fn new(key: &'static str, path: &Path, reason: impl Into<String>) -> Self {
-        Self { key, path: path.to_owned(), why: reason.into() }
+        Self { key, path: path.to_owned(), reason: reason.into() }
     }
 }
 

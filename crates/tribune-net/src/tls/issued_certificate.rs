@@ -94,7 +94,7 @@ impl TlsCredentials {
         let private_key = private_key.map_err(|error| unusable(error.to_string()))?;
         let own = CertifiedKey::new(chain.into_iter().map(CertificateDer::from).collect(), private_key);
         own.keys_match().map_err(|error| unusable(error.to_string()))?;
-        self.replace_issued(own).map_err(|error| unusable(error.why))
+        self.replace_issued(own).map_err(|error| unusable(error.reason))
     }
 
     /// Returns the expiry of the server certificate that issued this node's.

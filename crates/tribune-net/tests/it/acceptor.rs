@@ -91,7 +91,7 @@ async fn client_over_limit_gets_429_until_connections_close() {
         if fetch(&mut stream, "/").await.starts_with("HTTP/1.1 200") {
             break;
         }
-        assert!(tokio::time::Instant::now() < deadline, "the share was not given back");
+        assert!(tokio::time::Instant::now() < deadline, "the permits were not released");
     }
 }
 

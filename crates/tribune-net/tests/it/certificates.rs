@@ -285,7 +285,7 @@ async fn missing_certificate_is_accepted_only_when_optional() {
     let untrusted = issued(&pki::ca(), CertificateHolder::Server, "dc1");
     let dialer = NodeClient::tls(pki::tls(&ca, &untrusted), true);
     let found = outcome(fetch(&dialer, &node.endpoint("dc1"), "/who").await, "stranger");
-    assert_eq!(found, NO, "none is as good as a right one, but a wrong one is not");
+    assert_eq!(found, NO, "an optional certificate must be valid if present");
     let dialer = NodeClient::tls(pki::server(&ca, "dc2"), true);
     assert_eq!(fetch(&dialer, &node.endpoint("dc1"), "/who").await.unwrap(), "server dc2");
 }
@@ -383,10 +383,10 @@ fn pem_loading_accepts_chains_and_explains_errors() {
     let ca = pki::ca();
     let own = issued(&ca, CertificateHolder::Server, "dc1");
     let tls = pki::from_pem(&format!("{}{}", own.certificate, ca.certificate), Some(&own)).unwrap();
-    assert_eq!(tls.authorities().len(), 1, "a whole chain, of which the CA alone vouches for others");
+    assert_eq!(tls.authorities().len(), 1, "only the CA of a chain becomes a trust anchor");
     let cut = pki::from_pem(&ca.certificate[..300], None).unwrap_err();
-    assert!(cut.why.contains("the END CERTIFICATE line is missing"), "{cut}");
+    assert!(cut.reason.contains("the END CERTIFICATE line is missing"), "{cut}");
     let [certificate, key] = VERSION_1.map(str::to_owned);
     let refused = pki::from_pem(&ca.certificate, Some(&CertificateAndKey { certificate, key })).unwrap_err();
-    assert!(refused.why.contains("not X.509 version 3"), "{refused}");
+    assert!(refused.reason.contains("not X.509 version 3"), "{refused}");
 }

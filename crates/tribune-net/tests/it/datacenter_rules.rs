@@ -43,7 +43,7 @@ async fn server_issued_certificate_grants_client_role() {
     for node in [&node, &other] {
         assert_eq!(fetch(&dialer, &node.endpoint("dc1"), "/who").await.unwrap(), "client dc1");
     }
-    // It counts nowhere else, and where it does its holder can make no further ones.
+    // The certificate is valid only in this datacenter, and cannot issue others.
     let strict = Node::tls(&pki::server(&ca, "dc1"), of_dc1()).await;
     let between = Node::tls(&first, ClientAuth::Server(None)).await;
     let https = Node::tls(&first, ClientAuth::Required).await;

@@ -143,7 +143,7 @@ async fn serve(stream: TcpStream, mut is_frozen: watch::Receiver<bool>) {
             accepted = connection.accept() => Some(accepted),
         };
         let Some(accepted) = accepted else {
-            // The connection is kept, and never looked at again.
+            // Keep the connection open without polling it.
             return std::future::pending().await;
         };
         let Some(Ok((request, mut responder))) = accepted else { return };

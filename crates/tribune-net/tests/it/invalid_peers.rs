@@ -215,7 +215,7 @@ async fn https_clients_are_served_and_limited() {
     drop(open);
     let deadline = Instant::now() + TIMEOUT;
     while connect(&[b"http/1.1"]).await.is_err() {
-        assert!(Instant::now() < deadline, "the share was not given back");
+        assert!(Instant::now() < deadline, "the permits were not released");
     }
 }
 
@@ -230,7 +230,7 @@ async fn fake(greeting: Option<Vec<u8>>) -> (NodeEndpoint, tokio::task::JoinHand
             match &greeting {
                 None => kept.push(stream),
                 Some(bytes) => {
-                    let _asked = stream.read(&mut [0; 2048]).await;
+                    let _read = stream.read(&mut [0; 2048]).await;
                     let _result = stream.write_all(bytes).await;
                     let _closed = stream.shutdown().await;
                     let _rest = timeout(Duration::from_secs(1), stream.read(&mut [0; 2048])).await;

@@ -68,7 +68,7 @@ async fn ca_rotation_under_load_drops_no_request() {
         }
         certificates.clone_from(&renewed);
     }
-    assert_eq!(long.await.unwrap().unwrap(), "waited", "a request that is under way ends as it began");
+    assert_eq!(long.await.unwrap().unwrap(), "waited", "an in-flight request survives the rotation");
     is_over.store(true, SeqCst);
     while let Some(worker) = load.join_next().await {
         worker.unwrap();
@@ -157,11 +157,11 @@ async fn reload_applies_valid_files_and_rejects_invalid_ones() {
     let elsewhere = TlsFiles { cert_file: path("cert-2.pem"), ..files.clone() };
     let error = tls.reload(&elsewhere).unwrap_err().to_string();
     assert!(error.contains("cert-2.pem does not match") || error.contains("cert-2.pem: does not match"), "{error}");
-    for (given_up, key) in [
+    for (incomplete, key) in [
         (TlsFiles { cert_file: None, key_file: None, ..files.clone() }, "cert_file"),
         (TlsFiles { ca_file: None, ..files.clone() }, "ca_file"),
     ] {
-        let error = tls.reload(&given_up).unwrap_err();
+        let error = tls.reload(&incomplete).unwrap_err();
         assert_eq!(error.key, key, "{error}");
     }
     tls.reload(&files).unwrap();

@@ -124,7 +124,7 @@ async fn silent_connections_over_limit_do_not_block_others() {
         silent.push(connect(GREEDY, server.address).await);
     }
     is_served(MODEST, server.address).await;
-    // It was not their patience that ended first: most were closed at once, without a word.
+    // Most were closed immediately and without a response, not by a timeout.
     let closed = silent.iter().filter(|it| matches!(it.try_read(&mut [0; 512]), Ok(0))).count();
     assert!(closed >= 300, "only {closed} of {} were closed", silent.len());
 }
@@ -138,7 +138,7 @@ async fn idle_connections_are_evicted_for_new_ones() {
     }
     is_served(MODEST, server.address).await;
     is_served(GREEDY, server.address).await;
-    // Nor do those shut out others that wait for something.
+    // Connections with pending requests do not block other clients either.
     for stream in &mut idle {
         let _closed = stream.write_all(b"GET /wait HTTP/1.1\r\nHost: x\r\n\r\n").await;
     }
@@ -188,7 +188,7 @@ async fn unread_responses_are_bounded_and_time_out() {
     }
     assert!(refused > 0 && server.long_responses.load(Relaxed) <= 5, "{refused} of 50 were refused");
     is_served(MODEST, server.address).await;
-    eventually("the memory is given back", || server.long_responses.load(Relaxed) == 0).await;
+    eventually("the memory is released", || server.long_responses.load(Relaxed) == 0).await;
     let (response, _) = client.send_request(get("/"), true).unwrap();
     assert_eq!(response.await.unwrap().status(), 200, "the connection stays open");
     let mut body = unread.remove(0).into_body();
@@ -204,7 +204,7 @@ async fn unread_http1_response_releases_memory() {
     let mut stream = connect(GREEDY, server.address).await;
     stream.write_all(b"GET /long HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     stream.read_exact(&mut [0; 12]).await.unwrap();
-    eventually("the memory is given back", || server.long_responses.load(Relaxed) == 0).await;
+    eventually("the memory is released", || server.long_responses.load(Relaxed) == 0).await;
 }
 
 #[tokio::test]

@@ -137,7 +137,7 @@ async fn run_maintenance(inner: Weak<ReplicaInner>) {
 /// Returns the index up to which the log may be purged. Entries covered by a snapshot are removed, except the newest
 /// ones and those that a server still lacks. Retention is bounded by count and by bytes. Both bounds are higher for
 /// lagging servers; openraft enforces that count bound.
-fn purge_upto(metrics: &RaftMetrics<TypeConfig>, sizes: &EntrySizes, trailing: u64, budget: u64) -> Option<u64> {
+fn purge_up_to(metrics: &RaftMetrics<TypeConfig>, sizes: &EntrySizes, trailing: u64, budget: u64) -> Option<u64> {
     let snapshot = metrics.snapshot?.index;
     let up_to = snapshot.saturating_sub(trailing).max(sizes.newest_over_budget(snapshot, budget));
     let matched = metrics.replication.iter().flatten().map(|(_, matched)| matched.map_or(0, |id| id.index));
@@ -187,7 +187,7 @@ impl Replica {
         let metrics = self.0.metrics.borrow_watched().clone();
         let budget = self.0.log.growth().budget();
         let trailing = self.0.config.trailing_logs;
-        let up_to = self.0.log.with_sizes(|sizes| purge_upto(&metrics, sizes, trailing, budget));
+        let up_to = self.0.log.with_sizes(|sizes| purge_up_to(&metrics, sizes, trailing, budget));
         if let Some(up_to) = up_to {
             // A replica that has stopped removes nothing.
             let _ = self.0.raft.trigger().purge_log(up_to).await;

@@ -118,7 +118,7 @@ async fn minority_times_out_but_serves_stale_reads() {
     assert!(!contact.known_leader && contact.last_contact.unwrap() > Duration::from_millis(500));
 
     cluster.network.clear_faults();
-    until("that the cut-off server catches up", || holds(alone, 2)).await;
+    until("the cut-off server catches up", || holds(alone, 2)).await;
     assert!(!holds(alone, 3));
     assert!(alone.state().index_of(&Topic::Service(FoldedName::new("web"))).0 > 0);
     cluster.end().await;
@@ -137,7 +137,7 @@ async fn lost_write_response_returns_unknown_without_retry() {
     let outcome = try_propose(follower, register(7, "web")).await;
     assert!(matches!(outcome, Err(Error::Unknown(_))), "{outcome:?}");
     assert_eq!(cluster.network.call_count(RaftMethod::Propose), before + 1, "the write was sent again");
-    until("the write that was done all the same", || holds(follower, 7)).await;
+    until("the write is applied despite the lost response", || holds(follower, 7)).await;
     cluster.end().await;
 }
 
@@ -153,7 +153,7 @@ async fn writes_wait_through_an_election() {
         async move { try_propose(&replica, register(server as u32 * 100 + write, "web")).await }
     });
     for outcome in futures::future::join_all(writes).await {
-        // A leader that died may have taken a write with it; none did here.
+        // A write can be lost when its leader dies, but no leader died here.
         assert_eq!(outcome, Ok(CommandOutcome::Applied));
     }
     cluster.end().await;
@@ -213,7 +213,7 @@ async fn default_reads_stay_linearizable_during_leader_transfer() {
         let new_id = id(new);
         let handing_over = admin.transfer_leader(Some(&new_id));
         let writing = async {
-            until("that the other leads", || cluster.get(new).cluster().is_leader).await;
+            until("the other leads", || cluster.get(new).cluster().is_leader).await;
             cluster.network.cut_one_way(&id(new), &id(old));
             for _ in 0..20 {
                 number += 1;
@@ -240,7 +240,7 @@ async fn a_server_that_returns_from_isolation_does_not_disturb_the_leader() {
     for other in (1..=3).filter(|other| *other != offline) {
         cluster.network.cut_link(&id(offline), &id(other));
     }
-    until("that it feels alone", || !cluster.get(offline).leader_status().known_leader).await;
+    until("the server detects its isolation", || !cluster.get(offline).leader_status().known_leader).await;
     let tried = cluster.network.call_count(RaftMethod::PreVote);
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(cluster.get(offline).cluster().term, term, "the term rose without a majority");
@@ -306,7 +306,7 @@ async fn chain_topology_elects_leader() {
     cluster.end().await;
 }
 
-/// The leader can send, but receives nothing: it must make room for one that does.
+/// A leader that can send but not receive must step down.
 #[tokio::test(start_paused = true)]
 async fn leader_without_inbound_traffic_is_replaced() {
     let cluster = Cluster::bootstrap_with(3, |config| tribune_raft::Config {
@@ -332,7 +332,7 @@ async fn leader_without_inbound_traffic_is_replaced() {
     cluster.network.clear_faults();
     let outcome = trying.await.unwrap();
     assert!(!matches!(outcome, Err(Error::Denied(_) | Error::Busy | Error::Stopped(_))), "{outcome:?}");
-    until("that all agree again", || holds(cluster.get(isolated), 2)).await;
+    until("the old leader catches up", || holds(cluster.get(isolated), 2)).await;
     cluster.end().await;
 }
 
@@ -383,7 +383,7 @@ async fn propose_as_leader_rejects_stale_term() {
     let new = cluster.follower().await;
     let term = cluster.get(old).cluster().term;
     cluster.get(old).admin().transfer_leader(Some(&id(new))).await.unwrap();
-    until("that another leads", || cluster.get(new).cluster().is_leader).await;
+    until("another leads", || cluster.get(new).cluster().is_leader).await;
     let authority = Authority::unrestricted();
     for server in [old, new] {
         let late = cluster.get(server).propose_as_leader(term, &authority, register(1, "web")).await;
@@ -437,7 +437,7 @@ async fn oversized_command_is_rejected_without_blocking_others() {
     }
     let long = harness::put_key("long", vec![b'v'; tribune_raft::BODY_BYTES_MAX / 2]);
     assert_eq!(propose(cluster.get(follower), long).await, CommandOutcome::Applied);
-    until("that all have everything", || {
+    until("all servers catch up", || {
         let has_all = |one| cluster.get(one).state().index() >= cluster.get(follower).state().index();
         (1..=3).all(has_all)
     })
@@ -472,7 +472,7 @@ async fn follower_catches_up_on_many_large_values() {
     }
     cluster.start(offline).await;
     let returned = cluster.get(offline);
-    until("all values on the server that was away", || {
+    until("all values on the restarted server", || {
         returned.state().view(&Authority::unrestricted()).keys_under("large/").count() == count
     })
     .await;

@@ -213,7 +213,7 @@ fn diverged_follower_is_reported_until_replaced() {
 
         datacenter.replace(diverged).await;
         datacenter.write(200).await;
-        eventually("that all agree", || datacenter.diverged().is_empty()).await;
+        eventually("all agree", || datacenter.diverged().is_empty()).await;
         let before = alarms.counted();
         tokio::time::sleep(COMPARISON_TIME).await;
         assert_eq!(alarms.counted(), before, "the alarm went on");

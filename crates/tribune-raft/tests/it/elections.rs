@@ -113,7 +113,7 @@ impl ElectionCluster {
     async fn assert_leader_stays(&self, leader: usize) {
         let term = self.term();
         sleep(self.silence_max * SILENCES).await;
-        assert_eq!(self.term(), term, "there was an election for nothing");
+        assert_eq!(self.term(), term, "an unnecessary election took place");
         assert_eq!(self.replicas[leader].watch_leadership().current_role(), RaftRole::Leader { term });
     }
 
@@ -145,7 +145,7 @@ fn run_scenario(count: usize, scenario: impl AsyncFn(&mut ElectionCluster, usize
         runtime.enable_all().start_paused(true).build().unwrap().block_on(async {
             let mut servers = ElectionCluster::bootstrap(count, seed).await;
             let leader = servers.leader_after(0).await;
-            // All learn of it.
+            // Let all servers observe the result.
             sleep(servers.silence_max).await;
             scenario(&mut servers, leader).await;
             for replica in &servers.replicas {
@@ -170,8 +170,8 @@ fn partial_partitions_elect_leader_without_needless_elections() {
             scope.spawn(|| run_scenario(3, leader_outbound_cut)),
             scope.spawn(|| run_scenario(3, leader_inbound_cut)),
             scope.spawn(|| run_scenario(3, follower_inbound_cut)),
-            scope.spawn(|| run_scenario(3, a_flapping_link)),
-            scope.spawn(|| run_scenario(3, a_flapping_leader)),
+            scope.spawn(|| run_scenario(3, flapping_link)),
+            scope.spawn(|| run_scenario(3, flapping_leader)),
             scope.spawn(|| run_scenario(3, isolated_server_returns)),
             scope.spawn(|| run_scenario(3, isolated_candidate)),
         ];
@@ -224,7 +224,7 @@ async fn follower_inbound_cut(servers: &mut ElectionCluster, leader: usize) {
     servers.assert_leader_stays(leader).await;
 }
 
-async fn a_flapping_link(servers: &mut ElectionCluster, leader: usize) {
+async fn flapping_link(servers: &mut ElectionCluster, leader: usize) {
     let term = servers.term();
     let other = servers.others(leader)[0];
     for _ in 0..FLAPS {
@@ -238,7 +238,7 @@ async fn a_flapping_link(servers: &mut ElectionCluster, leader: usize) {
 }
 
 /// Each time the leader is partitioned, another server takes over and stays leader after the partition heals.
-async fn a_flapping_leader(servers: &mut ElectionCluster, mut leader: usize) {
+async fn flapping_leader(servers: &mut ElectionCluster, mut leader: usize) {
     for _ in 0..FLAPS {
         let others = servers.others(leader);
         servers.cut(&[leader], &others);

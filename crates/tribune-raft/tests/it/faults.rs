@@ -131,7 +131,7 @@ async fn leader_transfer_revokes_lease() {
         let new = (1..=3).find(|number| *number != old).unwrap();
         let third = (1..=3).find(|number| ![old, new].contains(number)).unwrap();
         propose(cluster.get(old), register(round * 10, "web")).await;
-        until("the other has it too", || holds(&cluster.get(new).state(), round * 10)).await;
+        until("the other server catches up", || holds(&cluster.get(new).state(), round * 10)).await;
         // After that, the old leader receives no further messages.
         tokio::time::sleep(Duration::from_secs(1)).await;
         cluster.network.cut_one_way(&id(new), &id(old));
@@ -139,7 +139,7 @@ async fn leader_transfer_revokes_lease() {
         let admin = cluster.get(old).admin();
         let new_id = id(new);
         let handing_over = tokio::spawn(async move { admin.transfer_leader(Some(&new_id)).await });
-        until("that the other leads", || cluster.get(new).cluster().is_leader).await;
+        until("the other leads", || cluster.get(new).cluster().is_leader).await;
         propose(cluster.get(new), register(round * 10 + 1, "web")).await;
         let reading = cluster.get(old).read(ReadConsistency::Default);
         if let Ok(Ok(state)) = tokio::time::timeout(Duration::from_millis(50), reading).await {
@@ -206,7 +206,7 @@ async fn lease_command_with_wrong_term_is_rejected() {
     let keep = |term| harness::change_sessions(SessionChange::KeepLeases { term });
     assert_eq!(propose(cluster.get(leader), keep(term)).await, CommandOutcome::Applied);
     // A rejection has no log entry, so a follower responds without waiting for replication.
-    until("the follower has it too", || cluster.get(follower).state().lease_term() == term).await;
+    until("the follower catches up", || cluster.get(follower).state().lease_term() == term).await;
     for claimed in [term - 1, term + 1, u64::MAX] {
         for server in [leader, follower] {
             let outcome = propose(cluster.get(server), keep(claimed)).await;

@@ -251,7 +251,7 @@ async fn wiped_voter_does_not_elect_lagging_candidate() {
     cluster.start(lagging).await;
     cluster.start(wiped).await;
     let calls = cluster.network.call_count(RaftMethod::PreVote);
-    until("the one that lags has stood for election", || cluster.network.call_count(RaftMethod::PreVote) > calls + 10)
+    until("the lagging server starts an election", || cluster.network.call_count(RaftMethod::PreVote) > calls + 10)
         .await;
     assert_eq!(cluster.get(lagging).cluster().leader, None);
     assert_eq!(stage(&cluster, wiped), LogRecoveryStage::AwaitingLog);

@@ -41,7 +41,7 @@ async fn server_is_added_promoted_demoted_and_removed() {
     let admin = cluster.get(follower).admin();
     admin.add_learner(server(4)).await.unwrap();
     admin.add_learner(server(4)).await.unwrap();
-    until("that it has everything", || holds(&cluster.get(4).state(), 1)).await;
+    until("the new server catches up", || holds(&cluster.get(4).state(), 1)).await;
     let state = cluster.get(4).read(ReadConsistency::Default).await.unwrap();
     assert!(holds(&state, 1));
     propose(cluster.get(4), register(4, "web")).await;
@@ -73,10 +73,10 @@ async fn voter_is_listed_only_after_promotion_commits() {
     let admin = replica.admin();
     let new = id(3);
     eventually_ok(|| admin.add_learner(server(3))).await;
-    until("that it has the log", || cluster.get(3).cluster().servers.len() == 3).await;
+    until("the learner has the log", || cluster.get(3).cluster().servers.len() == 3).await;
     cluster.network.drop_responses(RaftMethod::AppendEntries, u32::MAX);
     let promotion = tokio::spawn(async move { admin.promote_learner(&new).await });
-    until("that the promotion is in the log", || replica.cluster().last_log > replica.cluster().commit).await;
+    until("the promotion is in the log", || replica.cluster().last_log > replica.cluster().commit).await;
     let voters: Vec<_> = replica.cluster().servers.iter().map(|one| (one.server.id.clone(), one.voter)).collect();
     assert_eq!(voters, [(id(1), true), (id(2), true), (id(3), false)]);
     promotion.abort();
@@ -89,7 +89,7 @@ async fn membership_change_that_breaks_quorum_is_rejected() {
     cluster.start(4).await;
     let leader = cluster.leader().await;
     let admin = cluster.get(leader).admin();
-    // A server that is not there gets no vote.
+    // An unreachable server cannot be promoted.
     admin.add_learner(server(5)).await.unwrap();
     let refused = admin.promote_learner(&id(5)).await;
     assert!(matches!(refused, Err(ClusterAdminError::BreaksQuorum(_))), "{refused:?}");
@@ -112,7 +112,7 @@ async fn membership_change_that_breaks_quorum_is_rejected() {
     // Of the two that would be left, one is dead.
     let refused = admin.remove_server(&id(others[1])).await;
     assert!(matches!(refused, Err(ClusterAdminError::BreaksQuorum(_))), "{refused:?}");
-    // The dead one may go; then only the living are left and the next step is possible again.
+    // Removing the dead server is allowed, and unblocks further changes.
     eventually_ok(|| admin.remove_server(&dead)).await;
     assert_eq!(propose(cluster.get(leader), register(1, "web")).await, CommandOutcome::Applied);
     let last = id(others[1]);
@@ -212,7 +212,7 @@ async fn empty_server_installs_snapshot_during_writes() {
     for number in 2000..2100 {
         propose(cluster.get(leader), register(number, "web")).await;
     }
-    until("that it has everything", || {
+    until("the new server catches up", || {
         let state = cluster.get(4).state();
         holds(&state, 0) && holds(&state, 1199) && holds(&state, 2099)
     })
@@ -408,7 +408,7 @@ async fn calls_from_another_cluster_are_rejected() {
         outsider = start().await.unwrap();
     }
     propose(&outsider, register(2, "web")).await;
-    // It takes a server of the first cluster for a new one of its own, and sends it the log.
+    // It adds a server of the first cluster as a learner, and tries to replicate to it.
     outsider.admin().add_learner(server(1)).await.unwrap();
     let is_refusal = |reason: &String| reason.contains("belongs to cluster") && reason.contains(&id(9));
     until("the refusal", || transport.refusals.lock().iter().any(is_refusal)).await;

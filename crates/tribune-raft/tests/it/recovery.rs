@@ -84,7 +84,7 @@ async fn survivors_recover_from_quorum_loss() {
     for number in 0..20 {
         propose(cluster.get(1), register(number, "web")).await;
     }
-    until("that all have it", || (1..=5).all(|number| holds(&cluster.get(number).state(), 19))).await;
+    until("all servers apply the writes", || (1..=5).all(|number| holds(&cluster.get(number).state(), 19))).await;
     for number in 1..=5 {
         cluster.kill(number).await;
     }

@@ -48,7 +48,7 @@ async fn wait_on_future_index_returns_immediately() {
     let far = Instant::now() + Duration::from_secs(600);
     let state = replica.changed(&service("web"), Index(1_000_000), far).await;
     assert!(requested_at.elapsed() < Duration::from_secs(1));
-    // With the index it gets instead it waits, as others do.
+    // A wait on the returned index blocks as usual.
     let known = state.index_of(&service("web"));
     let waits = tokio::time::timeout(Duration::from_secs(2), replica.changed(&service("web"), known, far)).await;
     assert!(waits.is_err());

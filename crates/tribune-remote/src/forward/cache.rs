@@ -379,6 +379,6 @@ mod tests {
         assert!(cache.claim_refresh("k"));
         assert_eq!(cache.next_index("k", secs(60), start + secs(60)), Some(7));
         assert_eq!(cache.next_index("k", secs(60), start + secs(61)), None);
-        assert!(cache.claim_refresh("k"), "it may be kept fresh again");
+        assert!(cache.claim_refresh("k"), "the refresh can be claimed again");
     }
 }

@@ -28,12 +28,12 @@ pub enum ForwardError {
     Unreachable,
     /// The datacenter is known, but its servers do not know this one, because they have just started or the two were
     /// never joined. The request was not processed.
-    #[error("datacenter {from} is not federated with {there}: have one of its servers join (`tribune join -wan`)")]
+    #[error("datacenter {from} is not federated with {to}: have one of its servers join (`tribune join -wan`)")]
     NotFederated {
         /// The calling datacenter.
         from: DatacenterName,
         /// The remote datacenter.
-        there: DatacenterName,
+        to: DatacenterName,
     },
     /// A client agent cannot reach any of its servers. The request was not processed.
     #[error("{NO_KNOWN_SERVERS}")]

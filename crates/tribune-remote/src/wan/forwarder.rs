@@ -389,7 +389,7 @@ impl FederationTransport {
     }
 
     fn not_federated(&self, remote: &DatacenterName) -> ForwardError {
-        ForwardError::NotFederated { from: self.own.clone(), there: remote.clone() }
+        ForwardError::NotFederated { from: self.own.clone(), to: remote.clone() }
     }
 
     fn note_failed_relay(&self, through: &DatacenterName, to: &DatacenterName) {

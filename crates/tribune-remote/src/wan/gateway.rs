@@ -126,7 +126,7 @@ impl Gateway {
     }
 
     fn not_federated(&self, from: &DatacenterName) -> ForwardError {
-        ForwardError::NotFederated { from: from.clone(), there: self.own.clone() }
+        ForwardError::NotFederated { from: from.clone(), to: self.own.clone() }
     }
 
     /// Validates the via path. Returns the datacenter to relay to, or `None` if the request is for this one.

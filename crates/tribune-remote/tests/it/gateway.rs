@@ -252,7 +252,7 @@ async fn request_limits_apply_per_datacenter() {
     let slow: Vec<_> = (0..4096).map(|_| tokio::spawn(fetch("dc1", "/v1/kv/slow"))).collect();
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(fetch("dc1", "/v1/kv/a").await, 429);
-    assert_eq!(fetch("dc3", "/v1/kv/a").await, 200, "others are not harmed");
+    assert_eq!(fetch("dc3", "/v1/kv/a").await, 200, "other datacenters are unaffected");
     assert_eq!(fetch("dc1", "/rpc/ping").await, 200, "nor are internal calls");
     for status in futures::future::join_all(slow.into_iter().chain(waiting)).await {
         assert_eq!(status.unwrap(), 200);

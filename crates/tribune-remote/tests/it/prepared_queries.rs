@@ -177,7 +177,7 @@ async fn silent_datacenter_delays_only_first_query() {
     let started = Instant::now();
     assert_eq!(execute(&it.executor, "dc1", "other").await.unwrap().datacenter, dc("dc3"));
     assert!(started.elapsed() < Duration::from_millis(100), "{:?}", started.elapsed());
-    // Where it could have instances, "no datacenter has instances" is not known.
+    // The unreachable datacenter may have instances, so the result is unknown rather than empty.
     it.remove(2, "c1");
     tokio::time::sleep(SOON).await;
     let started = Instant::now();

@@ -323,8 +323,8 @@ async fn storm(uri: &'static str) -> (Option<usize>, Duration) {
         })
         .collect();
     let responses = futures::future::join_all(tasks).await;
-    let are_answered = responses.into_iter().all(|status| status.unwrap() == 200);
-    (are_answered.then(|| world.sent().len()), started.elapsed())
+    let all_succeeded = responses.into_iter().all(|status| status.unwrap() == 200);
+    (all_succeeded.then(|| world.sent().len()), started.elapsed())
 }
 
 /// The multi-threaded variant, in which requests do not arrive at exactly the same time.
@@ -366,7 +366,7 @@ async fn distinct_requests_are_not_coalesced() {
         with("accept-encoding", "gzip"),
         get("/v1/kv/b"),
         Request::head("/v1/kv/a").body(Full::default()).unwrap(),
-        // The same as another one: the order of names is none, and `dc` is the same.
+        // Duplicates of earlier requests: parameter order and an explicit `dc` do not matter.
         get("/v1/kv/a?dc=dc2&raw"),
         with("x-consul-token", "t"),
     ];

@@ -55,13 +55,13 @@ struct AddressBook(Vec<(DatacenterName, SocketAddr)>);
 
 impl EndpointDiscovery for AddressBook {
     fn gateways(&self, datacenter: &DatacenterName) -> Vec<DiscoveredEndpoint> {
-        let matching = self.0.iter().filter(|(name, _)| name == datacenter);
+        let remote = self.0.iter().filter(|(name, _)| name == datacenter);
         let candidate = |(datacenter, address): &(DatacenterName, SocketAddr)| DiscoveredEndpoint {
             name: datacenter.to_string(),
             endpoint: NodeEndpoint { address: *address, datacenter: datacenter.clone() },
             round_trip: None,
         };
-        matching.map(candidate).collect()
+        remote.map(candidate).collect()
     }
 
     fn datacenters(&self) -> Vec<DatacenterName> {
@@ -142,12 +142,12 @@ async fn reach(forwarder: &Forwarder, request: impl Fn() -> Request<Full<Bytes>>
 #[tokio::test]
 async fn requests_travel_over_mutual_tls() {
     let ca = ca::create_ca(&CaRequest::default()).unwrap();
-    let matching = listener().await;
+    let remote = listener().await;
     let (_reserved, closed) = closed_port();
-    let book = AddressBook(vec![(dc("dc1"), closed), (dc("dc2"), matching.local_addr().unwrap()), (dc("dc3"), closed)]);
+    let book = AddressBook(vec![(dc("dc1"), closed), (dc("dc2"), remote.local_addr().unwrap()), (dc("dc3"), closed)]);
     let store = Arc::new(FakeStore::default());
     store.register("web", "n1");
-    let server_dc2 = Server::start(matching, server(&ca, "dc2"), book.clone(), store).await;
+    let server_dc2 = Server::start(remote, server(&ca, "dc2"), book.clone(), store).await;
     let transport = Arc::new(NodeClient::tls(server(&ca, "dc1"), true));
     let forwarder = forwarder_of("dc1", transport, book.clone());
 

@@ -173,7 +173,7 @@ async fn write_fails_over_from_leaderless_server() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         read_from_any_server(&uplink).await;
     }
-    assert_eq!(slow, 1, "the first that meets it finds it out for all");
+    assert_eq!(slow, 1, "only the first write waits for the leaderless server");
 }
 
 #[tokio::test(start_paused = true)]

@@ -134,7 +134,7 @@ impl World {
         self.0.lock().unwrap().open
     }
 
-    /// The roads of a node in datacenter `from`.
+    /// Returns the transport of a node in datacenter `from`.
     pub(crate) fn transport(&self, from: &str) -> Arc<dyn NodeTransport> {
         Arc::new(WorldTransport { world: self.clone(), from: from.into() })
     }

@@ -416,7 +416,7 @@ impl TlsResolver<'_> {
                 self.warn_of_certificate(named, &tls, accepts_host_names);
             }
             Err(error) => {
-                let reason = format!("{}: {}", error.path.display(), error.why);
+                let reason = format!("{}: {}", error.path.display(), error.reason);
                 self.config.refuse(named.key_paths.get(error.key).map_or(error.key, String::as_str), &reason);
             }
         }

@@ -28,7 +28,7 @@ pub(crate) const AGENTS: u32 = 3;
 const SERVICES: u32 = 4;
 /// Maximum time until a check that is not renewed turns critical.
 const TTL: Duration = Duration::from_secs(3);
-/// Between two comparisons of the whole list. Usually it is a minute, and so many would make a seed long.
+/// The full sync interval. The default of one minute would make each seed slow.
 const COMPARISON: Duration = Duration::from_secs(10);
 /// Timeout for an agent to sync the catalog: a retry with maximum backoff, then another comparison.
 const TIMEOUT: Duration = Duration::from_secs(90);

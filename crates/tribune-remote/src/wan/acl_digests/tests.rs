@@ -100,7 +100,7 @@ fn only_changed_global_objects_are_replicated() {
     primary.change(AclChange::Copy { put: vec![primary_only], removed: vec![AclKey::Token(id(3))] });
     assert_eq!(copy.copy_from(&primary, usize::MAX), (1, 1));
     assert!(copy.0.acl().token(&id(3)).is_none(), "a removed token is removed everywhere");
-    assert!(copy.0.acl().token(&id(8)).is_none(), "a local token stays where it is");
+    assert!(copy.0.acl().token(&id(8)).is_none(), "a local token is not replicated");
 }
 
 #[test]

@@ -22,7 +22,7 @@ pub(crate) async fn inject_faults(world: &Arc<World>, rng: &mut StdRng, end: Ins
             6..9 => isolate(world, any(world, rng)),
             9..11 => repair_some(world, rng),
             11 => kill(world, rng),
-            // Some runs never see all links mended, so that the dead are taken for dead.
+            // Some runs never repair all links, so that failures last long enough to be detected.
             12 => {
                 if world.seed.is_multiple_of(2) {
                     repair_all(world)

@@ -209,8 +209,8 @@ impl Client {
                     (false, false, requested) => requested.unwrap_or(AGE_MAX),
                 };
                 self.expect(age <= accepted, || format!("{age} s old despite {control:?}"));
-                let given_up = is_last_good && if_error.is_none() && (is_strict || max_age.is_some());
-                self.expect(!given_up, || format!("a stale response despite {control:?}"));
+                let is_too_stale = is_last_good && if_error.is_none() && (is_strict || max_age.is_some());
+                self.expect(!is_too_stale, || format!("a stale response despite {control:?}"));
                 // A connection may have been dead undetected, or two, one after the other, where
                 // a third datacenter relays the request. Ages are truncated to seconds.
                 let slack = CURRENT_MAX + UNNOTICED_MAX + Duration::from_secs(1);

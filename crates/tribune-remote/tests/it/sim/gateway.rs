@@ -67,7 +67,7 @@ pub(crate) struct Plan {
 pub(crate) struct MemoryStore(Mutex<BTreeMap<DatacenterName, Vec<u8>>>);
 
 impl Plan {
-    /// Starts the gateway for the `incarnation`th time.
+    /// Starts an incarnation of the gateway.
     pub(crate) fn start(&self, network: &Network, incarnation: u64) -> Alive {
         let site = self.site.clone();
         let own = self.site.name.clone();

@@ -36,7 +36,7 @@ pub(crate) const MESSAGE_OVERHEAD: u64 = 160;
 /// Round trips until a new connection carries a request: TCP, TLS, and the first words of HTTP/2.
 const HANDSHAKE_TRIPS: usize = 3;
 /// Shortest and longest way between two datacenters, in microseconds.
-const WAYS: std::ops::Range<u64> = 1_000..30_000;
+const LATENCY_RANGE: std::ops::Range<u64> = 1_000..30_000;
 /// Maximum delay before TCP retransmits data that a partition held back.
 const RESEND_MAX_MS: u64 = 200;
 
@@ -246,7 +246,7 @@ impl Network {
         calls.shutdown().await;
     }
 
-    /// Sends a request from one gateway to another. `expected` is whose certificate must be there.
+    /// Sends a request from one gateway to another. The peer's certificate must match `expected`.
     pub(crate) async fn fetch(
         &self,
         (from, to): Ends,
@@ -287,15 +287,15 @@ impl Network {
         }
         for trip in 0..HANDSHAKE_TRIPS {
             self.travel(ends).await;
-            let (is_there, is_silent) = {
+            let (is_listening, is_silent) = {
                 let wires = self.0.wires.lock();
                 (wires.hosts.contains_key(&ends.1), wires.silent.contains(&ends.1))
             };
-            if (!is_there && is_silent) || self.0.wires.lock().outbound_only.contains(&ends.1) {
+            if (!is_listening && is_silent) || self.0.wires.lock().outbound_only.contains(&ends.1) {
                 return futures::future::pending().await;
             }
             self.travel((ends.1, ends.0)).await;
-            if !is_there {
+            if !is_listening {
                 return Err(CallError::NotSent(format!("connection refused in trip {trip}")));
             }
             self.0.wires.lock().received_at.insert(ends, Instant::now());
@@ -344,7 +344,7 @@ impl Network {
             self.0.wires.lock().received_at.insert(ends, Instant::now());
             Some(self.chunked(back, &line, response).await)
         };
-        let given_up = async {
+        let abandoned = async {
             hung_up.over().await;
             arrived.over().await;
             self.travel(ends).await;
@@ -352,7 +352,7 @@ impl Network {
         tokio::select! {
             biased;
             () = line.caller.over() => {}
-            () = given_up => {}
+            () = abandoned => {}
             Some(response) = result => drop(reply.send(response)),
         }
     }
@@ -441,8 +441,8 @@ impl Wires {
         if one == other {
             return Duration::from_micros(400);
         }
-        let way = self.seeded_random.always((one.min(other), one.max(other)), WAYS);
-        self.latency.unwrap_or_else(|| Duration::from_micros(way * self.seeded_random.now(ends, 100..130) / 100))
+        let latency = self.seeded_random.always((one.min(other), one.max(other)), LATENCY_RANGE);
+        self.latency.unwrap_or_else(|| Duration::from_micros(latency * self.seeded_random.now(ends, 100..130) / 100))
     }
 
     /// Records which connections become blocked and which recover.

@@ -131,7 +131,7 @@ fn a_rebuilt_datacenter_is_rejected_until_it_is_admitted() {
         world.start_sites(&[3]);
         for _ in 0..120 {
             for gateway in &world.gateways(&[0, 1]) {
-                assert!(!world.is_answered(gateway, 2).await);
+                assert!(!world.can_read(gateway, 2).await);
                 assert_ne!(MirrorReader { world, gateway }.read(2).await, MirrorRead::Unavailable);
             }
             sleep(SECOND / 2).await;
@@ -167,7 +167,7 @@ fn the_first_cluster_keeps_a_duplicate_name() {
         world.kill_site(0);
         world.start_sites(&[0]);
         sleep(2 * MINUTE).await;
-        assert!(!world.is_answered(&world.gateways(&[3])[0], 0).await);
+        assert!(!world.can_read(&world.gateways(&[3])[0], 0).await);
         expect_unreachable(world, &world.gateways(&[1])[0], 2, MirrorRead::Marked).await;
         world.start_sites(&[2]);
         world.recover(&[0, 1, 2]).await;
@@ -175,7 +175,7 @@ fn the_first_cluster_keeps_a_duplicate_name() {
         admit(world, 0, 3);
         sleep(RECOVERY_MAX).await;
         world.recover(&[0, 1, 3]).await;
-        assert!(!world.is_answered(&world.gateways(&[2])[0], 1).await);
+        assert!(!world.can_read(&world.gateways(&[2])[0], 1).await);
         assert!(all_report(world, &[2], 0, &LinkState::Rejected));
     });
 }
@@ -197,7 +197,7 @@ fn a_removed_datacenter_is_banned_until_it_is_admitted() {
             assert!(all_report(world, &[0, 1, 2], 3, &LinkState::Rejected));
             for gateway in world.gateways(&[0, 1, 2]) {
                 assert!(world.fetch(&gateway, 3).await.1.contains(NO_PATH));
-                assert!(!world.is_answered(&world.gateways(&[3])[0], gateway.site.number).await);
+                assert!(!world.can_read(&world.gateways(&[3])[0], gateway.site.number).await);
             }
             world.kill_site(restarted);
             world.start_sites(&[restarted]);
@@ -215,7 +215,7 @@ fn a_stall_or_a_longer_round_trip_fails_no_request() {
         world.federate(&[0, 1, 2]).await;
         let request = async |gateway: &Alive, delay: u32| {
             sleep(delay * SECOND / 4).await;
-            assert!(world.is_answered(gateway, 0).await, "request {delay}");
+            assert!(world.can_read(gateway, 0).await, "request {delay}");
             assert_ne!(MirrorReader { world, gateway }.read(0).await, MirrorRead::Unavailable, "read {delay}");
             assert_eq!(gateway.states()[&world.sites[0].name], LinkState::Direct);
         };

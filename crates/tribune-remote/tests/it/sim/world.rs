@@ -203,7 +203,7 @@ impl World {
         let recover_pair = async |(gateway, target): (&Arc<Alive>, usize)| {
             let reader = MirrorReader { world: self, gateway };
             let works =
-                async || self.is_answered(gateway, target).await && reader.read(target).await == MirrorRead::Current;
+                async || self.can_read(gateway, target).await && reader.read(target).await == MirrorRead::Current;
             self.within(RECOVERY_MAX, "recovery", works).await;
         };
         join_all(pairs.filter(|(gateway, target)| gateway.site.number != *target).map(&recover_pair)).await;
@@ -222,7 +222,7 @@ impl World {
     }
 
     /// Returns whether a plain request succeeds. It must then return the latest version of that cluster.
-    pub(crate) async fn is_answered(&self, gateway: &Alive, target: usize) -> bool {
+    pub(crate) async fn can_read(&self, gateway: &Alive, target: usize) -> bool {
         let site = &self.sites[target];
         let version = site.version();
         let (status, body) = self.fetch(gateway, target).await;
