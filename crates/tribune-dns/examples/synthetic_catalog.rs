@@ -87,6 +87,7 @@ fn made_up(services: u32, instances: u32) -> Result<State, Box<dyn std::error::E
                 meta: [("consul-network-segment".into(), "".into())].into_iter().collect(),
                 ..Node::new(NodeName::new(format!("node{serial}"))?, address.to_string())
             };
+
             let service = ServiceInstance {
                 address: address.to_string().into(),
                 port: 8080,
@@ -95,6 +96,7 @@ fn made_up(services: u32, instances: u32) -> Result<State, Box<dyn std::error::E
                     ServiceName::new(format!("svc{service}"))?,
                 )
             };
+
             state.apply(
                 Index(serial + 1),
                 &Command::from(Registration { service: Some(service), ..Registration::new(node) }),

@@ -103,6 +103,7 @@ impl<'p> DnsQuery<'p> {
         if count(4) != 1 || count(6) != 0 || count(8) > 1 || count(10) > ADDITIONAL_RECORDS_MAX {
             return None;
         }
+
         let protocol = match transport {
             DnsTransport::Udp => Protocol::Udp,
             DnsTransport::Tcp => Protocol::Tcp,
@@ -114,6 +115,7 @@ impl<'p> DnsQuery<'p> {
         let mut question = name.as_wire().to_vec();
         question.extend_from_slice(&kind.0.to_be_bytes());
         question.extend_from_slice(&u16::from(original.query_class()).to_be_bytes());
+
         let edns = request.edns.as_ref().map(|edns| ClientEdns {
             version: edns.version(),
             payload_bytes: edns.max_payload(),

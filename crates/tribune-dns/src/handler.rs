@@ -150,6 +150,7 @@ impl DnsHandler {
         if verdict == RateVerdict::Drop {
             return DnsPacketOutcome::Ignored;
         }
+
         let query = match DnsQuery::read(packet, peer, transport) {
             Ok(query) => query,
             Err(UnreadableQuery::Ignore) => return DnsPacketOutcome::Ignored,
@@ -160,6 +161,7 @@ impl DnsHandler {
                 return DnsPacketOutcome::Reply;
             }
         };
+
         let reply = DnsReply { context, query: &query, transport, client: peer.ip() };
         if verdict == RateVerdict::Slip {
             let prepared = EncodedDraft::from_code(ResponseCode::NoError);
@@ -169,6 +171,7 @@ impl DnsHandler {
         if query.edns.as_ref().is_some_and(|edns| edns.version != 0) {
             return reply.write_code(ResponseCode::BadVers, out);
         }
+
         if query.kind != RecordType::PTR {
             return self.answer_query(&reply, cache, packet, peer, out);
         }
@@ -190,6 +193,7 @@ impl DnsHandler {
         if let Some(target) = context.config.proxy_target {
             return self.defer(reply, packet, peer, DeferredLookup::Proxy(target));
         }
+
         cache.use_config(&context.config);
         let key = DnsCacheKey::new(query.wire_name(), query.kind);
         if let Some(state) = &context.state
@@ -202,6 +206,7 @@ impl DnsHandler {
             }
             return reply.write_prepared(&cached.prepared, out);
         }
+
         let Some(question) = query.to_question() else { return reply.write_code(ResponseCode::FormErr, out) };
         let slot = DnsCacheSlot { cache, key: &key };
         let lookup = match &context.state {
@@ -248,6 +253,7 @@ impl DnsHandler {
                 self.note_questions(service, reply, count);
             }
         };
+
         let state = match (lookup, &topic) {
             (None, None) => self.empty_state.clone(),
             // The catalog may contain the name, but it is not loaded yet or the DNS token is not authorized.
@@ -265,6 +271,7 @@ impl DnsHandler {
                 }
             },
         };
+
         if let Some(cached) = slot.cache.get(slot.key, &state) {
             if let Some(questions) = cached.count_question(reply.context.now) {
                 note_questions(questions);
@@ -406,6 +413,7 @@ impl DnsHandler {
                 _ => return DeferredOutcome::Failed,
             }
         }
+
         match plan {
             DnsResolution::Answer(draft) => finish_or_resolve(deferred, draft, question.record_type),
             DnsResolution::UnknownAddress(_) if deferred.recurses => {

@@ -18,10 +18,12 @@ pub(crate) async fn exchange(target: SocketAddr, packet: &[u8], transport: DnsTr
         write_message(&mut stream, packet).await?;
         return read_message(&mut stream).await?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into());
     }
+
     let any: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(target).await?;
     socket.send(packet).await?;
+
     let mut answer = Vec::with_capacity(DATAGRAM_BYTES_MAX);
     // The first two bytes are the ID.
     while answer.get(..2) != packet.get(..2) {

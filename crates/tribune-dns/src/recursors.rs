@@ -112,6 +112,7 @@ impl RecursorClient {
             RecordType::AAAA => &[RecordType::AAAA],
             _ => &[RecordType::A, RecordType::AAAA],
         };
+
         for kind in kinds {
             let mut packet = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
             packet.extend_from_slice(name.as_wire());
@@ -184,6 +185,7 @@ impl RecursorClient {
                     DnsTransport::Tcp => exchange_tcp(recursor, &question).await,
                 }
             };
+
             let sent = Instant::now();
             let exchanged = tokio::time::timeout(config.recursor_timeout, exchange).await;
             self.record_outcome(recursor, sent, &exchanged);
@@ -250,6 +252,7 @@ async fn exchange_udp(
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(recursor).await?;
     socket.send(question).await?;
+
     let mut answer = vec![0; MESSAGE_BYTES_MAX];
     let start = Instant::now();
     let mut sends = 1;

@@ -37,6 +37,7 @@ pub(crate) async fn serve_tcp(listener: TcpListener, handler: Arc<DnsHandler>, s
                 continue;
             }
         };
+
         let permit = handler.connections.acquire(peer.ip());
         let handler = handler.clone();
         connections.spawn(async move {

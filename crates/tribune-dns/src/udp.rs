@@ -74,6 +74,7 @@ impl UdpWorker {
         if questions == 0 {
             return Ok(());
         }
+
         let started = Instant::now();
         let context = self.handler.context();
         for (packet, sender) in inbox.packets() {
@@ -86,6 +87,7 @@ impl UdpWorker {
                 outbox.commit(address);
             }
         }
+
         outbox.send(&self.socket);
         self.metrics.record_questions(questions, started);
         Ok(())

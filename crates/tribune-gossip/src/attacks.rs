@@ -186,6 +186,7 @@ async fn member_refutes_forged_leave_with_later_generation() {
         let peer = GossipPeer { generation, ..own };
         PeerRecord { peer, incarnation: 0, state: PeerState::Left, version: generation, seconds: 1 }
     };
+
     // More often than members have other reasons for a push-pull after a join, and further each time than one gets by
     // taking the next generation again and again.
     for hours in 0..6 {

@@ -158,6 +158,7 @@ impl BroadcastStore {
             }
             return false;
         }
+
         let unknown = !self.metadata.contains_key(&key);
         if metadata.version <= self.metadata_version(key)
             || metadata.check_size().is_err()
@@ -168,6 +169,7 @@ impl BroadcastStore {
         if self.metadata.get(&key).is_some_and(|known| known.tags != metadata.tags) {
             self.effects.push(BroadcastEffect::TagsChanged);
         }
+
         self.metadata.insert(key, Arc::new(metadata));
         self.announced_versions.remove(&key);
         self.effects.push(BroadcastEffect::MetadataChanged(key));
@@ -358,12 +360,14 @@ mod tests {
             GossipBroadcast::Event(UserEvent { lamport_time: 1, ..UserEvent::new("id", "deploy", b"x".to_vec()) }),
             GossipBroadcast::ForceLeave { peer: peer("d", 3), prune: false },
         ];
+
         for item in &broadcasts {
             let bytes = encode_message(item);
             assert!(reader.receive_item(&bytes, Some(&sender)).unwrap().is_some(), "{item:?}");
             assert_eq!(reader.receive_item(&bytes, Some(&sender)).unwrap(), None, "{item:?}");
         }
         assert_eq!(reader.store.lock().take_effects().len(), 4);
+
         let older = encode_message(&GossipBroadcast::Metadata(metadata("a", 1)));
         assert_eq!(reader.receive_item(&older, Some(&sender)).unwrap(), None);
         let newer = encode_message(&GossipBroadcast::Metadata(metadata("a", 3)));

@@ -173,6 +173,7 @@ impl GossipEngine {
         let clock = state_file.as_ref().map_or(0, StateFile::event_clock);
         let mut broadcasts = BroadcastStore::new(metadata, clock, horizon.at(now));
         broadcasts.guarded = GuardedMetadata { role_tags: config.role_tags, departures: config.confirms_departures };
+
         let broadcasts = Arc::new(Mutex::new(broadcasts));
         let mut rng = StdRng::seed_from_u64(config.seed);
         let protocol_rng = StdRng::from_rng(&mut rng);
@@ -318,6 +319,7 @@ impl GossipEngine {
             }
             self.lifeguard.sent_incarnation = header.src_incarnation;
         }
+
         let sealed = self.shared.stream_client.crypto.seal_packet(packet);
         metrics::counter!("memberlist.udp.sent", "network" => "lan").increment(sealed.len() as u64);
         if self.channels.outgoing.try_send((to.address, sealed)).is_err() {
@@ -378,6 +380,7 @@ impl GossipEngine {
         if !self.member_list.mark_down(peer, now) {
             return;
         }
+
         self.dirty = true;
         let admitted = self.throttles.lost.admit((), now);
         metrics::counter!("memberlist.msg.dead", "network" => "lan").increment(1);
@@ -388,6 +391,7 @@ impl GossipEngine {
             metrics::counter!("serf.member.left", "network" => "lan").increment(1);
             return;
         }
+
         if let Some(more) = admitted {
             warn!(member = %self.member_name(peer.key), address = %peer.address, more, "member failed");
         }
@@ -476,6 +480,7 @@ impl GossipEngine {
                 warn!(%name, %shown, %hidden, more, "Node name conflicts: two live agents have this name; change node_name on one of them");
             }
         }
+
         if let Some(foreign) = foreign_servers.first()
             && let Some(more) = self.other_cluster_throttle.admit((), now)
         {

@@ -148,6 +148,7 @@ impl UserEventLog {
         if too_late || event.lamport_time <= self.floor || !event.is_small() {
             return false;
         }
+
         let sort_key =
             |known: &Arc<UserEvent>| (known.lamport_time, known.id.as_str()) < (event.lamport_time, &event.id);
         let at = self.events.partition_point(sort_key);
@@ -155,6 +156,7 @@ impl UserEventLog {
         if known {
             return false;
         }
+
         self.clock = self.clock.max(event.lamport_time);
         self.events.insert(at, Arc::new(event));
         if self.events.len() > EVENTS_MAX

@@ -72,6 +72,7 @@ impl GossipTransport for LanTransport {
             let length = read_length(&mut stream, EXCHANGE_BYTES_MAX).await?;
             read_body(&mut stream, length).await
         };
+
         let response = match exchange.await {
             Err(error) if consul::is_hang_up(&error) && consul::is_consul_agent(to).await => {
                 Err(io::Error::other(ConsulAgentFound))
@@ -165,6 +166,7 @@ async fn serve_connection(
         let response = pool.receive_request(request).await;
         write_frame(&mut stream, &response).await
     };
+
     let served = tokio::select! {
         () = slot.revoked.cancelled() => {
             metrics::counter!("memberlist.connections_displaced", "network" => "lan").increment(1);
@@ -172,6 +174,7 @@ async fn serve_connection(
         }
         served = timeout(CONNECTION_TIMEOUT, exchange) => served,
     };
+
     match served {
         Ok(Ok(())) => {}
         Ok(Err(error)) if error.get_ref().is_some_and(|error| error.is::<ConsulAgentFound>()) => {

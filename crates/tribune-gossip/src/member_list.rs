@@ -202,12 +202,14 @@ impl MemberList {
                 shown.other_clusters.extend(entry.active.then(|| build_member(entry, metadata)));
                 continue;
             }
+
             let candidate = (entry, build_member(entry, metadata));
             let name = FoldedName::new(&metadata.name);
             let Some(holder) = by_name.remove(&name) else {
                 by_name.insert(name, candidate);
                 continue;
             };
+
             let (first, hidden) =
                 if self.precedes(&candidate, &holder) { (candidate, holder) } else { (holder, candidate) };
             if is_present(&hidden.1) && hidden.1.address != first.1.address {
@@ -311,6 +313,7 @@ mod tests {
             member_list.mark_up(peer(name, "1", 1), now);
         }
         assert_eq!(statuses(&member_list, &broadcasts), ["a 1 alive", "b 1 leaving", "c 1 alive"]);
+
         for name in ["a", "b", "c"] {
             assert!(member_list.mark_down(peer(name, "1", 1), now));
         }
@@ -319,6 +322,7 @@ mod tests {
         assert!(!member_list.force_leave(MemberKey::of("c", "1"), GossipVersion::new(1), now));
         assert_eq!(statuses(&member_list, &broadcasts), ["a 1 failed", "b 1 left", "c 1 left"]);
         assert_eq!(member_list.active_count(), 0);
+
         let hour = Duration::from_secs(3600);
         let overdue = |hours| member_list.expired_peers(now + hour * hours, &broadcasts, hour * 72, hour * 24).len();
         assert_eq!([23, 24, 71, 72].map(overdue), [0, 2, 2, 3]);
@@ -384,11 +388,13 @@ mod tests {
             broadcasts.accept_metadata(member);
         }
         assert_eq!(statuses(&member_list, &broadcasts), ["agent 3 alive", "web 2 alive"]);
+
         let shown = member_list.visible_members(&broadcasts);
         assert_eq!(
             (shown.other_clusters[0].id.as_str(), shown.other_clusters.len(), shown.conflicts),
             ("1", 1, vec![])
         );
+
         // A node without a cluster sees all.
         broadcasts.set_own_metadata(metadata("me", "0"));
         assert_eq!(member_list.visible_members(&broadcasts).other_clusters, []);

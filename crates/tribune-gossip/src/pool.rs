@@ -223,10 +223,12 @@ async fn start_pool(
         refusal_throttle: Mutex::new(LogThrottle::per_minute(1)),
         former_members: state.iter().flat_map(StateFile::seed_addresses).collect(),
     });
+
     let channels = EngineChannels { commands: commands_in, packets: packets_in, outgoing };
     let engine = GossipEngine::new(&config, shared.clone(), channels, state);
     let mut tasks = JoinSet::new();
     tasks.spawn(engine.run());
+
     let mut packet_sender = JoinSet::new();
     packet_sender.spawn(send_packets(transport, outgoing_in));
     // Wait for the first publication, so that the member list always includes this node.
@@ -273,6 +275,7 @@ impl GossipPool {
                 let sent = self.shared.commands.send(EngineCommand::Join { address: *address, reply }).await;
                 waiting.push((*address, sent.is_ok().then_some(response)));
             }
+
             for (address, response) in waiting {
                 let response = match response {
                     Some(response) => response.await.ok(),
@@ -372,6 +375,7 @@ impl GossipPool {
         if request.len() > EXCHANGE_BYTES_MAX {
             return crypto.encode_refusal(&GossipRefusal::Malformed);
         }
+
         let reader = crypto.clone();
         let read = run_off_runtime(request.len(), move || read_request(&reader, &request)).await;
         let (request, envelope) = match read.unwrap_or(Err(GossipRefusal::Malformed)) {

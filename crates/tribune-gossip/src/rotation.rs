@@ -187,6 +187,7 @@ impl GossipPool {
         }
         let mut report = KeyringReport::default();
         report.add_member(&self.shared.name, self.shared.change_keyring(operation.clone()).await);
+
         let members = self.members();
         let is_eligible = |member: &&GossipMember| {
             matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving) && member.name != self.shared.name
@@ -202,6 +203,7 @@ impl GossipPool {
             requests
                 .spawn(async move { (member.name.clone(), pool.run_keyring_operation_on(&member, operation).await) });
         }
+
         while !requests.is_empty() {
             report.add_result(requests.join_next().await);
         }
@@ -296,6 +298,7 @@ impl PoolShared {
             warn!(%error, "failed to adopt the gossip key used by other members");
             return;
         }
+
         info!(key = %fingerprint(primary), "adopted gossip keys that were rotated while this agent was offline");
         if let Err(error) = self.save_keyring(&keyring).await {
             warn!(%error, "failed to persist the new gossip keys; they will be lost on restart");

@@ -31,12 +31,14 @@ impl StreamClient {
             _ => self.crypto.seal_request(&encode_message(request)),
         };
         metrics::counter!("memberlist.tcp.sent", "network" => "lan").increment(frame.len() as u64);
+
         let response = match timeout(wait, self.transport.send_request(to, frame)).await {
             Ok(response) => response.map_err(|error| error.reason().to_owned())?,
             Err(_) => return Err(format!("no response within {wait:?}")),
         };
         let length = response.len();
         metrics::counter!("memberlist.tcp.received", "network" => "lan").increment(length as u64);
+
         let crypto = self.crypto.clone();
         let read = move || crypto.open_response(nonce, &response).map(|body| decode_message(&body));
         let Some(read) = run_off_runtime(length, read).await else {

@@ -198,6 +198,7 @@ impl LocalAgent {
             let bytes_max = check.spec.output_bytes_max(self.state.config.checks.output_bytes_max);
             Ok(registry.renew_ttl(&key, status, Arc::from(&*truncate_output(output, bytes_max)), now))
         })?;
+
         if !changed {
             return Ok(());
         }
@@ -217,6 +218,7 @@ impl LocalAgent {
         if let Some(id) = service.filter(|id| snapshot.service(id.as_str()).is_none()) {
             return Err(Error::UnknownService(id.clone()));
         }
+
         let request = MaintenanceRequest::new(service, enable, reason).map_err(|_| match service {
             Some(id) => Error::UnknownService(id.clone()),
             None => unreachable!("the ID of the node's check is valid"),

@@ -159,6 +159,7 @@ impl AgentState {
             // Publish under the lock, so that an older snapshot never replaces a newer one.
             self.published.store(Arc::new(registry.view().clone()));
         }
+
         drop(registry);
         if effects.publish {
             // Fails unless a provisional catalog is being synced.
@@ -170,12 +171,14 @@ impl AgentState {
         if effects.timers {
             self.timers_changed.notify_one();
         }
+
         if effects.sync {
             self.sync_wanted.notify_one();
         }
         for (check, before) in &effects.status_changes {
             log_status(check, *before);
         }
+
         let node = self.node.load();
         for (check, from) in effects.transitions {
             self.alerts.report_transition(node.name.as_str(), &check, from, now);
@@ -349,6 +352,7 @@ impl AgentState {
                 () = self.wait_for_long_outage() => {}
             }
         };
+
         let (saved, ()) = tokio::join!(saving.wait(), synced);
         if saved.is_err() {
             self.update_registry(|registry, _| registry.unsaved.insert(key));
@@ -421,6 +425,7 @@ fn remove_stale_definitions(
         registry.remove_service(&key, ops, now);
         registry.mark_dirty([RegistryKey::Service(key)]);
     }
+
     let of_services = services.iter().flat_map(|(_, checks)| checks);
     let kept: BTreeSet<FoldedName> = of_services.chain(checks).map(|(spec, _)| spec.id.folded()).collect();
     let is_of_unusable = |id: &InstanceId| unusable.contains(&id.folded());

@@ -72,6 +72,7 @@ impl AlertQueue {
             let output = &check.output;
             info!(check = %check_id, service = ?service_id, %from, to = %status, %output, "check alert");
         }
+
         let Some(queue) = &self.queue else { return };
         let alert = json!({
             "node": node,
@@ -83,6 +84,7 @@ impl AlertQueue {
             "output": &*check.output,
             "at_ms": now.0,
         });
+
         if queue.try_send(alert).is_err() {
             metrics::counter!("agent.alerts.dropped").increment(1);
             warn!(check = %check.spec.id, "dropped alert: webhook queue is full");

@@ -41,6 +41,7 @@ pub(crate) async fn run_checks(state: Arc<AgentState>, prober: Arc<Prober>, stop
         for due in due {
             start_action(&state, &prober, &mut work, due);
         }
+
         let next = next.map_or_else(|| Instant::now() + IDLE_SLEEP, |next| state.clock.instant_of(next));
         tokio::select! {
             () = stop.cancelled() => break,

@@ -96,6 +96,7 @@ impl OwnedChild {
                 sleep(POLL_INTERVAL).await;
             }
         };
+
         let is_graceful = timeout(GRACE, gone).await.is_ok();
         if !is_graceful {
             self.send_signal(Some(Signal::SIGKILL));

@@ -116,6 +116,7 @@ impl Prober {
             };
             return self.to_observation(spec, result, Duration::ZERO);
         }
+
         let program = matches!(check.kind, CheckKind::Script | CheckKind::Docker | CheckKind::OsService);
         let limit = if program { &self.programs } else { &self.connections };
         let _permit = limit.acquire().await;
@@ -123,6 +124,7 @@ impl Prober {
         let time = spec.definition.timeout.filter(|time| !time.is_zero()).unwrap_or(default);
         let start = Instant::now();
         let probing = self.run_probe(spec, check.kind, time);
+
         // The HTTP probe enforces its own timeout: a status received in time counts even if the body is incomplete.
         let result = match check.kind {
             CheckKind::Http => Ok(probing.await),

@@ -162,11 +162,13 @@ impl LocalRegistry {
             self.pending.publish = true;
             put.changed = true;
         }
+
         self.remove_existing_checks(&key, checks, existing, &mut put);
         for (spec, kind) in checks {
             let spec = CheckSpec { service_id: Some(instance.id.clone()), ..spec.clone() };
             self.put_check(spec, *kind, registrar, now, &mut put);
         }
+
         if put.changed {
             self.refresh_aliases(Some(&key), now);
         }
@@ -192,6 +194,7 @@ impl LocalRegistry {
             ExistingChecks::Remove => check.kind != CheckKind::Maintenance,
             ExistingChecks::RemoveFromFiles => check.registrar.origin == RegistrationOrigin::File,
         };
+
         let owned = self.view.check_keys_of(service.clone()).filter(|key| !keep.contains(*key));
         let gone: Vec<FoldedName> =
             owned.filter(|key| self.view.checks.get(*key).is_some_and(|check| goes(check))).cloned().collect();
@@ -209,6 +212,7 @@ impl LocalRegistry {
         if service.registrar.origin == RegistrationOrigin::Api {
             ops.push(StoreOperation::RemoveService(key.clone()));
         }
+
         self.departed.insert(RegistryKey::Service(key.clone()), service.registrar.sync_token());
         let owned: Vec<FoldedName> = self.view.check_keys_of(key.clone()).cloned().collect();
         for check in owned {
@@ -216,6 +220,7 @@ impl LocalRegistry {
             // The catalog removes it with the service.
             self.departed.remove(&RegistryKey::Check(check));
         }
+
         self.refresh_aliases(Some(key), now);
         self.pending.services = true;
         self.pending.publish = true;
@@ -308,6 +313,7 @@ impl LocalRegistry {
             }
             _ => StoreOperation::RemoveCheck(key.clone()),
         };
+
         match key {
             RegistryKey::Check(key) => vec![check_form(key)],
             RegistryKey::Service(key) => {
@@ -380,6 +386,7 @@ mod tests {
         let key = check.id.folded();
         let now = Timestamp(1);
         registry.put_check(check, CheckKind::Tcp, &Registrar::client(None), now, &mut PutResult::default());
+
         let mut logged = |status, output: &str| {
             let seen = ProbeObservation { status, output: output.into(), took: Duration::ZERO };
             registry.apply_probe_result(&key, 1, seen, now);
@@ -415,6 +422,7 @@ mod tests {
                     ServiceName::new(name.as_str()).unwrap(),
                 )
             };
+
             let checks = [(check, CheckKind::Ttl)];
             registry.put_service(&instance, &checks, &Registrar::client(None), ExistingChecks::Remove, now);
             registry.renew_ttl(&instance.id.folded(), HealthStatus::Passing, "".into(), now);
@@ -422,6 +430,7 @@ mod tests {
             registry.remove_service(&instance.id.folded(), &mut Vec::new(), now);
         }
         assert!(registry.timers.len() <= STALE_ENTRIES_MAX + 2 && registry.dirty.len() <= STALE_ENTRIES_MAX + 4);
+
         let left = [
             registry.machines.len(),
             registry.aliases.len(),

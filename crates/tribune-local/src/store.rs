@@ -144,10 +144,12 @@ fn run_writer(mut file: StoreFile, mut messages: mpsc::Receiver<WriterMessage>) 
             }
             next = if waiting.len() < GROUP_COMMIT_MAX { messages.try_recv().ok() } else { None };
         }
+
         let result = if ops.is_empty() { Ok(()) } else { file.write(&ops) };
         if let Err(error) = &result {
             tracing::error!(%error, "failed to save the agent's registrations");
         }
+
         for done in waiting {
             let _ = done.send(result.clone());
         }

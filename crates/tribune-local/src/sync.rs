@@ -86,6 +86,7 @@ impl AgentState {
         if self.is_paused() {
             return Ok(());
         }
+
         let node = self.node.load_full();
         let mut failed = None;
         let reader = &self.authorizer.reader();
@@ -96,6 +97,7 @@ impl AgentState {
                     (sync.command, response)
                 })
                 .buffer_unordered(PROPOSALS_MAX);
+
             while let Some((command, response)) = responses.next().await {
                 let keys = keys_of(&command);
                 match response {
@@ -116,6 +118,7 @@ impl AgentState {
                 }
             }
         }
+
         // Retry failures after a backoff, not immediately.
         unsynced.wake = failed.is_none();
         match failed {
@@ -203,6 +206,7 @@ impl AgentState {
                 registry.mark_outputs_synced(&registration.checks);
             }
         });
+
         let now = self.build_commands(node, keys);
         let same = matches!(now.as_slice(), [now] if same_but_outputs(&now.command, command));
         if !same {
@@ -243,6 +247,7 @@ impl AgentState {
         if plan.commands.is_empty() {
             debug!("Node info in sync");
         }
+
         self.update_registry(|registry, _| {
             plan.retagged.into_iter().for_each(|instance| registry.adopt_tags(instance))
         });
@@ -252,6 +257,7 @@ impl AgentState {
                 keys.extend(self.checks_with_other_tokens(&snapshot, &command));
                 continue;
             }
+
             match self.propose_node_record(&command).await {
                 Ok(CommandOutcome::Refused(refusal)) => {
                     warn!(?refusal, "catalog rejected this node's record");
@@ -267,6 +273,7 @@ impl AgentState {
                 Err(error) => return Err(error),
             }
         }
+
         self.push_changes(keys).await?;
         self.denied.end_comparison(comparison);
         Ok(())
@@ -326,6 +333,7 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
             () = state.sync_wanted.notified() => {}
             () = sleep_until(next) => {}
         }
+
         if state.sync_failed.swap(false, Ordering::AcqRel) {
             // A catalog write just failed. Schedule a full sync after a backoff.
             backoff.set_max(state.scale_interval(RETRY_MAX));
@@ -336,6 +344,7 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
         if state.is_paused() {
             continue;
         }
+
         let is_wanted = state.full_sync_wanted.swap(false, Ordering::AcqRel);
         let started = Instant::now();
         let number = state.round_started.fetch_add(1, Ordering::SeqCst) + 1;
@@ -427,6 +436,7 @@ fn build_commands(snapshot: &AgentSnapshot, node: &Node, keys: &BTreeMap<Registr
         };
         commands.extend(command.map(|command| SyncCommand { command, token: token.clone() }));
     }
+
     for (token, checks) in checks {
         let puts = checks.chunks(CHECKS_PER_COMMAND);
         let puts = puts.map(|checks| reconcile::registration_command(node, true, None, checks.to_vec()));

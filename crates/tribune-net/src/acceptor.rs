@@ -173,6 +173,7 @@ impl Acceptor {
             stopped,
             handshake_log: RefusalLog::default(),
         });
+
         let arrivals = AcceptLoop {
             listener: self.listener,
             tcp_keep_alive: self.limits.tcp_keep_alive,
@@ -181,6 +182,7 @@ impl Acceptor {
             failure_log: RefusalLog::default(),
             refusal_log: RefusalLog::default(),
         };
+
         let mut tasks = JoinSet::new();
         loop {
             tokio::select! {
@@ -195,6 +197,7 @@ impl Acceptor {
                 }
             }
         }
+
         drop(arrivals);
         stopping.send_replace(true);
         let all_done = async { while tasks.join_next().await.is_some() {} };
@@ -251,6 +254,7 @@ impl AcceptLoop {
             }
             Err(exceeded) => exceeded,
         };
+
         metrics::counter!("tribune.http.connections_refused").increment(1);
         self.refusal_log.log_refusal(client, exceeded);
         // An HTTP rejection needs a permit, and cannot be sent before a TLS handshake.
@@ -391,6 +395,7 @@ impl ConnectionServer {
                 return Box::pin(self.serve_requests(Box::new(stream), caller, handler, permit)).await;
             }
         }
+
         let passed = tokio::select! {
             passed = Box::pin(tls.accept_tls(stream)) => passed,
             _ = stopped.wait_for(|stopped| *stopped) => return,
@@ -400,12 +405,14 @@ impl ConnectionServer {
             Ok(secured) => secured,
             Err(error) => return self.log_failed_handshake(&error, client),
         };
+
         let caller = ConnectedClient {
             address: client,
             identity: secured.identity,
             clear_text: None,
             certificate_changes: Some(secured.certificate_changes),
         };
+
         if let Some(handler) = &self.stream_handler {
             let over = self.wait_until_over(caller.certificate_changes, None, &permit);
             return tokio::select! {
@@ -473,6 +480,7 @@ impl ConnectionServer {
             }
             _ => Arc::clone(&permit.memory),
         };
+
         let outdated = ConnectedClient::wait_until_outdated(changes, identity.clone());
         let mut stream = ClientStream::new(stream, Arc::clone(activity));
         let service = ConnectionService {
@@ -484,11 +492,13 @@ impl ConnectionServer {
             memory,
             upload_interval: limits.upload_interval,
         };
+
         let closing = CancellationToken::new();
         // `FuturesUnordered` polls this only when a signal wakes it, not on every connection event. It is boxed because
         // the set allocates room for one extra future.
         let mut signals = FuturesUnordered::new();
         signals.push(Box::pin(self.watch_signals(activity, outdated, &closing)));
+
         let serving = with_stall_detection(async {
             tokio::select! {
                 // Poll the connection first, so that the stall detector sees its writes.
@@ -518,6 +528,7 @@ impl ConnectionServer {
             closing.cancel();
             std::future::pending().await
         };
+
         tokio::select! {
             timeout = activity.wait_for_timeout(self.limits.header_timeout, self.limits.idle_timeout) => {
                 ConnectionEnd::TimedOut(timeout)

@@ -50,6 +50,7 @@ async fn collect_untimed<B: Body<Data = Bytes>>(body: B, bytes_max: usize) -> Re
         false => Ok(()),
     };
     within(body.size_hint().lower())?;
+
     let mut body = pin!(body);
     let mut first = Bytes::new();
     let mut all = BytesMut::new();
@@ -112,10 +113,12 @@ mod tests {
             (&["ab", "cde"], false, Err(CollectError::TooLong(5))),
             (&["ab"], true, Err(CollectError::TimedOut)),
         ];
+
         for (left, is_silent, expected) in cases {
             let collected = collect_body(ChunkedTestBody { left, is_silent }, 4, TIME_MAX).await;
             assert_eq!(collected, expected.map(Bytes::from), "{left:?}");
         }
+
         let announced = collect_body(Full::new(Bytes::from("abcdef")), 4, TIME_MAX).await;
         assert_eq!(announced, Err(CollectError::TooLong(6)));
         assert_eq!(announced.unwrap_err().status(), StatusCode::PAYLOAD_TOO_LARGE);

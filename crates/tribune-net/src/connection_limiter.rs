@@ -114,6 +114,7 @@ impl ConnectionLimiter {
         if open.total >= limiter.total_max && !open.evict_one(Some(count)) {
             return Err(ConnectionLimitExceeded::Total);
         }
+
         // Recount, because the evicted connection may have belonged to this client.
         let count = open.clients.get(&client).map_or(0, |it| it.connections.len());
         let number = open.next_number;
@@ -123,6 +124,7 @@ impl ConnectionLimiter {
             next_search: 0,
             memory: limiter.memory.part(limiter.memory_per_client_max),
         };
+
         let entry = open.clients.entry(client).or_insert_with(new);
         entry.connections.insert(number, Arc::clone(&activity));
         let memory = entry.memory.part(0);

@@ -111,6 +111,7 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
         if let Some(identity) = &self.identity {
             request.extensions_mut().insert(identity.clone());
         }
+
         if let Some(clear_text) = self.clear_text {
             request.extensions_mut().insert(clear_text);
         }

@@ -175,11 +175,13 @@ impl Service<Request<Incoming>> for LongPollService<'_> {
             *phase = LongPollPhase::Sending;
             return Box::pin(ready(Ok(*response)));
         }
+
         let is_plain_read = request.method() == Method::GET && request.body().is_end_stream();
         let is_long_poll = is_plain_read && request.uri().query().is_some_and(self.is_long_poll);
         if !is_long_poll || self.is_pipelining.load(Relaxed) {
             return self.service.call(request);
         }
+
         copy_out_of_buffer(&mut request);
         let version = request.version();
         let keeps_alive = keeps_alive(&request);

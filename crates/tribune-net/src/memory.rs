@@ -194,12 +194,14 @@ mod tests {
         let second = greedy.part(0);
         let third = modest.part(0);
         assert!(first.has_room(5000), "an oversized request is admitted while there is room");
+
         let much = first.reserve(700);
         assert!(!first.has_room(1), "the client has exhausted its budget");
         assert!(second.has_room(300) && !second.has_room(301), "its other connection has its part");
         let more = second.reserve(300);
         assert!(!second.has_room(1));
         assert!(third.has_room(500) && !third.has_room(501), "another client has its part of the whole");
+
         drop((much, more));
         assert!(first.has_room(5000));
         assert_eq!(held(&all), 0);
@@ -213,6 +215,7 @@ mod tests {
         let response = Bytes::from(vec![1; SHARED_BYTES_MIN]);
         let mut readers: Vec<_> = connections.iter().map(|it| it.reserve_response(response.clone())).collect();
         assert_eq!((held(&client), held(&all)), (response.len(), response.len()));
+
         let last_chunk = readers.remove(0).split_off(response.len() - 1);
         drop(readers);
         assert_eq!(
@@ -220,6 +223,7 @@ mod tests {
             (response.len(), response.len()),
             "one chunk keeps the whole reservation"
         );
+
         drop(last_chunk);
         assert_eq!((held(&client), held(&all)), (0, 0));
         assert!(all.responses.lock().is_empty());

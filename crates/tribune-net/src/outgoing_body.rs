@@ -116,6 +116,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for OutgoingBody<B> {
         }
         // Time spent waiting for the service does not count as a client stall.
         note_chunk(None);
+
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         match ready!(Pin::new(body).poll_frame(cx)).transpose()? {
             Some(frame) => Poll::Ready(Some(Ok(match frame.into_data() {
@@ -181,6 +182,7 @@ mod tests {
             sleep(STALL_MAX * 2).await;
             taken
         };
+
         with_stall_detection(async {
             tokio::select! {
                 biased;

@@ -28,12 +28,14 @@ pub(crate) async fn send_refusal<T: AsyncRead + AsyncWrite + Unpin>(
             "this server has reached its connection limit; retry shortly or use another server"
         }
     };
+
     let response = format!(
         "HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nContent-Length: {}\r\n\
          Retry-After: {RETRY_AFTER_SECS}\r\nConnection: close\r\n\r\n{text}",
         text.len(),
     );
     let mut scratch = [0; 1024];
+
     // Wait for the request first, or the response would look unsolicited.
     let _result = timeout(CLIENT_TIMEOUT, stream.read(&mut scratch)).await;
     if let Ok(Ok(())) = timeout(CLIENT_TIMEOUT, stream.write_all(response.as_bytes())).await {

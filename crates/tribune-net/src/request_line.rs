@@ -53,6 +53,7 @@ impl RequestLineEscaper {
             }
             at = end;
         }
+
         if copied > 0 {
             escaped.extend_from_slice(&read[copied..]);
         }
@@ -73,6 +74,7 @@ impl RequestLineEscaper {
             }
             ConnectionPart::RequestLine | ConnectionPart::Header(_) => {}
         }
+
         // Reading from memory does not fail.
         let length = (&mut &*rest).skip_until(b'\n').unwrap_or(rest.len());
         let is_end = rest[..length].ends_with(b"\n");
@@ -80,6 +82,7 @@ impl RequestLineEscaper {
             self.part = self.part.after_line(&rest[..length.min(LINE_START_MAX)]);
             return length;
         }
+
         self.line.extend_from_slice(&rest[..length.min(LINE_START_MAX - self.line.len())]);
         if is_end {
             self.part = self.part.after_line(&self.line);

@@ -19,16 +19,19 @@ async fn main() -> anyhow::Result<()> {
         Some(tasks) => vec![tasks.parse()?],
         None => vec![1, 64, 256],
     };
+
     let seconds: u64 = arguments.next().map_or(Ok(3), |seconds| seconds.parse())?;
     let server = ServerInfo {
         id: "throughput".to_owned(),
         name: NodeName::new("throughput")?,
         address: ([127, 0, 0, 1], 8300).into(),
     };
+
     let config = Config { bootstrap: true, ..Config::new(ReplicaStorage::Directory(directory), server) };
     let started = Instant::now();
     let replica = Replica::start(config).await?;
     println!("started in {:?} at entry {}", started.elapsed(), replica.cluster().applied);
+
     let number = Arc::new(AtomicU32::new(replica.cluster().applied.0 as u32));
     for tasks in tasks {
         measure(&replica, &number, tasks, Duration::from_secs(seconds)).await?;
@@ -55,10 +58,12 @@ async fn measure(replica: &Replica, number: &Arc<AtomicU32>, tasks: u32, span: D
             anyhow::Ok(slowest)
         });
     }
+
     let mut slowest = Duration::ZERO;
     while let Some(writer) = writers.join_next().await {
         slowest = slowest.max(writer??);
     }
+
     let written = f64::from(number.load(Ordering::Relaxed) - first);
     let per_second = written / started.elapsed().as_secs_f64();
     println!("{tasks:>4} tasks: {per_second:>8.0} registrations/s, slowest {slowest:?}");

@@ -117,12 +117,14 @@ impl ClusterAdmin {
         if members.len() != servers.len() {
             return Err(ClusterAdminError::Invalid("two of the servers have the same id".to_owned()));
         }
+
         let inner = &self.0.0;
         if !members.contains_key(&inner.id) {
             return Err(ClusterAdminError::Invalid(
                 "this server is not in the list of servers to bootstrap".to_owned(),
             ));
         }
+
         let initialised = inner.raft.is_initialized().await.map_err(|_| self.0.stopped_error())?;
         let ids: Vec<String> = servers.iter().map(|server| server.id.clone()).collect();
         let is_recovering = *self.0.watch_log_recovery().borrow() != LogRecoveryStage::Complete;
@@ -194,6 +196,7 @@ impl ClusterAdmin {
                         })
                     }
                 };
+
                 match outcome {
                     AdminReply::Failed(ClusterAdminError::NoLeader(_)) => self.0.wait_to_retry(deadline).await?,
                     AdminReply::Failed(error) => return Err(error),

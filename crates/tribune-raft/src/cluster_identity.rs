@@ -148,6 +148,7 @@ impl ClusterIdentity {
                 self.server
             ));
         }
+
         if cluster.is_empty() {
             return Err(format!("server {from} belongs to no cluster yet"));
         }
@@ -201,6 +202,7 @@ mod tests {
         let two = identity("two", Some("aa"));
         assert_eq!(check(&one, "two", &two), Ok(()));
         assert_eq!(check(&one, "two", &identity("two", None)), Ok(()), "a new server is accepted");
+
         let refused = |from: &ClusterIdentity, to: &str, at: &ClusterIdentity, cause: &str| {
             let reason = check(from, to, at).unwrap_err();
             assert!(reason.contains(cause), "{reason}");

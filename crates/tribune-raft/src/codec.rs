@@ -346,22 +346,26 @@ mod tests {
             Vanish { everything: bool },
             RaiseFeatureLevel(u32),
         }
+
         #[derive(Serialize)]
         enum LaterPayload {
             Command(Later),
         }
+
         #[derive(Serialize)]
         struct LaterEntry {
             term: u64,
             index: u64,
             payload: LaterPayload,
         }
+
         let refused = |command| {
             let entry = LaterEntry { term: 1, index: 7, payload: LaterPayload::Command(command) };
             let error = decode::<EntryRecord>(&encode(&entry).unwrap()).unwrap_err();
             assert!(error.is_newer(), "{error}");
             error.to_string()
         };
+
         let unknown = refused(Later::Vanish { everything: true });
         assert!(unknown.contains("Vanish"), "{unknown}");
         let level = refused(Later::RaiseFeatureLevel(999));

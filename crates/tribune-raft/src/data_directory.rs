@@ -70,6 +70,7 @@ impl RaftDataDirectory {
         let snapshots = path.join(SNAPSHOTS);
         // Opening the log fsyncs the directory, and with it the entry of this one.
         std::fs::create_dir_all(&snapshots).map_err(|error| io_error("create", &snapshots, error))?;
+
         let identity = DirectoryIdentity::read(&path.join(IDENTITY))?;
         match &identity {
             Some(identity) => check_log_file(path, identity, server)?,
@@ -77,12 +78,14 @@ impl RaftDataDirectory {
             None if log.metadata().is_ok_and(|log| log.len() > 0) => {}
             None => create_log(path, &log)?,
         }
+
         let disk = LogDatabase::open(&log, options).map_err(|error| database_error(error, &log, path))?;
         // Read the log and the snapshot in parallel, because both can be large.
         let (tail, found) = thread::scope(|scope| {
             let found = scope.spawn(|| FoundSnapshot::read(&snapshots));
             (disk.recover_log(tail::ENTRIES_MAX), found.join())
         });
+
         let tail = tail.map_err(|error| database_error(error, &log, path))?;
         let is_unused = tail.last.is_none() && tail.vote.is_none() && tail.status.is_none();
         let identity = match identity {
@@ -208,6 +211,7 @@ fn check_log_file(path: &Path, identity: &DirectoryIdentity, server: &str) -> Re
             expected: server.to_owned(),
         });
     }
+
     let log = path.join(LOG);
     match std::fs::metadata(&log) {
         Ok(metadata) if metadata.len() > 0 => Ok(()),
@@ -273,16 +277,19 @@ impl DirectoryIdentity {
         if checksum != format!("{:08x}\n", crc32fast::hash(body.as_bytes())) {
             return Err(damaged());
         }
+
         let mut lines = body.lines();
         let mut value = |key: &str| lines.next()?.strip_prefix(key)?.strip_prefix(' ').map(str::to_owned);
         if value("tribune").as_deref() != TITLE.strip_prefix("tribune ") {
             return Err(damaged());
         }
+
         let form = value("form").ok_or_else(damaged)?;
         if form != FORM {
             let detail = format!("the directory has format {form}, this version supports format {FORM}");
             return Err(ReplicaStartError::Version { path: path.to_owned(), detail });
         }
+
         let server = value("server").ok_or_else(damaged)?;
         let used = value("used").ok_or_else(damaged)? == "yes";
         let cluster = value("cluster");
@@ -325,10 +332,12 @@ mod tests {
         let identity =
             DirectoryIdentity { server: "6f4b".into(), used: true, cluster: None, provisional_ceiling: Index(0) };
         assert_eq!(parse(&identity.to_text()).unwrap(), identity);
+
         let identity =
             DirectoryIdentity { cluster: Some("77aa".into()), provisional_ceiling: Index(1 << 40), ..identity };
         let text = identity.to_text();
         assert_eq!(parse(&text).unwrap(), identity);
+
         for at in 0..text.len() {
             let mut damaged = text.clone().into_bytes();
             damaged[at] ^= 1;

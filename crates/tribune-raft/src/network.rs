@@ -243,6 +243,7 @@ impl NetworkClient {
                     }
                     encoded => encoded.map_err(|error| caller.unsent_error(&server, self.append_method, &error))?,
                 };
+
                 let transfer = Duration::from_secs_f64(body.len() as f64 / BYTES_PER_SECOND_MIN);
                 match caller.send_call(&server, self.append_method, body, Instant::now() + timeout + transfer).await {
                     // The server's disk may have room for a smaller batch.
@@ -389,6 +390,7 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
                 "no response from a quorum; pausing so that the other servers can elect a leader".to_owned(),
             ));
         }
+
         let timeout = match self.append_method {
             RaftMethod::Heartbeat => option.soft_ttl(),
             _ => option.soft_ttl().max(self.factory.append_timeout_min),
@@ -404,6 +406,7 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
             lacks_quorum: permit == AppendPermit::WithoutQuorum,
             refill: None,
         };
+
         let started = Instant::now();
         let (sent, appended) = self.send_entries(request, timeout).await?;
         self.metrics.record_append(sent, started.elapsed());

@@ -75,6 +75,7 @@ impl QuorumCheck {
             }
             (metrics.current_term, metrics.last_quorum_acked.as_deref().copied())
         };
+
         let now = Instant::now();
         let mut unacked = self.unacked.lock();
         // Heartbeats are attempted continuously, even while paused.
@@ -130,6 +131,7 @@ mod tests {
         let quorum = QuorumCheck::new(&config);
         let mut metrics = RaftMetrics::new_initial(1);
         metrics.state = ServerState::Leader;
+
         let (_sender, known) = TypeConfig::watch_channel(metrics);
         quorum.set_metrics(known);
         let heartbeat = config.heartbeat_interval;

@@ -71,14 +71,17 @@ mod tests {
                 batcher.next_result(request).await
             })
         };
+
         let first = spawn_reader();
         while calls.load(Ordering::SeqCst) == 0 {
             tokio::task::yield_now().await;
         }
+
         let others: Vec<_> = (0..50).map(|_| spawn_reader()).collect();
         tokio::task::yield_now().await;
         gate.add_permits(2);
         assert_eq!(first.await.unwrap(), 1);
+
         for other in others {
             assert_eq!(other.await.unwrap(), 2);
         }

@@ -156,6 +156,7 @@ impl Replica {
         if state.index_of(topic) > after {
             return state;
         }
+
         drop(state);
         let mut subscription = self.0.watches.subscribe(topic);
         let known_until = until.min(Instant::now() + UNKNOWN_INDEX_WAIT_MAX);
@@ -184,6 +185,7 @@ impl Replica {
             true => metrics.last_log_index,
             false => metrics.replication.as_ref()?.get(id)?.as_ref().map(|matched| matched.index),
         };
+
         let mut servers: Vec<ClusterServer> = membership
             .nodes()
             .filter_map(|(id, node)| {
@@ -192,6 +194,7 @@ impl Replica {
                 Some(ClusterServer { server, voter, last_log: last_log(id).map(Index) })
             })
             .collect();
+
         servers.sort_by(|a, b| a.server.id.cmp(&b.server.id));
         let leader = self.known_leader(&metrics);
         let is_leader = leader == Some(self.0.id);

@@ -208,6 +208,7 @@ impl RaftTransport for SimulatedTransport {
             tokio::time::sleep_until(deadline).await;
             return Err(lost("call"));
         }
+
         let Some(receiver) = self.fabric.process_call(&server.id, method, body) else {
             return Err(CallError::NotSent(format!("server {} is not running", server.id)));
         };
@@ -215,6 +216,7 @@ impl RaftTransport for SimulatedTransport {
             Ok(Ok(sender)) => sender,
             Ok(Err(_)) | Err(_) => return Err(lost("answer")),
         };
+
         let (arrives, delay) = self.fabric.plan_delivery(&server.id, &self.from, sender.as_ref().map_or(0, Bytes::len));
         tokio::time::sleep(delay).await;
         if !arrives || self.fabric.drops_response(method) {

@@ -221,10 +221,12 @@ impl SnapshotStore {
         if self.newest_snapshot().is_some_and(|newest| newest.meta.last_log_id >= meta.last_log_id) {
             return Ok(());
         }
+
         self.growth.reset_written();
         let location = self.location.clone();
         let written = (meta.clone(), state.clone());
         metrics::histogram!("raft.snapshot.create").record(requested_at.elapsed().as_secs_f64() * 1e3);
+
         let started = Instant::now();
         let received = self.received.clone();
         let is_abandoned = self.is_abandoned.clone();
@@ -239,6 +241,7 @@ impl SnapshotStore {
             drop(received);
             (location.write_snapshot(&written.0, &written.1, growth, &is_abandoned), writing)
         };
+
         let (outcome, _one_at_a_time) = self.offload.run_in_background(write).await?;
         outcome?;
         let elapsed = started.elapsed().as_secs_f64() * 1e3;
@@ -367,6 +370,7 @@ mod tests {
         let reception = SnapshotReception::begin(snapshots.clone());
         let own = sent(3).0;
         reception.add_chunk(&sent(5).1[0].slice(..20));
+
         let store_beside = async {
             while std::fs::read_dir(directory.path()).unwrap().count() == 0 {
                 tokio::task::yield_now().await;
@@ -374,6 +378,7 @@ mod tests {
             snapshots.discard_received().await;
             snapshots.store_newest(own.meta, own.snapshot).await.unwrap();
         };
+
         tokio::time::timeout(Duration::from_secs(60), store_beside).await.unwrap();
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2);
         drop(reception);

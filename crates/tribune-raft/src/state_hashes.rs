@@ -64,10 +64,12 @@ impl StateHashes {
             }
             known.push_back((index, hash));
         };
+
         if offload == BlockingPool::Inline {
             work();
             return self.busy.store(false, Ordering::Release);
         }
+
         let busy = self.busy.clone();
         *self.computing.lock() = Some(tokio::spawn(async move {
             if let Err(error) = offload.run_in_background(work).await {

@@ -92,6 +92,7 @@ impl StateMachine {
         if Fault::SnapshotAheadOfItself.is_planted() {
             self.before = self.state.clone();
         }
+
         self.staging.drop_overtaken(term, position);
         let reply = match entry.payload {
             EntryPayload::Normal(LogProposal::Command(..)) if self.lapse.happens() => {
@@ -142,6 +143,7 @@ impl StateMachine {
                 ApplyResult::Nothing
             }
         };
+
         // A single server has no peers to compare its state with.
         if self.membership.membership().nodes().nth(1).is_some() {
             self.hashes.hash_if_due(position, &self.state);
@@ -176,6 +178,7 @@ impl StateMachine {
             let (first, rest) = batch.split_at_mut(last);
             std::mem::swap(&mut first[0].0.payload, &mut rest[0].0.payload);
         }
+
         let mut effects = BatchEffects::default();
         for (entry, responder) in batch {
             let reply = self.apply_entry(entry, &mut effects).await?;
@@ -243,19 +246,23 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if Fault::AppliedOutOfOrder.is_planted() {
             return self.apply_out_of_order(entries).await;
         }
+
         while let Some((entry, responder)) = entries.try_next().await? {
             let reply = self.apply_entry(entry, &mut effects).await?;
             entry_count += 1;
             responses.extend(responder.map(|responder| (responder, reply)));
         }
+
         self.publish_state();
         for (responder, reply) in responses {
             responder.send(reply);
         }
+
         match effects.all_topics {
             true => self.watches.notify_all(),
             false => self.watches.notify_topics(&effects.topics),
         }
+
         if let Some(history) = &self.history {
             history.record(self.state.index(), effects.changes);
         }
@@ -289,6 +296,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if let Some(history) = &self.history {
             history.note_replaced_state(self.state.index());
         }
+
         if !Fault::SnapshotUnannounced.is_planted() {
             self.watches.notify_all();
         }

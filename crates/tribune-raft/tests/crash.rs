@@ -175,6 +175,7 @@ fn script(random: &mut SplitMix64) -> Vec<Vec<Operation>> {
             next += appended.len() as u64;
             burst.push(Operation::Append(appended));
         }
+
         match round % 9 {
             3 => {
                 term += 1;
@@ -232,6 +233,7 @@ async fn record(forgotten: Range<usize>) -> Recording {
     let journal = disk.journal();
     let mut log = LogStore::open(disk.open_log(&journal).unwrap(), BlockingPool::Threads).unwrap();
     disk.moments.lock().clear();
+
     let made = [disk.content.lock().clone(), journal.content.lock().clone()];
     let mut models = vec![Model::default()];
     for burst in script(&mut SplitMix64(7)) {
@@ -245,6 +247,7 @@ async fn record(forgotten: Range<usize>) -> Recording {
         }
         disk.acknowledged.store(models.len() - 1, Ordering::SeqCst);
     }
+
     let moments = disk.moments.lock().clone();
     log.close().await;
     Recording { made, moments, models }
@@ -323,6 +326,7 @@ fn cut_everywhere(recording: Recording) -> (usize, Vec<String>) {
             images[*file].unsynced.push(event.clone());
             continue;
         }
+
         let part = |divisor: usize| {
             images.each_ref().map(|image| image.with(image.unsynced.len().checked_div(divisor).unwrap_or(0), || true))
         };
@@ -331,6 +335,7 @@ fn cut_everywhere(recording: Recording) -> (usize, Vec<String>) {
             let mut survives = || random.next_u64() % 8 > mixture;
             disks.push(images.each_ref().map(|image| image.with(image.unsynced.len(), &mut survives)));
         }
+
         tried += disks.len();
         let violation = |disk| verify(disk, *acknowledged, &models).err();
         violations.extend(disks.into_iter().filter_map(violation).map(|text| format!("event {at}: {text}")));

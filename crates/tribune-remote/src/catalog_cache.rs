@@ -341,10 +341,12 @@ impl CatalogCacheInner {
             Ok(Err(error)) => return Err(unavailable_error(&key, &error)),
             Err(error) => return Err(unavailable_error(&key, &error)),
         };
+
         let fetched = slice.records.clone();
         let follower = follow_slice(self.transport.clone(), self.table.clone(), key.clone());
         let mut followers = self.followers.lock();
         while followers.try_join_next().is_some() {}
+
         // The follower exits if it finds no entry, so hold the lock until the entry is inserted.
         let mut table = self.table.lock();
         let follower = followers.spawn(follower);
@@ -437,6 +439,7 @@ pub(crate) async fn request_slice(
         address: None,
         with_failover_group: true,
     };
+
     let kind = if after > Index(0) { RequestKind::Wait(wait) } else { RequestKind::Read };
     let called = rpc::call_server(transport, datacenter, NodeCall::Slice, &request, kind, authority).await?;
     let (response, bytes): (Result<SliceResponse, CallErrorMessage>, _) = called;
@@ -493,6 +496,7 @@ mod tests {
             let origin = QueryOrigin { node: None, client: Some([10, 0, 0, last].into()) };
             SliceKey { subject: SliceSubject::Query(FoldedName::new("near"), origin), ..shared.clone() }
         };
+
         let records = FoundRecords::new(datacenter, Arc::default(), authority);
         let mut now = Instant::now();
         for key in [shared.clone()].into_iter().chain((0..10).map(of_client)) {

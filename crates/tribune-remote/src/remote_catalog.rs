@@ -98,6 +98,7 @@ impl Catalog for RemoteCatalog {
             address: Some(address),
             with_failover_group: false,
         };
+
         let transport = self.cache.transport();
         let kind = RequestKind::Read;
         let called = rpc::call_server(transport, &self.datacenter, NodeCall::Slice, &request, kind, authority).await?;

@@ -114,6 +114,7 @@ impl Uplink {
             Ok(forwarded) => forwarded.resolve_near_agent(Some(self.node.as_str())),
             Err(failure) => return failure.to_response(),
         };
+
         match named.map(|name| DatacenterName::new(name.to_lowercase())) {
             None => {
                 let client = client_of_cached_read(&forwarded);

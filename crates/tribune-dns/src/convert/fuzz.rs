@@ -24,12 +24,14 @@ fn check(packet: &[u8]) -> bool {
     let Ok(query) = DnsQuery::read(packet, peer, transport) else { return false };
     assert!(query.to_question().is_some());
     assert_eq!(query.subnet_address().is_some(), query.edns.is_some_and(|edns| edns.subnet.is_some()));
+
     let header = packet.first_chunk().unwrap();
     let Some(mut fast) = DnsQuery::read_ordinary(packet, header) else { return true };
     let Some(mut full) = DnsQuery::read_any(packet, header, peer, transport) else {
         assert!(fast.edns.is_some(), "only an EDNS option may be invalid for hickory alone");
         return true;
     };
+
     if let (Some(fast), Some(full)) = (&mut fast.edns, &mut full.edns) {
         // hickory raises the payload size to the minimum, and tolerates excess bytes in a subnet option.
         fast.payload_bytes = fast.payload_bytes.max(512);

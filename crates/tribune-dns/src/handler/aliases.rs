@@ -53,6 +53,7 @@ impl DnsHandler {
                 draft.add_external_records(name, &self.query_recursors(deferred, name, kind, until).await);
                 continue;
             }
+
             let mut followed = match timeout_at(until, self.follow_alias(deferred, name.clone())).await {
                 Ok(Some(followed)) => followed,
                 _ if is_required(name, kind, &deferred.config.zone) => return DeferredOutcome::Failed,
@@ -61,6 +62,7 @@ impl DnsHandler {
             if let Some(outside) = followed.outside.filter(|_| deferred.recurses) {
                 followed.records.extend(self.query_recursors(deferred, &outside, kind, until).await);
             }
+
             draft.add_external_records(name, &followed.records);
             for mark in followed.marks {
                 draft.mark(mark);

@@ -58,6 +58,7 @@ impl DnsHandler {
                 remote.cached_search(search, &config.authority)
             }
         };
+
         let Some(records) = cached else { return Err(Box::new(DeferredLookup::AskRemote(lookup))) };
         let records = without_expired(records, config);
         self.note_prepared_query(&lookup, &records, &config.zone, reply.client);
@@ -68,6 +69,7 @@ impl DnsHandler {
         if is_kept && let Some(prepared) = cache.get_remote(&key, &records) {
             return Ok(reply.write_prepared(prepared, out));
         }
+
         let draft = draft_remote(config, &lookup.question, &records, reply.source());
         reply.write_draft(draft, lookup.question.record_type, out, |prepared, _| {
             if is_kept {
@@ -87,6 +89,7 @@ impl DnsHandler {
             }
             RemoteDnsTarget::Search(search) => remote.search(search, &config.authority).await,
         };
+
         match fetched {
             Ok(records) => {
                 self.note_prepared_query(lookup, &records, &config.zone, deferred.peer.ip());

@@ -181,6 +181,7 @@ async fn recursion_flood_evicts_only_its_own_queries() {
     let handler = server(Some(Arc::default()), Arc::new(Silent), LiveDnsConfig::new(config()));
     let recursors = vec![silent.local_addr().unwrap()];
     handler.config.replace(Config { recursors, ..Config::clone(&handler.config.load()) });
+
     let context = handler.context();
     let mut cache = cache();
     let mut lookup = |client: u8, name: &str| {
@@ -191,6 +192,7 @@ async fn recursion_flood_evicts_only_its_own_queries() {
             DnsPacketOutcome::Reply | DnsPacketOutcome::Ignored => panic!("expected a deferred query"),
         }
     };
+
     let elsewhere = lookup(1, "web.service.dc2.consul");
     let mut flood: Vec<_> = (0..1500).map(|number| lookup(1, &format!("n{number}.example.org"))).collect();
     let other = lookup(2, "example.org");
@@ -227,6 +229,7 @@ impl Servers {
                 meta: SmallMap::default(),
             })
         };
+
         let mut state = State::default();
         state.apply(Index(1), &Command::from(registration));
         Arc::new(Self { state: Arc::new(state), is_whole: false, cached, are_reachable })
@@ -375,6 +378,7 @@ async fn remote_answers_are_cached_and_use_wan_addresses() {
         }
         assert_eq!(resolve(&agent, "db.service.dc2.consul").await, (3, Vec::new(), is_deferred));
     }
+
     // The shared cache keeps datacenters separate.
     let agent = agent(true, true);
     let mut cache = cache();
@@ -384,6 +388,7 @@ async fn remote_answers_are_cached_and_use_wan_addresses() {
         agent.answer_packet(&context, &mut cache, &foreign(name), PEER, DnsTransport::Udp, &mut out);
         Message::from_vec(&out).unwrap().answers[0].data.to_string()
     };
+
     for _ in 0..3 {
         assert_eq!(lookup("web.service.consul"), "10.0.0.1");
         assert_eq!(lookup("web.service.dc2.consul"), "198.51.100.1");
@@ -478,6 +483,7 @@ async fn a_client_agent_counts_each_way_of_answering_for_a_local_service() {
                 "{name}"
             );
         }
+
         let context = handler.context();
         let mut cache = cache();
         let packet = foreign("web.service.consul");

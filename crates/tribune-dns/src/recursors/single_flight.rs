@@ -102,6 +102,7 @@ impl RecursorFlights {
         if table.is_failure_cached(packet_hash, now) || table.is_failure_cached(client_question_hash, now) {
             return None;
         }
+
         table.flights.retain(|entry| entry.flight.strong_count() > 0);
         let same =
             table.flights.iter().filter(|it| (it.packet_hash, it.first_recursor) == (packet_hash, first_recursor));
@@ -114,6 +115,7 @@ impl RecursorFlights {
             table.record_failure(client_question_hash, true, now);
             return None;
         }
+
         let flight = Arc::new(RecursorFlight {
             packet,
             packet_hash,
@@ -123,6 +125,7 @@ impl RecursorFlights {
             is_shared: AtomicBool::new(false),
             answer: OnceCell::new(),
         });
+
         let weak = Arc::downgrade(&flight);
         table.flights.push(FlightEntry { packet_hash, client_question_hash, first_recursor, flight: weak });
         Some(flight)

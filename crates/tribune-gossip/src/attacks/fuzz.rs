@@ -51,6 +51,7 @@ fn fuzz_gossip_request() {
         GossipRequest::Push { metadata: vec![metadata("a", 2)], events: vec![UserEvent::new("id", "deploy", vec![1])] },
         GossipRequest::Ping { target: MemberKey::of("a", "a"), suspected: Some(u16::MAX) },
     ];
+
     fuzz_target!(requests.iter().map(encode_message), "", |body| {
         let Some(request) = decode_message::<GossipRequest>(body) else { return false };
         assert_eq!(decode_message::<GossipRequest>(&encode_message(&request)).as_ref(), Some(&request));
@@ -67,6 +68,7 @@ fn attack(send: impl AsyncFnOnce(&AttackedNode)) -> usize {
     config.seed = 1;
     config.timing = GossipTiming::local();
     config.keyring = Some(Keyring::from_keys(["AQEBAQEBAQEBAQEBAQEBAQ=="]).unwrap());
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
         let (pool, running) = start_pool_with_transport(config, Arc::new(BlackholeTransport)).await.unwrap();

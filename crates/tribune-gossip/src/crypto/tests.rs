@@ -41,10 +41,12 @@ fn forged_packets_are_refused() {
         Err(GossipRefusal::UnexpectedEncryption)
     );
     assert_eq!(ours.open_packet(&new_crypto(dc("dc2"), &[OLD]).seal_packet(b"x")), Err(GossipRefusal::OtherTag));
+
     let packet = ours.seal_packet(b"hello");
     for length in 0..packet.len() {
         assert!(ours.open_packet(&packet[..length]).is_err(), "cut to {length}");
     }
+
     for at in 0..packet.len() {
         let mut forged = packet.to_vec();
         forged[at] ^= 1;
@@ -133,6 +135,7 @@ fn members_in_adjacent_stages_understand_each_other() {
         staged(EncryptionStage::AcceptsPlaintext),
         staged(EncryptionStage::Enforced),
     ];
+
     for pair in rollout.windows(2) {
         for (from, to) in [(&pair[0], &pair[1]), (&pair[1], &pair[0])] {
             assert_eq!(to.open_packet(&from.seal_packet(b"x")), Ok(b"x".to_vec()));

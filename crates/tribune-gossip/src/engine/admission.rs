@@ -55,11 +55,13 @@ impl MemberFilter<'_> {
         if peer.key == self.own {
             return true;
         }
+
         if let Some(known) = self.member_list.get(peer.key) {
             let is_disputed = self.contradicts(known, change);
             self.disputed.extend(is_disputed.then(|| change.clone()));
             return !is_disputed;
         }
+
         let admitted = self.admitted < self.room_left;
         self.admitted += usize::from(admitted);
         self.refused += usize::from(!admitted);

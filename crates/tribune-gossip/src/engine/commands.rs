@@ -117,6 +117,7 @@ impl GossipEngine {
         if self.member_list.force_leave(peer.key, peer.generation, now) {
             metrics::counter!("serf.member.left", "network" => "lan").increment(1);
         }
+
         if prune {
             // foca retains this generation for a while, so that stale broadcasts cannot revive it.
             self.member_list.remove(peer.key);
@@ -159,6 +160,7 @@ impl GossipEngine {
             self.leaving.done = true;
             self.foca.leave_cluster(&mut self.runtime)
         };
+
         if let Err(error) = announced {
             debug!(%error, "failed to broadcast leave");
         }
@@ -167,6 +169,7 @@ impl GossipEngine {
             self.timers.schedule(now + self.timing.gossip_interval, TimedTask::BroadcastLeave(remaining - 1));
             return;
         }
+
         self.member_list.mark_down(self.own_peer(), now);
         self.dirty = true;
         info!("left the pool");

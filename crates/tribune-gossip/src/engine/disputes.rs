@@ -130,6 +130,7 @@ impl GossipEngine {
             DisputeStep::FinalProbe => (probe, timeout * FINAL_PROBE_TIMEOUT_FACTOR),
             DisputeStep::FetchMetadata => (GossipRequest::Fetch { keys: vec![key] }, timeout),
         };
+
         let to = dispute.holder.address;
         match self.start_exchange(PendingExchange::Dispute(Box::new(dispute)), to, request, wait) {
             Some(PendingExchange::Dispute(dispute)) => drop(self.disputes.waiting.entry(key).or_insert(dispute.claim)),
@@ -146,6 +147,7 @@ impl GossipEngine {
         let step = dispute.step;
         self.disputes.in_flight -= 1;
         self.disputes.busy.remove(&holder.key);
+
         let entry = self.member_list.get(holder.key).filter(|entry| entry.peer.address == holder.address);
         let Some(is_active) = entry.map(|entry| entry.active) else { return self.resubmit_claim(dispute.claim, now) };
         match response {
@@ -192,6 +194,7 @@ impl GossipEngine {
         if dispute.is_about_failure() {
             return;
         }
+
         metrics::counter!("serf.member.claims_rejected", "network" => "lan").increment(1);
         if let Some(more) = self.duplicate_throttle.admit((), now) {
             let claimed = dispute.claim.state.as_ref().map_or(holder.address, |state| state.id().address);

@@ -64,6 +64,7 @@ impl GossipEngine {
         if self.broadcasts.lock().len() > self.member_list.len() + UNKNOWN_MEMBERS_MAX {
             self.forget_unknown_members();
         }
+
         self.broadcasts.lock().set_queue_room(BROADCASTS_MAX.saturating_sub(self.foca.custom_broadcast_backlog()));
         if self.ticks.is_multiple_of(TICKS_PER_MAINTENANCE) {
             self.run_maintenance(now);

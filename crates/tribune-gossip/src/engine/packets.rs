@@ -30,6 +30,7 @@ impl GossipEngine {
         if self.leaving.done {
             return;
         }
+
         let Some((header, rest)) = decode_header(packet) else { return self.count_unreadable() };
         if header.src.key == self.own_peer().key {
             if header.src.address != self.own_peer().address
@@ -41,6 +42,7 @@ impl GossipEngine {
             }
             return;
         }
+
         let Some(FilteredPacket { packet, own_generation }) = self.filter_packet(packet, &header, rest, now) else {
             return;
         };
@@ -53,10 +55,12 @@ impl GossipEngine {
             metrics::histogram!("memberlist.probeNode", "network" => "lan")
                 .record(now.duration_since(sent).as_secs_f64() * 1000.0);
         }
+
         let declared_failed = header.message == Message::TurnUndead && header.dst == self.own_peer();
         if let Err(error) = self.foca.handle_data(&packet, &mut self.runtime) {
             debug!(%error, from = %header.src.address, "failed to handle packet");
         }
+
         self.drain_protocol(now);
         if let Some(generation) = own_generation {
             self.refute_generation(generation, now);
@@ -96,6 +100,7 @@ impl GossipEngine {
             if !filter.admits(&member) {
                 continue;
             }
+
             let peer = member.id();
             if peer.key == own.key && peer.generation > own.generation {
                 // foca would only deny it, but a refutation needs a generation above the one named.
@@ -104,6 +109,7 @@ impl GossipEngine {
             }
             kept.push(&before[..before.len() - rest.len()]);
         }
+
         let MemberFilter { admitted, refused, disputed, .. } = filter;
         self.dispute_states(disputed, now);
         self.count_newcomers(admitted, refused, now);

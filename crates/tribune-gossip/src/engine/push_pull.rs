@@ -77,6 +77,7 @@ impl GossipEngine {
         if response.from == self.own_peer() {
             return Ok(PushPullOutcome::OwnAddress);
         }
+
         self.check_response(&response)?;
         let PushPullResponse {
             from,
@@ -89,6 +90,7 @@ impl GossipEngine {
             events_wanted,
             keyring,
         } = *response;
+
         // A node that is just joining does not rebroadcast, because the other members already have this state.
         let spread = self.member_list.active_count() > 1;
         self.lifeguard.isolation.record_contact(now);
@@ -96,6 +98,7 @@ impl GossipEngine {
             let shared = self.shared.clone();
             self.file_writes.spawn(async move { shared.catch_up_keyring(&keys).await });
         }
+
         self.mark_alive(from, metadata, now);
         self.merge_metadata(newer_metadata);
         let mut broadcasts = self.broadcasts.lock();
@@ -104,6 +107,7 @@ impl GossipEngine {
             true => broadcasts.event_log_mut().witness(lamport),
             false => broadcasts.event_log_mut().record_join(lamport),
         }
+
         for event in events {
             broadcasts.take_event(event);
         }
@@ -183,6 +187,7 @@ impl GossipEngine {
                 self.refute_record(*record, now);
                 continue;
             }
+
             let local = known.get(&peer.key).copied();
             match (record.state, local) {
                 (PeerState::Alive | PeerState::Suspect, None)
@@ -214,18 +219,21 @@ impl GossipEngine {
                 }
             }
         }
+
         let not_spread = changes.split_off(changes.len().min(BROADCAST_CHANGES_MAX));
         self.apply_changes(changes, spread, now);
         self.apply_changes(not_spread, false, now);
         for (peer, incarnation) in contested {
             self.suspect_member(peer, incarnation, now);
         }
+
         for peer in left {
             // A member that left keeps its original leave time, even if the record is received repeatedly.
             if self.member_status(peer.key) == Some(MemberStatus::Failed) {
                 self.dirty |= self.member_list.force_leave(peer.key, peer.generation, now);
             }
         }
+
         if unknown > 0 || left_over {
             self.plan_catch_up(now);
         }

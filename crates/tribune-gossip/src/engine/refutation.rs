@@ -54,6 +54,7 @@ impl GossipEngine {
         if generation > self.horizon.at(now) {
             return;
         }
+
         let renewed = GossipPeer { generation: generation.next(), ..self.own_peer() };
         if let Some(more) = self.throttles.refuted.admit((), now) {
             let generation = renewed.generation.get();
@@ -62,6 +63,7 @@ impl GossipEngine {
         if let Err(error) = self.foca.change_identity(renewed, &mut self.runtime) {
             warn!(%error, "failed to raise this agent's generation");
         }
+
         self.member_list.note_rejoin(renewed, now);
         self.dirty = true;
         self.drain_protocol(now);

@@ -51,6 +51,7 @@ impl GossipEngine {
             let _ = reply.send(GossipResponse::Refused("this agent has left the pool".into()));
             return;
         }
+
         self.lifeguard.isolation.record_contact(now);
         let response = match request {
             GossipRequest::Sync(request) => {
@@ -146,18 +147,22 @@ impl GossipEngine {
         if metadata.key() != from.key || metadata.check_size().is_err() {
             return JoinDecision::Refuse("inconsistent push-pull request".into());
         }
+
         let broadcasts = self.broadcasts.lock();
         if let Some(reason) = self.shared.incompatibility(broadcasts.own_metadata(), metadata) {
             return JoinDecision::Refuse(reason);
         }
+
         let own = self.own_peer();
         if *from == own {
             return JoinDecision::Accept;
         }
+
         let wants = |holder: &MemberMetadata| is_same_name_or_id(holder, metadata);
         if wants(broadcasts.own_metadata()) {
             return JoinDecision::Refuse(conflict_text(broadcasts.own_metadata(), own, request));
         }
+
         let holders = self.member_list.iter().filter(|entry| entry.active && !entry.peer.is_same_agent(*from));
         let holders = holders.filter(|entry| broadcasts.metadata(entry.peer.key).is_some_and(|it| wants(it)));
         // An established member must not be locked out by a same-named member that joined later through another node.
@@ -187,6 +192,7 @@ impl GossipEngine {
             let _ = reply.send(GossipResponse::Sync(Box::new(response)));
             return;
         }
+
         let joins = request.purpose == PushPullPurpose::Join;
         self.mark_alive(request.from, request.metadata.clone(), now);
         self.merge_records(&request.records, CHANGES_PER_REQUEST_MAX, true, now);
@@ -196,6 +202,7 @@ impl GossipEngine {
             // The peer initiated the first contact.
             false => broadcasts.event_log_mut().record_join(request.lamport),
         }
+
         drop(broadcasts);
         let response = self.push_pull_response(&request, old_key, now);
         if joins && let Some(more) = self.throttles.joined.admit((), now) {
@@ -233,6 +240,7 @@ impl GossipEngine {
         let remote_version = |key: MemberKey| theirs.get(&key).map_or_else(GossipVersion::default, |it| it.version);
         let others = records.iter().map(|record| record.peer.key).filter(|key| *key != request.from.key);
         let newer = others.filter(|key| broadcasts.metadata_version(*key) > remote_version(*key));
+
         // Include metadata about the peer that differs from its own, so that it can refute it.
         let of_them = broadcasts.metadata(request.from.key).filter(|metadata| ***metadata != request.metadata);
         let mut bytes = 0;
@@ -244,6 +252,7 @@ impl GossipEngine {
             })
             .map(|metadata| MemberMetadata::clone(metadata))
             .collect();
+
         let horizon = self.horizon.at(now);
         let wanted = theirs.values().filter(|it| {
             it.version > broadcasts.metadata_version(it.peer.key) && it.version <= horizon && it.peer.key != own.key
@@ -257,6 +266,7 @@ impl GossipEngine {
                 .get(&record.peer.key)
                 .is_none_or(|it| (it.peer, it.incarnation, it.state) != (record.peer, record.incarnation, record.state))
         });
+
         let known = broadcasts.event_log().event_keys();
         let events_wanted = request.events.iter().filter(|key| !known.contains(key)).copied();
         PushPullResponse {
@@ -323,6 +333,7 @@ mod tests {
             leaving: false,
             version: GossipVersion::new(u64::MAX),
         };
+
         metadata.check_size().unwrap();
         let event = UserEvent::new("i".repeat(36), "deploy", vec![0; EVENT_BYTES_MAX]);
         let request =

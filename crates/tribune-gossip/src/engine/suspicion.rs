@@ -41,15 +41,18 @@ impl GossipEngine {
         if known.is_some_and(|it| (it.peer, it.incarnation) == (peer, incarnation)) {
             return;
         }
+
         metrics::counter!("memberlist.msg.suspect", "network" => "lan").increment(1);
         if let Some(more) = self.throttles.suspected.admit((), now) {
             info!(member = %self.member_name(peer.key), address = %peer.address, more, "member suspected: no response to probe");
         }
+
         self.lifeguard.suspects.insert(peer.key, Suspicion { peer, incarnation, since: now, is_confirmed: false });
         let timeout = self
             .lifeguard
             .awareness
             .scale_suspicion_timeout(self.timing.suspicion_timeout(self.member_list.active_count()));
+
         // Send the final probe early enough to finish by the timeout, but give a restarting process, which refuses
         // connections, at least half of the timeout.
         let final_probe = timeout.saturating_sub(self.timing.stream_timeout).max(timeout / 2);
@@ -71,6 +74,7 @@ impl GossipEngine {
             self.timers.schedule(now + self.timing.probe_interval, TimedTask::SuspicionTimeout { peer, incarnation });
             return;
         }
+
         if !self.probe_suspect(peer, incarnation, true) {
             self.timers.schedule(now + self.timing.gossip_interval, TimedTask::SuspicionTimeout { peer, incarnation });
         }

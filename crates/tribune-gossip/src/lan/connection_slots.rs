@@ -52,6 +52,7 @@ impl ConnectionSlots {
         for connection in table.connections.values() {
             *counts.entry(connection.client).or_default() += 1;
         }
+
         let is_greedy = counts.get(&client).is_some_and(|count| *count >= CONNECTIONS_PER_CLIENT_MAX);
         if is_greedy || table.connections.len() >= CONNECTIONS_MAX {
             let candidates =
@@ -61,6 +62,7 @@ impl ConnectionSlots {
             let loser = *loser?.0;
             table.connections.remove(&loser)?.revoked.cancel();
         }
+
         let number = table.next_number;
         let revoked = CancellationToken::new();
         table.next_number += 1;

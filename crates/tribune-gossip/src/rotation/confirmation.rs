@@ -130,6 +130,7 @@ impl PoolShared {
         if self.stream_client.crypto.stage == EncryptionStage::SendsPlaintext {
             return;
         }
+
         let Some(servers) = &self.keyring_servers else { return self.adopt_keyring(offered).await };
         let Ok(_only_one) = self.keyring_catch_up.try_lock() else { return };
         for _ in 0..CATCH_UP_ATTEMPTS {

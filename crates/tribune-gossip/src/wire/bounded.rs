@@ -58,6 +58,7 @@ impl<'de, T: Deserialize<'de> + BoundedElement, const MAX: usize> Visitor<'de> f
         if promised > MAX {
             return Err(Error::invalid_length(promised, &self));
         }
+
         // Allocate as elements arrive instead of trusting the declared length.
         let mut list = Vec::new();
         let mut count = 0;

@@ -33,6 +33,7 @@ async fn crash_marks_failed_and_leave_marks_left() {
     let left = nodes.pop().unwrap();
     left.pool.leave().await;
     assert_eq!(left.status("d"), Some(MemberStatus::Left));
+
     left.running.stop().await;
     let dead = nodes.pop().unwrap();
     drop(dead.running);
@@ -44,6 +45,7 @@ async fn crash_marks_failed_and_leave_marks_left() {
     .await;
     assert!(nodes[0].pool.force_leave("C", false).await);
     assert!(!nodes[0].pool.force_leave("nobody", false).await);
+
     eventually("c was forced to leave", || nodes.iter().all(|node| node.status("c") == Some(MemberStatus::Left))).await;
     assert!(nodes[1].pool.force_leave("c", true).await);
     eventually("c was pruned", || nodes.iter().all(|node| node.status("c").is_none())).await;
@@ -60,6 +62,7 @@ async fn restart_with_new_address_leaves_no_duplicate() {
     let (udp, tcp, address) = sockets();
     let mut config = Config::new("c", "id-of-c", dc("dc1"), address);
     config.timing = GossipTiming::local();
+
     let (pool, running) = start_lan_pool(config.clone(), udp, tcp).await.unwrap();
     let back = Node { pool, running, config };
     back.join(&nodes[0]).await;
@@ -100,6 +103,7 @@ async fn join_with_name_or_id_of_live_member_is_rejected() {
     let outcome = same_name.pool.join(&[nodes[0].address()]).await;
     let reason = &outcome.failures[0].1;
     assert!(reason.starts_with("Node name conflicts: 'b'"), "{reason}");
+
     for address in [nodes[1].address(), same_name.address()] {
         assert!(reason.contains(&address.to_string()), "{reason}");
     }
@@ -107,6 +111,7 @@ async fn join_with_name_or_id_of_live_member_is_rejected() {
     let outcome = same_id.pool.join(&[nodes[1].address()]).await;
     let reason = &outcome.failures[0].1;
     assert!(reason.starts_with("Member 'a' has conflicting node ID 'id-of-a' with this agent's ID"), "{reason}");
+
     let clone = start("b", |_| {}).await;
     let outcome = clone.pool.join(&[nodes[0].address(), nodes[1].address()]).await;
     assert_eq!((outcome.joined, outcome.failures.len()), (0, 2), "{outcome:?}");
@@ -145,10 +150,12 @@ async fn servers_of_different_clusters_stay_separate() {
         assert!(reason.contains("cluster aa") && reason.contains("cluster bb"), "{reason}");
         assert_eq!((one.pool.members().len(), two.pool.members().len()), (1, 1));
     }
+
     // A server without a cluster ID is admitted, and stays when it announces this cluster's ID.
     let new = start("new", |_| {}).await;
     new.join(&one).await;
     new.pool.set_tag(CLUSTER_TAG, Some("aa".into())).await.unwrap();
+
     let knows_tag = |node: &Node| node.pool.members().iter().any(|it| *it.tags == cluster_tag("aa"));
     eventually("both are there", || one.alive() == 2 && new.alive() == 2 && knows_tag(&one)).await;
     // An agent that joins both brings them together in gossip, and still neither sees the other.
@@ -177,6 +184,7 @@ async fn join_requires_matching_keys() {
         assert_eq!(encrypted.pool.members().len(), 1);
         stop([other]).await;
     }
+
     let plain = start("d", |_| {}).await;
     let outcome = encrypted.pool.join(&[plain.address()]).await;
     assert!(outcome.failures[0].1.contains("this pool is not encrypted"), "{outcome:?}");
@@ -221,6 +229,7 @@ async fn events_reach_members_present_when_fired() {
     event.service_filter = "web".into();
     let fired = nodes[0].pool.fire_event(event).await.unwrap();
     assert_eq!(fired.lamport_time, 1);
+
     nodes[1].pool.fire_event(UserEvent::new("id-2", "deploy", b"v3".to_vec())).await.unwrap();
     eventually("each has both", || nodes.iter().all(|node| node.pool.events().len() == 2)).await;
     assert_eq!(*nodes[2].pool.events()[0], fired);
@@ -231,10 +240,12 @@ async fn events_reach_members_present_when_fired() {
         late.join(&nodes[1]).await;
         nodes.push(late);
     }
+
     nodes[2].pool.fire_event(UserEvent::new("id-late", "deploy", b"v4".to_vec())).await.unwrap();
     let ids = |node: &Node| node.pool.events().iter().map(|event| event.id.clone()).collect::<Vec<_>>();
     let has_last = |node: &Node| ids(node).last().is_some_and(|id| id == "id-late");
     eventually("each has the last", || nodes.iter().all(has_last)).await;
+
     let all = ["id-1", "id-2", "id-late"];
     assert_eq!(nodes.iter().map(ids).collect::<Vec<_>>(), [&all[..], &all, &all[2..], &all[2..]]);
     let error = nodes[0].pool.fire_event(UserEvent::new("id-3", "deploy", vec![0; 600])).await.unwrap_err();
@@ -252,14 +263,17 @@ async fn restart_rejoins_saved_members() {
     second.join(&first).await;
     second.pool.fire_event(UserEvent::new("id", "deploy", Vec::new())).await.unwrap();
     second.running.stop().await;
+
     let again = start("b", keep).await;
     eventually("it joined by itself", || again.alive() == 2 && first.alive() == 2).await;
     let fired = again.pool.fire_event(UserEvent::new("id-2", "deploy", Vec::new())).await.unwrap();
     assert!(fired.lamport_time > 1);
+
     again.pool.leave().await;
     again.running.stop().await;
     let after_leaving = start("b", keep).await;
     assert_eq!(after_leaving.pool.members().len(), 1, "a member that left does not rejoin");
+
     after_leaving.running.stop().await;
     fs::write(&path, "{damage").unwrap();
     let damaged = start("b", keep).await;
@@ -277,10 +291,12 @@ async fn keys_rotate_while_a_member_is_down() {
         config.keyring = Some(Keyring::new(KEY_16).unwrap());
         config.keyring_file = Some(path.clone());
     };
+
     let c = start("c", with_file).await;
     b.join(&a).await;
     c.join(&a).await;
     eventually("three", || [&a, &b, &c].iter().all(|node| node.alive() == 3)).await;
+
     let listed = a.pool.keyring_list().await.unwrap();
     assert_eq!((listed.nodes, listed.keys.get(KEY_16).copied()), (3, Some(3)));
     drop(c.running);
@@ -318,10 +334,12 @@ async fn key_removal_requires_report_from_every_member() {
         config.keyring = ring(&[KEY_24, KEY_16]);
     })
     .await;
+
     let b = start_with_key("b", &[KEY_24, KEY_16]).await;
     b.join(&a).await;
     eventually("two", || a.alive() == 2).await;
     drop(b.running);
+
     let refused = a.pool.keyring_remove(KEY_16).await.unwrap_err();
     assert!(refused.to_string().contains("1/2 members did not report their keys"), "{refused}");
     assert_eq!(refused.messages().keys().collect::<Vec<_>>(), ["b"]);
@@ -336,12 +354,14 @@ async fn forged_packets_are_ignored() {
     let b = start_with_key("b", &[KEY_32]).await;
     b.join(&a).await;
     eventually("two", || a.alive() == 2 && b.alive() == 2).await;
+
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let mut forged = vec![vec![], vec![1], vec![1, 0], b"plain text".to_vec(), vec![0xff; 1400]];
     forged.extend((0..100u8).map(|n| [&[1, 1][..], &vec![n; usize::from(n)]].concat()));
     for packet in &forged {
         socket.send_to(packet, a.address()).await.unwrap();
     }
+
     let mut stream = tokio::net::TcpStream::connect(a.address()).await.unwrap();
     tokio::io::AsyncWriteExt::write_all(&mut stream, &[0xff; 64]).await.unwrap();
     eventually("they still probe each other", || is_measured(&a.pool, "b") && is_measured(&b.pool, "a")).await;

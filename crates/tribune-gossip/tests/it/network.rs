@@ -108,10 +108,12 @@ impl SimulatedNetwork {
         let mut config = Config::new(&name, format!("id-{number}"), dc("dc1"), address);
         config.timing = timing;
         config.seed = u64::from(number);
+
         // The first three stand for the servers.
         config.sweeps = number < 3;
         config.generation = 1_000 + u64::from(number);
         config.keyring = self.0.lock().keyring.clone();
+
         let tags = [("role", "consul"), ("dc", "dc1"), ("port", "8300"), ("vsn", "2"), ("build", "1.8.7:abcdef12")];
         config.tags = tags.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         change(&mut config);
@@ -198,11 +200,13 @@ impl GossipTransport for SimulatedTransport {
             sleep(Duration::from_secs(3600)).await;
             return Err(CallError::NotSent("unreachable".into()));
         };
+
         sleep(delay * 3 + repeats).await;
         let response = pool.receive_request(bytes).await;
         if self.network.route(to, self.local, false).is_none() {
             sleep(Duration::from_secs(3600)).await;
         }
+
         sleep(delay).await;
         self.network.count(|traffic| {
             traffic.exchanges += 1;

@@ -59,6 +59,7 @@ async fn fifty_members_converge_and_detect_failure_in_time() {
         .await;
         times.push(died.elapsed().as_secs_f64());
     }
+
     println!("deaths of 50 known everywhere after {times:.1?} s");
     assert!(times.iter().all(|time| (3.0..=9.5).contains(time)), "{times:?}");
     stop(hosts).await;
@@ -71,6 +72,7 @@ async fn join_burst_batches_member_list_updates() {
     for number in 0..50 {
         hosts.push(network.host(number, GossipTiming::lan()).await);
     }
+
     let first = hosts[0].pool.clone();
     let start = Instant::now();
     let before = *first.changes().borrow();
@@ -80,6 +82,7 @@ async fn join_burst_batches_member_list_updates() {
         let to = hosts[0].address;
         joins.spawn(async move { pool.join(&[to]).await.joined });
     }
+
     eventually_within(Duration::from_secs(1), "the first member sees all others", || alive(&first) == 50).await;
     let lists = u128::from(*first.changes().borrow() - before);
     let pauses = start.elapsed().as_millis() / 10;
@@ -145,6 +148,7 @@ async fn failures_and_events_propagate_despite_packet_loss() {
         let event = UserEvent::new(format!("id-{number}"), "deploy", b"x".to_vec());
         host.pool.fire_event(event).await.unwrap();
     }
+
     let name = hosts[3].name.clone();
     sleep(Duration::from_secs(5)).await;
     network.kill(&mut hosts[3]);
@@ -182,6 +186,7 @@ async fn briefly_unreachable_member_keeps_name() {
     let holder = &hosts[1];
     let newcomer = network.host_with(9, GossipTiming::lan(), |config| config.name = holder.name.clone()).await;
     network.cut(seed.address, holder.address);
+
     let moment = async {
         sleep(Duration::from_millis(900)).await;
         network.heal();
@@ -215,6 +220,7 @@ async fn a_split_is_detected_and_heals() {
             network.cut(two.address, one.address);
         }
     }
+
     let is_split = || has_converged(&hosts[..8], 8) && has_converged(&hosts[8..], 12);
     eventually_within(Duration::from_secs(60), "each side has lost the other", is_split).await;
     sleep(Duration::from_secs(30)).await;
@@ -232,10 +238,12 @@ async fn a_link_that_heals_is_back_within_five_seconds() {
         network.cut(host.address, hosts[0].address);
         network.cut(hosts[0].address, host.address);
     }
+
     eventually_within(Duration::from_secs(60), "it is declared failed", || {
         hosts[1..].iter().all(|host| status(&host.pool, &hosts[0].name) == Some(MemberStatus::Failed))
     })
     .await;
+
     eventually_within(Duration::from_secs(240), "it declares the others failed, later", || alive(&hosts[0].pool) == 1)
         .await;
     network.heal();
@@ -256,17 +264,20 @@ async fn left_members_are_reaped_before_failed_ones() {
         hosts.push(network.host_with(number, slow_timing(), change).await);
         hosts[usize::from(number)].pool.join(&[hosts[0].address]).await;
     }
+
     settled(&hosts, 20).await;
     let failed = hosts[3].name.clone();
     let left = hosts[4].name.clone();
     hosts[4].pool.leave().await;
     network.kill(&mut hosts[4]);
     network.kill(&mut hosts[3]);
+
     let seen = |name: &str| hosts[..3].iter().map(|host| status(&host.pool, name)).collect::<BTreeSet<_>>();
     let minutes = |count: u64| sleep(Duration::from_secs(count * 60));
     minutes(4).await;
     assert_eq!(seen(&failed), BTreeSet::from([Some(MemberStatus::Failed)]));
     assert_eq!(seen(&left), BTreeSet::from([Some(MemberStatus::Left)]));
+
     minutes(22).await;
     assert_eq!(seen(&failed), BTreeSet::from([Some(MemberStatus::Failed)]));
     assert_eq!(seen(&left), BTreeSet::from([None]));
@@ -293,6 +304,7 @@ async fn replayed_packets_are_ignored() {
     network.kill(&mut hosts[5]);
     network.kill(&mut hosts[4]);
     sleep(Duration::from_secs(20)).await;
+
     let before: Vec<_> = hosts[..4].iter().map(view).collect();
     let recorded = network.recorded();
     assert!(recorded.len() > 200, "{}", recorded.len());
@@ -317,6 +329,7 @@ async fn pool_survives_corrupt_packets_and_requests() {
     let hosts = network.hosts(4, &GossipTiming::lan()).await;
     settled(&hosts, 10).await;
     sleep(Duration::from_secs(10)).await;
+
     let mut chance = 1_u64;
     for packet in network.recorded() {
         let mut damaged = packet.to_vec();

@@ -48,6 +48,7 @@ async fn measure(count: u16) -> f64 {
         known.as_secs_f64(),
         event.as_secs_f64(),
     );
+
     for mut host in hosts {
         if let Some(running) = host.running.take() {
             running.stop().await;

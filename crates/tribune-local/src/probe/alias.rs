@@ -58,6 +58,7 @@ pub(super) async fn watch_alias(
             Some(index) => catalog.wait_for_change(&topic, index, wait, &authority).await,
         };
         authority = authorizer.writer(&token).await?;
+
         let is_over = Instant::now() >= until;
         match response {
             Ok(state) => {

@@ -99,6 +99,7 @@ impl ServerCertVerifier for ProbeCredentials {
             Err(rustls::Error::InvalidCertificate(reason)) => reason,
             verified => return verified,
         };
+
         let is_misnamed =
             matches!(refused, CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. });
         let agent_name = material.certificate.as_ref().map(|it| ServerName::try_from(it.agent_name.as_str()));

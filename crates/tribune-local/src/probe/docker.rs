@@ -70,6 +70,7 @@ impl DockerProbe {
         if let Ok(mut segments) = url.path_segments_mut() {
             segments.extend(path);
         }
+
         let request = match &body {
             Some(body) => self.daemon.request(Method::POST, url).json(body),
             None => self.daemon.request(Method::GET, url),
@@ -78,6 +79,7 @@ impl DockerProbe {
         if response.status().is_success() {
             return Ok(response);
         }
+
         let status = response.status();
         let refusal: Value = response.json().await.unwrap_or_default();
         Err(refusal["message"].as_str().map_or_else(|| format!("Docker returned {status}"), str::to_owned))

@@ -37,6 +37,7 @@ async fn request_health(definition: &CheckDefinition, tls: &ProbeTls) -> Result<
     let scheme = if definition.grpc_use_tls { "https" } else { "http" };
     let origin = format!("{scheme}://{address}").parse().map_err(|error| format!("invalid address: {error}"))?;
     let stream = TokioIo::new(connect_stream(address, definition, definition.grpc_use_tls.then_some(tls)).await?);
+
     // hyper's tasks end when the client is dropped.
     let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.map_err(|it| it.to_string())?;
     let transport = tower::service_fn(move |mut request: Request<Body>| {
@@ -50,6 +51,7 @@ async fn request_health(definition: &CheckDefinition, tls: &ProbeTls) -> Result<
             }
         }
     });
+
     let mut client = HealthClient::with_origin(transport, origin).max_decoding_message_size(RESPONSE_BYTES_MAX);
     tokio::select! {
         response = client.check(HealthCheckRequest { service: service.to_owned() }) => match response {

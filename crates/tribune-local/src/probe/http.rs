@@ -165,11 +165,13 @@ async fn evaluate_response(called: &str, mut response: Response, bytes_max: usiz
     {
         body.extend_from_slice(&chunk);
     }
+
     body.truncate(bytes_max);
     let mut output = format!("{called}: {status} Output: {}", String::from_utf8_lossy(&body));
     if status.is_redirection() && response.headers().contains_key("location") {
         output.push_str(" (the redirect was not followed)");
     }
+
     match status {
         StatusCode::TOO_MANY_REQUESTS => ProbeResult::warning(output),
         _ if status.is_success() => ProbeResult::passing(output),

@@ -14,6 +14,7 @@ pub(super) async fn probe(service: &str) -> ProbeResult {
         .kill_on_drop(true)
         .output()
         .await;
+
     let response = match result {
         Ok(response) => response,
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -21,6 +22,7 @@ pub(super) async fn probe(service: &str) -> ProbeResult {
         }
         Err(error) => return ProbeResult::critical(format!("cannot run systemctl: {error}")),
     };
+
     let state = String::from_utf8_lossy(&response.stdout);
     let stderr = String::from_utf8_lossy(&response.stderr);
     let words = [state.trim(), stderr.trim()].into_iter().find(|words| !words.is_empty());

@@ -35,10 +35,12 @@ impl ProbeTls {
             true => Arc::new(AnyServerVerifier),
             false => self.credentials.clone(),
         };
+
         let mut config = versions
             .dangerous()
             .with_custom_certificate_verifier(verifier)
             .with_client_cert_resolver(self.credentials.clone());
+
         // Disable resumption so that every probe verifies the current certificate.
         config.resumption = Resumption::disabled();
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();

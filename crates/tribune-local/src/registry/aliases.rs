@@ -63,11 +63,13 @@ impl LocalRegistry {
         let Some(machine) = self.machines.get_mut(key) else { return false };
         let change = machine.machine.report(now, status, output.clone());
         self.schedule_check(key);
+
         let Some(change) = change else { return false };
         let check = Arc::new(RegisteredCheck { status, output: output.clone(), ..(*old).clone() });
         self.view.checks.insert(key.clone(), check.clone());
         self.pending.publish = true;
         self.mark_dirty([RegistryKey::Check(key.clone())]);
+
         let CheckChange::Status { from, .. } = change else { return false };
         self.log_status(key, status, &output);
         self.record_transition(key, check, from);

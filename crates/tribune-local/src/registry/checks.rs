@@ -35,11 +35,13 @@ impl LocalRegistry {
             }
             return;
         }
+
         let was_as_good = |old: &RegisteredCheck| old.spec.fault.is_none() && old.registrar.origin == registrar.origin;
         if spec.fault.is_some() && old.as_ref().is_some_and(|old| was_as_good(old)) {
             // An invalid definition in a reload does not stop the running check.
             return;
         }
+
         match (registrar.origin, &old) {
             (RegistrationOrigin::Api, _) => {
                 put.ops.push(StoreOperation::PutCheck(Box::new(spec.clone()), registrar.token.clone()));
@@ -49,6 +51,7 @@ impl LocalRegistry {
             }
             (RegistrationOrigin::File | RegistrationOrigin::Ephemeral, _) => {}
         }
+
         put.changed = true;
         let refusal = self.settings.scripts.refusal(kind, registrar.origin);
         // A forbidden check is never scheduled.
@@ -63,18 +66,21 @@ impl LocalRegistry {
             }
             self.stop_check(&key, old);
         }
+
         let fault = spec.fault.as_ref().map(ToString::to_string);
         let obstacle = fault.or(refusal.map(|refusal| refusal.to_string())).or_else(|| docker::find_obstacle(kind));
         if let Some(reason) = obstacle {
             warn!(check = %spec.id, why = %reason, "cannot run check, marking it critical");
             machine.report(now, HealthStatus::Critical, Arc::from(reason));
         }
+
         self.view.owned.insert((owner_key(&spec), key.clone()));
         let status = machine.status();
         let output = machine.output().clone();
         let registrar = registrar.clone();
         let check = RegisteredCheck { spec: Arc::new(spec), kind, registrar, status, output };
         self.generations += 1;
+
         let machine = ScheduledMachine {
             machine,
             generation: self.generations,
@@ -85,6 +91,7 @@ impl LocalRegistry {
             logged,
             saved_until: Timestamp::default(),
         };
+
         self.machines.insert(key.clone(), machine);
         let owner = check.spec.service_id.as_ref().map(|id| id.folded());
         self.view.checks.insert(key.clone(), Arc::new(check));
@@ -235,6 +242,7 @@ impl LocalRegistry {
         let status = machine.machine.status();
         let output = machine.machine.output().clone();
         self.log_status(key, status, &output);
+
         let Some(old) = self.view.checks.get(key) else { return };
         let output = if self.settings.discard_output { Arc::from("") } else { output };
         let has_reason = !old.output.is_empty();
@@ -242,6 +250,7 @@ impl LocalRegistry {
         if check == **old {
             return;
         }
+
         let check = Arc::new(check);
         let owner = check.spec.service_id.as_ref().map(|id| id.folded());
         self.view.checks.insert(key.clone(), check.clone());

@@ -25,10 +25,12 @@ impl LocalRegistry {
         if origins.any(|origin| origin != RegistrationOrigin::Ephemeral) {
             return Err(Error::NotEphemeral(instance.id.clone()));
         }
+
         let checks: Vec<_> = checks.into_iter().map(|spec| (spec, CheckKind::Ttl)).collect();
         if self.put_service(instance, &checks, registrar, ExistingChecks::Keep, now).changed {
             self.mark_dirty([RegistryKey::Service(key)]);
         }
+
         for (spec, _) in &checks {
             self.report_ephemeral(&spec.id.folded(), spec.status, Arc::default(), now);
         }
@@ -60,6 +62,7 @@ impl LocalRegistry {
         let mut ops = Vec::new();
         self.remove_service(key, &mut ops, now);
         self.mark_dirty(failing.into_iter().chain([RegistryKey::Service(key.clone())]));
+
         // Checks that were added through the API are on disk. The next retry of unsaved changes deletes them.
         for operation in ops {
             if let StoreOperation::RemoveCheck(check) = operation {

@@ -21,6 +21,7 @@ impl LocalRegistry {
                     .extend(self.put_service(&instance, &[], &Registrar::client(token), ExistingChecks::Keep, now).ops);
             }
         }
+
         for (spec, token) in imported.checks {
             let is_in_file =
                 self.view.check(spec.id.as_str()).is_some_and(|old| old.origin() == RegistrationOrigin::File);
@@ -31,6 +32,7 @@ impl LocalRegistry {
                 _ => warn!(check = %spec.id, "skipping an imported check whose service is not registered"),
             }
         }
+
         for ImportedTtlResult { id, status, output, expires } in imported.ttl_results {
             if self.view.check(id.as_str()).is_some_and(|check| check.spec.definition.ttl.is_some()) {
                 let state = SavedTtlState { status, output, expires };
@@ -38,6 +40,7 @@ impl LocalRegistry {
                 put.ops.push(StoreOperation::PutState(id.folded(), state));
             }
         }
+
         for key in self.keys_without_result().cloned().collect::<Vec<_>>() {
             self.machines.get_mut(&key).into_iter().for_each(|it| it.machine.waive_thresholds_once());
             self.probe_now(&key, now);

@@ -36,6 +36,7 @@ impl LocalRegistry {
         if machine.scheduled.is_some_and(|scheduled| scheduled <= deadline) {
             return;
         }
+
         machine.scheduled = Some(deadline);
         let first = self.timers.peek().is_none_or(|Reverse((at, ..))| deadline < *at);
         self.pending.timers |= first;
@@ -90,6 +91,7 @@ impl LocalRegistry {
             if machine.scheduled == Some(at) {
                 machine.scheduled = None;
             }
+
             let Some(event) = machine.machine.tick(now) else { break };
             let Some(check) = self.view.checks.get(key) else { return };
             match event {

@@ -65,6 +65,7 @@ impl StoreFile {
             }
             create_database(&path).map_err(|error| unusable(&error))?;
         }
+
         let content = std::fs::read(&path).map_err(|error| unusable(&error))?;
         let (list, last_commit) = catch_unwind(|| read_copy(&content).map_err(|error| error.to_string()))
             .unwrap_or_else(|_| Err("its pages are inconsistent".into()))
@@ -72,6 +73,7 @@ impl StoreFile {
         if witnessed > Some(last_commit) {
             return Err(damaged("its last commit is unreadable or missing".into()));
         }
+
         let database = builder().open(&path).map_err(|error| unusable(&error))?;
         let witness = CommitWitness::create(directory, last_commit).map_err(|error| unusable(&error))?;
         // redb creates the file with the default permissions.

@@ -24,10 +24,12 @@ impl AgentState {
         if failing.is_empty() {
             return Ok(());
         }
+
         let state = target.read_node(&denied.node.name.folded(), reader).await?;
         let Some(node) = state.view(reader).node(denied.node.name.as_str()) else { return Ok(()) };
         let sees_all = matches!(reader, Authority::Unrestricted);
         let degradations: Vec<Check> = failing.into_iter().filter_map(|it| degradation(node, sees_all, it)).collect();
+
         // One command each, so that a check that is denied does not hold back the others.
         for check in degradations {
             let id = check.id.clone();

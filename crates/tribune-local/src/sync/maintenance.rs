@@ -32,6 +32,7 @@ impl AgentState {
         if !matches!(reader, Authority::Unrestricted) {
             requests.extend(self.read_hidden_requests(known).await?);
         }
+
         let mut keys = BTreeSet::new();
         for (id, request) in requests {
             match self.adopt_request(request).await {
@@ -91,6 +92,7 @@ impl AgentState {
             }
             Some((put.changed, permit.submit(put.ops)))
         });
+
         let Some((has_changed, saving)) = applied else { return Ok(false) };
         saving.wait().await?;
         if has_changed {

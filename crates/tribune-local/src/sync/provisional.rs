@@ -76,6 +76,7 @@ impl ProvisionalSync {
                 sleep(add_jitter(&self.state, self.state.scale_interval(RETRY_MIN / 2))).await;
                 continue;
             }
+
             if is_full {
                 let interval = self.state.scale_interval(self.state.config.checks.ae_interval);
                 let regular = Instant::now() + add_jitter(&self.state, interval);
@@ -106,6 +107,7 @@ impl ProvisionalSync {
         let node = self.state.node.load_full();
         // The agent token may be unable to see the services that have to be removed.
         self.unsent.extend(state.update_registry(|registry, _| registry.departed_keys()));
+
         let known = state.read_own_node(&*self.target, reader).await?;
         let mut plan = state.plan_full_sync(&self.snapshot, &node, known.view(reader));
         self.restart_grace.apply(&mut plan, known.view(reader));

@@ -28,11 +28,13 @@ async fn webhook_receives_each_transition_once() {
     let router = Router::new().route("/hook", post(receive_alert)).with_state(sender);
     let mut server = JoinSet::new();
     server.spawn(async move { axum::serve(listener, router).await.unwrap() });
+
     let alerts = AlertConfig { webhook: Some(url), log: true };
     let (agent, running) = start(Config { alerts, ..memory() }, &Datacenter::new()).await;
     let mut spec = ttl("c", 600);
     spec.status = HealthStatus::Passing;
     agent.register_service(service("web"), vec![spec], false).await.unwrap();
+
     let id = CheckId::new("c").unwrap();
     let updates = [
         (HealthStatus::Critical, "down"),
@@ -42,6 +44,7 @@ async fn webhook_receives_each_transition_once() {
         (HealthStatus::Warning, "so so"),
         (HealthStatus::Critical, "down again"),
     ];
+
     for (status, output) in updates {
         agent.update_ttl(&id, status, output).await.unwrap();
     }

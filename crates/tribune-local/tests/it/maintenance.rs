@@ -35,11 +35,13 @@ async fn an_adopted_request_is_saved_and_synced_with_the_token_of_its_owner() {
     proposals(&catalog);
     [None, Some("Web"), Some("written")].into_iter().for_each(|service| request(&catalog, service, true));
     agent.sync_now().await.unwrap();
+
     let mut written = proposals(&catalog);
     written.sort();
     let expected =
         ["agent: +_node_maintenance", "file: +_service_maintenance:written", "web: +_service_maintenance:Web"];
     assert_eq!(written, expected);
+
     let plain = MaintenanceRequest::new(Some(&instance("Web")), true, "upgrade").unwrap().to_plain_check();
     assert_eq!(stored(&catalog, WEB_CHECK), Some(plain));
     running.stop().await;

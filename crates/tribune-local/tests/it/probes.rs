@@ -78,6 +78,7 @@ async fn http_status_code_sets_check_status() {
             .route("/long", get(async || "x".repeat(100_000))),
     )
     .await;
+
     let (agent, running) = agent().await;
     let http = |path: &str| CheckDefinition { http: format!("http://{address}{path}").into(), ..every_second() };
     let (status, output) = probe_once(&agent, check("ok", http("/ok"))).await;
@@ -128,6 +129,7 @@ async fn http_status_applies_despite_incomplete_body() {
                     open.extend((!closes).then_some(stream));
                 }
             });
+
             let timeout = Some(Duration::from_millis(500));
             let http = CheckDefinition { http: format!("http://{address}/").into(), timeout, ..every_second() };
             let (found, output) = probe_once(&agent, check("cut", http)).await;
@@ -164,6 +166,7 @@ async fn latency_thresholds_and_timeout_set_status() {
             .route("/", get(async || "")),
     )
     .await;
+
     let (agent, running) = agent().await;
     let http = |path: &str| CheckDefinition { http: format!("http://{address}{path}").into(), ..every_second() };
     let spec = |id, path| {
@@ -171,12 +174,14 @@ async fn latency_thresholds_and_timeout_set_status() {
         spec.slow_warning = Some(Duration::from_secs(1));
         spec
     };
+
     let (status, output) = probe_once(&agent, spec("slow", "/slow")).await;
     assert_eq!((status, output.starts_with("slow response")), (HealthStatus::Warning, true), "{output}");
     let mut critical = spec("critical", "/slow");
     critical.slow_critical = Some(Duration::from_secs(1));
     assert_eq!(probe_once(&agent, critical).await.0, HealthStatus::Critical);
     assert_eq!(probe_once(&agent, check("patient", http("/slow"))).await.0, HealthStatus::Passing);
+
     let never = CheckDefinition { timeout: Some(Duration::from_millis(200)), ..http("/never") };
     let (status, output) = probe_once(&agent, check("never", never)).await;
     assert_eq!((status, output.as_str()), (HealthStatus::Critical, "no response within 200ms"));
@@ -260,6 +265,7 @@ async fn serve_tls(own: Arc<CertifiedKey>, client_ca: Option<CertificateDer<'sta
             versions.unwrap().with_client_cert_verifier(verifier.unwrap())
         }
     };
+
     let server = builder.with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(own)));
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(server));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -289,15 +295,18 @@ async fn tls_is_verified_by_default() {
     let (agent, running) = start(config, &Datacenter::new()).await;
     let https = CheckDefinition { http: format!("https://{address}/").into(), ..every_second() };
     assert_eq!(probe_once(&agent, check("name", https.clone())).await.0, HealthStatus::Critical);
+
     let skip = CheckDefinition { tls_skip_verify: true, ..https.clone() };
     assert_eq!(probe_once(&agent, check("skip", skip)).await.0, HealthStatus::Passing);
     let named = CheckDefinition { tls_server_name: "web.test".into(), ..https };
     let (status, output) = probe_once(&agent, check("named", named.clone())).await;
     assert_eq!(status, HealthStatus::Passing, "{output}");
+
     let tcp = CheckDefinition { tcp: address.to_string().into(), tcp_use_tls: true, ..every_second() };
     assert_eq!(probe_once(&agent, check("tcp", tcp.clone())).await.0, HealthStatus::Critical);
     let tcp_named = CheckDefinition { tls_server_name: "web.test".into(), ..tcp };
     assert_eq!(probe_once(&agent, check("tcp-named", tcp_named)).await.0, HealthStatus::Passing);
+
     // Old devices have certificates that can hardly be read.
     let malformed =
         CertifiedKey::new(vec![CertificateDer::from(vec![0; 8])], certificate_for("odd.test").1.key.clone());
@@ -306,6 +315,7 @@ async fn tls_is_verified_by_default() {
         CheckDefinition { http: format!("https://{address}/").into(), tls_skip_verify: true, ..every_second() };
     let (status, output) = probe_once(&agent, check("odd", malformed)).await;
     assert_eq!(status, HealthStatus::Passing, "{output}");
+
     // After the CA changes, the output explains the remedy.
     credentials.replace(trusted(&certificate_for("other.test").0), None);
     let (status, output) = probe_once(&agent, check("untrusted", named)).await;
@@ -321,11 +331,13 @@ async fn probe_presents_agent_certificate() {
     let config = Config { probe_credentials: ProbeCredentials::new(trusted(&ca), None), ..memory() };
     let credentials = config.probe_credentials.clone();
     let (agent, running) = start(config, &Datacenter::new()).await;
+
     // The service bears the name of the node, not that of the check.
     let https = CheckDefinition { http: format!("https://{address}/").into(), ..every_second() };
     assert_eq!(probe_once(&agent, check("without", https.clone())).await.0, HealthStatus::Critical);
     let certificate = ProbeCertificate { certificate: Some(shown), agent_name: "node-1".into() };
     credentials.replace(trusted(&ca), Some(certificate));
+
     let (status, output) = probe_once(&agent, check("with", https.clone())).await;
     assert_eq!(status, HealthStatus::Passing, "{output}");
     let skip = CheckDefinition { tls_skip_verify: true, ..https };
@@ -341,6 +353,7 @@ async fn health<T: AsyncRead + AsyncWrite + Unpin>(stream: T) {
         assert_eq!(request.headers()["content-type"], "application/grpc");
         assert!(request.headers().contains_key(PROBE_HEADER), "internal ports would accept the probe");
         let mut body = request.into_body();
+
         // The body moves only while the connection is polled; it is small enough to be there already or soon.
         let message = tokio::select! {
             data = body.data() => data.unwrap().unwrap(),
@@ -356,6 +369,7 @@ async fn health<T: AsyncRead + AsyncWrite + Unpin>(stream: T) {
                 continue;
             }
         };
+
         let mut stream = respond.send_response(head.body(()).unwrap(), false).unwrap();
         stream.send_data(Bytes::from(vec![0, 0, 0, 0, 2, 8, status]), false).unwrap();
         let mut trailers = http::HeaderMap::new();
@@ -376,11 +390,13 @@ async fn grpc_and_h2ping_probes_use_http2() {
             connections.spawn(health(stream));
         }
     });
+
     let (agent, running) = agent().await;
     let grpc = |service: &str| CheckDefinition { grpc: format!("{address}{service}").into(), ..every_second() };
     let seen = probe_once(&agent, check("all", grpc(""))).await;
     assert_eq!(seen, (HealthStatus::Passing, format!("gRPC check {address}: success")));
     assert_eq!(probe_once(&agent, check("up", grpc("/up"))).await.0, HealthStatus::Passing);
+
     let (status, output) = probe_once(&agent, check("down", grpc("/down"))).await;
     assert_eq!((status, output.contains("NOT_SERVING")), (HealthStatus::Critical, true), "{output}");
     let (status, output) = probe_once(&agent, check("other", grpc("/other"))).await;
@@ -412,10 +428,12 @@ async fn script_exit_code_sets_status_and_timeout_kills_children() {
     assert!(seen.1.contains("fine\n") && seen.1.contains("also\n"), "{}", seen.1);
     assert_eq!(probe_once(&agent, check("warn", shell("echo w; exit 1"))).await.0, HealthStatus::Warning);
     assert_eq!(probe_once(&agent, check("crit", shell("echo c; exit 2"))).await.0, HealthStatus::Critical);
+
     let seen = probe_once(&agent, check("literal", script(&["echo", "$HOME; ls"]))).await;
     assert_eq!(seen, (HealthStatus::Passing, "$HOME; ls\n".into()), "no shell stands in between");
     let (status, output) = probe_once(&agent, check("none", script(&["/no/such/program"]))).await;
     assert_eq!((status, output.contains("/no/such/program")), (HealthStatus::Critical, true), "{output}");
+
     let long = CheckDefinition { output_max_size: Some(20), ..shell("seq 1 10000") };
     let (_, output) = probe_once(&agent, check("long", long)).await;
     assert!(output.starts_with("Captured 20 of 48894 bytes\n...\n") && output.len() < 80, "{output}");
@@ -426,6 +444,7 @@ async fn script_exit_code_sets_status_and_timeout_kills_children() {
     let hanging = CheckDefinition { timeout: Some(Duration::from_secs(3)), ..shell(&text) };
     let (status, output) = probe_once(&agent, check("hang", hanging)).await;
     assert_eq!((status, output.as_str()), (HealthStatus::Critical, "Timed out (3s) running check"));
+
     let sleeper: i32 = std::fs::read_to_string(&file).unwrap().trim().parse().unwrap();
     let process = format!("/proc/{sleeper}/stat");
     let until = tokio::time::Instant::now() + Duration::from_secs(30);
@@ -445,14 +464,17 @@ async fn host_and_os_service_checks_report_status() {
         spec.host = Some(HostCheck { resource, warning_percent, critical_percent });
         spec
     };
+
     let (_, output) = probe_once(&agent, host(HostResource::Cpu, 0, 100)).await;
     assert!(output.starts_with("cpu ") && output.ends_with(" % used"), "{output}");
     let (status, output) = probe_once(&agent, host(HostResource::Memory, 1, 0)).await;
     assert_eq!(status, HealthStatus::Warning, "{output}");
+
     let (status, output) = probe_once(&agent, host(HostResource::Disk("/no/such/place".into()), 0, 100)).await;
     assert_eq!((status, output.contains("failed to measure")), (HealthStatus::Critical, true), "{output}");
     let (_, output) = probe_once(&agent, host(HostResource::Disk("/".into()), 0, 100)).await;
     assert!(output.starts_with("disk / "), "{output}");
+
     let unit = CheckDefinition { os_service: "no-such-unit.service".into(), ..every_second() };
     assert_eq!(probe_once(&agent, check("unit", unit)).await.0, HealthStatus::Critical);
     running.stop().await;
@@ -472,6 +494,7 @@ async fn failures_before_critical_counts_consecutive_failures() {
         }),
     ))
     .await;
+
     let (agent, running) = agent().await;
     let http = CheckDefinition { http: format!("http://{address}/").into(), ..every_second() };
     let mut spec = check("c", http);
@@ -479,6 +502,7 @@ async fn failures_before_critical_counts_consecutive_failures() {
     agent.register_check(spec).await.unwrap();
     eventually(&agent, "c", |status, _| status == HealthStatus::Passing).await;
     eventually(&agent, "c", |status, _| status == HealthStatus::Critical).await;
+
     // One good, two bad, one good, three bad: any fewer would have been too few.
     assert_eq!(requests.load(Ordering::SeqCst), 7);
     running.stop().await;

@@ -52,6 +52,7 @@ async fn registrations_survive_restart() {
     agent.update_ttl(&CheckId::new("c1").unwrap(), HealthStatus::Warning, "so so").await.unwrap();
     agent.deregister_service(&instance("s2")).await.unwrap();
     agent.set_maintenance(None, true, "disk swap").await.unwrap();
+
     let before = agent.snapshot();
     // The file as a power cut would leave it: never closed.
     let cut = tempfile::tempdir().unwrap();
@@ -76,11 +77,13 @@ async fn corrupt_store_fails_startup_and_is_preserved() {
     let (agent, running) = start(on_disk(&directory), &catalog).await;
     agent.register_service(service("web"), vec![ttl("c", 60)], false).await.unwrap();
     running.stop().await;
+
     let path = directory.path().join("local.redb");
     let whole = std::fs::read(&path).unwrap();
     let mut flipped = whole.clone();
     let names = whole.windows(3).enumerate().filter(|(_, bytes)| bytes == b"web");
     names.for_each(|(at, _)| flipped[at] ^= 1);
+
     let damages = [Vec::new(), b"not a database at all".to_vec(), whole[..5000].to_vec(), flipped];
     for damage in damages {
         std::fs::write(&path, &damage).unwrap();
@@ -90,6 +93,7 @@ async fn corrupt_store_fails_startup_and_is_preserved() {
         assert!(error.to_string().contains("local.redb"), "{error}");
         assert!(!std::fs::read(&path).unwrap().is_empty() || damage.is_empty());
     }
+
     std::fs::write(&path, &whole).unwrap();
     let (agent, running) = start(on_disk(&directory), &catalog).await;
     assert!(agent.snapshot().service("web").is_some());
@@ -103,12 +107,14 @@ async fn file_definitions_override_registrations_until_removed() {
     let (agent, running) = start(on_disk(&directory), &catalog).await;
     agent.register_service(service("web"), vec![], false).await.unwrap();
     agent.register_service(service("kept"), vec![], false).await.unwrap();
+
     let web = tribune_core::ServiceInstance { port: 8080, ..service("web") };
     let file = FileDefinitions {
         services: vec![(web, vec![ttl("c", 600)])],
         checks: vec![ttl("mem", 600)],
         ..Default::default()
     };
+
     agent.reload(file.clone()).await.unwrap();
     agent.update_ttl(&CheckId::new("c").unwrap(), HealthStatus::Passing, "").await.unwrap();
     agent.reload(file).await.unwrap();
@@ -137,16 +143,19 @@ async fn invalid_operations_return_specific_errors() {
         interval: Some(Duration::from_secs(1)),
         ..CheckDefinition::default()
     };
+
     let docker = CheckDefinition { docker_container_id: "c".into(), ..script.clone() };
     let refused = agent.register_check(check("s", script.clone())).await;
     assert!(matches!(refused, Err(Error::RemoteScriptsDisabled)));
     assert!(matches!(agent.register_check(check("d", docker)).await, Err(Error::RemoteScriptsDisabled)));
+
     let refused = agent.register_check(check("x", CheckDefinition::default())).await;
     assert!(matches!(refused, Err(Error::InvalidCheck { .. })));
     let mut orphan = ttl("o", 10);
     orphan.service_id = Some(instance("none"));
     assert!(matches!(agent.register_check(orphan).await, Err(Error::UnknownService(_))));
     assert!(matches!(agent.deregister_service(&instance("none")).await, Err(Error::UnknownService(_))));
+
     let id = CheckId::new("none").unwrap();
     assert!(matches!(agent.deregister_check(&id).await, Err(Error::UnknownCheck(_))));
     assert!(matches!(agent.update_ttl(&id, HealthStatus::Passing, "").await, Err(Error::UnknownCheck(_))));
@@ -172,10 +181,12 @@ async fn invalid_check_in_file_does_not_block_other_definitions() {
         interval: Some(Duration::from_secs(3600)),
         ..CheckDefinition::default()
     };
+
     let mut optimistic = check("s", script);
     optimistic.status = HealthStatus::Passing;
     let mut orphan = ttl("o", 10);
     orphan.service_id = Some(instance("none"));
+
     let services = vec![(service("web"), vec![optimistic]), (service("api"), vec![ttl("a", 60)])];
     agent.reload(FileDefinitions { services, checks: vec![orphan, ttl("n", 60)], ..Default::default() }).await.unwrap();
     let snapshot = agent.snapshot();
@@ -183,6 +194,7 @@ async fn invalid_check_in_file_does_not_block_other_definitions() {
     assert_eq!(refused.status, HealthStatus::Critical);
     assert!(refused.output.contains("set enable_local_script_checks"), "{}", refused.output);
     assert!(snapshot.check("o").is_none() && snapshot.check("n").is_some() && snapshot.service("api").is_some());
+
     catalog
         .eventually("the catalog has both", |catalog| catalog.has_service("web") && catalog.has_service("api"))
         .await;
@@ -228,15 +240,18 @@ async fn sidecar_gets_port_and_is_removed_with_service() {
         let instance = service(&format!("{id}-sidecar-proxy"));
         (ServiceInstance { port: 0, mesh: Some(Arc::new(role)), ..instance }, vec![listening])
     };
+
     for id in ["web", "api", "web"] {
         agent.register_service(service(id), vec![], false).await.unwrap();
         let (instance, checks) = sidecar(id);
         agent.register_service(instance, checks, false).await.unwrap();
     }
+
     let snapshot = agent.snapshot();
     let port = |id: &str| snapshot.service(id).unwrap().instance.port;
     assert_eq!((port("web-sidecar-proxy"), port("api-sidecar-proxy")), (21000, 21001));
     assert_eq!(snapshot.check("api-listening").unwrap().spec.definition.tcp, "127.0.0.1:21001");
+
     agent.deregister_service(&instance("web")).await.unwrap();
     let left: Vec<_> = agent.snapshot().services().map(|service| service.instance.id.to_string()).collect();
     assert_eq!(left, ["api", "api-sidecar-proxy"]);
@@ -256,12 +271,14 @@ async fn service_wait_ignores_unrelated_changes() {
         let until = Instant::now() + Duration::from_secs(30);
         tokio::spawn(async move { agent.wait_for_service_change(&instance("web"), Some(&seen), until).await })
     };
+
     agent.update_ttl(&CheckId::new("c").unwrap(), HealthStatus::Passing, "").await.unwrap();
     agent.register_service(service("api"), vec![], false).await.unwrap();
     assert!(!waiter.is_finished());
     let web = tribune_core::ServiceInstance { port: 81, ..service("web") };
     agent.register_service(web, vec![], false).await.unwrap();
     assert_eq!(waiter.await.unwrap().unwrap().instance.port, 81);
+
     let soon = Instant::now() + Duration::from_millis(1);
     let current = agent.snapshot().service("web").unwrap().clone();
     assert_eq!(agent.wait_for_service_change(&instance("web"), Some(&current), soon).await, Some(current));

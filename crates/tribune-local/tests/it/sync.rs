@@ -38,6 +38,7 @@ async fn a_registration_waits_for_the_log_in_a_short_outage_but_not_in_a_long_on
     let (agent, running) = start(memory(), &catalog).await;
     let target: Arc<dyn Catalog> = provisional.clone();
     agent.set_provisional_targets([(1, Arc::new(target) as _)].into());
+
     // The second outage is short too, although the provisional catalog is older.
     for name in ["web", "api"] {
         catalog.is_holding.send_replace(true);
@@ -69,6 +70,7 @@ async fn sync_reverts_external_catalog_changes() {
     agent.register_service(open.clone(), vec![], false).await.unwrap();
     catalog.apply(registration_command(&node(), true, Some(service("unknown")), vec![]));
     catalog.apply(registration_command(&node(), true, Some(service("consul")), vec![]));
+
     let tagged = |instance: ServiceInstance| ServiceInstance { tags: ["x".into()].into(), ..instance };
     catalog.apply(registration_command(&node(), true, Some(tagged(service("web"))), vec![]));
     catalog.apply(registration_command(&node(), true, Some(tagged(open)), vec![]));
@@ -76,6 +78,7 @@ async fn sync_reverts_external_catalog_changes() {
     catalog.eventually("the unknown service is gone", |catalog| !catalog.has_service("unknown")).await;
     agent.sync_now().await.unwrap();
     assert!(catalog.has_service("consul"));
+
     let state = catalog.newest();
     let authority = tribune_core::Authority::unrestricted();
     let remote = state.view(&authority).node("n1").unwrap();
@@ -114,6 +117,7 @@ async fn missing_service_is_resent_without_warning() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     agent.register_service(service("web"), vec![ttl("c", 600)], false).await.unwrap();
+
     // Let the initial full sync pass, because it would restore the service. The next one is much later.
     tokio::time::sleep(Duration::from_secs(10)).await;
     let target = AgentDeregistrationTarget::Instance(instance("web"));
@@ -132,6 +136,7 @@ async fn status_syncs_immediately_and_output_is_deferred() {
     agent.register_check(ttl("c", 3600)).await.unwrap();
     agent.update_ttl(&id("c"), HealthStatus::Passing, "one").await.unwrap();
     catalog.eventually("c passes", |catalog| catalog.status("c") == Some(HealthStatus::Passing)).await;
+
     let output = || {
         let catalog = catalog.clone();
         async move {
@@ -140,10 +145,12 @@ async fn status_syncs_immediately_and_output_is_deferred() {
             state.view(&authority).node("n1").unwrap().check("c").unwrap().check.value.output.to_string()
         }
     };
+
     agent.update_ttl(&id("c"), HealthStatus::Passing, "two").await.unwrap();
     assert_eq!(agent.snapshot().check("c").unwrap().output.as_ref(), "two");
     tokio::time::sleep(Duration::from_secs(140)).await;
     assert_eq!(output().await, "one", "a new output is held back for at least half the interval");
+
     tokio::time::sleep(Duration::from_secs(320)).await;
     assert_eq!(output().await, "two");
     running.stop().await;
@@ -157,6 +164,7 @@ async fn unchanged_ttl_renewals_cause_no_writes() {
         agent.register_check(ttl(&format!("c{n}"), 3600)).await.unwrap();
         agent.update_ttl(&id(&format!("c{n}")), HealthStatus::Passing, "ok").await.unwrap();
     }
+
     catalog.eventually("all pass", |catalog| catalog.status("c999") == Some(HealthStatus::Passing)).await;
     agent.sync_now().await.unwrap();
     let writes = catalog.writes.load(Ordering::Relaxed);
@@ -197,6 +205,7 @@ async fn alias_checks_track_local_and_remote_services() {
         alias_service: "web".into(),
         ..CheckDefinition::default()
     };
+
     agent.register_check(check("remote", alias("n2"))).await.unwrap();
     agent.register_service(service("front"), vec![check("local", alias(""))], false).await.unwrap();
     assert_eq!(agent.snapshot().check("local").unwrap().status, HealthStatus::Critical);

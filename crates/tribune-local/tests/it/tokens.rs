@@ -62,10 +62,12 @@ async fn each_registration_is_written_with_its_token() {
     let (agent, running) = start(memory(), &catalog).await;
     let at_start = proposals(&catalog);
     assert!(at_start.contains(&"agent:".to_owned()) && at_start.contains(&"file: +written".to_owned()), "{at_start:?}");
+
     agent.register_service(service("plain"), vec![], false).await.unwrap();
     bearer(&agent, "a").register_service(service("web"), vec![ttl("c", 600)], false).await.unwrap();
     bearer(&agent, "b").register_check(of_service(ttl("other", 600), "web")).await.unwrap();
     assert_eq!(proposals(&catalog), ["default: +plain", "a: +web +c", "b: +other"]);
+
     // A check that was registered with another token does not use the service's token.
     bearer(&agent, "new").register_service(service("web"), vec![], false).await.unwrap();
     assert_eq!(proposals(&catalog), ["new: +web"]);
@@ -86,6 +88,7 @@ async fn denied_registration_is_retried_only_at_full_sync() {
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert_eq!(proposals(&catalog), ["bad: +web +c", "default: +good"]);
     assert_eq!(agent.denied_registrations().keys().collect::<Vec<_>>(), ["service web"]);
+
     tokio::time::sleep(Duration::from_secs(120)).await;
     let again = proposals(&catalog);
     assert!((1..=3).contains(&again.len()) && again.iter().all(|it| it == "bad: +web +c"), "{again:?}");
@@ -93,6 +96,7 @@ async fn denied_registration_is_retried_only_at_full_sync() {
     catalog.eventually("the token has become good", |catalog| catalog.has_service("web")).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(agent.denied_registrations().is_empty());
+
     // Deregistration falls back to the agent token.
     catalog.denied.lock().unwrap().insert("bad");
     proposals(&catalog);
@@ -118,11 +122,13 @@ async fn the_agent_token_reports_failures_but_no_recovery_and_nothing_new() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(catalog.status("c"), Some(expected), "after {local:?}");
     }
+
     owner.set_maintenance(Some(&instance("web")), true, "").await.unwrap();
     owner.register_service(service("new"), vec![ttl("of-new", 3600)], false).await.unwrap();
     owner.register_check(of_service(ttl("of-web", 3600), "web")).await.unwrap();
     owner.register_check(ttl("of-node", 3600)).await.unwrap();
     tokio::time::sleep(Duration::from_secs(300)).await;
+
     let statuses = ["_service_maintenance:web", "of-new", "of-web", "of-node"].map(|check| catalog.status(check));
     assert_eq!((statuses, catalog.has_service("new")), ([Some(Critical), None, None, None], false));
     running.stop().await;
@@ -163,6 +169,7 @@ async fn a_waiting_alias_shows_nothing_after_its_token_is_deleted() {
     let alias = CheckDefinition { alias_node: "n2".into(), ..CheckDefinition::default() };
     bearer(&agent, "a").register_check(check("alias", alias)).await.unwrap();
     eventually(&agent, "alias", |_, output| output.contains("could not be found")).await;
+
     // The clock is paused, so the alias is waiting again after this.
     tokio::time::sleep(Duration::from_secs(30)).await;
     tokens.0.store(true, Ordering::Relaxed);
@@ -185,11 +192,13 @@ async fn tokens_survive_a_restart() {
     bearer(&agent, "a").register_service(service("web"), vec![ttl("c", 600)], false).await.unwrap();
     bearer(&agent, "b").register_check(ttl("disk", 600)).await.unwrap();
     running.stop().await;
+
     let empty = Datacenter::new();
     let (_, running) = start(config(), &empty).await;
     empty
         .eventually("all is written again", |catalog| catalog.has_service("web") && catalog.status("disk").is_some())
         .await;
+
     let written = proposals(&empty);
     assert!(written.contains(&"a: +web +c".to_owned()) && written.contains(&"b: +disk".to_owned()), "{written:?}");
     running.stop().await;

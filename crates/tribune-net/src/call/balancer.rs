@@ -222,11 +222,13 @@ impl Balancer {
                 metrics::counter!("tribune.wan.failed_fast").increment(1);
                 return Err(no_response());
             }
+
             let silence = self.liveness.as_ref().map(|checks| checks.rule(&order, candidates, contact_timeout));
             let routed = RoutedRequest { request, candidates, contact_timeout, silence };
             if request.kind == RequestKind::Read {
                 return self.send_read(&order, &routed).await;
             }
+
             match self.send_once(order, &routed).await {
                 // The query was moved: see `send_to_endpoint`.
                 Err(CallError::Unknown(_)) if matches!(request.kind, RequestKind::Wait(_)) => {}
@@ -245,11 +247,13 @@ impl Balancer {
         if !has_no_leader_hint(&response) || is_leaderless(&response) {
             return Ok(response);
         }
+
         let may_have_leader = |it: &&NodeEndpoint| !self.transport.health.lock().lacks_leader(it, Instant::now());
         let others: Vec<NodeEndpoint> = order.iter().filter(may_have_leader).cloned().collect();
         if others.is_empty() {
             return Ok(response);
         }
+
         // The timeout outlasts the pings that eject silent servers, so that they delay only the first read.
         let retry = Box::pin(HedgedRead::new(self, routed, &others).run());
         match timeout(routed.contact_timeout + HEDGE_AFTER, retry).await {
@@ -274,6 +278,7 @@ impl Balancer {
             order.retain(|endpoint| endpoint != responsive);
             order.insert(0, responsive.clone());
         }
+
         let (from, response) = self.send_one_by_one(&order, routed).await?;
         let Some(index) = unreached_index(&response).filter(|_| routed.request.kind.blocks()) else {
             return Ok(response);
@@ -307,6 +312,7 @@ impl Balancer {
                     continue;
                 }
             }
+
             let whole = Instant::now() + request.response_timeout;
             let deadline = match (&refusal, request.kind) {
                 (Some((_, deadline)), RequestKind::Write) => *deadline,
@@ -320,6 +326,7 @@ impl Balancer {
             // Restart the ping deadline, because a blocking query may have been open for minutes.
             ping_until = Instant::now() + contact_timeout;
         }
+
         match (refusal, resort) {
             (Some((refusal, _)), _) => Ok(refusal),
             // During an election, every server waits for the result.
@@ -349,6 +356,7 @@ impl Balancer {
                 return Err(CallError::Unknown("the server has lost its leader or stopped responding".to_owned()));
             }
         };
+
         match result {
             Ok(response) => {
                 let waited = blocks || is_leaderless(&response);

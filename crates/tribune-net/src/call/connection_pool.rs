@@ -94,6 +94,7 @@ impl ConnectionPool {
                 false => pooled.close(),
             }
         }
+
         let max = self.connector.config.connections_max;
         if connections.len() >= max && !connections.contains_key(to) {
             connections.retain(|_, pooled| pooled.is_open());
@@ -101,11 +102,13 @@ impl ConnectionPool {
                 evict_idle(&mut connections)?;
             }
         }
+
         // Replacing a connection must not look like silence.
         let clock = connections.get(to).map(|previous| previous.clock.clone()).unwrap_or_default();
         let pooled = Arc::new(PooledConnection::new(ConnectionState::Connecting, material, clock));
         connections.insert(to.clone(), Arc::clone(&pooled));
         drop(connections);
+
         let running = Box::pin(run_connection(self.connector.clone(), self.version, Arc::clone(&pooled), to.clone()));
         self.spawn(pooled.until_aborted(running));
         Ok(pooled)

@@ -144,6 +144,7 @@ impl EndpointHealth {
                 score.last_wanted = now;
             }
         }
+
         let mut ready: Vec<(bool, f64, &NodeEndpoint)> = candidates
             .iter()
             .filter(|candidate| !self.is_ejected(&candidate.endpoint, now))
@@ -152,6 +153,7 @@ impl EndpointHealth {
                 (self.lacks_leader(endpoint, now), self.cost(candidate, now, salt), endpoint)
             })
             .collect();
+
         ready.sort_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
         let order: Vec<NodeEndpoint> = ready.into_iter().map(|(.., endpoint)| endpoint.clone()).collect();
         if let Some(score) = order.first().and_then(|first| self.scores.get_mut(first))
@@ -296,6 +298,7 @@ impl EndpointHealth {
         score.is_not_federated = matches!(failure, EndpointFailure::NotFederated);
         score.is_silent = !matches!(failure, EndpointFailure::Unreachable);
         score.failing_since.get_or_insert(now);
+
         let is_first = score.lost_at.is_none();
         if let EndpointFailure::ResponseLost(sent) = failure
             && score.ejected_until.is_none()
@@ -306,6 +309,7 @@ impl EndpointHealth {
                 return false;
             }
         }
+
         score.failures_in_row = score.failures_in_row.saturating_add(1);
         let rest = Backoff::new(EJECTION_MIN, EJECTION_MAX).nth_delay(score.failures_in_row - 1);
         score.ejected_until = Some(now + rest.mul_f64(jitter_factor(endpoint, salt).min(1.0)));
@@ -388,6 +392,7 @@ mod tests {
         );
         assert!(!peers.note_failure(&both[0].endpoint, EndpointFailure::Unreachable, now, 1), "but only one");
         assert_eq!(firsts(&mut peers, &both, now + secs(30)), [0, 1000]);
+
         let links = peers.statuses(&both, now);
         let seen: Vec<_> = links.iter().map(|pooled| (pooled.name.as_str(), pooled.is_available)).collect();
         assert_eq!(seen, [("2", true), ("1", false)]);
@@ -404,11 +409,13 @@ mod tests {
         let both = [candidate(1, Some(10)), candidate(2, Some(10))];
         let endpoint = &both[0].endpoint;
         peers.note_success(endpoint, None, now);
+
         // Three requests fail together when their connection breaks.
         for after in 1..=3 {
             let broke = now + secs(after);
             assert!(!peers.note_failure(endpoint, EndpointFailure::ResponseLost(now), broke, 1), "no probe is needed");
         }
+
         let later = now + secs(4);
         assert_eq!(peers.rank(&both[..1], later, 1).len(), 1, "the only endpoint is still used");
         assert_eq!(firsts(&mut peers, &both, later), [0, 1000], "another one is preferred");

@@ -107,6 +107,7 @@ impl RequestPermit {
             let request = Request::from_parts(parts.clone(), body.clone());
             SendError::NotProcessed(Box::new(request), is_over)
         };
+
         let mut sent = Request::from_parts(parts.clone(), Full::new(body.clone()));
         let result = match sender {
             HttpSender::Http2(mut http) => {
@@ -125,6 +126,7 @@ impl RequestPermit {
                 timeout_at(deadline, sending).await
             }
         };
+
         match result {
             Err(_) => Err(SendError::Failed(CallError::Unknown("timed out waiting for a response".to_owned()))),
             Ok(Ok(response)) => Ok(response.map(|body| received_body(body, deadline, in_flight))),
@@ -217,6 +219,7 @@ pub(crate) async fn open_http2(
         .keep_alive_interval(keep_alive.interval)
         .keep_alive_timeout(keep_alive.timeout)
         .keep_alive_while_idle(true);
+
     let started = builder.handshake(TokioIo::new(stream)).await;
     let (http, connection) = started.map_err(|error| match &*protocol.borrow() {
         PeerProtocol::Refused(reason) => reason.clone(),
@@ -263,6 +266,7 @@ impl ConnectionDriver {
             () = spoke => Ok(()),
             ended = &mut self.connection => ended,
         };
+
         let negotiated = protocol.borrow().clone();
         match negotiated {
             PeerProtocol::Http2 => Ok(()),
@@ -288,6 +292,7 @@ impl ConnectionDriver {
                 () = idle => false,
             }
         };
+
         on_close();
         // hyper's dispatcher exits as soon as the peer sends GOAWAY, while the tasks complete the responses. It must
         // then be dropped, or requests submitted too late would never be returned.
@@ -298,12 +303,14 @@ impl ConnectionDriver {
             }
             false => Some(connection),
         };
+
         let finishing = async {
             if let Some(connection) = second_sender {
                 let _ended = connection.await;
             }
             tasks.wait_for_all().await;
         };
+
         tokio::pin!(finishing);
         tokio::select! {
             () = &mut finishing => return,
@@ -384,6 +391,7 @@ mod tests {
             drop(on_request.lock().take());
             std::future::pending::<Result<Response<Full<Bytes>>, Infallible>>()
         });
+
         let serving = server::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(far), service);
         let server = tokio::spawn(async move {
             let mut serving = std::pin::pin!(serving);
@@ -393,11 +401,13 @@ mod tests {
             }
             let _ended = serving.await;
         });
+
         let origin = RequestOrigin { scheme: Scheme::HTTP, authority: Authority::from_static("peer") };
         let (connection, mut driver, protocol) = open_http2(local, origin, KeepAlive::NODES).await.unwrap();
         driver.wait_for_preface(protocol).await.unwrap();
         let running = tokio::spawn(driver.run(Duration::from_secs(60), std::future::pending(), || {}));
         let deadline = Instant::now() + Duration::from_secs(20);
+
         // This request never completes, so the connection stays open after the GOAWAY.
         let first = tokio::spawn(connection.request_permit().send(Request::new(Bytes::new()), deadline));
         let late = connection.request_permit();
@@ -406,6 +416,7 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert!(matches!(late.send(Request::new(Bytes::new()), deadline).await, Err(SendError::NotProcessed(_, true))));
+
         first.abort();
         running.abort();
         server.abort();

@@ -88,6 +88,7 @@ pub(crate) async fn run_reverse_connection(
     let (connection, driver, _) = http_connection::open_http2(clock.track(stream), origin, keep_alive).await?;
     let connection = Arc::new(PooledConnection::new(ConnectionState::Connected(connection), None, clock));
     transport.register_connection(ReverseConnection { identity, address, connection: connection.clone() });
+
     let enough = async {
         tokio::select! {
             () = enough => {}
@@ -121,6 +122,7 @@ impl ReverseTunnel {
         let mut builder = http2_builder(tasks.executor(), &limits);
         let ping_interval = self.keep_alive.interval.min(PING_INTERVAL_MAX);
         builder.keep_alive_interval(ping_interval).keep_alive_timeout(self.keep_alive.timeout);
+
         let service = ConnectionService {
             handler: SharedHandler::new(service),
             client: ClientAddress(self.address),
@@ -130,6 +132,7 @@ impl ReverseTunnel {
             memory: MemoryShare::new(limits.memory_bytes_max).part(0),
             upload_interval: limits.upload_interval,
         };
+
         let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(self.stream), service));
         tokio::select! {
             ended = connection.as_mut() => {
@@ -137,6 +140,7 @@ impl ReverseTunnel {
             }
             () = stop => connection.as_mut().graceful_shutdown(),
         }
+
         // Ignore errors from a connection that is no longer needed.
         let _ended = tokio::time::timeout(DRAIN_TIMEOUT, connection).await;
         Ok(())

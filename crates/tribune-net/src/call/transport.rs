@@ -127,6 +127,7 @@ impl TwoWayTransport {
             tracing::warn!(datacenter = %identity.datacenter, "rejected reverse tunnel from a client agent");
             return;
         }
+
         let datacenter = identity.datacenter.clone();
         let mut opened = self.reverse_connections.lock();
         let connections = opened.entry(datacenter.clone()).or_default();
@@ -134,6 +135,7 @@ impl TwoWayTransport {
         if connections.len() == REVERSE_CONNECTIONS_MAX {
             connections.remove(0);
         }
+
         connections.push(connection);
         drop(opened);
         self.client.cancel_attempts(&datacenter);

@@ -46,6 +46,7 @@ async fn exchange(sent: &[u8], is_long_poll: LongPollPredicate) -> String {
         memory: MemoryShare::new(1 << 20),
         upload_interval: Duration::from_secs(3600),
     };
+
     let serve = async {
         let mut stream = ClientStream::new(Box::new(server), service.activity.clone());
         let http = HttpServer::new(&AcceptorLimits::new(""), is_long_poll);
@@ -53,6 +54,7 @@ async fn exchange(sent: &[u8], is_long_poll: LongPollPredicate) -> String {
     };
     let (mut reader, mut writer) = tokio::io::split(client);
     let mut received = Vec::new();
+
     // The input also selects the size of the writes, and whether the client is faster than the handler.
     let pace: usize = sent.iter().copied().map(usize::from).sum();
     let send = async {
@@ -61,6 +63,7 @@ async fn exchange(sent: &[u8], is_long_poll: LongPollPredicate) -> String {
             sleep(Duration::from_millis([1, 50][pace % 2])).await;
         }
     };
+
     let all = Box::pin(async { tokio::join!(serve, send, reader.read_to_end(&mut received)) });
     // The server waits forever for the rest of an incomplete request.
     let _ = timeout(Duration::from_secs(60), all).await;

@@ -74,10 +74,12 @@ impl AgentCa {
                 Err(_) => request.dns_names.push(normalize_name(&name)),
             }
         }
+
         let mut params = ca::node_params(&request)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         // The default is derived from the key, which the requester could reuse.
         params.serial_number = Some(rand::random::<[u8; 16]>().to_vec().into());
+
         let public_key = SubjectPublicKeyInfo::from_der(public_key).map_err(ca::generation_error)?;
         let issued = params.signed_by(&public_key, &ca::issuer(&self.pem())?);
         Ok((issued.map_err(ca::generation_error)?.der().to_vec(), omitted))
@@ -119,11 +121,13 @@ impl CertificateNamePolicy {
             let is_own = self.source.is_some_and(|source| source.to_canonical() == address);
             return is_own || address == std::net::Ipv4Addr::LOCALHOST || !self.reserved.iter().any(is_other);
         }
+
         let name = normalize_name(name);
         // Wildcards are not valid DNS names.
         if DnsName::try_from(name.as_str()).is_err() || name.ends_with('.') {
             return false;
         }
+
         let datacenter = self.datacenter.as_str().to_lowercase();
         let domains = [Some(&self.domain), self.alt_domain.as_ref()].into_iter().flatten();
         let mut domains = domains.map(|domain| identity::normalize_domain(domain));
@@ -161,11 +165,13 @@ mod tests {
             reserved: ["s1", "registry.example.com", "10.0.0.1", "10.0.0.2"].map(str::to_owned).to_vec(),
             source: Some([10, 0, 0, 2].into()),
         };
+
         let allowed =
             "web1.example.com web1.node.consul WEB1.node.dc1.sd.example. client.dc1.consul localhost 10.0.0.2 fd00::7";
         for name in allowed.split(' ') {
             assert!(policy.allows(name), "{name}");
         }
+
         let omitted = "server.dc1.consul SERVER.dc1.consul. server.dc1.consul.. s1.server.dc1.consul server.dc2.other \
                        client.dc2.consul cli.dc1.consul *.dc1.consul *.example.com consul.service.consul s1.node.consul \
                        web1.node.dc2.consul consul.service.sd.example s1 S1.example.com registry.example.com 10.0.0.1 \

@@ -138,10 +138,12 @@ impl CertificateRequest {
         if let (Some(node), CertificateHolder::Server) = (&self.node, self.holder) {
             dns.push(format!("{node}.server.{}.{domain}", self.datacenter.as_str().to_lowercase()));
         }
+
         dns.push(own);
         dns.push("localhost".to_owned());
         dns.extend(self.dns_names.iter().cloned());
         let mut names = dns.into_iter().map(dns_name).collect::<Result<Vec<_>, _>>()?;
+
         // CLI certificates get no loopback address.
         if self.holder != CertificateHolder::Cli {
             names.push(SanType::IpAddress(IpAddr::V4(Ipv4Addr::LOCALHOST)));
@@ -173,6 +175,7 @@ pub fn create_ca(request: &CaRequest) -> Result<CertificateAndKey, AuthorityErro
         let refused = || AuthorityError::Name(name.clone());
         params.subject_alt_names.push(SanType::URI(name.clone().try_into().map_err(|_| refused())?));
     }
+
     if let Some(more) = &request.name_constraints {
         let own = [domain.clone(), "localhost".to_owned()];
         let permitted = own.into_iter().chain(more.iter().map(|name| identity::normalize_domain(name)));

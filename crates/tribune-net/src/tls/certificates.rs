@@ -173,6 +173,7 @@ impl TlsCredentials {
             let validity = current.validity;
             material = CertificateMaterial { own_certificate, validity, is_issued: true, ..material };
         }
+
         let missing = match &material {
             it if current.own_certificate.is_some() && it.own_certificate.is_none() => Some("cert_file"),
             it if it.authorities.is_empty() && !current.authorities.is_empty() => Some("ca_file"),
@@ -312,6 +313,7 @@ impl CertificateMaterial {
         if let Some(path) = &files.ca_path {
             bundles.extend(PemSource::read_directory("ca_path", path)?);
         }
+
         files.check_pair()?;
         let own = match (&files.cert_file, &files.key_file) {
             (Some(cert), Some(key)) => Some((PemSource::read("cert_file", cert)?, PemSource::read("key_file", key)?)),
@@ -319,6 +321,7 @@ impl CertificateMaterial {
         };
         let min_version = files.min_version;
         let mut authorities = Vec::new();
+
         // Deduplicate: a Linux distribution's CA directory contains each CA three times, and every handshake iterates
         // over all.
         let mut seen = BTreeSet::new();
@@ -326,6 +329,7 @@ impl CertificateMaterial {
             let read = TrustedCa::read_bundle(bundle)?.into_iter();
             authorities.extend(read.filter(|authority| seen.insert(authority.certificate.to_vec())));
         }
+
         if let (Some(bundle), true) = (bundles.first(), authorities.is_empty()) {
             return Err(bundle.error("contains no CA certificate: specify the CA's certificate"));
         }
@@ -333,6 +337,7 @@ impl CertificateMaterial {
         if let Some(bundle) = bundles.first().filter(|_| authorities.iter().all(|it| uses_p521(&it.certificate))) {
             return Err(bundle.error(format!("contains no usable CA: {P521_UNSUPPORTED}")));
         }
+
         let Some((certificate, key)) = own else {
             return Ok(Self { authorities, own_certificate: None, is_issued: false, validity: None, min_version });
         };
@@ -343,6 +348,7 @@ impl CertificateMaterial {
             true => P521_UNSUPPORTED,
             false => "use an EC key (P-256 or P-384) or an RSA key of at least 2048 bits",
         };
+
         let loaded = provider.key_provider.load_private_key(der);
         let key = loaded.map_err(|_| key.error(format!("contains an unsupported key: {advice}")))?;
         let own = CertifiedKey::new(chain, key);
@@ -360,6 +366,7 @@ impl CertificateMaterial {
                 return Err(certificate.error(reason));
             }
         }
+
         let own_certificate = Some(Arc::new(own));
         let validity = Some((from, until));
         Ok(Self { authorities, own_certificate, is_issued: false, validity, min_version })

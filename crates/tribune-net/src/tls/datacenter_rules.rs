@@ -39,16 +39,19 @@ impl TlsCredentials {
         if names.contains(&self.any_node_name(&rules.datacenter)) || is_of_ca() {
             return Some(PeerIdentity { role: PeerRole::Server, datacenter: rules.datacenter.clone(), expires });
         }
+
         let host_role = rules.host_role.as_ref()?;
         let own_domain = format!(".{}", self.domain());
         let is_own = |name: &String| name.ends_with(&own_domain);
         if names.iter().any(|name| is_own(name) && ROLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))) {
             return None;
         }
+
         // Service names from the DNS interface and wildcards do not identify a host.
         let is_shared =
             |name: &String| name.contains('*') || name == "localhost" || is_own(name) && name.contains(".service.");
         let hosts = names.into_iter().filter(|name| !is_shared(name));
+
         // Members report their own role. If servers have role certificates, a host certificate never grants the server
         // role.
         let own_role = self.identity(&rules.datacenter).map(|own| own.role);

@@ -66,6 +66,7 @@ pub(crate) fn describe_certificate_error(error: &rustls::CertificateError) -> St
         NotValidYet, NotValidYetContext, Other, UnknownIssuer, UnsupportedSignatureAlgorithmContext,
         UnsupportedSignatureAlgorithmForPublicKeyContext,
     };
+
     match error {
         // `BadSignature` means that the issuer is a different CA with the same name as a trusted one.
         UnknownIssuer | BadSignature => {

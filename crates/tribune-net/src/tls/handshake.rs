@@ -119,6 +119,7 @@ impl AcceptorTls {
                 return Err(classify_error(&error));
             }
         };
+
         let (_, session) = stream.get_ref();
         let identity = session.peer_certificates().and_then(|it| self.client_auth.verified_identity(it, &self.tls));
         let is_reverse = session.alpn_protocol() == Some(ALPN_REVERSE);
@@ -158,11 +159,13 @@ impl AcceptorTls {
         } else {
             builder.with_no_client_auth()
         };
+
         let mut config = builder.with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(own)));
         config.alpn_protocols = self.protocols.iter().map(|it| it.to_vec()).collect();
         if self.accepts_reverse {
             config.alpn_protocols.push(ALPN_REVERSE.to_vec());
         }
+
         // Disable resumption, which would admit a client whose certificate has since expired.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -233,6 +236,7 @@ pub(crate) async fn connect_tls<S: IoStream>(
         let reason = format!("the peer does not support {negotiated}: another program is listening on that port");
         return Err(CallError::Refused(reason).into());
     }
+
     let shown = session.peer_certificates().and_then(<[_]>::first);
     let identity = shown
         .and_then(|it| identity::single_identity(identity::certificate_claims(it, tls.domain()), expected.as_ref()));
@@ -251,17 +255,20 @@ fn client_config(node_tls: &NodeTls, expected: Option<DatacenterName>, alpn: &[u
         let reason = "no CA is configured to verify the peer's certificate: set ca_file";
         return Err(CallError::Refused(reason.to_owned()));
     }
+
     let own = material.own_certificate.clone().filter(|_| !node_tls.is_anonymous);
     if own.is_none() && !node_tls.is_anonymous && tls.rules().is_some_and(|rules| rules.awaits_certificate) {
         let reason = "no server has issued a certificate to this agent yet (auto_encrypt)";
         return Err(CallError::NotSent(reason.to_owned()));
     }
+
     let judge = CertificateVerifier::new(expected, tls, material);
     let builder = ClientConfig::builder_with_provider(Arc::clone(tls.provider()))
         .with_protocol_versions(tls.min_version().rustls_versions())
         .map_err(|error| CallError::Refused(error.to_string()))?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(judge));
+
     let mut config = match own {
         Some(own) => builder.with_client_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(own))),
         None => builder.with_no_client_auth(),

@@ -193,6 +193,7 @@ mod tests {
         let pem = ca::issue_certificate(&ca, &request).unwrap();
         let whole = CertificateDer::from_pem_slice(pem.certificate.as_bytes()).unwrap().to_vec();
         assert_eq!(single_identity(certificate_claims(&whole, "consul"), None).map(|it| it.datacenter), Some(dc1));
+
         for at in 0..whole.len() {
             assert_eq!(certificate_claims(&whole[..at], "consul"), [], "cut at {at}");
             for bit in [0x01, 0x80, 0xff] {

@@ -281,12 +281,14 @@ impl CertificateVerifier<ClientAuth> {
         let verified =
             verified.or_else(|refused| self.accept_authority(refused, end_entity, CertificateUse::Client, now));
         let Err(error) = verified else { return Ok(()) };
+
         // Corporate CAs mostly issue server-only certificates. As in Consul, accept them if no certificate is required.
         let is_of_server =
             self.policy == ClientAuth::Optional && self.verify_server_chain(end_entity, intermediates, now).is_ok();
         if is_of_server || self.is_issued(end_entity, intermediates, now) {
             return Ok(());
         }
+
         // This alert makes the client agent request a new certificate from a server, without operator action.
         let is_of_agent = error.to_string().contains("EndEntityUsedAsCa");
         Err(if is_of_agent { CertificateError::ApplicationVerificationFailure.into() } else { error })

@@ -39,6 +39,7 @@ async fn serve(change: impl FnOnce(&mut AcceptorLimits)) -> Server {
         let body = request.into_body().collect().await.unwrap().to_bytes();
         Ok(Response::new(Full::new(format!("<{echoed}|{}>", String::from_utf8_lossy(&body)).into())))
     });
+
     let task = tokio::spawn(acceptor.serve(service, async {
         let _ = stopped.await;
     }));
@@ -76,6 +77,7 @@ async fn client_over_limit_gets_429_until_connections_close() {
         assert!(fetch(&mut stream, "/").await.starts_with("HTTP/1.1 200 OK\r\n"));
         open.push(stream);
     }
+
     for _ in 0..200 {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
         let response = fetch(&mut stream, "/").await;
@@ -84,6 +86,7 @@ async fn client_over_limit_gets_429_until_connections_close() {
         assert!(response.ends_with(TEXT));
         assert_eq!(rest(&mut stream).await, "");
     }
+
     drop(open);
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
     loop {
@@ -109,6 +112,7 @@ async fn unescaped_request_lines_are_accepted_and_bodies_preserved() {
         format!("{line}Host: x\r\nTransfer-Encoding: chunked\r\n\r\n{length:x}\r\n{line}\r\n0\r\n\r\n"),
         "GET /echo?end HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".to_owned(),
     ];
+
     stream.write_all(requests.concat().as_bytes()).await.unwrap();
     let responses = rest(&mut stream).await;
     let echoed: Vec<&str> =

@@ -82,6 +82,7 @@ fn made_by_the_program(ca: &CertificateAndKey, second: &CertificateAndKey) -> Ve
             ..CertificateRequest::new(CertificateHolder::Server, dc("dc1"), "consul")
         },
     );
+
     vec![
         case("a server", issued(ca, CertificateHolder::Server, "dc1"), ALL),
         case("a server with its name and address", of_node.unwrap(), ALL),
@@ -152,6 +153,7 @@ fn usage_and_validity_cases(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<C
         let certificate = named(NAME).params.signed_by(&key, root).unwrap();
         CertificateAndKey { certificate: certificate.pem(), key: key.serialize_pem() }
     };
+
     vec![
         case("expired", between((now - DAY * 2).into(), (now - DAY).into()), NONE),
         case("not yet valid", between((now + DAY).into(), (now + DAY * 2).into()), NONE),
@@ -178,6 +180,7 @@ fn chain_cases(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<Case> {
         let leaf = named(NAME).signed_by(middle);
         CertificateAndKey { certificate: format!("{}{}", leaf.certificate, middle.pem()), key: leaf.key }
     };
+
     let middle = below(ca_params("middle"), root);
     let no_more = IsCa::Ca(BasicConstraints::Constrained(0));
     let last = below(with(ca_params("the last"), |it| it.is_ca = no_more), root);
@@ -191,6 +194,7 @@ fn chain_cases(root: &rcgen::CertifiedIssuer<'_, KeyPair>) -> Vec<Case> {
         let chain = [leaf.certificate, beyond_last.pem(), last.pem()].concat();
         CertificateAndKey { certificate: chain, key: leaf.key }
     };
+
     vec![
         case("through a CA in the middle", through(&middle), ALL),
         case("with the CA in the middle left out", named(NAME).signed_by(&middle), NONE),
@@ -281,6 +285,7 @@ async fn missing_certificate_is_accepted_only_when_optional() {
         let found = outcome(fetch(&dialer, &node.endpoint("dc1"), "/who").await, "none");
         assert_eq!(found, expected, "{auth:?}");
     }
+
     let node = Node::tls(&ours, ClientAuth::Optional).await;
     let untrusted = issued(&pki::ca(), CertificateHolder::Server, "dc1");
     let dialer = NodeClient::tls(pki::tls(&ca, &untrusted), true);
@@ -306,6 +311,7 @@ async fn certificate_with_wrong_key_is_rejected() {
     let shown = CertifiedKey::new(vec![of(&stolen.certificate)], key);
     let mut roots = rustls::RootCertStore::empty();
     roots.add(of(&ca.certificate)).unwrap();
+
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -332,11 +338,13 @@ async fn tls_errors_suggest_remedy() {
         let to = node.endpoint(datacenter);
         async move { fetch(&NodeClient::tls(tls, true), &to, "/").await.unwrap_err().reason().to_owned() }
     };
+
     let text = error_text(pki::server(&ca, "dc1"), "dc1").await;
     assert!(text.contains("does not carry the DNS name server.dc1.consul"), "{text}");
     assert!(text.starts_with(&format!("{} in dc1: ", node.address)), "{text}");
     let text = error_text(pki::server(&pki::ca(), "dc1"), "dc2").await;
     assert!(text.contains("ca_file must contain the CA of both sides"), "{text}");
+
     let text = error_text(pki::tls(&ca, &issued(&pki::ca(), CertificateHolder::Server, "dc1")), "dc2").await;
     assert!(text.contains("the peer rejected the connection"), "{text}");
     let text = error_text(pki::from_pem("", None).unwrap(), "dc2").await;

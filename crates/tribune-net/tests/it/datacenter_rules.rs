@@ -43,6 +43,7 @@ async fn server_issued_certificate_grants_client_role() {
     for node in [&node, &other] {
         assert_eq!(fetch(&dialer, &node.endpoint("dc1"), "/who").await.unwrap(), "client dc1");
     }
+
     // The certificate is valid only in this datacenter, and cannot issue others.
     let strict = Node::tls(&pki::server(&ca, "dc1"), of_dc1()).await;
     let between = Node::tls(&first, ClientAuth::Server(None)).await;
@@ -51,10 +52,12 @@ async fn server_issued_certificate_grants_client_role() {
         let refused = fetch(&dialer, &node.endpoint("dc1"), "/who").await.unwrap_err();
         assert!(refused.reason().contains("server-issued certificate (auto_encrypt)"), "{refused}");
     }
+
     let forged = pki::from_pem(&ca.certificate, None).unwrap();
     let key = AgentKey::generate().unwrap();
     forged.install_certificate(&key, agent.issue_certificate(&dc("dc1"), &key.public_key()).unwrap()).unwrap();
     assert!(fetch(&NodeClient::tls(forged, true), &node.endpoint("dc1"), "/who").await.is_err());
+
     let elsewhere = pki::from_pem(&ca.certificate, None).unwrap();
     let key = AgentKey::generate().unwrap();
     let chain = pki::server(&ca, "dc2").issue_certificate(&dc("dc1"), &key.public_key()).unwrap();
@@ -70,6 +73,7 @@ async fn host_certificate_grants_role_of_matching_member() {
         Some("web7.example.com") => Some(PeerRole::Client),
         _ => None,
     };
+
     let of = |name: &str, accepts_hosts: bool| {
         let own = CustomCertificate::named(&[name]).signed_by(&company);
         let tls = pki::from_pem(&company.pem(), Some(&own)).unwrap();
@@ -77,6 +81,7 @@ async fn host_certificate_grants_role_of_matching_member() {
         tls.set_rules(DatacenterRules { host_role, ..rules() });
         tls
     };
+
     let node = Node::tls(&of("db1.example.com", true), of_dc1()).await;
     let to = node.endpoint("dc1");
     let identity_of =
@@ -85,6 +90,7 @@ async fn host_certificate_grants_role_of_matching_member() {
     assert_eq!(identity_of("db1.example.com", true).await.unwrap(), "server dc1");
     assert!(identity_of("printer.example.com", true).await.is_err(), "the host is not a member");
     assert!(identity_of("web7.example.com", false).await.is_err(), "the name of a role is wanted of the server");
+
     let person = CustomCertificate::named(&["db1.example.com", "cli.dc1.consul"]).signed_by(&company);
     let person = NodeClient::tls(pki::from_pem(&company.pem(), Some(&person)).unwrap(), false);
     assert!(fetch(&person, &to, "/who").await.is_err(), "a role certificate is not a host certificate");
@@ -105,11 +111,13 @@ async fn server_with_role_certificate_denies_server_role_to_hosts() {
         tls.set_rules(DatacenterRules { host_role: Some(host_role), ..rules() });
         tls
     };
+
     let server = of("server.dc1.consul");
     let host = of("web7.example.com");
     let node = Node::tls(&server, of_dc1()).await;
     let identity_of = fetch(&NodeClient::tls(host.clone(), true), &node.endpoint("dc1"), "/who").await;
     assert_eq!(identity_of.unwrap(), "client dc1");
+
     let pretender = Node::tls(&host, of_dc1()).await;
     let refused = fetch(&NodeClient::tls(server, true), &pretender.endpoint("dc1"), "/").await.unwrap_err();
     assert!(refused.reason().contains("[web7.example.com], which does not grant the server role"), "{refused}");
@@ -127,6 +135,7 @@ async fn host_names_come_from_san_or_common_name() {
         tls.set_rules(DatacenterRules { host_role: Some(Arc::new(hosts)), ..rules() });
         tls
     };
+
     let node = Node::tls(&tls(CustomCertificate::named(&["server.dc1.consul"])), of_dc1()).await;
     let identity_of = async |own: CustomCertificate| {
         let identity_of = fetch(&NodeClient::tls(tls(own), true), &node.endpoint("dc1"), "/who").await;
@@ -136,6 +145,7 @@ async fn host_names_come_from_san_or_common_name() {
         let title = |it: &mut rcgen::CertificateParams| it.distinguished_name.push(rcgen::DnType::CommonName, name);
         CustomCertificate::named(&[]).with(title)
     };
+
     for own in [
         CustomCertificate::named(&["DB1.example.com", "localhost", "*.example.com"]),
         CustomCertificate::named(&["db1.example.com", "consul.service.consul"]),
@@ -144,6 +154,7 @@ async fn host_names_come_from_san_or_common_name() {
     ] {
         assert_eq!(identity_of(own).await.unwrap(), "client dc1");
     }
+
     for own in [
         CustomCertificate::named(&["db1.example.com", "client.dc2.consul"]),
         CustomCertificate::named(&["*.example.com"]),
@@ -169,6 +180,7 @@ async fn invalid_optional_certificate_is_treated_as_anonymous() {
     let identity_of =
         async |tls: TlsCredentials| fetch(&NodeClient::tls(tls, true), &node.endpoint("dc1"), "/who").await;
     assert_eq!(identity_of(tls(client().with(over))).await.unwrap(), "nobody");
+
     let untrusted = pki::issued(&pki::ca(), CertificateHolder::Client, "dc1");
     assert_eq!(identity_of(pki::from_pem(&company.pem(), Some(&untrusted)).unwrap()).await.unwrap(), "nobody");
     assert_eq!(identity_of(tls(client().with(of_servers))).await.unwrap(), "client dc1");
@@ -199,15 +211,18 @@ async fn rejected_node_records_reason() {
         fetch(&dialer, &node.endpoint("dc1"), "/").await.unwrap_err();
         refusals.current().remove(&node.address).unwrap_or_default()
     };
+
     let text = reason(Some(pki::from_pem(&ca.certificate, None).unwrap())).await;
     assert!(text.contains("this node has none: set cert_file and key_file"), "{text}");
     let untrusted = pki::issued(&pki::ca(), CertificateHolder::Client, "dc1");
     let text = reason(Some(pki::tls(&ca, &untrusted))).await;
     assert!(text.contains("its ca_file must contain the CA of our cert_file"), "{text}");
+
     let text = reason(Some(pki::server(&ca, "dc2"))).await;
     assert!(text.contains("does not identify this node as a server or client agent of that datacenter"), "{text}");
     let text = reason(Some(pki::tls(&ca, &pki::issued(&ca, CertificateHolder::Cli, "dc1")))).await;
     assert!(text.contains("does not identify this node as"), "{text}");
+
     let company = root(ca_params("company"));
     let of_servers = CustomCertificate::named(&["client.dc1.consul"])
         .with(|it| _ = it.extended_key_usages.pop())
@@ -218,6 +233,7 @@ async fn rejected_node_records_reason() {
         of_dc1(),
     )
     .await;
+
     let refused = fetch(
         &NodeClient::tls(pki::from_pem(&authorities, Some(&of_servers)).unwrap(), true),
         &node.endpoint("dc1"),
@@ -225,6 +241,7 @@ async fn rejected_node_records_reason() {
     )
     .await;
     assert!(refused.unwrap_err().reason().contains("it needs the extended key usage clientAuth"));
+
     let text = reason(None).await;
     assert!(text.contains("the peer uses TLS but this node does not: set ca_file"), "{text}");
     let early = root(pki::with_time(ca_params("early"), pki::DAY, pki::DAY * 2));
@@ -272,12 +289,14 @@ async fn wildcard_certificate_is_valid_only_within_datacenter() {
         tls.set_rules(rules());
         tls
     };
+
     let node = Node::tls(&of("*.dc1.consul"), of_dc1()).await;
     let identity_of = async |name: &str| fetch(&NodeClient::tls(of(name), true), &node.endpoint("dc1"), "/who").await;
     assert_eq!(identity_of("*.dc1.consul").await.unwrap(), "server dc1");
     for other in ["*.dc2.consul", "*.consul", "*.service.dc1.consul"] {
         assert!(identity_of(other).await.is_err(), "{other}");
     }
+
     let between = Node::tls(&of("server.dc1.consul"), ClientAuth::Server(None)).await;
     let refused = fetch(&NodeClient::tls(of("*.dc1.consul"), true), &between.endpoint("dc1"), "/").await;
     assert!(refused.is_err(), "other datacenters want the name of a role");

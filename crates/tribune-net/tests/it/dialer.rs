@@ -23,11 +23,13 @@ async fn requests_work_over_plaintext_and_tls() {
     let dialer = NodeClient::plain();
     assert_eq!(fetch(&dialer, &plain.endpoint("dc1"), "/who").await.unwrap(), "nobody");
     assert_eq!(dialer.connection_count(), 1);
+
     let ca = ca();
     let secured = Node::tls(&pki::server(&ca, "dc1"), ClientAuth::Server(None)).await;
     let dialer = NodeClient::tls(pki::server(&ca, "dc2"), true);
     let to = secured.endpoint("dc1");
     assert_eq!(fetch(&dialer, &to, "/who").await.unwrap(), "server dc2");
+
     let mut echoed = request("/echo");
     *echoed.body_mut() = Bytes::from(vec![9; 3 << 20]);
     let response = dialer.send(&to, echoed, Instant::now() + TIMEOUT).await.unwrap();
@@ -57,12 +59,14 @@ async fn many_requests_share_one_connection() {
         let to = fake.endpoint();
         requests.spawn(async move { fetch(&dialer, &to, "/").await.unwrap() });
     }
+
     eventually("a connection is dialled", || fake.accepted() > 0).await;
     fake.unmute();
     while let Some(response) = requests.join_next().await {
         assert_eq!(response.unwrap(), "whole");
     }
     assert_eq!((fake.accepted(), dialer.connection_count()), (1, 1));
+
     let separate = dialer.clone().with_config(NodeClientConfig::default());
     assert_eq!(fetch(&separate, &fake.endpoint(), "/").await.unwrap(), "whole");
     assert_eq!(fake.accepted(), 2);
@@ -89,16 +93,19 @@ async fn dialer_reconnects_after_peer_restart() {
     let dialer = NodeClient::plain();
     let to = node.endpoint("dc1");
     fetch(&dialer, &to, "/").await.unwrap();
+
     let pending = {
         let dialer = dialer.clone();
         let to = to.clone();
         tokio::spawn(async move { fetch(&dialer, &to, "/wait/60000").await })
     };
+
     // On the same connection, so it is behind the other.
     fetch(&dialer, &to, "/wait/50").await.unwrap();
     node.kill().await;
     let error = pending.await.unwrap().unwrap_err();
     assert!(matches!(error, CallError::Unknown(_)), "it may have been processed: {error:?}");
+
     let error = fetch(&dialer, &to, "/").await.unwrap_err();
     assert!(matches!(error, CallError::NotSent(_)), "{error:?}");
     let _back = Node::plain_at(to.address).await;
@@ -114,6 +121,7 @@ async fn graceful_peer_shutdown_loses_no_request() {
     let dialer = NodeClient::plain();
     let to = node.endpoint("dc1");
     fetch(&dialer, &to, "/").await.unwrap();
+
     let slow = {
         let dialer = dialer.clone();
         let to = to.clone();
@@ -134,16 +142,19 @@ async fn timeouts_and_interrupted_responses_have_distinct_errors() {
     fetch(&dialer, &fake.endpoint(), "/").await.unwrap();
     let error = dialer.send(&fake.endpoint(), request("/never"), after(Duration::from_millis(300))).await.unwrap_err();
     assert!(matches!(&error, CallError::Unknown(reason) if reason.contains("timed out")), "{error:?}");
+
     let response = dialer.send(&fake.endpoint(), request("/stalls"), after(Duration::from_secs(3))).await.unwrap();
     let error = collect_body(response.into_body(), 1000, TIMEOUT).await.unwrap_err();
     assert!(matches!(&error, CollectError::Broken(reason) if reason.to_string().contains("timed out")), "{error:?}");
     let error = fetch(&dialer, &fake.endpoint(), "/reset").await.unwrap_err();
     assert!(matches!(error, CallError::Unknown(_)), "{error:?}");
+
     let error = fetch(&dialer, &fake.endpoint(), "/refused").await.unwrap_err();
     assert!(matches!(error, CallError::Refused(_)), "{error:?}");
     assert_eq!(fake.accepted(), 1, "a failed response does not close the connection");
     let error = fetch(&dialer, &fake.endpoint(), "/breaks").await.unwrap_err();
     assert!(matches!(&error, CallError::Unknown(reason) if reason.contains("was interrupted")), "{error:?}");
+
     let error = fetch(&dialer, &fake.endpoint(), "/header").await.unwrap_err();
     assert!(matches!(error, CallError::Unknown(_)), "{error:?}");
     assert_eq!(fetch(&dialer, &fake.endpoint(), "/").await.unwrap(), "whole");
@@ -166,6 +177,7 @@ async fn response_size_limit_is_enforced() {
         }
     }
     assert_eq!(fetch(&dialer, &to, "/").await.unwrap(), "hello");
+
     let made = || remote_body(Full::new(Bytes::from_static(b"made")));
     assert_eq!(collect_body(made(), 4, TIMEOUT).await.unwrap(), "made");
     assert!(collect_body(made(), 3, TIMEOUT).await.is_err());
@@ -205,12 +217,14 @@ async fn connections_are_bounded() {
     for _ in 0..3 {
         nodes.push(Node::plain().await);
     }
+
     let dialer =
         NodeClient::plain().with_config(NodeClientConfig { connections_max: 2, ..NodeClientConfig::default() });
     for node in nodes.iter().chain(&nodes) {
         assert_eq!(fetch(&dialer, &node.endpoint("dc1"), "/").await.unwrap(), "hello");
         assert!(dialer.connection_count() <= 2);
     }
+
     let mut busy = JoinSet::new();
     for node in &nodes[..2] {
         let requests = dialer.clone();
@@ -219,6 +233,7 @@ async fn connections_are_bounded() {
         // On the same connection, so it is behind the other.
         fetch(&dialer, &node.endpoint("dc1"), "/wait/20").await.unwrap();
     }
+
     let error = fetch(&dialer, &nodes[2].endpoint("dc1"), "/").await.unwrap_err();
     assert!(matches!(&error, CallError::Refused(reason) if reason.contains("connection limit reached")), "{error:?}");
     while let Some(response) = busy.join_next().await {

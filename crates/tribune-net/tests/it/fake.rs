@@ -124,6 +124,7 @@ async fn play_script(mut stream: TcpStream, bytes: &[u8]) -> std::io::Result<()>
             break;
         }
     }
+
     stream.write_all(bytes).await?;
     let mut rest = Vec::new();
     let _end = tokio::time::timeout(Duration::from_secs(1), stream.read_to_end(&mut rest)).await;
@@ -142,6 +143,7 @@ async fn serve(stream: TcpStream, mut is_frozen: watch::Receiver<bool>) {
             () = frozen => None,
             accepted = connection.accept() => Some(accepted),
         };
+
         let Some(accepted) = accepted else {
             // Keep the connection open without polling it.
             return std::future::pending().await;

@@ -91,6 +91,7 @@ async fn obsolete_tls_and_plaintext_are_rejected() {
         let response = exchange(node.address, &client_hello(version)).await;
         assert!(is_alert(&response), "{name}: {response:?}");
     }
+
     let ssl_2 = [0x80, 0x2e, 1, 0, 2, 0, 0x15, 0, 0, 0, 0x10];
     let mut half = client_hello([3, 3]);
     half.truncate(20);
@@ -103,11 +104,13 @@ async fn obsolete_tls_and_plaintext_are_rejected() {
         ("half a handshake", &half),
         ("nothing", b""),
     ];
+
     for (name, bytes) in cases {
         let response = exchange(node.address, bytes).await;
         let is_clean = response.is_empty() || (response.len() == 7 && response[0] == 21);
         assert!(is_clean, "{name}: {}", String::from_utf8_lossy(&response));
     }
+
     let error = fetch(&NodeClient::plain(), &node.endpoint("dc1"), "/who").await.unwrap_err();
     assert!(error.is_unprocessed(), "plain text: {error:?}");
     assert_accepts_client(&node, &ca).await;
@@ -140,12 +143,14 @@ async fn minimum_tls_version_is_enforced() {
         std::fs::write(&path, text).unwrap();
         Some(path)
     };
+
     let files = TlsFiles {
         ca_file: put("ca.pem", &ca.certificate),
         cert_file: put("cert.pem", &own.certificate),
         key_file: put("key.pem", &own.key),
         ..TlsFiles::default()
     };
+
     let newest = TlsFiles { min_version: TlsVersion::V1_3, ..files.clone() };
     let both = TlsCredentials::load(&files, "consul").unwrap();
     let newest = TlsCredentials::load(&newest, "consul.").unwrap();
@@ -212,6 +217,7 @@ async fn https_clients_are_served_and_limited() {
     }
     assert_eq!(open[1].get_ref().1.alpn_protocol(), Some(b"h2".as_slice()));
     assert!(connect(&[]).await.is_err(), "beyond the share");
+
     drop(open);
     let deadline = Instant::now() + TIMEOUT;
     while connect(&[b"http/1.1"]).await.is_err() {
@@ -263,6 +269,7 @@ async fn invalid_peer_receives_no_request() {
         ("stops in the middle, plain", plain(), Some(vec![0, 0])),
         ("alerts, tls", tls(), Some(vec![21, 3, 3, 0, 2, 2, 40])),
     ];
+
     for (name, dialer, greeting) in cases {
         let (to, task) = fake(greeting).await;
         let error = fetch(&dialer, &to, "/").await.unwrap_err();
@@ -270,12 +277,14 @@ async fn invalid_peer_receives_no_request() {
         assert!(error.reason().starts_with(&format!("{to}: ")), "{name}: {error}");
         task.abort();
     }
+
     let secured = Node::tls(&pki::server(&ca, "dc1"), ClientAuth::None).await;
     let error = fetch(&plain(), &secured.endpoint("dc1"), "/").await.unwrap_err();
     assert!(matches!(error, CallError::Refused(_) | CallError::NotSent(_)), "{error:?}");
     let open = Node::apart().await;
     let error = fetch(&tls(), &open.endpoint("dc1"), "/").await.unwrap_err();
     assert!(error.is_unprocessed(), "{error:?}");
+
     let gone = open.endpoint("dc1");
     open.stop().await;
     let error = fetch(&plain(), &gone, "/").await.unwrap_err();
@@ -294,6 +303,7 @@ async fn optional_tls_interoperates_with_plaintext_nodes() {
     assert_eq!(fetch(&NodeClient::plain(), &mixed.endpoint("dc1"), "/who").await.unwrap(), "nobody");
     assert_eq!(fetch(&secured, &mixed.endpoint("dc1"), "/who").await.unwrap(), "server dc1");
     assert!(fetch(&secured, &old.endpoint("dc1"), "/who").await.is_err(), "plaintext must be enabled explicitly");
+
     let optional = secured.with_optional_tls();
     assert_eq!(fetch(&optional, &old.endpoint("dc1"), "/who").await.unwrap(), "nobody");
     assert_eq!(fetch(&optional, &mixed.endpoint("dc1"), "/who").await.unwrap(), "server dc1");

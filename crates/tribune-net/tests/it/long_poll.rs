@@ -79,6 +79,7 @@ async fn handle_request(
         holding.send(release).unwrap();
         let _ = released.await;
     }
+
     let body = match head.uri.path() {
         "/empty" => Body::empty(),
         "/long" => "0123456789".repeat(6000).into(),
@@ -126,6 +127,7 @@ async fn parking_does_not_change_pipelined_responses() {
         "HEAD /a?wait HTTP/1.1\r\n\r\n",
         "no request\r\n\r\n",
     ];
+
     let parking = Server::parking();
     let plain = Server::start(|_| false, AcceptorLimits::new(""));
     for first in REQUESTS {

@@ -32,6 +32,7 @@ async fn a_long_poll_is_pinged_every_two_minutes() {
     let node = wan_node().await;
     let to = node.endpoint("dc2");
     let started = Instant::now();
+
     // A ping in either direction makes the client receive bytes.
     let mut arrivals = BTreeSet::new();
     let observe = async {
@@ -42,6 +43,7 @@ async fn a_long_poll_is_pinged_every_two_minutes() {
             );
         }
     };
+
     tokio::select! {
         ended = client.send(&to, request("/wait/600000"), started + Duration::from_secs(600)) => panic!("{ended:?}"),
         () = observe => {}

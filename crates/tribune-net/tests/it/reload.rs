@@ -44,6 +44,7 @@ async fn ca_rotation_under_load_drops_no_request() {
             }
         });
     }
+
     let long = {
         let dialer = dialer.clone();
         let to = to.clone();
@@ -54,6 +55,7 @@ async fn ca_rotation_under_load_drops_no_request() {
         let completed = Arc::clone(&completed);
         eventually("more responses", move || completed.load(SeqCst) >= before + 50)
     };
+
     more().await;
     // First everyone believes both, then certificates change hands, then the old CA is forgotten.
     let both = bundle(&[&old, &new]);
@@ -69,10 +71,12 @@ async fn ca_rotation_under_load_drops_no_request() {
         certificates.clone_from(&renewed);
     }
     assert_eq!(long.await.unwrap().unwrap(), "waited", "an in-flight request survives the rotation");
+
     is_over.store(true, SeqCst);
     while let Some(worker) = load.join_next().await {
         worker.unwrap();
     }
+
     let left_behind = pki::from_pem(&both, Some(&issued(&old, CertificateHolder::Server, "dc2"))).unwrap();
     let error = fetch(&NodeClient::tls(left_behind, true), &to, "/who").await.unwrap_err();
     assert!(matches!(error, CallError::Refused(_)), "{error:?}");
@@ -113,6 +117,7 @@ async fn reload_applies_valid_files_and_rejects_invalid_ones() {
         put(directory, "cert.pem", &pem.certificate);
         put(directory, "key.pem", &pem.key);
     };
+
     put(directory, "ca.pem", &ca.certificate);
     pair(&issued(&ca, CertificateHolder::Server, "dc1"));
     let path = |name: &str| Some(directory.join(name));
@@ -122,6 +127,7 @@ async fn reload_applies_valid_files_and_rejects_invalid_ones() {
         key_file: path("key.pem"),
         ..TlsFiles::default()
     };
+
     let tls = TlsCredentials::load(&files, "consul").unwrap();
     let node = Node::tls(&tls, ClientAuth::Server(None)).await;
     let dialer = NodeClient::tls(pki::server(&ca, "dc2"), true);
@@ -130,6 +136,7 @@ async fn reload_applies_valid_files_and_rejects_invalid_ones() {
         assert_eq!(fetch(&without_connections(&dialer), &node.endpoint(datacenter), "/").await.unwrap(), "hello");
         assert!(fetch(&without_connections(&dialer), &node.endpoint(other), "/").await.is_err());
     };
+
     is_now("dc1").await;
     let refused = |expected: &str| {
         let error = tls.reload(&files).unwrap_err().to_string();
@@ -157,6 +164,7 @@ async fn reload_applies_valid_files_and_rejects_invalid_ones() {
     let elsewhere = TlsFiles { cert_file: path("cert-2.pem"), ..files.clone() };
     let error = tls.reload(&elsewhere).unwrap_err().to_string();
     assert!(error.contains("cert-2.pem does not match") || error.contains("cert-2.pem: does not match"), "{error}");
+
     for (incomplete, key) in [
         (TlsFiles { cert_file: None, key_file: None, ..files.clone() }, "cert_file"),
         (TlsFiles { ca_file: None, ..files.clone() }, "ca_file"),
@@ -164,11 +172,13 @@ async fn reload_applies_valid_files_and_rejects_invalid_ones() {
         let error = tls.reload(&incomplete).unwrap_err();
         assert_eq!(error.key, key, "{error}");
     }
+
     tls.reload(&files).unwrap();
     is_now("dc2").await;
     let again = issued(&ca, CertificateHolder::Server, "dc1");
     put(directory, "cert-2.pem", &again.certificate);
     put(directory, "key-2.pem", &again.key);
+
     let elsewhere = TlsFiles { cert_file: path("cert-2.pem"), key_file: path("key-2.pem"), ..files.clone() };
     tls.reload(&elsewhere).unwrap();
     is_now("dc1").await;

@@ -70,6 +70,7 @@ async fn serve(change: impl FnOnce(&mut AcceptorLimits)) -> Server {
             Ok::<_, Infallible>(Response::new(Full::new(body)))
         }
     });
+
     let mut task = JoinSet::new();
     task.spawn(acceptor.serve(service, std::future::pending()));
     Server { address, long_responses, _task: task }
@@ -136,12 +137,14 @@ async fn idle_connections_are_evicted_for_new_ones() {
     for _ in 0..60 {
         idle.push(connect(GREEDY, server.address).await);
     }
+
     is_served(MODEST, server.address).await;
     is_served(GREEDY, server.address).await;
     // Connections with pending requests do not block other clients either.
     for stream in &mut idle {
         let _closed = stream.write_all(b"GET /wait HTTP/1.1\r\nHost: x\r\n\r\n").await;
     }
+
     let mut waiting = Vec::new();
     for _ in 0..40 {
         let mut stream = connect(GREEDY, server.address).await;
@@ -187,10 +190,12 @@ async fn unread_responses_are_bounded_and_time_out() {
         client = client.ready().await.unwrap();
     }
     assert!(refused > 0 && server.long_responses.load(Relaxed) <= 5, "{refused} of 50 were refused");
+
     is_served(MODEST, server.address).await;
     eventually("the memory is released", || server.long_responses.load(Relaxed) == 0).await;
     let (response, _) = client.send_request(get("/"), true).unwrap();
     assert_eq!(response.await.unwrap().status(), 200, "the connection stays open");
+
     let mut body = unread.remove(0).into_body();
     while let Some(Ok(data)) = body.data().await {
         body.flow_control().release_capacity(data.len()).unwrap();

@@ -48,11 +48,13 @@ async fn tunnel_reaches_node_behind_nat() {
     let to = gateway.endpoint("dc1");
     let tunnel = dialer.open_reverse(&to).await.unwrap();
     assert_eq!(tunnel.identity().unwrap().datacenter.as_str(), "dc1");
+
     let (stop, stopped) = oneshot::channel::<()>();
     let serving = tokio::spawn(tunnel.serve(tower::service_fn(handle_request), async {
         let _ = stopped.await;
     }));
     until_open(&transport).await;
+
     let response = fetch_through_tunnel(&transport, "/who").await.unwrap();
     assert_eq!(text(response).await, "server dc1", "the caller is the gateway, not the dialer");
     assert_eq!(fetch(&dialer, &to, "/who").await.unwrap(), "server dc2", "the other way at the same time");
@@ -78,6 +80,7 @@ async fn a_request_that_waits_for_a_connection_moves_to_a_new_tunnel() {
         let tunnel = dialer.open_reverse(&gateway.endpoint("dc1")).await.unwrap();
         tunnel.serve(tower::service_fn(handle_request), std::future::pending()).await
     };
+
     tokio::select! {
         body = async { text(transport.send(&edge, request("/who"), Instant::now() + TIMEOUT).await.unwrap()).await } => {
             assert_eq!(body, "server dc1");

@@ -88,6 +88,7 @@ impl ClusterAdmin {
                 "the state has {length} bytes, at most {RESTORE_BYTES_MAX} can be restored"
             )));
         }
+
         self.propose_step(term, RestoreStep::Begin { id: id.clone() }, None).await?;
         let mut offset = 0;
         for bytes in chunks {
@@ -147,6 +148,7 @@ impl ClusterAdmin {
                     other => other.into(),
                 }
             })?;
+
         match reply {
             ApplyResult::Restored(Ok(())) => Ok(()),
             ApplyResult::Restored(Err(reason)) => {

@@ -30,6 +30,7 @@ impl Replica {
         if !matches!(order, AdminCall::Progress | AdminCall::Transfer(_)) && !self.confirm_leadership().await {
             return AdminReply::Failed(self.no_leader_error());
         }
+
         let done = match order {
             AdminCall::Progress => {
                 let progress = self.replication_status().map(|status| status.list_progress(self));
@@ -68,12 +69,14 @@ impl Replica {
                 "server {id} is not responding to the leader: promoting it would make a quorum harder to reach"
             )));
         }
+
         let matched = status.matched_position(number).map_or(0, |(index, _)| index);
         let lag = status.last_log.saturating_sub(matched);
         // A voter that cannot vote yet could leave the cluster without a leader to finish its recovery.
         if lag > PROMOTION_LAG_MAX || is_recovering {
             return Err(ClusterAdminError::Lags { id: id.to_owned(), lag });
         }
+
         let mut voters = status.voters.clone();
         voters.insert(number);
         status.check_quorum(&voters)?;
@@ -107,6 +110,7 @@ impl Replica {
                 false => self.change_membership(MembershipChange::RemoveNodes(BTreeSet::from([number])), false).await,
             };
         }
+
         let mut voters = status.voters.clone();
         voters.remove(&number);
         status.check_quorum(&voters)?;
@@ -152,11 +156,13 @@ impl Replica {
         if !status.voters.contains(&to) {
             return Err(ClusterAdminError::Invalid("the transfer target is not a voter; promote it first".to_owned()));
         }
+
         if !status.is_reachable(to) {
             return Err(ClusterAdminError::BreaksQuorum(
                 "the transfer target is not responding to the current leader".to_owned(),
             ));
         }
+
         let hold = self.0.config.rpc_hold_timeout;
         self.wait_caught_up(to, status.last_log, Instant::now() + hold).await?;
         self.trigger_transfer(to, hold).await
@@ -172,6 +178,7 @@ impl Replica {
             if lag == 0 {
                 return Ok(());
             }
+
             match tokio::time::timeout_at(deadline, metrics.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(self.stopped_error().into()),

@@ -82,6 +82,7 @@ impl Serialize for Positional<'_, ServiceInstance> {
             named_ports,
             mesh,
         } = self.0;
+
         if !named_ports.is_empty() || mesh.is_some() {
             return self.0.serialize(out);
         }
@@ -156,6 +157,7 @@ mod tests {
             |service, _| service.named_ports = [NamedPort { name: "http".into(), port: 80, is_default: true }].into(),
             |_, check| check.definition = Some(Arc::new(CheckDefinition { tcp: "h:1".into(), ..Default::default() })),
         ];
+
         for change in changes {
             let mut registration = registration();
             change(registration.service.as_mut().unwrap(), &mut registration.checks[0]);

@@ -178,6 +178,7 @@ impl LogDatabase {
             sizes.push(end, bytes.value().len());
             end += 1;
         }
+
         let fits = |oldest: &u64| sizes.sum_bytes(*oldest..end) <= tail::BYTES_MAX;
         let kept = (first..end).rev().take(keep).take_while(fits).count().max(1);
         let entries = VecDeque::from(read_rows(&read, end.saturating_sub(kept as u64)..end)?);
@@ -222,12 +223,14 @@ impl LogDatabase {
         {
             return Ok(LogCommit { appended, purging: None, is_stored: false });
         }
+
         let mut staged = self.take_staged()?;
         if let Some(journal) = &*journal {
             staged.catch_up(journal)?;
             let closes = jobs.iter().any(|job| matches!(job, LogWriteJob::Close));
             store_journal_marks(&staged.write, journal, closes)?;
         }
+
         let mut write = staged.write;
         let durability = if Fault::SyncLeftOut.is_planted() { Durability::None } else { Durability::Immediate };
         write.set_durability(durability)?;
@@ -235,6 +238,7 @@ impl LogDatabase {
         write.set_two_phase_commit(journal.is_none());
         store_jobs(&write, jobs, &record.entries)?;
         store_record_marks(&write, &record)?;
+
         let purging = purge.map(|up_to| purge_entries(&write, up_to, purged_max)).transpose()?.flatten();
         write.commit()?;
         if let Some(journal) = &mut *journal {
@@ -441,6 +445,7 @@ mod tests {
             let entry = |index| Entry { log_id: log_id(term, index), payload: EntryPayload::Blank };
             LogWriteJob::Append(indexes.map(entry).collect(), IOFlushed::noop())
         };
+
         let commit = |jobs: &[LogWriteJob]| {
             disk.commit_jobs(jobs, None, None, 1).unwrap();
             disk.stage_journal().unwrap();

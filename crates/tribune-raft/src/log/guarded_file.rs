@@ -110,12 +110,14 @@ impl StorageBackend for GuardedFile {
         if end > self.len()? {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         // Where a position in the file falls in `out`.
         let relative = |position: u64| (position.clamp(offset, end) - offset) as usize;
         let (stored, beyond) = out.split_at_mut(relative(self.0.file.len()?));
         if !stored.is_empty() {
             self.0.file.read(offset, stored)?;
         }
+
         beyond.fill(0);
         let deferred = self.0.deferred.lock();
         for operation in deferred.iter().flatten() {

@@ -130,10 +130,12 @@ impl Journal {
             Err(CodecError::TooLong(_)) => return Ok(false),
             encoded => encoded.map_err(|error| LogDatabaseError::from_codec(FILE_NAME, error))?,
         };
+
         self.file.write((self.end * SECTOR_BYTES) as u64, &encoded)?;
         if !Fault::SyncLeftOut.is_planted() {
             self.file.sync_data()?;
         }
+
         self.end += encoded.len() / SECTOR_BYTES;
         self.unstored.committed = record.committed.or(self.unstored.committed);
         self.unstored.vote = record.vote.or(self.unstored.vote);
@@ -205,6 +207,7 @@ fn scan_records(
         records.push(decode_record(&payload).map_err(|error| format!("the record at byte {offset}: {error}"))?);
         at += payload.len() / PAYLOAD_BYTES;
     };
+
     let unused = sectors.get(at..).unwrap_or_default();
     let offset = at * SECTOR_BYTES;
     let mut written = unused.iter().flatten().filter(|sector| sector.record.generation == generation);
@@ -215,6 +218,7 @@ fn scan_records(
     if written.next().is_some() {
         tracing::warn!(file = FILE_NAME, offset, "discarded a torn write, which was never acknowledged");
     }
+
     if unused.iter().any(Option::is_none) {
         tracing::warn!(file = FILE_NAME, "found damage in unused sectors; no data was lost, but check the disk");
     }
@@ -353,6 +357,7 @@ mod tests {
             file[sector * SECTOR_BYTES..][..with.len()].copy_from_slice(with);
             file
         };
+
         check(&[], stamp(2), "missing");
         check(&whole[..20 * SECTOR_BYTES], stamp(2), "bytes instead of");
         check(&whole, LogStamp { server: "two".into(), generation: 2 }, "belongs to server one");

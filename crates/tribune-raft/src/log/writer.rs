@@ -130,6 +130,7 @@ impl LogWriterLoop {
         {
             jobs.push(job);
         }
+
         let open = !jobs.iter().any(|job| matches!(job, LogWriteJob::Close));
         for job in &jobs {
             match job {
@@ -138,6 +139,7 @@ impl LogWriterLoop {
                 _ => {}
             }
         }
+
         if !open || self.purging.is_some() || jobs.iter().any(|job| !matches!(job, LogWriteJob::Committed(_))) {
             self.write_jobs(jobs);
         }
@@ -162,6 +164,7 @@ impl LogWriterLoop {
             }
             self.metrics.record_commit(jobs.iter().map(LogWriteJob::entry_count).sum(), started.elapsed());
         }
+
         for job in jobs {
             match job {
                 LogWriteJob::Rewrite(purged, done) if self.failure.reason().is_none() => {
@@ -171,6 +174,7 @@ impl LogWriterLoop {
                 job => job.report_outcome(&self.failure),
             }
         }
+
         if compacts && self.failure.reason().is_none() {
             match self.disk.compact() {
                 Ok(()) => tracing::info!("compacted the log file to free disk space"),
@@ -216,6 +220,7 @@ impl LogWriterLoop {
                 | LogWriteJob::Close => {}
             }
         }
+
         if done.is_stored {
             tail.evict_oldest();
         }

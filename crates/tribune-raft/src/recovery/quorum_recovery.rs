@@ -54,6 +54,7 @@ pub fn recover_membership(
             "server {own} is not among the surviving servers, so its data would not be used"
         )));
     }
+
     let membership = build_membership(servers)?;
     let opened = match RaftDataDirectory::open(directory, LogOptions::new(own)) {
         Err(ReplicaStartError::DamagedJournal { path, .. }) if salvages_journal => {
@@ -63,6 +64,7 @@ pub fn recover_membership(
         }
         opened => opened,
     };
+
     let OpenedDataDirectory { directory: mut opened, disk, snapshot, .. } = opened?;
     let entries = disk.read_entries(0..u64::MAX);
     let entries = entries.map_err(|error| io_error("read", directory, std::io::Error::other(error)))?;
@@ -74,6 +76,7 @@ pub fn recover_membership(
             directory.display()
         )));
     };
+
     let old = opened.cluster_id().map_or_else(|| cluster_id(datacenter, &[own.to_owned()]), str::to_owned);
     let note = opened.path().join("recovered");
     let new = match former_cluster(&note).map(|former| recovered_cluster_id(&former, &ids)) {
@@ -84,6 +87,7 @@ pub fn recover_membership(
             new
         }
     };
+
     let meta = SnapshotMeta { last_log_id: Some(last), last_membership: StoredMembership::new(Some(last), membership) };
     file::write_snapshot(&opened.snapshots_path(), &meta, state.records(), &AtomicBool::new(false))
         .map_err(|error| io_error("write", directory, error))?;
@@ -113,6 +117,7 @@ fn replay_log(snapshot: Option<Snapshot>, entries: Vec<Entry>) -> Result<(Option
             continue;
         }
         last = Some(entry.log_id);
+
         let position = entry.log_id.index;
         let term = entry.log_id.committed_leader_id().term;
         let index = state.index_at(position);

@@ -72,6 +72,7 @@ impl Replica {
         else {
             return Ok(());
         };
+
         // Read after the server has responded, so it covers every entry that the server acknowledged before the loss.
         let (end, _) = self.log_bounds_as_leader(vote).await?;
         let refill = Some(RefillMark { incarnation, end: (&end).into() });
@@ -81,6 +82,7 @@ impl Replica {
                 previous = self.send_snapshot(client, vote).await?;
             }
             let entries = self.read_entries_after(previous, end).await?;
+
             // Checked after the read, because a later leader may have replaced the entries.
             let (_, commit) = self.log_bounds_as_leader(vote).await?;
             let call = AppendEntriesCall {
@@ -90,6 +92,7 @@ impl Replica {
                 refill,
                 ..AppendEntriesCall::probe(vote)
             };
+
             let sent = client.send_entries(call, self.0.config.contact_timeout()).await.map_err(failed)?;
             let (count, AppendEntriesReply::All) = sent else { return Err(RefillError::Rejected) };
             previous = entries[..count].last().map(|entry| entry.log_id).or(previous);

@@ -212,6 +212,7 @@ impl Replica {
         let cluster = self.cluster();
         let is_other = |one: &ClusterServer| one.voter && one.server != self.0.config.server;
         let mut others: Vec<_> = cluster.servers.into_iter().filter(is_other).collect();
+
         // The most up-to-date first: a transfer waits until the other server has caught up.
         others.sort_by_key(|one| Reverse(one.last_log));
         for ClusterServer { server, .. } in others {
@@ -224,6 +225,7 @@ impl Replica {
             if !response.is_ok_and(|room| room.is_left) {
                 continue;
             }
+
             match self.transfer_leadership(Some(&server.id)).await {
                 Ok(()) => {
                     return tracing::warn!(%full, next = %server.name, "transferred leadership because the disk is nearly full");
@@ -247,6 +249,7 @@ impl Replica {
                 hashes.push(response.hashes);
             }
         }
+
         let divergence = state_hashes::find_divergence(&hashes);
         let diverged = divergence.iter().flat_map(|divergence| &divergence.diverged);
         let diverged: Vec<ServerInfo> = diverged.map(|position| servers[*position].clone()).collect();

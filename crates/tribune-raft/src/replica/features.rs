@@ -33,6 +33,7 @@ impl Replica {
         if needed == FeatureLevel::FIRST || needed <= self.state().feature_level() {
             return Ok(None);
         }
+
         let known = self.0.features.load_full().filter(|known| self.leads_in(known.0));
         let Some((_, common)) = known.as_deref() else { return Err(ProposeAttempt::NotLeader) };
         if common.level < needed {
@@ -42,6 +43,7 @@ impl Replica {
         if matches!(**command, Command::RaiseFeatureLevel(_)) {
             return Ok(None);
         }
+
         let raise = LogProposal::Command(Arc::new(Command::RaiseFeatureLevel(needed)), None);
         let permit = self.acquire_permit(&raise).map_err(ProposeAttempt::Failed)?;
         Ok(Some((raise, permit)))

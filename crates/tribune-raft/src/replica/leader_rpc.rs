@@ -46,6 +46,7 @@ impl Replica {
                     self.0.client.call(&leader, RaftMethod::LeaderService, call, Instant::now() + hold).await
                 }
             };
+
             match result {
                 Ok(LeaderServiceReply::Response(response)) => return Ok(response),
                 Ok(LeaderServiceReply::Failed(reason)) => return Err(Error::Unknown(reason)),

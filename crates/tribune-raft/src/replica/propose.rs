@@ -121,6 +121,7 @@ impl Replica {
             Err(denied) if !is_permitted_by_state => return Err(denied),
             outcome => outcome,
         };
+
         let confirmed = match Fault::WriteDecidedByLease.is_planted() {
             true => self.read(ReadConsistency::Default).await?,
             false => self.confirmed_state().await?,
@@ -202,6 +203,7 @@ impl Replica {
         if Fault::AcknowledgedEarly.is_planted() {
             return self.acknowledge_early(proposal).await;
         }
+
         let raise = match self.raise_for(&proposal) {
             Ok(raise) => raise,
             Err(attempt) => return attempt,
@@ -222,6 +224,7 @@ impl Replica {
                 written => written,
             }
         };
+
         match tokio::time::timeout(timeout, written).await {
             Ok(Ok(written)) => {
                 if let Some(timed) = timed {
@@ -300,6 +303,7 @@ impl Replica {
         let hold = self.0.config.rpc_hold_timeout;
         let hold_ms = u64::try_from(hold.as_millis()).unwrap_or(u64::MAX);
         let request = ProposeCall { proposal, hold_ms, caller };
+
         // The leader responds within the hold timeout; the margin lets its response arrive.
         let deadline = Instant::now() + hold + RESPONSE_TIMEOUT_MARGIN;
         match self.0.client.call(leader, RaftMethod::Propose, request, deadline).await {

@@ -185,6 +185,7 @@ impl Replica {
             true => ProvisionalCatalog::after_restart(&log, range),
             false => ProvisionalCatalog::new(&log, range),
         };
+
         if let Err(error) = self.save_ceiling(&catalog, &mut saved_ceiling).await {
             return warn!(error = error.reason(), "cannot start a provisional catalog");
         }

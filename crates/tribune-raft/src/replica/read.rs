@@ -128,14 +128,17 @@ impl Replica {
         if self.has_stopped() {
             return ReadIndexOutcome::Stopped;
         }
+
         let skips_confirmation = Fault::ConfirmationLeftOut.is_planted() && self.is_leader_now();
         if skips_confirmation || self.is_certain_leader(confirmed) {
             return ReadIndexOutcome::From(self.0.network.visible_index.get());
         }
+
         metrics::counter!("raft.verify_leader").increment(1);
         if let Some(index) = self.confirmed_read_index().await {
             return ReadIndexOutcome::From(index);
         }
+
         match self.0.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(linearizer) => ReadIndexOutcome::From(linearizer.read_log_id().index()),
             Err(RaftError::Fatal(_)) => ReadIndexOutcome::Stopped,

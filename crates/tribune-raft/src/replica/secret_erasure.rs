@@ -60,12 +60,14 @@ impl Replica {
         if log.erased_up_to().await? >= position {
             return Ok(());
         }
+
         let is_reached = move |id: Option<LogId>| id.is_some_and(|id| id.index >= position);
         if !is_reached(metrics.borrow_watched().snapshot) {
             snapshots.make_due();
             raft.trigger().snapshot().await.map_err(io::Error::other)?;
             self.wait_for_step("no snapshot has been written yet", move |it| is_reached(it.snapshot)).await?;
         }
+
         raft.trigger().purge_log(position).await.map_err(io::Error::other)?;
         self.wait_for_step("the log has not been purged yet", move |it| is_reached(it.purged)).await?;
         snapshots.remove_before(position).await?;

@@ -147,17 +147,20 @@ impl Replica {
         if !call.entries.is_empty() {
             self.require_disk_space(|space| space.check_for_entries(body.len()))?;
         }
+
         let request = AppendEntriesRequest {
             vote: vote.into(),
             prev_log_id: call.previous.map(Into::into),
             entries: call.entries.into_iter().map(EntryRecord::into_entry).collect::<Result<Vec<Entry>, _>>()?,
             leader_commit: call.commit.map(Into::into),
         };
+
         let last = request.entries.last().map(|entry: &Entry| (&entry.log_id).into()).or(call.previous);
         let response = self.0.raft.append_entries(request).await.map_err(|error| self.stopped_serve_error(&error))?;
         if !lacks_quorum && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.0.leader_contact.record_contact();
         }
+
         Ok(match response {
             AppendEntriesResponse::Success => {
                 if let Some(refill) = refill {
@@ -194,12 +197,14 @@ impl Replica {
             let own = self.0.metrics.borrow_watched().vote;
             return Ok(VoteReply { vote: (&own).into(), granted: false, last: None });
         }
+
         if !is_pre_vote {
             self.join_cluster(&cluster).await?;
         }
         let VoteCall { vote, last, transfer } = call;
         let mut request = VoteRequest::<TypeConfig>::new(vote.into(), last.map(Into::into));
         request.leadership_transfer = transfer;
+
         let response = match is_pre_vote {
             true => self.0.raft.pre_vote(request).await,
             false => self.0.raft.vote(request).await,
@@ -254,6 +259,7 @@ impl Replica {
             self.0.snapshots.discard_received().await;
             self.require_disk_space(|space| space.check_for_log(chunk.total_bytes))?;
         }
+
         let position = chunk.position;
         match self.0.incoming.take_chunk(&from, chunk, &self.0.snapshots) {
             ChunkOutcome::Continue(length) => Ok(SnapshotChunkReply::Continue(length)),
@@ -285,6 +291,7 @@ impl Replica {
         if !is_written {
             self.require_disk_space(|space| space.check_for_log(bytes))?;
         }
+
         let started = Instant::now();
         let installed = self.0.raft.install_full_snapshot(vote, snapshot).await;
         metrics::histogram!("raft.rpc.installSnapshot").record(started.elapsed().as_secs_f64() * 1e3);

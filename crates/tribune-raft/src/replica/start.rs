@@ -83,6 +83,7 @@ impl Replica {
         let history = HistoryFeed::open(history, machine.published.clone(), offload).await.map_err(consensus_error)?;
         machine.history = Some(history.clone());
         machine.leads = log.leads();
+
         let published = machine.published.clone();
         let watches = machine.watches.clone();
         let lapse = machine.lapse.clone();
@@ -96,6 +97,7 @@ impl Replica {
         let recovery = LogRecovery::new(&config, &log);
         let raft = start_raft(id, consensus, network.clone(), &log, machine).await?;
         network.quorum_check.set_metrics(raft.metrics());
+
         // The stored log has been replayed by now.
         history.begin(&published.load_full(), raft.metrics()).await;
         let is_readable = AtomicBool::new(*applied.borrow() > 0 && recovery.is_complete() && has_vote(&raft, id).await);
@@ -138,10 +140,12 @@ impl Replica {
             has_recovered: AtomicBool::new(false),
             is_readable,
         }));
+
         if let Err(error) = replica.start_consensus().await {
             replica.stop_all().await;
             return Err(error);
         }
+
         replica.resume_provisional().await;
         replica.0.background_tasks.spawn_tasks(&replica);
         Ok(replica)
@@ -154,6 +158,7 @@ impl Replica {
             // An incomplete log may end at a time when this server was the only voter.
             return Ok(());
         }
+
         let initialized = raft.is_initialized().await.map_err(consensus_error)?;
         let creates = !initialized && self.0.config.bootstrap;
         if (initialized || creates) && self.0.identity.cluster().is_empty() {
@@ -164,10 +169,12 @@ impl Replica {
                 cluster_id(config.datacenter.as_str(), &[config.server.id.clone(), random_number().to_string()]);
             self.join_cluster(&alone).await.map_err(consensus_error)?;
         }
+
         if creates {
             let members = BTreeMap::from([(self.0.id, ServerNode::from(&self.0.config.server))]);
             raft.initialize(members).await.map_err(consensus_error)?;
         }
+
         let alone = self.is_sole_voter(&self.0.metrics.borrow_watched());
         if alone && initialized {
             raft.trigger().elect(false).await.map_err(consensus_error)?;
@@ -261,6 +268,7 @@ async fn open_storage(config: &Config) -> Result<ReplicaParts, ReplicaStartError
         #[cfg(feature = "testing")]
         ReplicaStorage::Simulated(disk) => return open_simulated(&disk, config),
     };
+
     let server = config.server.id.clone();
     let opened = offload.run_blocking(move || RaftDataDirectory::open(&path, LogOptions::new(&server))).await;
     let OpenedDataDirectory { directory, disk, tail, snapshot } = opened.map_err(consensus_error)??;
@@ -270,6 +278,7 @@ async fn open_storage(config: &Config) -> Result<ReplicaParts, ReplicaStartError
     let location = SnapshotLocation::Directory(directory.snapshots_path());
     let snapshots = SnapshotStore::new(location, offload, interval, log.growth(), snapshot);
     snapshots.discard_received().await;
+
     let space = Some(DiskSpace::new(directory.path().to_owned(), log.growth()));
     Ok(ReplicaParts {
         log,
@@ -419,6 +428,7 @@ mod tests {
         let replica = start_on(open_log(&tables, &TestFile::default())).await;
         let anyone = Authority::unrestricted();
         tables.fail_writes(Some(io::ErrorKind::StorageFull));
+
         let overflow_journal = async {
             for number in 0..100 {
                 assert_eq!(replica.propose(&anyone, put(&format!("node-{number}"))).await, Ok(CommandOutcome::Applied));
@@ -430,6 +440,7 @@ mod tests {
             }
             tables.fail_writes(None);
         };
+
         tokio::time::timeout(Duration::from_secs(60), future::join(overflow_journal, free_space)).await.unwrap();
         tables.fail_writes(Some(io::ErrorKind::StorageFull));
         tokio::time::timeout(Duration::from_secs(60), replica.shutdown())

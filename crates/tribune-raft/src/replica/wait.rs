@@ -32,6 +32,7 @@ impl Replica {
             wait.await;
             return Ok(self.state());
         }
+
         let read = async {
             wait.await;
             // A change has just come from the leader, so waking many watchers needs no further round trip. A timeout
@@ -42,6 +43,7 @@ impl Replica {
             }
             Box::pin(self.read(consistency)).await
         };
+
         tokio::select! {
             biased;
             error = self.0.watches.next_failure() => Err(error),

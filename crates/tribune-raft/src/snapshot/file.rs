@@ -381,6 +381,7 @@ fn decode_snapshot(
             "unsupported format {form}, this version supports format {FORM}"
         )));
     }
+
     let meta: SnapshotMetaRecord = read_record(&mut input, &mut Vec::new())?
         .ok_or_else(|| SnapshotReadError::Damaged("snapshot has no records".into()))?;
     let (batches, decoded) = mpsc::sync_channel(BATCHES_AHEAD);
@@ -389,6 +390,7 @@ fn decode_snapshot(
         let state = State::from_records(decoded.into_iter().flatten().map(change));
         (state, decoder.join())
     });
+
     decoding.unwrap_or_else(|panic| resume_unwind(panic))?;
     let state = state.map_err(|error| SnapshotReadError::Damaged(error.to_string()))?;
     verify_end(input)?;

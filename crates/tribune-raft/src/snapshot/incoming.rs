@@ -56,6 +56,7 @@ impl IncomingSnapshot {
         if held.is_none() && chunk.offset > 0 {
             return ChunkOutcome::Continue(0);
         }
+
         *slot = None;
         let SnapshotChunkCall { vote, position, offset, bytes, last, .. } = chunk;
         let mut held = held.unwrap_or_else(|| PartialSnapshot {
@@ -66,6 +67,7 @@ impl IncomingSnapshot {
             length: 0,
             touched: Instant::now(),
         });
+
         held.touched = Instant::now();
         if held.length == offset {
             held.length += bytes.len() as u64;
@@ -77,6 +79,7 @@ impl IncomingSnapshot {
                 return ChunkOutcome::Complete(held.reception, held.length);
             }
         }
+
         let length = held.length;
         *slot = Some(held);
         ChunkOutcome::Continue(length)

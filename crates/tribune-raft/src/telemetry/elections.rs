@@ -30,6 +30,7 @@ impl ElectionCounter {
         if !campaigns && !self.was_follower {
             entered.push("raft.state.follower");
         }
+
         self.was_follower = !campaigns;
         if campaigns && self.campaigned != term {
             self.campaigned = term;
@@ -67,6 +68,7 @@ pub(crate) async fn count_elections(
                 elected = Some((term, Instant::now()));
             }
         }
+
         if let Some((_, since)) = elected.take_if(|(elected, _)| *elected == *applied_term.borrow()) {
             metrics::histogram!("leader.barrier").record(since.elapsed().as_secs_f64() * 1e3);
         }
@@ -74,6 +76,7 @@ pub(crate) async fn count_elections(
             changed = servers.changed() => changed.is_err(),
             changed = applied_term.changed() => changed.is_err(),
         };
+
         if is_over {
             return;
         }

@@ -38,17 +38,20 @@ async fn three_servers_replicate_writes_and_serve_reads() {
             }
         }
     }
+
     for server in 1..=3 {
         let contact = cluster.get(server).leader_status();
         assert!(contact.known_leader && contact.last_contact.unwrap() < Duration::from_secs(2));
         assert_eq!(cluster.get(server).cluster().servers.len(), 3);
     }
+
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
     let known = |server| {
         let view = cluster.get(server).cluster();
         view.servers.iter().filter(|one| one.last_log == Some(view.last_log)).count()
     };
+
     until("the leader has the progress of all servers", || known(leader) == 3).await;
     assert_eq!(known(follower), 1, "a follower reports only its own progress");
     cluster.end().await;
@@ -73,11 +76,13 @@ async fn leader_failover_keeps_acknowledged_writes() {
     for number in 0..20 {
         propose(cluster.get(1), register(number, "web")).await;
     }
+
     let dead = cluster.leader().await;
     cluster.kill(dead).await;
     let started = Instant::now();
     let survivor = cluster.numbers()[0];
     assert_eq!(propose(cluster.get(survivor), register(100, "web")).await, CommandOutcome::Applied);
+
     println!("the next write was acknowledged {:?} after the leader died", started.elapsed());
     for server in cluster.numbers() {
         let state = cluster.get(server).read(ReadConsistency::Default).await.unwrap();
@@ -85,6 +90,7 @@ async fn leader_failover_keeps_acknowledged_writes() {
             assert!(state.has_instance(&node(number), &harness::instance_id("web")), "{number}");
         }
     }
+
     cluster.start(dead).await;
     until("the dead server's return", || holds(cluster.get(dead), 100)).await;
     cluster.end().await;
@@ -186,11 +192,13 @@ async fn consistent_read_contacts_one_follower_and_falls_back() {
         assert!(state.has_instance(&node(1), &harness::instance_id("web")));
         cluster.network.call_count(RaftMethod::CurrentVote) - before
     };
+
     until("the followers have responded to the leader", || {
         cluster.get(leader).cluster().servers.iter().all(|server| server.last_log.is_some())
     })
     .await;
     assert_eq!(read().await, 1);
+
     for other in (1..=3).filter(|other| *other != leader) {
         cluster.network.cut_link(&id(leader), &id(other));
         read().await;
@@ -240,10 +248,12 @@ async fn a_server_that_returns_from_isolation_does_not_disturb_the_leader() {
     for other in (1..=3).filter(|other| *other != offline) {
         cluster.network.cut_link(&id(offline), &id(other));
     }
+
     until("the server detects its isolation", || !cluster.get(offline).leader_status().known_leader).await;
     let tried = cluster.network.call_count(RaftMethod::PreVote);
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(cluster.get(offline).cluster().term, term, "the term rose without a majority");
+
     cluster.network.clear_faults();
     until("its return", || cluster.get(offline).leader_status().known_leader).await;
     propose(cluster.get(offline), register(1, "web")).await;
@@ -259,6 +269,7 @@ async fn cluster_tolerates_one_cut_link() {
     let leader = cluster.leader().await;
     let term = cluster.get(leader).cluster().term;
     let others: Vec<usize> = (1..=3).filter(|number| *number != leader).collect();
+
     // A cut between the followers must have no effect.
     cluster.network.cut_link(&id(others[0]), &id(others[1]));
     for number in 0..20 {
@@ -268,6 +279,7 @@ async fn cluster_tolerates_one_cut_link() {
         );
     }
     assert_eq!(cluster.get(leader).cluster().term, term);
+
     cluster.network.clear_faults();
     // Between the leader and a follower: the other two go on, and the leader is not changed for ever.
     cluster.network.cut_link(&id(leader), &id(others[0]));
@@ -275,6 +287,7 @@ async fn cluster_tolerates_one_cut_link() {
         let outcome = try_propose(cluster.get(others[1]), register(number, "web")).await;
         assert_eq!(outcome, Ok(CommandOutcome::Applied));
     }
+
     let before = cluster.get(others[1]).cluster().term;
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(cluster.get(others[1]).cluster().term <= before + 1, "leaders take turns");
@@ -289,6 +302,7 @@ async fn chain_topology_elects_leader() {
             cluster.network.cut_link(&id(one), &id(other));
         }
     }
+
     let mut number = 0;
     let deadline = Instant::now() + crate::harness::cluster::TIMEOUT;
     // Only a server that reaches two others can lead: those in the middle.
@@ -300,6 +314,7 @@ async fn chain_topology_elects_leader() {
         }
         assert!(Instant::now() < deadline, "{outcome:?}");
     }
+
     for write in 100..120 {
         assert_eq!(propose(cluster.get(3), register(write, "web")).await, CommandOutcome::Applied);
     }
@@ -319,6 +334,7 @@ async fn leader_without_inbound_traffic_is_replaced() {
     for other in &others {
         cluster.network.cut_one_way(&id(*other), &id(isolated));
     }
+
     // The entries that it keeps sending must not prevent an election.
     let pending = cluster.get(isolated).clone();
     let trying = tokio::spawn(async move { try_propose(&pending, register(1, "web")).await });
@@ -327,6 +343,7 @@ async fn leader_without_inbound_traffic_is_replaced() {
         assert!(Instant::now() < deadline, "the leader without inbound traffic was not replaced");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+
     let leader = *others.iter().find(|other| cluster.get(**other).cluster().is_leader).unwrap();
     assert_eq!(propose(cluster.get(leader), register(2, "web")).await, CommandOutcome::Applied);
     cluster.network.clear_faults();
@@ -353,6 +370,7 @@ async fn a_flapping_link_costs_no_acknowledged_write() {
             acknowledged.push(round);
         }
     }
+
     cluster.network.clear_faults();
     assert!(acknowledged.len() > 25, "{acknowledged:?}");
     for server in 1..=3 {
@@ -384,11 +402,13 @@ async fn propose_as_leader_rejects_stale_term() {
     let term = cluster.get(old).cluster().term;
     cluster.get(old).admin().transfer_leader(Some(&id(new))).await.unwrap();
     until("another leads", || cluster.get(new).cluster().is_leader).await;
+
     let authority = Authority::unrestricted();
     for server in [old, new] {
         let late = cluster.get(server).propose_as_leader(term, &authority, register(1, "web")).await;
         assert_eq!(late, Err(Error::Deposed(term)));
     }
+
     let now = cluster.get(new).cluster().term;
     let decided = cluster.get(new).propose_as_leader(now, &authority, register(2, "web")).await;
     assert_eq!(decided, Ok(CommandOutcome::Applied));
@@ -405,6 +425,7 @@ async fn full_restart_keeps_acknowledged_writes() {
         ..config
     })
     .await;
+
     for number in 0..120 {
         propose(cluster.get(1 + number as usize % 3), register(number, "web")).await;
     }
@@ -412,6 +433,7 @@ async fn full_restart_keeps_acknowledged_writes() {
     for number in 1..=3 {
         cluster.kill(number).await;
     }
+
     for number in 1..=3 {
         cluster.start(number).await;
     }
@@ -435,6 +457,7 @@ async fn oversized_command_is_rejected_without_blocking_others() {
         assert!(matches!(refused, Err(Error::TooLong(_))), "{refused:?}");
         assert_eq!(propose(cluster.get(number), register(number as u32, "web")).await, CommandOutcome::Applied);
     }
+
     let long = harness::put_key("long", vec![b'v'; tribune_raft::BODY_BYTES_MAX / 2]);
     assert_eq!(propose(cluster.get(follower), long).await, CommandOutcome::Applied);
     until("all servers catch up", || {
@@ -466,10 +489,12 @@ async fn follower_catches_up_on_many_large_values() {
     let value = vec![b'v'; 512 << 10];
     let count = 40;
     assert!(count * value.len() > tribune_raft::BODY_BYTES_MAX);
+
     for number in 0..count {
         let put = harness::put_key(&format!("large/{number:02}"), value.clone());
         assert_eq!(propose(cluster.get(leader), put).await, CommandOutcome::Applied);
     }
+
     cluster.start(offline).await;
     let returned = cluster.get(offline);
     until("all values on the restarted server", || {

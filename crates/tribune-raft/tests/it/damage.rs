@@ -188,6 +188,7 @@ async fn foreign_or_outdated_files_fail_startup() {
         data.refuses_naming(&file).await;
         fs::write(&file, whole).unwrap();
     }
+
     let log = data.directory.join("log.redb");
     let outdated = fs::read(&log).unwrap();
     Replica::start(data.config.clone()).await.unwrap().shutdown().await;
@@ -269,17 +270,20 @@ async fn missing_or_corrupt_snapshot_fails_startup() {
     let newest = snapshots.pop().unwrap();
     // The older one ends before the log begins in most runs; without it that is certain.
     snapshots.into_iter().for_each(|older| fs::remove_file(older).unwrap());
+
     let whole = fs::read(&newest).unwrap();
     for part in 0..10 {
         flip(&newest, (whole.len() - 1) * part / 9);
         data.refuses_naming(&newest).await;
         fs::write(&newest, &whole).unwrap();
     }
+
     for part in 0..10 {
         cut(&newest, whole.len() as u64 * part / 10);
         data.refuses_naming(&newest).await;
         fs::write(&newest, &whole).unwrap();
     }
+
     for snapshot in data.snapshots() {
         fs::remove_file(snapshot).unwrap();
     }

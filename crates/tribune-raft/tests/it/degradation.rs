@@ -51,6 +51,7 @@ fn put_token(rules: &[Rule]) -> Command {
         rules: rules.into(),
         datacenters: Vec::new(),
     };
+
     let token = AclToken {
         accessor: id.clone(),
         secret: TokenSecret::new("secret").into(),
@@ -95,6 +96,7 @@ async fn node_token_may_only_degrade_checks_on_its_node() {
     let other = token_for("node-2");
     let through_catalog_api = replica.propose(&own, registration(check("alive", Critical)).into()).await;
     assert!(through_catalog_api.is_err());
+
     for (token, registration, is_allowed) in [
         (&other, registration(check("alive", Critical)), false),
         (&own, with_service(check("alive", Critical)), false),

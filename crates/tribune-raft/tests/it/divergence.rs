@@ -98,6 +98,7 @@ impl Datacenter {
             let replica = datacenter.start(number).await;
             datacenter.replicas.push(replica);
         }
+
         let servers: Vec<_> = (0..SERVERS).map(info).collect();
         for replica in &datacenter.replicas {
             let bootstrapped = replica.admin().bootstrap(&servers, 0).await;
@@ -126,6 +127,7 @@ impl Datacenter {
         self.disks.push(SimulatedDisk::new(new as u64));
         self.numbers[position] = new;
         self.replicas[position] = self.start(new).await;
+
         let admin = self.replicas[self.leader().await].admin();
         admin.remove_server(&old.id).await.unwrap();
         admin.add_learner(info(new)).await.unwrap();

@@ -60,6 +60,7 @@ impl ElectionCluster {
             network.connect_server(&id(number), &replica);
             replicas.push(replica);
         }
+
         let (heartbeat, silence_max) = times;
         replicas[0].admin().bootstrap(&(0..count).map(server).collect::<Vec<_>>(), 0).await.unwrap();
         let rng = StdRng::seed_from_u64(seed);
@@ -177,6 +178,7 @@ fn partial_partitions_elect_leader_without_needless_elections() {
         ];
         scenarios.into_iter().map(|scenario| scenario.join().unwrap()).fold((0, 0), sum)
     });
+
     let split = terms - elections;
     println!("{elections} elections, {split} of them split");
     let limit = elections * SPLIT_PERCENT_MAX / 100 + SPLIT_BY_CHANCE;

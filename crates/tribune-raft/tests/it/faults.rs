@@ -97,14 +97,17 @@ async fn vote_survives_restart() {
     let mut cluster = Cluster::bootstrap(3).await;
     let leader = cluster.leader().await;
     propose(cluster.get(leader), register(1, "web")).await;
+
     let follower = cluster.follower().await;
     until("the term of the leader", || cluster.get(follower).cluster().term == cluster.get(leader).cluster().term)
         .await;
     let term = cluster.get(follower).cluster().term;
+
     // Isolate the follower, so that it cannot learn the term from a peer.
     for other in (1..=3).filter(|other| *other != follower) {
         cluster.network.cut_link(&id(follower), &id(other));
     }
+
     cluster.kill(follower).await;
     let again = cluster.start(follower).await;
     let known = again.cluster().term;
@@ -126,25 +129,30 @@ async fn leader_transfer_revokes_lease() {
         ..config
     })
     .await;
+
     for round in 0..5 {
         let old = cluster.leader().await;
         let new = (1..=3).find(|number| *number != old).unwrap();
         let third = (1..=3).find(|number| ![old, new].contains(number)).unwrap();
         propose(cluster.get(old), register(round * 10, "web")).await;
         until("the other server catches up", || holds(&cluster.get(new).state(), round * 10)).await;
+
         // After that, the old leader receives no further messages.
         tokio::time::sleep(Duration::from_secs(1)).await;
         cluster.network.cut_one_way(&id(new), &id(old));
         cluster.network.cut_one_way(&id(third), &id(old));
+
         let admin = cluster.get(old).admin();
         let new_id = id(new);
         let handing_over = tokio::spawn(async move { admin.transfer_leader(Some(&new_id)).await });
         until("the other leads", || cluster.get(new).cluster().is_leader).await;
         propose(cluster.get(new), register(round * 10 + 1, "web")).await;
+
         let reading = cluster.get(old).read(ReadConsistency::Default);
         if let Ok(Ok(state)) = tokio::time::timeout(Duration::from_millis(50), reading).await {
             assert!(holds(&state, round * 10 + 1), "FOUND: a default read misses an acknowledged write");
         }
+
         cluster.network.clear_faults();
         // The outcome of the transfer is irrelevant.
         let _ = handing_over.await;
@@ -161,10 +169,12 @@ async fn isolated_leader_serves_no_stale_default_read() {
     let cluster = Cluster::bootstrap(3).await;
     let old = cluster.leader().await;
     propose(cluster.get(old), register(1, "web")).await;
+
     let others: Vec<usize> = (1..=3).filter(|number| *number != old).collect();
     others.iter().for_each(|other| cluster.network.cut_link(&id(old), &id(*other)));
     let new = cluster.leader_among(&others).await;
     propose(cluster.get(new), register(2, "web")).await;
+
     let reading = cluster.get(old).read(ReadConsistency::Default);
     if let Ok(Ok(state)) = tokio::time::timeout(Duration::from_millis(50), reading).await {
         assert!(holds(&state, 2), "FOUND: a default read misses an acknowledged write");
@@ -183,6 +193,7 @@ async fn demotion_that_breaks_quorum_is_rejected() {
     let leader = cluster.leader().await;
     let others: Vec<usize> = (1..=3).filter(|number| *number != leader).collect();
     cluster.kill(others[0]).await;
+
     // Once the leader detects the failure, the quorum depends on the other follower.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let refused = cluster.get(leader).admin().demote_voter(&id(others[1])).await;
@@ -205,6 +216,7 @@ async fn lease_command_with_wrong_term_is_rejected() {
     let term = cluster.get(leader).cluster().term;
     let keep = |term| harness::change_sessions(SessionChange::KeepLeases { term });
     assert_eq!(propose(cluster.get(leader), keep(term)).await, CommandOutcome::Applied);
+
     // A rejection has no log entry, so a follower responds without waiting for replication.
     until("the follower catches up", || cluster.get(follower).state().lease_term() == term).await;
     for claimed in [term - 1, term + 1, u64::MAX] {
@@ -228,6 +240,7 @@ async fn default_read_waits_for_slow_apply_on_leader() {
     let follower = cluster.get(cluster.follower().await);
     propose(leader, register(1, "web")).await;
     leader.delay_applying(Duration::from_millis(200));
+
     let read_twice = async {
         until("the write at the follower", || holds(&follower.state(), 2)).await;
         assert!(!holds(&leader.state(), 2), "the leader has not applied the write yet");

@@ -54,6 +54,7 @@ async fn a_leader_with_a_suspended_clock_decides_no_write() {
         assert_eq!(propose(new, command).await, CommandOutcome::Applied);
     }
     assert!(suspended.read(ReadConsistency::Default).await.is_ok(), "the old leader still trusts its lease");
+
     // Two no-ops, a lock that its holder acquires again, and a rejection: as the old leader sees it.
     for command in [put_key("k", "old"), delete("added"), acquire(1), acquire(2)] {
         let outcome = try_propose(suspended, command.clone()).await;
@@ -112,6 +113,7 @@ async fn a_discarded_write_that_is_committed_after_all_is_not_sent_again() {
     let old = cluster.leader().await;
     propose(cluster.get(old), register(0, "web")).await;
     sleep(Duration::from_millis(300)).await;
+
     let [holder, second, third, fourth] = [0, 1, 2, 3].map(|step| (old + step) % 5 + 1);
     let network = cluster.network.clone();
     network.partition_network(&[&id(old), &id(holder)], &[&id(second), &id(third), &id(fourth)]);
@@ -134,6 +136,7 @@ async fn a_discarded_write_that_is_committed_after_all_is_not_sent_again() {
         cluster.leader_among(&[holder, third, fourth]).await;
         network.clear_faults();
     };
+
     let (outcome, ()) = tokio::join!(write, elections);
     assert!(matches!(outcome, Err(Error::Unknown(_))), "{outcome:?}");
     assert_eq!(propose(cluster.get(holder), put_key("k", "once")).await, CommandOutcome::Unchanged);

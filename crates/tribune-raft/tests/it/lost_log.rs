@@ -103,6 +103,7 @@ async fn a_wiped_voter_that_heard_the_leader_but_lacks_the_log_does_not_vote_eve
     cluster.kill(stale).await;
     write_all(cluster.get(leader)).await;
     cluster.wipe(wiped).await;
+
     // Requests arrive, but no response does, so the leader never sends the log.
     cluster.network.cut_one_way(&id(wiped), &id(leader));
     cluster.start(wiped).await;
@@ -131,11 +132,13 @@ async fn a_wiped_voter_gives_no_quorum_to_a_leader_that_was_replaced() {
     cluster.start(wiped).await;
     wait_for_stage(&cluster, wiped, LogRecoveryStage::AwaitingVoters).await;
     assert!(try_propose(cluster.get(old), register(WRITES + 1, "web")).await.is_err());
+
     for (server, consistency) in
         [(old, ReadConsistency::Default), (old, ReadConsistency::Consistent), (wiped, ReadConsistency::Default)]
     {
         assert!(cluster.get(server).read(consistency).await.is_err(), "{consistency:?} on server {server}");
     }
+
     cluster.start(third).await;
     wait_for_stage(&cluster, wiped, LogRecoveryStage::Complete).await;
     assert_nothing_lost(cluster).await;
@@ -166,10 +169,12 @@ async fn grown_from_one_server(bootstraps_again: bool) -> Cluster {
     });
     let admin = cluster.start(1).await.admin();
     write_all(cluster.get(1)).await;
+
     // Makes the log too long for one request.
     for number in 0..8 {
         propose(cluster.get(1), put_key("large", vec![number; 400 << 10])).await;
     }
+
     for number in 2..=3 {
         cluster.start(number).await;
         admin.add_learner(server(number)).await.unwrap();
@@ -195,6 +200,7 @@ async fn wiped_voter_does_not_lead_from_old_single_voter_membership() {
     sleep(MANY_ELECTIONS).await;
     assert_eq!(cluster.get(1).cluster().servers.len(), 1);
     assert!(!cluster.get(1).cluster().is_leader);
+
     cluster.network.clear_faults();
     wait_for_stage(&cluster, 1, LogRecoveryStage::Complete).await;
     assert_nothing_lost(cluster).await;
@@ -222,11 +228,13 @@ async fn a_learner_that_lost_its_log_is_reported_and_added_again() {
     until("the log on the learner", || holds_all(&cluster.get(4).state())).await;
     cluster.wipe(4).await;
     cluster.start(4).await;
+
     let deadline = Instant::now() + crate::harness::cluster::TIMEOUT;
     while !has_lost_log(&admin, 4).await {
         assert!(Instant::now() < deadline, "the leader does not notice");
         sleep(Duration::from_millis(5)).await;
     }
+
     admin.remove_server(&id(4)).await.unwrap();
     admin.add_learner(server(4)).await.unwrap();
     wait_for_stage(&cluster, 4, LogRecoveryStage::Complete).await;
@@ -280,6 +288,7 @@ async fn empty_server_serves_no_reads_until_caught_up() {
     for consistency in [ReadConsistency::Stale, ReadConsistency::Default] {
         assert!(matches!(new.read(consistency).await, Err(Error::NoLeader(_))));
     }
+
     let admin = leader.admin();
     let taking_in = tokio::spawn(async move { admin.add_learner(server(4)).await });
     let deadline = Instant::now() + crate::harness::cluster::TIMEOUT;
@@ -290,6 +299,7 @@ async fn empty_server_serves_no_reads_until_caught_up() {
         }
         tokio::time::sleep(Duration::from_micros(100)).await;
     };
+
     let missing = (0..count).filter(|number| !holds(&first, *number)).count();
     assert_eq!(missing, 0, "the server served an incomplete state");
     taking_in.await.unwrap().unwrap();
@@ -302,6 +312,7 @@ async fn restarted_server_serves_stale_reads_without_quorum() {
     for number in 0..10 {
         propose(cluster.get(1), register(number, "web")).await;
     }
+
     for number in 1..=3 {
         cluster.kill(number).await;
     }
@@ -309,6 +320,7 @@ async fn restarted_server_serves_stale_reads_without_quorum() {
     let state = alone.stale_state().unwrap();
     assert!((0..5).all(|number| holds(&state, number)));
     assert_eq!(alone.read(ReadConsistency::Stale).await, Ok(state));
+
     // How old that is cannot be known.
     let contact = alone.leader_status();
     assert!(!contact.known_leader && contact.staleness() > Duration::from_secs(1 << 32));
@@ -325,6 +337,7 @@ async fn restarted_learner_serves_no_reads_before_leader_contact() {
     for number in 1..=4 {
         cluster.kill(number).await;
     }
+
     let new = cluster.start(4).await;
     assert!(new.stale_state().is_none(), "it may have been stopped while it was sent the log");
     for number in 1..=3 {

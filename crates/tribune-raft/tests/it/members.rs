@@ -42,6 +42,7 @@ async fn server_is_added_promoted_demoted_and_removed() {
     admin.add_learner(server(4)).await.unwrap();
     admin.add_learner(server(4)).await.unwrap();
     until("the new server catches up", || holds(&cluster.get(4).state(), 1)).await;
+
     let state = cluster.get(4).read(ReadConsistency::Default).await.unwrap();
     assert!(holds(&state, 1));
     propose(cluster.get(4), register(4, "web")).await;
@@ -75,6 +76,7 @@ async fn voter_is_listed_only_after_promotion_commits() {
     eventually_ok(|| admin.add_learner(server(3))).await;
     until("the learner has the log", || cluster.get(3).cluster().servers.len() == 3).await;
     cluster.network.drop_responses(RaftMethod::AppendEntries, u32::MAX);
+
     let promotion = tokio::spawn(async move { admin.promote_learner(&new).await });
     until("the promotion is in the log", || replica.cluster().last_log > replica.cluster().commit).await;
     let voters: Vec<_> = replica.cluster().servers.iter().map(|one| (one.server.id.clone(), one.voter)).collect();
@@ -104,17 +106,20 @@ async fn membership_change_that_breaks_quorum_is_rejected() {
         let one = progress.iter().find(|one| one.server.id == dead).unwrap();
         one.last_contact.is_none_or(|ago| ago > Duration::from_secs(1))
     };
+
     let deadline = Instant::now() + crate::harness::cluster::TIMEOUT;
     while !is_silent().await {
         assert!(Instant::now() < deadline);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+
     // Of the two that would be left, one is dead.
     let refused = admin.remove_server(&id(others[1])).await;
     assert!(matches!(refused, Err(ClusterAdminError::BreaksQuorum(_))), "{refused:?}");
     // Removing the dead server is allowed, and unblocks further changes.
     eventually_ok(|| admin.remove_server(&dead)).await;
     assert_eq!(propose(cluster.get(leader), register(1, "web")).await, CommandOutcome::Applied);
+
     let last = id(others[1]);
     eventually_ok(|| admin.remove_server(&last)).await;
     let own = id(leader);
@@ -133,6 +138,7 @@ async fn all_servers_are_replaced_under_writes() {
         ..config
     })
     .await;
+
     let go_on = Arc::new(AtomicBool::new(true));
     let acknowledged = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let target = Arc::new(parking_lot::Mutex::new(cluster.get(1).clone()));
@@ -154,6 +160,7 @@ async fn all_servers_are_replaced_under_writes() {
             })
         })
         .collect();
+
     for (old, new) in [(1, 4), (2, 5), (3, 6)] {
         let replica = cluster.start(new).await;
         let admin = replica.admin();
@@ -166,10 +173,12 @@ async fn all_servers_are_replaced_under_writes() {
         eventually_ok(|| admin.remove_server(&old_id)).await;
         cluster.stop(old).await;
     }
+
     go_on.store(false, Ordering::SeqCst);
     for writer in writers {
         writer.await.unwrap();
     }
+
     let acknowledged = acknowledged.lock().clone();
     assert!(acknowledged.len() > 50, "{}", acknowledged.len());
     for number in 4..=6 {
@@ -177,6 +186,7 @@ async fn all_servers_are_replaced_under_writes() {
         let missing: Vec<_> = acknowledged.iter().filter(|write| !holds(&state, **write)).collect();
         assert!(missing.is_empty(), "server {number} misses {missing:?}");
     }
+
     let servers = cluster.get(4).admin().replication_progress().await.unwrap();
     let ids: Vec<_> = servers.into_iter().map(|one| one.server.id).collect();
     assert_eq!(ids, [id(4), id(5), id(6)]);
@@ -193,6 +203,7 @@ async fn empty_server_installs_snapshot_during_writes() {
         ..config
     })
     .await;
+
     let leader = cluster.leader().await;
     let text = "x".repeat(4000);
     let replica = cluster.get(leader);
@@ -203,15 +214,18 @@ async fn empty_server_installs_snapshot_during_writes() {
         });
         futures::future::join_all(writes).await;
     }
+
     let leader = cluster.leader().await;
     until("a snapshot", || cluster.get(leader).cluster().snapshot.0 > 900).await;
     cluster.start(4).await;
     cluster.network.drop_responses(RaftMethod::SnapshotChunk, 1);
+
     let admin = cluster.get(leader).admin();
     admin.add_learner(server(4)).await.unwrap();
     for number in 2000..2100 {
         propose(cluster.get(leader), register(number, "web")).await;
     }
+
     until("the new server catches up", || {
         let state = cluster.get(4).state();
         holds(&state, 0) && holds(&state, 1199) && holds(&state, 2099)
@@ -222,6 +236,7 @@ async fn empty_server_installs_snapshot_during_writes() {
         "{}",
         cluster.network.call_count(RaftMethod::SnapshotChunk)
     );
+
     let state = cluster.get(4).read(ReadConsistency::Consistent).await.unwrap();
     assert_eq!(*state, *cluster.get(leader).state());
     cluster.end().await;
@@ -263,18 +278,22 @@ async fn restore_replicates_and_keeps_indexes_monotonic() {
     for number in 0..30 {
         propose(cluster.get(1), register(number, "web")).await;
     }
+
     propose(cluster.get(1), harness::put_key("kept", *b"old")).await;
     propose(cluster.get(1), harness::create_session(1, 1)).await;
     let saved = cluster.get(2).admin().save_state().await.unwrap();
     assert_eq!(saved.servers.len(), 3);
+
     let records: Vec<SnapshotRecord> = saved.state.records().collect();
     for number in 30..60 {
         propose(cluster.get(1), register(number, "db")).await;
     }
+
     propose(cluster.get(1), harness::deregister(3)).await;
     propose(cluster.get(1), harness::put_key("kept", *b"new")).await;
     propose(cluster.get(1), harness::put_key("dropped", *b"new")).await;
     propose(cluster.get(1), harness::create_session(2, 2)).await;
+
     let before = cluster.get(1).read(ReadConsistency::Default).await.unwrap();
     let follower = cluster.follower().await;
     let watched = [service("web"), key("kept"), Topic::Session(harness::session_id(1))];
@@ -287,11 +306,13 @@ async fn restore_replicates_and_keeps_indexes_monotonic() {
             (state.index_of(&topic) > after, topic)
         })
     });
+
     cluster.get(follower).admin().restore_state(records.clone()).await.unwrap();
     for watcher in watchers {
         let (is_notified, topic) = watcher.await.unwrap();
         assert!(is_notified, "waiters on {topic:?} are not notified");
     }
+
     let mut states = Vec::new();
     for number in 1..=3 {
         let state = cluster.get(number).read(ReadConsistency::Consistent).await.unwrap();
@@ -304,6 +325,7 @@ async fn restore_replicates_and_keeps_indexes_monotonic() {
         states.push(state);
     }
     assert!(states.windows(2).all(|pair| pair[0] == pair[1]));
+
     // The restored state accepts writes, survives a restart, and replicates to a new server.
     propose(cluster.get(1), register(100, "web")).await;
     cluster.kill(follower).await;
@@ -328,17 +350,20 @@ async fn new_cluster_restores_snapshot_with_higher_index() {
     for number in 0..50 {
         propose(old.get(1), register(number, "web")).await;
     }
+
     let records: Vec<SnapshotRecord> = old.get(1).admin().save_state().await.unwrap().state.records().collect();
     old.end().await;
     let new = Cluster::bootstrap_with(3, |config| tribune_raft::Config { provisional_catalog: true, ..config }).await;
     let Some(SnapshotRecord::Header { index: saved, .. }) = records.first() else { panic!("no header") };
     assert!(*saved > new.get(1).state().index());
+
     new.get(1).admin().restore_state(records.clone()).await.unwrap();
     let state = new.get(1).read(ReadConsistency::Default).await.unwrap();
     assert!(holds(&state, 49));
     // Indexes are never reused: all new ones exceed those that clients hold from the old cluster.
     assert!(state.restored().at > Index(saved.0 + 1000) && state.index() >= state.restored().at);
     assert!(state.restored().at > Index(32 << 32), "a provisional catalog may have issued a higher index");
+
     for record in state.records() {
         let newest = match record {
             SnapshotRecord::Node(stored) => stored.modified,
@@ -348,12 +373,14 @@ async fn new_cluster_restores_snapshot_with_higher_index() {
         };
         assert!(newest <= state.index(), "{newest} is ahead of {}", state.index());
     }
+
     let before = state.index_of(&Topic::Service(FoldedName::new("web")));
     propose(new.get(2), register(60, "web")).await;
     assert!(new.get(2).state().index_of(&Topic::Service(FoldedName::new("web"))) > before);
     // Another restore of the same does not go back, nor does a restart.
     let restored = new.get(2).read(ReadConsistency::Default).await.unwrap().index();
     new.get(1).admin().restore_state(records).await.unwrap();
+
     let last = new.get(1).read(ReadConsistency::Default).await.unwrap().index();
     assert!(last > restored);
     let mut new = new;
@@ -402,17 +429,20 @@ async fn calls_from_another_cluster_are_rejected() {
         let config = Config { transport: transport.clone(), bootstrap: true, ..Config::new(storage, server(9)) };
         Replica::start(config)
     };
+
     let mut outsider = start().await.unwrap();
     while outsider.cluster().term <= before.term + 1 {
         outsider.kill().await;
         outsider = start().await.unwrap();
     }
+
     propose(&outsider, register(2, "web")).await;
     // It adds a server of the first cluster as a learner, and tries to replicate to it.
     outsider.admin().add_learner(server(1)).await.unwrap();
     let is_refusal = |reason: &String| reason.contains("belongs to cluster") && reason.contains(&id(9));
     until("the refusal", || transport.refusals.lock().iter().any(is_refusal)).await;
     propose(one.get(2), register(3, "web")).await;
+
     let state = one.get(1).read(ReadConsistency::Default).await.unwrap();
     assert!(holds(&state, 1) && holds(&state, 3) && !holds(&state, 2));
     let after = one.get(1).cluster();
@@ -446,6 +476,7 @@ async fn leader_requests_are_routed_from_any_server() {
     for number in 1..=3 {
         serve(cluster.get(number), number);
     }
+
     for round in 0..2 {
         let leader = cluster.leader().await;
         for number in cluster.numbers() {

@@ -47,10 +47,12 @@ async fn sessions_expire_after_restore() {
         for command in [register(1, "web"), keep(term), harness::create_session(1, 1), harness::put_key("k", *b"")] {
             assert_eq!(propose(cluster.get(1), command).await, CommandOutcome::Applied);
         }
+
         let before = cluster.get(1).state();
         cluster.get(1).admin().restore_state(records).await.unwrap();
         let after = cluster.get(1).state();
         assert_eq!(after.lease_term(), term);
+
         let key = Topic::Key(KvKey::new("k").unwrap());
         let absent = Topic::Key(KvKey::new("absent").unwrap());
         let session = Topic::Session(harness::session_id(1));
@@ -66,6 +68,7 @@ async fn sessions_expire_after_restore() {
             assert_eq!(replica.state().index_of(&topic), after.index_of(&topic));
         }
         assert_eq!(replica.state().lease_term(), term);
+
         propose(&replica, harness::create_session(1, 1)).await;
         let term = replica.cluster().term;
         assert_eq!(propose(&replica, keep(term)).await, CommandOutcome::Applied);
@@ -84,10 +87,12 @@ async fn survivors_recover_from_quorum_loss() {
     for number in 0..20 {
         propose(cluster.get(1), register(number, "web")).await;
     }
+
     until("all servers apply the writes", || (1..=5).all(|number| holds(&cluster.get(number).state(), 19))).await;
     for number in 1..=5 {
         cluster.kill(number).await;
     }
+
     let left = [server(1), server(2)];
     let outside = recover_membership(&directory(root.path(), 3), "dc1", &id(3), &left, false);
     assert!(matches!(outside, Err(ReplicaStartError::Config(_))), "{outside:?}");
@@ -98,11 +103,13 @@ async fn survivors_recover_from_quorum_loss() {
         let note = std::fs::read_to_string(recovery.note).unwrap();
         assert!(note.contains(&id(2)) && note.contains("from cluster"), "{note}");
     }
+
     for number in 1..=2 {
         cluster.start(number).await;
     }
     let leader = cluster.leader().await;
     assert_eq!(propose(cluster.get(leader), register(100, "web")).await, CommandOutcome::Applied);
+
     let state = cluster.get(2).read(ReadConsistency::Default).await.unwrap();
     assert!((0..20).chain([100]).all(|number| holds(&state, number)));
     assert_eq!(cluster.get(1).cluster().servers.len(), 2);

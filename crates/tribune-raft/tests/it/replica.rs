@@ -63,14 +63,17 @@ async fn a_snapshot_and_the_rest_of_the_log_give_the_same_state() {
     config.snapshot_threshold = 50;
     config.trailing_logs = 10;
     config.snapshot_interval = Duration::ZERO;
+
     let replica = Replica::start(config.clone()).await.unwrap();
     for number in 0..300 {
         propose(&replica, register(number, "web")).await;
     }
+
     eventually("a snapshot", || replica.cluster().snapshot > Index(200)).await;
     for number in 300..340 {
         propose(&replica, register(number, "web")).await;
     }
+
     propose(&replica, deregister(7)).await;
     let before: Vec<_> = replica.state().records().skip(1).collect();
     replica.shutdown().await;
@@ -122,6 +125,7 @@ async fn waiters_wake_only_for_their_topic() {
     let replica = start(&ReplicaStorage::Memory).await;
     propose(&replica, register(1, "web")).await;
     propose(&replica, register(1, "db")).await;
+
     let after = replica.state().index_of(&service("web"));
     let woken = Arc::new(AtomicUsize::new(0));
     let far = Instant::now() + Duration::from_secs(60);
@@ -136,6 +140,7 @@ async fn waiters_wake_only_for_their_topic() {
             })
         })
         .collect();
+
     propose(&replica, register(2, "db")).await;
     assert_eq!(woken.load(Ordering::Relaxed), 0, "another topic woke them");
     propose(&replica, register(2, "web")).await;
@@ -167,6 +172,7 @@ async fn watcher_has_no_missed_or_spurious_wakeups() {
             })
         })
         .collect();
+
     for number in 0..WRITES {
         propose(&replica, register(number, "web")).await;
     }

@@ -59,6 +59,7 @@ async fn a_write_that_was_authorized_before_a_revocation_is_rejected() {
         let lost = server.propose(&earlier, put_key("lost", "1")).await;
         assert!(matches!(lost, Err(Error::Denied(_))), "{lost:?}");
     }
+
     propose(servers[0], Command::Acl(Box::new(AclChange::Remove(vec![AclKey::Token(id())])))).await;
     assert_eq!(servers[1].propose(&earlier, put_key("kept/0", "2")).await, Err(Error::TokenDeleted));
     propose(servers[0], put(token(), true)).await;

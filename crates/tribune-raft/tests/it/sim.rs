@@ -96,10 +96,12 @@ fn finish(seed: u64, mut child: Child) -> Outcome {
         }
         std::thread::sleep(Duration::from_millis(20));
     }
+
     let output = child.wait_with_output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     let prefix = format!("seed {seed} trace ");
     let trace = text.lines().find_map(|line| Some(line.split_once(&prefix)?.1.to_owned()));
+
     // A child that matches no test also exits successfully, but prints no trace.
     let passed = output.status.success() && trace.is_some();
     Outcome { seed, passed, in_time, trace: trace.unwrap_or_default(), text }

@@ -32,6 +32,7 @@ async fn rewriting_large_key_keeps_disk_usage_bounded() {
     let directory = temp_dir.path().join("raft");
     let mut config = config(&ReplicaStorage::Directory(directory.clone()));
     config.log_budget = BUDGET;
+
     let replica = Replica::start(config.clone()).await.unwrap();
     let mut peak_bytes = 0;
     for round in 0..5u8 {

@@ -35,6 +35,7 @@ async fn an_isolated_server_fails_all_waits_but_stale_ones() {
         let server = if is_leader { cluster.leader().await } else { cluster.follower().await };
         isolate(&cluster, server);
         let replica = cluster.get(server);
+
         // The short waits time out before the server has noticed anything.
         let short = Duration::from_millis(500);
         let waits = [(Default, LONG), (Consistent, LONG), (Default, short), (Consistent, short)];

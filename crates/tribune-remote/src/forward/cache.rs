@@ -163,6 +163,7 @@ impl ForwardCache {
         if bytes > self.bytes_max {
             return;
         }
+
         let entry = match old {
             Some(old) => ForwardCacheEntry { response, confirmed_at: now, bytes, ..old },
             None => {
@@ -181,6 +182,7 @@ impl ForwardCache {
                 }
             }
         };
+
         self.by_use.insert(entry.use_number, key.clone());
         self.bytes += bytes;
         self.entries.insert(key.clone(), entry);
@@ -343,10 +345,12 @@ mod tests {
         for key in ["a", "b", "c"] {
             cache.insert(&key.into(), response_with("x"), now);
         }
+
         cache.get_fresh("a", &control(""), now, None).unwrap();
         cache.insert(&"d".into(), response_with("x"), now);
         let held = |cache: &mut ForwardCache, key: &str| cache.get_fresh(key, &control(""), now, None).is_some();
         assert!(held(&mut cache, "a") && !held(&mut cache, "b") && held(&mut cache, "c") && held(&mut cache, "d"));
+
         let large = ForwardedResponse { body: Bytes::from(vec![0; 4 * ENTRY_BYTES]), ..(*response_with("")).clone() };
         cache.insert(&"e".into(), Arc::new(large), now);
         assert!(!held(&mut cache, "e"));

@@ -64,11 +64,13 @@ impl CacheRefresher {
         if tasks.entries.len() >= self.entries_max || !self.cache.lock().claim_refresh(key) {
             return;
         }
+
         tasks.heartbeats.retain(|_, heartbeat| heartbeat.strong_count() > 0);
         let heartbeat = tasks.heartbeats.get(datacenter).and_then(Weak::upgrade).unwrap_or_else(|| {
             Arc::new(AbortOnDropHandle::new(tokio::spawn(send_heartbeats(self.transport.clone(), datacenter.clone()))))
         });
         tasks.heartbeats.insert(datacenter.clone(), Arc::downgrade(&heartbeat));
+
         let refresher = EntryRefresher {
             transport: self.transport.clone(),
             cache: self.cache.clone(),

@@ -319,6 +319,7 @@ impl ResponseFetcher {
         let datacenter = datacenter.clone();
         let room = self.memory_permits.clone();
         let fresh = accepts.map(|control| self.fresh_within(control));
+
         // Blocking queries are shared only if they wait on the same index.
         let flight_key: Arc<str> = match forwarded.kind {
             RequestKind::Wait(_) | RequestKind::Watch(_) => format!("{key}\n{}", forwarded.query.as_str()).into(),
@@ -326,6 +327,7 @@ impl ResponseFetcher {
             RequestKind::Read if has_fallback => format!("{key}\nfallback").into(),
             RequestKind::Read | RequestKind::Write => key.clone(),
         };
+
         let call = move || async move {
             // Another call may have filled the cache since the caller looked.
             if let (Some(cache), Some(control)) = (&cache, fresh) {
@@ -362,6 +364,7 @@ impl ResponseFetcher {
         if forwarded.method != Method::GET || unshared || is_endless || !forwarded.body.is_empty() {
             return Ok(None);
         }
+
         let query = &forwarded.query;
         let may_be_cached = CACHEABLE_PATHS.iter().any(|prefix| path.starts_with(prefix));
         let wants_cached = query.has_flag("cached") && !query.has_flag("consistent");
@@ -375,6 +378,7 @@ impl ResponseFetcher {
             self.transport.resolve_token(&token).await;
             version = self.transport.token_version(datacenter, &token);
         }
+
         let is_delegated = self.is_cached_by_server(forwarded);
         let stale_limits = if accepts_cached { cache_control(&forwarded.headers)? } else { CacheControl::default() };
         let mode = if accepts_cached && version.is_some() && !is_delegated {
@@ -384,6 +388,7 @@ impl ResponseFetcher {
         } else {
             FetchMode::New(JoinPolicy::NotStarted)
         };
+
         let token_version = version.unwrap_or_default();
         let mut key = cache_key(datacenter, token_version, forwarded, matches!(mode, FetchMode::Cached(_)));
         if is_delegated {
@@ -429,10 +434,12 @@ fn cache_key(
     pairs.sort_by_key(|(name, _)| *name);
     let header = |name: &str| forwarded.headers.get(name).map(HeaderValue::as_bytes);
     let text = |bytes: Option<&[u8]>| bytes.map(|bytes| bytes.escape_ascii().to_string());
+
     // Responses are per token. Hash it, so that keys contain no secrets.
     let token = Sha256::digest(forwarded.token().expose_secret());
     let encoding = text(header(header::ACCEPT_ENCODING.as_str()));
     let namespace = text(header(headers::NAMESPACE));
+
     // Include the client address only where it matters, so that clients behind a proxy share responses.
     let path = forwarded.target.path();
     let client = headers::depends_on_client_address(path).then(|| text(header(headers::FORWARDED_FOR)));
@@ -440,6 +447,7 @@ fn cache_key(
     let EntrySettings { discovery_max_stale, use_cache, translates_addresses, is_pretty, .. } =
         forwarded.entry_settings();
     let settings = (discovery_max_stale, use_cache, translates_addresses, is_pretty);
+
     // `is_cached` separates responses that may come from a remote cache from all others.
     let caller = format!("{token:x} {token_version:x}");
     format!(

@@ -353,6 +353,7 @@ fn request_kind(head: &request::Parts, query: &QueryParameters) -> Result<Reques
         // A snapshot is slow and created per request, so do not hedge it.
         return Ok(RequestKind::Wait(SNAPSHOT_TIME_MAX));
     }
+
     let follows_history = head.uri.path() == HISTORY_PATH && query.get_non_empty("wait").is_some();
     let waits = follows_history
         || query.get_non_empty("index").is_some_and(|index| index != "0")
@@ -360,6 +361,7 @@ fn request_kind(head: &request::Parts, query: &QueryParameters) -> Result<Reques
     if !waits {
         return Ok(RequestKind::Read);
     }
+
     // Only the destination knows its default wait, so assume the maximum.
     let limits = WaitLimits::default();
     Ok(RequestKind::Wait(query.parse_wait(WaitLimits { default: limits.max, ..limits })?))
@@ -436,6 +438,7 @@ mod tests {
         assert_eq!(kind("GET", "/v1/kv/a"), Ok(RequestKind::Read));
         assert_eq!(kind("GET", "/v1/kv/a?index=0"), Ok(RequestKind::Read));
         assert_eq!(kind("GET", "/v1/kv/a?index=7&wait=10s"), Ok(RequestKind::Wait(Duration::from_secs(10))));
+
         // How long the other side waits then is its own affair: at most ten minutes.
         assert_eq!(kind("GET", "/v1/event/list?index=7"), Ok(RequestKind::Wait(Duration::from_secs(600))));
         assert_eq!(
@@ -486,6 +489,7 @@ mod tests {
         assert_eq!(addressed("/v1/kv/a%2fb?x"), "/v1/kv/a%2fb?x&dc=dc2");
         assert_eq!(addressed("/v1/kv/a?dc=DC2"), "/v1/kv/a?dc=DC2");
         assert_eq!(addressed("/v1/kv/a"), "/v1/kv/a?dc=dc2");
+
         let local = |uri: &str, agent: Option<&str>| {
             forwarded_request(Request::get(uri).body(()).unwrap())
                 .unwrap()

@@ -197,6 +197,7 @@ mod tests {
                 single_flight.run(&KEY, JoinPolicy::NotStarted, call).await
             }
         };
+
         let results = futures::future::join_all((0..1000).map(|_| run())).await;
         assert_eq!(results, vec![0; 1000]);
         assert_eq!(calls.load(Ordering::Relaxed), 1);
@@ -212,6 +213,7 @@ mod tests {
                 number
             }
         };
+
         let later = async {
             tokio::time::sleep(Duration::from_millis(20)).await;
             let any = single_flight.run(&KEY, JoinPolicy::Any, call(2));

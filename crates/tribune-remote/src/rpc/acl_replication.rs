@@ -107,12 +107,14 @@ impl RpcService {
         if !self.has_access_control() {
             return Err(forbidden(format!("datacenter {own} has ACLs disabled: set acl.enabled on its servers")));
         }
+
         // Only the last hop is verified against a certificate.
         let [from] = via else {
             return Err(forbidden(format!(
                 "ACLs are not replicated through a relay: restore the direct link to {own}"
             )));
         };
+
         let request: AclCopyRequest = decode_message(&forwarded.body)?;
         let read = self.read_acl(from, forwarded, &request).await.inspect_err(|refusal| {
             metrics::counter!("tribune.acl.replication_refused", "datacenter" => from.to_string()).increment(1);
@@ -139,6 +141,7 @@ impl RpcService {
         let everything = Authority::unrestricted();
         let mut read = self.catalog.read(&topic, ReadConsistency::Default, &everything).await;
         let mut may_wait = request.may_wait();
+
         // Runs twice if the call waits, so that the caller is authorized again afterwards.
         loop {
             let state = match read {
@@ -150,6 +153,7 @@ impl RpcService {
                 Ok(admission) => self.record_admission(admission, state.acl()).await,
                 Err(error) => return Ok(Err(error)),
             }
+
             if !std::mem::take(&mut may_wait) || state.index_of(&topic) > request.known {
                 return Ok(Ok((state, origin)));
             }

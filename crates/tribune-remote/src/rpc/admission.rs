@@ -53,6 +53,7 @@ impl RpcService {
             Err(AuthorizeError::UnknownToken) => "its replication token is unknown",
             Err(AuthorizeError::Call(error)) => return Ok(Err(error)),
         };
+
         let own = &self.own;
         let text = format!(
             "datacenter {from} is not admitted and {reason}: run `tribune acl datacenter admit {from}` in {own}, or set \

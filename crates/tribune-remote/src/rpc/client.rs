@@ -53,6 +53,7 @@ pub(crate) async fn send_call<A: DeserializeOwned>(
     if !head.status.is_success() {
         return Err(ForwardError::from_rejection(&head, &body.unwrap_or_default()));
     }
+
     let unusable = |status, reason: String| match kind {
         RequestKind::Write => ForwardError::OutcomeUnknown(reason),
         _ => ForwardError::refused(status, format!("invalid response from another node: {reason}")),

@@ -141,6 +141,7 @@ impl RpcService {
             let services = request.read.iter().take(WANTED_SLICES_MAX).map(|name| FoldedName::new(name.as_str()));
             services.filter(|it| view.is_visible(it)).for_each(|it| (self.client_observer)(&it, address, &program, 1));
         }
+
         let received = Instant::now();
         loop {
             let held = received.elapsed();
@@ -153,6 +154,7 @@ impl RpcService {
                 Err(FeedResponse::Denied) if request.was_denied && !wait.is_zero() => Index(u64::MAX),
                 Err(response) => return bounded_response(encode_message(&response)?),
             };
+
             let due = Instant::now() + wait;
             match self.discovery.wait_for_change(&Topic::Catalog, seen, wait, &Authority::Unrestricted).await {
                 // A catalog that is shutting down returns at once.
@@ -178,6 +180,7 @@ impl RpcService {
             // Agents keep a provisional catalog current, so it may replace data from the same cluster.
             false => is_leaderless && (ceiling.is_none() || known.lineage.0 != lineage.0),
         };
+
         if request.cursor.as_ref().is_some_and(is_behind) {
             return Err(FeedResponse::Behind);
         }
@@ -186,6 +189,7 @@ impl RpcService {
             log.federation().acl_origin().is_some_and(|origin| request.acl_origin.as_ref() == Some(origin))
                 && caller.via.iter().all(|datacenter| self.is_admitted(&log, datacenter))
         };
+
         if default_policy.is_some() && !shares_acls() {
             return Err(FeedResponse::Denied);
         }
@@ -246,6 +250,7 @@ impl FeedView {
         let known = request.cursor.as_ref().map_or(Index(0), |known| known.index);
         let all = || self.state.summaries_after(Index(0), |service| self.is_visible(service));
         let mut summaries = changes.or_else(all).unwrap_or_default();
+
         // Blocking queries must see a change of the exports.
         let exports = self.cursor.exports.unwrap_or_default();
         summaries.changed.iter_mut().for_each(|summary| summary.index = summary.index.max(exports));
@@ -259,6 +264,7 @@ impl FeedView {
                 break;
             }
         }
+
         Ok(FeedChanges {
             held_ms: wait_ms(held),
             is_full,
@@ -283,6 +289,7 @@ impl FeedView {
             Topic::Nodes => self.state.node_records_after(known, None),
             _ => NodeRecords::new(),
         };
+
         let mut encoded = Vec::with_capacity(nodes.len());
         let mut bytes = 0;
         for (name, records) in nodes {

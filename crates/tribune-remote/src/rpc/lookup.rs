@@ -61,6 +61,7 @@ impl RpcService {
                 (Topic::Service(search.service.clone()), self.query_executor.search(search, &caller).await)
             }
         };
+
         let response = match (self.authorizer.renew(&caller).await, found) {
             (Err(error @ AuthorizeError::UnknownToken), _) => return refuse_caller(error),
             (Ok(renewed), Ok(found)) if renewed == caller => build_response(&topic, found, request.known),

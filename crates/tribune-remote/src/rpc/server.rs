@@ -126,6 +126,7 @@ impl RpcService {
         if call.is_between_datacenters() {
             return agent_refusal().to_peer();
         }
+
         let forwarded = match request::collect_request(RequestTarget::Call(call), request).await {
             Ok(forwarded) => forwarded,
             Err(failure) => return failure.to_peer(),
@@ -135,6 +136,7 @@ impl RpcService {
             .datacenter()
             .and_then(|name| DatacenterName::new(name.to_lowercase()).ok())
             .filter(|named| *named != self.own);
+
         let result = match (elsewhere, &self.forwarder) {
             (None, _) => self.handle_locally(call, &forwarded).await,
             (Some(_), None) => Err(ForwardError::UnknownDatacenter),

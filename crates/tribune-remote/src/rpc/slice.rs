@@ -46,6 +46,7 @@ impl RpcService {
             let text = "a slice contains only nodes, services and checks: use the HTTP API";
             return Err(ForwardError::refused(StatusCode::BAD_REQUEST, text));
         }
+
         let read = match self.read_slice(&request, caller).await {
             Ok(read) => read,
             Err(error) => return refuse_caller(error),
@@ -103,6 +104,7 @@ impl RpcService {
             let with_failover_group = request.with_failover_group;
             self.shared_slices.cell(SharedSliceKey { authority, topic, with_failover_group, state_index, rights_index })
         });
+
         let response = move || {
             let view = state.view(&authority);
             let mut records = view.slice(&request.topic);
@@ -110,6 +112,7 @@ impl RpcService {
             records.extend(group.map(|group| SnapshotRecord::ConfigEntry(Box::new(group.clone()))));
             SliceResponse { index: slice_topics(&request, view).visible_index(view), records }
         };
+
         let Some(shared) = shared else { return result_response(Ok(response())) };
         let encode = async || {
             let encoding = tokio::task::spawn_blocking(move || encode_message(&Ok::<_, CallErrorMessage>(response())));

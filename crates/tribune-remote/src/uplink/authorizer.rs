@@ -234,11 +234,13 @@ impl UplinkAuthorizer {
         if refreshes.len() >= REFRESHES_MAX {
             return;
         }
+
         // Must not bring back a token that has just been rejected.
         self.servers.known.entry_by_ref(secret).and_compute_with(|current| match current {
             Some(current) => Op::Put(KnownAuthority { attempted: Instant::now(), ..current.into_value() }),
             None => Op::Nop,
         });
+
         let servers = Arc::clone(&self.servers);
         let secret = secret.clone();
         refreshes.spawn(async move {
@@ -302,6 +304,7 @@ impl Authorizer for UplinkAuthorizer {
         let has_fallback = extends_cache && self.servers.known.contains_key(secret);
         let hold = if has_fallback { HoldPolicy::Never } else { HoldPolicy::WhilePaused };
         self.cache_misses.increment(1);
+
         let started = Instant::now();
         let resolved = self.servers.resolve(secret, hold).await;
         self.resolve_time.record(started.elapsed().as_secs_f64() * 1e3);
@@ -309,6 +312,7 @@ impl Authorizer for UplinkAuthorizer {
             Err(AuthorizeError::Call(error)) => error.reason().to_owned(),
             decided => return decided,
         };
+
         if self.outage_log.lock().admit((), Instant::now()).is_some() {
             let policy = self.config.down_policy.as_str();
             warn!(%reason, down_policy = policy, "failed to resolve token on any server, applying down policy");

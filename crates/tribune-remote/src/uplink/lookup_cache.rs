@@ -130,6 +130,7 @@ impl LookupCache {
             }
             Err(failure) => failure,
         };
+
         if failure.is_unknown_token() {
             self.results.invalidate(&key);
         }
@@ -196,6 +197,7 @@ fn to_cached(
         (None, Some(known)) => (Some(known.records.parts.iter().map(|part| part.state.clone()).collect()), known.bytes),
         (None, None) => (None, 0),
     };
+
     let states = states.filter(|states| states.len() == parts.len());
     let states = states.ok_or_else(|| CallError::NotSent("the server sent an invalid response".to_owned()))?;
     let to_part = |((datacenter, age), state)| FoundRecords {
@@ -203,6 +205,7 @@ fn to_cached(
         version: Some(version),
         ..FoundRecords::new(datacenter, state, authority.clone())
     };
+
     let records = FederatedRecords { parts: parts.into_iter().zip(states).map(to_part).collect(), unreachable };
     let now = Instant::now();
     Ok(CachedLookup { records, version, bytes, confirmed_at: now, attempt: Mutex::new((now, false)) })

@@ -65,16 +65,19 @@ impl ServerTransport {
                 // The server has its own timeout for the other datacenter and reports when that expires.
                 contact_timeout += CONTACT_TIMEOUT;
             }
+
             let sent = Instant::now();
             let error = match self.balancer.send(&servers, request, contact_timeout).await {
                 Err(error @ CallError::NotSent(_)) => error,
                 result => return result,
             };
+
             // A blocking query that had reconnected has hit a new outage, so restart the hold timeout.
             let has_time_left = matches!(request.kind, RequestKind::Wait(wait) if request.started.elapsed() < wait);
             if has_time_left && sent.elapsed() > contact_timeout {
                 first_failure = None;
             }
+
             let until = self.hold_deadline(hold, *first_failure.get_or_insert_with(Instant::now));
             let (Some(until), Ok(_permit)) = (until, self.hold_permits.try_acquire()) else { return Err(error) };
             let reachable = async {

@@ -63,6 +63,7 @@ impl AclDigests {
                 bucket.push(object.with_hashed_secret().into_owned());
             }
         }
+
         let mut buckets = Vec::new();
         let mut bytes = 0;
         for (number, objects) in objects {
@@ -90,6 +91,7 @@ pub(crate) fn changes_to_copy(remote: &[AclBucket], local: &AclTable, now: Times
         let held = local.object(&object.key()).map(|held| held.value.with_hashed_secret());
         !is_expired && held != Some(object.with_hashed_secret())
     };
+
     // A policy may restrict a token, so write policies before tokens and remove them after.
     let steps = tokens.into_iter().map(CopyStep::Remove);
     let steps = steps.chain(objects().filter(is_new).map(|object| CopyStep::Put(Box::new(object.clone()))));
@@ -113,6 +115,7 @@ fn pack_changes(steps: impl Iterator<Item = CopyStep>) -> Vec<AclChange> {
             changes.push(Default::default());
             room = CHANGE_BYTES_MAX;
         }
+
         room = room.saturating_sub(bytes);
         if let Some((put, removed)) = changes.last_mut() {
             match step {

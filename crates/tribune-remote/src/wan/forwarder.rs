@@ -179,6 +179,7 @@ impl DatacenterTransport for FederationTransport {
             metrics::counter!("tribune.wan.failed_fast").increment(1);
             return Err(ForwardError::Unreachable);
         }
+
         let shown = match forwarded.target.path().starts_with(STATUS_PREFIX) {
             true => TokenSecret::ANONYMOUS,
             false => self.tokens.shown_in(datacenter, forwarded.token())?,
@@ -189,6 +190,7 @@ impl DatacenterTransport for FederationTransport {
             let relayed = Box::pin(self.send_by_relay(datacenter, route.relays, &request)).await;
             return relayed.inspect_err(|_| self.topology.suspect(datacenter));
         }
+
         let mut direct = pin!(self.send_directly(datacenter, &request));
         if request.kind == RequestKind::Read {
             return match timeout(SUSPECT_AFTER, &mut direct).await {
@@ -325,6 +327,7 @@ impl FederationTransport {
                 Err(CallError::NotSent("the server is silent".to_owned()))
             }
         };
+
         let is_rejection = |response: &Response<RemoteBody>| {
             response.headers().get(FAILURE_HEADER).is_some_and(|code| code == NOT_FEDERATED)
         };

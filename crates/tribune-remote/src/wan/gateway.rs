@@ -68,6 +68,7 @@ impl Gateway {
                 "a client certificate cannot act for datacenter {from}: send the request through one of its servers"
             )));
         }
+
         let target = RequestTarget::from_path(request.uri().path());
         let call = target.as_ref().and_then(RequestTarget::node_call);
         match call {
@@ -77,6 +78,7 @@ impl Gateway {
             }
             _ => self.require_member(from, call, request.headers())?,
         }
+
         match target.filter(is_open) {
             Some(target) => self.handle_member(from, target, request).await,
             None if self.forwarder.topology().is_restricted(from) => Err(RestrictedAccess::denial(from)),
@@ -145,10 +147,12 @@ impl Gateway {
                 return Err(forbidden("the request does not specify its source datacenter".to_owned()));
             }
         }
+
         if via.iter().any(|name| name == self.own.as_str()) {
             let text = format!("forwarding loop detected: {} and back to {}", via.join(", "), self.own);
             return Err(ForwardError::refused(StatusCode::LOOP_DETECTED, text));
         }
+
         let Some(named) = forwarded.query.datacenter().map(str::to_lowercase) else {
             return Ok(None);
         };
@@ -183,11 +187,13 @@ impl Gateway {
         let mut permit = self.limits.acquire(&payer, class)?;
         metrics::counter!("tribune.wan.answered", "datacenter" => from.to_string()).increment(1);
         accept_origin(&mut request);
+
         let client: Option<ClientAddress> = request.extensions().get().copied();
         if call.is_none() && self.forwarder.topology().is_restricted(from) {
             // It may only read, so it must not make this server buffer a body.
             *request.body_mut() = Body::empty();
         }
+
         let mut forwarded = request::collect_request(target, request).await?;
         if let Some(call) = call {
             forwarded.kind = call_kind(call, &forwarded.body);
@@ -195,6 +201,7 @@ impl Gateway {
         if !is_internal && let Some(bytes) = forwarded.blocking_bytes() {
             permit = self.limits.acquire(&payer, GatewayRequestClass::Blocking { bytes })?;
         }
+
         let topology = self.forwarder.topology();
         let relayed_to = self.choose_route(from, &claims.via, &forwarded);
         let caller = RemoteCaller::new(&claims.via, claims.is_marked_restricted, topology.clone());
@@ -204,6 +211,7 @@ impl Gateway {
             }
             (relayed_to, caller) => (relayed_to?, caller?),
         };
+
         if let Some(rejection) = self.reject_relayed(from, &caller) {
             return Ok(rejection);
         }
@@ -257,6 +265,7 @@ impl Gateway {
         if call == Some(NodeCall::AclCopy) {
             return Err(forbidden(format!("{} is never relayed", forwarded.target.path())));
         }
+
         let route = self.forwarder.topology().route(datacenter)?;
         if let (Some(wanted), Some(known)) = (&claims.to_cluster, &route.cluster)
             && known.0 != *wanted
@@ -266,6 +275,7 @@ impl Gateway {
         if let Some(wanted) = claims.to_cluster.as_deref().and_then(|wanted| HeaderValue::from_str(wanted).ok()) {
             forwarded.headers.insert(TO_CLUSTER_HEADER, wanted);
         }
+
         if was_restricted {
             forwarded.headers.insert(RESTRICTED_HEADER, HeaderValue::from_static("1"));
         }
@@ -320,6 +330,7 @@ async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -
         };
         response.into_response()
     });
+
     gateway.rpc.add_leader_hint(&mut response);
     if let Ok(own) = HeaderValue::from_str(gateway.own.as_str()) {
         response.headers_mut().insert(FROM_HEADER, own);

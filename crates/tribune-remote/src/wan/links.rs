@@ -245,6 +245,7 @@ impl Links {
             let is_chosen = config.via.contains(name);
             (if is_admitted || is_chosen { PeerTrust::Full } else { PeerTrust::Limited }, is_admitted)
         };
+
         let mut table = self.0.table.write();
         let result = edit(&mut table);
         let has_changed = table.refresh(&config.via, judge, Instant::now());

@@ -200,6 +200,7 @@ impl PreparedQueryExecutor {
                 caller = authorizer.renew(&caller).await?;
                 continue;
             }
+
             let generation = generation.filter(|_| plan.is_some());
             let remote = self.fail_over(plan).await?;
             let topics = query_topics(local.query.as_deref());
@@ -211,6 +212,7 @@ impl PreparedQueryExecutor {
                 authorizer.renew(&caller).await?;
                 return Ok(build_response(remote.unwrap_or(local), version, &request.origin));
             }
+
             let wait = until.saturating_duration_since(Instant::now());
             let remote_change = async {
                 let Some((mirror, seen)) = generation else { return pending().await };
@@ -218,6 +220,7 @@ impl PreparedQueryExecutor {
             };
             let FoundRecords { authority, state, .. } = local;
             drop(state);
+
             let watch =
                 Watch { catalog: &*self.0.catalog, authorizer, topics: &topics, consistency: ReadConsistency::Stale };
             let seen = known.filter(|known| known.index == version.index).map(|known| known.context);
@@ -229,6 +232,7 @@ impl PreparedQueryExecutor {
                     () = remote_change => Ok(()),
                 }
             };
+
             let (changed, renewed) = reauthorize_after(authorizer, &caller, changed).await?;
             match changed {
                 Some(Err(AuthorizeError::UnknownToken)) => return Err(QueryFailure::QueryToken),
@@ -347,6 +351,7 @@ impl QueryExecutorInner {
         if is_settled {
             return Ok((local, None));
         }
+
         let order = failover_datacenters(criteria, &local.state, &self.own, &self.other_datacenters());
         let order = order.ok_or_else(|| CallError::Unknown("the query's sameness group does not exist".to_owned()))?;
         let service = FoldedName::new(&criteria.service);
@@ -364,6 +369,7 @@ impl QueryExecutorInner {
                 order = group.failover_order(&self.own, &self.other_datacenters());
             }
         }
+
         Ok(FailoverPlan {
             local,
             order,

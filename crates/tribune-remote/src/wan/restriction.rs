@@ -90,6 +90,7 @@ impl RestrictedAccess {
         if is_for_others || query.names_all_datacenters() || query.sameness_group().is_some() {
             return Self::Denied;
         }
+
         match &forwarded.target {
             RequestTarget::Call(NodeCall::Ping | NodeCall::Link | NodeCall::Feed | NodeCall::AclCopy) => {
                 Self::Unfiltered
@@ -224,10 +225,12 @@ impl ExportFilter {
             forwarded.body = encode_message(&request)?;
             return Ok(forwarded);
         }
+
         let seen = forwarded.query.get_non_empty("index").and_then(|index| index.parse().ok());
         if !may_block || seen.is_some_and(|seen| Index(seen) < exports.index) {
             forwarded.query.remove("index");
         }
+
         // The order of the result would reveal whether a node exists.
         forwarded.query.remove("near");
         let mut kept = vec![TOKEN_HEADER, VIA_HEADER, header::CACHE_CONTROL];
@@ -238,6 +241,7 @@ impl ExportFilter {
             forwarded.target = RequestTarget::Api(path.ok_or_else(|| RestrictedAccess::denial(exports.consumer))?);
             kept.push(header::ACCEPT_ENCODING);
         }
+
         let with_value = |name: HeaderName| forwarded.headers.get(&name).cloned().map(|value| (name, value));
         forwarded.headers = kept.into_iter().filter_map(with_value).collect::<HeaderMap>();
         Ok(forwarded)
@@ -255,10 +259,12 @@ impl ExportFilter {
         if head.status != StatusCode::OK {
             return Ok(Response::from_parts(head, body));
         }
+
         let index = head.headers.get(headers::INDEX).and_then(|index| index.to_str().ok()?.parse::<u64>().ok());
         if index.is_some_and(|index| index < exports.index.0) {
             head.headers.insert(headers::INDEX, HeaderValue::from(exports.index.0));
         }
+
         let filtered = match access {
             RestrictedAccess::Slice(name, _) => self.filter_slice(name, exports, &collect(body).await?)?,
             RestrictedAccess::ServiceList => {
@@ -272,6 +278,7 @@ impl ExportFilter {
             }
             _ => return Ok(Response::from_parts(head, body)),
         };
+
         head.headers.remove(header::CONTENT_LENGTH);
         body = Body::from(filtered);
         Ok(Response::from_parts(head, body))
@@ -358,6 +365,7 @@ mod tests {
         let unfiltered: Vec<_> = NodeCall::ALL.into_iter().filter(|it| call(*it, Bytes::new()) != Denied).collect();
         assert_eq!(unfiltered, [NodeCall::Ping, NodeCall::Link, NodeCall::Feed, NodeCall::AclCopy]);
         assert_eq!(call(NodeCall::Feed, Bytes::new()), Unfiltered);
+
         let web = FoldedName::new("web");
         let slice = |topic, address| SliceRequest {
             topic,
@@ -367,6 +375,7 @@ mod tests {
             address,
             with_failover_group: false,
         };
+
         for (request, is_allowed) in [
             (slice(Topic::Service(web.clone()), None), true),
             (slice(Topic::Service(web.clone()), Some([10, 0, 0, 1].into())), false),

@@ -87,6 +87,7 @@ fn agent_of(
         let rpc = rpc.clone();
         async move { rpc.handle_call(request.map(Full::new)).await }
     });
+
     let transport = world.transport("dc1");
     let discovery = world.discovery("dc1");
     let node = NodeName::new("n").unwrap();
@@ -199,16 +200,19 @@ async fn a_report_of_lookups_requires_write_access_to_the_node() {
                 observed.send(format!("{service} {address} {program} {count}")).unwrap();
             }),
         );
+
         world.put("dc1", "a", move |request: Request<Bytes>| {
             let rpc = rpc.clone();
             async move { rpc.handle_call(request.map(Full::new)).await }
         });
+
         let node = NodeName::new("agent-1").unwrap();
         let uplink =
             Uplink::new(dc("dc1"), node, world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());
         let token = Authority::Bearer(TokenSecret::new("known"));
         let report = async || uplink.report_lookups([10, 0, 0, 1].into(), &token).await;
         assert!(report().await.is_ok() && world.sent().is_empty(), "an empty report was sent");
+
         for program in ["DNS", "datacenter dc2"] {
             uplink.count_lookups(&tribune_core::FoldedName::new("web"), [127, 0, 0, 1].into(), program, 2);
         }

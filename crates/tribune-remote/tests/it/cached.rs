@@ -41,6 +41,7 @@ async fn count(store: &FakeStore, request: &Request<Bytes>) -> Response<RemoteBo
         let index = Index(index.parse().unwrap());
         state = store.wait_for_change(&topic, index, wait, &authority).await.unwrap();
     }
+
     let mut response = ok_response(&state.view(&authority).instances(service).count().to_string());
     response.headers_mut().insert("x-consul-index", state.index_of(&topic).0.max(1).into());
     response
@@ -71,16 +72,19 @@ async fn one_blocking_query_refreshes_cached_response() {
     store.register("web", "n1");
     let (status, headers, body) = fetch(&forwarder, "dc2", CACHED).await;
     assert_eq!((status, body.as_str(), seen(&headers)), (200, "1", ("MISS", None)));
+
     for _ in 0..100 {
         let (_, headers, body) = fetch(&forwarder, "dc2", CACHED).await;
         assert_eq!((body.as_str(), seen(&headers)), ("1", ("HIT", Some(0))));
         tokio::time::sleep(secs(1)).await;
     }
     assert_eq!(headers["x-consul-index"], "1");
+
     let sent = world.sent().len();
     assert!(sent <= 6, "{sent} requests in 100 seconds");
     store.register("web", "n2");
     tokio::time::sleep(Duration::from_millis(100)).await;
+
     let (_, headers, body) = fetch(&forwarder, "dc2", CACHED).await;
     assert_eq!((body.as_str(), seen(&headers)), ("2", ("HIT", Some(0))));
     assert_eq!(headers["x-consul-index"], "2");
@@ -96,11 +100,13 @@ async fn partition_serves_stale_response_if_client_allows() {
     tokio::time::sleep(secs(5)).await;
     world.link("dc2", Link::Cut);
     tokio::time::sleep(secs(60)).await;
+
     let (status, headers, body) = fetch(&forwarder, "dc2", CACHED).await;
     assert_eq!((status, body.as_str()), (200, "1"));
     let (hit, age) = seen(&headers);
     assert!(hit == "HIT" && (58..=62).contains(&age.unwrap()), "{age:?}");
     assert_eq!(headers["x-consul-knownleader"], "false");
+
     for (control, expected) in [
         ("max-age=5", 500),
         ("must-revalidate", 500),
@@ -113,6 +119,7 @@ async fn partition_serves_stale_response_if_client_allows() {
     }
     assert_eq!(fetch(&forwarder, "dc2", "/v1/health/service/web").await.0, 500, "an uncached read fails");
     assert_eq!(fetch_with(&forwarder, "max-age=x").await.0, 400);
+
     tokio::time::sleep(secs(600)).await;
     let (status, _, body) = fetch(&forwarder, "dc2", CACHED).await;
     assert_eq!((status, body.as_str()), (500, "Remote DC has no server currently reachable"));
@@ -218,10 +225,12 @@ async fn oversized_response_is_forwarded_and_stops_refresh() {
             response
         }
     });
+
     let forwarder = world.forwarder("dc1");
     assert_eq!(fetch(&forwarder, "dc2", CACHED).await.2.len(), 1);
     grown.store(true, std::sync::atomic::Ordering::Relaxed);
     tokio::time::sleep(secs(60)).await;
+
     let before = world.sent().len();
     tokio::time::sleep(secs(60)).await;
     assert_eq!(world.sent().len(), before);
@@ -253,11 +262,13 @@ async fn entry_ages_when_refresh_fails() {
             }
         });
     }
+
     let forwarder = world.forwarder("dc1");
     assert_eq!(seen(&fetch(&forwarder, "dc2", CACHED).await.1), ("MISS", None));
     for name in ["a", "b"] {
         world.link(name, Link::OneWay);
     }
+
     tokio::time::sleep(secs(20)).await;
     store.register("web", "n2");
     let (_, headers, body) = fetch_with(&forwarder, "max-age=60").await;
@@ -285,11 +296,13 @@ async fn overloaded_gateway_does_not_invalidate_cache() {
             response
         }
     });
+
     let forwarder = world.forwarder("dc1");
     store.register("web", "n1");
     fetch(&forwarder, "dc2", CACHED).await;
     tokio::time::sleep(secs(1)).await;
     full.store(true, std::sync::atomic::Ordering::Relaxed);
+
     // The pending blocking query completes, and the next one is rejected.
     store.register("web", "n2");
     tokio::time::sleep(secs(60)).await;
@@ -298,6 +311,7 @@ async fn overloaded_gateway_does_not_invalidate_cache() {
     assert_eq!(headers["x-consul-knownleader"], "false");
     assert_eq!(fetch_with(&forwarder, "max-age=5").await.0, 429, "older than max-age");
     assert_eq!(fetch_with(&forwarder, "max-age=5, stale-if-error=300").await.0, 200);
+
     full.store(false, std::sync::atomic::Ordering::Relaxed);
     store.register("web", "n3");
     tokio::time::sleep(secs(5)).await;
@@ -319,6 +333,7 @@ async fn wan_addresses_are_requested_for_an_origin_that_translates() {
     ] {
         assert_eq!(read(forwarder.handle(&dc("dc2"), entered_in("dc1", settings, uri)).await).await.2, sent);
     }
+
     // A client agent does so for other datacenters, not for its own.
     let agent = NodeName::new("agent-1").unwrap();
     let config = ForwardingConfig::default();

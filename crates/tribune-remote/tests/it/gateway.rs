@@ -40,6 +40,7 @@ async fn call_gateway(role: PeerRole, from: Option<&str>, via: &str, uri: &str) 
         Arc::new(FakeStore::default()),
         Some(forwarder.clone()),
     );
+
     let inner = Router::new().fallback(|request| api("dc2", request));
     let gateway = Gateway::router(dc("dc2"), inner, rpc, forwarder);
     let mut request = get(uri);
@@ -49,6 +50,7 @@ async fn call_gateway(role: PeerRole, from: Option<&str>, via: &str, uri: &str) 
     if let Some(from) = from {
         request.extensions_mut().insert(PeerIdentity { role, datacenter: dc(from), expires: UNIX_EPOCH });
     }
+
     let (status, headers, body) = read(gateway.oneshot(request).await.unwrap()).await;
     assert_eq!(headers["x-tribune-from"], "dc2");
     (status, body)
@@ -127,6 +129,7 @@ async fn request_is_relayed_when_direct_link_is_cut() {
     put_server(&world, "dc2");
     put_server(&world, "dc3");
     world.link_between("dc1", "dc3", Link::Cut);
+
     let forwarder = world.forwarder("dc1");
     for limit in [3500, 20] {
         let started = Instant::now();
@@ -135,10 +138,12 @@ async fn request_is_relayed_when_direct_link_is_cut() {
         assert!(headers.keys().all(|name| !name.as_str().starts_with("x-tribune")));
         assert!(started.elapsed() <= Duration::from_millis(limit), "{:?}", started.elapsed());
     }
+
     let sent = world.sent();
     let hops: Vec<_> =
         sent.iter().map(|sent| (sent.to.as_str(), sent.headers["x-tribune-via"].to_str().unwrap())).collect();
     assert_eq!(&hops[..2], [("dc2", "dc1"), ("dc3", "dc1,dc2")]);
+
     let write = Request::put("/v1/kv/a").body(Full::new(Bytes::from_static(b"v"))).unwrap();
     let (status, _, body) = read(forwarder.handle(&dc("dc3"), write).await).await;
     assert_eq!((status, body.as_str()), (200, "dc3 /v1/kv/a?dc=dc3 v"));
@@ -151,6 +156,7 @@ async fn unreachable_datacenter_times_out_then_fails_fast() {
     for datacenter in ["dc2", "dc3", "dc4"] {
         put_server(&world, datacenter);
     }
+
     world.link("dc3", Link::Cut);
     let forwarder = world.forwarder("dc1");
     for limit in [7000, 3500, 50, 50] {
@@ -182,12 +188,14 @@ async fn gateway_without_peer_list_is_skipped() {
             async move { gateway.oneshot(request.map(Full::new)).await.unwrap().map(tribune_net::remote_body) }
         });
     };
+
     let write = || Request::put("/v1/kv/a").body(Full::new(Bytes::from_static(b"v"))).unwrap();
     let world = World::default();
     world.put_echo("dc1", "home", Duration::ZERO);
     for name in ["new1", "new2"] {
         newcomer(&world, name);
     }
+
     let forwarder = world.forwarder("dc1");
     for _ in 0..3 {
         // Without another gateway, the client receives the rejection.
@@ -195,16 +203,19 @@ async fn gateway_without_peer_list_is_skipped() {
         assert_eq!(status, 403);
         assert!(body.contains("dc1 is not federated with dc2"), "{body}");
     }
+
     // The rejection is not reported once the gateway is unreachable.
     for name in ["new1", "new2"] {
         world.link(name, Link::Closed);
     }
+
     tokio::time::sleep(Duration::from_secs(5)).await;
     let (status, _, body) = fetch(&forwarder, "dc2", "/v1/kv/a").await;
     assert_eq!((status, body.as_str()), (500, "Remote DC has no server currently reachable"));
     for name in ["new1", "new2"] {
         world.link(name, Link::Up(Duration::from_millis(1)));
     }
+
     put_server(&world, "dc2");
     let forwarder = world.forwarder("dc1");
     for _ in 0..20 {
@@ -226,6 +237,7 @@ fn slow_gateway(world: &World) -> Router {
         Arc::new(FakeStore::default()),
         Some(forwarder.clone()),
     );
+
     let inner = Router::new().fallback(|request: Request<Body>| async move {
         if request.uri().path() == "/v1/kv/slow" {
             tokio::time::sleep(Duration::from_secs(60)).await;

@@ -33,6 +33,7 @@ fn agent_of(servers: usize) -> (World, Uplink) {
             }
         });
     }
+
     let node = NodeName::new("agent").unwrap();
     let uplink =
         Uplink::new(dc("dc1"), node, world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());

@@ -46,6 +46,7 @@ impl Servers {
                 }
             });
         }
+
         world.link("far", Link::Up(Duration::from_millis(50)));
         let node = NodeName::new("agent").unwrap();
         let uplink =
@@ -134,6 +135,7 @@ async fn a_cached_slice_follows_the_server_with_a_leader() {
         state.unwrap().view(&authority).instances("web").count()
     };
     assert_eq!(instances().await, 1);
+
     sleep(Duration::from_secs(1)).await;
     servers.set_leader("near", false);
     servers.states["far"].register("web", "n2");
@@ -153,6 +155,7 @@ async fn a_cached_slice_does_not_go_back_to_a_server_that_is_behind() {
         let state = catalog.read(&Topic::Service(FoldedName::new("web")), ReadConsistency::Stale, &authority).await;
         state.unwrap().view(&authority).instances("web").count()
     };
+
     servers.states["near"].apply_at(Index(2 << 32), &registration("web", "n2").into());
     assert_eq!(instances().await, 2);
     servers.set_leader("near", false);

@@ -133,11 +133,13 @@ async fn during_a_partition_cached_services_have_an_age_and_others_are_unknown()
     partition(&world);
     hub.register("web", "n3");
     sleep(1800 * SECOND).await;
+
     let (count, age) = shop.count("web").await.unwrap();
     assert!(count == 1 && age >= Some(1800 * SECOND), "{count} {age:?}");
     assert!(is_unknown(shop.count("db").await));
     sleep(1900 * SECOND).await;
     assert!(is_unknown(shop.count("web").await));
+
     world.link("hub", Link::Up(Duration::from_millis(1)));
     world.topology("shop-1").set_route("hub", direct_route("hub"));
     sleep(2 * SECOND).await;
@@ -162,10 +164,12 @@ async fn a_failover_does_not_wait_for_a_leaderless_member_without_the_service() 
     let office = Arc::new(FakeStore::default());
     office.register("api", "n1");
     world.put_server("office", "office", office, Router::new());
+
     let shop = start(&world, config());
     assert_eq!(shop.count("api").await, Ok((0, None)));
     *hub.refuses.lock().unwrap() = Some(no_leader());
     sleep(5 * SECOND).await;
+
     let local = FoundRecords::new(dc("shop-1"), Arc::default(), Authority::anonymous());
     let order = [dc("hub"), dc("office")];
     let service = FoldedName::new("api");
@@ -200,12 +204,14 @@ async fn a_read_during_a_partition_keeps_a_service_cached_after_a_crash() {
     let config = || MirrorConfig { max_stale: 600 * SECOND, store: Some(store.clone()), ..config() };
     let shop = start(&world, config());
     assert_eq!(shop.count("web").await, Ok((1, None)));
+
     sleep(500 * SECOND).await;
     // This confirms the cache without using `web`, which is due to be forgotten in 100 s.
     assert_eq!(shop.count("db").await, Ok((1, None)));
     partition(&world);
     sleep(60 * SECOND).await;
     assert!(matches!(shop.count("web").await, Ok((1, Some(_)))));
+
     sleep(10 * SECOND).await;
     drop(shop);
     let restarted = start(&world, config());

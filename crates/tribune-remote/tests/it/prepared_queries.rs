@@ -54,14 +54,17 @@ impl Federation {
         let stores = [(); 3].map(|()| Arc::new(FakeStore::default()));
         // The first index of all stands for "never changed".
         stores.iter().for_each(|store| store.register("first", "n0"));
+
         let inner = || Router::new().fallback(|| async { ok_response("") });
         for (store, (name, server)) in stores[1..].iter().zip([("dc2", "b"), ("dc3", "c")]) {
             world.put_server(name, server, store.clone(), inner());
         }
+
         world.put_echo("dc1", "home", Duration::ZERO);
         let local_store = stores[0].clone();
         let forwarder = world.forwarder("dc1");
         local_store.apply(&put(query("q", &["dc2", "dc9", "dc3"]), true));
+
         let running = RunningMirror::start(MirrorConfig::new(dc("dc1")), local_store.clone(), forwarder);
         let executor = PreparedQueryExecutor::with_failover(dc("dc1"), local_store, running.mirror.clone());
         Self { world, stores, executor, _mirror: running }
@@ -75,11 +78,13 @@ impl Federation {
             self.stores[0].clone(),
             Some(self.world.forwarder("dc1")),
         );
+
         let rpc = rpc.with_query_executor(self.executor.clone());
         self.world.put("dc1-agents", "server", move |request: Request<Bytes>| {
             let rpc = rpc.clone();
             async move { rpc.handle_call(request.map(Full::new)).await }
         });
+
         let agent = NodeName::new("agent-1").unwrap();
         let transport = self.world.transport("dc1");
         let discovery = self.world.discovery("dc1-agents");
@@ -136,6 +141,7 @@ async fn failover_picks_first_datacenter_with_instances() {
     assert!(peek(&it.executor, "dc1", "q").is_none(), "the cache starts empty");
     assert_eq!(find(&it.executor, "q").await, Ok((dc("dc1"), 0)), "no datacenter has instances");
     assert!(execute(&it.executor, "dc1", "other").await.unwrap().query.is_none());
+
     it.stores[2].register("web", "c1");
     tokio::time::sleep(SOON).await;
     assert_eq!(find(&it.executor, "q").await, Ok((dc("dc3"), 1)));
@@ -144,10 +150,12 @@ async fn failover_picks_first_datacenter_with_instances() {
         (dc("dc3"), 1),
         "confirmed data needs no remote call"
     );
+
     it.stores[1].register("web", "b1");
     it.stores[1].register("web", "b2");
     tokio::time::sleep(SOON).await;
     assert_eq!(find(&it.executor, "q").await, Ok((dc("dc2"), 2)));
+
     it.stores[0].register("web", "a1");
     assert_eq!(summarize(&peek(&it.executor, "dc1", "Q").unwrap()), (dc("dc1"), 1));
     let sent = it.world.sent();
@@ -162,6 +170,7 @@ async fn silent_datacenter_delays_only_first_query() {
     let started = Instant::now();
     assert_eq!(find(&it.executor, "q").await, Ok((dc("dc3"), 1)));
     assert!(started.elapsed() <= Duration::from_secs(4), "{:?}", started.elapsed());
+
     it.world.topology("dc1").set_relays("dc2", &[]);
     assert_eq!(find(&it.executor, "q").await, Ok((dc("dc3"), 1)));
     for _ in 0..10 {
@@ -169,17 +178,20 @@ async fn silent_datacenter_delays_only_first_query() {
         assert_eq!(summarize(&peek(&it.executor, "dc1", "q").unwrap()), (dc("dc3"), 1));
         assert_eq!(started.elapsed(), Duration::ZERO);
     }
+
     // An uncached query does not wait for it again either.
     let service = ServiceQuery { service: "db".into(), ..query("", &["dc2", "dc3"]).service };
     it.stores[0].apply(&put(PreparedQueryDefinition { service, ..query("other", &[]) }, true));
     it.stores[2].register("db", "c2");
     tokio::time::sleep(Duration::from_secs(1)).await;
+
     let started = Instant::now();
     assert_eq!(execute(&it.executor, "dc1", "other").await.unwrap().datacenter, dc("dc3"));
     assert!(started.elapsed() < Duration::from_millis(100), "{:?}", started.elapsed());
     // The unreachable datacenter may have instances, so the result is unknown rather than empty.
     it.remove(2, "c1");
     tokio::time::sleep(SOON).await;
+
     let started = Instant::now();
     assert!(is_unsure(find(&it.executor, "q").await));
     assert!(started.elapsed() <= Duration::from_secs(3), "{:?}", started.elapsed());
@@ -215,6 +227,7 @@ async fn client_agent_executes_on_servers_and_watches_result() {
         let query = records.query.unwrap();
         assert_eq!((query.name.as_str(), query.token.as_str()), ("", ""), "its definition stays with the servers");
     };
+
     it.stores[2].register("web", "c1");
     tokio::time::sleep(SOON).await;
     known(("dc3", 1));
@@ -224,6 +237,7 @@ async fn client_agent_executes_on_servers_and_watches_result() {
     it.stores[0].register("web", "a1");
     tokio::time::sleep(Duration::from_millis(1500)).await;
     known(("dc1", 1));
+
     // A query with local results is rarely polled, but a change of its definition arrives immediately.
     tokio::time::sleep(SOON).await;
     let before = it.world.sent().len();
@@ -241,15 +255,18 @@ async fn server_outage_returns_cached_result_or_times_out() {
     it.stores[0].register("web", "a1");
     let template = PreparedQueryDefinition { template: Some(QueryTemplateSpec::default()), ..query("geo-", &["dc2"]) };
     it.stores[0].apply(&put(template, true));
+
     let slices = it.agent();
     for name in ["q", "id-q", "geo-anything"] {
         assert_eq!(lookup_query(&slices, name).await, Ok((dc("dc1"), 1)), "{name}");
     }
+
     it.world.link("dc1-agents", Link::Cut);
     for _ in 0..9 {
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert_eq!(lookup_query(&slices, "q").await, Ok((dc("dc1"), 1)));
     }
+
     let started = Instant::now();
     assert!(is_unsure(lookup_query(&slices, "other").await));
     assert!(started.elapsed() <= Duration::from_secs(3));

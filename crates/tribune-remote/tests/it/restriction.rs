@@ -62,11 +62,13 @@ async fn assert_sees_only_exports(world: &World) {
     assert_eq!(fetch(&shop, "hub", "/v1/health/service/%62illing").await.2, "1");
     let absent = fetch(&shop, "hub", "/v1/health/service/absent").await;
     assert_eq!((absent.0, absent.2.as_str()), (200, "0"));
+
     for name in ["secret", "SECRET", "%73ecret"] {
         assert_eq!(fetch(&shop, "hub", &format!("/v1/health/service/{name}")).await, absent);
     }
     let mut list = get("/v1/catalog/services");
     list.headers_mut().insert("accept-encoding", "gzip".parse().unwrap());
+
     let (_, headers, body) = read(shop.handle(&dc("hub"), list).await).await;
     assert_eq!(body.trim(), r#"{"billing":["v1"]}"#);
     assert!(!headers.contains_key("x-consul-results-filtered-by-acls"));
@@ -115,6 +117,7 @@ async fn blocking_queries_follow_the_exports_and_not_hidden_services() {
         let uri = format!("/v1/health/service/{name}?index={}&wait=60s", index.to_str().unwrap());
         timeout(5 * SECOND, fetch(&shop, "hub", &uri)).await.ok().map(|(_, _, body)| body)
     };
+
     let register = || hub.register("secret", "n3");
     let revoke = || export(&hub, &["secret"]);
     let later = async |change: &dyn Fn()| {
@@ -122,6 +125,7 @@ async fn blocking_queries_follow_the_exports_and_not_hidden_services() {
         change();
     };
     assert_eq!(tokio::join!(watch("secret"), later(&register)).0, None);
+
     let (billing, secret, ()) = tokio::join!(watch("billing"), watch("secret"), later(&revoke));
     assert_eq!((billing.as_deref(), secret.as_deref()), (Some("0"), Some("2")));
     // An index from before the revocation does not block.
@@ -138,6 +142,7 @@ async fn revoking_an_export_increases_the_index_of_a_blocking_query() {
         let (_, headers, _) = fetch(&shop, "hub", &format!("/v1/health/service/billing?index={seen}&wait=60s")).await;
         headers["x-consul-index"].to_str().unwrap().parse::<u64>().unwrap()
     };
+
     let revoke = async {
         sleep(SECOND).await;
         export(&hub, &["secret"]);

@@ -36,10 +36,12 @@ async fn forwarding_preserves_uri_and_token() {
     for (name, value) in [("x-consul-token", "secret"), ("connection", "close"), ("x-tribune-via", "dc7")] {
         request.headers_mut().insert(name, value.parse().unwrap());
     }
+
     let response = layer.handle(request.map(Body::new)).await;
     let (status, headers, body) = read(response).await;
     assert_eq!((status, body.as_str()), (200, "a /v1/kv/a%2fb?dc=DC2&raw"));
     assert!(headers.keys().all(|name| !name.as_str().starts_with("x-tribune")));
+
     let sent = world.sent();
     assert_eq!(sent.len(), 1);
     assert_eq!(sent[0].headers["x-consul-token"], "secret");
@@ -105,12 +107,14 @@ async fn unreachable_datacenter_times_out_fails_fast_and_recovers() {
         assert_eq!((status, body.as_str()), (500, UNREACHABLE), "{method}");
         assert!(started.elapsed() <= limit, "{method} took {:?}", started.elapsed());
     }
+
     for _ in 0..200 {
         let started = Instant::now();
         assert_eq!(fetch(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
         assert!(started.elapsed() <= ms(5), "no request has to find out again");
         tokio::time::sleep(ms(100)).await;
     }
+
     world.link("dc2", Link::Up(ms(1)));
     let healed = Instant::now();
     while fetch(&forwarder, "dc2", "/v1/kv/a").await.0 != 200 {
@@ -166,16 +170,19 @@ async fn local_process_pause_does_not_eject_gateway() {
             tokio::time::sleep(ms(50)).await;
             ok_response("awake")
         });
+
         let forwarder = world.forwarder("dc1");
         let pending = {
             let forwarder = forwarder.clone();
             let request = if uri == "a write" { put("/v1/kv/a") } else { get(uri) };
             tokio::spawn(async move { read(forwarder.handle(&dc("dc2"), request).await).await })
         };
+
         while world.open() == 0 {
             tokio::task::yield_now().await;
         }
         tokio::time::advance(ms(5000)).await;
+
         let (status, _, body) = pending.await.unwrap();
         assert_eq!((status, body.as_str()), (200, "awake"), "{uri}");
         assert!(forwarder.gateway_statuses(&dc("dc2"))[0].is_available, "{uri}");
@@ -188,14 +195,17 @@ async fn high_latency_causes_no_ejection_or_hedging() {
     world.put_echo("dc2", "a", NOW);
     world.put_echo("dc2", "b", NOW);
     world.link("dc2", Link::Up(ms(500)));
+
     let forwarder = world.forwarder("dc1");
     for at in 0..20 {
         assert_eq!(fetch(&forwarder, "dc2", &format!("/v1/kv/{at}")).await.0, 200);
     }
+
     let sent = world.sent().len();
     assert!(sent <= 22, "{sent}");
     let links = forwarder.gateway_statuses(&dc("dc2"));
     assert!(links[0].is_available && (ms(400)..ms(600)).contains(&links[0].round_trip.unwrap()));
+
     world.link("dc2", Link::Cut);
     let started = Instant::now();
     assert_eq!(fetch(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
@@ -358,6 +368,7 @@ async fn distinct_requests_are_not_coalesced() {
         request.headers_mut().insert(name, value.parse().unwrap());
         request
     };
+
     let requests = vec![
         get("/v1/kv/a"),
         get("/v1/kv/a?raw"),
@@ -370,6 +381,7 @@ async fn distinct_requests_are_not_coalesced() {
         get("/v1/kv/a?dc=dc2&raw"),
         with("x-consul-token", "t"),
     ];
+
     let to = dc("dc2");
     futures::future::join_all(requests.into_iter().map(|request| forwarder.handle(&to, request))).await;
     assert_eq!(world.sent().len(), 7);
@@ -419,6 +431,7 @@ async fn large_responses_stream_and_stalled_ones_time_out() {
         };
         Response::new(remote_body(StreamBody::new(chunks)))
     });
+
     let forwarder = world.forwarder("dc1");
     let (status, _, body) = fetch(&forwarder, "dc2", "/v1/kv/long").await;
     assert_eq!((status, body.len()), (200, 20 << 20));
@@ -470,6 +483,7 @@ async fn read_with_body_is_hedged() {
             ok_response(&format!("{name} {}", String::from_utf8_lossy(request.body())))
         });
     }
+
     let forwarder = world.forwarder("dc1");
     world.link("a", Link::Cut);
     for payload in ["one", "two", "three", "four"] {
@@ -494,6 +508,7 @@ async fn prepared_queries_are_coalesced_per_client_address() {
             tokio::time::sleep(ms(50)).await;
             ok_response(request.headers()["x-forwarded-for"].to_str().unwrap())
         });
+
         let forwarder = world.forwarder("dc1");
         let fetch_from = |from: &'static str| {
             let mut request = get(uri);
@@ -501,6 +516,7 @@ async fn prepared_queries_are_coalesced_per_client_address() {
             let forwarder = &forwarder;
             async move { read(forwarder.handle(&dc("dc2"), request).await).await.2 }
         };
+
         let clients = ["10.0.0.1", "10.0.0.2", "10.0.0.1"];
         let responses = futures::future::join_all(clients.map(fetch_from)).await;
         assert_eq!(world.sent().len(), expected, "{uri}");

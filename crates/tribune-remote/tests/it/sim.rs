@@ -63,6 +63,7 @@ fn run_all(seeds: impl Iterator<Item = u64>, chaos: Duration, mut done: impl FnM
             let thread = thread::spawn(move || outcome.send(random_run::run(seed, chaos, false)));
             running.push_back((seed, ended, thread));
         }
+
         let Some((seed, ended, thread)) = running.pop_front() else { return };
         match ended.recv_timeout(SEED_TIMEOUT) {
             Ok(outcome) => done(seed, outcome),

@@ -59,15 +59,18 @@ async fn slice_is_fetched_once_and_watched() {
     store.register("db", "n2");
     let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
     assert!(peek(&slices).is_none());
+
     let all = futures::future::join_all((0..200).map(|_| count(&slices))).await;
     assert!(all.iter().all(|count| *count == Ok(1)));
     let state = peek(&slices).unwrap();
     assert_eq!(instances(&state, "db"), 0);
+
     tokio::time::sleep(secs(1)).await;
     assert_eq!(world.sent().len(), 2, "one fetch and one blocking query");
     store.register("web", "n3");
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(instances(&peek(&slices).unwrap(), "web"), 2);
+
     tokio::time::sleep(secs(300)).await;
     let now = peek(&slices).unwrap();
     let later = peek(&slices).unwrap();
@@ -97,11 +100,13 @@ async fn partition_serves_last_cached_slice() {
     store.register("web", "n1");
     let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
     assert_eq!(count(&slices).await, Ok(1));
+
     world.link("dc2", Link::Cut);
     for _ in 0..9 {
         tokio::time::sleep(secs(60)).await;
         assert_eq!(count(&slices).await, Ok(1));
     }
+
     tokio::time::sleep(secs(120)).await;
     assert!(is_unreachable(count(&slices).await));
     store.register("web", "n2");
@@ -156,10 +161,12 @@ async fn slice_cache_is_bounded_and_evicts_idle_entries() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(slices.size().0, 10);
+
     tokio::time::sleep(Duration::from_millis(10)).await;
     assert_eq!(world.open(), 10, "an evicted slice is no longer watched");
     tokio::time::sleep(secs(120)).await;
     assert_eq!(slices.size(), (0, 0));
+
     let before = world.sent().len();
     tokio::time::sleep(secs(600)).await;
     assert_eq!(world.sent().len(), before);
@@ -175,10 +182,12 @@ async fn agents_get_slices_of_other_datacenters_from_their_servers() {
         Arc::new(FakeStore::default()),
         Some(forwarder),
     );
+
     world.put("dc1-agents", "server", move |request: Request<Bytes>| {
         let rpc = rpc.clone();
         async move { rpc.handle_call(request.map(Full::new)).await }
     });
+
     let agent = tribune_core::NodeName::new("agent-1").unwrap();
     let transport = world.transport("dc1");
     let discovery = world.discovery("dc1-agents");
@@ -202,6 +211,7 @@ async fn malformed_slice_is_rejected() {
         }),
         ("too long", || tribune_net::remote_body(Full::new(Bytes::from(vec![0; 33 << 20])))),
     ];
+
     for (description, body) in bad {
         let world = World::default();
         world.put("dc2", "a", move |_: Request<Bytes>| async move { http::Response::new(body()) });

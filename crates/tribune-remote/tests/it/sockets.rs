@@ -34,6 +34,7 @@ fn server(ca: &CertificateAndKey, datacenter: &str) -> TlsCredentials {
     let own = ca::issue_certificate(ca, &request).unwrap();
     let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("{:x}", rand::random::<u64>()));
     std::fs::create_dir(&directory).unwrap();
+
     let written = |name: &str, text: &str| {
         std::fs::write(directory.join(name), text).unwrap();
         Some(directory.join(name))
@@ -44,6 +45,7 @@ fn server(ca: &CertificateAndKey, datacenter: &str) -> TlsCredentials {
         key_file: written("key.pem", &own.key),
         ..TlsFiles::default()
     };
+
     let credentials = TlsCredentials::load(&files, "consul").unwrap();
     std::fs::remove_dir_all(directory).unwrap();
     credentials
@@ -158,6 +160,7 @@ async fn requests_travel_over_mutual_tls() {
     };
     let (status, body) = reach(&forwarder, call).await;
     assert_eq!((status, body.as_str()), (200, "/v1/kv/a%2fb?dc=dc2&raw secret "));
+
     let write = || Request::put("/v1/kv/a").body(Full::new(Bytes::from_static(b"value"))).unwrap();
     let (status, body) = reach(&forwarder, write).await;
     assert_eq!((status, body.as_str()), (200, "/v1/kv/a?dc=dc2 none value"));
@@ -189,6 +192,7 @@ async fn requests_travel_over_mutual_tls() {
         assert_eq!(status, 403, "{body}");
         assert!(body.contains(text), "{body}");
     }
+
     let other_ca = ca::create_ca(&CaRequest::default()).unwrap();
     let transport = Arc::new(NodeClient::tls(server(&other_ca, "dc1"), true));
     let foreign = forwarder_of("dc1", transport, book);
@@ -228,10 +232,12 @@ async fn outbound_only_datacenter_is_reached_through_tunnel() {
             tokio::task::yield_now().await;
         }
     };
+
     tokio::time::timeout(TIMEOUT, found).await.unwrap();
     assert_eq!(transport.connected_datacenters(), [dc("dc2")]);
     let (status, body) = reach(&forwarder, || get("/v1/kv/b")).await;
     assert_eq!((status, body.as_str()), (200, "/v1/kv/b?dc=dc2 none "));
+
     leave.send(()).unwrap();
     tokio::time::timeout(TIMEOUT, serving).await.unwrap().unwrap().unwrap();
     let gone = async {
@@ -239,6 +245,7 @@ async fn outbound_only_datacenter_is_reached_through_tunnel() {
             tokio::task::yield_now().await;
         }
     };
+
     tokio::time::timeout(TIMEOUT, gone).await.unwrap();
     assert_eq!(fetch(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
     stop.send(()).unwrap();

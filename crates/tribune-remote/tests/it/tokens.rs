@@ -68,6 +68,7 @@ fn put_reader(store: &FakeStore, number: u32, secret: &str, datacenters: &[&str]
         rules: [Resource::Service, Resource::Node].map(|it| Rule::prefix(it, "", AccessLevel::Read)).into(),
         datacenters: datacenters.iter().copied().map(Into::into).collect(),
     };
+
     let token = AclToken {
         accessor: id(number),
         secret: TokenSecret::new(secret).into(),
@@ -120,12 +121,14 @@ async fn local_token_is_not_forwarded() {
     world.put_echo("dc2", "a", Duration::ZERO);
     put_reader(&home, 1, "global", &[], false);
     put_reader(&home, 2, "local", &[], true);
+
     let forwarder = forwarder(&world, &home);
     let bearer = |secret: &str| {
         let mut request = get("/v1/kv/a");
         request.headers_mut().insert("authorization", format!("Bearer {secret}").parse().unwrap());
         request
     };
+
     for (request, shown) in [
         (with_token("/v1/kv/a", "global"), Some("global")),
         (with_token("/v1/kv/a", "local"), None),
@@ -155,12 +158,14 @@ async fn token_change_invalidates_cached_responses() {
         response.headers_mut().insert("x-consul-index", 1.into());
         response
     });
+
     put_reader(&home, 1, "global", &[], false);
     let forwarder = forwarder(&world, &home);
     let fetch_with = async |secret| {
         let request = with_token("/v1/catalog/nodes?cached", secret);
         read(forwarder.handle(&dc("dc2"), request).await).await.1["x-cache"].to_str().unwrap().to_owned()
     };
+
     let fetch = async || fetch_with("global").await;
     assert_eq!([fetch().await, fetch().await, fetch().await], ["MISS", "HIT", "HIT"]);
     assert_eq!(fetch_with("another").await, "MISS");
@@ -176,6 +181,7 @@ async fn each_read_of_the_cache_has_the_permissions_of_its_token() {
     let home = Arc::new(FakeStore::default());
     let far = Arc::new(FakeStore::default());
     world.put_echo("dc1", "home", Duration::ZERO);
+
     let inner = Router::new().fallback(|| async { ok_response("") });
     world.put_guarded_server("dc2", "far", far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
     home.register("web", "h1");
@@ -185,6 +191,7 @@ async fn each_read_of_the_cache_has_the_permissions_of_its_token() {
     put_reader(&home, 1, "everywhere", &[], false);
     put_reader(&home, 2, "here", &["dc1"], false);
     put_reader(&home, 3, "local", &[], true);
+
     let running = start_mirror(&world, &home);
     let guard = Arc::new(Guard("dc1", home.clone()));
     for (secret, expected) in [("everywhere", 1), ("here", 0), ("local", 0), ("anonymous", 0)] {
@@ -192,6 +199,7 @@ async fn each_read_of_the_cache_has_the_permissions_of_its_token() {
         assert_eq!(running.count_as("dc2", "web", &caller).await, Ok((expected, None)), "{secret}");
     }
     assert!(world.sent().iter().all(|sent| !sent.uri.starts_with("/rpc/slice")), "one copy serves all tokens");
+
     let layer = DcLayer::new(dc("dc1"), Some(forwarder(&world, &home)), guard.clone());
     let is_remote =
         |secret| layer.is_remote(&with_token("/v1/health/service/web?cached&dc=dc2", secret).map(Body::new));
@@ -244,16 +252,19 @@ async fn a_datacenter_that_is_not_admitted_sees_no_token_as_target_or_as_relay()
     world.put_echo("dc2", "a", Duration::ZERO);
     put_reader(&home, 1, "global", &[], false);
     admit(&home, "dc2");
+
     let forwarder = forwarder(&world, &home);
     let shown_in = async |name| {
         forwarder.handle(&dc(name), with_token("/v1/kv/a", "global")).await;
         world.sent().pop().unwrap().headers.contains_key("x-consul-token")
     };
     assert_eq!((shown_in("dc2").await, shown_in("edge").await), (true, false));
+
     forwarder.handle(&dc("dc2"), with_token("/v1/status/leader", "global")).await;
     assert!(!world.sent().pop().unwrap().headers.contains_key("x-consul-token"), "a route that needs no token got one");
     home.is_blank.store(true, std::sync::atomic::Ordering::Relaxed);
     assert_eq!(forwarder.handle(&dc("edge"), with_token("/v1/kv/a", "global")).await.status(), 500);
+
     home.is_blank.store(false, std::sync::atomic::Ordering::Relaxed);
     world.link("a", Link::Closed);
     let status = async || forwarder.handle(&dc("dc2"), with_token("/v1/kv/a", "global")).await.status();
@@ -278,6 +289,7 @@ async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
     let home = Arc::new(FakeStore::default());
     let far = Arc::new(FakeStore::default());
     world.put_echo("dc1", "home", Duration::ZERO);
+
     let inner = Router::new().fallback(|| async { ok_response("") });
     world.put_guarded_server("dc2", "far", far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
     far.register("web", "f1");
@@ -286,6 +298,7 @@ async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
     put_reader(&home, 2, "not yet copied", &[], false);
     home.apply(&query("plain", ""));
     home.apply(&query("with-token", "everywhere"));
+
     let running = start_mirror(&world, &home);
     let executor = PreparedQueryExecutor::with_failover(dc("dc1"), home.clone(), running.mirror.clone());
     let guard = Guard("dc1", home);
@@ -310,11 +323,13 @@ async fn token_deletion_fails_pending_wait() {
     world.put_echo("dc1", "home", Duration::ZERO);
     far.register("web", "f1");
     put_reader(&far, 1, "ends", &[], false);
+
     let catalog = forwarder(&world, &Arc::default()).catalog_cache(Default::default()).catalog(dc("dc2"));
     let topic = Topic::Service(FoldedName::new("web"));
     let caller = Authority::Bearer(TokenSecret::new("ends"));
     let seen = catalog.read(&topic, ReadConsistency::Default, &caller).await.unwrap();
     assert_eq!(seen.view(&caller).instances("web").count(), 1);
+
     let waiting = catalog.wait_for_change(&topic, seen.index_of(&topic), Duration::from_secs(20), &caller);
     let ending = async {
         tokio::time::sleep(Duration::from_secs(1)).await;

@@ -36,6 +36,7 @@ fn world() -> (World, Arc<FakeStore>, Uplink) {
             }
         });
     }
+
     let uplink =
         Uplink::new(dc("dc1"), agent(), world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());
     (world, store, uplink)
@@ -60,6 +61,7 @@ async fn proposal_is_sent_once_and_reports_outcome() {
     let propose = async |command| uplink.catalog().propose(command, &Authority::unrestricted()).await;
     assert_eq!(propose(command.clone()).await, Ok(CommandOutcome::Applied));
     assert_eq!(propose(command.clone()).await, Ok(CommandOutcome::Unchanged));
+
     *store.refuses.lock().unwrap() = Some(no_leader());
     assert_eq!(propose(command.clone()).await, Err(no_leader()));
     *store.refuses.lock().unwrap() = None;
@@ -67,6 +69,7 @@ async fn proposal_is_sent_once_and_reports_outcome() {
     world.link("dc1", Link::OneWay);
     assert!(matches!(propose(registration("web", "n2")).await, Err(CallError::Unknown(_))));
     assert_eq!(world.sent().len(), before + 1);
+
     world.link("dc1", Link::Cut);
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(propose(command).await, Err(CallError::NotSent("No known Consul servers".into())));
@@ -86,6 +89,7 @@ async fn server_only_commands_are_rejected_from_agents() {
         let body = response.into_body().collect().await.unwrap();
         (status, String::from_utf8_lossy(&body.to_bytes()).into_owned())
     };
+
     let node = NodeName::new("n1").unwrap();
     let config = tribune_core::autopilot::Config::default();
     let placed = NodeCoordinate { node: node.clone(), coordinate: Coordinate::unknown() };
@@ -101,6 +105,7 @@ async fn server_only_commands_are_rejected_from_agents() {
         assert_eq!(status, 400, "{command:?}: {body}");
     }
     assert_eq!(store.newest(), before);
+
     // Agent commands have the same encoding as `Command`.
     let target = AgentDeregistrationTarget::Check(CheckId::new("c").unwrap());
     for command in
@@ -136,6 +141,7 @@ fn with_leaderless(leaderless: &'static [&'static str]) -> (World, Uplink) {
             }
         });
     }
+
     let config = ForwardingConfig { seed: 1, ..ForwardingConfig::default() };
     let uplink = Uplink::new(dc("dc1"), agent(), world.transport("dc1"), world.discovery("dc1"), config);
     (world, uplink)
@@ -164,6 +170,7 @@ async fn write_fails_over_from_leaderless_server() {
         read_from_any_server(&uplink).await;
     }
     assert_eq!(world.sent().pop().unwrap().to, "a");
+
     let mut slow = 0;
     for _ in 0..40 {
         let (status, body, elapsed) = write(&uplink).await;
@@ -193,22 +200,26 @@ async fn node_slice_supports_reads_and_waits() {
     let topic = Topic::Node(FoldedName::new("n1"));
     store.register("web", "n1");
     store.register("db", "n2");
+
     let catalog = uplink.catalog();
     let authority = Authority::unrestricted();
     let state = catalog.read(&topic, ReadConsistency::Default, &authority).await.unwrap();
     let view = state.view(&authority);
     assert_eq!(view.node("n1").unwrap().instances().count(), 1);
     assert!(view.node("n2").is_none());
+
     let index = state.index_of(&topic);
     let waiting = catalog.wait_for_change(&topic, index, Duration::from_secs(30), &authority);
     let change = async {
         tokio::time::sleep(Duration::from_secs(2)).await;
         store.register("api", "n1");
     };
+
     let (changed, ()) = futures::join!(waiting, change);
     let changed = changed.unwrap();
     assert!(changed.index_of(&topic) > index && index > Index(0));
     assert_eq!(changed.view(&authority).node("n1").unwrap().instances().count(), 2);
+
     *store.refuses.lock().unwrap() = Some(no_leader());
     let refused = catalog.read(&topic, ReadConsistency::Default, &authority).await;
     assert_eq!(refused.unwrap_err(), no_leader());
@@ -229,11 +240,13 @@ async fn wait_for_missing_node_polls_only_on_node_changes() {
             store.register("web", node);
         }
     };
+
     let started = tokio::time::Instant::now();
     let (found, ()) = futures::join!(waiting, changes);
     assert!(found.unwrap().view(&authority).node("n2").is_some());
     assert!(started.elapsed() < Duration::from_secs(11), "{:?}", started.elapsed());
     assert!(world.sent().len() <= 4, "{:?}", world.sent());
+
     let absent = Topic::Node(FoldedName::new("n9"));
     let nothing = catalog.wait_for_change(&absent, Index(0), Duration::from_secs(30), &authority);
     assert!(nothing.await.unwrap().view(&authority).node("n9").is_none());
@@ -269,6 +282,7 @@ async fn server_cached_response_keeps_age_and_honors_cache_control() {
         }
         response
     });
+
     let uplink =
         Uplink::new(dc("dc1"), agent(), world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());
     let fetch = async |control: &str| {
@@ -278,6 +292,7 @@ async fn server_cached_response_keeps_age_and_honors_cache_control() {
         let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap().to_owned());
         (status, header("x-cache"), header("age"))
     };
+
     let hit = |age: &str| (200, Some("HIT".to_owned()), Some(age.to_owned()));
     assert_eq!(fetch("").await, hit("12"));
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -319,6 +334,7 @@ async fn blocking_query_fails_over_when_server_dies() {
         // In-flight requests are lost when a server dies.
         world.link(name, Link::OneWay);
     }
+
     let uplink =
         Uplink::new(dc("dc1"), agent(), world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());
     let waiting = uplink.handle(get("/v1/catalog/nodes?index=7&wait=60s"));
@@ -328,6 +344,7 @@ async fn blocking_query_fails_over_when_server_dies() {
         let other = if first_server == "a" { "b" } else { "a" };
         world.link(other, Link::Up(Duration::from_millis(1)));
     };
+
     let (result, ()) = futures::join!(waiting, meanwhile);
     let (status, _, body) = read(result).await;
     assert_eq!((status, body.as_str()), (200, "here"));
@@ -343,6 +360,7 @@ async fn responses_from_a_servers_cache_of_other_datacenters_keep_their_marks() 
         }
         response
     });
+
     let uplink =
         Uplink::new(dc("dc1"), agent(), world.transport("dc1"), world.discovery("dc1"), ForwardingConfig::default());
     for query in ["cached&dc=dc2", "cached&dc=_all", "cached&sg=europe", "dc=_all", "cached&dc=dc2"] {
@@ -354,6 +372,7 @@ async fn responses_from_a_servers_cache_of_other_datacenters_keep_their_marks() 
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(world.sent().len(), before + 1, "{query} is neither cached nor refreshed here");
     }
+
     let mut strict = get("/v1/health/service/web?cached&dc=dc2");
     strict.headers_mut().insert("cache-control", "max-age=5".parse().unwrap());
     uplink.handle(strict).await;

@@ -221,6 +221,7 @@ impl NodeTransport for WorldTransport {
             Link::Up(delay) => delay,
             Link::OneWay => Duration::from_millis(1),
         };
+
         let sent = Sent { to: host.name.clone(), uri: request.uri().to_string(), headers: request.headers().clone() };
         self.world.0.lock().unwrap().sent.push(sent);
         let _open = Open::new(&self.world);
@@ -228,6 +229,7 @@ impl NodeTransport for WorldTransport {
         let datacenter = dc(&self.from);
         request.extensions_mut().insert(PeerIdentity { role, datacenter, expires: UNIX_EPOCH });
         tokio::time::sleep(delay).await;
+
         let is_ping = request.uri().path() == "/rpc/ping";
         let response = (host.serve)(request).await;
         if self.route(to).1 == Link::Cut {

@@ -87,6 +87,7 @@ impl FederatedServer {
             cached: true,
             are_reachable: true,
         });
+
         let sources =
             DnsSources { catalog, has_whole_catalog: true, remote: self.remote.clone(), on_service_query: None };
         let handler = DnsHandler::new(sources, self.config.clone(), Vec::new());
@@ -94,6 +95,7 @@ impl FederatedServer {
         packet.extend_from_slice(DomainName::parse(&format!("{name}.consul")).unwrap().as_wire());
         packet.extend_from_slice(&kind.0.to_be_bytes());
         packet.extend_from_slice(b"\x00\x01\x00\x00\x29\x04\xd0\x00\x00\x00\x00\x00\x00");
+
         let mut out = Vec::new();
         match handler.answer_packet(&handler.context(), &mut self.cache, &packet, PEER, DnsTransport::Udp, &mut out) {
             DnsPacketOutcome::Deferred(deferred) => handler.run_deferred(deferred).await.unwrap(),
@@ -258,6 +260,7 @@ async fn plain_names_fail_over_within_the_default_group() {
         server.script(Vec::new(), &["fra"]);
         server.check("web.service", SERVFAIL, &[], UNREACHABLE).await;
         server.check("consul.service", NXDOMAIN, &[], None).await;
+
         let kind = ConfigKind::SamenessGroup;
         let name = FoldedName::new("europe");
         server.apply(&Command::Config(Box::new(ConfigChange::Delete { kind, name, expected: None })));

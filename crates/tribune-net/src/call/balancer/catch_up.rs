@@ -31,6 +31,7 @@ impl Balancer {
             // A provisional catalog would respond with a higher index, but without the majority's changes.
             (false, false) => led.collect(),
         };
+
         let request = routed.request;
         let is_over = || matches!(request.kind, RequestKind::Wait(wait) if request.started.elapsed() >= wait);
         for endpoint in order.into_iter().take(ATTEMPTS_MAX) {

@@ -43,6 +43,7 @@ impl<'a> HedgedRead<'a> {
         let mut attempts = FuturesUnordered::new();
         let mut pings = FuturesUnordered::new();
         let mut in_flight: Vec<NodeEndpoint> = Vec::new();
+
         // Under a silence rule, each attempt detects a dead node itself.
         let mut opened = routed.silence.is_some();
         let mut hedge = std::pin::pin!(tokio::time::sleep_until(self.started + self.hedge_delay()));
@@ -56,6 +57,7 @@ impl<'a> HedgedRead<'a> {
             attempts.push(balancer.attempt(next, &routed.request.request, routed, deadline));
             true
         };
+
         if !send_next(&mut attempts, &mut in_flight) {
             return Err(no_response());
         }

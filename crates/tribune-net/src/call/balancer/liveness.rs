@@ -232,6 +232,7 @@ impl SilenceRule {
                 return;
             }
         }
+
         match blocks {
             true => std::future::pending().await,
             false => self.wait_until_silent(endpoint, QUIET_MAX).await,
@@ -322,6 +323,7 @@ pub(super) async fn ping_until_silent(
             pinged => pinged,
         }
     };
+
     tokio::select! {
         biased;
         pinged = ping => match pinged {

@@ -123,6 +123,7 @@ impl TrackedTransport {
             (CallError::Unknown(_), None) => EndpointFailure::Silent,
             (CallError::NotSent(_), _) => EndpointFailure::Unreachable,
         };
+
         metrics::counter!("tribune.wan.attempts_failed", "datacenter" => endpoint.datacenter.to_string()).increment(1);
         metrics::counter!("client.rpc.failed", "server" => endpoint.address.to_string()).increment(1);
         let salt = self.rng.lock().random();

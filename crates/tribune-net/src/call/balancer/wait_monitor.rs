@@ -76,11 +76,13 @@ async fn monitor_server(transport: Arc<TrackedTransport>, servers: Arc<Monitored
             (alternatives, None) => should_move(&transport, &endpoint, &alternatives).await,
             (_, Some(rule)) => rule.should_leave(&endpoint).await,
         };
+
         if should_move {
             // A silent server is ranked last too, so that the queries do not return to it.
             transport.health.lock().note_leader(&endpoint, false, Instant::now());
             tracing::info!(%endpoint, "moving blocking queries to another server");
         }
+
         let mut servers = servers.lock();
         if should_move || servers.get(&endpoint).is_none_or(|server| server.waits.is_closed()) {
             servers.remove(&endpoint);

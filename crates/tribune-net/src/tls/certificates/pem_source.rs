@@ -54,6 +54,7 @@ impl PemSource {
                 files.push(path);
             }
         }
+
         files.sort();
         if files.is_empty() {
             let reason = "contains no files: add each CA's certificate to it, or use ca_file";

@@ -115,6 +115,7 @@ fn inspect(
     if is_new {
         create_tables(&database)?;
     }
+
     let (form, stamp) = read_form_and_stamp(&database, options.server)?;
     let mut file = vec![0; journal.len()? as usize];
     journal.read(0, &mut file)?;
@@ -125,6 +126,7 @@ fn inspect(
         let detail = format!("its last commit is unreadable or missing, although {} follows it", journal::FILE_NAME);
         return Err(LogDatabaseError::Damaged(detail));
     }
+
     let JournalContent { records, damage } = match form {
         TablesForm::Whole => JournalContent::default(),
         TablesForm::Journaled => journal::read_records(&file, &stamp),

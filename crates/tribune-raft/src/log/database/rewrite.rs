@@ -46,6 +46,7 @@ impl LogDatabase {
         file.try_lock().map_err(io::Error::from)?;
         let file = GuardedFile::inspect(FileBackend::new(file)?);
         file.accept()?;
+
         let database = database_builder().create_with_backend(file.clone())?;
         let read = self.database.read().begin_read()?;
         let mut write = database.begin_write()?;
@@ -62,6 +63,7 @@ impl LogDatabase {
                 marks.insert(name.value(), bytes.value())?;
             }
         }
+
         store_mark(&write, ERASED, &purged)?;
         write.commit()?;
         Ok(TablesCopy { database, file })
@@ -75,12 +77,14 @@ impl LogDatabase {
             Some(journal) => journal.erase_records()?,
             None => File::create(path.with_file_name(crate::log::JOURNAL_FILE))?.sync_all()?,
         }
+
         // The journal copy left by a salvage also contains old entries.
         let salvaged =
             path.with_file_name(crate::log::JOURNAL_FILE).with_added_extension(crate::log::SALVAGED_EXTENSION);
         if salvaged.exists() {
             std::fs::remove_file(salvaged)?;
         }
+
         tribune_fs::rename_durably(&path.with_extension(UNFINISHED), path)?;
         if let Some(tables) = self.files.lock().first_mut() {
             copy.file.wait_for_space(tables.waits_for_space());
@@ -140,6 +144,7 @@ mod tests {
         for name in ["log.redb", "log.journal"] {
             std::fs::copy(directory.path().join(name), crashed.path().join(name)).unwrap();
         }
+
         log.close().await;
         for directory in [directory.path(), crashed.path()] {
             let disk = LogDatabase::open(&directory.join("log.redb"), LogOptions::new("one")).unwrap();

@@ -58,6 +58,7 @@ fn journal(contents: &[Vec<u8>]) -> Vec<u8> {
             Sector { record, payload }.encode(file.len() / SECTOR_BYTES, &mut file);
         }
     }
+
     for position in file.len() / SECTOR_BYTES..SECTORS {
         Sector { record: RecordId::default(), payload: &[] }.encode(position, &mut file);
     }

@@ -49,6 +49,7 @@ impl Cluster {
         for number in 1..=count {
             cluster.start(number).await;
         }
+
         for number in 1..=count {
             let bootstrapped = cluster.get(number).admin().bootstrap(&servers, 0).await;
             assert!(
@@ -56,6 +57,7 @@ impl Cluster {
                 "{bootstrapped:?}"
             );
         }
+
         until("the membership on all servers", || {
             (1..=count).all(|it| cluster.get(it).cluster().servers.len() == count)
         })

@@ -236,6 +236,7 @@ pub(crate) async fn run_programs(simulation: Rc<Simulation>, agent: LocalAgent, 
         let number = rng.random_range(0..SERVICES);
         let id = format!("s{number}");
         let check = CheckId::new(format!("c{number}")).unwrap();
+
         // The service to deregister or update may not exist.
         match rng.random_range(0..10) {
             0..4 => {

@@ -91,12 +91,14 @@ pub(crate) async fn add(simulation: &Simulation, server: usize, replica: &Replic
     let Ok(state) = replica.read(ReadConsistency::Default).await else { return false };
     let (mut links, at) = links(&state);
     simulation.expect(simulation.chain.borrow_mut().check(&reader, before, &links));
+
     let link = {
         let mut chain = simulation.chain.borrow_mut();
         chain.tried += 1;
         chain.tried
     };
     links.push(link);
+
     let before = known();
     let outcome = replica.propose(&Authority::unrestricted(), write(&links, at)).await;
     simulation.note(&format!("link {link} on {server}: {outcome:?}"));

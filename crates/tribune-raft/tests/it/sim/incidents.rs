@@ -73,6 +73,7 @@ async fn wait_until_healthy(simulation: &Simulation, rng: &mut StdRng) -> Option
                 own.term == cluster.term && own.leader.is_some() && is_complete
             })
         };
+
         if cluster.is_leader && followers.iter().all(is_current) {
             followers.shuffle(rng);
             return (followers.len() >= 2).then_some(Roles { leader, followers });
@@ -127,6 +128,7 @@ async fn lose_data(simulation: &Simulation, rng: &mut StdRng, roles: Roles, faul
             false => chaos::isolate(simulation, *number),
         }
     }
+
     pause(rng, 500..2500).await;
     let restarts_first = rng.random_range(0..3) == 0;
     simulation.crash(victim).await;
@@ -134,6 +136,7 @@ async fn lose_data(simulation: &Simulation, rng: &mut StdRng, roles: Roles, faul
         restart_after_fault(simulation, rng, victim, fault).await;
         pause(rng, 0..800).await;
     }
+
     for number in majority.iter().filter(|number| **number != victim) {
         simulation.crash(*number).await;
     }
@@ -141,6 +144,7 @@ async fn lose_data(simulation: &Simulation, rng: &mut StdRng, roles: Roles, faul
     if !restarts_first {
         restart_after_fault(simulation, rng, victim, fault).await;
     }
+
     for number in minority.iter().filter(|number| simulation.server(**number).is_none()) {
         simulation.start(*number).await;
     }

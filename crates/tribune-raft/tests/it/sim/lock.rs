@@ -110,6 +110,7 @@ pub(crate) async fn acquire_once(simulation: &Simulation, server: usize, replica
     if is_mine {
         hold(simulation, &session, rng).await;
     }
+
     simulation.lock.borrow_mut().ends(&session);
     if rng.random() {
         // The outcome is irrelevant, because the session is destroyed next.

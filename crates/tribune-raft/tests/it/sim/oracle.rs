@@ -62,6 +62,7 @@ impl Oracle {
                 return Err(format!("BROKEN: a read on {reader} misses the write {number}"));
             }
         }
+
         if state.index().0 < before.index {
             return Err(format!("BROKEN: the index fell to {} on {reader}, it was {}", state.index(), before.index));
         }

@@ -81,6 +81,7 @@ pub(crate) async fn run_server(simulation: Rc<Simulation>, server: usize) {
         let liveness = if has_failed { Liveness::Failed } else { Liveness::Alive };
         Member { node: node_record(agent), liveness, server: None }
     };
+
     let gossip = || (0..AGENTS).map(member).collect::<Vec<_>>();
     loop {
         if let Some(replica) = simulation.server(server) {
@@ -107,6 +108,7 @@ async fn watch(simulation: &Simulation, server: usize, replica: &Replica) {
         simulation.discovery.borrow_mut().seen.remove(&server);
         sleep(RETRY_PAUSE).await;
     }
+
     let mut state = catalog.state();
     loop {
         simulation.expect(simulation.discovery.borrow_mut().record(server, &state));

@@ -95,22 +95,26 @@ async fn simulate(simulation: &Rc<Simulation>, seed: u64) {
     for number in 1..=SERVERS {
         simulation.start(number).await;
     }
+
     let servers: Vec<_> = (1..=initial_servers).map(info).collect();
     for number in 1..=initial_servers {
         let bootstrapped = simulation.server(number).unwrap().admin().bootstrap(&servers, 0).await;
         assert!(matches!(bootstrapped, Ok(()) | Err(ClusterAdminError::Initialised)), "{bootstrapped:?}");
     }
+
     let mut watching = JoinSet::new();
     watching.spawn_local(watch(simulation.clone()));
     watching.spawn_local(watchers::check_wake_ups(simulation.clone()));
     (1..=SERVERS).for_each(|number| drop(watching.spawn_local(watchers::watch(simulation.clone(), number))));
     (1..=SERVERS).for_each(|number| drop(watching.spawn_local(provisional::run_server(simulation.clone(), number))));
     watching.spawn_local(agents.follow_provisional_catalogs(simulation.running.clone()));
+
     let clients = start_clients(simulation, &agents, seed);
     tokio::select! {
         () = run_phases(simulation, seed, &mut rng, clients, &agents) => {}
         ended = watching.join_next() => panic!("a watcher exited: {ended:?}"),
     }
+
     watching.shutdown().await;
     println!(
         "{} writes, {} of unknown outcome, {} links, {} turns, {} provisional results",
@@ -120,6 +124,7 @@ async fn simulate(simulation: &Rc<Simulation>, seed: u64) {
         simulation.lock.borrow().turns,
         simulation.discovery.borrow().provisional_results
     );
+
     let running: Vec<_> = simulation.running.lock().values().cloned().collect();
     for replica in running {
         replica.kill().await;
@@ -132,18 +137,21 @@ async fn run_phases(simulation: &Rc<Simulation>, seed: u64, rng: &mut StdRng, cl
     if seed % 2 == 1 {
         chaos::inject_faults(simulation, rng, end).await;
     }
+
     while Instant::now() < end {
         incidents::run_incident(simulation, rng).await;
     }
     if simulation.only_incident.is_some() {
         return;
     }
+
     simulation.note("the chaos ends");
     simulation.faults_ended.set(true);
     clients.join_all().await;
     chaos::repair(simulation).await;
     check_progress(simulation).await;
     agents.check_listed(simulation).await;
+
     let deadline = Instant::now() + RECOVERY;
     let members = members(simulation, deadline).await;
     provisional::check_ended(simulation, &members, deadline).await;
@@ -162,6 +170,7 @@ fn start_clients(simulation: &Rc<Simulation>, agents: &Agents, seed: u64) -> Joi
             clients.spawn_local(run_catalog_client(simulation.clone(), seed * CLIENTS + client));
         }
     }
+
     if is_wanted("chain") {
         (0..CHAIN_CLIENTS).for_each(|_| drop(clients.spawn_local(chain::run_client(simulation.clone(), next()))));
     }
@@ -172,6 +181,7 @@ fn start_clients(simulation: &Rc<Simulation>, agents: &Agents, seed: u64) -> Joi
     if is_wanted("undo") {
         clients.spawn_local(undo::run_client(simulation.clone()));
     }
+
     // Agents cannot be paused, and take most of a seed's time.
     if is_wanted("agents") && simulation.only_incident.is_none() {
         for agent in agents.programs() {
@@ -393,10 +403,12 @@ async fn watch(simulation: Rc<Simulation>) {
                 let checked = simulation.oracle.borrow_mut().check_leader(term, &name);
                 simulation.expect(checked);
             }
+
             for (index, hash) in replica.state_hashes() {
                 let checked = simulation.oracle.borrow_mut().check_hash(index, hash, &name);
                 simulation.expect(checked);
             }
+
             let index = replica.state().index().0;
             let start = simulation.starts.borrow().get(&number).copied().unwrap_or_default();
             let (start_before, before) = indexes.insert(number, (start, index)).unwrap_or_default();
@@ -420,6 +432,7 @@ async fn check_progress(simulation: &Rc<Simulation>) {
             assert!(Instant::now() < deadline, "BROKEN: server {number} takes no write after the faults ended");
         }
     }
+
     check_turns(simulation, deadline).await;
     for number in members(simulation, deadline).await {
         let replica = simulation.server(number).unwrap();
@@ -432,6 +445,7 @@ async fn check_progress(simulation: &Rc<Simulation>) {
             }
         }
     }
+
     let members = members(simulation, deadline).await;
     let equal = || {
         let states: Vec<_> = members.iter().map(|number| simulation.server(*number).unwrap().state()).collect();

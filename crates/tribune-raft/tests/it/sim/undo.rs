@@ -44,6 +44,7 @@ async fn write_and_undo(simulation: Rc<Simulation>, key: String, new: usize, old
     if writer.propose(&anyone, put_key(&key, "")).await.is_err() {
         return;
     }
+
     let key = KvKey::new(key.as_str()).unwrap();
     // Default reads assume a running clock.
     if !simulation.is_suspended(old) {
@@ -52,6 +53,7 @@ async fn write_and_undo(simulation: Rc<Simulation>, key: String, new: usize, old
             simulation.expect(Err(format!("BROKEN: a read on server {old} misses {key}, written on server {new}")));
         }
     }
+
     let delete = Command::Kv(Box::new(KvChange::Delete { key: key.clone(), only_at: None }));
     if deleter.propose(&anyone, delete).await == Ok(CommandOutcome::Unchanged) {
         simulation.expect(Err(format!("BROKEN: server {old} acknowledged the deletion of {key} without deleting it")));

@@ -41,6 +41,7 @@ impl WatcherOracle {
         if index < before {
             return Err(format!("BROKEN: {topic:?} fell from {before} to {index} on server {server}"));
         }
+
         self.responses.insert((topic.clone(), index), size);
         let of_topic = |at: &Index| (topic.clone(), *at);
         let older = self.responses.range(of_topic(&Index(0))..of_topic(&index)).next_back();

@@ -65,6 +65,7 @@ impl Links {
         let failed = |error: CallError| WanJoinError(error.reason().to_owned());
         let loaded = self.wait_for(|table| table.directory.own_entry().map(drop));
         timeout(RECHECK_INTERVAL, loaded).await.map_err(|_| failed(no_state_error()))?;
+
         // The name is only a hint. The calls that follow verify it against the certificate.
         let own = &self.0.config.datacenter;
         let unknown = NodeEndpoint { address, datacenter: own.clone() };
@@ -147,6 +148,7 @@ impl Links {
             // A reverse tunnel makes an attempt to connect pointless.
             () = self.wait_for_tunnel(datacenter) => self.try_servers(datacenter).await,
         };
+
         let health = match &result {
             Ok((endpoint, peer)) => {
                 let is_tunnel = self.0.transports.tunnels.is_open(datacenter);
@@ -158,6 +160,7 @@ impl Links {
                 conflict: failure.conflict.clone(),
             },
         };
+
         self.update(|table| {
             table.set_health(datacenter, health);
             let Some(link) = table.links.get_mut(datacenter) else { return };
@@ -194,6 +197,7 @@ impl Links {
         let spread = (self.0.config.seed % endpoints.len().max(1) as u64) as usize;
         let preferred = endpoints.iter().position(|it| Some(it) == current.as_ref()).unwrap_or(spread);
         endpoints.rotate_left(preferred);
+
         let attempt = async |endpoint: NodeEndpoint| {
             let started = Instant::now();
             let is_current = Some(&endpoint) == current.as_ref();
@@ -203,6 +207,7 @@ impl Links {
             }
             result.map(|peer| (endpoint, peer))
         };
+
         let mut endpoints = endpoints.into_iter();
         let mut attempts: FuturesUnordered<_> = endpoints.next().into_iter().map(&attempt).collect();
         let hedge_delay = HEDGE_DELAY + 2 * self.round_trip(datacenter);
@@ -235,6 +240,7 @@ impl Links {
             if peer != PeerQuality::Current || !matches!(result, Ok(Ok(PeerQuality::Current))) {
                 return;
             }
+
             match started.elapsed().checked_sub(wait) {
                 Some(beyond_wait) => {
                     // A change may have ended the call just before its wait was over.
@@ -269,6 +275,7 @@ impl Links {
             let alike = table.links.values().filter(|link| link.may_dial && link.state.0.as_ref() == Some(&state));
             PROBE_INTERVAL_MIN * alike.count() as u32
         };
+
         let is_isolated = table.links.values().all(|link| link.endpoint().is_none());
         match &link.state.0 {
             Some(LinkState::Rejected) => spread(LinkState::Rejected).clamp(REJECTED_RETRY, RETRY_MAX),

@@ -126,6 +126,7 @@ impl DatacenterDirectory {
             None => DatacenterEntry::new(name.clone()),
         };
         edit(&mut entry);
+
         let was_member = entry.is_member();
         entry.servers.retain(|_, server| self.address_rejection(server.address).is_none());
         if was_member && !entry.is_member() && *name != self.own {
@@ -135,6 +136,7 @@ impl DatacenterDirectory {
         if let Some((name, server)) = self.own_server.as_ref().filter(|_| *name == self.own) {
             entry.update_server(name, server.clone());
         }
+
         if self.get(name).map_or(entry != DatacenterEntry::new(name.clone()), |known| *known != entry) {
             let sequence = self.next_sequence();
             self.digest.toggle(&entry);
@@ -162,6 +164,7 @@ impl DatacenterDirectory {
                 entry.merge(&known);
             });
         }
+
         // The identity changes when a snapshot is restored.
         self.edit(&self.own.clone(), |entry| match &entry.cluster {
             Some(cluster) if cluster != identity => {
@@ -196,6 +199,7 @@ impl DatacenterDirectory {
         if let Some(reason) = rejections.and_then(|mut reasons| reasons.pop()) {
             return Err(self.rejection(reason, None));
         }
+
         let mut entry = self.get(&claimed.name).cloned().unwrap_or_else(|| DatacenterEntry::new(claimed.name.clone()));
         let verdict = match (self.identity(), claimed.name == self.own) {
             (Some(identity), true) if claimed.cluster.as_ref() != Some(identity) => {
@@ -203,6 +207,7 @@ impl DatacenterDirectory {
             }
             _ => entry.claim(claimed, time),
         };
+
         match verdict {
             Ok(()) => {
                 self.edit(&claimed.name, |known| *known = entry);
@@ -235,6 +240,7 @@ impl DatacenterDirectory {
             }
             return;
         }
+
         match (trust, known) {
             (PeerTrust::Full, Some(known)) if known.conflicting_owner(other).is_some() => {
                 conflict_between(known, other).iter().for_each(|conflict| self.note_conflict(conflict, now));

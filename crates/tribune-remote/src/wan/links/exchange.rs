@@ -56,6 +56,7 @@ impl Links {
         if matches!(response, LinkResponse::UnknownCaller) {
             response = self.call(transport, to, cursor, Duration::ZERO, true).await?;
         }
+
         match response {
             LinkResponse::Update(update) => self.apply_update(to, cursor, &update, sent),
             LinkResponse::UnknownCaller => Err(CallError::Refused("the directory is full".to_owned()).into()),
@@ -88,6 +89,7 @@ impl Links {
             let digest = table.directory.digest().filter(|_| wait.is_zero()).cloned();
             LinkRequest { cluster, own, cursor, digest, wait_ms: wait_ms(wait) }
         };
+
         let call = ForwardedRequest::node_call(NodeCall::Link, encode_message(&request)?, RequestKind::Read);
         let request = call.via(&self.0.config.datacenter).to_request()?;
         let due = Instant::now() + wait;
@@ -97,6 +99,7 @@ impl Links {
             let body = collect_body(response.into_body(), RESPONSE_BYTES_MAX, COLLECT_MAX).await;
             Ok::<_, CallError>((status, body.map_err(|error| CallError::Unknown(error.to_string()))?))
         };
+
         let silence = WAN_SILENCE_MAX + 3 * self.round_trip(&to.datacenter).min(WAN_SILENCE_MAX);
         let (status, body) = tokio::select! {
             biased;
@@ -106,6 +109,7 @@ impl Links {
                 return Err(CallError::NotSent(format!("no response within {} s", silence.as_secs())));
             }
         };
+
         let text = || String::from_utf8_lossy(&body[..body.len().min(REASON_BYTES_MAX)]).into_owned();
         match status {
             StatusCode::OK => Ok(decode_message(&body)?),
@@ -136,6 +140,7 @@ impl Links {
             // Another cluster of the same name could otherwise take the link over by not identifying itself.
             return Err(CallError::Refused("the server did not describe its datacenter".to_owned()).into());
         }
+
         let promotion = update.promotion.clone().filter(|promotion| self.accepts_promotion(peer, promotion));
         self.update(|table| {
             let is_own = *peer == table.directory.own;

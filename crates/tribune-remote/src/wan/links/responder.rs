@@ -36,12 +36,14 @@ impl Links {
                 return encode_message(&LinkResponse::Rejected(rejection));
             }
         }
+
         // A datacenter whose servers were all forced to leave must learn of that, so that it can refute it.
         let owns_name =
             || self.entry(from).is_some_and(|entry: DatacenterEntry| entry.cluster.as_ref() == Some(&request.cluster));
         if !owns_name() {
             return encode_message(&LinkResponse::UnknownCaller);
         }
+
         self.note_call(from, request.own.is_some());
         let process = self.0.config.seed;
         let known = request.cursor.filter(|cursor| cursor.0 == process).map_or(0, |cursor| cursor.1);
@@ -52,6 +54,7 @@ impl Links {
                 sleep(BATCH_TIME).await;
             }
         }
+
         if !owns_name() {
             return encode_message(&LinkResponse::UnknownCaller);
         }

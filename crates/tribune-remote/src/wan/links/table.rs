@@ -167,6 +167,7 @@ impl LinkTable {
             link.trust = trust;
             link.may_relay = may_relay;
         }
+
         let neighbors: Vec<_> = self.neighbors().collect();
         // The spokes of a hub relay to nobody, and checking each of them for each link would take quadratic time.
         let relays: Vec<_> = neighbors.iter().copied().filter(|(_, link)| !link.reports.is_empty()).collect();
@@ -189,6 +190,7 @@ impl LinkTable {
             self.links.remove(name);
             return;
         };
+
         // An entry in `via` is enough, so that two datacenters that both set it can be linked from one side.
         let may_dial = via.contains(name) || (entry.links_with(own) && (via.is_empty() || lists(entry, own)));
         let link = self.links.entry(name.clone()).or_insert_with(|| DatacenterLink::new(now));
@@ -199,6 +201,7 @@ impl LinkTable {
             // The report names the cluster, which may have changed.
             link.reported = self.directory.sequence;
         }
+
         if link.may_dial != may_dial {
             *link = DatacenterLink { may_dial, reported: self.directory.next_sequence(), ..DatacenterLink::new(now) };
         }
@@ -234,6 +237,7 @@ impl LinkTable {
         if link.endpoint().is_some_and(|current| current != from) {
             return;
         }
+
         link.last_contact = Some(now);
         // Calls overlap, so the position may have been reset, or have moved to another server or past this response.
         match (update.position_of(requested), update.position_of(link.cursor)) {
@@ -242,11 +246,13 @@ impl LinkTable {
             (Some(_), _) => {}
             (None, _) => (link.reports, link.reported_names) = Default::default(),
         }
+
         link.cursor = update.cursor;
         if let Some(owes) = update.needs_tunnel.filter(|owes| *owes != link.owes_tunnel) {
             link.owes_tunnel = owes;
             self.has_local_change = true;
         }
+
         let mut lost = Vec::new();
         for (name, report) in update.reports.iter().filter(|(name, _)| *name != self.directory.own) {
             let cluster = report.as_ref().and_then(|report| report.cluster.as_ref());
@@ -260,6 +266,7 @@ impl LinkTable {
                 None => lost.extend(link.reports.remove(name).filter(|_| link.may_relay).map(|_| name)),
             }
         }
+
         // Otherwise this server would offer itself as a relay to a lost datacenter until its next heartbeat.
         let suspects = lost.into_iter().filter_map(|name| self.links.get(name));
         suspects.filter(|link| link.endpoint().is_some()).for_each(|link| link.wake.notify_one());
@@ -294,6 +301,7 @@ impl LinkTable {
         if let Some((_, relay)) = relays.min_by_key(|(distance, relay)| (is_new(*relay), *distance)) {
             return Some(LinkState::Relayed(relay.clone()));
         }
+
         let is_undecided = |(_, neighbor): &(_, &DatacenterLink)| !neighbor.reported_names.contains(name);
         match link.health {
             LinkHealth::Down { is_rejected: true, .. } => Some(LinkState::Rejected),

@@ -154,6 +154,7 @@ impl DatacenterMirror {
         };
         let mut due: Vec<_> = self.slices.iter().filter(is_due).collect();
         due.sort_by_key(|(topic, slice)| (slice.outdated_at, *topic));
+
         let all = self.services.keys().cloned().map(Topic::Service).chain([Topic::Nodes]);
         let missing = replicates.then_some(all).into_iter().flatten().filter(|it| !self.slices.contains_key(it));
         let others = due.into_iter().map(|(topic, _)| topic.clone()).chain(missing);
@@ -192,6 +193,7 @@ impl DatacenterMirror {
         let has_changed = is_full
             || !(summaries.changed.is_empty() && summaries.removed.is_empty() && nodes_index.is_none())
             || (self.is_lost, self.default_policy) != (is_leaderless, default_policy);
+
         // The change can be as old as the last confirmation.
         let was_current_at = self.confirmed_at;
         let mut changed: Vec<Topic> = nodes_index.map(|_| Topic::Nodes).into_iter().collect();
@@ -200,14 +202,17 @@ impl DatacenterMirror {
             self.slices.values_mut().for_each(|slice| slice.is_base = false);
             changed.extend(self.slices.keys().cloned());
         }
+
         for name in summaries.removed {
             self.summary_bytes -= self.services.remove(&name).as_ref().map_or(0, summary_bytes);
             changed.push(Topic::Service(name));
         }
+
         for summary in summaries.changed {
             changed.push(Topic::Service(summary.name.folded()));
             self.insert_summary(summary);
         }
+
         for topic in changed {
             let exists = self.index_of(&topic).is_some();
             if let Some(slice) = self.slices.get_mut(&topic) {
@@ -215,10 +220,12 @@ impl DatacenterMirror {
                 slice.outdated_at = slice.content.as_ref().map(|_| slice.outdated_at.unwrap_or(was_current_at));
             }
         }
+
         if self.services_index != changes.services_index {
             (self.services_index, self.empty) =
                 (changes.services_index, state_without_services(changes.services_index));
         }
+
         self.nodes_index = nodes_index.unwrap_or(self.nodes_index);
         self.cursor = Some(cursor);
         self.default_policy = default_policy;
@@ -299,6 +306,7 @@ mod tests {
             last_use,
             shared_at: None,
         };
+
         mirror.slices.insert(Topic::Service(web.clone()), slice);
         let reports = [1, 2, 4].map(|halves| mirror.take_read_services(start + READ_REPORT_INTERVAL / 2 * halves));
         assert_eq!(reports, [vec![], vec![web], vec![]]);

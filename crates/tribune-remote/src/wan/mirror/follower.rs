@@ -54,6 +54,7 @@ impl CatalogMirror {
                     continue;
                 }
             };
+
             let is_fetching_more = matches!(&response, Ok(FeedResponse::Changes(it)) if it.is_full || it.slices.len() < request.wanted.len());
             let next = self.apply_response(&datacenter, response, bases, started, blocks).await;
             self.edit(&datacenter, |mirror| (mirror.refresh_requested_at, mirror.has_been_called) = (None, true));
@@ -175,6 +176,7 @@ impl CatalogMirror {
                 slices.into_iter().map(indexed).collect::<Vec<_>>(),
             )
         });
+
         let Some((mut has_changed, true, slices)) = applied else {
             warn!(%datacenter, "the service list of a remote datacenter is too large to cache");
             self.switch_to_per_token(datacenter);
@@ -194,6 +196,7 @@ impl CatalogMirror {
                 }
             });
         }
+
         if has_changed {
             self.make_room();
             self.note_change();

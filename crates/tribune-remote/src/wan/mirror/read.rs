@@ -111,6 +111,7 @@ impl CatalogMirror {
             let services = services.map(|it| (it.name().clone(), it.tags().cloned().collect())).collect();
             return Ok(RemoteServiceList { services, index: found.state.index_of(&Topic::Services), age: found.age });
         };
+
         let authority = self.authority_in(datacenter, hit.default_policy, caller)?;
         let mut list = hit.value;
         list.services.retain(|(name, _)| authority.may_read_service(name));
@@ -147,6 +148,7 @@ impl CatalogMirror {
                 MirrorLookup::Pending if is_over => return Err(ForwardError::Unreachable.into()),
                 MirrorLookup::Pending => deadline,
             };
+
             // The first lookup has added the datacenter if there is no receiver.
             if let Some(mut receiver) = receiver
                 && timeout_at(until, receiver.changed()).await.is_ok()
@@ -181,6 +183,7 @@ impl CatalogMirror {
             is_unanswerable.set(is_absent && mirror.is_lost && mirror.has_been_called);
             None
         });
+
         match lookup {
             // Only a source with a leader can confirm that a name is absent, so waiting would only delay a failover.
             MirrorLookup::Pending if is_unanswerable.get() => MirrorLookup::Failed(ForwardError::Unreachable.into()),
@@ -226,6 +229,7 @@ impl CatalogMirror {
                 MirrorLookup::Found(MirrorHit { value, age: Some(age), default_policy })
             }
         };
+
         let cached = match self.edit(datacenter, look_up) {
             Some(hit @ MirrorLookup::Found(MirrorHit { age: None, .. })) => return hit,
             cached => cached,
@@ -274,6 +278,7 @@ impl CatalogMirror {
             let is_over = |expires| Timestamp::from(SystemTime::now()) >= expires;
             matches!(authority, Authority::Token(it) if it.rights.default_policy() == default && !it.expires.is_some_and(is_over))
         };
+
         let acl_index = state.index_of(&Topic::Acl);
         let mut known = self.0.authorities.lock();
         if known.acl_index != acl_index || known.resolved.len() >= AUTHORITIES_MAX {
@@ -282,6 +287,7 @@ impl CatalogMirror {
         if let Some(authority) = known.resolved.get(&key).filter(is_valid) {
             return Ok(authority.clone());
         }
+
         let is_local = state.acl().token_by_secret(&key.1).is_some_and(|token| token.is_local);
         let secret = if is_local { &TokenSecret::ANONYMOUS } else { &key.1 };
         let token = authorize_in(&state, secret, datacenter, default).ok_or(AuthorizeError::UnknownToken)?;

@@ -103,6 +103,7 @@ impl RemoteCatalogs for CatalogMirror {
                 }
             });
         }
+
         let mut records = FederatedRecords::default();
         while let Some((name, result)) = reads.next().await {
             if add_candidate(&mut records, name, result, matches) {

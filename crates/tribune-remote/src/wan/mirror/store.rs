@@ -89,11 +89,13 @@ impl CatalogMirror {
                 changed.extend(SavedMirror::new(name, mirror));
             }
         }
+
         let gone: Vec<_> = stored.iter().filter(|name| !current.contains(name)).cloned().collect();
         *stored = current;
         if changed.is_empty() && gone.is_empty() {
             return;
         }
+
         let write = move || {
             gone.iter().for_each(|name| store.remove(name));
             let save = |saved: SavedMirror| {
@@ -102,6 +104,7 @@ impl CatalogMirror {
             };
             changed.into_iter().filter_map(save).collect::<Vec<_>>()
         };
+
         for (datacenter, error) in tokio::task::spawn_blocking(write).await.unwrap_or_default() {
             warn!(%datacenter, %error, "failed to save the cached services of a remote datacenter; retrying");
             self.edit(&datacenter, |mirror| mirror.saved = None);
@@ -137,6 +140,7 @@ impl SavedMirror {
             outdated: slice.outdated_at.map(|at| at.elapsed()),
             last_use: slice.last_use.map(|at| at.elapsed()),
         };
+
         Some(Self {
             datacenter: datacenter.clone(),
             saved_at: SystemTime::now(),
@@ -169,6 +173,7 @@ impl SavedMirror {
         let downtime = self.saved_at.elapsed().unwrap_or_default().max(CURRENT_MAX);
         let instant = |elapsed: Duration| now.checked_sub(elapsed.saturating_add(downtime));
         let mut mirror = DatacenterMirror::new(instant(self.confirmed)?);
+
         // Nothing is current until the source has responded.
         mirror.cursor = Some(self.cursor);
         mirror.default_policy = self.default_policy;

@@ -99,6 +99,7 @@ impl PreparedQueryExecutor {
             let started = Instant::now();
             let state = self.0.newest_state(&caller)?;
             caller = authorizer.renew(&caller).await?;
+
             let plan = self.0.plan_endpoints(&request.subject, &state, &caller);
             let seen = plan.topics.visible_index(state.view(&plan.authority));
             let set = self.read_endpoints(request, &plan, state, known.is_none()).await;
@@ -106,6 +107,7 @@ impl PreparedQueryExecutor {
             if authorizer.renew(&caller).await? != caller {
                 continue;
             }
+
             let set = set?;
             if Some(set.version) != known {
                 return Ok(Some(set));
@@ -113,6 +115,7 @@ impl PreparedQueryExecutor {
             if Instant::now() >= until {
                 return Ok(None);
             }
+
             drop(set);
             let remote_change = async {
                 match generation {
@@ -121,6 +124,7 @@ impl PreparedQueryExecutor {
                     None => sleep(POLL_INTERVAL).await,
                 }
             };
+
             let catalog = &*self.0.catalog;
             let consistency = ReadConsistency::Stale;
             let watch = Watch { catalog, authorizer, topics: &plan.topics, consistency };
@@ -149,6 +153,7 @@ impl PreparedQueryExecutor {
             true => Ok(FoundRecords::new(own.clone(), state.clone(), plan.authority.clone())),
             false => self.fetch(datacenter, &plan.remote_subject, &origin, &plan.authority).await,
         };
+
         let mut parts = Vec::new();
         let mut failure = None;
         for result in join_all(plan.order.iter().map(read)).await {
@@ -160,12 +165,14 @@ impl PreparedQueryExecutor {
                 Err(error) => failure = Some(error.reason().to_owned()),
             }
         }
+
         // As in DNS, the cached records of an unreachable datacenter are the last resort.
         parts.sort_by_key(|found| found.age.is_some());
         let select = |found: &FoundRecords| {
             request.select(found, found.query.as_ref().map_or(&plan.criteria, |query| &query.service), own)
         };
         let datacenters: Vec<_> = parts.iter().map(select).collect();
+
         // A client that reconnects may have instances of the unreachable datacenter, and must keep them. Later, it has
         // only what this lookup gave it, and must learn when the last of those is gone.
         let is_unknown = parts.is_empty() || (is_first && datacenters.iter().all(|it| it.endpoints.is_empty()));
@@ -173,6 +180,7 @@ impl PreparedQueryExecutor {
             // Not `NotSent`, which would tell the caller that this server has no leader.
             return Err(CallError::Unknown(reason));
         }
+
         let has_local_endpoints = datacenters.iter().any(|it| it.is_local && !it.endpoints.is_empty());
         let services = match request.subject {
             EndpointSubject::ServiceNames => {
@@ -194,6 +202,7 @@ impl QueryExecutorInner {
             remote_subject: DnsSubject::Unsupported,
             topics: WatchedTopics::new(Topic::Config),
         };
+
         match subject {
             EndpointSubject::ServiceNames => plan.topics = WatchedTopics::new(Topic::Services),
             EndpointSubject::Service { criteria, scope, .. } => {

@@ -125,12 +125,14 @@ impl Client {
             let (head, body) = gateway.handle(request).await.into_parts();
             (head, body.collect().await)
         };
+
         let (head, body) = tokio::select! {
             biased;
             () = gateway.kill_switch.over() => return None,
             result = result => result,
         };
         let [remote, local] = [target, self.home].map(|at| self.world.network.alone_since(&self.site(at).name));
+
         // A relay may be partitioned too, which adds its timeout.
         let is_stopping = self.world.network.changed_at() <= sent;
         let since = [remote, local].into_iter().flatten().min().filter(|_| target != self.home && is_stopping);
@@ -140,12 +142,14 @@ impl Client {
             Ok(body) => String::from_utf8(body.to_bytes().to_vec()).unwrap(),
             Err(error) => format!("{BROKE_OFF}: {error}"),
         };
+
         let status = head.status.as_u16();
         let headers = head.headers;
         let cache_headers = ["x-cache", "age", "x-consul-knownleader"].map(|name| headers.get(name));
         self.world
             .oracle
             .note(&format!("client {} requested {request_line}: {status} {body} {cache_headers:?}", self.number));
+
         let ours = headers.keys().all(|name| !name.as_str().starts_with("x-tribune-"));
         self.expect(ours, || format!("internal headers reached a client: {headers:?}"));
         Some(TimedResponse { status, headers, body, sent, alone_for })
@@ -192,6 +196,7 @@ impl Client {
             if_error.map(|age| format!("stale-if-error={age}")),
             is_strict.then(|| "must-revalidate".to_owned()),
         ];
+
         let control = control.into_iter().flatten().collect::<Vec<_>>().join(", ");
         let mut request = self.get(target, "&cached");
         request.headers_mut().insert("cache-control", control.parse().unwrap());
@@ -248,12 +253,14 @@ impl Client {
             return self.world.oracle.judged(id, Verdict::Unknown);
         };
         self.in_time("write", &response, WRITE_MAX);
+
         let verdict = match response.status {
             200 if response.body.starts_with(BROKE_OFF) => Verdict::Unknown,
             200 => Verdict::Done,
             _ if response.body.contains(UNSURE) => Verdict::Unknown,
             _ => Verdict::NotDone,
         };
+
         match verdict {
             Verdict::Done => {
                 let expected = format!("{} wrote", self.site(target).label);

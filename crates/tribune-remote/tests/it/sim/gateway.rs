@@ -88,6 +88,7 @@ impl Plan {
             Arc::new(SiteLog { site: site.clone(), is_leader: self.is_leader }),
             LinkTransports { requests: plug(true), direct: plug(true), unverified: plug(false), tunnels: plug(true) },
         );
+
         links.describe_self(self.name.as_str().into(), self.description());
         let config = ForwardingConfig { seed, ..ForwardingConfig::default() };
         let forwarder = Forwarder::new(own.clone(), site.clone(), plug(true), Arc::new(links.clone()), config);
@@ -96,10 +97,12 @@ impl Plan {
             store: Some(self.disk.clone()),
             ..MirrorConfig::new(own.clone())
         };
+
         let mirror = CatalogMirror::new(config, site.clone(), forwarder.clone());
         let rpc = RpcService::new(Arc::new(NoAccessControl), own.clone(), site.clone(), Some(forwarder.clone()));
         let layer = DcLayer::new(own.clone(), Some(forwarder.clone()), Arc::new(NoAccessControl));
         network.connect(self.address, &own, serve(Gateway::router(own.clone(), site.api(), rpc, forwarder)));
+
         let mut tasks = JoinSet::new();
         let running = (links.clone(), mirror.clone());
         tasks.spawn(async move { running.0.run().await });
@@ -107,6 +110,7 @@ impl Plan {
         if site.newest().federation().datacenters().next().is_none() {
             tasks.spawn(join(links.clone(), self.others.clone()));
         }
+
         let has_restarted = incarnation > 1;
         let started = Instant::now();
         Alive { site, links, mirror, kill_switch, has_restarted, started, layer, tasks: Mutex::new(tasks) }

@@ -43,6 +43,7 @@ impl MirrorReader<'_> {
             }
             Some(Err(_)) | None => MirrorRead::Unavailable,
         };
+
         self.world.oracle.note(&format!("{} reads {} from its mirror: {read:?}", self.gateway.site.label, site.label));
         self.world.oracle.count(&format!("mirror {read:?}"));
         read

@@ -123,6 +123,7 @@ impl Network {
             changed_at: Instant::now(),
             chunked: 0,
         };
+
         let calls = Mutex::default();
         let repaired = Notify::new();
         Self(Arc::new(Inside { wires: Mutex::new(wires), calls, repaired, oracle }))
@@ -152,6 +153,7 @@ impl Network {
                 wires.lines.remove(&ends);
             }
         }
+
         if is_silent {
             wires.silent.insert(at);
         }
@@ -260,6 +262,7 @@ impl Network {
         if expected.is_some() && expected != remote.as_ref() {
             return Err(CallError::NotSent("a certificate of another datacenter".into()));
         }
+
         let (reply, result) = oneshot::channel();
         let hung_up = Arc::new(KillSwitch::default());
         let call = self.clone().carry((from, to), line.clone(), request, reply, hung_up.clone());
@@ -268,6 +271,7 @@ impl Network {
             while calls.try_join_next().is_some() {}
             calls.spawn(call);
         }
+
         let _hang_up = HangUp(hung_up);
         let outcome = async {
             tokio::select! {
@@ -300,10 +304,12 @@ impl Network {
             }
             self.0.wires.lock().received_at.insert(ends, Instant::now());
         }
+
         let mut wires = self.0.wires.lock();
         if !wires.hosts.contains_key(&ends.1) {
             return Err(CallError::NotSent("the connection broke before anything was sent".into()));
         }
+
         let line = wires.lines.entry(ends).or_default().clone();
         wires.note_silence();
         Ok(line)
@@ -344,6 +350,7 @@ impl Network {
             self.0.wires.lock().received_at.insert(ends, Instant::now());
             Some(self.chunked(back, &line, response).await)
         };
+
         let abandoned = async {
             hung_up.over().await;
             arrived.over().await;
@@ -407,6 +414,7 @@ impl Network {
         if is_whole {
             return response;
         }
+
         let (head, body) = response.into_parts();
         let body = match body.collect().await {
             Ok(body) => body,
@@ -416,6 +424,7 @@ impl Network {
                 return Response::from_parts(head, remote_body(StreamBody::new(broken)));
             }
         };
+
         let mut first = body.to_bytes();
         let second = first.split_off(first.len() / 2);
         let network = self.clone();
@@ -427,6 +436,7 @@ impl Network {
                 () = network.travel(back) => Ok(Frame::data(second)),
             }
         };
+
         let first = futures::stream::iter([Ok(Frame::data(first))]);
         let chunks = futures::StreamExt::chain(first, futures::stream::once(second));
         Response::from_parts(head, remote_body(StreamBody::new(chunks)))

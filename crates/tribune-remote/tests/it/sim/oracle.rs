@@ -95,20 +95,24 @@ impl Oracle {
         let query = request.uri().query().unwrap_or_default();
         let via = request.headers().get("x-tribune-via").and_then(|value| value.to_str().ok()).unwrap_or_default();
         self.note(&format!("{from} calls {local} {path}?{query} via {via}"));
+
         // A join, or a call to another server of the same datacenter.
         if from == local {
             return;
         }
+
         let names: Vec<&str> = via.split(',').collect();
         let circle = names.contains(&local.as_str()) || (names.len() == 2 && names[0] == names[1]);
         self.expect(!circle && names.last() == Some(&from.as_str()), || {
             format!("a request in a circle: {path}?{query} at {local} via {via}")
         });
+
         let named = query.split('&').find_map(|pair| pair.strip_prefix("dc="));
         let may_go_on = names.len() == 1;
         self.expect(may_go_on || (names.len() == 2 && named == Some(local.as_str())), || {
             format!("a second detour: {path}?{query} at {local} via {via}")
         });
+
         if !may_go_on {
             self.count("detours");
         }

@@ -51,11 +51,13 @@ async fn live(world: &Arc<World>, chaos: Duration) {
     let members: Vec<usize> = (0..datacenters(world)).collect();
     world.federate(&members).await;
     world.start_sites(&[datacenters(world)]);
+
     let mut changes = JoinSet::new();
     let mut clients = JoinSet::new();
     for site in &world.sites {
         changes.spawn(change(site.clone(), world.seed));
     }
+
     for client in 0..datacenters(world) * CLIENTS {
         clients.spawn(Client::new(world.clone(), client as u64, client % datacenters(world)).run());
     }
@@ -64,6 +66,7 @@ async fn live(world: &Arc<World>, chaos: Duration) {
     chaos::repair(world);
     world.recover(&members).await;
     world.stop_clients();
+
     let ended = timeout(CLIENTS_END, clients.join_all()).await;
     world.oracle.expect(ended.is_ok(), || "a client waits for ever".to_owned());
     changes.shutdown().await;

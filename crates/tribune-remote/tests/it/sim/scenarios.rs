@@ -69,6 +69,7 @@ fn a_long_partition_with_restarts_forgets_no_datacenter() {
         world.plans[0].max_stale = length / 4;
         world.plans[1].max_stale = 2 * length;
     };
+
     check(build, async |world| {
         world.federate(&[0, 1]).await;
         world.recover(&[0, 1]).await;

@@ -85,6 +85,7 @@ impl Site {
             0 => commands.extend((1..OTHERS).map(|other| self.deregistration(&format!("other{other}")))),
             other => commands.push(self.registration(&format!("other{other}"), version)),
         }
+
         for command in &commands {
             state.apply(Index(state.index().0 + 1), command);
         }
@@ -181,18 +182,21 @@ impl Site {
         if path == LOCAL_PATH {
             return text(StatusCode::OK, self.name.to_string());
         }
+
         sleep(self.pause()).await;
         let pairs: Vec<(&str, &str)> =
             query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, ""))).collect();
         let named = pairs.iter().find(|(name, _)| *name == "dc").map(|(_, value)| *value);
         let ours = named.is_none_or(|named| named == self.name.as_str());
         self.oracle.expect(ours, || format!("{} received {path}?{query}", self.name));
+
         let stale = pairs.iter().any(|(name, _)| *name == "stale");
         if self.is_leaderless() && !stale {
             let mut response = text(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER.to_owned());
             response.extensions_mut().insert(Leaderless);
             return response;
         }
+
         match (&head.method, path.as_str()) {
             (&Method::GET, SERVICE_PATH) => self.read_version(&pairs).await,
             (&Method::PUT, path) if path.starts_with(WRITE_PATH) => {

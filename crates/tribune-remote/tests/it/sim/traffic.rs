@@ -29,6 +29,7 @@ fn idle_traffic() {
             assert!(report("mesh", datacenters, "leader", &measure(world).await) <= sent_max);
         });
     }
+
     for datacenters in [2, 20, 50, 500] {
         let build = |world: &mut World| add_star(world, datacenters - 1, true);
         check(build, async |world| {
