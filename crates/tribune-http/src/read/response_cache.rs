@@ -2,7 +2,7 @@
 //! share the bytes.
 //!
 //! ```text
-//!   ResponseCache ─ query ─▶ entry ─ newest ─▶ Rendering(index) ─ once ─▶ RenderedAnswer(index, RenderedJson)
+//!   ResponseCache ─ query ─▶ entry ─ newest ─▶ Rendering(index) ─ once ─▶ RenderedResponse(index, RenderedJson)
 //! ```
 //!
 //! Reads are lock-free: the table is concurrent and entries are swapped atomically. Rendering is single-flight: one
