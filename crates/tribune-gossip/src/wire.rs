@@ -29,14 +29,14 @@ pub(crate) enum GossipRequest {
     Ping { target: MemberKey, suspected: Option<u16> },
     /// Pushes metadata and events that the peer lacks.
     Push {
-        #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
+        #[serde(deserialize_with = "at_most::<_, _, METADATA_BATCH_MAX>")]
         metadata: Vec<MemberMetadata>,
         #[serde(deserialize_with = "at_most::<_, _, EVENTS_MAX>")]
         events: Vec<UserEvent>,
     },
     /// Requests the metadata of these members.
     Fetch {
-        #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
+        #[serde(deserialize_with = "at_most::<_, _, METADATA_BATCH_MAX>")]
         keys: Vec<MemberKey>,
     },
     /// Requests a challenge for a keyring operation.
@@ -56,7 +56,7 @@ pub(crate) enum GossipResponse {
     Pong { peer: GossipPeer },
     /// The requested metadata.
     Metadata {
-        #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
+        #[serde(deserialize_with = "at_most::<_, _, METADATA_BATCH_MAX>")]
         metadata: Vec<MemberMetadata>,
     },
     /// The metadata and events, or the request for a sync, were received.
@@ -104,7 +104,7 @@ pub(crate) struct PushPullResponse {
     #[serde(deserialize_with = "at_most::<_, _, MEMBERS_MAX>")]
     pub(crate) newer_metadata: Vec<MemberMetadata>,
     /// Members whose metadata was newer in the request.
-    #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
+    #[serde(deserialize_with = "at_most::<_, _, METADATA_BATCH_MAX>")]
     pub(crate) wanted: Vec<MemberKey>,
     pub(crate) lamport: u64,
     /// Events that the request did not have.

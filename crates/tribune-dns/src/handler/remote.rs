@@ -108,7 +108,7 @@ impl DnsHandler {
     /// Records a question for a prepared query of the local datacenter as one for the query's service.
     fn note_prepared_query(&self, lookup: &RemoteDnsQuestion, records: &FederatedRecords, zone: &Zone, client: IpAddr) {
         if let Some(query) = records.parts.first().and_then(|part| part.query.as_ref())
-            && matches!(&lookup.target, RemoteDnsTarget::Datacenter { datacenter, .. } if *datacenter == zone.datacenter)
+            && matches!(&lookup.target, RemoteDnsTarget::Datacenter { datacenter: dc, .. } if *dc == zone.datacenter)
             && let Some(observe) = &self.sources.on_service_query
         {
             observe(&FoldedName::new(&query.service.service), client, 1, SystemTime::now().into());

@@ -86,8 +86,8 @@ proptest! {
             prop_assert!(answer[2] & 0x80 != 0);
             if let Ok(query) = DnsQuery::read(&packet, PEER, transport) {
                 let offered = query.edns.as_ref().map_or(0, |edns| usize::from(edns.payload_bytes));
-                let most = offered.clamp(512, UDP_BYTES_MAX);
-                prop_assert!(tcp || answer.len() <= most);
+                let bytes_max = offered.clamp(512, UDP_BYTES_MAX);
+                prop_assert!(tcp || answer.len() <= bytes_max);
             }
             prop_assert!(Message::from_vec(&answer).is_ok());
         }

@@ -82,7 +82,9 @@ async fn a_request_that_waits_for_a_connection_moves_to_a_new_tunnel() {
     };
 
     tokio::select! {
-        body = async { text(transport.send(&edge, request("/who"), Instant::now() + TIMEOUT).await.unwrap()).await } => {
+        body = async {
+            text(transport.send(&edge, request("/who"), Instant::now() + TIMEOUT).await.unwrap()).await
+        } => {
             assert_eq!(body, "server dc1");
         }
         ended = open_tunnel => panic!("the tunnel ended: {ended:?}"),
