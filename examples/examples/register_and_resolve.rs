@@ -43,6 +43,7 @@ async fn resolve(name: &str, server: &str) -> anyhow::Result<Vec<(String, u16)>>
     let socket = UdpSocket::bind("127.0.0.1:0").await?;
     socket.connect(server).await?;
     socket.send(&query.to_vec()?).await?;
+
     let mut bytes = [0; RESPONSE_BYTES_MAX];
     let length = timeout(Duration::from_secs(2), socket.recv(&mut bytes))
         .await

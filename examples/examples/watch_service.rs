@@ -21,6 +21,7 @@ async fn main() -> anyhow::Result<()> {
             print_instances(&name, &mut changes).await;
         }
     }
+
     let mut changes = client.watch(health::service("stall").passing());
     print_instances("stall", &mut changes).await;
     register_stall(&client, 7001).await?;

@@ -40,6 +40,7 @@ impl Browser {
         eventually("chromedriver is ready", START_LIMIT, || {
             Ok(Request::new("GET", "/status").send(driver).is_ok_and(|response| response.status == 200))
         })?;
+
         let profile = format!("--user-data-dir={}", dir.join("browser").display());
         let arguments = ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", &profile];
         let options = json!({"alwaysMatch": {

@@ -312,6 +312,7 @@ impl TestCluster {
             if !leads {
                 return Ok(*left);
             }
+
             // It was elected before the others were killed and has not yet noticed that it lost quorum.
             killed.iter().try_for_each(|server| self.restart(*server))?;
             self.wait_formed()?;

@@ -69,6 +69,7 @@ impl Request {
         let mut stream =
             TcpStream::connect_timeout(&address, limit).with_context(|| format!("failed to connect to {address}"))?;
         stream.set_write_timeout(Some(limit))?;
+
         // A server may respond and close the connection without reading a body that it rejects.
         let written = stream.write_all(&self.bytes());
         let mut received = Vec::new();
@@ -78,6 +79,7 @@ impl Request {
             read.context("the server did not respond")?;
             bail!("the server closed the connection without a response");
         }
+
         let response = Response::parse(&received)?;
         let promised = response.header("content-length").and_then(|length| length.parse::<usize>().ok());
         // A response to HEAD has a `Content-Length` but no body.
@@ -105,6 +107,7 @@ impl Request {
         if !body.is_empty() || method != "GET" {
             bytes.push_str(&format!("Content-Length: {}\r\n", body.len()));
         }
+
         bytes.push_str("\r\n");
         let mut bytes = bytes.into_bytes();
         bytes.extend_from_slice(body);

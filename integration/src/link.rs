@@ -337,16 +337,19 @@ mod tests {
         for socket in [&behind, &outside] {
             socket.set_read_timeout(Some(LIMIT)).unwrap();
         }
+
         let mut buffer = [0; 16];
         link.delay(Duration::from_millis(50)).unwrap();
         let started = Instant::now();
         outside.send(b"there").unwrap();
         let (length, from) = behind.recv_from(&mut buffer).unwrap();
         assert_eq!(&buffer[..length], b"there");
+
         behind.send_to(b"back", from).unwrap();
         let length = outside.recv(&mut buffer).unwrap();
         assert_eq!(&buffer[..length], b"back");
         assert!(started.elapsed() >= Duration::from_millis(100), "{:?}", started.elapsed());
+
         link.set(LinkCondition::Silent).unwrap();
         outside.send(b"lost").unwrap();
         behind.set_read_timeout(Some(Duration::from_millis(200))).unwrap();

@@ -73,6 +73,7 @@ impl Network {
             let near = format!("tv{}x{at}", self.number);
             let address = address(self.number, last);
             run("ip", &["netns", "add", &name], "")?;
+
             let wrapper = ["ip", "netns", "exec", &name].map(str::to_owned).to_vec();
             self.hosts.push(Host { address, wrapper });
             let outside = format!(
@@ -80,6 +81,7 @@ impl Network {
                  link set {near} master {bridge} up\n"
             );
             run("ip", &["-batch", "-"], &outside)?;
+
             let inside = format!("addr add {address}/24 dev eth0\nlink set eth0 up\nlink set lo up\n");
             run("ip", &["-n", &name, "-batch", "-"], &inside)?;
             let filter = "add table inet cut\n\
@@ -170,6 +172,7 @@ fn run(program: &str, arguments: &[&str], input: &str) -> Result<()> {
     if let Some(mut stdin) = child.stdin.take() {
         stdin.write_all(input.as_bytes())?;
     }
+
     let output = child.wait_with_output()?;
     if !output.status.success() {
         bail!("`{program} {}`: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim());

@@ -86,6 +86,7 @@ impl CertificateAuthority {
         params.not_before = from.into();
         params.not_after = to.into();
         params.use_authority_key_identifier_extension = true;
+
         let own = KeyPair::generate()?;
         let identity = CertificateFiles {
             authority,
@@ -108,6 +109,7 @@ impl CertificateAuthority {
         let ca_flag = format!("-ca={}", authority.display());
         let key_flag = format!("-key={}", key.display());
         run(&self.program, &dir, &["tls", "cert", "create", &role_flag, &dc_flag, &ca_flag, &key_flag])?;
+
         let stem = format!("{datacenter}-{role}-consul-0");
         Ok(CertificateFiles {
             authority,

@@ -121,10 +121,12 @@ impl Scenario {
         if conditions.iter().any(|condition| self.skip_if.contains(condition)) {
             return Ok(());
         }
+
         let mut configuration = self.configuration.clone();
         if has_acl {
             merge_json(&mut configuration, &access_control::configuration());
         }
+
         let node =
             &TestNode::start_with(NodeSettings { program: program.clone(), configuration, ..NodeSettings::default() })?;
         if has_acl {

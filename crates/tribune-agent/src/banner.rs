@@ -45,6 +45,7 @@ pub fn startup_banner(settings: &Settings, daemon: &Daemon) -> String {
             ),
         ),
     ];
+
     let nacos = daemon.node.parts.served.nacos.first().map(|http| {
         ("Nacos Addr", format!("{} (HTTP: {}, gRPC: {})", http.ip(), http.port(), http.port() + GRPC_PORT_OFFSET))
     });

@@ -28,12 +28,14 @@ pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &N
         own_datacenter: own_datacenter.clone(),
         cluster_affinity: ClusterAffinity::default(),
     });
+
     let config = ForwardingConfig { hold_timeout: settings.raft.rpc_hold_timeout, ..ForwardingConfig::default() };
     let node = settings.identity.name.clone();
     let acl = &settings.acl;
     if !acl.enabled {
         return Uplink::new(own_datacenter, node, client, discovery, config);
     }
+
     let acl = UplinkAuthorizerConfig {
         default_policy: acl.default_policy,
         down_policy: acl.down_policy,

@@ -366,6 +366,7 @@ mod tests {
         check("a.conf", b"", "the file name must end in .hcl or .json");
         check("a.hcl", b"\xff\xfe", "is not UTF-8 text");
         check("a.json", b"{\"server\": tru}", "a.json:1:15: invalid JSON");
+
         let files = vec![ConfigSource::Path("/nowhere/a.hcl".into())];
         let refused = check_keys(&ConfigSources { files, ..ConfigSources::default() });
         let refused = refused.unwrap_err().to_string();

@@ -113,6 +113,7 @@ impl Daemon {
         let (lan, lan_tasks) = start_lan_pool(&context, &security, gossip).await?;
         security.set_datacenter_rules(&settings, &lan);
         security.warn_of_open_ports(&settings, lan.is_encrypted());
+
         let role = RunningRole::start(&context, &lan, &security).await?;
         let authorities = Arc::new(TokenAuthorities::new(tokens.clone(), role.authorizer(), &settings));
         let started = context.start_local_agent(&role, &lan, authorities.clone(), record.clone()).await;
@@ -141,6 +142,7 @@ impl Daemon {
             tokens,
             sources,
         };
+
         let stop_serving = CancellationToken::new();
         parts.nacos =
             (!bound.nacos.is_empty()).then(|| NacosFrontend::new(record.name.as_str(), &parts, &stop_serving));
@@ -210,10 +212,12 @@ impl Daemon {
         if leaves {
             self.leave_datacenter().await;
         }
+
         self.stop_serving.cancel();
         self.node.parts.log.end_monitors();
         self.node.received_events().close();
         self.running_agent.stop().await;
+
         // The leader's tasks stop only now, together with the replica.
         self.stop_leading.cancel();
         self.node.parts.role.shutdown().await;
@@ -261,6 +265,7 @@ impl Daemon {
             let frontend = frontend.clone();
             (acceptor(listener), if is_unix { frontend.over_unix_socket() } else { frontend })
         });
+
         let secured = bound.https.into_iter().map(acceptor);
         let secured = secured.map(|acceptor| security.https_acceptor(acceptor)).collect::<Result<Vec<_>, _>>()?;
         let secured = secured.into_iter().map(|acceptor| (acceptor, frontend.clone().over_tls()));
@@ -272,6 +277,7 @@ impl Daemon {
             };
             self.tasks.spawn_on(serving, &self.request_runtime);
         }
+
         if let Some(nacos) = self.node.parts.nacos.clone() {
             let (http, grpc) = bound.nacos.into_iter().map(|it| (acceptor(it.http), acceptor(it.grpc))).unzip();
             let stop = self.stop_serving.clone();
@@ -282,12 +288,14 @@ impl Daemon {
             };
             self.tasks.spawn_on(serving, &self.request_runtime);
         }
+
         let over_tls = bound.xds_tls.into_iter().map(|listener| security.https_acceptor(acceptor(listener)));
         let xds = bound.xds.into_iter().map(acceptor).map(Ok).chain(over_tls).collect::<Result<Vec<_>, _>>()?;
         if !xds.is_empty() {
             let serving = serve_xds(self.node.clone(), xds, self.stop_serving.clone());
             self.tasks.spawn_on(serving.map(|()| "the xDS server"), &self.request_runtime);
         }
+
         let secured_dns = |listener| security.dns_acceptor(acceptor(listener));
         let over_tls = bound.dns_tls.into_iter().map(secured_dns).collect::<Result<Vec<_>, _>>()?;
         let over_https = bound.dns_https.into_iter().map(secured_dns).collect::<Result<Vec<_>, _>>()?;
@@ -320,6 +328,7 @@ impl Daemon {
                 "the leader's ACL task"
             });
         }
+
         let rpc_service = RpcService::new(authorizer, settings.datacenter.clone(), catalog, forwarder)
             .with_discovery(Arc::new(server.replica.discovery()))
             .with_query_executor(self.node.query_executor(federation.as_deref()))
@@ -336,6 +345,7 @@ impl Daemon {
                 federation.replicate_acl(replica, primary, token, &mut self.tasks, self.stop_leading.clone());
             }
         }
+
         let frontend = self.node.parts.frontend.clone();
         let stop = self.stop_serving.clone();
         let nacos = self.node.parts.nacos.as_ref().map(|nacos| nacos.server.clone());
@@ -353,6 +363,7 @@ impl Daemon {
         if let (Some(listener), Some(federation), Some(tls)) = (wan, federation, security.wan_tls()) {
             federation.serve_datacenters(listener, tls, context, &mut self.tasks, stop)?;
         }
+
         let record = self.node.record.clone();
         server.spawn_tasks(settings, record, &mut self.tasks, self.stop_leading.clone());
         Ok(())
@@ -388,6 +399,7 @@ impl Daemon {
         if sockets.is_empty() {
             return Ok(());
         }
+
         let stop = self.stop_serving.clone();
         let serving = async move {
             if let Err(error) = server.serve(sockets, stop).await {

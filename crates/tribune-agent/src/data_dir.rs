@@ -357,6 +357,7 @@ mod tests {
                 None => fs::remove_file(path.join(MARKER_FILE)).unwrap(),
                 Some(text) => fs::write(path.join(MARKER_FILE), text).unwrap(),
             }
+
             let error = DataDir::open(&path, &dc("dc7"), None, OTHER).unwrap_err().to_string();
             assert!(!error.contains("empty") && !error.contains("Consul"), "{error}");
             let (_, command) = error.split_once("marker with: ").unwrap();

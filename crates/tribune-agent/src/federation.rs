@@ -94,6 +94,7 @@ impl Federation {
             unverified: Arc::new(unverified),
             tunnels: Arc::new(transport.clone()),
         };
+
         let config = LinksConfig {
             datacenter: own.clone(),
             acl_primary: settings.acl.enabled.then(|| settings.primary_datacenter.clone()),
@@ -101,12 +102,14 @@ impl Federation {
             seed: rand::random(),
             address_filter: Some(Arc::new(WanNetworks(settings.network.wan_networks.clone()))),
         };
+
         let log = Arc::new(ReplicaFederationLog { replica: replica.clone() });
         let links = Links::new(config, catalog.clone(), log, transports);
         links.set_restricted(settings.federation.restricted.clone());
         let describer = Arc::new(ServerDescriber::new(context, links.clone(), lan.clone(), replica.clone()));
         describer.resolve_hostname().await;
         describer.describe_self();
+
         let token_ttl = settings.acl.enabled.then_some(settings.acl.token_ttl);
         let config = ForwardingConfig { token_ttl, ..ForwardingConfig::default() };
         let requests = Arc::new(transport.clone());
@@ -146,6 +149,7 @@ impl Federation {
             stopped.run_until_cancelled(linking).await;
             "the datacenter link task"
         });
+
         let mirror = self.mirror.clone();
         let stopped = stop.clone();
         let mirroring = async move {
@@ -244,6 +248,7 @@ async fn load_mirror(
         store: dir.map(|dir| Arc::new(CacheFiles { dir, bytes_max }) as Arc<dyn MirrorStore>),
         ..defaults
     };
+
     let catalog = Arc::new(server.replica.clone());
     let loading = tokio::task::spawn_blocking(move || CatalogMirror::new(config, catalog, forwarder));
     loading.await.context("failed to load the cached services of other datacenters")

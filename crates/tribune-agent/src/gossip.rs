@@ -27,6 +27,7 @@ pub(crate) async fn start_lan_pool(
     let mut config = Config::new(name, id, settings.datacenter.clone(), advertised.lan);
     config.tags = membership::gossip_tags(settings, id, advertised, security.uses_tls());
     config.tags.extend(security.certificate_end_tag());
+
     // Advertise the ID from the first message on, so that no node of another cluster joins while the log is being read.
     config.tags.extend(stored_cluster_id(context)?.map(|cluster| (CLUSTER_TAG.to_owned(), cluster)));
     config.allowed_networks = settings.network.lan_networks.clone();
@@ -37,11 +38,13 @@ pub(crate) async fn start_lan_pool(
         let servers = TlsKeyringServers { datacenter: settings.datacenter.clone(), client: security.lan_client() };
         config.keyring_servers = Some(Arc::new(servers));
     }
+
     config.keyring = settings.cluster.gossip_key.clone();
     config.encryption_stage = settings.cluster.encryption_stage;
     if settings.cluster.persists_keyring {
         config.keyring_file = state_file_path(data_dir, "local.keyring")?;
     }
+
     config.state_file = state_file_path(data_dir, "local.snapshot")?;
     config.rejoin_after_leave = settings.cluster.lan.rejoin_after_leave;
     config.reconnect_timeout = settings.cluster.lan.reconnect_timeout;

@@ -181,10 +181,12 @@ impl LeaderLoop {
             for command in self.apply_guard(&guard, &mut members, &state) {
                 self.propose_command(term, command).await;
             }
+
             let seen = self.reconcile_once(term, &members, unknown_nodes, &state).await;
             // Do not hold on to an old state while idle.
             drop(state);
             sleep(ROUND_PAUSE).await;
+
             // The guard and the first seconds of a quorum end on a timer, without an event.
             if guard != GuardState::Off
                 || (unknown_nodes == UnknownNodes::Keep && quorum.has_majority())
@@ -192,6 +194,7 @@ impl LeaderLoop {
             {
                 continue;
             }
+
             tokio::select! {
                 () = self.wait_for_change(&members, seen) => {}
                 () = self.certified_servers.newly_certified.notified() => {}

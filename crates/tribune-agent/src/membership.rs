@@ -93,6 +93,7 @@ pub(crate) fn gossip_tags(
     if settings.takeover.agent.is_some() {
         put(TAKEOVER_TAG, "1".to_owned());
     }
+
     put("vsn", "2".to_owned());
     put("vsn_max", "3".to_owned());
     put("vsn_min", "2".to_owned());

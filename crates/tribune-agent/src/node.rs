@@ -261,6 +261,7 @@ impl RunningNode {
                 Backend::Client(uplink.clone(), http_service(router), ForwardedRequestMetrics::default())
             }
         };
+
         let rules = HttpAccessRules::new(&settings);
         let api = self.parts.frontend.clone().into_page_api();
         let sessions = self.ui_sessions.clone();
@@ -282,6 +283,7 @@ impl RunningNode {
         if let Some(nacos) = &self.parts.nacos {
             nacos.record_gauges();
         }
+
         self.record_xds_gauges();
         self.parts.takeover.record_gauges();
         let RunningRole::Server(server, federation) = &self.parts.role else { return };
@@ -291,24 +293,28 @@ impl RunningNode {
         if let Some(status) = self.acl_replication().filter(|status| status.is_running) {
             record_replication_gauges(&status);
         }
+
         provisional::record_gauges(server.replica.provisional_status());
         let state = server.replica.state();
         let everything = tribune_core::Authority::unrestricted();
         let view = state.view(&everything);
         metrics::gauge!("state.nodes").set(view.nodes().count() as f64);
         metrics::gauge!("state.services").set(view.services().count() as f64);
+
         let instances: usize = view.services().map(|service| service.instance_count()).sum();
         metrics::gauge!("state.service_instances").set(instances as f64);
         metrics::gauge!("state.kv_entries").set(state.key_count() as f64);
         let cluster = server.replica.cluster();
         metrics::gauge!("raft.last_index").set(cluster.last_log.0 as f64);
         metrics::gauge!("raft.applied_index").set(cluster.applied.0 as f64);
+
         // Touch the gauge, because gauges without recent writes are no longer reported.
         metrics::gauge!("rpc.queries_blocking").increment(0.0);
         if cluster.is_leader {
             let timed = view.sessions().filter(|session| session.value.ttl.is_some()).count();
             metrics::gauge!("session_ttl.active").set(timed as f64);
         }
+
         // Only the leader knows the health of the servers, but a datacenter without one is unhealthy.
         let (healthy, tolerance) = match server.health_report.load_full() {
             Some(report) => (f64::from(u8::from(report.healthy)), report.failure_tolerance as f64),

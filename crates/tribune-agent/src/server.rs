@@ -94,6 +94,7 @@ impl ServerAgent {
             snapshot_client: new_client(&consensus),
             request_client: new_client(request_runtime),
         };
+
         let storage = match data_dir {
             Some(data_dir) => ReplicaStorage::Directory(data_dir.create_subdir(RAFT_DIR)?),
             None => ReplicaStorage::Memory,
@@ -110,6 +111,7 @@ impl ServerAgent {
             provisional_catalog: settings.provisional_catalog,
             ..tribune_raft::Config::with_settings(storage, own_info.clone(), settings.raft)
         };
+
         let agent_ca = settings.tls.issues_certificates.then(|| AgentCaStore::open(settings.data_dir.as_ref()));
         let agent_ca = agent_ca.transpose()?.map(Arc::new);
         let replica = Replica::start(config).await?;
@@ -194,6 +196,7 @@ impl ServerAgent {
             request_runtime: self.request_runtime.clone(),
             requests: metrics::counter!("rpc.request"),
         };
+
         if let Some(store) = self.agent_ca.clone() {
             let server = self.clone();
             let stop = stop.clone();
@@ -202,6 +205,7 @@ impl ServerAgent {
                 "the auto_encrypt CA sync task"
             });
         }
+
         tasks.spawn(async move {
             acceptor.serve(service.into_router(), stop.cancelled_owned()).await;
             "the RPC listener"
@@ -234,6 +238,7 @@ impl ServerAgent {
                 "the bootstrap task"
             });
         }
+
         let server = self.clone();
         let stopped = stop.clone();
         tasks.spawn(async move {
@@ -245,6 +250,7 @@ impl ServerAgent {
             stopped.cancelled().await;
             "the gossip tag task"
         });
+
         let server = self.clone();
         let stopped = stop.clone();
         tasks.spawn(async move {
@@ -259,12 +265,14 @@ impl ServerAgent {
                 "the registered address task"
             });
         }
+
         let replica = self.replica.clone();
         let stopped = stop.clone();
         tasks.spawn(async move {
             announce_leaders(replica, stopped).await;
             "the leader announcement task"
         });
+
         let session_leases = SessionLeases::new(self.replica.clone());
         let stopped = stop.clone();
         let measuring = async move {
@@ -273,6 +281,7 @@ impl ServerAgent {
         };
         // Run on the runtime that receives renewals, so that sessions do not expire while it is too busy to serve them.
         tasks.spawn_on(measuring, &self.request_runtime);
+
         let leader_loop = LeaderLoop::new(
             self.replica.clone(),
             self.pool.clone(),

@@ -42,6 +42,7 @@ impl FromStr for AgentAddress {
                 path => Ok(Self::Unix(PathBuf::from(path))),
             };
         }
+
         let full = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
         let url = Url::parse(&fill_empty_host(&full)).map_err(|error| refuse(&format!("is invalid ({error})")))?;
         if !matches!(url.scheme(), "http" | "https") {

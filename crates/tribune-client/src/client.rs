@@ -173,6 +173,7 @@ impl Client {
             if resting || attempts >= policy.attempts_max || !self.inner.budget.lock().try_withdraw() {
                 return Err(Error::Unavailable { attempts, last });
             }
+
             let pause = policy.backoff_delay(attempts, rand::random());
             debug!(error = %last, attempt = attempts, pause_ms = pause.as_millis(), "request failed, retrying");
             tokio::time::sleep(pause).await;

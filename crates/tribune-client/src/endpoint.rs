@@ -117,6 +117,7 @@ impl AgentEndpoint {
             let request = builder.build().map_err(|error| invalid_request(&error))?;
             return send_in_process(agent, request).await.map_err(|error| invalid_request(&error));
         }
+
         builder.send().await.map_err(|error| {
             let address = self.address.clone();
             let reason = root_cause(&error);

@@ -68,6 +68,7 @@ fn trusted_certificates(files: &[Vec<u8>]) -> Result<TrustedCertificates, Error>
         only_p521 &= found.iter().all(|certificate| uses_p521(certificate));
         trusted.add(found);
     }
+
     if trusted.is_empty() {
         return Err(Error::InvalidConfig("no CA certificate found; a PEM file with at least one is needed".into()));
     }

@@ -78,12 +78,14 @@ impl ConsulApi {
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
         tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+
         let tls = endpoint.tls.to_rustls().map_err(|error| error.to_string())?;
         let mut connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
         if let Some(name) = &endpoint.tls.server_name {
             let name = ServerName::try_from(name.clone()).map_err(|error| format!("server name: {error}"))?;
             connector = connector.with_server_name_resolver(FixedServerNameResolver::new(name));
         }
+
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
@@ -127,6 +129,7 @@ impl ConsulApi {
         if head.status == StatusCode::OK {
             return Ok(http::Response::from_parts(head, body));
         }
+
         let path = target.split('?').next().unwrap_or(target);
         let message = String::from_utf8_lossy(&body);
         let text =

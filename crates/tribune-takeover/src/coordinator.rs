@@ -218,10 +218,12 @@ impl TakeoverCoordinator {
             }
             _ => return Err((StatusCode::CONFLICT, format!("{registry} is already in charge"))),
         }
+
         let mut jobs = self.jobs.lock();
         if jobs.recent.front().is_some_and(|job| !job.done) {
             return Err((StatusCode::CONFLICT, "another takeover command is running".to_owned()));
         }
+
         info!(action = request.action.as_str(), request.force, "starting a takeover job");
         let job = TakeoverJob { id: uuid::Uuid::new_v4().to_string(), ..TakeoverJob::default() };
         jobs.recent.push_front(job.clone());

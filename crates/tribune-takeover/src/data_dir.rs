@@ -28,6 +28,7 @@ pub fn read_registrations(directory: &Path) -> Result<ImportedRegistrations, Str
         imported.ttl_results.push(ImportedTtlResult { id, status, output, expires });
         Ok(())
     })?;
+
     let renewed: std::collections::BTreeSet<_> = imported.ttl_results.iter().map(|result| result.id.folded()).collect();
     read_files(&directory.join("checks"), |file, registered| {
         let Some(SavedCheck { spec, token }) = SavedCheck::decode(file)? else { return Ok(()) };
@@ -120,6 +121,7 @@ mod tests {
         assert_eq!((instance.id.as_str(), instance.port, token.expose_secret()), ("a", 80, "t"));
         assert_eq!(read.checks.len(), 3);
         assert!(read.checks.iter().any(|(spec, _)| &*spec.notes == "why" && spec.status == HealthStatus::Critical));
+
         let [renewed, new] = &read.ttl_results[..] else { panic!("{read:?}") };
         assert_eq!((renewed.status, renewed.expires), (HealthStatus::Warning, Timestamp(100_000)));
         assert!(new.status == HealthStatus::Passing && new.expires > renewed.expires);

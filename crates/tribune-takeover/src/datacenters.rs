@@ -103,6 +103,7 @@ impl ConsulDatacenters {
             if request.uri().query().is_some_and(is_likely_blocking) { BLOCKING_TIMEOUT } else { RESPONSE_TIMEOUT };
         let (mut head, body) = request.into_parts();
         set_token(&mut head.headers, &token);
+
         let body = match collect_body(body, BODY_BYTES_MAX, BODY_TIMEOUT).await {
             Ok(body) => body,
             Err(error) => return (error.status(), error.to_string()).into_response(),

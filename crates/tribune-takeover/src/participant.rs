@@ -184,6 +184,7 @@ impl TakeoverParticipant {
             state.copied_in = copied.is_ok().then_some(recorded.version);
             return Some(self.build_report(copied, true));
         }
+
         self.save_or_warn(TakeoverRoute { registry, paused: false }, state).await;
         self.open(registry);
         survey?;
@@ -193,10 +194,12 @@ impl TakeoverParticipant {
             );
             return Some(self.build_report(Err(reason), false));
         }
+
         let copied = self.copy_registrations(registry, FIRST_RESULT_WAIT).await;
         if registry == ActiveRegistry::Tribune {
             return Some(self.build_report(copied, true));
         }
+
         let mut report = self.build_report(copied, self.config.host.refresh_permissions().await);
         report.warnings.extend(self.warning_about_watches().await);
         Some(report)

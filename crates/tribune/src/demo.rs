@@ -83,6 +83,7 @@ async fn run_until_signal(servers: u8, script: bool, keep_alive: bool) -> anyhow
             if script { Err(anyhow::anyhow!("the tour was interrupted")) } else { Ok(()) }
         }
     };
+
     demo.screen.text("\n  stopping the agents and removing their files");
     tokio::select! {
         () = demo.stop_agents() => {}

@@ -39,6 +39,7 @@ pub(crate) async fn set_up(connection: &mut Connection) -> Result<()> {
         ensure!(started.elapsed() < START_LIMIT, "management token not available after {START_LIMIT:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+
     let others = (USED.len()..RULES).map(|number| match number % 3 {
         0 => format!(r#"service "web-front-{number}" {{ policy = "read" }}"#),
         1 => format!(r#"service_prefix "team-{number}-" {{ policy = "write" }}"#),

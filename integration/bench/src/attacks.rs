@@ -77,6 +77,7 @@ pub(crate) async fn run(
             });
         }
     }
+
     progress.end();
     println!("{}", machine.line());
     programs.iter().for_each(|program| println!("{}: {}", program.label, program.version));

@@ -39,6 +39,7 @@ pub(crate) fn write(path: &Path, run: &RunInfo, records: &Records, measure: Meas
         let name = program.version.split(" (").next().unwrap_or_default();
         write!(svg, r#"<text x="{}" y="47">{name}</text>"#, x + 18)?;
     }
+
     for (row, size) in sizes.iter().enumerate() {
         let top = HEAD_HEIGHT + row * SIZE_HEIGHT;
         write!(svg, r#"<text x="0" y="{}">{} instances</text>"#, top + 20, number(*size as f64))?;

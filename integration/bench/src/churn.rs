@@ -68,6 +68,7 @@ pub(crate) async fn run(
         }
         servers.push((server, names, Vec::<ResourceUsage>::new()));
     }
+
     let label = |server: &Server| server.program.label.clone();
     let head = servers.iter().map(|(server, ..)| format!("{:>10} MiB    files  disk MiB", label(server)));
     progress.print(&format!("minute{}", head.collect::<String>()));
@@ -81,6 +82,7 @@ pub(crate) async fn run(
         }
         progress.print(&line);
     }
+
     clients.shutdown().await;
     progress.end();
     println!("{}", machine.line());

@@ -74,6 +74,7 @@ pub(crate) async fn load(address: SocketAddr, from: usize, to: usize) -> Result<
             }
         });
     }
+
     let all = async {
         while let Some(loader) = loaders.join_next().await {
             loader??;

@@ -37,6 +37,7 @@ impl Bench {
         if selected.is_empty() {
             return Ok(());
         }
+
         let mut clusters = Vec::new();
         for program in programs {
             self.progress.set_status(format!("{}: starting three servers", program.label));
@@ -48,6 +49,7 @@ impl Bench {
             };
             clusters.push(tokio::task::block_in_place(|| TestCluster::start_with(settings))?);
         }
+
         for figure in selected {
             let failover = figure == Figure::Failover;
             let rounds = if failover { self.arguments.kills } else { self.arguments.rounds };

@@ -92,6 +92,7 @@ where
             anyhow::Ok(stats)
         });
     }
+
     let all = async {
         let mut total = LoadStats::new();
         while let Some(stats) = clients.join_next().await {

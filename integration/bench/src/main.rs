@@ -140,6 +140,7 @@ async fn measure(mut arguments: Arguments) -> Result<()> {
     }
     ensure!(arguments.sizes.is_sorted(), "--sizes must be in ascending order");
     ensure!(arguments.sizes.first().is_some_and(|size| *size >= 10), "--sizes must be at least 10");
+
     allow_many_files();
     let machine = MachineInfo::detect();
     let mut programs = vec![Program::new("ours", &ours(arguments.ours.as_deref())?)?];
@@ -155,6 +156,7 @@ async fn measure(mut arguments: Arguments) -> Result<()> {
         programs[0] = Program { label: "with tokens".to_owned(), access_control: true, ..without.clone() };
         programs.push(without);
     }
+
     let progress = Progress::start()?;
     match &arguments.command {
         Some(BenchCommand::Attacks(plan)) => {
@@ -165,6 +167,7 @@ async fn measure(mut arguments: Arguments) -> Result<()> {
         }
         None => {}
     }
+
     let rounds = arguments.rounds;
     let seconds = arguments.seconds;
     let json = arguments.json.clone();
@@ -220,6 +223,7 @@ impl Bench {
         for server in &self.servers {
             baselines.push(Baseline::take(server).await?);
         }
+
         let mut loaded = 0;
         for size in self.arguments.sizes.clone() {
             if self.arguments.scale && size > PEER_INSTANCES_MAX {
@@ -233,6 +237,7 @@ impl Bench {
                 }
             }
         }
+
         if self.arguments.only.contains(&Figure::Restart) {
             self.restarts(loaded).await?;
         }

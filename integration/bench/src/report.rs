@@ -63,6 +63,7 @@ fn table(run: &RunInfo, records: &Records) -> Table {
     if let [ours, peer] = &run.programs[..] {
         header.push(format!("{} ÷ {}", ours.label, peer.label));
     }
+
     table.set_header(header);
     for (measure, instances) in records.rows() {
         let mut row = vec![Cell::new(measure.name), Cell::new(measure.unit), right(instances.to_string())];

@@ -113,6 +113,7 @@ impl Connection {
             while self.buffer.len() < end {
                 self.more().await?;
             }
+
             body.extend_from_slice(&self.buffer[from..from + size]);
             at = end;
             if size == 0 {

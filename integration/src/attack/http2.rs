@@ -101,6 +101,7 @@ impl Http2Connection {
             text(&mut block, b"x-filler");
             text(&mut block, &vec![b'x'; filler]);
         }
+
         let parts: Vec<_> = block.chunks(FRAME_BYTES_MAX).collect();
         for (number, part) in parts.iter().enumerate() {
             let (kind, first) = if number == 0 { (HEADERS, END_STREAM) } else { (CONTINUATION, 0) };

@@ -18,6 +18,7 @@ pub(super) fn wakes(tested: &TestedAgent) -> Result<()> {
     let service = |port: u16| json!({"Node": node, "Address": "10.9.0.5", "Service": {"Service": name, "Port": port}});
     tested.catalog("register", service(1))?;
     expect_ok("PUT", &key, tested.send("PUT", &format!("/v1/kv/{key}"), "before")?)?;
+
     let queries = [
         format!("/v1/health/service/{name}"),
         format!("/v1/catalog/service/{name}"),
@@ -91,6 +92,7 @@ pub(super) fn indexes_rise(tested: &TestedAgent) -> Result<()> {
         ensure!(index_now()? == now, "an unchanged registration moved the index");
         last = now;
     }
+
     tested.catalog("deregister", json!({"Node": node}))?;
     ensure!(index_now()? >= last, "index decreased when the service was deregistered");
     Ok(())

@@ -50,10 +50,12 @@ pub(super) fn outside_node(tested: &TestedAgent) -> Result<()> {
     });
     let response = tested.catalog("register", body)?;
     ensure!(response.text() == "true", "{}", response.text());
+
     let found = tested.json(&format!("/v1/health/service/{name}"))?;
     ensure!(found[0]["Node"]["Address"] == "10.9.0.1" && found[0]["Checks"][0]["Status"] == "warning", "{found}");
     let on_node = tested.json(&format!("/v1/catalog/node/{node}"))?;
     ensure!(on_node["Services"][&name]["Port"] == 5432, "{on_node}");
+
     tested.catalog("deregister", json!({"Node": node, "ServiceID": name}))?;
     tested.wait_for_count(&format!("/v1/catalog/service/{name}"), 0)?;
     tested.catalog("deregister", json!({"Node": node}))?;
@@ -83,6 +85,7 @@ pub(super) fn filters(tested: &TestedAgent) -> Result<()> {
         let service = json!({"ID": format!("{name}-{id}"), "Service": name, "Tags": [id], "Meta": {"colour": color}});
         tested.catalog("register", json!({"Node": node, "Address": "10.9.0.2", "Service": service}))?;
     }
+
     let count = |filter: &str| -> Result<usize> {
         let list = tested.json(&format!("/v1/catalog/service/{name}?filter={filter}"))?;
         Ok(list.as_array().context("not a list")?.len())
@@ -91,6 +94,7 @@ pub(super) fn filters(tested: &TestedAgent) -> Result<()> {
     let two = count("%22two%22%20in%20ServiceTags%20and%20ServiceMeta.colour%20!=%20red")?;
     let none = count("not%20ServiceTags%20is%20not%20empty")?;
     ensure!((blue, two, none) == (2, 1, 0), "blue {blue}, two {two}, none {none}");
+
     let tagged = tested.json(&format!("/v1/catalog/service/{name}?tag=three"))?;
     ensure!(tagged.as_array().is_some_and(|list| list.len() == 1), "{tagged}");
     tested.catalog("deregister", json!({"Node": node})).map(drop)
@@ -124,6 +128,7 @@ pub(super) fn lists(tested: &TestedAgent) -> Result<()> {
     ensure!(nodes.to_string().contains(&format!("\"{}\"", tested.local_node)), "no {}: {nodes}", tested.local_node);
     let services = tested.json("/v1/catalog/services")?;
     ensure!(services["consul"].is_array(), "{services}");
+
     let datacenters = tested.json("/v1/catalog/datacenters")?;
     if let Some(datacenter) = &tested.datacenter {
         ensure!(datacenters.to_string().contains(datacenter), "{datacenters}");
@@ -133,6 +138,7 @@ pub(super) fn lists(tested: &TestedAgent) -> Result<()> {
             "nodes from another datacenter: {nodes}"
         );
     }
+
     let path = "/v1/status/leader";
     let leader = tested.send("GET", path, "")?;
     ensure!(leader.text() != "\"\"", "{UNSERVED}: {path}");

@@ -10,15 +10,18 @@ pub(super) fn keys(tested: &TestedAgent) -> Result<()> {
     let absent = tested.send("GET", &path, "")?;
     ensure!(absent.status == 404 && absent.body.is_empty(), "absent: {} {}", absent.status, absent.text());
     ensure!(absent.header("x-consul-index").is_some(), "response for a missing key has no index");
+
     is(tested, "PUT", &format!("{path}?flags=42"), "first value", "true")?;
     let entry = tested.json(&path)?;
     ensure!(entry[0]["Flags"] == 42 && entry[0]["Value"] == "Zmlyc3QgdmFsdWU=", "{entry}");
     ensure!(entry[0]["LockIndex"] == 0 && entry[0]["CreateIndex"] == entry[0]["ModifyIndex"], "{entry}");
+
     is(tested, "GET", &format!("{path}?raw"), "", "first value")?;
     is(tested, "PUT", &path, "second", "true")?;
     let changed = tested.json(&path)?;
     ensure!(changed[0]["CreateIndex"] == entry[0]["CreateIndex"], "key was recreated: {changed}");
     ensure!(changed[0]["ModifyIndex"].as_u64() > entry[0]["ModifyIndex"].as_u64(), "not changed: {changed}");
+
     is(tested, "DELETE", &path, "", "true")?;
     ensure!(tested.send("GET", &path, "")?.status == 404, "still exists after deletion");
     Ok(())
@@ -60,21 +63,25 @@ pub(super) fn sessions(tested: &TestedAgent) -> Result<()> {
     let path = format!("/v1/kv/{}", tested.unique_name("lock"));
     is(tested, "PUT", &format!("{path}?acquire={one}"), "by one", "true")?;
     is(tested, "PUT", &format!("{path}?acquire={other}"), "by other", "false")?;
+
     let held = tested.json(&path)?;
     ensure!(held[0]["Session"] == one.as_str() && held[0]["LockIndex"] == 1, "{held}");
     is(tested, "PUT", &format!("{path}?release={other}"), "", "false")?;
     is(tested, "PUT", &format!("{path}?release={one}"), "free", "true")?;
     is(tested, "PUT", &format!("{path}?acquire={other}"), "by other", "true")?;
+
     let renewed = tested.put(&format!("/v1/session/renew/{one}"), &Value::Null)?.json()?;
     ensure!(renewed[0]["ID"] == one.as_str() && renewed[0]["TTL"] == "10s", "{renewed}");
     let info = tested.json(&format!("/v1/session/info/{other}"))?;
     ensure!(info[0]["Node"] == tested.local_node.as_str(), "{info}");
+
     let on_node = tested.json(&format!("/v1/session/node/{}", tested.local_node))?.to_string();
     let all = tested.json("/v1/session/list")?.to_string();
     ensure!([&one, &other].iter().all(|id| on_node.contains(*id) && all.contains(*id)), "{on_node} {all}");
     for session in [&one, &other] {
         is(tested, "PUT", &format!("/v1/session/destroy/{session}"), "", "true")?;
     }
+
     let freed = tested.json(&path)?;
     ensure!(freed[0].get("Session").is_none() && freed[0]["LockIndex"] == 2, "{freed}");
     is(tested, "DELETE", &path, "", "true")?;
@@ -91,10 +98,12 @@ pub(super) fn transactions(tested: &TestedAgent) -> Result<()> {
     let get = |key: &str| json!({"KV": {"Verb": "get", "Key": key}});
     let done = tested.put("/v1/txn", &json!([set(&one), set(&two), get(&one)]))?.json()?;
     ensure!(done["Errors"].is_null() && done["Results"][2]["KV"]["Value"] == "eA==", "{done}");
+
     let absent = tested.unique_name("txn/absent");
     let refused =
         tested.send("PUT", "/v1/txn", &json!([set(&tested.unique_name("txn/three")), get(&absent)]).to_string())?;
     ensure!(refused.status == 409, "returned {}: {}", refused.status, refused.text());
+
     let refused = refused.json()?;
     ensure!(refused["Results"].is_null() && refused["Errors"][0]["OpIndex"] == 1, "{refused}");
     let three = tested.send("GET", &format!("/v1/kv/{}", tested.unique_name("txn/three")), "")?;

@@ -124,12 +124,14 @@ fn kv_history(seeds: &[CallSeed]) -> Vec<Event<KvCall>> {
         }
         call
     };
+
     let forge = |call| match call {
         KvCall::Read(Some((value, index))) => KvCall::Read(Some((value.wrapping_sub(1), index - 1))),
         KvCall::Read(None) => KvCall::Read(Some((0, 1))),
         KvCall::Swap { expected, value, done } => KvCall::Swap { expected, value, done: done.map(|done| !done) },
         other => other,
     };
+
     let lose = |call| match call {
         KvCall::Read(_) => None,
         KvCall::Swap { expected, value, .. } => Some(KvCall::Swap { expected, value, done: None }),

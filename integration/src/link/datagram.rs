@@ -50,6 +50,7 @@ pub(super) async fn forward(
             senders.insert(from, own.clone());
             tasks.spawn(relay_responses(own, socket.clone(), from, states.clone(), counters.clone()));
         }
+
         let due = Instant::now() + states.borrow().delay;
         let packet = Packet { due, bytes: buffer[..length].to_vec(), socket: senders[&from].clone(), to };
         // A full queue drops the datagram.

@@ -47,10 +47,12 @@ pub(super) async fn forward(
                 continue;
             }
         }
+
         if state.condition == LinkCondition::Refused || state.epoch != epoch {
             epoch = state.epoch;
             connections.shutdown().await;
         }
+
         counters.applied.fetch_add(state.version - applied, Ordering::Relaxed);
         applied = state.version;
         tokio::select! {
@@ -88,6 +90,7 @@ async fn connection(
     if states.wait_for(|state| state.passes_for(source, Direction::ToTarget)).await.is_err() {
         return;
     }
+
     let Ok(target) = TcpStream::connect(to).await else { return };
     counters.connections.fetch_add(1, Ordering::Relaxed);
     // Disable Nagle's algorithm so that small packets are not delayed. A failure only makes them slower.
@@ -121,6 +124,7 @@ async fn copy_delayed(
             }
         }
     };
+
     let write = async move {
         while let Some((due, part)) = parts.recv().await {
             tokio::time::sleep_until(due).await;

@@ -145,6 +145,7 @@ fn list(patterns: &[Value], values: &[Value], captured: &mut Captured) -> Result
         }
         return Ok(());
     }
+
     let mut left: Vec<_> = values.iter().collect();
     for pattern in rest {
         let found = left.iter().position(|value| matches(pattern, value, &mut captured.clone()).is_ok());

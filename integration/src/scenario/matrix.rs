@@ -43,6 +43,7 @@ impl EntryPointMatrix {
         if has_acl {
             merge_json(&mut configuration, &access_control::configuration());
         }
+
         let member =
             |datacenter, servers| Member { label: NODE_LABEL.to_owned(), ..Member::new(datacenter, servers, 1) };
         let members = vec![member(DATACENTER, 3), member("dc2", 1)];
@@ -53,6 +54,7 @@ impl EntryPointMatrix {
             let agents = federation.dcs().iter().flat_map(|dc| dc.servers().chain(dc.clients()).map(|it| dc.node(it)));
             access_control::finish_setup(federation.dc(0).node(0), agents)?;
         }
+
         let mut conditions = vec![Condition::Cluster, Condition::of_acl(has_acl)];
         conditions.extend(program.is_consul().then_some(Condition::Consul));
         Ok(Self { federation, conditions, autopilot })
@@ -65,6 +67,7 @@ impl EntryPointMatrix {
         let mut failures = Vec::new();
         let entries = self.entry_points()?;
         let leader = &entries[0];
+
         // Requests about the agent are never sent to a remote entry point, so it would only repeat a local run.
         let repeats_local =
             |entry: &EntryPoint<'_>| entry.meets_any(&[Condition::Remote]) && scenario.targets().all(is_agent_path);

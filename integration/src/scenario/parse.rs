@@ -33,6 +33,7 @@ pub(super) fn scenario(path: &Path, text: &str) -> Result<Scenario> {
         skip_if: Vec::new(),
         steps: Vec::new(),
     };
+
     // Comments directly above the first request, with no blank line in between, belong to that step.
     let head = (0..first).rev().find(|at| lines[*at].1.is_empty()).unwrap_or(first);
     for (_, line) in &lines[..head] {
@@ -41,6 +42,7 @@ pub(super) fn scenario(path: &Path, text: &str) -> Result<Scenario> {
         }
         scenario.skip_if.extend(skip_condition(line)?);
     }
+
     for (index, start) in starts.iter().enumerate() {
         let end = starts.get(index + 1).copied().unwrap_or(lines.len());
         let from = if index == 0 { head } else { starts[index - 1] };
@@ -81,11 +83,13 @@ fn step(lines: &[(usize, &str)], skip_if: Vec<Condition>) -> Result<Step> {
             _ => request.body.extend(bytes(line)?),
         }
     }
+
     let rest: Vec<_> = lines[cut + 1..]
         .iter()
         .map(|(_, line)| *line)
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
         .collect();
+
     let is_steady = first.starts_with(STEADILY) || method == dns::METHOD;
     let matches_needed = is_steady.then_some(STEADY_MATCHES).or(first.starts_with(EVENTUALLY).then_some(1));
     Ok(Step { line, matches_needed, skip_if, request, expected: expected(&rest)? })

@@ -105,6 +105,7 @@ pub(crate) fn compare(requests: &str, names: &[(&str, &str)]) {
     for side in [&mut theirs, &mut ours] {
         side.names.extend(names.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())));
     }
+
     let mut differences = Vec::new();
     for line in requests.lines().filter(|line| !line.is_empty()) {
         let (is_newer, line) = line.strip_prefix("~ ").map_or((false, line), |line| (true, line));
@@ -165,6 +166,7 @@ impl Side {
                 created["SecretID"].as_str().unwrap().clone_into(&mut self.secret);
             }
         }
+
         for id in uuid().find_iter(&text).map(|id| id.as_str().to_owned()) {
             if !self.ids.contains(&id) {
                 self.ids.push(id);

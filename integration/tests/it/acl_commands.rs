@@ -188,6 +188,7 @@ impl Side {
             std::fs::write(&path, text).unwrap();
             (name.to_owned(), path.to_string_lossy().into_owned())
         };
+
         let config = include_str!("acl_commands/jwt-config.json");
         let jwt = include_str!("acl_commands/jwt");
         let sink = ("sink".to_owned(), node.dir().join("sink").to_string_lossy().into_owned());

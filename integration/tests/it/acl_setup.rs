@@ -46,6 +46,7 @@ fn denied_registrations_are_reported_without_blocking_setup() {
         Ok(String::from_utf8_lossy(&output.stdout).contains("service web = ") && is_reported)
     })
     .unwrap();
+
     let status = command(&node, ROOT, &["status"]).output().unwrap();
     let text = String::from_utf8_lossy(&status.stdout);
     // Long lines are broken.
@@ -74,11 +75,13 @@ fn denied_registrations_are_reported_without_blocking_setup() {
             lines.read_to_end(&mut text)
         })
     });
+
     eventually("the log is read", LIMIT, || {
         node.get("/v1/kv/a")?;
         Ok(has_started.try_recv().is_ok())
     })
     .unwrap();
+
     let started = Instant::now();
     node.signal(Signal::SIGINT).unwrap();
     node.wait_end().unwrap();

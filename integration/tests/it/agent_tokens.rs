@@ -95,6 +95,7 @@ fn agents_enforce_acls_on_services_and_dns() {
         assert_eq!(anonymous.status, 403, "{}", anonymous.text());
         assert!(anonymous.text().contains("'agent:read'"), "{}", anonymous.text());
         assert_eq!(dc.get(node, "/v1/agent/self", UNKNOWN).text(), "ACL not found");
+
         let id = format!("x{node}");
         dc.put(node, "/v1/agent/service/register", &web, &json!({"ID": id, "Name": "web", "Port": 80}));
         // A token for one service can neither replace another service nor learn its name.
@@ -126,6 +127,7 @@ fn agent_authorizes_cached_and_recovery_tokens_without_servers() {
     let client = dc.client;
     let web = dc.token("web", "service \"web\" { policy = \"write\" }");
     dc.put(client, "/v1/agent/service/register", &web, &json!({"Name": "web"}));
+
     let file = dc.cluster.node(client).data_dir().join("acl-tokens.json");
     dc.set_agent_token(client, "default", "");
     assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
@@ -136,6 +138,7 @@ fn agent_authorizes_cached_and_recovery_tokens_without_servers() {
     for secret in [MANAGEMENT, RECOVERY, web.as_str()] {
         assert!(!own.text().contains(secret) && !dc.cluster.node(client).log().contains(secret));
     }
+
     // The cached token is older than `token_ttl` by now, and still applies.
     std::thread::sleep(Duration::from_secs(1));
     for (token, target, status) in [

@@ -70,6 +70,7 @@ async fn watch_and_change(node: &TestNode, watchers: usize) -> (Vec<History>, Ve
     for (service, history) in histories.iter_mut().enumerate() {
         change(node, service, 0, history);
     }
+
     let allocated_before = allocated_bytes(node);
     let blocked = Arc::new(AtomicUsize::new(0));
     let opening = Arc::new(Semaphore::new(OPENING));
@@ -77,12 +78,14 @@ async fn watch_and_change(node: &TestNode, watchers: usize) -> (Vec<History>, Ve
     for watcher in 0..watchers {
         watching.spawn(watch(node.http(), watcher % SERVICES, blocked.clone(), opening.clone()));
     }
+
     let all_blocked = async {
         while blocked.load(Ordering::Relaxed) < watchers {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     tokio::time::timeout(WATCH_LIMIT, all_blocked).await.expect("every watcher waits");
+
     let grown = allocated_bytes(node).saturating_sub(allocated_before);
     assert!(grown <= watchers * WATCHER_BYTES_MAX + OTHER_BYTES_MAX, "{} bytes for each", grown / watchers);
     for version in 1..=CHANGES {
@@ -90,6 +93,7 @@ async fn watch_and_change(node: &TestNode, watchers: usize) -> (Vec<History>, Ve
             change(node, service, version, &mut histories[service]);
         }
     }
+
     // The watchers of the other services are freed by one change of each at the end.
     for service in (0..SERVICES).filter(|service| !changed_services().any(|changed| changed == *service)) {
         change(node, service, CHANGES, &mut histories[service]);

@@ -39,6 +39,7 @@ fn request_with_curl(
     if let Some(identity) = identity {
         command.arg("--cert").arg(&identity.certificate).arg("--key").arg(&identity.key);
     }
+
     let output = command.arg(format!("https://{to}{path}")).output().unwrap();
     let code = String::from_utf8_lossy(&output.stdout).into_owned();
     let text = format!("{code} {}", String::from_utf8_lossy(&output.stderr));
@@ -71,6 +72,7 @@ fn ports_accept_only_authorized_certificates() {
     let locations = settings.locations().unwrap();
     let mut extra = own.server("dc1").unwrap().configuration();
     extra["ports"] = json!({"https": https});
+
     let mut cluster = TestCluster::launch(settings, locations, &[extra]).unwrap();
     cluster.wait_formed().unwrap();
     let location = cluster.location(0);
@@ -90,6 +92,7 @@ fn ports_accept_only_authorized_certificates() {
     let remote_forged = other.server("dc2").unwrap();
     let read = ("GET", "/v1/status/leader");
     let vote = ("POST", "/raft/vote");
+
     // A caller that may read the catalog cannot reach agent endpoints, however the path is encoded.
     let stop = ("PUT", "/v1/agent/leave");
     let stop_escaped = ("PUT", "/v1/%61gent/leave");

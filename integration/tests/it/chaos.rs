@@ -135,6 +135,7 @@ impl ChaosCluster {
             started: Instant::now(),
             stopped: AtomicBool::new(false),
         };
+
         let histories = Mutex::new(Histories::new());
         let mut faults = FaultInjector::new(&mut self.cluster, self.network.as_ref(), &self.disks);
         thread::scope(|scope| {
@@ -147,6 +148,7 @@ impl ChaosCluster {
             let _until = SetOnDrop(&run.stopped);
             faults.inject_for(Duration::from_secs(seconds));
         });
+
         let events = faults.events().to_owned();
         assert!(self.has_snapshots(), "a server has no snapshot, so restarting from one was not tested");
         let histories = histories.into_inner().unwrap();
@@ -213,6 +215,7 @@ where
             }
         }
     }
+
     let summary = format!(
         "{} objects, {all} calls, {completed} answered, {undecided} objects undecided, faults: {faults:#?}",
         histories.len()

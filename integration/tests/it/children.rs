@@ -76,6 +76,7 @@ fn children_of_lock_and_watch_exit_with_their_parent() {
             running.push((command, read_pid(&file), signal, arguments));
         }
     }
+
     running.iter().for_each(|(command, _, signal, _)| command.signal(*signal));
     for (mut command, pid, signal, arguments) in running {
         assert_eq!(command.succeeds(), handled.contains(&signal), "{arguments}, {signal}");

@@ -39,6 +39,7 @@ impl Web {
             });
             node.put("/v1/agent/service/register", &registration).unwrap();
         }
+
         let web = Self { node, backends };
         web.wait_for_passing(3);
         web

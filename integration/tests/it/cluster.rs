@@ -31,6 +31,7 @@ fn three_servers_and_a_client_agent_are_one_datacenter() {
     let mut servers: Vec<_> = cluster.servers().map(|server| cluster.peer_address(server)).collect();
     servers.sort();
     assert_eq!(cluster.voters().unwrap(), servers);
+
     // A write through any agent is visible through every agent.
     for agent in cluster.servers().chain(cluster.clients()) {
         let key = format!("/v1/kv/written-at-{agent}");
@@ -52,6 +53,7 @@ fn minority_rejects_writes_promptly_and_serves_stale_reads() {
         Ok(polls.all(|poll| poll.is_ok_and(|response| response.text() == "yes")))
     })
     .unwrap();
+
     let left = cluster.kill_all_but_one().unwrap();
     let register = json!({"Node": "n", "Address": "10.0.0.1", "Service": {"Service": "s"}}).to_string();
     for agent in [left, cluster.clients().start] {
@@ -69,6 +71,7 @@ fn minority_rejects_writes_promptly_and_serves_stale_reads() {
             assert!(refused, "{target} at {agent}: {output}");
         }
     }
+
     let stale = cluster.get(left, "/v1/kv/before?stale").unwrap();
     assert_eq!(stale.status, 200, "{}", stale.text());
     assert_eq!(stale.header("x-consul-knownleader"), Some("false"));
@@ -78,6 +81,7 @@ fn minority_rejects_writes_promptly_and_serves_stale_reads() {
     for server in cluster.servers().filter(|server| *server != left) {
         cluster.restart(server).unwrap();
     }
+
     cluster.wait_formed().unwrap();
     cluster.write("healed", "yes").unwrap();
     let all = Request::new("GET", "/v1/kv/?keys&consistent");
@@ -94,6 +98,7 @@ fn client_agent_serves_cached_data_without_servers() {
     let client = cluster.clients().start;
     let service = json!({"Name": "kept", "Port": 4242, "Check": {"TTL": "1h", "Status": "passing"}});
     cluster.node(client).put("/v1/agent/service/register", &service).unwrap();
+
     let probe = DnsProbe::new(cluster.node(client).dns());
     let known = || Ok(!probe.query("kept.service.consul.", RecordType::SRV)?.answers.is_empty());
     eventually("the service resolves in DNS", LIMIT, known).unwrap();
@@ -106,11 +111,13 @@ fn client_agent_serves_cached_data_without_servers() {
         let response = probe.query("kept.service.consul.", RecordType::SRV).unwrap();
         assert_eq!(response.answers.len(), 1, "{response:?}");
     }
+
     let response = cluster.get(client, cached).unwrap();
     assert_eq!(response.status, 200, "{}", response.text());
     // The record of its node may have been renewed meanwhile.
     assert_eq!(response.json().unwrap()[0]["Service"], before[0]["Service"]);
     assert_eq!(response.header("x-cache"), Some("HIT"));
+
     response.header("age").expect("a cached response has an age").parse::<u64>().unwrap();
     // The agent's own list takes changes, and they reach the catalog when there is one again.
     let late = json!({"Name": "late", "Port": 1});
@@ -118,6 +125,7 @@ fn client_agent_serves_cached_data_without_servers() {
     for server in cluster.servers() {
         cluster.node_mut(server).relaunch().unwrap();
     }
+
     cluster.wait_formed().unwrap();
     eventually("the late service is in the catalog", LIMIT, || {
         Ok(cluster.get(0, "/v1/catalog/service/late")?.text().contains("\"late\""))
@@ -157,10 +165,12 @@ fn a_dead_client_agents_services_leave_dns_and_come_back_with_it() {
     wait_for(&cluster, 1);
     cluster.kill(client).unwrap();
     wait_for(&cluster, 0);
+
     let send_query = |target: &str| cluster.send_until_ok(0, &Request::new("GET", target)).unwrap().json().unwrap();
     let checks = send_query(&format!("/v1/health/node/{}", cluster.name(client)));
     let serf = checks.as_array().unwrap().iter().find(|check| check["CheckID"] == "serfHealth").unwrap();
     assert_eq!(serf["Status"], "critical");
+
     let all = send_query("/v1/catalog/service/mortal");
     assert_eq!(all.as_array().unwrap().len(), 1, "a dead node's services stay in the catalog");
     cluster.restart(client).unwrap();
@@ -177,12 +187,14 @@ fn a_server_returns_with_another_address() {
     cluster.move_to(mover, Host::loopback()).unwrap();
     cluster.restart(mover).unwrap();
     cluster.wait_formed().unwrap();
+
     // Consul rechecks only once a minute.
     eventually("the voters have the new address", LIMIT * 2, || {
         Ok(cluster.voters().is_ok_and(|voters| voters.contains(&cluster.peer_address(mover))))
     })
     .unwrap();
     assert_eq!(cluster.voters().unwrap().len(), 3);
+
     let caught_up = || Ok(cluster.get(mover, "/v1/kv/meanwhile?stale&raw")?.text() == "yes");
     eventually("the server has caught up", LIMIT, caught_up).unwrap();
     // The server is a voter again: the quorum depends on it.
@@ -211,12 +223,14 @@ fn agents_leave_and_come_back() {
         })
         .unwrap();
     }
+
     let leader = cluster.wait_leader().unwrap();
     let instances = cluster.send_until_ok(leader, &Request::new("GET", "/v1/catalog/service/leaving")).unwrap();
     assert_eq!(instances.json().unwrap(), json!([]));
     for agent in [client, follower] {
         cluster.restart(agent).unwrap();
     }
+
     cluster.wait_formed().unwrap();
     let three = || Ok(cluster.voters().is_ok_and(|voters| voters.len() == 3));
     eventually("three vote again", LIMIT * 2, three).unwrap();
@@ -279,6 +293,7 @@ pub(crate) fn restart_one_by_one(cluster: &mut TestCluster, order: &[usize], bet
         Ok(polls.all(|poll| poll.is_ok_and(|response| response.status == 200)))
     })
     .unwrap();
+
     let servers = cluster.server_addresses();
     let turns: Vec<_> = servers.iter().map(|_| AtomicU64::new(0)).collect();
     let stopped = AtomicBool::new(false);
@@ -315,6 +330,7 @@ pub(crate) fn restart_one_by_one(cluster: &mut TestCluster, order: &[usize], bet
             cluster.node_mut(server).relaunch().unwrap();
             cluster.wait_formed().unwrap();
             cluster.wait_voting(server, LIMIT * 2).unwrap();
+
             // Like an operator, wait for this server to catch up before stopping the next.
             let last = written.load(Ordering::Acquire);
             eventually("the server has caught up", LIMIT, || {
@@ -325,6 +341,7 @@ pub(crate) fn restart_one_by_one(cluster: &mut TestCluster, order: &[usize], bet
             eventually("writes continue", LIMIT, || Ok(written.load(Ordering::Acquire) > before + 5)).unwrap();
         }
     });
+
     let last = written.into_inner();
     println!("{last} writes and {} stale reads in {} turns", reads.into_inner(), order.len());
     let list = Request::new("GET", "/v1/kv/rolling/?keys&consistent");

@@ -20,6 +20,7 @@ fn an_agent_needs_only_what_a_compose_file_gives_it() {
     }
     assert!(entrypoint("consul version").status().unwrap().success());
     assert!(entrypoint("version").status().unwrap().success());
+
     let dir = tempfile::tempdir().unwrap();
     for (flags, data_dir) in [("", "default"), (" -data-dir=given", "given")] {
         let ports = Ports::choose(&Host::local()).unwrap();
@@ -30,11 +31,13 @@ fn an_agent_needs_only_what_a_compose_file_gives_it() {
             ("CONSUL_CLIENT_INTERFACE", "lo"),
             ("CONSUL_DATA_DIR", "default"),
         ]);
+
         let mut agent =
             command.env("CONSUL_LOCAL_CONFIG", configuration.to_string()).current_dir(&dir).spawn().unwrap();
         let send_query = || Request::new("GET", "/v1/agent/self").send(([127, 0, 0, 1], ports.http).into())?.json();
         let itself = eventually("the agent responds", LIMIT, || Ok(send_query().is_ok())).and_then(|()| send_query());
         end_program(&mut agent);
+
         let settings = &itself.unwrap()["DebugConfig"];
         assert_eq!(
             ["NodeName", "BindAddr", "DataDir"].map(|name| &settings[name]),

@@ -70,6 +70,7 @@ fn damage_to_any_page_of_any_file_loses_nothing_or_stops_the_start() {
         Ok(node.json("/v1/agent/self")?["Stats"]["raft"]["last_snapshot_index"] != "0")
     })
     .unwrap();
+
     node.kill().unwrap();
     node.restart().unwrap();
     (KEYS * 3 / 4..KEYS).for_each(|number| put(&node, number));
@@ -89,6 +90,7 @@ fn damage_to_any_page_of_any_file_loses_nothing_or_stops_the_start() {
             }
         }
     }
+
     println!("refusals by file: {refusals:?}");
     for name in ["log.redb", "log.journal", "identity", "local.redb"] {
         assert!(refusals.contains_key(name), "no damage to {name} was noticed");
@@ -133,6 +135,7 @@ fn is_refused(node: &mut TestNode, files: &Files, file: &Path, damage: Damage) -
         return false;
     }
     assert!(!node.wait_end().unwrap().success(), "{case}");
+
     let log = node.log();
     let error = log.lines().last().unwrap();
     // A file that is gone may have had any name.
@@ -196,6 +199,7 @@ fn lose_data_on_the_only_follower(lose_data: impl FnOnce(&mut TestCluster, usize
     for number in 0..KEYS {
         cluster.write(&format!("key/{number}"), "value").unwrap();
     }
+
     let leader = cluster.wait_leader().unwrap();
     let follower = 3 - leader - stale;
     cluster.kill(follower).unwrap();
@@ -203,6 +207,7 @@ fn lose_data_on_the_only_follower(lose_data: impl FnOnce(&mut TestCluster, usize
     cluster.kill(leader).unwrap();
     cluster.restart(follower).unwrap();
     cluster.restart(stale).unwrap();
+
     // Waits for a leader as long as any read does. Without one it fails, but it never shows fewer keys.
     assert_eq!(count_keys(&cluster, stale, "consistent").unwrap_or(KEYS), KEYS);
     cluster.restart(leader).unwrap();

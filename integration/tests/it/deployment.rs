@@ -69,6 +69,7 @@ impl Machine {
         for file in [&certificates.authority, &certificates.certificate, &certificates.key] {
             fs::copy(file, dir.path().join(file.file_name().context("a certificate without a name")?))?;
         }
+
         let settings = dir.path().join("consul.d");
         fs::create_dir(&settings)?;
         let agent = AGENT.replace("DC", role.datacenter).replace("ROLE", role.role).replace("JOIN", &role.join);
@@ -77,6 +78,7 @@ impl Machine {
             let server = SERVER.replace("EXPECT", &role.expect.to_string()).replace("WAN", &role.join_wan);
             fs::write(settings.join("server.hcl"), server)?;
         }
+
         let log = File::create(log_of(dir.path()))?;
         let agent = command(host, dir.path())?
             .args(["agent", "-config-dir=consul.d", "-node", role.name])

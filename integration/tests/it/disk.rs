@@ -47,16 +47,19 @@ fn assert_available_with_one_full_disk(choose: impl FnOnce(&TestCluster) -> usiz
     if disks.len() < 3 {
         return;
     }
+
     let data_dirs = disks.iter().map(SmallDisk::data_dir).collect();
     let settings = ClusterSettings { data_dirs, ..ClusterSettings::default() };
     let mut cluster = TestCluster::start_with(settings).unwrap();
     let full = choose(&cluster);
     disks[full].fill().unwrap();
+
     // The messages with which the system and the agent report a full disk.
     let contains = |log: &str| {
         let log = log.to_lowercase();
         log.contains("no space left") || (log.contains("free") && log.contains("disk"))
     };
+
     let write = |key: &str, value: &str| {
         let took = cluster.write(key, value).unwrap();
         assert!(took < LIMIT, "no server accepted a write for {took:?}");
@@ -68,14 +71,17 @@ fn assert_available_with_one_full_disk(choose: impl FnOnce(&TestCluster) -> usiz
         Ok(contains(&cluster.node(full).log()))
     })
     .unwrap();
+
     // The other servers stay available, whichever is the leader now.
     for number in 0..20 {
         write(&format!("after/{number}"), "fine");
     }
+
     let healthy = cluster.servers().find(|server| *server != full).unwrap();
     let list = Request::new("GET", "/v1/kv/filler/?keys&consistent");
     let keys = cluster.send_until_ok(healthy, &list).unwrap().json().unwrap();
     assert_eq!(keys.as_array().unwrap().len(), written, "acknowledged and lost");
+
     // Each election makes the full server store a vote.
     for _ in 0..ELECTIONS {
         let leader = cluster.wait_leader().unwrap();
@@ -84,6 +90,7 @@ fn assert_available_with_one_full_disk(choose: impl FnOnce(&TestCluster) -> usiz
         let transfer = Request::new("POST", &format!("/v1/operator/raft/transfer-leader?id={id}"));
         cluster.send_until_ok(next, &transfer).unwrap();
     }
+
     // With space again it catches up without a restart.
     disks[full].clear().unwrap();
     cluster.wait_formed().unwrap();

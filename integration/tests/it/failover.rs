@@ -36,11 +36,13 @@ fn a_killed_leader_is_replaced_and_no_acknowledged_write_is_lost() {
             cluster.write(&format!("failover/{written}"), "kept").unwrap();
             written += 1;
         }
+
         let leader = cluster.wait_leader().unwrap();
         cluster.kill(leader).unwrap();
         let took = cluster.write(&format!("failover/{written}"), "kept").unwrap();
         written += 1;
         println!("next acknowledged write after {took:?}");
+
         let leader_now = cluster.wait_leader().unwrap();
         let list = Request::new("GET", "/v1/kv/failover/?keys&consistent");
         let keys = cluster.send_until_ok(leader_now, &list).unwrap().json().unwrap();
@@ -57,11 +59,13 @@ fn a_paused_leader_is_replaced_and_follows_when_it_comes_back() {
     let (old, others) = cluster.roles().unwrap();
     let before = cluster.term(old).unwrap();
     cluster.pause(old).unwrap();
+
     let write = Request::new("PUT", "/v1/kv/paused").body("new");
     eventually("another server takes writes", LIMIT, || {
         Ok(others.iter().any(|server| write.acknowledged(cluster.http(*server), WRITE_LIMIT)))
     })
     .unwrap();
+
     // Requests queue in the paused leader's socket and are handled when it resumes.
     thread::scope(|scope| {
         let sent: Vec<_> = (0..8)
@@ -76,6 +80,7 @@ fn a_paused_leader_is_replaced_and_follows_when_it_comes_back() {
             assert!(response.status != 200 || response.text() == "new", "a consistent read was stale");
         }
     });
+
     // The paused server may be reelected once it has caught up, but must not continue its old term.
     let leader = cluster.wait_leader().unwrap();
     assert!(cluster.term(leader).unwrap() > before, "the one that slept leads on");
@@ -175,6 +180,7 @@ fn run_with_watchers(
         seen: Default::default(),
         stopped: AtomicBool::new(false),
     };
+
     change(cluster, 0);
     let mut agents = cluster.server_addresses();
     agents.push(cluster.http(cluster.clients().start));
@@ -195,6 +201,7 @@ fn run_with_watchers(
         change(cluster, last + 1);
         watchers.into_iter().map(|watcher| watcher.join().unwrap()).collect()
     });
+
     let mut versions: BTreeMap<(&str, u64), u64> = BTreeMap::new();
     for (query, responses) in &seen {
         let falls = responses.windows(2).any(|pair| pair[1].0 < pair[0].0);
@@ -244,20 +251,24 @@ fn watch(query: &str, agents: &[SocketAddr], number: usize, progress: &Progress)
             assert!(since.elapsed() < LIMIT, "{query}: no agent responds");
             continue;
         };
+
         failing = None;
         let waited = sent.elapsed() >= WAIT;
         let changed = before.is_none_or(|(_, before)| version != before);
         assert!(!changed || !waited, "{query}: no watcher was woken for version {version}");
+
         // A key may be written twice with one value, when the first acknowledgement was lost.
         let woken_for_nothing = query == SERVICE && before == Some((new, version)) && !waited;
         assert!(!woken_for_nothing, "{query}: woken after {:?} at index {new}", sent.elapsed());
         progress.seen[number].store(version, Ordering::Release);
+
         // A default read reflects every write acknowledged before it was sent, unless it is served by a leader that has
         // just been deposed. In that case the next response does.
         if version >= acknowledged_before {
             unseen_since = Instant::now();
         }
         assert!(unseen_since.elapsed() < LIMIT, "{query}: version {acknowledged_before} was missed, {version} is seen");
+
         seen.push((new, version));
         if version >= progress.last.load(Ordering::Acquire) {
             break;

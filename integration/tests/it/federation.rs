@@ -165,6 +165,7 @@ fn identical_remote_queries_are_coalesced() {
         let body = json!({"Node": format!("node-{number}"), "Address": "10.0.0.1", "Service": service});
         remote.node(0).put("/v1/catalog/register", &body).unwrap();
     }
+
     let target = "/v1/health/service/many?dc=dc2";
     let quiet = federation.traffic(1).from_target;
     let plain = local.send_until_ok(0, &Request::new("GET", target)).unwrap();
@@ -181,6 +182,7 @@ fn identical_remote_queries_are_coalesced() {
             });
         }
     });
+
     let total = federation.traffic(1).from_target - before;
     println!("one query: {one} bytes over the link, {EQUAL_REQUESTS} cached ones: {total} bytes");
     assert!(total < one * 3, "{EQUAL_REQUESTS} identical queries took {total} bytes, one takes {one}");

@@ -36,6 +36,7 @@ fn slow_and_half_open_clients_do_not_hold_up_others() {
         let over_tcp = DnsProbe::new(node.dns()).query_tcp("web.service.consul", RecordType::SRV).unwrap();
         assert_eq!(over_tcp.answers.len(), 1);
     }
+
     // A request that is never finished must not be carried out.
     drop((stuck, slow_dns));
     let services = node.get("/v1/agent/services").unwrap().json().unwrap();
@@ -77,6 +78,7 @@ fn malformed_datagrams_do_not_disrupt_dns() {
             assert!(response.len() <= 512.max(bytes.len()), "{} bytes in response to {}", response.len(), bytes.len());
         }
     }
+
     let response = probe.query("web.service.consul", RecordType::SRV).unwrap();
     assert_eq!(response.metadata.response_code, ResponseCode::NoError);
     assert_eq!(response.answers.len(), 1);

@@ -56,11 +56,13 @@ fn renewed_lock_survives_failovers_and_never_expires_early() {
     for (key, session) in [("left", &left), ("renewed", &renewed)] {
         eventually("a free lock is had", LIMIT, || Ok(acquire(&cluster, key, session) == Some(true))).unwrap();
     }
+
     let renew = |cluster: &TestCluster, server: usize, session: &str| {
         let request = Request::new("PUT", &format!("/v1/session/renew/{session}"));
         let response = request.send_within(cluster.http(server), REQUEST_LIMIT);
         response.is_ok_and(|response| response.status == 200)
     };
+
     // The last sign of life of the one, through a follower as all that follow.
     let follower = cluster.followers().unwrap()[0];
     // Counted from before it was sent, the promise is a little weaker than the server's own count.
@@ -70,6 +72,7 @@ fn renewed_lock_survives_failovers_and_never_expires_early() {
         Ok(renew(&cluster, follower, &left))
     })
     .unwrap();
+
     let since = since;
     // The time of the last request that found the lock held. It is released after that.
     let mut held = since;
@@ -83,6 +86,7 @@ fn renewed_lock_survives_failovers_and_never_expires_early() {
         for session in [&renewed, &next] {
             renew(&cluster, through.unwrap(), session);
         }
+
         let sent_at = Instant::now();
         if let Some(holder) = holder(&cluster, "left") {
             assert!(holder.is_some() || since.elapsed() >= LEFT_TTL * 2, "the lock was lost early");
@@ -99,12 +103,14 @@ fn renewed_lock_survives_failovers_and_never_expires_early() {
         }
     }
     assert!(killed, "it ended before the leader did");
+
     // The lock can be acquired only after the lock delay.
     eventually("the lock can be had after its delay", LIMIT, || {
         send_request(&cluster, "PUT", &format!("/v1/session/renew/{renewed}"), &json!(null));
         Ok(acquire(&cluster, "left", &next) == Some(true))
     })
     .unwrap();
+
     println!("the lock was had {:?} after it was last seen held", held.elapsed());
     assert!(held.elapsed() >= DELAY, "the lock delay was not kept");
     let mut last = None;

@@ -97,16 +97,19 @@ fn metric_names_match_consul_dashboards() {
     cluster.wait_leader().unwrap();
     cluster.restart(first).unwrap();
     cluster.wait_formed().unwrap();
+
     let client = cluster.clients().start;
     let (leader, followers) = cluster.roles().unwrap();
     for agent in [leader, followers[0], client] {
         make_requests(&cluster, agent);
     }
+
     let mut listed = read_list();
     listed.retain(|listed| program.is_consul() || !listed.is_left_out);
     let mut missing = Vec::new();
     let mut servers = cluster.servers();
     let clients = cluster.clients();
+
     // A client agent counts failed calls once there was one.
     let after_failure = listed.extract_if(.., |listed| listed.name == "consul_client_rpc_failed").collect::<Vec<_>>();
     let all_exported = eventually("all metrics are exported", LIMIT, || {
@@ -132,6 +135,7 @@ fn tokens_keys_lookups_and_a_lost_leader_are_measured() {
     let mut configuration = NodeSettings::with_access_control().configuration;
     configuration["telemetry"] = json!({"prometheus_retention_time": "10m", "disable_hostname": true});
     merge_json(&mut configuration, &long_election_timeout());
+
     let settings = ClusterSettings { servers: 2, clients: 1, configuration, ..ClusterSettings::default() };
     let mut cluster = TestCluster::start_with(settings).unwrap();
     let (leader, followers) = cluster.roles().unwrap();
@@ -144,11 +148,13 @@ fn tokens_keys_lookups_and_a_lost_leader_are_measured() {
         });
         assert!(found.is_ok(), "{lines:?} are not all in:\n{text}");
     };
+
     cluster.write("only", "key").unwrap();
     cluster.node(leader).token("reader", "node_prefix \"\" { policy = \"read\" }").unwrap();
     for service in ["none", "none", "consul"] {
         cluster.node(leader).json(&format!("/v1/catalog/service/{service}")).unwrap();
     }
+
     let resolution = ["consul_acl_ResolveToken_count ", "consul_acl_token_cache_hit ", "consul_acl_token_cache_miss "];
     wait_for(cluster.node(client), &resolution);
     wait_for(cluster.node(client), &["consul_serf_member_update{"]);
@@ -183,6 +189,7 @@ fn make_requests(cluster: &TestCluster, agent: usize) {
             Ok(response.status == 200)
         })
         .unwrap_or_else(|error| panic!("{error:#}: {text}"));
+
         let created = serde_json::from_str::<Value>(&text).ok().and_then(|body| Some(body["ID"].as_str()?.to_owned()));
         match (target, created) {
             ("/v1/session/create", Some(id)) => session = id,
@@ -190,6 +197,7 @@ fn make_requests(cluster: &TestCluster, agent: usize) {
             _ => {}
         }
     }
+
     let dns = DnsProbe::new(cluster.node(agent).dns());
     dns.query("web.service.consul.", RecordType::A).unwrap();
     dns.query("1.0.0.127.in-addr.arpa.", RecordType::PTR).unwrap();

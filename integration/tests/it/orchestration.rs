@@ -18,12 +18,14 @@ fn a_lease_expires_under_a_new_leader_and_readiness_outlasts_the_quorum() {
     let mut cluster = TestCluster::start(3, 1).unwrap();
     let client = cluster.clients().start;
     eventually("all nodes are ready", LIMIT, || Ok((0..4).all(|node| readiness(&cluster, node) == 200))).unwrap();
+
     let renew = |node: &str| Request::new("PUT", &format!("/v1/tribune/lease/{node}?ttl=10s"));
     for node in ["renewed", "abandoned"] {
         let body = json!({"Node": node, "Address": "10.0.0.1", "Service": {"Service": "web"}}).to_string();
         cluster.send_until_ok(client, &Request::new("PUT", "/v1/catalog/register").body(body)).unwrap();
         cluster.send_until_ok(client, &renew(node)).unwrap();
     }
+
     let leader = cluster.wait_leader().unwrap();
     cluster.kill(leader).unwrap();
     eventually("only the renewed node is left", LIMIT, || {
@@ -61,6 +63,7 @@ fn a_server_without_an_agent_token_updates_its_node_but_removes_nothing_from_it(
         node.restart().unwrap();
     };
     restart_with(&mut node, json!({"acl": {"tokens": {"default": reader.unwrap()}}}));
+
     let service = json!({"Node": "scenario", "SkipNodeUpdate": true, "Service": {"Service": "external"}});
     node.put(&format!("/v1/catalog/register?token={}", writer.unwrap()), &service).unwrap();
     // The zone does not count toward the limit of 64 pairs.

@@ -51,11 +51,13 @@ fn operations(cluster: &TestCluster) -> Vec<Operation<'_>> {
     let session = session["ID"].as_str().unwrap().to_owned();
     let renew = format!("/v1/session/renew/{session}");
     client.put("/v1/kv/read", &json!(1)).unwrap();
+
     let index = client.get("/v1/kv/read").unwrap().header("x-consul-index").unwrap().to_owned();
     // The agent resolves its DNS token in the background, which may finish after the cluster has formed.
     let look_up =
         move |name: &str| anyhow::Ok(DnsProbe::new(client.dns()).query(name, RecordType::A)?.metadata.response_code);
     eventually("DNS has its token", LIMIT, || Ok(look_up("consul.service.consul.")? == ResponseCode::NoError)).unwrap();
+
     let call = move |method, target: &str| send(agent, &Request::new(method, target)).map(drop);
     vec![
         Box::new(move |_| call("GET", "/v1/kv/read")),
@@ -104,6 +106,7 @@ pub(crate) fn assert_no_request_fails(cluster: &TestCluster, fault: impl FnOnce(
         }
         failures
     };
+
     let wait_for_progress = || {
         let before: Vec<usize> = counts.iter().map(|count| count.load(Ordering::Relaxed)).collect();
         let progressed =
@@ -120,6 +123,7 @@ pub(crate) fn assert_no_request_fails(cluster: &TestCluster, fault: impl FnOnce(
         drop(stop);
         workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect()
     });
+
     let total: usize = counts.iter().map(|count| count.load(Ordering::Relaxed)).sum();
     println!("{} of {total} requests failed", failures.len());
     assert!(failures.is_empty(), "{failures:#?}\n{}", cluster.log_tails());
@@ -179,11 +183,13 @@ fn watches_recover_promptly_after_the_server_was_down() {
     let mut cluster = TestCluster::launch(settings, locations, &[json!({}), json!({"watches": [watch]})]).unwrap();
     cluster.wait_formed().unwrap();
     cluster.send_until_ok(1, &Request::new("PUT", "/v1/kv/watched?flags=1")).unwrap();
+
     let mut watcher = Command::new(Program::under_test().path().unwrap())
         .args(["watch", &format!("-http-addr={}", cluster.http(1)), "-type=key", "-key=watched", &command])
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
+
     let wait_for_flags = |flags: u32, limit| {
         let has_seen = |path| fs::read_to_string(path).is_ok_and(|text| text.contains(&format!("\"Flags\":{flags}")));
         eventually("both watches see the change", limit, || Ok(outputs.iter().all(has_seen)))
@@ -195,6 +201,7 @@ fn watches_recover_promptly_after_the_server_was_down() {
         cluster.send_until_ok(1, &Request::new("PUT", "/v1/kv/watched?flags=2"))?;
         wait_for_flags(2, RECOVERY_LIMIT)
     });
+
     watcher.kill().unwrap();
     watcher.wait().unwrap();
     recovered.unwrap();

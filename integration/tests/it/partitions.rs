@@ -94,6 +94,7 @@ fn three_servers_stay_available_with_one_link_cut() {
         network.heal().unwrap();
     });
     assert!(stayed, "a healthy leader was replaced each time");
+
     // Between the leader and a follower: it reaches a majority, which takes writes, and stays.
     let stayed = stays(&cluster, |leader, followers| {
         network.cut(leader, followers[0]).unwrap();
@@ -115,12 +116,14 @@ fn five_servers_in_a_chain_elect_a_leader() {
     for number in 0..WRITES {
         write_at(&cluster, 2, &format!("chain-{number}"));
     }
+
     let mut leader = None;
     eventually("the middle server has a leader", LIMIT, || {
         leader = named(&cluster, 2);
         Ok(leader.is_some())
     })
     .unwrap();
+
     // Only those with two neighbours can reach three.
     assert!(leader.is_some_and(|leader| (1..=3).contains(&leader)), "server {leader:?} of the chain leads");
     network.heal().unwrap();
@@ -150,6 +153,7 @@ fn minority_leader_acknowledges_no_writes_and_serves_no_stale_data() {
     let minority = vec![leader, followers[0]];
     let majority = followers[1..].to_vec();
     network.part(&minority, &majority).unwrap();
+
     let put = Request::new("PUT", "/v1/kv/sides").body("new");
     eventually("the larger side takes writes", LIMIT, || {
         Ok(majority.iter().any(|server| put.acknowledged(cluster.http(*server), REFUSAL_LIMIT)))
@@ -167,6 +171,7 @@ fn minority_leader_acknowledges_no_writes_and_serves_no_stale_data() {
         let stale = cluster.get(*server, "/v1/kv/sides?raw&stale").unwrap();
         assert_eq!((stale.status, stale.text().as_str()), (200, "old"));
     }
+
     network.heal().unwrap();
     cluster.wait_leader().unwrap();
     for server in &minority {

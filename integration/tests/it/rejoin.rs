@@ -41,6 +41,7 @@ fn a_restarted_server_keeps_its_services_in_dns_all_the_time() {
     for name in SERVICES {
         cluster.node(0).put(&format!("/v1/agent/check/pass/ttl-{name}"), &json!(null)).unwrap();
     }
+
     let probes: Vec<_> = [1, 2].map(|server| DnsProbe::new(cluster.node(server).dns())).into();
     for name in SERVICES {
         eventually("DNS has the service", LIMIT, || Ok(probes.iter().all(|probe| instances(probe, name) == Some(1))))
@@ -106,6 +107,7 @@ fn datacenter_recovers_from_a_full_restart_with_new_addresses() {
     cluster.write("kept", "yes").unwrap();
     cluster.node(client).put("/v1/agent/service/register", &json!({"Name": "kept", "Port": 1})).unwrap();
     eventually("the service is in the catalog", LIMIT, || Ok(has_service(&cluster))).unwrap();
+
     // First the servers rejoin through their saved peers, without join addresses. Then all addresses change, and the
     // configuration lists the new ones.
     for moved in [false, true] {
@@ -124,12 +126,14 @@ fn datacenter_recovers_from_a_full_restart_with_new_addresses() {
         eventually("the service is registered", LIMIT, || Ok(has_service(&cluster))).unwrap();
         cluster.write(&format!("after-{moved}"), "yes").unwrap();
     }
+
     let mut addresses: Vec<_> = cluster.servers().map(|server| cluster.peer_address(server)).collect();
     addresses.sort();
     eventually("the voters have the new addresses", LIMIT * 2, || {
         Ok(cluster.voters().is_ok_and(|voters| voters == addresses))
     })
     .unwrap();
+
     // Followers serve these from the Raft membership.
     eventually("every server reports the new addresses", LIMIT, || {
         Ok(cluster.servers().all(|server| {
@@ -171,11 +175,13 @@ fn assert_wiped_server_rejoins(extra: &[Value]) {
     let mut cluster = TestCluster::launch(settings, locations, extra).unwrap();
     cluster.wait_formed().unwrap();
     cluster.write("kept", "yes").unwrap();
+
     let (leader, followers) = cluster.roles().unwrap();
     let lost = followers[0];
     let others = [leader, followers[1]];
     cluster.kill(lost).unwrap();
     std::fs::remove_dir_all(cluster.node(lost).data_dir()).unwrap();
+
     let probe = DnsProbe::new(cluster.node(lost).dns());
     let stopped = AtomicBool::new(false);
     let refusals = AtomicUsize::new(0);
@@ -186,6 +192,7 @@ fn assert_wiped_server_rejoins(extra: &[Value]) {
         others.iter().for_each(|other| cluster.pause(*other).unwrap());
         cluster.node_mut(lost).relaunch().unwrap();
         eventually("the empty server fails the query", LIMIT, || Ok(refusals.load(Ordering::Relaxed) > 0)).unwrap();
+
         others.iter().for_each(|other| cluster.resume(*other).unwrap());
         cluster.wait_formed().unwrap();
         eventually("the server has caught up", LIMIT, || {
@@ -197,6 +204,7 @@ fn assert_wiped_server_rejoins(extra: &[Value]) {
         watcher.join().unwrap()
     });
     assert_eq!(denials, 0, "the empty server reported that the servers' own service does not exist");
+
     cluster.wait_voting(lost, LIMIT * 2).unwrap();
     eventually("the catalog has it", LIMIT, || {
         let own = cluster.get(lost, "/v1/agent/self")?.json()?["Config"]["NodeID"].clone();
@@ -205,6 +213,7 @@ fn assert_wiped_server_rejoins(extra: &[Value]) {
     })
     .map_err(|error| error.context(cluster.log_tails()))
     .unwrap();
+
     // The server is a voter again: the quorum depends on it.
     let other = cluster.followers().unwrap().into_iter().find(|server| *server != lost).unwrap();
     cluster.kill(other).unwrap();
@@ -251,11 +260,13 @@ fn a_snapshot_carries_the_data_to_a_renamed_datacenter() {
     }
     let mut server = TestNode::start().unwrap();
     server.put("/v1/kv/kept", &json!(1)).unwrap();
+
     let snapshot = server.get("/v1/snapshot").unwrap().body;
     server.kill().unwrap();
     server.configure(&json!({"datacenter": "renamed"})).unwrap();
     let (_, output) = server.start_refused().unwrap();
     assert!(output.contains("`tribune snapshot save`") && output.contains("`tribune snapshot restore`"), "{output}");
+
     std::fs::remove_dir_all(server.data_dir()).unwrap();
     server.restart().unwrap();
     let restored = Request::new("PUT", "/v1/snapshot").body(snapshot).send(server.http()).unwrap();
@@ -288,6 +299,7 @@ fn a_server_with_the_data_of_another_cluster_is_refused_and_changes_nothing() {
         .map_err(|error| error.context(cluster.log_tails()))
         .unwrap();
     }
+
     former.wait_formed().unwrap();
     for cluster in [&production, &former] {
         let own = [cluster.name(0)];
@@ -313,6 +325,7 @@ fn agent_returning_to_its_former_cluster_logs_how_to_move_it() {
     let state_file = former.node(1).data_dir().join("serf/local.snapshot");
     let has_saved = || Ok(std::fs::read_to_string(&state_file).is_ok_and(|text| text.contains("former-server-0")));
     eventually("the agent has saved its members", LIMIT, has_saved).unwrap();
+
     let agent = former.node_mut(1);
     agent.kill().unwrap();
     agent.configure(&json!({"retry_join": [lan(&other, 0)]})).unwrap();
@@ -339,11 +352,13 @@ fn client_agents_follow_a_recovered_server() {
     for server in cluster.servers() {
         cluster.kill(server).unwrap();
     }
+
     // The agent remembers its servers, so that it does not join another cluster by mistake.
     eventually("the agent has given up all servers", LIMIT, || {
         Ok(cluster.alive_members(client).is_ok_and(|alive| alive.len() == 1))
     })
     .unwrap();
+
     let data_dir = cluster.node(0).data_dir();
     let id = std::fs::read_to_string(data_dir.join("node-id")).unwrap();
     let recovered = Command::new(Program::under_test().path().unwrap())
@@ -353,6 +368,7 @@ fn client_agents_follow_a_recovered_server() {
         .output()
         .unwrap();
     assert!(recovered.status.success(), "{recovered:?}");
+
     cluster.restart(0).unwrap();
     let written = || Ok(Request::new("PUT", "/v1/kv/after").acknowledged(cluster.http(client), LIMIT));
     eventually("a write through the agent", LIMIT, written)

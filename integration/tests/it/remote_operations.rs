@@ -49,6 +49,7 @@ fn restrict_host(cluster: &mut TestCluster) -> PartyTokens {
     cluster.node_mut(HOST).configure(&json!({"acl": {"tokens": own}})).unwrap();
     cluster.kill(HOST).unwrap();
     cluster.restart(HOST).unwrap();
+
     let register = Request::new("PUT", "/v1/agent/service/register").header("X-Consul-Token", &tokens.service);
     cluster.send_until_ok(HOST, &register.body(json!({"ID": "Web-1", "Name": "web"}).to_string())).unwrap();
     wait_for_checks(cluster, &[]);
@@ -176,6 +177,7 @@ fn list_servers(federation: &Federation) {
         Ok(servers.iter().all(|it| it["Alive"] == true && has_disk(it)))
     })
     .unwrap();
+
     let token = cluster.node(0).token("one-node", &format!(r#"node "{}" {{ policy = "read" }}"#, cluster.name(1)));
     let filtered = send(cluster.node(0), &token.unwrap(), "GET", "/v1/tribune/servers").json().unwrap();
     assert_eq!((filtered["Servers"].as_array().unwrap().len(), &filtered["Servers"][0]["Disk"]), (1, &Value::Null));

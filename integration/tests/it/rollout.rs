@@ -72,6 +72,7 @@ fn tls_and_gossip_encryption_are_enabled_host_by_host() {
     let certificates = tls_configurations(&authority, settings.servers);
     let mut cluster = TestCluster::start_with(settings).unwrap();
     cluster.write("load", "x").unwrap();
+
     let clients: Vec<_> = cluster.clients().map(|client| Mutex::new(cluster.http(client))).collect();
     // Only reads, because the outcome of a write is unknown if the leader stops during it.
     let failures = failures_during(&clients, &[Request::new("GET", "/v1/kv/load?consistent")], || {
@@ -118,15 +119,18 @@ fn certificates_and_their_ca_are_replaced_on_disk() {
     let [old, new] = [(); 2].map(|()| CertificateAuthority::create(&Program::under_test()).unwrap());
     let mut configuration = long_election_timeout();
     merge_json(&mut configuration, &json!({"auto_reload_config": true, "encrypt": GOSSIP_KEY}));
+
     let settings = ClusterSettings { servers: 2, clients: 2, configuration, ..ClusterSettings::default() };
     let files = tls_configurations(&old, settings.servers);
     let locations = settings.locations().unwrap();
     let mut cluster = TestCluster::launch(settings, locations, &files).unwrap();
     cluster.wait_formed().unwrap();
+
     let agents = 0..files.len();
     for agent in agents.clone() {
         cluster.send_until_ok(agent, &Request::new("PUT", "/v1/kv/load")).unwrap();
     }
+
     let path = |agent: usize, key: &str| Path::new(files[agent][key].as_str().unwrap());
     let renewed = ["server", "server", "client"].map(|role| new.issue_expiring_in(NEW_LIFETIME, role, "dc1").unwrap());
     let [old_ca, new_ca] = [path(0, "ca_file"), &renewed[0].authority].map(|path| fs::read_to_string(path).unwrap());
@@ -135,6 +139,7 @@ fn certificates_and_their_ca_are_replaced_on_disk() {
             .map_err(|it| it.context(cluster.log_tails()))
             .unwrap();
     };
+
     let count_in_log = |agent: usize, text: &str| cluster.node(agent).log().matches(text).count();
     // All agents share the file.
     let trust = |bundle: &str| {
@@ -142,6 +147,7 @@ fn certificates_and_their_ca_are_replaced_on_disk() {
         fs::write(path(0, "ca_file"), bundle).unwrap();
         wait_for_all("the CAs are reloaded", &|agent| count_in_log(agent, "configuration reloaded") > before[agent]);
     };
+
     let addresses: Vec<_> = agents.clone().map(|agent| Mutex::new(cluster.http(agent))).collect();
     let requests = [Request::new("PUT", "/v1/kv/load"), Request::new("GET", "/v1/kv/load?consistent")];
     let failures = failures_during(&addresses, &requests, || {
@@ -153,6 +159,7 @@ fn certificates_and_their_ca_are_replaced_on_disk() {
             fs::copy(&renewed.certificate, path(agent, "cert_file")).unwrap();
             fs::copy(&renewed.key, path(agent, "key_file")).unwrap();
         }
+
         wait_for_all("the new certificates are in use", &|agent| {
             let stats = &cluster.node(agent).json("/v1/agent/self").unwrap()["Stats"];
             stats["tls"]["expires_in_seconds"].as_str().unwrap().parse::<u64>().unwrap() <= NEW_LIFETIME.as_secs()

@@ -39,6 +39,7 @@ fn every_scenario_gets_the_expected_responses() {
             });
         }
     });
+
     let failures = failures.into_inner().unwrap();
     assert!(
         failures.is_empty(),

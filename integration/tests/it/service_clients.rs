@@ -21,6 +21,7 @@ fn every_server_reports_the_clients_of_a_service() {
         Ok(response.json()? != json!([]))
     })
     .unwrap();
+
     let server = cluster.http(0);
     let watching = thread::spawn(move || {
         // The catalog may still change for other reasons.
@@ -34,6 +35,7 @@ fn every_server_reports_the_clients_of_a_service() {
             }
         }
     });
+
     DnsProbe::new(cluster.node(1).dns()).query("web.service.consul.", RecordType::SRV).unwrap();
     cluster.get(agent, "/v1/health/service/web").unwrap();
     let query = json!({"Name": "nearby", "Service": {"Service": "web"}}).to_string();
@@ -55,6 +57,7 @@ fn every_server_reports_the_clients_of_a_service() {
         })
         .unwrap();
     }
+
     let maintenance = "/v1/agent/service/maintenance/web?enable=true";
     cluster.send_until_ok(agent, &Request::new("PUT", maintenance)).unwrap();
     watching.join().unwrap().unwrap();

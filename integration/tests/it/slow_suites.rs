@@ -30,6 +30,7 @@ fn interrupted_run_resumes_until_the_tree_changes() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     assert!(Command::new(git).env_clear().arg("init").arg(root).output().unwrap().status.success());
+
     fs::create_dir(root.join(".ci")).unwrap();
     fs::create_dir(root.join("target")).unwrap();
     fs::write(root.join(".gitignore"), "target").unwrap();
@@ -39,6 +40,7 @@ fn interrupted_run_resumes_until_the_tree_changes() {
         fs::write(&script, format!("#!/bin/sh\necho {suite} >>target/ran\neval \"${suite}\"\n")).unwrap();
         fs::set_permissions(script, fs::Permissions::from_mode(0o755)).unwrap();
     }
+
     let check = |options, middle_suite, code, ran: &str, results: &str| {
         assert_eq!(run(root, options, middle_suite), (code, ran.to_owned(), results.to_owned()));
     };

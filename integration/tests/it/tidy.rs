@@ -327,6 +327,7 @@ fn the_threat_model_names_tests_that_exist() {
         };
         entries(dir).into_iter().map(read).collect()
     }
+
     let sources = read_sources(&repository().join("crates")) + &read_sources(&repository().join("integration/tests"));
     let text = fs::read_to_string(repository().join("SECURITY.md")).unwrap();
     let model = text.split("\n## ").find(|section| section.starts_with("Threat model")).unwrap();

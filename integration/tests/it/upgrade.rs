@@ -29,6 +29,7 @@ fn an_upgrade_in_any_order_and_the_way_back_lose_no_write_and_fail_no_stale_read
     };
     let mut cluster = TestCluster::start_with(settings).unwrap();
     let turns = Cell::new(0);
+
     // The last pass was a downgrade, so upgrade once more.
     let order = [ORDERS.as_flattened(), &ORDERS[0]].concat();
     restart_one_by_one(&mut cluster, &order, |server| {
@@ -61,6 +62,7 @@ fn client_agents_and_datacenters_of_both_versions_work_together() {
         cluster.restart(agent).unwrap();
         cluster.wait_formed().unwrap();
     }
+
     federation.wait_joined().unwrap();
     for cluster in federation.dcs() {
         cluster.node(1).put("/v1/agent/service/register", &json!({"Name": "web"})).unwrap();
@@ -68,6 +70,7 @@ fn client_agents_and_datacenters_of_both_versions_work_together() {
         cluster.send_until_ok(1, &Request::new("POST", "/v1/query").body(query.to_string())).unwrap();
         cluster.send_until_ok(1, &Request::new("PUT", "/v1/session/create")).unwrap();
     }
+
     for (cluster, to) in federation.dcs().iter().flat_map(|cluster| [(cluster, "dc1"), (cluster, "dc2")]) {
         cluster.send_until_ok(1, &Request::new("PUT", &format!("/v1/kv/k?dc={to}"))).unwrap();
         let probe = DnsProbe::new(cluster.node(1).dns());

@@ -80,6 +80,7 @@ impl AgentTokenStore {
                 "token present in both the configuration and persisted token store, using the persisted token"
             );
         }
+
         let sources = TokenSources { configured, set, login: None, logs_in: false };
         Ok(Self {
             in_force: ArcSwap::from_pointee(sources.merge()),
@@ -201,6 +202,7 @@ fn read_file(file: &Path) -> anyhow::Result<BTreeMap<AgentTokenPurpose, Option<T
     if written.remove(CHECKSUM_KEY).is_some_and(|stored| stored != checksum(&written)) {
         anyhow::bail!("{} is damaged: its checksum does not match", file.display());
     }
+
     let known = written.into_iter().filter(|(_, secret)| !secret.is_empty());
     Ok(known
         .filter_map(|(name, secret)| Some((AgentTokenPurpose::parse(&name)?, Some(TokenSecret::new(secret)))))
@@ -243,14 +245,17 @@ mod tests {
         let open = || try_open().unwrap();
         open().set(ForRequests, Some(TokenSecret::new("set"))).unwrap();
         assert_eq!(in_use(&open(), ForRequests), "set");
+
         let file = dir.path().join(FILE_NAME);
         assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         let written = std::fs::read_to_string(&file).unwrap();
         assert!(written.contains(r#""default":"set""#), "{written}");
+
         std::fs::write(&file, written.replace("set", "sat")).unwrap();
         assert!(format!("{:#}", try_open().err().unwrap()).contains("checksum"));
         std::fs::write(&file, r#"{"agent_master":"from Consul"}"#).unwrap();
         assert_eq!(in_use(&open(), AgentRecovery), "from Consul");
+
         std::fs::write(&file, "{\"default\":\"s3cret").unwrap();
         let error = format!("{:#}", try_open().err().unwrap());
         assert!(error.contains(FILE_NAME) && error.contains("remove the file") && !error.contains("s3cret"), "{error}");

@@ -42,6 +42,7 @@ impl ClusterAffinity {
         if before.as_deref() != chosen.as_ref() {
             self.0.store(chosen.clone().map(Arc::new));
         }
+
         let Some(chosen) = chosen.filter(|chosen| !chosen.foreign_servers.is_empty()) else { return servers };
         let is_new = before.as_ref().is_none_or(|before| before.foreign_servers != chosen.foreign_servers);
         if is_new && alive_servers(&servers).any(|server| chosen.foreign_servers.contains(&server.name)) {
@@ -64,6 +65,7 @@ fn choose_cluster(before: Option<&ChosenCluster>, servers: &[&GossipMember], now
             None => without_cluster.push(*server),
         }
     }
+
     let final_choice = before.filter(|before| now.duration_since(before.choice_started) >= CHOICE_OPEN_TIME);
     let retained = final_choice.and_then(|chosen| follow_cluster(chosen, &clusters));
     let largest = || clusters.iter().max_by_key(|(_, servers)| (alive_servers(servers).count(), servers.len()));

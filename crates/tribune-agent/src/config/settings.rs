@@ -183,6 +183,7 @@ impl Settings {
         let mut network = network::resolve_network(config, is_server);
         let (mut dns, named_recursors) = dns::resolve_dns(config, &datacenter, cluster.translate_wan_addrs);
         dns.zone.node = Some(identity.name.folded());
+
         let http = http::resolve_http(config);
         let [client_limits, node_limits] = http::resolve_connections(config);
         let pid_file = config.get("pid_file", None::<String>, "file that holds the process ID while the agent runs");
@@ -194,6 +195,7 @@ impl Settings {
             network.https_sockets.clear();
             network::refuse_tls_ports(config, &network);
         }
+
         let takeover = takeover::resolve_takeover(config, &datacenter, &network, is_server);
         let takeover_dir = takeover.agent.as_ref().map(|agent| agent.data_dir.clone());
         let (data_dir, consul_data_dir) = crate::data_dir::locate(resolve_data_dir(config), takeover_dir);
@@ -337,6 +339,7 @@ mod tests {
         assert_eq!(role("server = true bootstrap_expect = 1"), server(BootstrapMode::Single));
         assert_eq!(role("server = true bootstrap = true"), server(BootstrapMode::Single));
         assert_eq!(role("server = true bootstrap_expect = 3"), server(BootstrapMode::Expect(3)));
+
         let replica = NodeRole::Server { bootstrap: BootstrapMode::JoinExisting, votes: false };
         assert_eq!(role("server = true read_replica = true"), replica);
         assert_eq!(role("server = true non_voting_server = true bootstrap_expect = 3"), replica);

@@ -80,6 +80,7 @@ mod tests {
             assert!(refused.contains("cannot be enforced"), "{text}: {refused}");
             read(text.replace('@', off)).unwrap();
         }
+
         let entry =
             |kind| ConfigSource::Fragment(format!(r#"config_entries {{ bootstrap = [{{ Kind = "{kind}" }}] }}"#));
         let files = vec![entry("service-intentions"), entry("proxy-defaults")];

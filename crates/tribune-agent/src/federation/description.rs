@@ -121,12 +121,14 @@ impl ServerDescriber {
         if found.is_empty() {
             return warn!(hostname, advertised = %current, "advertise_addr_wan resolves only to local addresses");
         }
+
         // Callers learn only one address per server, so the servers choose different ones of the same family.
         let is_ipv4 = found.iter().any(SocketAddr::is_ipv4);
         found.retain(|address| address.is_ipv4() == is_ipv4);
         found.sort();
         let address = found[self.name.bytes().map(usize::from).sum::<usize>() % found.len()];
         info!(hostname, %address, "resolved advertise_addr_wan");
+
         let mut own = self.own.lock();
         own.address = address;
         self.links.describe_self(self.name.clone(), own.clone());
@@ -204,6 +206,7 @@ impl ServerDescriber {
             changes.extend(revise_sibling(known, previous, &observed).map(|server| (name.clone(), server)));
             current.insert(name, Some(observed));
         }
+
         for (name, known) in entry.servers.iter().filter(|(name, _)| **name != self.name) {
             let is_listed = members.iter().any(|member| member.name == *name && membership::is_server(member))
                 || cluster.servers.iter().any(|it| it.server.name.as_str() == name);
@@ -215,11 +218,13 @@ impl ServerDescriber {
                 current.insert(name.clone(), None);
             }
         }
+
         if !changes.is_empty() {
             let record =
                 |entry: &mut _| changes.into_iter().for_each(|(name, it)| record_observation(entry, &name, it));
             self.links.edit_servers(&self.datacenter, record);
         }
+
         let is_up = |observations: &ServerObservations, name| matches!(observations.get(name), Some(Some(server)) if server.status == WanServerStatus::Alive);
         let has_new_sibling = current.keys().any(|name| is_up(&current, name) && !is_up(seen, name));
         *seen = current;

@@ -91,6 +91,7 @@ impl WanJoiner {
         let own = self.federation.own_datacenter.clone();
         let mut changes = links.changes();
         let joining = self.joining.clone();
+
         // A datacenter joins under its cluster ID, which exists once it is bootstrapped.
         while links.entry(&own).is_none() {
             let _ = changes.changed().await;
@@ -101,6 +102,7 @@ impl WanJoiner {
                 return Err("failed to join any start_join address (WAN); use retry_join to keep trying".to_owned());
             }
         }
+
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         let mut attempts = 0;
         while !joining.retry_join.is_empty() {
@@ -113,6 +115,7 @@ impl WanJoiner {
                 sleep(PAUSE_MIN).await;
                 continue;
             }
+
             let round = self.try_names(&joining.retry_join).await;
             let is_alone = !round.has_joined_other && self.federation.reachability().is_empty();
             let failure = round.failures.iter().next().filter(|_| is_alone);
@@ -121,6 +124,7 @@ impl WanJoiner {
             if joining.retry_max.is_some_and(|max| attempts >= max) {
                 return Err(format!("failed to join the WAN pool after {attempts} attempts (retry_max)"));
             }
+
             let is_urgent = failure.is_some() && joining.retry_max.is_none();
             backoff.set_max(joining.retry_interval.min(if is_urgent { FIRST_JOIN_PAUSE_MAX } else { PAUSE_MAX }));
             sleep(backoff.next_delay()).await;
@@ -154,6 +158,7 @@ impl WanJoiner {
                 }
             }
         }
+
         let known = std::mem::take(&mut self.datacenters);
         let others = self.federation.reachability();
         let federation = self.federation.clone();

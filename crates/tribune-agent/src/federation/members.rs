@@ -60,6 +60,7 @@ impl Federation {
         if listed.is_some_and(|member| member.status == MemberStatus::Alive) {
             return true;
         }
+
         // A datacenter whose servers have all left is not listed, but keeps its entry.
         let found = name.rsplit_once('.').and_then(|(node, datacenter)| {
             let entry = self.links.entry(&DatacenterName::new(datacenter.to_lowercase()).ok()?)?;

@@ -76,12 +76,14 @@ impl CoordinateUpdater {
                 locator.record_round_trip(node, &peer_coordinate, *round_trip, seed.wrapping_add(number as u64));
             }
         }
+
         let coordinate = locator.coordinate();
         metrics::histogram!("serf.coordinate.adjustment-ms", "network" => "lan")
             .record(before.distance_to(&coordinate).as_secs_f64() * 1e3);
         if stored.is_some_and(|published| !has_moved(&published, &coordinate)) {
             return Ok(());
         }
+
         let placed = NodeCoordinate { node: self.node.clone(), coordinate };
         let authority = self.authorizer.node_writer().await.map_err(CallError::from)?;
         catalog.propose(AgentCommand::PutCoordinates([placed]), &authority).await.map(drop)
@@ -146,6 +148,7 @@ mod tests {
         for name in ["n1", "n2"] {
             register(&replica, name).await;
         }
+
         let updater = |name: &str| {
             let name = NodeName::new(name).unwrap();
             CoordinateUpdater::new(Arc::new(replica.clone()), Arc::new(tribune_local::OwnAuthority), name)
@@ -156,6 +159,7 @@ mod tests {
             first.run_round(&[("n2".to_owned(), Duration::from_millis(40))], seed).await;
             second.run_round(&[("n1".to_owned(), Duration::from_millis(40))], seed + 1000).await;
         }
+
         let state = replica.state();
         let distance = state.coordinate("n1").unwrap().distance_to(state.coordinate("n2").unwrap());
         assert!((30..50).contains(&distance.as_millis()), "{distance:?}");

@@ -43,6 +43,7 @@ impl KeyringServers for TlsKeyringServers {
             |member: &&GossipMember| membership::is_server(member) && member.status != MemberStatus::Left;
         let mut servers: Vec<&GossipMember> = members.iter().filter(is_candidate).collect();
         servers.sort_by_key(|server| (server.status, server.since));
+
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let mut calls = stream::FuturesUnordered::new();
         for address in servers.into_iter().filter_map(membership::rpc_address).take(SERVERS_MAX) {
@@ -50,6 +51,7 @@ impl KeyringServers for TlsKeyringServers {
             let request = request.clone();
             calls.push(async move { self.client.post(&to, KEYRING_PATH, request, deadline).await });
         }
+
         let mut failure = "no server is known".to_owned();
         while let Some(response) = calls.next().await {
             match response {

@@ -84,12 +84,14 @@ impl PoolJoiner {
         if former.is_empty() {
             return;
         }
+
         let lookups = self.joining.retry_join.iter().map(|name| resolve_configured(name, self.own_address.port()));
         let mut configured: Vec<_> = join_all(lookups).await.into_iter().flatten().flatten().collect();
         configured.retain(|address| *address != self.own_address);
         if configured.is_empty() || configured.iter().any(|address| former.contains(address)) {
             return;
         }
+
         let mut changes = self.pool.changes();
         let _elapsed =
             timeout(REJOIN_TIMEOUT, async { while self.is_alone() && changes.changed().await.is_ok() {} }).await;
@@ -197,6 +199,7 @@ mod tests {
             assert_eq!(resolve_address(text, 8301).await.unwrap(), [expected.parse().unwrap()], "{text}");
         }
         assert!(!resolve_address("localhost:7", 8301).await.unwrap().is_empty());
+
         let error = resolve_address("localhost:x", 8301).await.unwrap_err().to_string();
         assert!(error.contains("\"x\" is not a port"), "{error}");
         let error = resolve_address("provider=aws secret_access_key=a", 8301).await.unwrap_err().to_string();

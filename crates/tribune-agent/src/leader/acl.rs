@@ -91,6 +91,7 @@ impl AclDuties {
             let seen = state.index_of(&Topic::Federation);
             let due = federation.identity(&self.config.own).filter(|_| federation.acl_origin().is_none()).cloned();
             drop(state);
+
             let Some(origin) = due else {
                 let state = self.replica.changed(&Topic::Federation, seen, Instant::now() + ROUND_INTERVAL).await;
                 if state.index_of(&Topic::Federation) == seen {
@@ -117,10 +118,12 @@ impl AclDuties {
             let changes = self.due_changes(&state, now);
             let until_expiry = state.acl().next_expiry().map_or(ROUND_INTERVAL, |expiry| expiry.duration_since(now));
             drop(state);
+
             let mut has_failed = false;
             for change in changes {
                 has_failed |= !self.propose(term, change).await;
             }
+
             // Also spaces out rounds if the wait for a change returns immediately.
             tokio::time::sleep(backoff.next_delay()).await;
             if !has_failed {
@@ -174,6 +177,7 @@ impl AclDuties {
             }
             changes.extend(self.first_token(state, now));
         }
+
         if let Some(settings) = &self.config.kubernetes {
             changes.extend(kubernetes_access::due_changes(settings, acl, is_primary, now));
         }
@@ -346,11 +350,13 @@ mod tests {
         let authorizer =
             CatalogAuthorizer::new(std::sync::Arc::new(replica.clone()), scope).expect_first_token(Some(first.clone()));
         assert_eq!(authorizer.authorize(&other).await, Err(AuthorizeError::UnknownToken));
+
         let too_early = authorizer.authorize(&first).await;
         assert!(matches!(too_early, Err(AuthorizeError::Call(_))), "{too_early:?}");
         let mut authorization = std::pin::pin!(authorizer.authorize(&first));
         let at_once = tokio::time::timeout(Duration::from_millis(100), &mut authorization).await;
         assert!(at_once.is_err(), "authorized before the token exists");
+
         let config = AclDutiesConfig { initial_management: Some(first.clone()), ..primary() };
         let stop = CancellationToken::new();
         tokio::spawn(AclDuties::new(replica.clone(), config).run(stop.clone()));
@@ -369,6 +375,7 @@ mod tests {
             token.is_local = is_local;
             token
         };
+
         let mut acl = tribune_core::State::default();
         for (index, token) in (1..).zip([expiring('1', true), expiring('2', false)]) {
             let put = AclChange::Put { object: AclObject::Token(token.clone()), is_new: true };
@@ -376,6 +383,7 @@ mod tests {
             acl.apply(Index(index), &put);
             replica.propose(&Authority::unrestricted(), put).await.unwrap();
         }
+
         wait_until(&replica, |acl| acl.next_expiry().is_none()).await;
         let copying = secondary();
         let due = AclDuties::new(replica.clone(), copying).due_changes(&acl, Timestamp(2));

@@ -133,10 +133,12 @@ impl ReplicationRun<'_> {
                 Err(error) => error,
             };
             self.note_failure(&format!("{error:#}"));
+
             // A write waits for a lost connection to recover, but not for an operator.
             if !matches!(error.downcast_ref::<CallError>(), Some(CallError::NotSent(_) | CallError::Unknown(_))) {
                 status.serve_requests_up_to(request);
             }
+
             synced = None;
             sleep(UPDATE_INTERVAL_MIN).await;
             let rest = backoff.next_delay().saturating_sub(UPDATE_INTERVAL_MIN);
@@ -200,6 +202,7 @@ impl ReplicationRun<'_> {
             request.first = next;
             update = self.fetch_from_primary(&request).await?;
         }
+
         if is_former_primary(self.replica.state().acl()) {
             self.propose(Command::Acl(Box::new(AclChange::HashGlobalSecrets))).await?;
         }

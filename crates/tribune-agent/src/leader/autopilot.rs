@@ -75,6 +75,7 @@ impl AutopilotLoop {
             .filter(stays)
             .map(|member| autopilot_member(member, self.mass_failure_guard.is_off()))
             .collect();
+
         let cluster = AutopilotCluster {
             term: view.term,
             leader: view.leader.map(|leader| leader.id.into()).unwrap_or_default(),
@@ -82,6 +83,7 @@ impl AutopilotLoop {
             heartbeat_interval: view.heartbeat_interval,
             peers: progress.iter().map(autopilot_peer).collect(),
         };
+
         let state = self.replica.state();
         let config = state.autopilot().map_or(&self.initial_config, |stored| &stored.value);
         let input =

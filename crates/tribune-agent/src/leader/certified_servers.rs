@@ -97,6 +97,7 @@ impl CertifiedServers {
                      so that only agents with the key can join"
                 );
             }
+
             let wait = if left.is_empty() { Duration::MAX } else { RETRY_PAUSE };
             if let Ok(Err(_)) = timeout(wait, changes.changed()).await {
                 return std::future::pending().await;
@@ -136,6 +137,7 @@ impl CertifiedServers {
         let cluster = self.replica.cluster();
         let mut certified = self.certified.lock();
         certified.retain(|id, _| members.iter().any(|member| member.id == *id));
+
         let takes_part = |id: &str| cluster.servers.iter().any(|it| it.server.id == id);
         // Autopilot handles failed members.
         let servers = members.iter().filter(|member| {

@@ -36,6 +36,7 @@ pub(crate) async fn watch_datacenter_links(replica: &Replica, links: &Links) {
             }
             logged.clone_from(&disagreement);
         }
+
         if replica.cluster().is_leader {
             for (datacenter, is_cut) in link_changes(replica, links, &status) {
                 let command = Command::SetDatacenterLink { datacenter, is_cut };
@@ -63,6 +64,7 @@ fn link_changes(replica: &Replica, links: &Links, status: &FederationStatus) -> 
             changes.push((datacenter.clone(), true));
         }
     }
+
     let is_gone = |name: &DatacenterName| links.entry(name).is_some_and(|entry| !entry.is_member());
     let recorded = state.federation().datacenters().map(|entry| &entry.name);
     changes.extend(recorded.filter(|name| state.is_cut_off(name) && is_gone(name)).map(|name| (name.clone(), false)));

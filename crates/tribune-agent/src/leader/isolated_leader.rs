@@ -53,6 +53,7 @@ async fn start_leader_loop(replica: &Replica, info: &ServerInfo) -> (LeaderLoop,
         initial_config: Default::default(),
         health_report: SharedHealthReport::default(),
     };
+
     let own_record = node(info.name.as_str());
     let authority = Authority::unrestricted();
     let replica = replica.clone();
@@ -91,6 +92,7 @@ async fn agent_stays(servers: u16) -> bool {
         pools.push(running);
         replicas.push(replica);
     }
+
     replicas[0].admin().bootstrap(&infos, 0).await.unwrap();
     let everything = Authority::unrestricted();
     let agent = Member { node: node("agent"), liveness: Liveness::Alive, server: None };
@@ -98,6 +100,7 @@ async fn agent_stays(servers: u16) -> bool {
     for command in reconcile_members(&[agent], UnknownNodes::Keep, state.view(&everything)).unwrap() {
         assert_eq!(replicas[0].propose(&everything, command).await, Ok(CommandOutcome::Applied));
     }
+
     sleep(LONG).await;
     let state = replicas[0].read(tribune_core::ReadConsistency::Default).await.unwrap();
     stop.cancel();

@@ -46,10 +46,12 @@ pub(super) fn due_changes(
     if acl.token(&ANONYMOUS_TOKEN).is_none() {
         return Vec::new();
     }
+
     let mut missing = Vec::new();
     for (name, text) in [(AGENT_POLICY, AGENT_RULES), (SYNC_POLICY, SYNC_RULES)] {
         missing.extend(policy(name, text).filter(|_| is_primary && acl.policy_named(name).is_none()));
     }
+
     let dns_token = settings.dns_token.as_ref().filter(|secret| acl.token_by_secret(secret).is_none());
     missing.extend(dns_token.map(|secret| token_for_dns(secret, is_primary, now)));
     missing.extend(acl.auth_method(KUBERNETES_METHOD).is_none().then(auth_method));

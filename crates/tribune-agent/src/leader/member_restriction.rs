@@ -49,6 +49,7 @@ impl MemberRestriction {
             if !(member.restrict_to_catalog(unknown, view) && is_alive) {
                 continue;
             }
+
             count += 1;
             let name = member.node.name.folded();
             if self.warnings.admit((), now).is_some() {
@@ -58,6 +59,7 @@ impl MemberRestriction {
                      agent is yours, give it an agent token with node:write"
                 );
             }
+
             if claims_server {
                 self.unverified_servers.insert(name.clone(), before.get(&name).copied().unwrap_or(now));
             }

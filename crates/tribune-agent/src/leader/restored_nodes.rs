@@ -35,6 +35,7 @@ impl RestoredNodes {
                 .filter(|node| node.check(LIVENESS_CHECK).is_some_and(|liveness| liveness.check.modified <= mark.at));
             self.awaited = restored.map(|node| node.name().folded()).collect();
         }
+
         // A clock that was set back must not retain the nodes forever.
         if now.abs_diff(mark.seconds) >= self.timeout.as_secs() {
             self.awaited.clear();
@@ -45,6 +46,7 @@ impl RestoredNodes {
         for member in members.iter().filter(|member| member.liveness != Liveness::Left) {
             self.awaited.remove(&member.node.name.folded());
         }
+
         members.retain(|member| !self.awaited.contains(&member.node.name.folded()));
         let nodes = self.awaited.iter().filter_map(|name| view.node(name.as_str()));
         members.extend(nodes.map(|node| Member {

@@ -110,6 +110,7 @@ impl SessionLeases {
         }
         self.leases.lock().get_or_insert_default();
         self.leases_started.notify_waiters();
+
         let mut confirmed_at = Instant::now();
         loop {
             // Succeeds only while a quorum responds.
@@ -332,6 +333,7 @@ mod tests {
         let task = tokio::spawn(datacenter.sessions.clone().run(datacenter.stop.clone()));
         let id = datacenter.create(1, Some(TTL), Duration::ZERO).await;
         eventually("the leader keeps the leases", async || datacenter.renew(&id).await.is_ok()).await;
+
         let written = datacenter.replica.cluster().last_log;
         let started = Instant::now();
         // When the last renewal was sent: the server counts from a little later.

@@ -248,6 +248,7 @@ impl HttpFrontend {
         if let Some(response) = self.readiness.handle_probe(request) {
             return response;
         }
+
         record_client_address(request);
         if let Some(takeover) = &active.takeover {
             // A node has passed its own gate.
@@ -289,6 +290,7 @@ impl HttpFrontend {
             let is_leaderless = response.extensions().get::<LeaderlessResponse>().is_some();
             return if is_leaderless { mark_leaderless(response) } else { response };
         }
+
         if let Some(ui) = &active.ui {
             let path = request.uri().path();
             if ["/", ui.path.trim_end_matches('/')].contains(&path) {
@@ -301,6 +303,7 @@ impl HttpFrontend {
         } else if request.uri().path() == "/ui" || request.uri().path().starts_with("/ui/") {
             return refusal_response(StatusCode::NOT_FOUND, UI_DISABLED.into());
         }
+
         let parameter = move_token_to_header(request, self.tokens.load().get(AgentTokenPurpose::Default));
         let mut response = active.backend.answer(request).await;
         restore_in_redirect(&mut response, parameter);
@@ -396,10 +399,12 @@ impl HttpAccessRules {
         if self.blocked_prefixes.iter().any(|prefix| path.starts_with(prefix.as_str())) {
             return Some(ENDPOINT_BLOCKED);
         }
+
         let only_reads = [Method::GET, Method::HEAD, Method::OPTIONS].contains(method);
         if self.write_networks.is_empty() || only_reads {
             return None;
         }
+
         let client = client.map(|client| client.to_canonical());
         let is_allowed = client.is_some_and(|client| self.write_networks.iter().any(|net| net.contains(&client)));
         (!is_allowed).then_some(ACCESS_RESTRICTED)

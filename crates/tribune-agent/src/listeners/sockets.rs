@@ -98,6 +98,7 @@ pub(crate) fn bind_all(
         }
         anyhow::Ok(listeners)
     };
+
     let bind_dns = |address, only_v6| {
         let sockets = tribune_dns::DnsSockets::bind_families(address, per_address, only_v6);
         sockets.map_err(|source| bind_error("DNS", address, "ports.dns", source))
@@ -116,6 +117,7 @@ pub(crate) fn bind_all(
         }
         bound => bound?,
     };
+
     let xds_tls = listeners("xDS over TLS", "ports.xds_tls", &network.xds_tls, &[])?;
     drop(for_requests);
     let is_server = settings.cluster.is_server();

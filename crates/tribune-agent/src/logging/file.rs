@@ -77,6 +77,7 @@ impl LogFileSettings {
                 ours.push((nanos, path));
             }
         }
+
         ours.sort_unstable();
         let surplus = ours.len().saturating_sub(files_max + 1);
         ours.into_iter().take(surplus).try_for_each(|(_, path)| fs::remove_file(path))
@@ -100,6 +101,7 @@ mod tests {
         for line in 0..10 {
             file.write(format!("line number {line}\n").as_bytes()).unwrap();
         }
+
         let mut left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|it| it.unwrap().path()).collect();
         left.sort();
         assert_eq!(left.len(), 3, "the file being written and two older ones");

@@ -157,11 +157,13 @@ mod tests {
         let missing = dir.path().join("a");
         let existing = dir.path().join("b");
         assert_eq!(connect(&[&missing]).unwrap_err().kind(), io::ErrorKind::NotFound);
+
         let daemon = UnixDatagram::bind(&existing).unwrap();
         let socket = Some(connect(&[&missing, &existing]).unwrap());
         let facility = SyslogFacility::default();
         let mut sender = SyslogSender { facility, socket, retry_at: Instant::now(), lost: 2 };
         sender.write(Level::INFO, "hello\n");
+
         let read = || {
             let mut bytes = [0; 256];
             let length = daemon.recv(&mut bytes).unwrap();

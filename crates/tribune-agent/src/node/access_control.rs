@@ -48,6 +48,7 @@ impl RunningNode {
             if self.parts.tokens.awaits_login() && tokens_changed.changed().await.is_ok() {
                 continue;
             }
+
             let secret = self.parts.tokens.load().for_use(AgentTokenPurpose::Dns);
             let resolved = self.parts.authorizer.authorize(&secret).await;
             let usable = resolved.as_ref().ok().filter(|authority| !self.is_denied_by_down_policy(authority));
@@ -61,6 +62,7 @@ impl RunningNode {
                 }
                 sees_something = !is_blind;
             }
+
             if is_known && resolved == Err(AuthorizeError::UnknownToken) {
                 warn!("the DNS token was not found, so catalog lookups fail: set acl.tokens.dns");
             }
@@ -74,6 +76,7 @@ impl RunningNode {
                     self.parts.dns_config.authorize(usable.map(|_| Authority::Bearer(secret)).as_ref());
                 }
             }
+
             let changed = async {
                 match usable {
                     Some(authority) => self.parts.authorizer.wait_for_change(authority).await,

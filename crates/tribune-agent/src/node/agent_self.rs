@@ -72,11 +72,13 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
     ]);
     stats.extend(node.parts.security.certificate_expiry().map(certificate_section));
     stats.extend(nacos_section(node).into_iter().chain(xds_section(node)));
+
     let refusals = node.parts.security.refusals.current();
     if !refusals.is_empty() {
         let reasons = refusals.into_iter().map(|(address, reason)| (address.to_string(), reason)).collect();
         stats.insert("refused_connections".to_owned(), reasons);
     }
+
     let named = [
         ("blocked_by_acls", node.parts.local_agent.denied_registrations()),
         ("left_out", left_out_definitions(node, settings)),

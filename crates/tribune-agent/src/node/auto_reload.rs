@@ -97,6 +97,7 @@ mod tests {
         };
         ["first", "second"].iter().try_for_each(|name| fs::write(path(name), "")).unwrap();
         assert!(!has_changed(), "neither is a configuration file");
+
         symlink(path("first"), path("a.hcl")).unwrap();
         assert!(has_changed() && !has_changed());
         symlink(path("second"), path("link")).and_then(|()| fs::rename(path("link"), path("a.hcl"))).unwrap();

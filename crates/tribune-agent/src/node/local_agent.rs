@@ -47,6 +47,7 @@ impl StartContext<'_> {
             starts_suspended: imports || settings.takeover.agent.is_some(),
             ..tribune_local::Config::new(record, store)
         };
+
         let definitions = settings.definitions.clone();
         let started = LocalAgent::start_with_authorizer(config, catalog, authorities, node_count, definitions);
         let (agent, mut tasks) = run_on(self.request_runtime, started).await?;

@@ -61,6 +61,7 @@ impl RunningNode {
             let agent = api.into_agent(|_| {});
             Client::in_process(agent, config)?
         };
+
         let credential = || async {
             let path = &login.bearer_token_file;
             let token = tokio::fs::read_to_string(path).await;

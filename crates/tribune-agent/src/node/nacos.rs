@@ -90,6 +90,7 @@ impl NacosFrontend {
                 })
             }
         });
+
         let server = self.server.clone();
         let handle_grpc = tower::service_fn(move |request: Request<RequestBody>| {
             let server = server.clone();

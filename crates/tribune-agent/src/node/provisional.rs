@@ -113,6 +113,7 @@ impl RunningNode {
                     *known = (ceiling, Instant::now());
                 }
             }
+
             ceilings.retain(|_, (ceiling, _)| *ceiling > index && ProvisionalRange::is_plausible(*ceiling, index));
             let is_alive = |id: &str| members.iter().any(|it| it.id == id && it.status == MemberStatus::Alive);
             let due = ceilings.iter().filter(|(id, (_, since))| is_shift_due(is_alive(id), since.elapsed()));

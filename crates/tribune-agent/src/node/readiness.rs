@@ -53,6 +53,7 @@ impl RunningNode {
         if *replica.watch_log_recovery().borrow() != LogRecoveryStage::Complete {
             return Err("is recovering its Raft log");
         }
+
         replica.read(ReadConsistency::Default).await.or(Err("has not caught up with the leader yet"))?;
         caught_up.store(true, Ordering::Release);
         let should_vote = matches!(self.settings.load().cluster.role, NodeRole::Server { votes: true, .. });

@@ -26,12 +26,14 @@ impl RunningNode {
         for warning in &warnings {
             warn!(place = %warning.location, "{}", warning.text);
         }
+
         let old = self.settings.load_full();
         let mut new = Settings::clone(&old);
         let tls = read.tls.clone();
         for key in new.apply_reloadable(read) {
             warn!(key, "this key was changed; restart the agent to apply it");
         }
+
         // Run the fallible steps first. Otherwise a retry would see the new settings as current although only half were
         // applied.
         self.parts
@@ -39,6 +41,7 @@ impl RunningNode {
             .reload(&tls)
             .map_err(|error| anyhow!("failed to reload the certificates, keeping the previous ones: {error}"))?;
         self.announce_certificate_end().await;
+
         let new = Arc::new(new);
         self.parts
             .local_agent
@@ -49,10 +52,12 @@ impl RunningNode {
         if let Some(federation) = self.federation() {
             federation.links.set_restricted(new.federation.restricted.clone());
         }
+
         self.parts.tokens.reconfigure(new.acl.tokens.clone());
         if new.named_recursors.is_empty() {
             self.parts.dns_config.replace(new.dns.clone());
         }
+
         self.dns_changed.notify_one();
         self.parts.log.set_level(new.logging.level);
         self.parts.watches.replace(new.watches.clone());
@@ -63,12 +68,14 @@ impl RunningNode {
         {
             self.update_frontend();
         }
+
         if old.identity.meta != new.identity.meta {
             let record = membership::own_node_record(&new, &self.record.id);
             if let Err(error) = self.parts.local_agent.update_node(record).await {
                 warn!(error = error.reason(), "failed to sync node metadata to the catalog; will retry");
             }
         }
+
         info!(
             services = new.definitions.services.len(),
             checks = new.definitions.checks.len(),

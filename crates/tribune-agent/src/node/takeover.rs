@@ -51,6 +51,7 @@ impl TakeoverParts {
             let datacenters: anyhow::Result<Vec<_>> = settings.takeover.datacenters.iter().map(connect).collect();
             takeover.datacenters = Some(Arc::new(ConsulDatacenters::new(datacenters?)));
         }
+
         let Some(agent) = &settings.takeover.agent else { return Ok(takeover) };
         let consul = create_clients(&agent.api).context("takeover")?.pop().context("takeover.http is not set")?;
         let host = AgentTakeoverHost {
@@ -187,6 +188,7 @@ impl TakeoverHost for AgentTakeoverHost {
         if authorizer.default_policy().is_none() {
             return true;
         }
+
         let authority = match &self.role {
             RunningRole::Server(server, _) => {
                 // This server may not have applied the restore yet.

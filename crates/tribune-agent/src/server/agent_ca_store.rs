@@ -108,6 +108,7 @@ impl AgentCaStore {
         if stored.as_ref() != Some(&newest) {
             self.store(newest.clone()).await?;
         }
+
         responses.retain(|ca| ca.as_ref() == Some(&newest));
         let is_settled = is_majority(responses.len());
         if is_settled && self.active.borrow().as_ref() != Some(&newest) {

@@ -106,6 +106,7 @@ impl Bootstrapper {
                     "waiting for enough servers to bootstrap the datacenter"
                 );
             }
+
             let servers = if servers.len() < self.bootstrap_expect {
                 servers
             } else {
@@ -167,6 +168,7 @@ impl Bootstrapper {
                 }
             }
         }
+
         if started.elapsed() > VOTE_BINDING_TIME / 2 {
             return warn!("bootstrap vote took too long; retrying");
         }

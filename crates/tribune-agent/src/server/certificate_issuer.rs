@@ -87,6 +87,7 @@ impl CertificateIssuer {
             let advice = format!("set acl.tokens.agent to a token with node:write on {:?}", request.node);
             return Err(self.deny(request.source, format!("Permission denied: {advice}")));
         }
+
         let response = if path == HTTPS_CERTIFICATE_PATH {
             encode_message(&self.issue_for_https(request)?)
         } else {
@@ -129,6 +130,7 @@ impl CertificateIssuer {
         if names.len() > CERTIFICATE_NAMES_MAX {
             return Err(forbidden(format!("a certificate can have at most {CERTIFICATE_NAMES_MAX} names")));
         }
+
         let Some(ca) = self.ca_store.active().borrow().clone() else {
             return Err((StatusCode::SERVICE_UNAVAILABLE, tribune_http::AGENT_CA_PENDING.to_owned()));
         };

@@ -85,6 +85,7 @@ pub fn render_prometheus(metrics: &MetricsRegistry, settings: &TelemetrySettings
         }
         Some(summary)
     };
+
     let mut text = String::new();
     let mut last_name = String::new();
     for visible in select_series(metrics, settings, summary).iter().filter(|visible| visible.summary.idle <= idle_max) {
@@ -127,6 +128,7 @@ pub fn render_text(metrics: &MetricsRegistry, settings: &TelemetrySettings) -> S
     let mut visible = visible_series(metrics, settings);
     visible.retain(|series| series.kind == MetricKind::Gauge || series.summary.count > 0);
     visible.sort_by_key(|series| series.kind);
+
     let mut text = String::new();
     for series in visible {
         let name = series.flat_name();
@@ -180,6 +182,7 @@ fn select_series(
         visible.extend(series.under_older_name().filter(|_| settings.has_older_names));
         visible.push(series);
     }
+
     visible.retain(|series| passes_filter(&series.name, settings));
     visible.sort_by(|a, b| (&a.name, &a.labels).cmp(&(&b.name, &b.labels)));
     visible
@@ -301,6 +304,7 @@ mod tests {
         let text = render_prometheus(metrics, &settings).unwrap();
         assert!(text.contains("# TYPE consul_rpc_query counter\nconsul_rpc_query 5\n"), "{text}");
         assert!(text.contains("consul_box_runtime_alloc_bytes 7\n"), "{text}");
+
         let labels = "method=\"GET\",path=\"v1_a\\\"b_\"";
         for (quantile, value) in [("0.5", 2.0), ("0.9", 3.0), ("0.99", 3.0)] {
             let line = text
@@ -312,6 +316,7 @@ mod tests {
         assert!(text.contains(&format!("consul_api_http_sum{{{labels}}} 6\n")), "{text}");
         assert!(text.contains(&format!("consul_api_http_count{{{labels}}} 3\n")), "{text}");
         assert!(text.contains("# TYPE process_cpu_seconds_total counter\nprocess_cpu_seconds_total "), "{text}");
+
         (0..7).for_each(|_| metrics.close_interval(now));
         assert!(!render_prometheus(metrics, &settings).unwrap().contains("rpc_query"));
         assert_eq!(render_prometheus(metrics, &TelemetrySettings { prometheus_retention: None, ..settings }), None);
@@ -337,6 +342,7 @@ mod tests {
             let by_path = Key::from_parts("api.http", vec![Label::new("method", method), Label::new("path", path)]);
             metrics.register_histogram(&by_path, &METADATA).record(1.0);
         }
+
         let names = |settings: &TelemetrySettings| -> Vec<String> {
             visible_series(metrics, settings).into_iter().map(|series| series.name).collect()
         };

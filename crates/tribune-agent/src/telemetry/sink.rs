@@ -91,12 +91,14 @@ impl MetricsSink {
             }
             return Ok(());
         }
+
         let addresses = resolve_host(&self.address, DEFAULT_PORT).await.map_err(io::Error::other)?;
         if self.protocol == SinkProtocol::Statsite {
             let mut stream = TcpStream::connect(addresses.as_slice()).await?;
             stream.write_all(lines.concat().as_bytes()).await?;
             return stream.shutdown().await;
         }
+
         // Datagrams go to one address. Like Go, prefer IPv4, which is often all that `localhost` is served on.
         let address = addresses.into_iter().min_by_key(SocketAddr::is_ipv6).ok_or(io::ErrorKind::NotFound)?;
         let any = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -230,12 +232,14 @@ mod tests {
             let settings = TelemetrySettings { sinks, ..TelemetrySettings::default() };
             MetricsSender::default().send_interval(filled(), &settings).await;
         };
+
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         for host in ["", "localhost"] {
             let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
             send_to(format!("{host}:{}", socket.local_addr().unwrap().port())).await;
             timeout(TEST_TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();
         }
+
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("dsd.socket");
         let socket = UnixDatagram::bind(&path).unwrap();

@@ -96,6 +96,7 @@ impl NodeSecurity {
                 host_role: None,
             });
         }
+
         let Some(tls) = &self.rpc else { return };
         let pool = pool.clone();
         let host_role: HostRole = Arc::new(move |names: &[String]| membership::role_of_host(&pool.members(), names));
@@ -153,12 +154,14 @@ impl NodeSecurity {
                  cert_file and key_file"
             );
         }
+
         if self.rpc.is_none() && settings.cluster.is_server() && settings.acl.enabled && !settings.is_dev {
             warn!(
                 "ACLs do not protect the RPC port: without certificates, any host that can reach it is trusted as a \
                  server and has access to all tokens; set ca_file, cert_file and key_file"
             );
         }
+
         if !gossip_is_encrypted && is_open(network.lan) {
             warn!(
                 address = %network.lan,
@@ -166,6 +169,7 @@ impl NodeSecurity {
                  to secure it, run `tribune keygen` and set encrypt to the key on all nodes"
             );
         }
+
         let denies = settings.acl.enabled && settings.acl.default_policy == DefaultPolicy::Deny;
         if let Some(address) = network.http.iter().find(|address| !denies && is_open(**address)) {
             warn!(

@@ -88,6 +88,7 @@ impl VerifiedServers {
                 None => selected.push(server.member.clone()),
             }
         }
+
         if !selected.iter().any(|server| server.status == MemberStatus::Alive) {
             let is_new = |member: &&GossipMember| !selected.iter().any(|server| is_same_server(server, member));
             let unverified: Vec<_> = listed.into_iter().filter(|it| may_serve(it)).filter(is_new).cloned().collect();

@@ -56,6 +56,7 @@ impl ConfiguredWatches {
                 tasks.spawn(follow_changes(watch, agent.clone(), trust.clone(), desired.clone(), stop.clone()));
                 running.push((definition, stop.drop_guard()));
             }
+
             // The remaining watches were removed. Dropping them stops them once their handlers finish.
             drop(before);
             tokio::select! {

@@ -43,6 +43,7 @@ impl HttpWatchHandler {
         {
             reply.extend_from_slice(&chunk);
         }
+
         reply.truncate(OUTPUT_BYTES_MAX);
         let reply = String::from_utf8_lossy(&reply).into_owned();
         let status = response.status();

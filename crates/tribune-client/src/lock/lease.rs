@@ -42,6 +42,7 @@ impl SessionLease {
             if started >= end {
                 return "failed to renew the session within its TTL".to_owned();
             }
+
             let renewal = tokio::time::timeout_at(end, client.renew_session(&self.id)).await;
             match renewal {
                 Ok(Ok(true)) => {

@@ -44,6 +44,7 @@ impl KvSemaphore {
         if !client.put(&put).await? {
             return Err(LockError::Conflict(contender));
         }
+
         let mut changes = client.watch(kv::get_tree(&self.prefix).consistent());
         while let Some(change) = changes.next().await {
             let mut listed = self.read_holders(&change?.value)?;
@@ -69,11 +70,13 @@ impl KvSemaphore {
         if pair.flags != SEMAPHORE_FLAGS {
             return Err(LockError::Conflict(key));
         }
+
         let mut holders: SemaphoreHolders =
             serde_json::from_slice(&pair.value).map_err(|_| LockError::Conflict(key.clone()))?;
         if holders.limit != self.holders_max {
             return Err(LockError::Limit { found: holders.limit, wanted: self.holders_max });
         }
+
         let is_alive = |session: &str| pairs.iter().any(|pair| pair.session == session && pair.key != key);
         holders.holders.retain(|session, _| is_alive(session));
         Ok(SemaphoreHolders { modify_index: pair.modify_index, ..holders })
@@ -106,6 +109,7 @@ impl KvSemaphore {
                 break;
             }
         }
+
         self.delete_contender(client, session).await?;
         let pairs = client.query(&kv::get_tree(&self.prefix).consistent()).await?.value;
         let listed = self.read_holders(&pairs)?;

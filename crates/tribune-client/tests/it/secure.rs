@@ -53,6 +53,7 @@ impl TestAuthority {
             .with_client_cert_verifier(verifier)
             .with_single_cert(vec![certificate.der().clone()], key)
             .unwrap();
+
         let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("https://{}", tcp.local_addr().unwrap()).parse().unwrap();
         let listener = TlsListener { tcp, acceptor: Arc::new(tls).into() };

@@ -32,6 +32,7 @@ async fn watch_yields_each_change_once_and_blocks_on_its_index() {
     .await;
     let mut watch = server.client().watch(catalog::services());
     assert!(watch.next().await.unwrap().unwrap().value.contains_key("a"));
+
     let second = watch.next().await.unwrap().unwrap();
     assert!(second.value.contains_key("b"), "identical contents under a new index are not a change");
     assert_eq!((second.index.0, server.request_count()), (12, 3));
@@ -94,6 +95,7 @@ async fn dropping_a_watch_cancels_its_request() {
     .await;
     let mut watch = server.client().watch(catalog::services());
     watch.next().await.unwrap().unwrap();
+
     let queried_again = async {
         while server.request_count() < 2 {
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -150,6 +150,7 @@ impl<'a> TakeoverAttempt<'a> {
         let started = Instant::now();
         self.expect_reports();
         self.coordinator.commit(self.term, state).await?;
+
         let copying = async {
             let (reports, missing) =
                 self.collect_reports(AgentInstruction { state, survey: None }, CONFIRM_TIMEOUT).await;
@@ -158,16 +159,19 @@ impl<'a> TakeoverAttempt<'a> {
             let confirmed: BTreeSet<String> = reports.keys().cloned().collect();
             Ok::<_, String>((copy(reports).await?, confirmed))
         };
+
         let too_long = |_| format!("the pause would have exceeded {} s", PAUSE_MAX.as_secs());
         let (copied, confirmed) = timeout_at(started + PAUSE_MAX, copying).await.map_err(too_long)??;
         let unconfirmed: Vec<_> =
             (self.config.members)().into_iter().filter(|it| !confirmed.contains(&it.name)).collect();
         self.note(findings::of_members(&unconfirmed));
         self.require_no_obstacle()?;
+
         let joined: Vec<_> = unconfirmed.into_iter().filter(|it| it.is_alive).map(|it| it.name).collect();
         if !joined.is_empty() {
             return Err(format!("these agents have not held their requests: {}", list_names(&joined)));
         }
+
         self.coordinator.commit(self.term, state.resumed_on(target)).await?;
         let pause = started.elapsed();
         metrics::histogram!("tribune.takeover.pause").record(pause.as_secs_f64() * 1e3);

@@ -123,6 +123,7 @@ pub(super) fn of_registrations(
         instances.extend(report.instances.iter().map(|(id, name, port)| ((node, id.folded()), (name, *port))));
         checks.extend(report.checks.iter().map(|(id, status)| ((node, id.folded()), *status)));
     }
+
     let mut lost = Vec::new();
     let mut changed = Vec::new();
     let mut node = None;
@@ -152,6 +153,7 @@ pub(super) fn of_registrations(
             _ => {}
         }
     }
+
     let added: Vec<_> = instances.into_keys().map(|(node, id)| format!("instance {id} on {node}")).collect();
     let has_other_id = |(name, id): &&(tribune_core::NodeName, String)| {
         reports.get(&name.folded()).is_some_and(|it| it.node_id != *id)

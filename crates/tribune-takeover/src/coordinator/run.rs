@@ -56,6 +56,7 @@ impl TakeoverAttempt<'_> {
         self.note(findings::of_reports(&reports, &[]));
         self.require_no_obstacle()?;
         self.begin_step("Copying the state, so that the agents' tokens work");
+
         // Sessions are renewed in Consul, so they would expire here.
         copy.records.retain(|record| !matches!(record, SnapshotRecord::Session(_)));
         self.restore(copy.records).await?;
@@ -80,6 +81,7 @@ impl TakeoverAttempt<'_> {
         let config = self.config;
         self.coordinator.update_job(|job| job.conversion = Some(copy.origin.report.clone()));
         self.note(findings::of_archive(&copy.origin, &(config.members)()));
+
         let archived = State::with_acl_of(&copy.records);
         let is_manager = archived.acl().management_accessor(&self.request.token, SystemTime::now().into()).is_some();
         self.note(match config.authorizer.default_policy() {
@@ -100,6 +102,7 @@ impl TakeoverAttempt<'_> {
                 policy,
             ));
         }
+
         let response = config.consul.get("/v1/catalog/datacenters", &self.request.token).await?;
         let mut others: Vec<String> = serde_json::from_slice(response.body()).map_err(|error| error.to_string())?;
         if others.extract_if(.., |name| name == config.datacenter.as_str()).count() == 0
@@ -112,6 +115,7 @@ impl TakeoverAttempt<'_> {
                 format!("Consul's datacenter is {theirs:?}, but Tribune's is {:?}.", own.as_str()),
             )]);
         }
+
         let state = self.confirmed_state().await?;
         let joined = state.federation().datacenters().filter(|entry| !entry.is_removed).map(|entry| entry.name.clone());
         let reachable: Vec<_> = joined.chain(config.consul_datacenters.iter().cloned()).collect();
@@ -171,6 +175,7 @@ impl TakeoverAttempt<'_> {
         if keys <= index {
             return Ok(());
         }
+
         let in_consul = self.copy_consul().await?.records.into_iter().filter_map(|record| match record {
             SnapshotRecord::Kv(entry) => Some((entry.value.key, entry.modified.0)),
             _ => None,

@@ -43,6 +43,7 @@ impl TakeoverAttempt<'_> {
         let (foreign, origin) = read.await?;
         self.note(findings::of_handback(&origin, &(self.config.members)()));
         self.require_no_obstacle()?;
+
         // This removes services while Consul still has their tokens. Those with new tokens follow in the pause.
         self.begin_step("Registering services with Consul's agents");
         let (mut reports, missing) = self.survey().await?;
@@ -50,6 +51,7 @@ impl TakeoverAttempt<'_> {
         self.note(findings::of_reports(&reports, &missing));
         self.require_no_obstacle()?;
         self.begin_step("Restoring a snapshot in Consul");
+
         let copy = self.restore_in_consul(&foreign).await?;
         self.switch(ActiveRegistry::Consul, |_| async {
             self.begin_step("Sending the latest changes");
@@ -86,6 +88,7 @@ impl TakeoverAttempt<'_> {
         if self.consul_indexes().await? != [copy.index; 2] {
             return Err("keys or sessions have changed in Consul".to_owned());
         }
+
         let patch = ConsulPatch::between(&copy.state, &state, self.config.datacenter.as_str())?;
         for id in &patch.ended_sessions {
             self.put(&format!("/v1/session/destroy/{id}"), &Value::Null).await?;
@@ -97,11 +100,13 @@ impl TakeoverAttempt<'_> {
                 self.put(target, body).await?;
             }
         }
+
         for key in &patch.keys {
             if !key.is_confirmed_by(&self.put("/v1/txn", &json!([key.operation])).await?) {
                 return Err("a lock has changed hands".to_owned());
             }
         }
+
         // A session lasts for twice its TTL from the restore, and must last for one TTL from its last renewal here.
         let everything = Authority::unrestricted();
         let shortest_ttl = state.view(&everything).sessions().filter_map(|session| session.value.ttl).min();

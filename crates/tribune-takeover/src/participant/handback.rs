@@ -53,6 +53,7 @@ impl TakeoverParticipant {
             self.check_registrations(&own, &in_consul),
             self.ttl_renewals(&own),
         ];
+
         let mut warnings = Vec::new();
         // Until Consul has restored Tribune's tokens, its agent would cache a new one as unknown.
         let tokens = in_consul.services.iter().map(|it| &it.1).chain(in_consul.checks.iter().map(|it| &it.1));

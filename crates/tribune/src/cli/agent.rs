@@ -48,6 +48,7 @@ pub(super) fn run(arguments: AgentArguments) -> CommandResult {
             return Ok(ExitCode::from(EXIT_CONFIG));
         }
     };
+
     let runtimes = Runtimes::start()?;
     let code = run_daemon(&runtimes, settings, sources, log, thread);
     runtimes.shut_down();

@@ -58,6 +58,7 @@ pub(super) fn run(arguments: &DebugArguments) -> CommandResult {
     if arguments.duration < arguments.interval {
         bail!("duration must be at least the interval, {}", GoDuration::from(arguments.interval));
     }
+
     let started = unix_seconds();
     let base = arguments.output.clone().unwrap_or_else(|| format!("tribune-debug-{started}").into());
     let client = arguments.connection.build_client()?;
@@ -66,6 +67,7 @@ pub(super) fn run(arguments: &DebugArguments) -> CommandResult {
         write_dir(&base, &block_on(capture_files(&client, arguments))?)?;
         return succeed_with(format!("Saved debug directory: {}\n", base.display()));
     }
+
     let archive = base.with_added_extension("tar.gz");
     // Create the archive first, so that an unwritable path fails before the capture.
     let file = create_archive(&archive)?;
@@ -98,6 +100,7 @@ async fn capture_files(client: &Client, arguments: &DebugArguments) -> anyhow::R
             client.query(&query).await.map_err(|error| request_failed("Error querying target agent", &error))?;
         files.push((format!("{target}.json"), response.value.get().as_bytes().to_vec()));
     }
+
     print(format!("Beginning capture for {}...\n", GoDuration::from(arguments.duration)))?;
     let until = Instant::now() + arguments.duration;
     let metrics = capture_metrics(client, arguments, until);

@@ -42,11 +42,13 @@ pub(super) fn run(arguments: &EventArguments) -> CommandResult {
     if !arguments.tag.is_empty() && arguments.service.is_empty() {
         bail!("Cannot provide tag filter without service filter.");
     }
+
     let payload = match arguments.payload.as_slice() {
         [] => String::new(),
         [payload] => payload.clone(),
         _ => bail!("Too many command line arguments."),
     };
+
     let filters = EventFilters { node: &arguments.node, service: &arguments.service, tag: &arguments.tag };
     let id = arguments.scope.connection.send("Error firing event", async |client| {
         client.fire_event(&arguments.name, payload.into(), filters, arguments.scope.datacenter()).await

@@ -60,6 +60,7 @@ pub(super) fn read(tree: &Command, words: Vec<OsString>) -> Result<Invocation, S
             None => break,
         }
     }
+
     let Some(flags) = read_flags(command, &mut words)? else { return Ok(Invocation::Help(path)) };
     let mut data: Vec<OsString> = words.collect();
     // A trailing -h is a request for help, not a value to store.
@@ -72,6 +73,7 @@ pub(super) fn read(tree: &Command, words: Vec<OsString>) -> Result<Invocation, S
         eprintln!("warning: {} takes no arguments, only flags: ignoring {:?}", path.join(" "), data[0].display());
         data.clear();
     }
+
     let mut all: Vec<OsString> = path.into_iter().map(OsString::from).chain(flags).collect();
     if !data.is_empty() {
         // Leave an unknown subcommand to clap, which lists the valid ones.
@@ -94,6 +96,7 @@ fn read_flags(
         if is_help(&word) {
             return Ok(None);
         }
+
         let written = word.as_bytes();
         let written = written.strip_prefix(b"--").unwrap_or(&written[1..]);
         let (name, value) = match written.iter().position(|&byte| byte == b'=') {
@@ -103,6 +106,7 @@ fn read_flags(
         if name.is_empty() || name.starts_with(b"-") {
             return Err(format!("bad flag syntax: {}", word.display()));
         }
+
         let name = String::from_utf8_lossy(name);
         let Some(argument) = find_flag(command, &name) else { return Err(unknown_flag(command, &name)) };
         let value = match value {
@@ -113,6 +117,7 @@ fn read_flags(
         if value.is_empty() && argument.get_env().is_some() {
             continue;
         }
+
         let mut flag = OsString::from(format!("--{name}="));
         flag.push(value);
         flags.push(flag);

@@ -90,10 +90,12 @@ pub(super) fn run(arguments: &HistoryArguments) -> CommandResult {
                 None => note_missing_results("changes", 0, false),
             }
         }
+
         show(&mut printer, &past)?;
         if !arguments.follow {
             return Ok(ExitCode::SUCCESS);
         }
+
         tokio::select! {
             ended = follow(&client, &arguments.scope, selection, cursor, &mut printer) => ended,
             () = stdout_closed() => Ok(ExitCode::SUCCESS),
@@ -150,6 +152,7 @@ async fn read_past(
             break;
         }
     }
+
     past.truncate(limit);
     past.reverse();
     Ok((past, cursor.unwrap_or_default()))
@@ -178,6 +181,7 @@ async fn find_unknown_name(client: &Client, arguments: &HistoryArguments) -> Opt
             return Some(error);
         }
     }
+
     let name = arguments.node.as_deref().filter(|name| !name.is_empty())?;
     let nodes = client.query(&scope.apply_to(catalog::nodes())).await.ok()?.value;
     let selection = HistorySelection { node: Some(name.to_owned()), ..HistorySelection::default() };

@@ -61,6 +61,7 @@ pub(super) fn run(arguments: &KeyringArguments) -> CommandResult {
         1 => {}
         _ => bail!("Only a single action is allowed"),
     }
+
     let datacenter = arguments.datacenter.as_deref().filter(|name| !name.is_empty());
     if let [(key, change, action)] = changes[..] {
         if local_only {
@@ -71,10 +72,12 @@ pub(super) fn run(arguments: &KeyringArguments) -> CommandResult {
         let send = async |client: Client| client.change_keyring(change, key, relay_factor, datacenter).await;
         return succeed_with(format_skipped(&arguments.connection.send("error", send)?));
     }
+
     let which = if list_primary { "installed primary" } else { "installed" };
     if !arguments.format.is_json() {
         print(format!("==> Gathering {which} encryption keys...\n"))?;
     }
+
     let mut query = operator::keyring(relay_factor, local_only);
     if let Some(name) = datacenter {
         query = query.datacenter(name);

@@ -75,6 +75,7 @@ pub(super) fn run(arguments: &LockArguments) -> CommandResult {
         monitor_retries: arguments.monitor_retry,
         ..LockSettings::new(prefix)
     };
+
     let client = arguments.scope.connection.build_client()?;
     if let Some(name) = arguments.scope.datacenter() {
         let own = arguments.scope.connection.query("Error querying Consul agent", agent::info())?.config.datacenter;
@@ -82,6 +83,7 @@ pub(super) fn run(arguments: &LockArguments) -> CommandResult {
             bail!("Locks are local to the agent's datacenter ({own}): use -http-addr to select an agent in {name}");
         }
     }
+
     block_on(async {
         let mut stop = HandledSignals::for_termination()?;
         arguments.print_verbose(&format!("Setting up lock at path: {prefix}/.lock"));
@@ -97,6 +99,7 @@ pub(super) fn run(arguments: &LockArguments) -> CommandResult {
             // Ctrl-Z would suspend the renewal of the lock but not the program. The handler outlasts its listener.
             HandledSignals::listen(&[Signal::SIGTSTP])?;
         }
+
         arguments.print_verbose(&format!("Starting handler '{}'", words.join(" ")));
         let failed = run_program(arguments, &mut lock, words, &mut stop).await;
         lock.release().await.map_err(|error| anyhow!("Lock release failed: {error}"))?;

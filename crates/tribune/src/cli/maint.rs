@@ -62,6 +62,7 @@ pub(super) fn run(arguments: &MaintArguments) -> CommandResult {
     if arguments.datacenter.is_some() {
         bail!("Datacenter may only be provided with -node");
     }
+
     let connection = &arguments.connection;
     if !enable && !disable {
         let node = connection.query("Error querying Consul agent", agent::info())?.config.node_name;
@@ -71,6 +72,7 @@ pub(super) fn run(arguments: &MaintArguments) -> CommandResult {
         }
         return succeed_with(format_maintenance(&node, &checks));
     }
+
     arguments.format.require_text("without -enable and -disable")?;
     let reason = enable.then_some(arguments.reason.as_str());
     let (action, state) = if enable { ("enabling", "enabled") } else { ("disabling", "disabled") };
@@ -80,6 +82,7 @@ pub(super) fn run(arguments: &MaintArguments) -> CommandResult {
         connection.send(&failure, async |client| client.set_node_maintenance(reason).await)?;
         return succeed_with(format!("Node maintenance is now {state}\n"));
     }
+
     let failure = format!("Error {action} service maintenance");
     connection.send(&failure, async |client| client.set_service_maintenance(service, reason).await)?;
     succeed_with(format!("Service maintenance is now {state} for {service:?}\n"))
@@ -137,6 +140,7 @@ mod tests {
             ("_service_maintenance:web".to_owned(), check("web", "upgrade")),
             ("_node_maintenance".to_owned(), check("", "new disk")),
         ]);
+
         let expected = "\
 Node:
   Name:   alpha

@@ -52,6 +52,7 @@ pub(super) fn run(arguments: &MembersArguments) -> CommandResult {
              (ca_file, cert_file, key_file)."
         );
     }
+
     members.retain(|member| status.is_match(status_name(member)));
     if arguments.format.is_json() {
         return succeed_with_json(&members)
@@ -80,6 +81,7 @@ fn format_members(mut members: Vec<MemberBody>, detailed: bool) -> String {
         };
         member.tags.insert("segment".into(), segment.into());
     }
+
     members.sort_by(|a, b| (tag_value(a, "segment"), &a.name).cmp(&(tag_value(b, "segment"), &b.name)));
     let header = match detailed {
         true => row(["Node", "Address", "Status", "Tags"]),

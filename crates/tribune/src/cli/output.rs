@@ -245,6 +245,7 @@ mod tests {
             request_failed("Error enabling service maintenance", &refused).to_string(),
             "Error enabling service maintenance: Unexpected response code: 404 (No such service)"
         );
+
         let message_for = |reason: &str| {
             let last = AttemptFailure::Connect { address: "http://127.0.0.1:1".into(), reason: reason.into() };
             request_failed("Error listing nodes", &Error::Unavailable { attempts: 1, last }).to_string()

@@ -44,6 +44,7 @@ pub(super) fn run(SessionSubcommand::List(arguments): &SessionSubcommand) -> Com
     if sessions.is_empty() {
         return arguments.format.print(&response.value, |_| String::new());
     }
+
     let locks = VisibleLocks::query(&arguments.scope);
     if arguments.format.is_json() {
         let mut objects: Vec<Map<String, Value>> = serde_json::from_str(response.value.get())?;
@@ -52,6 +53,7 @@ pub(super) fn run(SessionSubcommand::List(arguments): &SessionSubcommand) -> Com
         }
         return succeed_with_json(&objects);
     }
+
     sessions.sort_by(|a, b| (&a.node, a.create_index).cmp(&(&b.node, b.create_index)));
     let rows = sessions.iter().map(|session| {
         let keys = locks.held_by(session).map_or_else(|| "unknown".to_owned(), |keys| keys.join(", "));
@@ -73,6 +75,7 @@ impl VisibleLocks {
         if response.is_filtered {
             eprintln!("Some locks may be missing, because the token may not read all keys.");
         }
+
         let mut locks = Self { is_complete: !response.is_filtered, ..Self::default() };
         for lock in response.value {
             locks.keys_by_session.entry(lock.session).or_default().push(lock.key);

@@ -67,6 +67,7 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
     } else {
         print(describe_job(&job, action))?;
     }
+
     let target = if action == TakeoverAction::Undo { ActiveRegistry::Consul } else { ActiveRegistry::Tribune };
     let verdict = match (action, job.error.as_deref().map(replace_controls), registry?) {
         (TakeoverAction::Check, Some(reason), _) => bail!("Not ready: {reason}."),

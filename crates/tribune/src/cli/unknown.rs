@@ -22,6 +22,7 @@ pub(super) fn message(tree: &Command, name: &str) -> String {
         format!("Unknown command {name:?}.\n")
     };
     text.push_str("\nAvailable commands are:\n");
+
     let commands: Vec<_> = tree.get_subcommands().collect();
     let width = commands.iter().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut lines: Vec<String> =

@@ -39,12 +39,14 @@ pub(super) fn run(arguments: &ValidateArguments) -> CommandResult {
             |[key, default, meaning]: [String; 3]| json!({"Key": key, "Default": default, "Meaning": meaning});
         return succeed_with_json(&Settings::describe_keys().into_iter().map(to_json).collect::<Vec<_>>());
     }
+
     arguments.format.require_text("with -keys")?;
     if arguments.keys {
         let header = ["Key", "Default", "Meaning"].map(str::to_owned);
         let rows = std::iter::once(header).chain(Settings::describe_keys());
         return succeed_with(align_columns(&rows.map(Vec::from).collect::<Vec<_>>()));
     }
+
     let sources = ConfigSources {
         files: arguments.paths.iter().cloned().map(ConfigSource::Path).collect(),
         environment: ConfigEnvironment::of_process(),

@@ -113,6 +113,7 @@ fn envoy_bootstrap(host: &str, port: u16, mut node: Value, token: Option<String>
             },
         }});
     }
+
     let headers: Vec<_> = token.into_iter().map(|token| json!({"key": "x-consul-token", "value": token})).collect();
     let service = json!({"envoy_grpc": {"cluster_name": AGENT_CLUSTER}, "initial_metadata": headers});
     json!({

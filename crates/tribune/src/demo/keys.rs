@@ -24,6 +24,7 @@ impl KeyPresses {
         if tcgetpgrp(&stdin) != Ok(getpgrp()) {
             return Self { input: None, before: None };
         }
+
         let before = tcgetattr(&stdin).ok();
         if let Some(before) = &before {
             let mut single = before.clone();

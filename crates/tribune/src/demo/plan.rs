@@ -89,6 +89,7 @@ impl DemoPlan {
                 });
             }
         }
+
         let lan: Vec<_> = nodes.iter().map(|node| node.address).collect();
         let both: Vec<_> = nodes.iter().flat_map(|node| [node.address, node.wan_address]).collect();
         let server_port = choose(8300, &lan)?;

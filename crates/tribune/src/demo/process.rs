@@ -42,6 +42,7 @@ impl AgentProcess {
         for variable in tribune_agent::config::ConfigEnvironment::VARIABLES {
             command.env_remove(variable);
         }
+
         let child = command
             .arg("demo")
             .arg(format!("--agent={}", self.configuration.display()))

@@ -27,12 +27,14 @@ pub(super) async fn kill_quorum(demo: &mut RunningDemo) -> anyhow::Result<()> {
     for name in &killed {
         demo.process(name)?.kill().await?;
     }
+
     demo.screen.heading(&format!("Killed {}: {FIRST} has no quorum", format_list(&killed)));
     wait_for_removal(demo, &survivor).await?;
     register_without_leader(demo, &survivor).await?;
     for name in &killed {
         demo.process(name)?.start()?;
     }
+
     demo.screen.heading(&format!("Restarted {}", format_list(&killed)));
     let name = dns_name(WEB, None);
     let expected = offered_webs(demo);
@@ -76,6 +78,7 @@ async fn register_without_leader(demo: &mut RunningDemo, survivor: &PlannedNode)
         waited = found.is_ok_and(|found| found.ports == [NEW_PORT]).then(|| started_at.elapsed());
         demo.refresh_view().await?;
     }
+
     let success = format!("registered {NEW_SERVICE} without a leader: {name} {}", on_ports(&[NEW_PORT]));
     report_wait(demo, "DNS", waited, &success, &format!("{name} does not resolve"));
     demo.screen.done(

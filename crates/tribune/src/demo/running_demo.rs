@@ -52,6 +52,7 @@ impl RunningDemo {
             .context("failed to allocate ports for the demo's agents")?;
         let names: Vec<&str> = plan.nodes.iter().map(|node| node.name.as_str()).collect();
         screen.done("starting", &format!("agents {}", format_list(&names)), None);
+
         let dir = DemoDir::new().context("failed to create the demo's temporary directory")?;
         certificates::create(&plan, dir.path())?;
         let mut instances = Vec::new();
@@ -63,6 +64,7 @@ impl RunningDemo {
                 instances.push(instance);
             }
         }
+
         let link = DemoLink::open(&plan).await.context("failed to set up the link between the datacenters")?;
         let mut processes = Vec::new();
         for node in &plan.nodes {
@@ -73,6 +75,7 @@ impl RunningDemo {
             process.start().with_context(|| format!("failed to start agent {}", node.name))?;
             processes.push(process);
         }
+
         let view = DemoView::default();
         let problems = Vec::new();
         Ok(Self {
@@ -118,6 +121,7 @@ impl RunningDemo {
                 bail!("agent {name} exited unexpectedly ({status}); see the end of its log above");
             }
         }
+
         let view = DemoView::query_agents(&self.plan, |name| self.is_running(name)).await;
         let before = std::mem::replace(&mut self.view, view);
         if self.shows_events {

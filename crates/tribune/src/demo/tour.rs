@@ -91,6 +91,7 @@ pub(super) async fn wait_until_ready(demo: &mut RunningDemo) -> anyhow::Result<(
                 format_list(&names)
             );
         }
+
         missing.retain(|(name, seen)| {
             let text = seen(&demo.plan, &demo.view);
             if let Some(text) = &text {
@@ -125,6 +126,7 @@ async fn query_services(demo: &mut RunningDemo) {
     let response = query_until_count(&agent, &healthy(WEB), webs).await;
     report_response(demo, "HTTP", &format!("web in {FIRST}"), response, webs);
     check_dns(demo, BILLING, SECOND).await;
+
     let response = query_until_count(&agent, &healthy(BILLING).datacenter(SECOND), billings).await;
     report_response(demo, "HTTP", &format!("billing in {SECOND}"), response, billings);
     let remote = demo.plan.servers(SECOND).next().map(|node| node.client.clone());
@@ -132,6 +134,7 @@ async fn query_services(demo: &mut RunningDemo) {
         let response = query_until_count(&remote, &healthy(WEB).datacenter(FIRST), webs).await;
         report_response(demo, "HTTP", &format!("web in {FIRST}, queried from {SECOND}"), response, webs);
     }
+
     let query = healthy(BILLING).datacenter(SECOND).cached();
     // The first query fills the cache if it is still empty.
     let _ = query_until_count(&agent, &query, billings).await;
@@ -227,12 +230,14 @@ pub(super) async fn toggle_instance(demo: &mut RunningDemo) -> anyhow::Result<()
         ("started", "back in")
     };
     demo.screen.heading(&format!("{id} at {address} {verb}"));
+
     let name = dns_name(WEB, None);
     let condition = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name).contains(&address.port()) != stops;
     let description = format!("waiting for {id} to be {seen} DNS");
     let (woken, waited) =
         tokio::join!(next_change(changes, before), demo.wait_until(&description, STEP_TIMEOUT, condition));
     report_wait(demo, "DNS", waited?, &format!("{id} is {seen} {name}"), &format!("{id} is not {seen} {name}"));
+
     let (is_right, message, took) = match woken {
         Ok((count, took)) => (true, format!("returned {}", format_count(count, "instance")), Some(took)),
         Err(error) => (false, format!("failed: {error}"), None),
@@ -253,6 +258,7 @@ pub(super) async fn toggle_failover(demo: &mut RunningDemo) -> anyhow::Result<()
             web.start().await?;
         }
     }
+
     let (verb, direction, target) = if stops { ("stopped", "over", SECOND) } else { ("started", "back", FIRST) };
     demo.screen.heading(&format!("All instances of web in {FIRST} {verb}"));
     let name = dns_name(WEB, None);
@@ -313,6 +319,7 @@ async fn cut_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
     let _ = query_until_count(&agent, &healthy(BILLING).datacenter(SECOND).cached(), expected).await;
     demo.link.cut();
     demo.screen.heading(&format!("The link between {FIRST} and {SECOND} is cut"));
+
     let (response, took) = query_until_failure(&agent, &healthy(BILLING).datacenter(SECOND)).await;
     let (is_right, text) = match response {
         Ok(_) => (false, format!("?dc={SECOND} still responds")),
@@ -325,6 +332,7 @@ async fn cut_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
     check_dns(demo, BILLING, SECOND).await;
     check_dns(demo, WEB, FIRST).await;
     demo.wait_until("waiting for the cached response to age", CUT_WAIT, |_, _| false).await?;
+
     let query = healthy(BILLING).datacenter(SECOND).cached_if_error(STALE_MAX);
     let response = query_timed(&agent, &query).await;
     report_response(demo, "HTTP cached", &format!("billing in {SECOND}"), response, expected);
@@ -358,6 +366,7 @@ async fn heal_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
         demo.screen.waiting(&format!("waiting for {SECOND}"), started_at.elapsed());
         tokio::time::sleep(PAUSE).await;
     };
+
     let success = format!("?dc={SECOND} responds again");
     let missing = format!("?dc={SECOND} does not respond");
     report_wait(demo, "HTTP", responded, &success, &missing);
@@ -383,6 +392,7 @@ pub(super) async fn kill_leader(demo: &mut RunningDemo) -> anyhow::Result<()> {
     } else {
         demo.screen.problem(FIRST, "has no other server to take over");
     }
+
     demo.process(&killed)?.start()?;
     let name = dns_name(WEB, None);
     let expected = offered_webs(demo);
@@ -432,6 +442,7 @@ async fn wait_for_successor(demo: &mut RunningDemo, killed: &str) -> anyhow::Res
         demo.wait_until(&format!("waiting for {FIRST} to elect a new leader"), STEP_TIMEOUT, condition).await?;
     let leader = demo.view.leaders.get(FIRST).cloned().unwrap_or_default();
     report_wait(demo, FIRST, waited, &format!("{leader} is the new leader"), "no new leader");
+
     let polls = polls.get();
     let responses = responses.get();
     let text = format!("{name} resolved in {responses} of {polls} lookups during the election");

@@ -107,6 +107,7 @@ impl DemoView {
                 _ => {}
             }
         }
+
         for (name, status) in &self.servers {
             if before.servers.get(name).is_some_and(|old| old != status) {
                 changes.push(format!("{name} {}", describe_status(*status)));
@@ -149,6 +150,7 @@ async fn query_datacenter(plan: &DemoPlan, datacenter: &'static str, running: Ve
         query_members(&first.client, agent::members()),
         query_members(&first.client, agent::members().wan())
     );
+
     let runs = |leader: &PlannedNode| running.iter().any(|node| node.name == leader.name);
     if let Some(leader) = majority_leader(plan, datacenter, &leaders).filter(|leader| runs(leader)) {
         view.leaders.insert(datacenter, leader.name.clone());
@@ -156,6 +158,7 @@ async fn query_datacenter(plan: &DemoPlan, datacenter: &'static str, running: Ve
         let informed = running.iter().zip(&leaders).filter(|(_, named)| names_it(named));
         view.informed = informed.map(|(node, _)| node.name.clone()).collect();
     }
+
     view.servers = lan.into_iter().map(|(name, _, status)| (name, status)).collect();
     let remote = wan.into_iter().filter(|(_, of, _)| of != datacenter);
     view.remote = remote.map(|(name, _, status)| ((datacenter, name), status)).collect();

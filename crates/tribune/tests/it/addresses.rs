@@ -49,6 +49,7 @@ async fn wildcards_cover_both_ip_versions() {
             socket.send_to(QUESTION, (ip, dns.port())).await.unwrap();
             timeout(TEST_TIMEOUT, socket.recv(&mut [0; 512])).await.unwrap().unwrap();
         }
+
         let itself = json((Ipv4Addr::LOCALHOST, http).into(), "/v1/agent/self").await;
         let gossip = format!("[::1]:{}", itself["Member"]["Port"]);
         assert_eq!(itself["DebugConfig"]["SerfAdvertiseAddrLAN"], format!("tcp://{gossip}"));

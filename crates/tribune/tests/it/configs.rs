@@ -84,6 +84,7 @@ fn every_example_configuration_is_tested() {
         .filter(|name| name.ends_with(".hcl") || name.ends_with(".json"))
         .collect();
     names.sort();
+
     let expected = [
         "dc1-client.hcl",
         "dc1-server.hcl",

@@ -48,6 +48,7 @@ fn prepare_files() -> TempDir {
     ] {
         fs::rename(dir.path().join(created), dir.path().join(named)).unwrap();
     }
+
     fs::write(dir.path().join("host.json"), r#"{"advertise_addr": "10.20.0.99"}"#).unwrap();
     let certificates = dir.path().display().to_string();
     for verdict in read_verdicts() {

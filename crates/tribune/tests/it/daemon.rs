@@ -150,10 +150,12 @@ async fn start_pair(server: &str, agent: &str) -> (TempDir, Daemon, Daemon) {
     ] {
         std::fs::write(dir.path().join(name), text).unwrap();
     }
+
     let agent = agent.replace('@', dir.path().to_str().unwrap());
     for name in ["server", "agent"] {
         std::fs::create_dir(dir.path().join(name)).unwrap();
     }
+
     let common = format!("encrypt = \"{GOSSIP_KEY}\" ca_file = {:?}", dir.path().join("ca.pem"));
     let [cert, key] = ["cert.pem", "key.pem"].map(|name| dir.path().join(name));
     let server = format!("{common} cert_file = {cert:?} key_file = {key:?} {server}");
@@ -182,6 +184,7 @@ async fn agents_stay_connected_after_the_ca_is_replaced() {
     for (name, text) in [("ca.pem", &ca.certificate), ("cert.pem", &own.certificate), ("key.pem", &own.key)] {
         std::fs::write(dir.path().join(name), text).unwrap();
     }
+
     agent.reload().await.unwrap();
     server.reload().await.unwrap();
     let since = Instant::now();
@@ -230,6 +233,7 @@ async fn recursors_may_be_names() {
     let name = format!("localhost:{}", recursor.local_addr().unwrap().port());
     let server = start(dir.path(), &format!("recursors = [\"no.such.invalid\", {name:?}]")).await.unwrap();
     let client = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+
     // A recursive query for the address of `a.example`.
     let query = b"\x00\x07\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x01a\x07example\x00\x00\x01\x00\x01";
     let mut bytes = [0; 512];
@@ -271,12 +275,14 @@ async fn a_unix_socket_serves_programs_of_this_host() {
         path.display()
     );
     let daemon = start(dir.path(), &sockets).await.unwrap();
+
     // Clients send arbitrary `Host` headers.
     let mut stream = UnixStream::connect(&path).await.unwrap();
     stream.write_all(b"GET /v1/agent/self HTTP/1.1\r\nHost: some.name\r\n\r\n").await.unwrap();
     let mut response_prefix = [0; 12];
     stream.read_exact(&mut response_prefix).await.unwrap();
     assert_eq!(String::from_utf8_lossy(&response_prefix), "HTTP/1.1 200");
+
     // All local processes count as one client, however they connect.
     let refused = get(daemon.http_addresses[0], "/v1/agent/self").await;
     assert!(refused.starts_with("HTTP/1.1 429"), "{refused}");
@@ -330,11 +336,13 @@ async fn request_overload_causes_no_election_or_member_failure() {
         let files = Vec::from([text(dir.path(), ""), one_of_three].map(ConfigSource::Fragment));
         servers.push(start_beside(files, requests.handle().clone()).await.unwrap());
     }
+
     let first = json(servers[0].http_addresses[0], "/v1/agent/self").await;
     let join = format!("/v1/agent/join/127.0.0.1:{}", first["Member"]["Port"]);
     for server in &servers[1..] {
         assert!(put(server.http_addresses[0], &join, "").await.starts_with("HTTP/1.1 200"));
     }
+
     let voters = async || {
         let configuration = json(servers[0].http_addresses[0], "/v1/operator/raft/configuration").await;
         configuration["Servers"].as_array().map_or(0, Vec::len)

@@ -51,14 +51,17 @@ async fn invalid_definition_does_not_affect_valid_ones() {
         let reported = tokio::time::timeout(TEST_TIMEOUT, reported).await;
         assert!(reported.is_ok() && check["Status"] == "critical", "{text}: {check}");
     }
+
     let services = json(address, "/v1/agent/services").await;
     let registered: Vec<&String> = services.as_object().unwrap().keys().collect();
     assert_eq!(registered, ["c10", "c7", "c8", "c9", "far", "sound"]);
     assert_eq!(json(address, "/v1/agent/checks").await["service:sound"]["Status"], "passing");
+
     let left_out = json(address, "/v1/agent/self").await["Stats"]["left_out"].take().to_string();
     for part in ["misspelt", "invalid watch", "check orphan", "\\\"nowhere\\\" does not match a service"] {
         assert!(left_out.contains(part), "{part}: {left_out}");
     }
+
     // One whose status alone is wrong runs.
     assert!(put(address, "/v1/agent/check/pass/service:c10", "").await.starts_with("HTTP/1.1 200"));
     daemon.stop(false).await;
@@ -71,15 +74,18 @@ async fn reload_with_invalid_definitions_keeps_existing_registrations() {
     let write = |services: &str| std::fs::write(&file, text(&dir.path().join("data"), services)).unwrap();
     let check = |ttl: &str| format!("check {{ name = \"c\" ttl = \"{ttl}\" status = \"passing\" }}");
     write(&format!("service {{ name = \"web\" port = 80 {} }} {}", check("1h"), check("1h").replace("\"c\"", "\"d\"")));
+
     let daemon = start_from(vec![ConfigSource::Path(file.clone())]).await.unwrap();
     let address = daemon.http_addresses[0];
     let wrong = check("soon").replace("\"c\"", "\"d\"");
     write(&format!("service {{ name = \"web\" port = \"x\" }} {wrong} service {{ name = \"new\" }}"));
     daemon.reload().await.unwrap();
+
     let services = json(address, "/v1/agent/services").await;
     assert_eq!((&services["web"]["Port"], services.get("new").is_some()), (&80.into(), true), "{services}");
     let checks = json(address, "/v1/agent/checks").await;
     assert_eq!([&checks["service:web"]["Status"], &checks["d"]["Status"]], ["passing", "passing"], "{checks}");
+
     write("service { name = \"new\" }");
     daemon.reload().await.unwrap();
     assert_eq!(json(address, "/v1/agent/services").await.as_object().map(|it| it.len()), Some(1));

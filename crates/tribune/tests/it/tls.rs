@@ -64,6 +64,7 @@ fn a_ca_and_certificates_are_made_as_in_consul() {
         "==> Using consul-agent-ca.pem and consul-agent-ca-key.pem\n==> Saved dc1-client-consul-0.pem\n==> Saved \
          dc1-client-consul-0-key.pem\n",
     );
+
     let (_, again, _) = dir.run("tls cert create --client --days 10");
     assert!(again.contains("==> Saved dc1-client-consul-1.pem\n"), "{again}");
     let (_, cli, _) = dir.run("tls cert create -cli");

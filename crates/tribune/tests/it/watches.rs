@@ -87,6 +87,7 @@ async fn all_consul_watch_types_are_supported() {
             "{\"ID\":\"own\",\"Service\":\"own\",\"Tags\":[],\"Meta\":{},\"Port\":81",
         ),
     ];
+
     let file = |number: usize| dir.path().join(number.to_string());
     let watches: String = subjects.iter().enumerate().map(|(at, (subject, _))| watch(subject, &file(at))).collect();
     let own = "service { name = \"own\" port = 80 }\n";
@@ -95,6 +96,7 @@ async fn all_consul_watch_types_are_supported() {
     for number in 0..subjects.len() {
         wait_for_lines(&file(number), 1).await;
     }
+
     let web = "{\"Name\":\"web\",\"Tags\":[\"a\"],\"Check\":{\"TTL\":\"1h\",\"Status\":\"passing\"}}";
     put(address, "/v1/agent/service/register", web).await;
     put(address, "/v1/event/fire/go", "").await;
@@ -121,6 +123,7 @@ async fn a_handler_can_be_called_by_http() {
         assert!(length > 0, "{request}");
         request.push_str(&String::from_utf8_lossy(&bytes[..length]));
     }
+
     stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
     assert!(request.starts_with("POST /hook HTTP/1.1\r\n"), "{request}");
     for header in ["x-consul-index: ", "content-type: application/json", "x-for: a", "x-for: b"] {
@@ -137,6 +140,7 @@ async fn https_handler_is_verified_with_the_configured_ca() {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_tribune"));
         assert!(command.args(line.split(' ')).current_dir(dir.path()).output().unwrap().status.success());
     }
+
     let certificate = at("dc1-server-consul-0.pem");
     let key = at("dc1-server-consul-0-key.pem");
     let chain = CertificateDer::pem_file_iter(certificate).unwrap().map(Result::unwrap).collect();

@@ -36,6 +36,7 @@ pub(crate) fn print(rows: &[AttackRow]) {
         }
         table.add_row(cells);
     }
+
     println!("{table}");
     println!(
         "✗ marks harm to other clients: p99 above {P99_RATIO_MAX} × baseline, median above {} ms, a failure, {} MiB \

@@ -61,6 +61,7 @@ fn measure(attack: &'static Attack, cluster: &mut TestCluster, duration: Duratio
         let attacked = LegitimateClient::new(&target, attack.availability).run_until(target.until);
         (hostile.join(), attacked)
     });
+
     let peak = process::peak_bytes(pid);
     let serves = LegitimateClient::new(&target, attack.availability).is_served_within(RECOVERY_LIMIT);
     let memory = match cluster.node_mut(leader).has_ended()? {
@@ -127,6 +128,7 @@ fn start(
             Some(authority) => with_https(&authority.server("dc1")?, https_port(location)),
         });
     }
+
     let mut cluster = TestCluster::launch(settings, locations, &own)?;
     cluster.wait_formed()?;
     Ok(cluster)

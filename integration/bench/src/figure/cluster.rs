@@ -31,6 +31,7 @@ pub(super) async fn round(cluster: &TestCluster, options: &LoadOptions) -> Resul
     let mut readings = Readings::new();
     let register = move |client: usize, iteration: u64| catalog(client, iteration, salt);
     readings.push((REGISTER_ONE, run(leader, profile(1), register).await?));
+
     let before = written(cluster)?;
     let stats = load::run(leader, profile(MANY), register, |response| response.status == 200).await?;
     ensure!(stats.wrong == 0, "{} of {} registrations were rejected", stats.wrong, stats.responses);
@@ -40,6 +41,7 @@ pub(super) async fn round(cluster: &TestCluster, options: &LoadOptions) -> Resul
         let put = move |client: usize, iteration: u64| put(client, iteration, salt);
         readings.push((measure, run(leader, profile(clients), put).await?));
     }
+
     fill(leader).await?;
     for (measure, address) in [(READ_LEADER, leader), (READ_FOLLOWER, follower)] {
         readings.push((measure, run(address, profile(MANY), read).await?));

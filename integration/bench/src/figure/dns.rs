@@ -66,11 +66,13 @@ pub(super) fn query_at_full_speed(
             thread::spawn(move || run_query_sockets(address, &questions, duration, number * questions.len() / 2))
         })
         .collect();
+
     let mut total = LoadStats::new();
     for thread in threads {
         let half = thread.join().ok().context("a DNS thread panicked")??;
         total.merge(&half)?;
     }
+
     let right = 1.0 - total.wrong as f64 / total.responses.max(1) as f64;
     ensure!(right >= RIGHT_MIN, "{} of {} answers were wrong or lost", total.wrong, total.responses);
     total.responses -= total.wrong;
@@ -115,10 +117,12 @@ fn query_at_rate(address: SocketAddr, questions: &[Vec<u8>], duration: Duration,
             socket.send(&question)?;
             sent += 1;
         }
+
         thread::sleep(LOST_AFTER);
         send_times.ended.store(true, Ordering::Relaxed);
         let mut stats = receiver.join().ok().context("the DNS receiver panicked")??;
         ensure!(stats.wrong == 0, "{} of {} paced answers were wrong", stats.wrong, stats.responses);
+
         // A client would wait this long for a lost answer before retrying.
         for _ in stats.responses..u64::from(sent) {
             stats.count(LOST_AFTER, false);

@@ -28,6 +28,7 @@ pub(super) async fn round(cluster: &mut TestCluster) -> Result<Readings> {
     for address in left {
         writers.spawn(write_until_acknowledged(address));
     }
+
     let first = tokio::time::timeout(LIMIT, writers.join_next()).await;
     first.with_context(|| format!("no write within {LIMIT:?}"))?.context("no writer")??;
     let gap = killed.elapsed();

@@ -75,12 +75,14 @@ async fn measure_idle_clients(program: &Program) -> Result<Readings> {
             }
         });
     }
+
     let last = format!("/v1/health/service/s{}", (CLIENTS - 1) / 10);
     let is_complete = |body: &[u8]| memchr::memmem::find_iter(body, b"\"nacos:").count() == 10;
     server.wait_until("the last instances", START_LIMIT, &last, |it| is_complete(&it.body)).await?;
     let index = statistic(&server, "raft", "last_log_index").await?;
     let cpu = process::processor_time(server.pid())?;
     tokio::time::sleep(IDLE_TIME).await;
+
     let cpu = process::processor_time(server.pid())? - cpu;
     let connections = statistic(&server, "nacos", "connections").await?;
     ensure!(connections == u64::from(CLIENTS) && clients.try_join_next().is_none(), "clients were disconnected");
@@ -102,6 +104,7 @@ async fn measure_push(server: &Server, nacos: SocketAddr) -> Result<Duration> {
             anyhow::Ok((Instant::now(), connection, pushes))
         });
     }
+
     until_idle(server).await?;
     change(&mut Connection::open(server.http()).await?, "watched", WATCHED_FROM, 1026).await?;
     let acknowledged = Instant::now();

@@ -35,6 +35,7 @@ pub(super) async fn round(cluster: &TestCluster, options: &LoadOptions) -> Resul
         let created = put(&mut connection, "/v1/session/create", &session).await?;
         sessions.push(created["ID"].as_str().context("session response has no ID")?.to_owned());
     }
+
     let check = |client: usize, _: u64| {
         request("PUT", &format!("/v1/agent/check/pass/service:renewed-{client}?note=alive"), "")
     };

@@ -138,6 +138,7 @@ async fn change_to_watcher(local_node: SocketAddr, remote_node: SocketAddr) -> R
     let change = |port| request("PUT", "/v1/catalog/register", &registration("far", number, port));
     let salt = super::register::salt()? % 30_000;
     writer.send(&change(1024 + salt as u16)).await?;
+
     let path = format!("/v1/health/service/far?dc={DATACENTER}");
     let mut times = Vec::new();
     for iteration in 1..=CHANGES {
@@ -156,6 +157,7 @@ async fn change_to_watcher(local_node: SocketAddr, remote_node: SocketAddr) -> R
                 index = response.index.context("response has no X-Consul-Index")?;
             }
         };
+
         let write = async {
             // Give the blocking query time to arrive before the change.
             tokio::time::sleep(Duration::from_millis(150)).await;
@@ -187,12 +189,14 @@ async fn local(federation: &Federation, local_node: SocketAddr, options: &LoadOp
             }
         });
     }
+
     let cut_off = run_queries(local_node, profile, String::new()).await;
     retrying.shutdown().await;
     tokio::task::block_in_place(|| {
         federation.set_all(LinkCondition::Open)?;
         federation.wait_joined()
     })?;
+
     let cut_off = cut_off?;
     for (scenario, stats) in [("baseline", &undisturbed), ("partitioned", &cut_off)] {
         ensure!(stats.wrong == 0, "{scenario}: {} of {} local responses were wrong", stats.wrong, stats.responses);

@@ -88,6 +88,7 @@ async fn park_watchers(
     for number in 0..INSTANCES_PER_SERVICE {
         change(&mut writer, "watched", WATCHED_FROM + number, 1024).await?;
     }
+
     let sign = format!("\"Port\":{}", 1025);
     let group = Arc::new(WatcherGroup { sign, false_wakes: AtomicU64::new(0), opening: Semaphore::new(OPENING) });
     let (blocked, mut blocked_watchers) = mpsc::channel(watchers);
@@ -95,6 +96,7 @@ async fn park_watchers(
     for _ in 0..watchers {
         watching.spawn(watch(server.http(), group.clone(), blocked.clone()));
     }
+
     tokio::time::timeout(BLOCK_LIMIT, async {
         for _ in 0..watchers {
             blocked_watchers.recv().await.context("a watcher exited early")?;

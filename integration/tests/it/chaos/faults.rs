@@ -61,6 +61,7 @@ impl<'a> FaultInjector<'a> {
                 Fault::LosePackets,
             ]);
         }
+
         if self.disks.len() == SERVERS {
             kinds.push(Fault::FillDisk);
         }

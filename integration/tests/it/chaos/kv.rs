@@ -48,6 +48,7 @@ impl Client {
         if kind < 4 {
             return self.read(endpoint, key, &target);
         }
+
         let value = self.value();
         let swap = |done| {
             let expected = self.seen.get(key).copied().unwrap_or(0);

@@ -86,6 +86,7 @@ fn every_page_is_readable_on_every_screen() {
         "/none",
     ];
     assert_readable(&browser, paths.map(|path| address(&node, path)));
+
     // The missing page is one of the logged errors.
     let console_errors = browser.console_errors().unwrap();
     assert!(console_errors.iter().all(|complaint| complaint.contains("/none ")), "{console_errors:?}");
@@ -129,6 +130,7 @@ fn page_updates_live_and_keeps_expanded_sections() {
         shown.map(|shown| shown.as_str().is_some_and(|shown| shown.contains(text)))
     };
     assert!(shows("all passing").unwrap());
+
     browser.run("document.querySelector('.instances details').open = true").unwrap();
     let check = json!({"Node": "node-3", "Address": "10.0.0.1", "Check": {"CheckID": "check-3", "Name": "answers",
         "ServiceID": "service-3", "Status": "critical", "Output": "the disk is full"}});
@@ -151,6 +153,7 @@ fn ui_is_navigable_by_keyboard() {
         })
         .unwrap();
     };
+
     browser.press("2").unwrap();
     is_at("/services");
     // The unhealthy one is first.
@@ -160,6 +163,7 @@ fn ui_is_navigable_by_keyboard() {
     is_at("/services");
     browser.press("?").unwrap();
     assert_eq!(browser.run("return document.getElementById('keys').open").unwrap(), true);
+
     browser.press("\u{e00c}").unwrap();
     browser.press("/service-11\u{e007}").unwrap();
     is_at("/search?q=service-11");

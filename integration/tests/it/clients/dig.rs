@@ -25,10 +25,12 @@ fn dig_finds_instances_over_udp_and_tcp() {
             assert!(answer.lines().any(|line| line.ends_with(&ending)), "{ending} is missing in\n{answer}");
         }
     }
+
     let addresses = send_query(&["web.service.consul", "A", "+short"]);
     assert_eq!(addresses.lines().count(), 3, "{addresses}");
     let tagged = send_query(&["two.web.service.consul", "SRV", "+short"]);
     assert!(tagged.contains(&web.backends[1].address().port().to_string()), "{tagged}");
+
     let missing = send_query(&["none.service.consul", "A"]);
     assert!(missing.contains("status: NXDOMAIN") && missing.contains("SOA"), "{missing}");
     let foreign = send_query(&["example.com", "A"]);

@@ -85,6 +85,7 @@ fn start_federation(https: u16) -> Federation {
     configuration["ports"] = json!({"https": https});
     configuration["primary_datacenter"] = json!("dc1");
     configuration["acl"] = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
+
     let members = vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)];
     let settings = FederationSettings { program: Program::Tribune, members, configuration, linked: false };
     let federation = Federation::start_with(settings).unwrap();

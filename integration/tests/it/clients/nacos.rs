@@ -177,6 +177,7 @@ fn use_all_calls(names: &[&str]) {
         application.send("services");
         application.wait_for("services", "services", json!(["web"]));
     }
+
     let entries = wait_for_catalog(site.cluster().node(3), SERVICE, names.len());
     let holder = site.cluster().servers().find(|it| entries[0]["Node"]["Node"] == site.cluster().name(*it)).unwrap();
     site.cluster().kill(holder).unwrap();
@@ -221,6 +222,7 @@ fn no_instance_is_missing_while_each_server_fails_and_restarts() {
         }
         site.wait_until_moved(ALL_CLIENTS.len());
     }
+
     wait_for_catalog(site.cluster().node(3), SERVICE, ALL_CLIENTS.len());
     exchange_configurations(&mut applications);
     assert_none_was_missing(&applications);

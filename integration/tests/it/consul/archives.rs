@@ -36,6 +36,7 @@ fn start(program: Program, name: &str) -> (TestNode, Api) {
         configuration["acl"]["tokens"] = json!({"master": ROOT});
         configuration["connect"] = json!({"enabled": true});
     }
+
     let node = TestNode::start_with(NodeSettings {
         program: program.clone(),
         configuration,

@@ -31,6 +31,7 @@ fn agents_take_over_their_data_directories_and_no_instance_goes_missing() {
     let client = site.client();
     let consul = site.consul_api(site.client());
     let workload = Workload::prepare(consul.0);
+
     // These two must outlast the downtime.
     let app = Api(consul.0, APP);
     app.put(
@@ -38,12 +39,14 @@ fn agents_take_over_their_data_directories_and_no_instance_goes_missing() {
         &json!({"ID": "renewed", "Name": "web", "Port": 2, "Check": {"TTL": "10m", "Status": "passing"}}),
     );
     app.put("/v1/agent/check/pass/service:renewed", &Value::Null);
+
     let session = app
         .put("/v1/session/create", &json!({"Checks": ["serfHealth", "service:renewed", "service:probed"]}))["ID"]
         .clone();
     app.put(&format!("/v1/kv/app/leader?acquire={}", session.as_str().unwrap()), &Value::Null);
     let gone = json!({"Node": "gone", "Address": "10.0.0.1", "Check": {"CheckID": "serfHealth", "Status": "passing"}});
     consul.put("/v1/catalog/register", &gone);
+
     let archive = consul.try_send("GET", "/v1/snapshot", "").unwrap().body;
     let before = consul.get("/v1/catalog/node/dc1-client-0");
     (0..=client).for_each(|host| site.consul.kill(host).unwrap());
@@ -55,6 +58,7 @@ fn agents_take_over_their_data_directories_and_no_instance_goes_missing() {
     Api(root.0, "").wait_for("/v1/status/leader", |leader| leader != "");
     let restored = root.try_send("PUT", "/v1/snapshot", archive).unwrap();
     assert_eq!(restored.status, 200, "{}", restored.text());
+
     let assert_intact = || {
         assert!(has_length(2)(&root.get("/v1/health/service/web?passing")), "{}", root.get("/v1/health/service/web"));
         assert_eq!(root.get("/v1/kv/app/leader")[0]["Session"], session);
@@ -62,6 +66,7 @@ fn agents_take_over_their_data_directories_and_no_instance_goes_missing() {
     let started = Instant::now();
     eventually("the downtime ends", LIMIT, || Ok((assert_intact(), started.elapsed() > DOWNTIME).1)).unwrap();
     assert_eq!(root.get("/v1/catalog/node/gone")["Node"]["Node"], "gone");
+
     tribune.restart(client).unwrap();
     let is_removed = || root.get("/v1/catalog/node/gone").is_null();
     eventually("the node without an agent is removed", LIMIT, || Ok((assert_intact(), is_removed()).1)).unwrap();

@@ -31,6 +31,7 @@ fn migrate_first(site: &Site, other: &Site) -> TestCluster {
         app.put(&format!("/v1/kv/app/remote?dc={name}"), &json!(host));
         assert_eq!(other.consul_api(0).get("/v1/kv/app/remote?raw"), host);
         assert_eq!(Api(app.0, "").try_send("PUT", &format!("/v1/kv/app/remote?dc={name}"), "").unwrap().status, 403);
+
         let escape = app.try_send("GET", &format!("/v1/kv/../agent/members?dc={name}"), "").unwrap();
         assert_ne!(escape.status, 200);
         assert_eq!(app.get(&format!("/v1/health/service/web?dc={name}"))[0]["Node"]["Datacenter"], name);
@@ -54,6 +55,7 @@ fn migrate_second(site: &Site, first: &mut TestCluster) {
     first.kill(0).unwrap();
     first.node_mut(0).configure(&json!({"takeover": {"datacenter": null}})).unwrap();
     first.restart(0).unwrap();
+
     let join = format!("/v1/agent/join/{}:{}?wan=1", first.location(0).host.address, first.location(0).ports.serf_wan);
     eventually("the join", LIMIT, || Ok(root.try_send("PUT", &join, "")?.status == 200)).unwrap();
     for name in ["dc1", "dc2"] {
@@ -61,6 +63,7 @@ fn migrate_second(site: &Site, first: &mut TestCluster) {
             api.wait_for(&format!("/v1/health/service/web?dc={name}"), |list| list[0]["Node"]["Datacenter"] == name);
         }
     }
+
     let token = json!({"SecretID": "55555555-bbbb-4000-8000-000000000005", "Policies": [{"Name": "app"}]});
     root.put("/v1/acl/token?dc=dc1", &token);
     for address in [first.http(1), second.http(1)] {

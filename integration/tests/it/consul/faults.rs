@@ -101,11 +101,13 @@ fn consul_stays_when_an_agent_or_consul_does_not_respond() {
         root.cli(&["takeover", "undo"]).unwrap();
     });
     assert_eq!(failures, [""; 0]);
+
     // Without load, so that no write is still in flight when Consul stops.
     let stop_consul = |_write| site.consul.servers().for_each(|server| site.consul.pause(server).unwrap());
     let text = with_fault_in_pause(&tribune, "run", stop_consul).unwrap_err();
     site.consul.servers().for_each(|server| site.consul.resume(server).unwrap());
     assert!(text.contains("exceeded 10 s") && text.contains("Consul is still in charge"), "{text}");
+
     wait_until_all_use(&tribune, "Consul");
     // Requests may fail until Consul has recovered, but the counter and the lock must be intact.
     workload.run_during(tribune.http(client), tribune.node(client).dns(), || {});
@@ -125,10 +127,12 @@ fn an_agent_that_cannot_learn_the_outcome_holds_requests_even_after_a_restart() 
     };
     let text = with_fault_in_pause(&tribune, "run", lose_quorum).unwrap_err();
     assert!(text.contains("the outcome is unknown"), "{text}");
+
     tribune.kill(client).unwrap();
     tribune.node_mut(client).relaunch().unwrap();
     root.wait_for("/v1/tribune/takeover", |route| route["Paused"] == true);
     assert_eq!(root.try_send("PUT", "/v1/kv/held", "").unwrap().status, 503);
+
     tribune.servers().for_each(|server| tribune.resume(server).unwrap());
     wait_until_all_use(&tribune, "Consul");
     assert_eq!(root.try_send("GET", "/v1/kv/held", "").unwrap().status, 404);

@@ -152,6 +152,7 @@ impl Site {
         };
         let of_consul = settings.locations().unwrap();
         settings.hosts = of_consul.iter().map(|location| location.host.clone()).collect();
+
         let files = (0..=servers).map(|at| if at < servers { authority.server(name) } else { authority.client(name) });
         let shared: Vec<_> = files.map(|files| files.unwrap().configuration()).collect();
         let only_consul = json!({"acl": {"tokens": {"master": ROOT}}, "performance": {"raft_multiplier": 3}});
@@ -197,6 +198,7 @@ impl Site {
             configuration
         });
         (0..self.shared.len()).for_each(|host| tribune.node_mut(host).wait_ready().unwrap());
+
         // The check needs a leader that sees all members.
         let root = Api(tribune.http(self.client()), ROOT);
         let is_formed = || root.cli(&["takeover", "check"]).unwrap_or_else(|text| text);

@@ -19,6 +19,7 @@ fn a_datacenter_switches_and_switches_back_without_a_failed_request() {
     let consul = site.consul_api(site.client());
     consul.put("/v1/config", &json!({"Kind": "service-defaults", "Name": "web", "Protocol": "http"}));
     consul.put("/v1/agent/service/register", &json!({"Name": "retired"}));
+
     let tribune = site.start_proxies(&json!({}));
     let root = Api(tribune.http(client), ROOT);
     let workload = Workload::prepare(tribune.http(client));
@@ -26,6 +27,7 @@ fn a_datacenter_switches_and_switches_back_without_a_failed_request() {
     assert!(root.cli(&["takeover", "undo"]).unwrap_err().contains("Consul is already in charge"));
     assert!(root.cli(&["status"]).unwrap().contains("Consul is in charge"));
     assert_eq!(root.try_send("PUT", "/v1/snapshot", "archive").unwrap().status, 409);
+
     let failures = workload.run_during(tribune.http(0), tribune.node(client).dns(), || {
         // A client that never finishes its body does not prevent the pause.
         let mut stalled = TcpStream::connect(root.0).unwrap();
@@ -80,11 +82,13 @@ fn a_switch_that_would_lose_something_must_be_forced() {
     tribune.node(client).signal(nix::sys::signal::SIGTERM).unwrap();
     tribune.node_mut(client).wait_end().unwrap();
     root.put("/v1/kv/a%FFb", &json!(1));
+
     let text = root.cli(&["takeover", "run"]).unwrap_err();
     assert!(
         text.contains("Consul members without a Tribune proxy: dc1-client-0") && text.contains("a\\xffb"),
         "{text}"
     );
+
     root.cli(&["takeover", "run", "-force"]).unwrap();
     tribune.restart(client).unwrap();
     let app = Api(tribune.http(client), APP);
@@ -123,6 +127,7 @@ fn an_agent_that_has_missed_an_undo_cannot_write_to_the_idle_copy() {
     tribune.node(1).signal(nix::sys::signal::SIGTERM).unwrap();
     tribune.node_mut(1).wait_end().unwrap();
     assert!(root.cli(&["takeover", "undo"]).unwrap_err().contains("without a Tribune proxy: dc1-client-0"));
+
     root.cli(&["takeover", "undo", "-force"]).unwrap();
     tribune.node_mut(1).configure(&json!({"takeover": null})).unwrap();
     tribune.node_mut(1).relaunch().unwrap();
@@ -154,6 +159,7 @@ fn watches_follow_the_registry_in_charge_and_a_new_host_needs_no_consul() {
         root.cli(&["takeover", command]).unwrap();
         write_and_see(&format!("app/{command}"));
     }
+
     root.cli(&["takeover", "run"]).unwrap();
     tribune.kill(1).unwrap();
     std::fs::remove_file(tribune.node(1).data_dir().join("takeover.json")).unwrap();

@@ -42,6 +42,7 @@ impl Workload {
         for (id, port, check) in [("probed", 1, probe), ("renewed", 2, json!({"TTL": "60s"}))] {
             app.put("/v1/agent/service/register", &json!({"ID": id, "Name": "web", "Port": port, "Check": check}));
         }
+
         app.put("/v1/agent/check/pass/service:renewed", &Value::Null);
         app.put("/v1/agent/service/register", &json!({"ID": "drained", "Name": "web", "Port": 3}));
         app.put("/v1/agent/service/maintenance/drained?enable=true&reason=repair", &Value::Null);
@@ -50,6 +51,7 @@ impl Workload {
         let holder = session(json!({"TTL": "15s", "Checks": ["serfHealth", "service:renewed", "service:probed"]}));
         let rival = session(json!({}));
         assert_eq!(app.put(&format!("/v1/kv/app/lock?acquire={holder}"), &json!("held")), true);
+
         app.put("/v1/kv/app/counter", &json!(0));
         let (acknowledged, unknown, watched, slowest_micros, failures) = Default::default();
         Self { app, holder, rival, _backend: backend, acknowledged, unknown, watched, slowest_micros, failures }
@@ -84,6 +86,7 @@ impl Workload {
                 test();
                 self.wait_for_progress();
             });
+
             let counter = self.assert_nothing_lost();
             stop_watching.store(true, SeqCst);
             // Wakes the watcher, unless it has stopped already.

@@ -50,6 +50,7 @@ fn each_agent_gets_its_own_instance_first() {
     for agent in agents.clone() {
         cluster.node(agent).put("/v1/agent/service/register", &json!({"Name": "web"})).unwrap();
     }
+
     let query = json!({"Name": "near", "Service": {"Service": "web", "Near": "_agent"}});
     cluster.send_until_ok(0, &Request::new("POST", "/v1/query").body(query.to_string())).unwrap();
     for agent in agents {

@@ -22,6 +22,7 @@ fn federation(configured: &[(usize, usize)]) -> Federation {
         cluster.restart(agent).unwrap();
         cluster.wait_formed().unwrap();
     }
+
     federation.wait_joined().unwrap();
     let node = json!({"Node": "far", "Address": "10.2.0.2", "TaggedAddresses": {"wan": "198.51.100.2"}});
     federation.dc(1).send_until_ok(0, &Request::new("PUT", "/v1/catalog/register").body(node.to_string())).unwrap();

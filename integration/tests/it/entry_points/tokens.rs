@@ -36,6 +36,7 @@ fn a_logout_in_a_secondary_datacenter_ends_a_global_token() {
     let method = json!({"Name": "j", "Type": "jwt", "TokenLocality": "global", "Config": config});
     primary.put("/v1/acl/auth-method", &method).unwrap();
     primary.put("/v1/acl/binding-rule", &json!({"AuthMethod": "j", "BindType": "service", "BindName": "web"})).unwrap();
+
     let login =
         Request::new("POST", "/v1/acl/login").body(json!({"AuthMethod": "j", "BearerToken": PROOF}).to_string());
     let token = login.send(primary.http()).unwrap().json().unwrap();

@@ -57,6 +57,7 @@ fn primary_acls_apply_in_all_datacenters() {
     for cluster in federation.dcs() {
         assert_eq!(send_request(cluster, "PUT", "/v1/kv/a", MANAGEMENT, &json!("v")).status, 200);
     }
+
     let reader = json!({"Name": "reader", "Rules": "key_prefix \"\" { policy = \"read\" }"});
     create(other, "/v1/acl/policy", &reader);
     let global = create(other, "/v1/acl/token", &json!({"Policies": [{"Name": "reader"}]}));
@@ -96,6 +97,7 @@ fn replicated_tokens_work_without_the_primary() {
     let federation = federation();
     let other = federation.dc(1);
     assert_eq!(send_request(other, "PUT", "/v1/kv/a", MANAGEMENT, &json!("v")).status, 200);
+
     federation.set_all(LinkCondition::Silent).unwrap();
     eventually("the failure is reported", LIMIT, || {
         let status = read(other, "/v1/acl/replication", MANAGEMENT).json()?;
@@ -103,14 +105,17 @@ fn replicated_tokens_work_without_the_primary() {
     })
     .unwrap();
     assert_eq!(read(other, "/v1/kv/a", MANAGEMENT).status, 200);
+
     let started = Instant::now();
     let refused = read(other, "/v1/kv/a", UNKNOWN);
     assert_eq!((refused.status, refused.text().as_str()), (403, "ACL not found"));
     assert!(started.elapsed() < REFUSAL_LIMIT, "{:?}", started.elapsed());
+
     let policy = json!({"Name": "late", "Rules": ""});
     let failed = send_request(other, "PUT", "/v1/acl/policy", MANAGEMENT, &policy);
     assert_eq!(failed.status, 500);
     assert!(failed.text().starts_with("rpc error making call: "), "{}", failed.text());
+
     federation.set_all(LinkCondition::Open).unwrap();
     eventually("policies can be created again", LIMIT, || {
         // The request that got no response may still have been applied.

@@ -41,6 +41,7 @@ fn wan_address_translation_applies_only_to_remote_datacenters() {
     let body = json!({"Node": "outside", "Address": "10.2.0.2", "TaggedAddresses": {"wan": "198.51.100.2"},
                       "Service": instance});
     remote.node(0).put("/v1/catalog/register", &body).unwrap();
+
     let query = json!({"Name": "far", "Service": {"Service": "remote", "Failover": {"Datacenters": ["dc2"]}}});
     let created = Request::new("POST", "/v1/query").body(query.to_string());
     assert_eq!(created.send_within(local.http(0), LIMIT).unwrap().status, 200);
@@ -51,6 +52,7 @@ fn wan_address_translation_applies_only_to_remote_datacenters() {
             eventually("the instance is known", LIMIT, known).unwrap();
             assert_eq!(addresses_of(&get(local, agent, target)[0]), wan, "{target} at {}", local.name(agent));
         }
+
         // A datacenter that is slow for a moment is passed over.
         let mut found = Value::Null;
         eventually("the query finds the instance", LIMIT, || {
@@ -59,6 +61,7 @@ fn wan_address_translation_applies_only_to_remote_datacenters() {
         })
         .unwrap();
         assert_eq!(addresses_of(&found), wan);
+
         let node = get(local, agent, "/v1/catalog/node/outside?dc=dc2");
         let service = &node["Services"]["remote"];
         assert_eq!(json!([node["Node"]["Address"], service["Address"], service["Port"]]), wan);
@@ -71,6 +74,7 @@ fn wan_address_translation_applies_only_to_remote_datacenters() {
         .unwrap();
         assert!(matches!(&found[0].data, RData::A(ip) if ip.to_string() == "203.0.113.9"), "{found:?}");
     }
+
     // In its own datacenter it is where it is.
     let own = get(remote, 0, "/v1/health/service/remote");
     assert_eq!(addresses_of(&own[0]), json!(["10.2.0.2", "10.9.9.9", 80]));

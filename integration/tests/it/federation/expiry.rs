@@ -25,6 +25,7 @@ fn expired_certificate_is_rejected_until_replaced() {
     }
     let mut federation = Federation::start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)]).unwrap();
     register_marker_service(&federation);
+
     let brief = federation.authority().issue_expiring_in(LIFE, "server", "dc2").unwrap();
     show(&mut federation, &brief);
     let directions = [(0, 1), (1, 0)];
@@ -45,6 +46,7 @@ fn expired_certificate_is_rejected_until_replaced() {
             assert_undisturbed(federation.dc(local));
         }
     }
+
     let next = federation.authority().server("dc2").unwrap();
     show(&mut federation, &next);
     println!("healed after {:?}", wait_healed(&federation));

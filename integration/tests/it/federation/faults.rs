@@ -73,6 +73,7 @@ fn assert_cut_off(federation: &Federation, scenario: &str) {
             Ok(response.is_some_and(|response| response.status == 500) && took < limit)
         })
         .unwrap_or_else(|error| panic!("{scenario}: {error:#}"));
+
         let scenario = format!("{scenario}, {}", local.name(agent));
         let was_quick = is_quick(limit, || {
             let response = query_marker_service(local, agent, remote, "&cached").0;
@@ -82,6 +83,7 @@ fn assert_cut_off(federation: &Federation, scenario: &str) {
             response.header("age").expect("a cached response has an age").parse::<u64>().is_ok()
         });
         assert!(was_quick, "{scenario}: cached responses were slow each time");
+
         // DNS keeps serving its last good answer, unlike Consul's.
         if !Program::under_test().is_consul() {
             let was_quick = is_quick(limit, || {
@@ -177,10 +179,12 @@ fn datacenter_failure_is_isolated_and_recovers() {
         federation.dc_mut(1).kill(agent).unwrap();
     }
     assert_cut_off(&federation, "killed");
+
     wait_link_history(&federation, &["unreachable"]);
     for agent in 0..2 {
         federation.dc_mut(1).node_mut(agent).relaunch().unwrap();
     }
+
     federation.dc_mut(1).wait_formed().unwrap();
     println!("killed: back after {:?}", wait_healed(&federation));
     wait_link_history(&federation, &["unreachable", "reachable"]);

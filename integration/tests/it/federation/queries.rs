@@ -60,12 +60,14 @@ fn prepared_query_over_dns_fails_over_to_a_reachable_datacenter() {
     let query = json!({"Name": "nearby", "Service": service});
     let created = Request::new("POST", "/v1/query").body(query.to_string());
     assert_eq!(created.send_within(federation.dc(0).http(server), LIMIT).unwrap().status, 200);
+
     wait_found(&federation, "nearby.query.consul.", 0, LIMIT);
     let gone = federation.dc(0).node(server).put("/v1/agent/service/deregister/whereabouts", &json!(null));
     assert_eq!(gone.unwrap().status, 200);
     for name in ["nearby.query.consul.", "nearby.query.dc1.consul."] {
         wait_found(&federation, name, 1, LIMIT);
     }
+
     let is_consul = Program::under_test().is_consul();
     // Consul's queries to a silent datacenter hang for minutes.
     if !is_consul {
@@ -78,11 +80,13 @@ fn prepared_query_over_dns_fails_over_to_a_reachable_datacenter() {
         wait_found(&federation, "nearby.query.consul.", 1, promised(HEALED_LIMIT));
         println!("silent: found again after {:?}", started.elapsed());
     }
+
     federation.dc_mut(1).kill(0).unwrap();
     let started = Instant::now();
     wait_found(&federation, "nearby.query.consul.", 2, promised(SILENCE_LIMIT));
     println!("dead: passed over after {:?}", started.elapsed());
     federation.dc_mut(1).restart(0).unwrap();
+
     let started = Instant::now();
     wait_found(&federation, "nearby.query.consul.", 1, promised(LIMIT));
     println!("dead: found again after {:?}", started.elapsed());
@@ -92,6 +96,7 @@ fn prepared_query_over_dns_fails_over_to_a_reachable_datacenter() {
     if is_consul {
         return;
     }
+
     // Without servers, a client agent serves its last good answer and fails uncached lookups.
     federation.dc_mut(0).kill(server).unwrap();
     for _ in 0..5 {

@@ -15,6 +15,7 @@ fn a_certificate_of_another_authority_is_refused() {
     for federation in [&one, &other] {
         register_marker_service(federation);
     }
+
     let join = format!("/v1/agent/join/{}?wan=1", other.join_address(0));
     // Consul's gossip has no certificates and lets such a server join; its requests are refused all the same.
     let joined = Request::new("PUT", &join).send(one.dc(0).http(0)).unwrap();
@@ -24,6 +25,7 @@ fn a_certificate_of_another_authority_is_refused() {
             assert!(!query_succeeds(from.dc(0), 0, to.dc(0), ""), "an untrusted server's request was served");
         }
     }
+
     // The trusted side is unaffected.
     for federation in [&mut one, &mut other] {
         federation.dc_mut(0).wait_formed().unwrap();
@@ -49,6 +51,7 @@ fn two_datacenters_with_one_name_are_refused() {
         .map_err(|error| error.context(about_wan(&cluster.node(0).log())))
         .unwrap();
     }
+
     // Both have met the other one by now.
     for cluster in federation.dcs() {
         let members = cluster.node(0).json("/v1/agent/members?wan=1").unwrap();

@@ -48,6 +48,7 @@ fn requests_need_the_permissions_of_their_v1_equivalents() {
             client.call("ServiceQueryRequest", json!({"serviceName": "servers.query.consul"}))["errorCode"],
             403
         );
+
         client.subscribe("MixedCase");
         let beat = "ns/instance/beat?serviceName=db&ip=10.0.0.9&port=80";
         assert_response(&send(node, "PUT", beat, &[("accessToken", &token)]), 403, "service:write");
@@ -73,6 +74,7 @@ fn a_subscriber_gets_pushes_only_while_it_may_read() {
         |rules: &str| server.put(&format!("/v1/acl/policy/{policy}"), &json!({"Name": "web", "Rules": rules}));
     let application = GrpcClient::connect(server, "");
     application.register("web", 1);
+
     let subscribers = [server, agent].map(|node| GrpcClient::connect(node, &token));
     for subscriber in &subscribers {
         subscriber.subscribe("web");

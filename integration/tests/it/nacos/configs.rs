@@ -28,6 +28,7 @@ fn a_configuration_is_a_key_whose_changes_are_pushed() {
         fields["casMd5"] = md5.into();
         client.call("ConfigPublishRequest", fields)["success"] == true
     };
+
     let listen = |md5| {
         let fields = json!({"listen": true, "configListenContexts": [with("md5", md5)]});
         client.succeed("ConfigBatchListenRequest", fields)["changedConfigs"].take()
@@ -65,6 +66,7 @@ fn an_http_listener_waits_for_a_change() {
     assert_response(&send(&node, "GET", config, &[]), 404, "nacos/dev/g/app ?");
     assert_response(&send(&node, "POST", config, &[("content", "a=1")]), 200, "true");
     assert_eq!(send(&node, "GET", config, &[]).text(), "a=1");
+
     let listen = |header: &str, value: &str| {
         let body = format!("Listening-Configs=other%02g%02%01app+%3F%02g%02{MD5}%02dev%01");
         let request = Request::new("POST", "/nacos/v1/cs/configs/listener").body(body).header(header, value);
@@ -73,6 +75,7 @@ fn an_http_listener_waits_for_a_change() {
     };
     assert_eq!(listen("Long-Pulling-Timeout-No-Hangup", "true"), (200, String::new()));
     assert_eq!(listen("Long-Pulling-Timeout", "600"), (200, String::new()));
+
     thread::scope(|scope| {
         let waiting = scope.spawn(|| listen("Long-Pulling-Timeout-No-Hangup", "false"));
         assert_response(&send(&node, "DELETE", config, &[]), 200, "true");

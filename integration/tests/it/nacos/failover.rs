@@ -167,6 +167,7 @@ fn instances_that_do_not_return_are_removed_after_a_failure_or_restart() {
         application.register("web", port);
         application
     });
+
     let subscriber = subscribe(cluster.node(1), &[1, 2, 3]);
     cluster.kill(0).unwrap();
     cluster.node(3).signal(Signal::SIGTERM).unwrap();
@@ -174,11 +175,13 @@ fn instances_that_do_not_return_are_removed_after_a_failure_or_restart() {
     cluster.kill(4).unwrap();
     drop(applications);
     [3, 4].into_iter().try_for_each(|node| cluster.restart(node)).unwrap();
+
     let returned = GrpcClient::connect(cluster.node(3), "");
     eventually("the application registers again", LIMIT, || {
         Ok(returned.call("InstanceRequest", instance_request("registerInstance", "web", 2))["success"] == true)
     })
     .unwrap();
+
     wait_for_catalog(cluster.node(1), "web?stale", 1);
     subscriber.0.wait_for_push("web", &[2]);
     assert_always_listed(&subscriber, 2);
@@ -234,6 +237,7 @@ fn a_server_that_leaves_lets_its_clients_move_first() {
     let mut application = GrpcClient::connect(cluster.node(0), "");
     application.register("web", 1);
     beat(cluster.node(0), 2);
+
     let subscriber = subscribe(cluster.node(1), &[1, 2]);
     thread::scope(|scope| {
         scope.spawn(|| cluster.node(0).put("/v1/agent/leave", &json!(null)).unwrap());

@@ -29,11 +29,13 @@ fn instances_are_shared_with_dns_consul_clients_and_other_datacenters() {
     let mut request = json!({"namespace": "dev", "groupName": "pay", "serviceName": "web", "type": "registerInstance"});
     request["instance"] = instance;
     assert_eq!(application.succeed("InstanceRequest", request)["type"], "registerInstance");
+
     let entry = wait_for_catalog(remote, "dev--pay__web?dc=dc1&passing", 1).remove(0);
     assert_eq!(entry["Service"]["ID"], "dev--pay__web-10.0.0.9-80-east");
     assert_eq!((&entry["Service"]["Meta"]["a.b"], &entry["Service"]["Weights"]["Passing"]), (&json!("c"), &json!(2)));
     let look_up = || DnsProbe::new(agent.dns()).query("east.dev--pay__web.service.consul.", RecordType::SRV);
     eventually("DNS has the instance", LIMIT, || Ok(look_up()?.answers.len() == 1)).unwrap();
+
     subscriber.wait_for_push("Web", &[80]);
     let clients = || server.get("/v1/tribune/clients?service=dev--pay__web");
     eventually("the subscriber counts as a client", LIMIT, || Ok(clients()?.text().contains("\"Nacos\""))).unwrap();
@@ -107,10 +109,12 @@ fn heartbeats_keep_an_instance_alive_and_register_it_again() {
     };
     assert_response(&send(&node, "PUT", "ns/instance/beat?serviceName=web&ip=10.0.0.9&port=80", &[]), 200, "20404");
     assert_eq!(beat(&metadata), json!({"clientBeatInterval": 5000, "code": 10200, "lightBeatEnabled": false}));
+
     wait_for_catalog(&node, "web", 1);
     wait_for_catalog(&node, "web?passing", 0);
     let info = wait_for_list(&node, "web", &[]);
     assert_eq!((&info["name"], &info["cacheMillis"]), (&json!("DEFAULT_GROUP@@web"), &json!(1000)));
+
     let is_passing = || {
         beat(&metadata);
         Ok(node.json("/v1/health/service/web?passing")? != json!([]))
@@ -195,6 +199,7 @@ fn malformed_requests_get_an_error_and_change_nothing() {
     ] {
         assert_response(&send(&node, method, target, &[]), status, part);
     }
+
     let client = GrpcClient::connect(&node, "");
     for (kind, fields, code) in [
         ("LockOperationRequest", json!({}), 302),
@@ -207,6 +212,7 @@ fn malformed_requests_get_an_error_and_change_nothing() {
         let response = client.call(kind, fields);
         assert_eq!((&response["kind"], &response["errorCode"]), (&json!("ErrorResponse"), &json!(code)), "{response}");
     }
+
     let many = json!({"type": "batchRegisterInstance", "serviceName": "web", "instances": vec![json!({}); 140_000]});
     assert!(client.call("BatchInstanceRequest", many).to_string().contains("more than 131072 values"));
     RUNTIME.block_on(async {

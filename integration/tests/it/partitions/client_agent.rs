@@ -75,6 +75,7 @@ fn blocking_queries_move_off_a_leaderless_server() {
     let read = |agent, query: &str| cluster.send_until_ok(agent, &Request::new("GET", &format!("{web}?{query}")));
     let index = read(CLIENT, "consistent").unwrap().header("x-consul-index").unwrap().to_owned();
     federation.dc(1).send_until_ok(0, &Request::new("GET", &format!("{web}?dc=dc1"))).unwrap();
+
     let dns = DnsProbe::new(cluster.node(CLIENT).dns());
     let instances_in_dns = || dns.query("web.service.consul.", RecordType::SRV).unwrap().answers.len();
     eventually("DNS has the instance", LIMIT, || Ok(instances_in_dns() == 1)).unwrap();
@@ -96,6 +97,7 @@ fn blocking_queries_move_off_a_leaderless_server() {
         network.lose(from, to, 0).unwrap();
         network.lose(to, from, 0).unwrap();
     }
+
     register(cluster, leader, "new");
     let has_new = |response: &Response| response.status == 200 && response.text().contains("\"new\"");
     eventually("DNS and the cache have the new instance", MOVE_LIMIT, || {

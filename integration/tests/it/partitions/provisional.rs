@@ -142,6 +142,7 @@ fn change_during_outage(cluster: &TestCluster, side: &[usize]) {
         wait_for_dns(cluster, [ISOLATED], "probe", |ports| ports.contains(&(*client as u16)));
     }
     assert!(is_provisional(cluster, ISOLATED));
+
     let started = Instant::now();
     register(cluster, CLIENTS[0], "web", NEW);
     report_measurement("agent API call", started, "1 s");
@@ -202,6 +203,7 @@ fn wait_for_handover(cluster: &TestCluster, watchers: Vec<JoinHandle<Observation
         Ok(ports.contains(&NEW) && !ports.contains(&DEREGISTERED) && failing.contains("service:8004") && has_own)
     })
     .unwrap();
+
     report_measurement("changes in the log after a leader returns", started, "1 s");
     eventually("the provisional catalog ends", LIMIT, || Ok(!is_provisional(cluster, ISOLATED))).unwrap();
     report_measurement("end of the provisional catalog", started, "15 s");
@@ -294,16 +296,19 @@ fn discovery_continues_on_a_leader_and_a_follower_of_five_servers() {
     let cluster = federation.dc_mut(0);
     let client = 5;
     register(cluster, client, "web", UNREACHABLE);
+
     let (leader, followers) = cluster.roles().unwrap();
     let side = [leader, followers[0], client];
     let watchers = side.map(|agent| watch(cluster.http(agent)));
     followers[1..].iter().for_each(|server| cluster.kill(*server).unwrap());
+
     // Two catalogs issue indexes, and the client agent's watcher must not alternate between them.
     for port in 1..=10 {
         register(cluster, client, "web", port);
         wait_for_dns(cluster, side, "web", |ports| ports.contains(&port));
         put(cluster, client, &format!("/v1/agent/service/deregister/{port}"), "");
     }
+
     followers[1..].iter().for_each(|server| cluster.node_mut(*server).relaunch().unwrap());
     let have_ended = || Ok(!is_provisional(cluster, leader) && !is_provisional(cluster, followers[0]));
     eventually("both provisional catalogs end", LIMIT, have_ended).unwrap();

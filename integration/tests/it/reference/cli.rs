@@ -37,6 +37,7 @@ fn the_page_describes_every_command() {
             connection.push(row.clone());
         }
     }
+
     let mut universal = connection.clone();
     universal.retain(|row| sections.clone().all(|rows| rows.contains(row)));
     Page::read("cli.md").expect_regions(|region| match region.trim() {

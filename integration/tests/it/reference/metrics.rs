@@ -39,6 +39,7 @@ fn the_page_lists_every_metric() {
             _ => expected += line,
         }
     }
+
     expected.extend(unlisted.iter().map(|(name, metric)| render_row(name, metric, "", "")));
     page.expect(&expected);
     let incomplete: Vec<_> = expected.lines().filter(|line| cells(line).last() == Some(&"")).collect();

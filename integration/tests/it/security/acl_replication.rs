@@ -91,6 +91,7 @@ fn a_certificate_alone_replicates_nothing_until_setup_admits_the_datacenter() {
     let mut federation = Federation::launch(settings(Member::new("edge", 1, 1))).unwrap();
     federation.dc_mut(0).wait_formed().unwrap();
     (0..2).for_each(|agent| federation.dc_mut(1).node_mut(agent).wait_ready().unwrap());
+
     let primary = federation.dc(0);
     let edge = federation.dc(1);
     create_reader(primary);
@@ -100,6 +101,7 @@ fn a_certificate_alone_replicates_nothing_until_setup_admits_the_datacenter() {
     })
     .unwrap();
     assert_eq!(stored_in(edge, &[MANAGEMENT, READER_POLICY, "global-management"]), [] as [PathBuf; 0]);
+
     let advice = "tribune acl datacenter admit edge";
     let status = tribune(edge, 1, &["status"]);
     assert!(status.contains(advice), "{status}");

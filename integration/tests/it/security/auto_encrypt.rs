@@ -33,6 +33,7 @@ impl AutoEncryptCluster {
         let mut server = authority.server("dc1").unwrap().configuration();
         server["auto_encrypt"] = json!({"allow_tls": true});
         server["acl"] = json!({"tokens": {"initial_management": MANAGEMENT, "default": MANAGEMENT}});
+
         let names = ["web.example.com", "server.dc1.consul", "server.dc2.consul", "*.dc1.consul", "dc1-server-0"];
         let addresses = [locations[servers].host.address, locations[0].host.address];
         let agent = json!({
@@ -113,6 +114,7 @@ fn a_certificate_needs_node_write_at_first_issue_and_at_renewal() {
     setup.wait_for_denial(0);
     setup.restart(setup.agent, &json!({"acl": {"tokens": {"agent": other}}}));
     setup.wait_for_denial(0);
+
     let set_token = Request::new("PUT", "/v1/agent/token/agent").body(json!({"Token": own}).to_string());
     let send_as = |token| set_token.clone().header("X-Consul-Token", token).send(setup.cluster.http(setup.agent));
     assert_ne!(send_as(&other).unwrap().status, 200);
@@ -157,6 +159,7 @@ fn https_verifies_against_the_roots_across_leader_changes_and_never_as_a_server(
         };
         assert!(verifies_at(setup.agent) && !verifies_at(0));
     }
+
     if let Some(curl) = Client::find("curl") {
         let url = format!("https://{}/v1/status/leader", setup.https_address());
         let output = Command::new(curl).args(["-sS", "--noproxy", "*", &url, "--cacert"]).arg(&root).output().unwrap();

@@ -17,6 +17,7 @@ fn cross_site_pages_can_neither_read_nor_write() {
             assert!(response.text().contains("http_config.allowed_hosts"), "{}", response.text());
         }
     }
+
     // A cross-origin request that a browser sends without a preflight.
     let page = Request::new("POST", "/v1/txn").header("Origin", "http://evil.example");
     let page = page.body(r#"[{"KV": {"Verb": "set", "Key": "x", "Value": "eQ=="}}]"#);

@@ -164,6 +164,7 @@ fn client_agent_keeps_its_verified_server_despite_an_earlier_impostor() {
     let _ = eventually("the server is verified", LIMIT, || Ok(gossip_dir.join("servers.json").exists()));
     dc.cluster.kill(1).unwrap();
     dc.cluster.move_to(1, Host::loopback()).unwrap();
+
     let _ = std::fs::remove_file(gossip_dir.join("local.snapshot"));
     dc.cluster.node_mut(1).configure(&json!({"retry_join": [gossip_address(&impostor.location)]})).unwrap();
     dc.cluster.node_mut(1).relaunch().unwrap();
@@ -253,6 +254,7 @@ fn a_server_without_a_certificate_neither_changes_nor_reads_the_keyring() {
     outsider.join(dc.cluster.location(1));
     eventually("the outsider lists all members", LIMIT, || Ok(listed(&outsider.node, &dc.cluster.name(1)).is_some()))
         .unwrap();
+
     let listing = outsider.node.get(KEYRING).unwrap().text();
     assert!(listing.contains(KEY) && !listing.contains(NEW_KEY), "{listing}");
     for (method, key) in [("POST", OUTSIDER_KEY), ("PUT", OUTSIDER_KEY), ("DELETE", KEY), ("DELETE", NEW_KEY)] {
@@ -272,11 +274,13 @@ fn rotated_keys_reach_a_returning_agent_but_no_outsider() {
         let response = change_keyring(dc.cluster.node(1), method, NEW_KEY);
         assert_eq!(response.status, 200, "{}", response.text());
     }
+
     let outsider = Outsider::start(&json!({"node_name": "stranger"}));
     outsider.join(dc.cluster.location(0));
     dc.cluster.restart(2).unwrap();
     eventually("the agent has the new key", LIMIT, || Ok(saved_keys(dc.cluster.node(2))[0] == NEW_KEY)).unwrap();
     assert_eq!(saved_keys(&outsider.node), [KEY]);
+
     drop(outsider);
     eventually("the old key is removed", LIMIT, || Ok(change_keyring(dc.cluster.node(1), "DELETE", KEY).status == 200))
         .unwrap();

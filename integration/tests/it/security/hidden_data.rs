@@ -41,10 +41,12 @@ fn prepared_query_returns_only_selected_data() {
         let created = Request::new("POST", "/v1/query").body(query.to_string()).send(cluster.http(0)).unwrap();
         assert_eq!(created.status, 200);
     }
+
     let execute = |name| call(server, "/rpc/query", &json!({"name": name, "known": null, "wait_ms": 0})).text();
     let result = execute("with-token");
     assert!(result.contains("selected-node"), "{result}");
     assert!(!result.contains("filtered-node") && !result.contains("internal-tag"), "{result}");
+
     cluster.node(0).put("/v1/catalog/register", &json!({"Node": "client-node", "Address": "10.0.0.2"})).unwrap();
     let origin = json!({"client": {"V4": [10, 0, 0, 2]}});
     let near =
@@ -72,6 +74,7 @@ fn a_slice_does_not_reveal_when_a_hidden_name_changed() {
         };
         eventually("hidden and absent look alike", LIMIT, || Ok(masked("hidden") == masked("absent"))).unwrap();
     }
+
     for kind in ["Key", "Prefix", "NodeSessions"] {
         assert_eq!(slice(kind, "hidden").status, 400, "{kind}");
     }

@@ -30,6 +30,7 @@ impl PoolAgent {
             }
             None => settings.arguments.clear(),
         }
+
         settings.configuration["node_name"] = json!(name);
         settings.configuration["ports"] = ports.configuration(authority.is_some());
         settings.configuration.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
@@ -100,6 +101,7 @@ fn the_variables_of_the_container_image_configure_the_agent() {
         ready: Ready::Responding,
         ..NodeSettings::default()
     };
+
     let deny = json!({"acl": {"enabled": true, "default_policy": "deny"}});
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("acl.json"), deny.to_string()).unwrap();
@@ -136,6 +138,7 @@ fn only_the_listed_cipher_suites_are_negotiated() {
     configuration["verify_incoming"] = json!(false);
     configuration["ports"] = json!({"https": port});
     configuration["tls_cipher_suites"] = json!("TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384");
+
     let _node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
     let address = format!("127.0.0.1:{port}");
     eventually("HTTPS is served", LIMIT, || Ok(TcpStream::connect(&address).is_ok())).unwrap();

@@ -74,6 +74,7 @@ impl CountingForwarder {
             edns.set_max_payload(1000 + lap);
             question.set_edns(edns);
         }
+
         let mut answer = exchange(self.target, &question, is_tcp)?;
         if self.kind == ForwarderKind::Retrying {
             answer = exchange(self.target, &question, is_tcp)?;
@@ -182,6 +183,7 @@ fn coalesced_queries_survive_a_lost_datagram() {
     let mut agent = start_agent(dns, &[recursor.local_addr().unwrap()]);
     agent.configure(&json!({"dns_config": {"recursor_timeout": "4s"}})).unwrap();
     agent.put("/v1/agent/reload", &json!(null)).unwrap();
+
     let clients = ["shared.example.", "SHARED.example."].map(|name| {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let question = question(name).to_vec().unwrap();
@@ -189,6 +191,7 @@ fn coalesced_queries_survive_a_lost_datagram() {
         socket.send_to(&question, dns).unwrap();
         (socket, question)
     });
+
     let mut buffer = [0; 512];
     let _lost = recursor.recv(&mut buffer).unwrap();
     let (length, from) = recursor.recv_from(&mut buffer).unwrap();

@@ -30,6 +30,7 @@ fn a_service_token_cannot_write_reserved_check_ids() {
             assert!(matches!(response.status, 400 | 403 | 409), "{write:?}: {} {}", response.status, response.text());
         }
     }
+
     let as_server = json!({"Node": "db", "SkipNodeUpdate": true, "Service": {"ID": "consul", "Service": "web"}});
     assert_eq!(send(&("/v1/catalog/register", as_server)).status, 403);
     assert_eq!(node.json("/v1/health/node/db").unwrap(), json!([]));

@@ -58,6 +58,7 @@ fn start() -> Federation {
     configuration["primary_datacenter"] = json!("dc1");
     configuration["ui_config"] = json!({"enabled": true});
     configuration["encrypt"] = json!("pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=");
+
     let members = vec![Member::new("dc1", 3, 2), Member::new("dc2", 1, 1)];
     let settings = FederationSettings { configuration, linked: false, ..FederationSettings::linked(members) };
     let mut federation = Federation::start_with(settings).unwrap();
@@ -88,6 +89,7 @@ fn start_readers(federation: &mut Federation) -> Vec<Reader> {
         ("secondary server", 1, 0, true),
         ("secondary client agent", 1, 1, false),
     ];
+
     let mut all = Vec::new();
     for (label, datacenter, number, reads_agent) in entry_points {
         let node = federation.dc_mut(datacenter).node_mut(number);
@@ -112,6 +114,7 @@ fn expect(readers: &[&Reader], is_granted: bool, step: &str) {
         behind.retain(|reader| (reader.sees)() != Some(is_granted));
         Ok(behind.is_empty() || is_last)
     });
+
     let names: Vec<_> = behind.iter().map(|reader| reader.name.as_str()).collect();
     assert!(
         rounds.is_ok() && names.is_empty(),

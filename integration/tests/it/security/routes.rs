@@ -73,6 +73,7 @@ fn internal_rpcs_are_unreachable_over_the_http_api() {
     for datacenter in federation.dcs() {
         datacenter.write("kept", "yes").unwrap();
     }
+
     let one = federation.dc(0);
     let two = federation.dc(1);
     let ports = [one.http(0), one.http(1), two.http(0)];
@@ -92,6 +93,7 @@ fn clients_are_not_served_on_the_port_between_nodes() {
     let mut cluster = TestCluster::start(1, 1).unwrap();
     cluster.wait_formed().unwrap();
     cluster.write("kept", "yes").unwrap();
+
     let location = cluster.location(0);
     let port = SocketAddr::from((location.host.address, location.ports.server));
     let host = port.to_string();

@@ -44,6 +44,7 @@ fn replicated_services_survive_a_restart_during_a_partition() {
     let file = lab.dc(1).node(0).data_dir().join("federation/hub.cache");
     step("register 10,000 instances", || register_instances(&hub).and_then(|()| hub.register("last", "10.2.0.1")));
     wait("the last one arrives", || edge.resolves("last.service.hub", &["10.2.0.1"]));
+
     let reader = step("create a reader", || hub.create_token("reader", READ_ALL));
     let outsider = step("create a token without rules", || hub.create_token("outsider", ""));
     let revoked = step("create another reader", || hub.create_token("revoked", READ_ALL));
@@ -134,6 +135,7 @@ fn queried_services_are_marked_as_stale_until_max_stale() {
         wait("?cached does too", || has_age(&agent.finds("/v1/health/service/web?dc=hub&cached", WEB)?));
         step("an unqueried name is not absent", || agent.cannot_resolve("unqueried.service.hub"));
     }
+
     step("the row has the cache's age", || {
         let row = edge.row("hub")?;
         ensure!(row["CacheAge"].is_number(), "{row}");

@@ -66,6 +66,7 @@ fn a_restricted_datacenter_reads_only_exports_whatever_its_token() {
     let [hub, shop, office] = lab.servers();
     let agents = lab.agents(1);
     step("register services", || register_services(&hub));
+
     let reader = step("create a reader", || hub.create_token("reader", READ_ALL));
     let outsider = step("create a token without rules", || hub.create_token("outsider", ""));
     wait("the shop caches everything", || agents.iter().try_for_each(|it| it.resolves("payroll.service.hub", PAYROLL)));

@@ -115,6 +115,7 @@ fn a_sameness_group_returns_the_first_member_with_a_healthy_instance() {
     });
     step("it is listed", || contains(&home.run("config list -kind sameness-group")?, &["europe"]));
     step("it applies only here", || fra.fails("GET", "/v1/config/sameness-group/europe", 404, ""));
+
     let query = json!({"Name": "grouped", "Service": {"Service": "web", "SamenessGroup": "europe"}});
     step("create a query", || home.ok("POST", "/v1/query", &query));
     wait("the local instance comes first", || group_returns(&agents, HOME));
@@ -136,6 +137,7 @@ fn a_sameness_group_returns_the_first_member_with_a_healthy_instance() {
             Ok(())
         });
     }
+
     let took = watch_change(&agents, GROUP, AMS, 1, || fra.set_health("web", FRA, "critical"));
     timing("failover between remote members in blocking queries", took, "1 s");
     assert_monotonic(&agents, GROUP);
@@ -158,11 +160,13 @@ fn a_sameness_group_returns_the_first_member_with_a_healthy_instance() {
         });
         wait("nothing found and a member unknown is SERVFAIL", || agent.cannot_resolve("other.service.europe.sg"));
     }
+
     step("the reachable instance fails", || ams.set_health("web", AMS, "critical"));
     for agent in &agents {
         wait("cached data is the last resort", || agent.resolves_stale("web.service", &[FRA]));
         wait("HTTP marks it", || has_age(&agent.finds(GROUP, &[FRA])?));
     }
+
     step("heal", || lab.heal());
     wait("the marks disappear", || group_returns(&agents, FRA));
     wait("a missing service is NXDOMAIN again", || home.denies_name("other.service.europe.sg"));

@@ -65,6 +65,7 @@ fn a_slow_link_is_not_a_partition() {
         sleep(3 * STALL);
         lab.delay(Duration::ZERO)
     });
+
     step("the history has no partition", || {
         let history = edge.get(HISTORY)?.text();
         ensure!(!history.contains("\"unreachable\""), "{history}");
@@ -97,6 +98,7 @@ fn cached_names_cost_an_idle_edge_no_traffic() {
     for number in 0..NAMES {
         wait("cache its name", || edge.resolves(&format!("web-{number}.service.hub"), &["10.1.0.1"]));
     }
+
     let sent = || lab.traffic(0).to_target + lab.traffic(1).from_target;
     sleep(Duration::from_secs(10));
     let before = sent();
@@ -123,6 +125,7 @@ fn blocking_queries_starve_no_other_request() {
         let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
         Ok(setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?)
     });
+
     let edge = single("edge").configured(&json!({"limits": {"http_max_conns_per_client": 2 * QUERIES}}));
     let lab = Lab::start([single("hub"), edge], &acls(Some("hub")));
     let [hub, edge] = lab.servers();

@@ -53,12 +53,14 @@ fn the_matrix_of_fifty_datacenters_is_small_and_waits_for_none() {
     for agent in &agents {
         wait("the datacenter has its services", || populate(agent));
     }
+
     let shows = |text: &str, count: usize| {
         let found = hub.get(MATRIX)?.text().matches(text).count();
         ensure!(found == count, "{found} times {text}");
         Ok(())
     };
     wait("every cell of the first page is known", || shows("0/1<", 24 * DATACENTERS));
+
     report_measurement("matrix, uncompressed bytes", step("load", || hub.get(MATRIX)).body.len(), "100,000");
     let report = |description: &str, path: &str, loads| {
         let (median, longest) = step(description, || measure(hub, path, loads));
@@ -70,6 +72,7 @@ fn the_matrix_of_fifty_datacenters_is_small_and_waits_for_none() {
     report("matrix while a datacenter falls silent", MATRIX, 9);
     wait("the datacenter is unreachable", || hub.shows("site-1", "State", "unreachable"));
     wait("its cells are marked as cached", || shows("class=\"unknown\"", 24));
+
     report("overview with an unreachable datacenter", "/ui/hub", 3);
     report("service page with an unreachable datacenter", "/ui/hub/services/fulfillment-worker-0007", 3);
     report("services of the unreachable datacenter", "/ui/site-1/services", 3);

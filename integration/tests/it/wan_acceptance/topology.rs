@@ -34,6 +34,7 @@ fn spokes_with_via_dial_only_the_hub() {
     let agents: [Agent; 5] = lab.servers();
     let [_, a, b, _, plain] = &agents;
     wait("all discover each other", || agents.iter().try_for_each(|agent| agent.lists(ALL)));
+
     timing("discovery of five datacenters, including their start", started.elapsed(), "15 s");
     step("all reach each other", || lab.wait_joined());
     for (from, to) in [(a, "b"), (b, "plain"), (plain, "a")] {
@@ -65,10 +66,12 @@ fn relays_and_reverse_tunnels_need_no_configuration() {
         "a few seconds",
     );
     wait("the state says so", || a.shows("b", "State", "relayed via hub"));
+
     // A link that has worked before backs off gradually, over several minutes.
     lab.restart(1, &defaults());
     wait("all members are alive", || all_are_alive(&agents, 3).and_then(|()| a.shows("b", "State", "relayed via hub")));
     hold("they stay alive", 10, || all_are_alive(&agents, 3));
+
     let before = lab.dials(1, 2);
     hold("the relay keeps working", 20, || all_are_alive(&agents, 3).and_then(|()| a.reaches("b")));
     let dials = lab.dials(1, 2) - before;

@@ -107,6 +107,7 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
     if default_policy == DefaultPolicy::Deny && !enabled && !config.is_written("acl.enabled") {
         config.warn("acl.default_policy", "denies nothing while ACLs are disabled: set acl.enabled = true");
     }
+
     let description = "require `list` access on a prefix to list its keys";
     let requires_key_list = config.get("acl.enable_key_list_policy", false, description);
     let description = "persist tokens set through the API in the data directory";
@@ -119,6 +120,7 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
     for kind in AgentTokenPurpose::ALL {
         tokens.set(kind, read_token(config, kind.key(), kind.description()));
     }
+
     AclSettings {
         enabled,
         default_policy,

@@ -65,6 +65,7 @@ pub(super) fn parse_listen_addresses(text: &str, host: &HostAddresses) -> Result
             }
         }
     }
+
     // Drop IPv6 link-local addresses, which accompany an interface's others and need a zone that templates omit.
     let needs_zone = |ip: &IpAddr| ip.is_ipv6() && is_link_local(*ip);
     if plain != text && !addresses.iter().all(needs_zone) {
@@ -109,6 +110,7 @@ pub(super) fn reachable_address(host: &HostAddresses, is_ipv6: bool) -> Result<I
     if outside.iter().all(|address| address.ip().is_ipv6() && is_link_local(address.ip())) {
         return Ok(if is_ipv6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() });
     }
+
     let is_fit = |address: &&InterfaceAddress| match address.ip() {
         IpAddr::V4(ip) => !is_ipv6 && is_within(PRIVATE_NETWORKS, &IpNet::from(IpAddr::V4(ip))),
         IpAddr::V6(ip) => is_ipv6 && !ip.is_unicast_link_local(),
@@ -124,6 +126,7 @@ pub(super) fn reachable_address(host: &HostAddresses, is_ipv6: bool) -> Result<I
     {
         return Ok(reached.ip());
     }
+
     match candidates.as_slice() {
         [] => {
             Err(format!("this host has no {kind} address; set advertise_addr to an address that other nodes can reach"))
@@ -221,6 +224,7 @@ mod tests {
         check("{{ GetPrivateIP }} 127.0.0.1", &["10.0.0.5", "127.0.0.1"]);
         check("", &[]);
         check("{{ GetInterfaceIP \"wlan0\" }}", &[]);
+
         // The address that needs a zone is omitted, and numbers may be quoted.
         check("{{ GetInterfaceIPs \"eth0\" }}", &["10.0.0.5", "10.0.0.9", "fd00::5"]);
         check("{{ GetPrivateInterfaces | limit \"1\" | attr \"address\" }}", &["10.0.0.5"]);

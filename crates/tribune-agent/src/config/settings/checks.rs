@@ -19,6 +19,7 @@ pub(super) fn resolve_checks(config: &mut Config, network: &NetworkSettings, htt
              enable_local_script_checks, or set http_config.allow_write_http_from";
         config.warn("enable_script_checks", reason);
     }
+
     let scripts = match (anyone, files) {
         (true, _) => ScriptPolicy::Anyone,
         (_, true) => ScriptPolicy::Files,
@@ -27,6 +28,7 @@ pub(super) fn resolve_checks(config: &mut Config, network: &NetworkSettings, htt
     let mut checks = CheckSettings { scripts, ..CheckSettings::default() };
     let description = "maximum delay before syncing a change that affects only a check's output";
     config.read("check_update_interval", &mut checks.update_interval, description);
+
     let description = "maximum stored size of a check's output, in bytes";
     config.read_within("check_output_max_size", 1..=16 << 20, &mut checks.output_bytes_max, description);
     config.read("discard_check_output", &mut checks.discard_output, "do not store check output");

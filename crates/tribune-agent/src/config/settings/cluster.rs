@@ -146,6 +146,7 @@ fn resolve_role(config: &mut Config) -> NodeRole {
         }
         return NodeRole::Client;
     }
+
     if alone && expected > 1 {
         config.refuse("bootstrap_expect", "and bootstrap are mutually exclusive: keep only bootstrap_expect");
     }
@@ -157,6 +158,7 @@ fn resolve_role(config: &mut Config) -> NodeRole {
     if config.is_dev && expected > 1 {
         config.refuse("bootstrap_expect", "and -dev are mutually exclusive: -dev runs a single-server datacenter");
     }
+
     let bootstrap = match expected {
         _ if config.is_dev || alone => BootstrapMode::Single,
         0 => BootstrapMode::JoinExisting,
@@ -183,6 +185,7 @@ fn resolve_joining(config: &mut Config, suffix: &str, rejoin_after_leave: bool) 
     let description = "maximum number of join attempts before the agent exits; 0 means no limit";
     let mut retries = 0;
     config.read_within(&retry_max, -1..=i64::MAX, &mut retries, description);
+
     let is_lan = suffix.is_empty();
     let about_failed = match is_lan {
         true => {
@@ -235,6 +238,7 @@ fn resolve_encryption_stage(config: &mut Config) -> EncryptionStage {
     if incoming {
         return EncryptionStage::Enforced;
     }
+
     let reason = "is false: hosts without the gossip key can join; remove it as soon as all agents encrypt";
     config.warn("encrypt_verify_incoming", reason);
     if outgoing { EncryptionStage::AcceptsPlaintext } else { EncryptionStage::SendsPlaintext }

@@ -89,6 +89,7 @@ fn find_fault(
         report_invalid(config, node, &reason, "; the check starts as critical");
         check.status.clear();
     }
+
     // Within a service a check needs neither a name nor an id.
     let alone = AgentCheckDefinition { name: "check".to_owned(), ..check.clone() };
     if check.fault.is_empty()
@@ -112,6 +113,7 @@ fn add_service(config: &mut Config, node: &ConfigNode, mut service: ServiceSpec,
             std::iter::once(&service.instance).chain(sidecar.as_ref().map(|it| &it.instance)).map(|it| it.id.clone());
         definitions.service_tokens.extend(ids.map(|id| (id, TokenSecret::new(service.token.as_str()))));
     }
+
     definitions.services.push((service.instance, service.checks));
     let Some(sidecar) = sidecar else { return };
     let text = format!(

@@ -27,6 +27,7 @@ pub(super) fn resolve_dns(
     let description = "maximum age of cached records of an unreachable datacenter; by default, only `federation.max_stale` \
                  applies";
     config.read("dns_config.max_stale", &mut dns.max_stale, description);
+
     let description = "order in which recursors are tried: `sequential` or `random`";
     let strategy = config.get("dns_config.recursor_strategy", "sequential".to_owned(), description);
     dns.recursor_strategy = match strategy.as_str() {
@@ -54,6 +55,7 @@ fn resolve_zone(config: &mut Config, datacenter: &DatacenterName) -> Zone {
     let ttls: BTreeMap<String, Duration> = config.get("dns_config.service_ttl", BTreeMap::new(), description);
     zone.service_ttl = ttls.into_iter().map(|(name, ttl)| (name, seconds(ttl))).collect();
     config.read("dns_config.only_passing", &mut zone.only_passing, "exclude instances with warnings");
+
     let description = "set the TC bit in truncated answers so that clients retry over TCP";
     config.read("dns_config.enable_truncate", &mut zone.enable_truncate, description);
     config.read(
@@ -66,6 +68,7 @@ fn resolve_zone(config: &mut Config, datacenter: &DatacenterName) -> Zone {
         &mut zone.a_record_limit,
         "maximum number of A or AAAA answers; 0 means no limit",
     );
+
     let description = "add node metadata as TXT records";
     config.read("dns_config.enable_additional_node_meta_txt", &mut zone.additional_node_meta_txt, description);
     config.read("dns_config.disable_compression", &mut zone.disable_compression, "do not compress names");
@@ -100,6 +103,7 @@ fn parse_recursors(config: &mut Config, recursors: &mut Vec<SocketAddr>) -> Vec<
         "upstream DNS servers for names outside the domain: `ip` or `ip:port`; hostnames are resolved at startup";
     let written = address::read_list(config, "recursors", description);
     let words = written.iter().flat_map(|item| item.split_whitespace());
+
     // `domain` is the service name of the port.
     let numbered = |word: &str| word.strip_suffix(":domain").map_or(word.into(), |host| format!("{host}:{DNS_PORT}"));
     let written: Vec<String> = words.map(numbered).collect();

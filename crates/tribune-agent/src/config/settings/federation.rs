@@ -47,6 +47,7 @@ pub(super) fn resolve_federation(config: &mut Config, own: &DatacenterName, is_s
     if max_stale.is_zero() && !replicate_from.is_empty() {
         config.warn(REPLICATE_FROM, "has no effect, because federation.max_stale = \"0s\" disables the cache");
     }
+
     let restricted = read_patterns(config);
     for key in [VIA, REPLICATE_FROM, MAX_STALE_KEY, RESTRICTED] {
         if !is_server && config.is_written(key) {

@@ -134,6 +134,7 @@ pub(super) fn resolve_connections(config: &mut Config) -> [AcceptorLimits; 2] {
             "maximum connections per client address; 0 means no limit",
         );
         limits.per_client_max = usize::try_from(per_client_max).ok().filter(|max| *max > 0);
+
         // The default does not apply to loopback addresses, because local proxies and sidecars carry the requests of
         // many clients.
         limits.loopback_limited = config.is_written(&connections);

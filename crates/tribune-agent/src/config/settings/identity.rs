@@ -37,6 +37,7 @@ pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {
         let reason = "will not be discoverable via DNS: use a-z, 0-9 and -, at most 63 characters";
         config.warn("node_name", &format!("{:?} {reason}", name.as_str()));
     }
+
     let description = "UUID of this node; by default generated once and stored in the data directory";
     let id = config.get("node_id", None::<String>, description);
     let id = id.filter(|id| !id.is_empty()).map(|id| id.to_lowercase());
@@ -45,10 +46,12 @@ pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {
     {
         config.refuse("node_id", &format!("must be a UUID such as 6d4a2f3c-0b1e-4c5d-8f7a-9e0b1c2d3e4f, not {id:?}"));
     }
+
     let mut meta = config.get("node_meta", TextMap::new(), "metadata of this node, at most 64 pairs");
     if meta.len() > META_PAIRS_MAX {
         config.refuse("node_meta", &format!("has {} pairs; at most {META_PAIRS_MAX} are allowed", meta.len()));
     }
+
     let description = "availability zone of this node, stored as its metadata `locality-zone`";
     let zone = config.get("locality.zone", None::<String>, description).filter(|zone| !zone.is_empty());
     meta.extend(zone.map(|zone| (LOCALITY_ZONE_KEY.to_owned(), zone)));

@@ -20,6 +20,7 @@ pub(super) fn resolve_logging(config: &mut Config) -> LoggingSettings {
         config.refuse("log_level", &reason);
         tracing::Level::INFO
     });
+
     let is_json = config.get("log_json", false, "write the log as JSON");
     let description = "also write the log to this file; a path ending in `/` is a directory";
     let path = config.get("log_file", String::new(), description);
@@ -27,12 +28,14 @@ pub(super) fn resolve_logging(config: &mut Config) -> LoggingSettings {
     let mut files_kept = 0_i64;
     let description = "number of rotated log files to keep: 0 keeps all, -1 none";
     config.read_within("log_rotate_max_files", -1..=i64::MAX, &mut files_kept, description);
+
     let file = LogFileSettings {
         path: if path.ends_with('/') { PathBuf::from(&path).join("tribune.log") } else { path.clone().into() },
         duration: config.get("log_rotate_duration", LOG_ROTATE_DEFAULT, "rotate the log file after this time"),
         bytes: Some(bytes).filter(|bytes| *bytes > 0),
         files_max: (files_kept != 0).then(|| usize::try_from(files_kept).unwrap_or(0)),
     };
+
     let uses_syslog = config.get("enable_syslog", false, "also write the log to syslog");
     let facility = resolve_syslog_facility(config);
     LoggingSettings {
@@ -66,6 +69,7 @@ pub(super) fn resolve_telemetry(config: &mut Config, identity: &IdentitySettings
                 .warn("telemetry.prefix_filter", &format!("has a rule without a leading + or -: {rule:?} is ignored")),
         }
     }
+
     config.rename("statsite_prefix", "telemetry.metrics_prefix", std::convert::identity);
     let hides_host = config.get("telemetry.disable_hostname", false, "omit the hostname from gauge names");
     let description = "how long an idle metric is still exported to Prometheus; 0s disables the Prometheus format";
@@ -99,6 +103,7 @@ fn resolve_sinks(config: &mut Config) -> Vec<MetricsSink> {
     ] {
         config.rename(old, key, std::convert::identity);
     }
+
     let tags = config.get("telemetry.dogstatsd_tags", Vec::new(), "tags added to all metrics sent to DogStatsD");
     let sinks = [
         (

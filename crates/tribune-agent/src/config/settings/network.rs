@@ -210,6 +210,7 @@ impl NetworkResolver<'_> {
             (format!("wan_{}", version(wan)), wan.to_string()),
         ]);
         tagged.extend(wan_host.map(|host| ("wan".to_owned(), host)));
+
         let by_version = by_version.into_iter().filter_map(|(purpose, ip)| Some((purpose.to_owned(), ip?)));
         tagged.extend(by_version.map(|(purpose, ip)| (purpose, ip.to_string())));
         let description = "additional addresses of this node, by tag";

@@ -40,6 +40,7 @@ pub(super) fn resolve_autopilot(config: &mut Config) -> autopilot::Config {
     config.read("autopilot.cleanup_dead_servers", &mut autopilot.cleanup_dead_servers, description);
     let description = "maximum time since last contact with the leader for a server to be healthy";
     config.read("autopilot.last_contact_threshold", &mut autopilot.last_contact_threshold, description);
+
     let description = "maximum number of log entries that a healthy server may lag behind";
     config.read("autopilot.max_trailing_logs", &mut autopilot.max_trailing_logs, description);
     config.read(
@@ -47,6 +48,7 @@ pub(super) fn resolve_autopilot(config: &mut Config) -> autopilot::Config {
         &mut autopilot.min_quorum,
         "minimum number of voters to keep when removing failed servers",
     );
+
     let description = "how long a new server must be healthy before it becomes a voter";
     config.read("autopilot.server_stabilization_time", &mut autopilot.server_stabilization_time, description);
     autopilot

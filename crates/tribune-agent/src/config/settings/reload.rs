@@ -24,6 +24,7 @@ impl Settings {
         self.entry = new.entry;
         self.dns = new.dns;
         self.named_recursors = new.named_recursors;
+
         // Restore the fields derived from settings that need a restart.
         self.api.name.clone_from(&self.datacenter);
         self.api.requires_key_list = self.acl.enabled && self.acl.requires_key_list;
@@ -32,6 +33,7 @@ impl Settings {
         if self.tls.changes_files_only(&new.tls) {
             self.tls = new.tls;
         }
+
         self.telemetry = new.telemetry;
         self.logging.level = new.logging.level;
         self.definitions = new.definitions;

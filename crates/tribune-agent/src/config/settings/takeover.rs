@@ -71,6 +71,7 @@ pub(super) fn resolve_takeover(
             }
         }
     }
+
     if !is_server && !datacenters.is_empty() {
         config.warn(DATACENTER, "has no effect on a client agent: set it on the servers");
     }
@@ -93,17 +94,20 @@ fn resolve_agent(config: &mut Config, network: &NetworkSettings) -> Option<Consu
             "name in the Consul agent's certificate, if it is not the host in the URL",
         ),
     };
+
     if url.is_empty() {
         if !dns.is_empty() || !data_dir.is_empty() {
             config.refuse(HTTP, "must be set to the URL of the Consul agent on this host");
         }
         return None;
     }
+
     let is_own = |listeners: &[SocketAddr], target: &SocketAddr| {
         listeners
             .iter()
             .any(|own| own.port() == target.port() && (own.ip() == target.ip() || own.ip().is_unspecified()))
     };
+
     let own_port = "is this agent's own address: move Consul's agent to another port";
     match parse_url(&url) {
         Ok(url) => {
@@ -115,6 +119,7 @@ fn resolve_agent(config: &mut Config, network: &NetworkSettings) -> Option<Consu
         }
         Err(reason) => config.refuse(HTTP, &reason),
     }
+
     let dns = dns.parse().ok();
     match dns {
         Some(target) if is_own(&network.dns, &target) => config.refuse(DNS, own_port),
@@ -123,6 +128,7 @@ fn resolve_agent(config: &mut Config, network: &NetworkSettings) -> Option<Consu
         }
         _ => {}
     }
+
     if data_dir.is_empty() {
         config.refuse(DATA_DIR, "must be set to the data directory of the Consul agent on this host");
     }

@@ -132,6 +132,7 @@ impl TlsResolver<'_> {
             false if is_optional_for_rpc => false,
             false => self.verifies_nodes(of_rpc, &rpc_files),
         };
+
         self.refuse_plain_federation(&rpc_files);
         let (shows_certificate_to_checks, server_name) = self.resolve_checks(&rpc_files);
         let verify_incoming_https = of_https.as_ref().is_some_and(|(_, is_enabled)| *is_enabled);
@@ -145,6 +146,7 @@ impl TlsResolver<'_> {
                  generates them)";
             self.config.warn("ports.https", reason);
         }
+
         let for_https = match https_awaits_certificate {
             true if https_files.has_authority() => Some(https_files.files),
             true => {
@@ -195,6 +197,7 @@ impl TlsResolver<'_> {
             key_paths.insert(key, path);
             Some(PathBuf::from(file))
         });
+
         let description = "minimum TLS version: `TLSv1_2` (default) or `TLSv1_3`";
         let version = self.read::<String>(purpose, "tls_min_version", description).next();
         let min_version = version.map_or(TlsVersion::default(), |(path, text)| self.parse_version(&path, &text));
@@ -219,6 +222,7 @@ impl TlsResolver<'_> {
             // Consul accepts the configuration as well.
             self.config.warn("auto_encrypt.ip_san", &format!("must contain IP addresses; {address:?} is ignored"));
         }
+
         names.retain(|name| !name.is_empty());
         names.extend(addresses.into_iter().filter(|address| address.parse::<IpAddr>().is_ok()));
         if names.len() > CERTIFICATE_NAMES_MAX {
@@ -303,6 +307,7 @@ impl TlsResolver<'_> {
             let reason = "needs the servers' CA to verify them: set ca_file";
             self.config.refuse("auto_encrypt.tls", reason);
         }
+
         let can_issue = named.has_authority() && named.has_certificate();
         if issues && !can_issue {
             let reason = "has no effect without a server certificate: set ca_file, cert_file and key_file (`tribune tls \
@@ -456,6 +461,7 @@ impl TlsResolver<'_> {
             }
             _ => {}
         }
+
         let identity = tls.identity(self.datacenter);
         let fits = identity.is_some_and(|identity| !self.is_server || identity.role == PeerRole::Server);
         if named.has_authority() && !fits {
@@ -595,10 +601,12 @@ mod tests {
         );
         let (tls, warnings) = resolve(&dir.text(&text)).unwrap();
         assert!(tls.verify_incoming_rpc && !tls.verify_incoming_https);
+
         let files = tls.files.unwrap();
         let https = tls.https_files.unwrap();
         assert!(files.cert_file.unwrap().ends_with("server.pem") && https.cert_file.unwrap().ends_with("other.pem"));
         assert_eq!((files.min_version, https.min_version), (TlsVersion::V1_3, TlsVersion::V1_2));
+
         let [warning] = &warnings[..] else { panic!("{warnings:?}") };
         assert!(warning.text.contains("does not contain the name server.dc1.consul"), "{warning}");
         assert!(warning.location.to_string().starts_with("-hcl:1:"), "{warning}");
@@ -634,6 +642,7 @@ mod tests {
         refuse("ca_file = \"@/ca-key.pem\"", "contains no certificate");
         refuse("ca_file = \"@/server.pem\"", "contains no CA certificate");
         refuse("ca_path = \"@/ca.pem\"", "ca_path ");
+
         let mismatched = "cert_file = \"@/server.pem\" key_file = \"@/other-key.pem\"";
         refuse(mismatched, "does not match the key in key_file");
         refuse("cert_file = \"@/server.pem\" key_file = \"@/other.pem\"", "contains no private key");

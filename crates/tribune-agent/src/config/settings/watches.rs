@@ -74,6 +74,7 @@ fn read_watch(node: &ConfigNode) -> Result<WatchDefinition, String> {
         prefix: fields.take("prefix")?,
     };
     subject.build_query().map_err(|error| error.to_string())?;
+
     let SecretText(token) = fields.take("token")?;
     let watch = WatchDefinition {
         datacenter: fields.take("datacenter")?,
@@ -116,10 +117,12 @@ fn read_http_handler(written: &ConfigValue) -> Result<HttpWatchHandler, String> 
     let skip_verify = fields.take("tls_skip_verify")?;
     let headers = fields.0.remove("header").map(read_headers).transpose()?.unwrap_or_default();
     fields.finish()?;
+
     let is_url = url.parse::<http::Uri>().is_ok_and(|url| url.scheme().is_some() && url.host().is_some());
     if !is_url {
         return Err("http_handler_config requires 'path' to be set to a URL, such as \"http://127.0.0.1:9000/\"".into());
     }
+
     let method = if method.is_empty() {
         Method::POST
     } else {
@@ -175,6 +178,7 @@ mod tests {
         )
         .unwrap();
         assert!(warnings.is_empty(), "{warnings:?}");
+
         let [service, key, event] = &watches[..] else { panic!("{watches:?}") };
         assert_eq!((&service.subject.tags[..], service.subject.passing_only), (&["a".to_owned()][..], true));
         assert_eq!(service.handler, WatchHandler::Program(vec!["x".into(), "y".into()]));

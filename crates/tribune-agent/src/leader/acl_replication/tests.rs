@@ -167,6 +167,7 @@ impl Datacenter {
         let replica = Replica::start(config).await.unwrap();
         let mut leadership = replica.watch_leadership();
         while leadership.next_role().await.unwrap() == RaftRole::Other {}
+
         let scope = AccessScope { datacenter: dc(name), default: DefaultPolicy::Deny };
         let authorizer = Arc::new(CatalogAuthorizer::new(Arc::new(replica.clone()), scope));
         let link = Arc::new(Link { gateway: Mutex::new(None), is_cut: AtomicBool::new(false) });

@@ -72,6 +72,7 @@ impl SimulatedDatacenter {
             tasks.push(tokio::spawn(SessionLeases::new(replica.clone()).run(stop.clone())));
             replicas.push(replica);
         }
+
         let servers: Vec<_> = (0..3).map(server_info).collect();
         replicas[0].admin().bootstrap(&servers, 0).await.unwrap();
         Self { fabric, replicas, tasks, stop }
@@ -204,6 +205,7 @@ async fn a_primary_that_cannot_renew_has_stopped_before_the_next_one_starts() {
         let response =
             datacenter.replicas[0].call_leader(SessionRenewal::encode_request(&primary).into()).await.unwrap();
         assert_eq!(SessionRenewal::from_bytes(&response), Some(SessionRenewal::Renewed));
+
         // From now on the primary is unreachable.
         sleep(Duration::from_secs(after)).await;
         datacenter.make_leader(next_leader).await;
@@ -211,6 +213,7 @@ async fn a_primary_that_cannot_renew_has_stopped_before_the_next_one_starts() {
         while !datacenter.acquire(&standby).await {
             sleep(RENEWAL_PAUSE / 10).await;
         }
+
         let waited = renewed.elapsed();
         assert!(waited >= STOPPED_AFTER, "two primaries: the next one started after {waited:?}");
         assert!(waited <= led + STOPPED_AFTER + LATE_MAX, "there was no primary for {waited:?}");
@@ -227,12 +230,14 @@ async fn a_session_is_not_reported_as_expired_before_that_is_committed() {
     let leader = &datacenter.replicas[0];
     let id = datacenter.create_session(1, Some(TTL)).await;
     datacenter.renew_session(&id, RENEWAL_PAUSE).await;
+
     // No entry can be committed, while heartbeats are still acknowledged.
     let last_log = leader.cluster().last_log;
     datacenter.fabric.drop_responses(RaftMethod::AppendEntries, u32::MAX);
     while leader.cluster().last_log == last_log {
         sleep(Duration::from_millis(10)).await;
     }
+
     let response = leader.call_leader(SessionRenewal::encode_request(&id).into()).await;
     assert!(response.is_err(), "{response:?} for a session that still exists");
     datacenter.fabric.clear_faults();

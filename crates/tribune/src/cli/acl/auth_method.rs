@@ -132,6 +132,7 @@ impl AuthMethodContent {
         if let Some(ttl) = self.max_token_ttl {
             method.max_token_ttl = Some(ttl.to_string());
         }
+
         let kubernetes = self.read_kubernetes_config()?;
         if !self.config.is_empty() {
             if !kubernetes.is_empty() {

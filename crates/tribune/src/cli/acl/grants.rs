@@ -326,6 +326,7 @@ mod tests {
             service_identities: vec![service("web", "dc1")],
             ..GrantsEntry::default()
         };
+
         let more = GrantsEntry {
             policies: vec![link("b"), link("a")],
             service_identities: vec![service("web", "dc2")],

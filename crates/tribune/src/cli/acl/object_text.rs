@@ -159,6 +159,7 @@ Modify Index: 2
 Roles:
    r
 end";
+
         let object = object.ending("end");
         assert_eq!(object.format(14), whole);
         let entry = "\

@@ -43,6 +43,7 @@ pub(super) fn run(arguments: &AclSetupArguments) -> CommandResult {
         }
         let manager = Client::new(config.clone())?;
         admission::admit_own_datacenter(&manager).await?;
+
         let agents = AgentAccess::find_all(&config, &arguments.agent).await?;
         let tokens = AgentTokens::prepare(&manager).await?;
         let mut exit_code = ExitCode::SUCCESS;
@@ -52,11 +53,13 @@ pub(super) fn run(arguments: &AclSetupArguments) -> CommandResult {
                 exit_code = ExitCode::FAILURE;
             }
         }
+
         for (node, reason) in &agents.unreached {
             print(tokens.instructions_for(node, &agents.datacenter, reason).await?)?;
         }
         print(tokenless_registrations::describe(&manager, &agents).await)?;
         print(admission::describe_unadmitted(&manager, &agents.datacenter).await)?;
+
         let missing = verify::wait_until_complete(&manager, &agents).await?;
         let unverified = verify::describe_unverified_dns(&agents);
         let verdict =

@@ -83,6 +83,7 @@ fn next_steps(status: &RefusalsBody) -> String {
                 .to_owned(),
         );
     }
+
     if let Some(first) = with.first() {
         let id = &first.accessor_id;
         let name = first.names.first().map_or("", String::as_str);
@@ -91,6 +92,7 @@ fn next_steps(status: &RefusalsBody) -> String {
             first.resource, first.access
         ));
     }
+
     if steps.is_empty() && status.default_policy == "allow" && status.unanswered.is_empty() {
         return "\nNo request in the last hour would be rejected by \"deny\".\nIf all applications ran in that time, \
              set acl.default_policy = \"deny\" on all agents and restart the servers one at a time.\n"

@@ -133,6 +133,7 @@ fn create(arguments: &TokenCreateArguments) -> CommandResult {
              -service-identity, or -node-identity at least once"
         );
     }
+
     let mut resolved = grants.resolve(scope)?;
     resolved.roles = roles.resolve(scope)?;
     let token = TokenEntry {

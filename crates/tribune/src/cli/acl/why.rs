@@ -74,6 +74,7 @@ fn format_explanation(requested: &str, explanation: &AclExplanation) -> String {
             granted_by.iter().map(|source| format!("   which the token gets from {}\n", describe_source(source)));
         text.extend(sources);
     }
+
     let turned = if *allowed { "denied" } else { "allowed" };
     if let Some(old) = &change.replace {
         text.push_str(&format!("It would be {turned} with {} instead of {old}\n", change.add));

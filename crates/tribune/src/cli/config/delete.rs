@@ -37,6 +37,7 @@ pub(super) fn run(arguments: &ConfigDeleteArguments) -> CommandResult {
     if cas == Some(0) {
         bail!("Must specify a -modify-index greater than 0 with -cas");
     }
+
     let document = arguments.filename.as_deref().map(read_document).transpose()?;
     let (kind, name) = match &document {
         Some(document) => (document.kind()?, document.name()),

@@ -73,6 +73,7 @@ pub(super) fn show(
         let known = scope.query(&failure, catalog::services()).unwrap_or_default();
         return Err(unknown::no_such("service", service, known.keys().map(String::as_str).filter(|it| *it != service)));
     }
+
     note_missing_results("instances", entries.len(), response.is_filtered);
     let failing = entries.iter().filter(|entry| status_of(&entry.checks) != "passing");
     let datacenters = failing.map(|entry| &entry.node.datacenter).filter(|name| !unreachable.contains(name)).collect();
@@ -80,6 +81,7 @@ pub(super) fn show(
     let mut instances: Vec<_> = entries.into_iter().map(|entry| evaluate(entry, &times, &unreachable)).collect();
     instances.sort_by_key(|instance| STATUSES.iter().position(|status| *status == instance.status));
     format.print(&instances, |instances| format_instances(instances, is_federated, Timestamp::now()))?;
+
     let [critical, warning, maintenance, passing] =
         STATUSES.map(|status| instances.iter().filter(|it| it.status == status).count());
     let verdict = ServiceVerdict::of(&ServiceSummary { passing, warning, critical, maintenance, ..Default::default() });
@@ -118,6 +120,7 @@ fn evaluate(entry: HealthEntry, times: &FederatedCheckTimes, unreachable: &[Stri
     // An unknown time predates the known ones. If both are unknown, the instance's own check failed first, because a
     // dead node reports no changes.
     failing.sort_by_key(|check| (since(check), check.service_id.is_empty()));
+
     let explain =
         |it: &HealthCheck| InstanceCause { check_id: it.check_id.clone(), since: since(it), cause: cause_of(it) };
     InstanceWithVerdict {

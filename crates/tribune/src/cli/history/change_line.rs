@@ -54,6 +54,7 @@ impl ChangePrinter {
             let padding = self.description_width.saturating_sub(self.describe(change, false).chars().count());
             text.push_str(&format!("{:padding$}  {author}", ""));
         }
+
         text.push('\n');
         let diff = if self.shows_diffs { diff_lines(change) } else { Vec::new() };
         for line in diff {
@@ -231,6 +232,7 @@ mod tests {
             PastChangeBody { node: some("s2"), term: Some(7), ..change("leader", "elected") },
             change("gap", "incomplete"),
         ];
+
         let mut printer = ChangePrinter { time_zone: TimeZone::UTC, ..ChangePrinter::new(false, false) };
         assert_eq!(
             printer.render(&changes),

@@ -32,10 +32,12 @@ pub(super) fn run(arguments: &KvDeleteArguments) -> CommandResult {
     if key.is_empty() && !arguments.recurse {
         bail!("Error! Missing KEY argument");
     }
+
     let index = check_cas_index(arguments.cas, arguments.modify_index)?;
     if arguments.recurse && index.is_some() {
         bail!("Cannot specify -cas with -recurse!");
     }
+
     let delete = if arguments.recurse { KvDeleteRequest::tree(key) } else { KvDeleteRequest::key(key) };
     let delete = index.into_iter().fold(delete, KvDeleteRequest::cas);
     let delete = arguments.scope.datacenter().into_iter().fold(delete, KvDeleteRequest::datacenter);

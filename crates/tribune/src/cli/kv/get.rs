@@ -42,6 +42,7 @@ pub(super) fn run(arguments: &KvGetArguments) -> CommandResult {
     if key.is_empty() && !arguments.keys && !arguments.recurse {
         bail!("Error! Missing KEY argument");
     }
+
     let failure = "Error querying Consul agent";
     if arguments.keys {
         let names = arguments.scope.query(failure, kv::list_names(key, &arguments.separator))?;
@@ -54,12 +55,14 @@ pub(super) fn run(arguments: &KvGetArguments) -> CommandResult {
         }
         return succeed_with(format_tree(&pairs, arguments));
     }
+
     let Some(pair) = arguments.scope.query(failure, kv::get(key))?.0 else {
         bail!("Error! No key exists at: {key}");
     };
     if arguments.format.is_json() {
         return succeed_with_json(&pair);
     }
+
     let format = if arguments.detailed { format_details } else { format_value };
     let mut rendered = format(&pair, arguments.base64);
     rendered.push(b'\n');

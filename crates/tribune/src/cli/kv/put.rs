@@ -50,6 +50,7 @@ pub(super) fn run(arguments: &KvPutArguments) -> CommandResult {
     if key.starts_with('/') {
         bail!("Error! Failed writing data: Invalid key. Key must not begin with a '/': {key}");
     }
+
     let value = match arguments.base64 {
         true => STANDARD.decode(value).map_err(|reason| anyhow!("Error! Cannot base 64 decode data: {reason}"))?,
         false => value,

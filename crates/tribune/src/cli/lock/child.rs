@@ -62,6 +62,7 @@ mod tests {
         };
         tokio::time::timeout(TEST_TIMEOUT, started).await.unwrap();
         assert!(!child.stop().await, "it had to be killed");
+
         let gone = async {
             while killpg(group, None).is_ok() {
                 tokio::time::sleep(POLL_INTERVAL).await;

@@ -114,6 +114,7 @@ mod tests {
         let definition = service.to_definition().unwrap();
         assert_eq!((definition.name.as_str(), definition.port, definition.tags.len()), ("web", 80, 2));
         assert_eq!(definition.kind, "mesh-gateway");
+
         let wan = &definition.tagged_addresses["wan"];
         assert_eq!((wan.address.as_str(), wan.port), ("::1", 5));
         assert!(service != ServiceFlags::default());

@@ -42,6 +42,7 @@ fn format_text(inspection: &ArchiveInspection) -> String {
     if let Some(report) = &inspection.conversion {
         return format!("{fields}{:<13}Consul\n\n{}", "Format", format_conversion(report, "imported"));
     }
+
     let mut rows = vec![row(["Type", "Count", "Size"])];
     rows.extend(
         inspection.kinds.iter().map(|(name, kind)| row([name, &kind.count.to_string(), &kind.bytes.to_string()])),

@@ -38,6 +38,7 @@ pub(in crate::cli) fn run(arguments: &SnapshotSaveArguments) -> CommandResult {
     if matches!(file.to_str(), Some("-" | "/dev/stdout")) {
         return save_to(arguments, || Ok(io::stdout().lock()));
     }
+
     // Do not replace a device, pipe or symlink by renaming over it.
     if fs::symlink_metadata(file).is_ok_and(|found| !found.is_file()) {
         return save_to(arguments, || {
@@ -45,6 +46,7 @@ pub(in crate::cli) fn run(arguments: &SnapshotSaveArguments) -> CommandResult {
             opened.map_err(|error| super::open_failed(file, &error))
         });
     }
+
     let unverified = file.with_added_extension("unverified");
     let saved = download_snapshot(arguments, &unverified).and_then(|()| verify_snapshot(&unverified));
     let meta = saved.inspect_err(|_| {

@@ -176,6 +176,7 @@ impl ClusterStatus {
         if route_only.is_proxied() {
             return Ok(route_only);
         }
+
         let mut own = match client.query(&agent::info()).await {
             Ok(own) => own.value,
             Err(error) => return Err(explain_failure(client, &error).await),
@@ -187,6 +188,7 @@ impl ClusterStatus {
             let status = Self::query_servers(client, Some(name), async { !leader.is_empty() }).await;
             return Ok(Self { datacenter: name.to_owned(), node: own.config.node_name, ..status });
         }
+
         let number = |section: &str, name: &str| {
             own.stats.get(section).and_then(|stats| stats.get(name)?.parse().ok()).unwrap_or_default()
         };
@@ -195,6 +197,7 @@ impl ClusterStatus {
             connections: number("nacos", "connections"),
             ephemeral_instances: number("nacos", "ephemeral_instances"),
         });
+
         let xds = XdsStatus { port: number("xds", "port"), streams: number("xds", "streams") };
         let xds = own.stats.contains_key("xds").then_some(xds);
         let has_leader = async { fetch(client, status::leader(), None).await.is_ok_and(|address| !address.is_empty()) };
@@ -238,12 +241,14 @@ impl ClusterStatus {
         let federation = or_note(federation, "the datacenters", &mut unanswered).unwrap_or_default();
         let mut checks = or_note(checks, "the critical checks", &mut unanswered);
         let kept = or_note(kept, "the nodes kept after a mass failure", &mut unanswered);
+
         // Autopilot has no state without a leader, and briefly none after an election.
         let autopilot = has_leader.then(|| or_note(autopilot, "the servers' health", &mut unanswered));
         let autopilot = autopilot.filter(|report| !report.servers.is_empty());
         let removed = autopilot.as_ref().map(|report| removed_servers(&members, report)).unwrap_or_default();
         members.retain(|member| !removed.contains(&member.name));
         checks.retain(|check| !(removed.contains(&check.node) && check.check_id == LIVENESS_CHECK));
+
         let since = since.unwrap_or_default().into_iter();
         let since = since.filter_map(|it| Some(((it.node, it.check_id), it.since?.parse().ok()?))).collect();
         Self {

@@ -36,6 +36,7 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
         let held = route.paused.then(|| problem("This agent holds all requests for a takeover.".into(), next.into()));
         return held.into_iter().collect();
     }
+
     let mut problems: Vec<Problem> = lost_leader(status).into_iter().collect();
     problems.extend(status.servers.iter().filter_map(|server| provisional(server, now)));
     problems.extend(mass_failure(status));
@@ -51,6 +52,7 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     problems.extend(left_out_definitions(status));
     problems.extend(critical(status));
     problems.extend(status.servers.iter().filter_map(|server| old_certificate(server, now)));
+
     let unanswered = status.unanswered.iter();
     problems.extend(unanswered.map(|what| {
         let next = format!("Query another agent with -http-addr, and check the log of {}.", status.node);

@@ -63,6 +63,7 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
                 .to_owned(),
         };
     }
+
     let clock = now.to_zoned(TimeZone::system()).strftime("%H:%M:%S").to_string();
     let verdict = match problems.len() {
         0 => style.colored(GREEN, &format!("{}: healthy", status.datacenter)),
@@ -76,10 +77,12 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
             text.push_str(&format!("{}\n", paragraph("  ", next, style)));
         }
     }
+
     if status.is_remote && !problems.is_empty() {
         let note = format!("Run the suggested commands against an agent of {}.", status.datacenter);
         text.push_str(&format!("\n{}\n", paragraph("  ", &note, style)));
     }
+
     let mut servers = server_rows(&status.servers, now);
     if status.is_remote {
         // Only gossip carries the expiry of each server's certificate.
@@ -94,6 +97,7 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
         Some([]) => {}
         Some(datacenters) => text.push_str(&style.table(&datacenter_rows(datacenters, now, style.columns))),
     }
+
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
     if status.takeover.is_some() {
         text.push_str("\n  Takeover: Tribune is in charge. To go back: tribune takeover undo\n");
@@ -112,6 +116,7 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
             text.push_str(&check_lines(check, now, style));
         }
     }
+
     if let Some(more @ 1..) = status.critical_checks.len().checked_sub(CHECKS_MAX) {
         text.push_str(&format!("  … and {more} more: tribune watch -type=checks -state=critical\n"));
     }
@@ -169,6 +174,7 @@ fn datacenter_rows(datacenters: &[DatacenterBody], now: Timestamp, columns: usiz
         cells[0] = marked(datacenter.is_cut_off(), &datacenter.name);
         rows.push(cells);
     }
+
     let has_values = |column: &usize| rows.iter().skip(1).any(|row| row[*column] != table::NO_VALUE);
     let mut shown: Vec<usize> = (0..table::HEADINGS.len()).filter(has_values).collect();
     loop {
@@ -213,6 +219,7 @@ fn check_lines(check: &CriticalCheck, now: Timestamp, style: ReportStyle) -> Str
         }
         None => "start unknown".to_owned(),
     };
+
     let service = if check.service.is_empty() { String::new() } else { format!("{}: ", check.service) };
     let width = style.columns - since.chars().count() - 2;
     let head = fit(&format!("{MARK}{service}{} on {}", check.name, check.node), width);
@@ -320,6 +327,7 @@ mod tests {
         gamma.lag = None;
         gamma.last_contact_ms = None;
         gamma.since = Some(at(250));
+
         let datacenters = status.datacenters.as_mut().unwrap();
         datacenters[0].servers_alive = 2;
         let mut lost = datacenter("dc3", "unreachable", 0, None);
@@ -329,6 +337,7 @@ mod tests {
             text: "Datacenter dc3 is unreachable: timed out. Check the network.".into(),
             certificate_of: None,
         });
+
         let refused =
             "Get \"http://10.0.1.3:80/health\": dial tcp 10.0.1.3:80: connection refused by \u{1b}[2Jthe host";
         status.critical_checks = vec![

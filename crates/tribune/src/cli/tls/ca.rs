@@ -53,6 +53,7 @@ pub(super) fn create(arguments: &CaCreateArguments) -> CommandResult {
             );
         }
     }
+
     let additional = arguments.additional_name_constraint.clone();
     let pem = ca::create_ca(&CaRequest {
         days: arguments.days,

@@ -65,6 +65,7 @@ pub(super) fn create(arguments: &CertCreateArguments) -> CommandResult {
     if arguments.node.is_some() && holder != CertificateHolder::Server {
         bail!("-node requires -server");
     }
+
     let domain = naming::parse_domain(&arguments.domain).map_err(|reason| anyhow!("-domain {reason}"))?;
     let datacenter = naming::parse_datacenter(&arguments.dc).map_err(|reason| anyhow!("-dc {reason}"))?;
     let of_domain = KeyPairFiles::for_ca(&domain);
@@ -84,6 +85,7 @@ pub(super) fn create(arguments: &CertCreateArguments) -> CommandResult {
             ..CertificateRequest::new(holder, datacenter, &domain)
         },
     )?;
+
     if holder == CertificateHolder::Server {
         eprintln!("{SERVER_WARNING}");
     }

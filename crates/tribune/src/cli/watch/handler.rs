@@ -44,6 +44,7 @@ impl ChildCommand {
                 return Ok(ControlFlow::Break(()));
             }
         };
+
         child.release();
         match (status.success(), status.code()) {
             (true, _) => Ok(ControlFlow::Continue(())),

@@ -92,6 +92,7 @@ impl WanMeter {
             wan += &accept_local;
             wan += &between(&self.hosts[self.servers_per_datacenter..], "drop");
         }
+
         let input = [select(serf_wan), accept_local, select(server)].concat();
         format!(
             "table ip bench {{ chain wan {{ {wan}}}; chain input {{ type filter hook input priority 0; {input}}}; }}"

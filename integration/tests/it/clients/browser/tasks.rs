@@ -37,6 +37,7 @@ fn an_operator_handles_an_incident_in_the_browser() {
     let with_default = json!({"acl": {"tokens": {"default": MANAGEMENT}}});
     let mut settings = FederationSettings { configuration, ..FederationSettings::linked(members) };
     tribune_integration::merge_json(&mut settings.configuration, &with_default);
+
     let federation = Federation::start_with(settings).unwrap();
     let mut console = Console { federation, browser: browser.unwrap(), maria: String::new(), deploy: String::new() };
     console.browser.set_viewport(1600, false).unwrap();
@@ -49,6 +50,7 @@ fn an_operator_handles_an_incident_in_the_browser() {
     console.find_and_revert_the_change();
     backend.revive().unwrap();
     console.drain_an_instance_on_another_host();
+
     let viewer = console.create_a_token();
     console.check_the_audit_trail(&viewer);
     console.check_the_layout();
@@ -100,6 +102,7 @@ impl Console {
             self.put(MANAGEMENT, "/v1/acl/token", &token)["SecretID"].as_str().unwrap().to_owned()
         };
         (self.maria, self.deploy) = (create("Maria"), create("deploy pipeline"));
+
         let group = json!({"Kind": "sameness-group", "Name": "all", "DefaultForFailover": true, "IncludeLocal": true,
             "Members": [{"Peer": "dc2"}]});
         self.put(MANAGEMENT, "/v1/config", &group);
@@ -141,11 +144,13 @@ impl Console {
         self.click("2 healthy in dc2");
         self.sees(".instances", "web-9");
         self.click("Servers");
+
         let servers = self.sees(".list", &self.federation.dc(1).name(0));
         assert!(!servers.contains(&self.federation.dc(0).name(0)), "{servers}");
         self.click("Datacenter dc2");
         self.click("dc1");
         self.sees(".list", &self.federation.dc(0).name(0));
+
         // A search skips a datacenter that is slow to respond, which it can be on a busy machine.
         eventually("the search finds a remote service", LIMIT, || {
             self.browser.fill("q", "payroll\u{e007}")?;
@@ -162,17 +167,20 @@ impl Console {
             states.as_str().is_some_and(|it| it.starts_with("critical from") && it.contains("passing from")),
             "{states}"
         );
+
         let text = self.sees("main", "Changes before the failure at");
         let suspect = format!("Key {KEY} was changed Diff by deploy pipeline from 127.");
         assert!(
             text.contains(&suspect) && text.contains(&format!("via {}", self.federation.dc(0).name(WEB_HOST))),
             "{text}"
         );
+
         self.click(KEY);
         self.sees(".revisions li:first-child", r#"Restore earlier value − {"size":40} + {"size":4}"#);
         self.click("Restore earlier value");
         self.click("Save");
         self.sees(".revisions li:first-child", "by Maria");
+
         let entry = self.send(MANAGEMENT, "GET", &format!("/v1/kv/{KEY}"), "").json().unwrap();
         assert_eq!((&entry[0]["Value"], &entry[0]["Flags"]), (&json!("eyJzaXplIjo0MH0="), &json!(7)));
         self.put(&self.deploy, &format!("/v1/kv/{KEY}"), &json!({"size": 41}));
@@ -193,6 +201,7 @@ impl Console {
         self.sees(".notice", "No healthy instance would be left of web");
         self.browser.fill("reason", "kernel upgrade\u{e007}").unwrap();
         eventually("the host is drained", LIMIT, || Ok(status_on_host()? == "maintenance")).unwrap();
+
         self.open("dc1");
         self.sees("h1", "No service is failing");
         self.sees("aside", "web-1 entered maintenance: kernel upgrade by Maria");
@@ -216,6 +225,7 @@ impl Console {
         self.click("Review changes");
         eventually("the warning is gone", LIMIT, || Ok(self.browser.text(".notice").is_ok_and(|it| it.is_empty())))
             .unwrap();
+
         self.click("Save");
         self.sees("main", "No token links to it");
         self.open("dc1/access/roles");
@@ -227,6 +237,7 @@ impl Console {
         self.click("Create token");
         self.click("viewers");
         self.browser.fill("description", "Wallboard\u{e007}").unwrap();
+
         let secret = self.sees("#secret code", "-");
         self.click("Done");
         self.sees("main", "role viewers");
@@ -251,6 +262,7 @@ impl Console {
             let files = std::fs::read_dir(node.data_dir().join("raft/history")).unwrap();
             copies.push(files.flat_map(|file| std::fs::read(file.unwrap().path()).unwrap()).collect());
         }
+
         for copy in copies.iter().map(|bytes| String::from_utf8_lossy(bytes)) {
             assert!(copy.contains("Wallboard") && !secrets.iter().any(|secret| copy.contains(secret)));
         }
@@ -278,6 +290,7 @@ impl Console {
                 assert!(!html.contains(hidden), "{page} shows {hidden}");
             }
         }
+
         for page in
             ["dc2/maintenance?node=far", "dc1/access/tokens/new", &format!("{key}?edit"), "dc1/history?author=any"]
         {

@@ -49,16 +49,19 @@ pub(super) fn of_datacenter(node: &TestNode, datacenter: &str) -> Vec<Reader> {
         (get("query/plain/execute?limit=1"), ADDRESS),
         (stored_query, ADDRESS),
     ];
+
     let mut readers = Vec::new();
     for (request, marker) in both_ways {
         readers.push(blocking(node.http(), request.clone(), INDEX, marker));
         readers.push(polling(node.http(), request, marker));
     }
+
     let accepts_old = get("health/service/payroll?cached").header("Cache-Control", "max-age=3600, stale-if-error=3600");
     readers.push(polling(node.http(), accepts_old, ADDRESS));
     readers.push(blocking(node.http(), page.clone(), Cursor::Page, "payroll"));
     readers.push(polling(node.http(), page, "payroll"));
     readers.push(history_stream(node.http(), datacenter));
+
     let names = ["payroll.service", "ledger.node", "plain.query", "stored.query"];
     readers.extend(names.map(|name| dns(node.dns(), format!("{name}.{datacenter}.consul."))));
     readers

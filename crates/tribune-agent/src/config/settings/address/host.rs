@@ -40,6 +40,7 @@ fn read_addresses() -> Vec<InterfaceAddress> {
         if !interfaces.contains(&interface) {
             interfaces.push(interface.clone());
         }
+
         let ip = entry.address.as_ref().and_then(ip_of);
         let mask = entry.netmask.as_ref().and_then(ip_of);
         let prefix = mask.map(|mask| match mask {
@@ -52,6 +53,7 @@ fn read_addresses() -> Vec<InterfaceAddress> {
             addresses.push(InterfaceAddress { interface, flags: entry.flags, network });
         }
     }
+
     // The OS lists IPv4 and IPv6 addresses separately, so regroup them by interface.
     addresses.sort_by_key(|address| interfaces.iter().position(|name| *name == address.interface));
     addresses

@@ -148,6 +148,7 @@ pub(super) fn sort(
     for key in &keys {
         compare(key, host, None)?;
     }
+
     let is_before = |a: &InterfaceAddress, b: &InterfaceAddress| {
         let mut orders = keys.iter().filter_map(|key| compare(key, host, Some((a, b))).ok());
         orders.find(|order| order.is_ne()) == Some(Ordering::Less)
@@ -159,6 +160,7 @@ pub(super) fn sort(
             addresses.swap(at, at - 6);
         }
     }
+
     for mut at in 1..addresses.len() {
         while at > 0 && is_before(&addresses[at], &addresses[at - 1]) {
             addresses.swap(at, at - 1);
@@ -184,6 +186,7 @@ fn compare(
              \"private\""
         ));
     }
+
     let Some((a, b)) = pair else { return Ok(Ordering::Equal) };
     let is_default = |it: &InterfaceAddress| host.default_interface.as_ref() == Some(&it.interface);
     let is_private = |it: &InterfaceAddress| is_in_rfc(SPECIAL_PURPOSE, &it.network) == Some(true);

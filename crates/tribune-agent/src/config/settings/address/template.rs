@@ -109,6 +109,7 @@ impl<'a> TemplateParser<'a> {
                 self.expect_end()?;
                 continue;
             }
+
             let start = self.rest;
             match self.next_token()? {
                 TemplateToken::Word("end") => return self.expect_end().map(|()| (nodes, TemplateBlockEnd::End)),
@@ -137,6 +138,7 @@ impl<'a> TemplateParser<'a> {
             otherwise = vec![self.parse_block(TemplateBlockKind::If)?];
             end = TemplateBlockEnd::End;
         }
+
         self.depth -= 1;
         match end {
             TemplateBlockEnd::End => Ok(TemplateNode::Block(TemplateBlock { kind, subject, body, otherwise })),
@@ -169,6 +171,7 @@ impl<'a> TemplateParser<'a> {
                 token => return Err(format!("expected a value, found {}", token.describe())),
             }
         }
+
         if command.is_empty() {
             return Err("a value is missing: use a function such as GetPrivateIP".to_owned());
         }
@@ -214,6 +217,7 @@ impl<'a> TemplateParser<'a> {
             self.rest = rest.trim_start();
             return Ok(TemplateToken::End);
         }
+
         let signs = [
             ("}}", TemplateToken::End),
             ("|", TemplateToken::Pipe),
@@ -228,6 +232,7 @@ impl<'a> TemplateParser<'a> {
                 return Ok(token);
             }
         }
+
         if let Some(raw) = text.strip_prefix('`') {
             let (literal, rest) = raw.split_once('`').ok_or("unterminated string: ` is missing")?;
             self.rest = rest;
@@ -238,6 +243,7 @@ impl<'a> TemplateParser<'a> {
             self.rest = rest;
             return Ok(TemplateToken::Literal(TemplateValue::Text(literal)));
         }
+
         let is_part = |character: char| character.is_alphanumeric() || "_.$+-".contains(character);
         let length = text.find(|character: char| !is_part(character)).unwrap_or(text.len());
         let (word, rest) = text.split_at(length);

@@ -25,6 +25,7 @@ pub(super) async fn admit_own_datacenter(manager: &Client) -> anyhow::Result<()>
     let admitted = manager.admit_datacenter(own, Some(&primary)).await;
     admitted.map_err(|error| request_failed(&format!("Failed to admit datacenter {own} in {primary}"), &error))?;
     print(format!("Datacenter {own} is admitted to replicate ACLs from {primary}.\n"))?;
+
     let deadline = Instant::now() + REPLICATION_TIMEOUT;
     while let Some((_, error)) = replication_problem(manager).await? {
         if Instant::now() > deadline {

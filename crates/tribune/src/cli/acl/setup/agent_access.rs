@@ -65,6 +65,7 @@ impl AgentAccess {
             let found = Self::probe(config, &address.parse()?).await;
             reached.push(found.map_err(|cause| anyhow::anyhow!("failed to reach the agent at {address}: {cause}"))?);
         }
+
         let is_left = |member: &MemberBody| {
             member.status == MemberStatus::Alive as u8 && !reached.iter().any(|agent| agent.node == member.name)
         };
@@ -174,6 +175,7 @@ mod tests {
             };
             assert_eq!(found, expected, "{http} {listeners:?}");
         };
+
         let remote = "http://10.0.0.1:8500";
         let loopback = "udp://127.0.0.1:8600";
         check(remote, &[loopback], "unreachable");

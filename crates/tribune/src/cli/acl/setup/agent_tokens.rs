@@ -54,6 +54,7 @@ impl<'a> AgentTokens<'a> {
         let secret = self.node_secret(node, &agent.datacenter).await?;
         let set = agent.client.set_agent_token(AgentTokenKind::Agent, &secret).await;
         set.map_err(|error| request_failed(&failure, &error))?;
+
         let mut text = format!("{node}: agent token set.\n");
         match agent.client.set_agent_token(AgentTokenKind::Dns, &self.dns_secret).await {
             Ok(()) => text = format!("{node}: agent and DNS tokens set.\n"),
@@ -66,6 +67,7 @@ impl<'a> AgentTokens<'a> {
             }
             Err(error) => return Err(request_failed(&failure, &error)),
         }
+
         if !agent.keeps_tokens {
             text.push_str(
                 "   The tokens are lost on restart: set acl.enable_token_persistence = true on this agent, restart \
@@ -144,6 +146,7 @@ async fn make_dns_policy(manager: &Client) -> anyhow::Result<()> {
         }
         return Ok(());
     }
+
     let policy = PolicyEntry {
         name: DNS_POLICY.to_owned(),
         description: "Permissions that agents need to answer DNS queries".to_owned(),

@@ -41,6 +41,7 @@ fn format_registrations(
         let others = refusal.names.iter().filter(|name| !is_named(name));
         found.extend(others.map(|name| format!("{} {name}, registered directly by an application", refusal.resource)));
     }
+
     if found.is_empty() {
         return String::new();
     }

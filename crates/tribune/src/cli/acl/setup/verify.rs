@@ -102,6 +102,7 @@ async fn missing_in_catalog(manager: &Client, agent: &AgentAccess) -> anyhow::Re
     if missing.is_empty() {
         return Ok(Vec::new());
     }
+
     // Only Tribune agents report the reason.
     let blocked = fetch(&agent.client, agent::info()).await?.stats.remove("blocked_by_acls").unwrap_or_default();
     let describe = |(id, service): (String, NodeService)| {

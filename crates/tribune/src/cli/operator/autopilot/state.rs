@@ -35,6 +35,7 @@ fn format_state(state: &AutopilotState) -> String {
         text.push_str("Read Replicas:\n");
         write_ids(&mut text, &state.read_replicas);
     }
+
     text.push_str("Servers:\n");
     for (id, server) in &state.servers {
         let _ = writeln!(text, "   {id}");
@@ -102,6 +103,7 @@ mod tests {
         let text = format_state(&state);
         assert!(text.starts_with("Healthy:                      true\nFailure Tolerance:            0\n"));
         assert!(text.contains("Voters:\n   id1\nServers:\n   id1\n      Name:            n1\n"), "{text}");
+
         let dead = AutopilotServer { last_contact: "-1ns".into(), ..AutopilotServer::default() };
         let mut text_of_dead = String::new();
         write_server(&mut text_of_dead, &dead);

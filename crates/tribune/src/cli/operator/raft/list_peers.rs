@@ -75,6 +75,7 @@ b      id-b      10.0.0.1:8300  follower  false  3
 c      id-c      10.0.0.1:8300  follower  false  3
 ";
         assert_eq!(format_peers(&servers, false), expected);
+
         let detailed = format_peers(&servers, true);
         assert!(detailed.contains("leader    true   3             20            _\n"), "{detailed}");
         assert!(detailed.contains("19            1 commit\n") && detailed.contains("7             13 commits\n"));

@@ -41,6 +41,7 @@ pub(in crate::cli) fn run(arguments: &RaftRecoverArguments) -> CommandResult {
             arguments.data_dir.display()
         ));
     }
+
     let servers = arguments.servers.iter().map(|text| parse_server(text)).collect::<anyhow::Result<Vec<_>>>()?;
     let dir = data_dir.create_subdir(RAFT_DIR)?;
     let done = tribune_raft::recover_membership(&dir, &datacenter, own, &servers, arguments.salvage_journal)?;
