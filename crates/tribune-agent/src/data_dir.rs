@@ -78,15 +78,15 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens and locks the directory, creating it if necessary. `configured_id` is the configured node ID. `drawn_id` is
-    /// used if no ID is configured or stored. On error, the contents are unchanged.
+    /// Opens and locks the directory, creating it if necessary. `configured_id` is the configured node ID.
+    /// `generated_id` is used if no ID is configured or stored. On error, the contents are unchanged.
     pub(crate) fn open(
         path: &Path,
         datacenter: &DatacenterName,
         configured_id: Option<&str>,
-        drawn_id: &str,
+        generated_id: &str,
     ) -> anyhow::Result<Self> {
-        Self::open_replacing(None, path, datacenter, configured_id, drawn_id)
+        Self::open_replacing(None, path, datacenter, configured_id, generated_id)
     }
 
     /// Like [`Self::open`]. A new directory starts with the node ID, gossip keys and tokens in `consul`, the data
@@ -96,13 +96,13 @@ impl DataDir {
         path: &Path,
         datacenter: &DatacenterName,
         configured_id: Option<&str>,
-        drawn_id: &str,
+        generated_id: &str,
     ) -> anyhow::Result<Self> {
         check_format(path)?;
         create_directory(path)?;
         let lock = lock_directory(path)?;
         check_marker(path, datacenter, consul)?;
-        let node_id = load_node_id(path, configured_id, drawn_id)?;
+        let node_id = load_node_id(path, configured_id, generated_id)?;
         Ok(Self { path: path.to_owned(), node_id, _lock: lock })
     }
 

@@ -168,7 +168,7 @@ impl TakeoverCoordinator {
     }
 
     /// Handles a call from an agent, and returns the reply.
-    pub async fn answer(&self, TakeoverRequest(call): TakeoverRequest) -> impl Serialize + use<> {
+    pub async fn handle(&self, TakeoverRequest(call): TakeoverRequest) -> impl Serialize + use<> {
         match call {
             _ if !self.is_leader() => LeaderReply::NotLeader,
             LeaderCall::Poll { node, followed, report } => {

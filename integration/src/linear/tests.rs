@@ -67,7 +67,10 @@ where
 
 fn seeds() -> impl Strategy<Value = Vec<CallSeed>> {
     let outcome = prop_oneof![
-        12 => Just(CallOutcome::Completed), 1 => Just(CallOutcome::Lost), 1 => Just(CallOutcome::Undone), 1 => Just(CallOutcome::Forged)
+        12 => Just(CallOutcome::Completed),
+        1 => Just(CallOutcome::Lost),
+        1 => Just(CallOutcome::Undone),
+        1 => Just(CallOutcome::Forged)
     ];
     prop::collection::vec((0..12u8, 0..3u8, 0..35u64, 0..35u64, outcome), 1..24)
 }

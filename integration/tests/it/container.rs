@@ -14,7 +14,7 @@ fn entrypoint(arguments: &str) -> Command {
 }
 
 #[test]
-fn an_agent_needs_only_what_a_compose_file_gives_it() {
+fn agent_starts_with_only_compose_file_settings() {
     if Program::under_test().is_consul() {
         return skip("its entry point is a script in the image");
     }

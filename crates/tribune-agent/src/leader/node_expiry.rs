@@ -57,7 +57,7 @@ impl NodeLeases {
     }
 
     /// Serves a request. A quorum has confirmed since it arrived that this server leads.
-    pub(super) fn answer(&self, request: &NodeLeaseRequest) -> Vec<NodeLeaseBody> {
+    pub(super) fn handle(&self, request: &NodeLeaseRequest) -> Vec<NodeLeaseBody> {
         self.with_timers(|timers, now| {
             let describe = |timer: &NodeLeaseTimer| NodeLeaseBody {
                 node: timer.node.to_string(),

@@ -246,7 +246,7 @@ impl LeaderService for SessionLeases {
             }
             None => {
                 let request = serde_json::from_slice(&body).or(Err("this server does not support the request"))?;
-                serde_json::to_vec(&self.nodes.answer(&request)).map(Bytes::from).map_err(|error| error.to_string())
+                serde_json::to_vec(&self.nodes.handle(&request)).map(Bytes::from).map_err(|error| error.to_string())
             }
         }
     }

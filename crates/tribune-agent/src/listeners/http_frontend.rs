@@ -154,7 +154,7 @@ impl HttpFrontend {
             let frontend = Arc::clone(&frontend);
             // Avoid allocating for an empty body.
             let mut request = request.map(|body| if body.is_end_stream() { Body::empty() } else { Body::new(body) });
-            async move { Ok(frontend.answer(&mut request).await) }
+            async move { Ok(frontend.handle(&mut request).await) }
         })
     }
 
@@ -184,7 +184,7 @@ impl HttpFrontend {
 
     /// Handles an in-process request and buffers the whole response body.
     async fn handle_in_process(self, request: http::Request<Bytes>) -> http::Response<Bytes> {
-        let (head, body) = self.answer(&mut request.map(Body::from)).await.into_parts();
+        let (head, body) = self.handle(&mut request.map(Body::from)).await.into_parts();
         match axum::body::to_bytes(body, tribune_client::Config::RESPONSE_BYTES_MAX).await {
             Ok(body) => Response::from_parts(head, body),
             Err(error) => {
@@ -197,7 +197,7 @@ impl HttpFrontend {
 
     /// Converts the front end into a router, for use as the fallback of other routes.
     pub(crate) fn into_router(self) -> Router {
-        Router::new().fallback(async move |mut request| self.answer(&mut request).await)
+        Router::new().fallback(async move |mut request| self.handle(&mut request).await)
     }
 
     fn refusal_reason(&self, rules: &HttpAccessRules, request: &Request) -> Option<Cow<'static, str>> {
@@ -237,7 +237,7 @@ impl HttpFrontend {
 
     /// The request is passed down by reference. Each future that owned it would reserve space for it twice, for the
     /// whole duration of a blocking query.
-    async fn answer(&self, request: &mut Request) -> Response {
+    async fn handle(&self, request: &mut Request) -> Response {
         let Some(active) = self.active.load_full() else {
             return refusal_response(StatusCode::SERVICE_UNAVAILABLE, AGENT_STARTING.into());
         };
@@ -283,7 +283,7 @@ impl HttpFrontend {
         if self.is_for_nodes() {
             // Nodes forward their clients' tokens.
             accept_origin(request);
-            let mut response = active.backend.answer(request).await;
+            let mut response = active.backend.handle(request).await;
             if let Some(BehindResponse(index)) = response.extensions().get().copied() {
                 mark_behind(&mut response, index);
             }
@@ -298,21 +298,21 @@ impl HttpFrontend {
             }
             if path.starts_with(&ui.path) {
                 // Boxed to keep the future of all other requests small.
-                return Box::pin(ui.answer(take(request))).await;
+                return Box::pin(ui.handle(take(request))).await;
             }
         } else if request.uri().path() == "/ui" || request.uri().path().starts_with("/ui/") {
             return refusal_response(StatusCode::NOT_FOUND, UI_DISABLED.into());
         }
 
         let parameter = move_token_to_header(request, self.tokens.load().get(AgentTokenPurpose::Default));
-        let mut response = active.backend.answer(request).await;
+        let mut response = active.backend.handle(request).await;
         restore_in_redirect(&mut response, parameter);
         response
     }
 }
 
 impl Backend {
-    async fn answer(&self, request: &mut Request) -> Response {
+    async fn handle(&self, request: &mut Request) -> Response {
         if matches!(self, Self::Client(..)) && request.uri().path() == CA_ROOTS_PATHS[0] {
             let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
             if let Ok(uri) = format!("{}{query}", CA_ROOTS_PATHS[1]).parse() {

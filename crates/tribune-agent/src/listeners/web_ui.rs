@@ -41,7 +41,7 @@ impl WebInterface {
     }
 
     /// Handles a request for a page.
-    pub(crate) async fn answer(&self, mut request: Request) -> Response {
+    pub(crate) async fn handle(&self, mut request: Request) -> Response {
         if let Some(ClientAddress(address)) = request.extensions().get().copied() {
             request.extensions_mut().insert(ReaderAddress(address));
         }

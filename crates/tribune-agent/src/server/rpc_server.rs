@@ -160,7 +160,7 @@ impl RpcServer {
             let missing = || (StatusCode::NOT_FOUND, "this server has no takeover.http".to_owned());
             let coordinator = self.takeover.as_ref().ok_or_else(missing)?;
             let call = read_message(request, TAKEOVER_REQUEST_BYTES_MAX).await?;
-            return Ok(encode_message(&Box::pin(coordinator.answer(call)).await)?.into_response());
+            return Ok(encode_message(&Box::pin(coordinator.handle(call)).await)?.into_response());
         }
         Ok(self.rpc_service.handle_call(request).await.into_response())
     }

@@ -43,8 +43,8 @@ const CLOCK_STEP_TOLERATED: Duration = Duration::from_secs(60);
 /// [`RENEWAL_DELAY_MAX`].
 const SPREAD_PER_MEMBER: Duration = Duration::from_millis(10);
 
-/// Minimum time to keep a certificate that replaces a rejected one. Doubles up to [`RENEWAL_DELAY_MAX`], so that a persistent
-/// rejection does not cause a flood of requests.
+/// Minimum time to keep a certificate that replaces a rejected one. Doubles up to [`RENEWAL_DELAY_MAX`], so that a
+/// persistent rejection does not cause a flood of requests.
 const RENEWAL_DELAY_MIN: Duration = Duration::from_secs(1);
 const RENEWAL_DELAY_MAX: Duration = Duration::from_secs(20);
 

@@ -89,7 +89,7 @@ async fn sync_reverts_external_catalog_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reload_restores_what_the_catalog_has_lost() {
+async fn reload_restores_registrations_missing_from_the_catalog() {
     let catalog = Datacenter::new();
     catalog.apply(registration_command(&node(), true, Some(service("unknown")), vec![]));
     let (agent, running) = start(memory(), &catalog).await;

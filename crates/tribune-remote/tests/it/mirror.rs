@@ -220,7 +220,7 @@ async fn a_read_during_a_partition_keeps_a_service_cached_after_a_crash() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restricted_datacenter_caches_only_what_is_exported_now() {
+async fn restricted_datacenter_caches_only_current_exports() {
     let (world, hub) = world();
     world.topology("hub").restrict("shop-1");
     export(&hub, &["web"]);

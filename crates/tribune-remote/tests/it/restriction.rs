@@ -80,7 +80,7 @@ async fn assert_sees_only_exports(world: &World) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restricted_datacenter_sees_only_what_is_exported() {
+async fn restricted_datacenter_sees_only_exported_services() {
     let (world, _) = world();
     world.topology("hub").restrict("shop-1");
     assert_sees_only_exports(&world).await;

@@ -130,7 +130,8 @@ async fn dns_rate(federation: &Federation, options: &LoadOptions) -> Result<f64>
     tokio::task::spawn_blocking(move || Ok(dns::query_at_full_speed(address, &queries, duration)?.per_second())).await?
 }
 
-/// Returns the median time from sending a change to `remote_node` until a watcher at `local_node` receives it, in milliseconds.
+/// Returns the median time from sending a change to `remote_node` until a watcher at `local_node` receives it, in
+/// milliseconds.
 async fn change_to_watcher(local_node: SocketAddr, remote_node: SocketAddr) -> Result<f64> {
     let mut watcher = Connection::open(local_node).await?;
     let mut writer = Connection::open(remote_node).await?;

@@ -22,7 +22,7 @@ fn a_lock_outlives_a_server_and_ends_with_its_agent() {
     let (leader, followers) = cluster.roles().unwrap();
     let address = format!("-http-addr={}", cluster.http(agent));
     let log = cluster.node(agent).dir().join("lock.log");
-    // The child ends at the latest when the agent's folder is removed.
+    // The child ends at the latest when the agent's directory is removed.
     let marker = cluster.node(agent).dir().join("held");
     let script = format!("touch {0}; while [ -e {0} ]; do sleep 1; done", marker.display());
     let arguments = ["lock", &address, "jobs", &script];

@@ -28,8 +28,8 @@ pub(super) fn resolve_raft(config: &mut Config) -> RaftSettings {
 const RESTORED_NODE_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) fn resolve_restored_node_timeout(config: &mut Config) -> Duration {
-    let description = "how long nodes of a restored snapshot, with their services and locks, are retained until their agents \
-         rejoin";
+    let description = "how long nodes of a restored snapshot, with their services and locks, are retained until their \
+                       agents rejoin";
     config.get("restored_node_timeout", RESTORED_NODE_TIMEOUT, description)
 }
 

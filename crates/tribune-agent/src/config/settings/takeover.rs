@@ -60,7 +60,8 @@ pub(super) fn resolve_takeover(
 ) -> TakeoverSettings {
     let agent = resolve_agent(config, network);
     let mut datacenters = BTreeMap::new();
-    let description = "datacenters that still run Consul, by name: `http` (URLs), `ca_file`, `cert_file`, `key_file`, `tls_server_name`";
+    let description = "datacenters that still run Consul, by name: `http` (URLs), `ca_file`, `cert_file`, `key_file`, \
+                       `tls_server_name`";
     for block in config.read_blocks(DATACENTER, description) {
         for (name, node) in block.value.block_entries().unwrap_or_default() {
             match naming::parse_datacenter(name).and_then(|name| Ok((name, read_datacenter(node)?))) {

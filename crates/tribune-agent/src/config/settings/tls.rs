@@ -237,8 +237,8 @@ impl TlsResolver<'_> {
     /// Returns whether callers must present a certificate, and the path of the deciding key. At the top level, either
     /// the general key or `own_key` is enough to require one.
     fn read_verify_incoming(&mut self, purpose: &str, own_key: &str) -> Option<(String, bool)> {
-        let description = "require incoming connections to present a certificate signed by a configured CA; by default off \
-                     for HTTPS clients, and on for other nodes if this node has a CA and a certificate";
+        let description = "require incoming connections to present a certificate signed by a configured CA; by default \
+                           off for HTTPS clients, and on for other nodes if this node has a CA and a certificate";
         let general = self.read::<bool>(purpose, "verify_incoming", description).next();
         let own = self.config.get(own_key, None::<bool>, "like `verify_incoming`, for one kind of port");
         if general.as_ref().is_some_and(|(path, _)| path.starts_with("tls.")) {
@@ -297,8 +297,8 @@ impl TlsResolver<'_> {
 
     /// Returns whether this server issues certificates, and whether this client agent obtains one from the servers.
     fn resolve_auto_encrypt(&mut self, named: &ConfiguredTlsFiles) -> (bool, bool) {
-        let description = "issue certificates to client agents that have none; they need the gossip key and, with ACLs, \
-                     node:write";
+        let description = "issue certificates to client agents that have none; they need the gossip key and, with \
+                           ACLs, node:write";
         let issues = self.config.get("auto_encrypt.allow_tls", false, description) && self.is_server;
         let description = "obtain and renew this client agent's certificate from the servers; only `ca_file` is needed";
         let awaits =
@@ -310,8 +310,8 @@ impl TlsResolver<'_> {
 
         let can_issue = named.has_authority() && named.has_certificate();
         if issues && !can_issue {
-            let reason = "has no effect without a server certificate: set ca_file, cert_file and key_file (`tribune tls \
-                       cert create -server` generates them)";
+            let reason = "has no effect without a server certificate: set ca_file, cert_file and key_file (`tribune \
+                          tls cert create -server` generates them)";
             self.config.warn("auto_encrypt.allow_tls", reason);
         } else if issues && !self.config.is_written("encrypt") {
             let reason = "issues a certificate to any host that can reach the RPC port (ports.server), which can then \
@@ -326,8 +326,8 @@ impl TlsResolver<'_> {
     fn resolve_checks(&mut self, named: &ConfiguredTlsFiles) -> (bool, Option<String>) {
         let description = "present `cert_file` in health checks to services that request a client certificate";
         let shows = self.config.get("enable_agent_tls_for_checks", false, description);
-        let description = "name accepted in a service's certificate besides its host, with `enable_agent_tls_for_checks`; \
-             defaults to the node name";
+        let description = "name accepted in a service's certificate besides its host, with \
+                           `enable_agent_tls_for_checks`; defaults to the node name";
         let server_name = self.config.get("server_name", String::new(), description);
         if shows && !named.has_certificate() {
             let reason = "needs a certificate: set cert_file and key_file";

@@ -95,7 +95,7 @@ fn a_long_partition_with_restarts_forgets_no_datacenter() {
 }
 
 #[test]
-fn a_datacenter_that_restarts_during_a_partition_learns_what_it_missed() {
+fn datacenter_restarted_during_a_partition_catches_up() {
     let build = |world: &mut World| add_all(world, &[2, 3, 1, 1]);
     check(build, async |world| {
         world.federate(&[0, 1, 2]).await;
@@ -281,7 +281,7 @@ fn a_response_that_a_partition_delayed_does_not_confirm_the_cache() {
 }
 
 #[test]
-fn an_edge_that_calls_during_the_first_failed_probe_is_asked_for_a_tunnel() {
+fn edge_calling_during_the_first_failed_probe_gets_a_tunnel_request() {
     let build = |world: &mut World| add_all(world, &[1, 1]);
     check(build, async |world| {
         world.federate(&[0, 1]).await;
