@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use regex::Regex;
 use tribune_integration::Scenario;
 
 use crate::repository;
@@ -80,6 +81,27 @@ const AGENT_MODULES: [&str; 23] = [
 /// Module names that do not describe their contents.
 const VAGUE_MODULE_NAMES: [&str; 9] =
     ["mod", "common", "util", "utils", "helper", "helpers", "manager", "misc", "prelude"];
+/// Words that take the place of a searchable term in a test name, such as "told" for "reported".
+const VAGUE_TEST_WORDS: [&str; 18] = [
+    "anybody",
+    "ask",
+    "asked",
+    "asks",
+    "everybody",
+    "knows",
+    "nobody",
+    "said",
+    "says",
+    "somebody",
+    "stranger",
+    "strangers",
+    "tell",
+    "tells",
+    "told",
+    "what",
+    "who",
+    "whoever",
+];
 /// A longer file should be split. Tests at the end of a file do not count.
 const LINES_MAX: usize = 600;
 /// Names that several types may have, because they are always written with their module.
@@ -249,6 +271,51 @@ fn files_are_short_and_descriptively_named() {
         let in_source = file.components().any(|part| part.as_os_str() == "src");
         assert!(!(in_source && VAGUE_MODULE_NAMES.contains(&name)), "{} needs a descriptive name", file.display());
     }
+}
+
+/// A test name states the subject and the expected behavior, as in `policy_update_revokes_and_grants_access`.
+#[test]
+fn test_names_use_searchable_terms() {
+    let test_function = Regex::new(r"#\[(?:tokio::)?test[\](][^{]*?\sfn (\w+)").unwrap();
+    let mut count = 0;
+    for file in sources() {
+        let text = fs::read_to_string(&file).unwrap();
+        for captures in test_function.captures_iter(&text) {
+            let name = &captures[1];
+            let vague = name.split('_').find(|word| VAGUE_TEST_WORDS.contains(word));
+            assert_eq!(vague, None, "{}: name `{name}` after its subject and expected behavior", file.display());
+            count += 1;
+        }
+    }
+    assert!(count > 1000, "only {count} tests were found");
+}
+
+/// In `let (a, b) = (x, y);` the reader has to pair names and values by position.
+#[test]
+fn values_are_bound_one_per_line() {
+    let tuple_binding = Regex::new(r"(?m)^ *let \([\w\s,]+\)(?::[^=;]+)? =\s+\(").unwrap();
+    for file in sources() {
+        let text = fs::read_to_string(&file).unwrap();
+        for binding in tuple_binding.find_iter(&text) {
+            // The parenthesis may also start a longer expression, such as `(0..n).partition(..)`.
+            let is_tuple = after_closing_parenthesis(&text[binding.end()..]).starts_with(';');
+            assert!(!is_tuple, "{}: split `{}..)` into separate bindings", file.display(), binding.as_str().trim());
+        }
+    }
+}
+
+/// Returns the text after the first unmatched `)`.
+fn after_closing_parenthesis(text: &str) -> &str {
+    let mut depth = 0;
+    for (offset, character) in text.char_indices() {
+        match character {
+            '(' => depth += 1,
+            ')' if depth == 0 => return &text[offset + 1..],
+            ')' => depth -= 1,
+            _ => {}
+        }
+    }
+    ""
 }
 
 #[test]
