@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use tribune_api::agent::{AgentSelf, AgentSelfConfig, CoordinateBody};
 use tribune_core::Node as Record;
 use tribune_core::acl::TokenSecret;
-use tribune_core::coordinate::Coordinate as Place;
+use tribune_core::coordinate::Coordinate;
 use tribune_gossip::{GossipMember, MemberStatus};
 use tribune_local::SyncToken;
 use tribune_raft::ClusterView;
@@ -47,12 +47,12 @@ pub(super) fn describe_agent(node: &RunningNode) -> AgentSelf {
 }
 
 /// Returns the node's network coordinate if it is known locally. A client agent's is stored only on the servers.
-fn node_coordinate(node: &RunningNode, record: &Record) -> Place {
+fn node_coordinate(node: &RunningNode, record: &Record) -> Coordinate {
     let known = node
         .require_server()
         .ok()
         .and_then(|server| server.replica.state().coordinate(record.name.folded().as_str()).cloned());
-    known.unwrap_or_else(Place::unknown)
+    known.unwrap_or_else(Coordinate::unknown)
 }
 
 type StatsSection = BTreeMap<String, String>;
