@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -44,6 +45,7 @@ use crate::listeners::unix_socket::UnixSocketFile;
 use crate::logging::LogHandle;
 use crate::node::{NacosFrontend, RunningNode, RunningParts, RunningRole, TakeoverParts, serve_xds};
 use crate::start_context::StartContext;
+use crate::task_set::TaskSet;
 use crate::tls::security::NodeSecurity;
 use crate::watch::ConfiguredWatches;
 use crate::{config, membership};
@@ -65,7 +67,7 @@ pub struct Daemon {
     pub(crate) node: Arc<RunningNode>,
     running_agent: tribune_local::LocalAgentTasks,
     lan_tasks: GossipTasks,
-    tasks: JoinSet<&'static str>,
+    tasks: TaskSet,
     stop_serving: CancellationToken,
     stop_leading: CancellationToken,
     join_tasks: JoinSet<Result<(), String>>,
@@ -91,82 +93,84 @@ impl Daemon {
     ///
     /// Client requests run on `request_runtime`. Cluster coordination runs on the calling runtime, so that request load
     /// cannot starve it.
-    pub async fn start(
+    pub fn start(
         settings: Settings,
         log: LogHandle,
         sources: Option<config::ConfigSources>,
         request_runtime: Handle,
-    ) -> anyhow::Result<Self> {
-        let (data_dir, node_id) = open_data_dir(&settings)?;
-        let tokens = Arc::new(AgentTokenStore::with_settings(&settings)?);
-        let security = NodeSecurity::load(&settings)?;
-        let (mut bound, gossip) = bind_all(&settings, security.wan_tls().is_some(), &request_runtime)?;
-        let record = membership::own_node_record(&settings, &node_id);
-        let context = StartContext {
-            settings: &settings,
-            id: &node_id,
-            advertised: &bound.advertised,
-            data_dir: data_dir.as_ref(),
-            probe_credentials: &security.probe_credentials,
-            request_runtime: &request_runtime,
-        };
-        let (lan, lan_tasks) = start_lan_pool(&context, &security, gossip).await?;
-        security.set_datacenter_rules(&settings, &lan);
-        security.warn_of_open_ports(&settings, lan.is_encrypted());
+    ) -> BoxFuture<'static, anyhow::Result<Self>> {
+        Box::pin(async move {
+            let (data_dir, node_id) = open_data_dir(&settings)?;
+            let tokens = Arc::new(AgentTokenStore::with_settings(&settings)?);
+            let security = NodeSecurity::load(&settings)?;
+            let (mut bound, gossip) = bind_all(&settings, security.wan_tls().is_some(), &request_runtime)?;
+            let record = membership::own_node_record(&settings, &node_id);
+            let context = StartContext {
+                settings: &settings,
+                id: &node_id,
+                advertised: &bound.advertised,
+                data_dir: data_dir.as_ref(),
+                probe_credentials: &security.probe_credentials,
+                request_runtime: &request_runtime,
+            };
+            let (lan, lan_tasks) = start_lan_pool(&context, &security, gossip).await?;
+            security.set_datacenter_rules(&settings, &lan);
+            security.warn_of_open_ports(&settings, lan.is_encrypted());
 
-        let role = RunningRole::start(&context, &lan, &security).await?;
-        let authorities = Arc::new(TokenAuthorities::new(tokens.clone(), role.authorizer(), &settings));
-        let started = context.start_local_agent(&role, &lan, authorities.clone(), record.clone()).await;
-        let (local_agent, running_agent) = match started {
-            Ok(started) => started,
-            Err(error) => {
-                role.shutdown().await;
-                return Err(error);
-            }
-        };
-        let mut parts = RunningParts {
-            role,
-            lan_pool: lan,
-            served: bound.served_addresses(),
-            advertised: bound.advertised,
-            local_agent,
-            log,
-            dns_config: initial_dns_config(&settings),
-            frontend: HttpFrontend::new(tokens.clone()),
-            nacos: None,
-            takeover: TakeoverParts::default(),
-            watches: ConfiguredWatches::new(settings.watches.clone()),
-            security,
-            authorizer: authorities.authorizer.clone(),
-            authorities,
-            tokens,
-            sources,
-        };
+            let role = RunningRole::start(&context, &lan, &security).await?;
+            let authorities = Arc::new(TokenAuthorities::new(tokens.clone(), role.authorizer(), &settings));
+            let started = context.start_local_agent(&role, &lan, authorities.clone(), record.clone()).await;
+            let (local_agent, running_agent) = match started {
+                Ok(started) => started,
+                Err(error) => {
+                    role.shutdown().await;
+                    return Err(error);
+                }
+            };
+            let mut parts = RunningParts {
+                role,
+                lan_pool: lan,
+                served: bound.served_addresses(),
+                advertised: bound.advertised,
+                local_agent,
+                log,
+                dns_config: initial_dns_config(&settings),
+                frontend: HttpFrontend::new(tokens.clone()),
+                nacos: None,
+                takeover: TakeoverParts::default(),
+                watches: ConfiguredWatches::new(settings.watches.clone()),
+                security,
+                authorizer: authorities.authorizer.clone(),
+                authorities,
+                tokens,
+                sources,
+            };
 
-        let stop_serving = CancellationToken::new();
-        parts.nacos =
-            (!bound.nacos.is_empty()).then(|| NacosFrontend::new(record.name.as_str(), &parts, &stop_serving));
-        parts.takeover = TakeoverParts::new(&settings, &node_id, &parts)?;
-        let served = parts.served.clone();
-        let mut daemon = Self {
-            node: RunningNode::new(settings, record, parts),
-            running_agent,
-            lan_tasks,
-            tasks: JoinSet::new(),
-            stop_serving,
-            stop_leading: CancellationToken::new(),
-            join_tasks: JoinSet::new(),
-            http_addresses: served.http,
-            https_addresses: served.https,
-            dns_addresses: served.dns,
-            dns_tls_addresses: bound.dns_tls.iter().filter_map(|it| it.local_addr().ok()).collect(),
-            dns_https_addresses: bound.dns_https.iter().filter_map(|it| it.local_addr().ok()).collect(),
-            _socket_files: std::mem::take(&mut bound.socket_files),
-            data_dir,
-            request_runtime,
-        };
-        daemon.start_tasks(bound)?;
-        Ok(daemon)
+            let stop_serving = CancellationToken::new();
+            parts.nacos =
+                (!bound.nacos.is_empty()).then(|| NacosFrontend::new(record.name.as_str(), &parts, &stop_serving));
+            parts.takeover = TakeoverParts::new(&settings, &node_id, &parts)?;
+            let served = parts.served.clone();
+            let mut daemon = Self {
+                node: RunningNode::new(settings, record, parts),
+                running_agent,
+                lan_tasks,
+                tasks: TaskSet::default(),
+                stop_serving,
+                stop_leading: CancellationToken::new(),
+                join_tasks: JoinSet::new(),
+                http_addresses: served.http,
+                https_addresses: served.https,
+                dns_addresses: served.dns,
+                dns_tls_addresses: bound.dns_tls.iter().filter_map(|it| it.local_addr().ok()).collect(),
+                dns_https_addresses: bound.dns_https.iter().filter_map(|it| it.local_addr().ok()).collect(),
+                _socket_files: std::mem::take(&mut bound.socket_files),
+                data_dir,
+                request_runtime,
+            };
+            daemon.start_tasks(bound)?;
+            Ok(daemon)
+        })
     }
 
     /// Starts all long-running tasks.
@@ -183,8 +187,8 @@ impl Daemon {
     }
 
     /// Reloads the configuration and applies the reloadable settings.
-    pub async fn reload(&self) -> anyhow::Result<()> {
-        self.node.reload().await
+    pub fn reload(&self) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(async move { self.node.reload().await })
     }
 
     /// Waits until a leave is requested or a component fails.
@@ -206,26 +210,28 @@ impl Daemon {
 
     /// Shuts the node down gracefully, first leaving the datacenter if `leaves` is set. In-flight requests complete,
     /// and blocking queries are ended.
-    pub async fn stop(mut self, leaves: bool) {
-        self.node.parts.frontend.readiness.begin_shutdown();
-        self.join_tasks.shutdown().await;
-        if leaves {
-            self.leave_datacenter().await;
-        }
+    pub fn stop(mut self, leaves: bool) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            self.node.parts.frontend.readiness.begin_shutdown();
+            self.join_tasks.shutdown().await;
+            if leaves {
+                self.leave_datacenter().await;
+            }
 
-        self.stop_serving.cancel();
-        self.node.parts.log.end_monitors();
-        self.node.received_events().close();
-        self.running_agent.stop().await;
+            self.stop_serving.cancel();
+            self.node.parts.log.end_monitors();
+            self.node.received_events().close();
+            self.running_agent.stop().await;
 
-        // The leader's tasks stop only now, together with the replica.
-        self.stop_leading.cancel();
-        self.node.parts.role.shutdown().await;
-        self.node.has_left.send_replace(Some(leaves));
-        wait_for_tasks(self.tasks).await;
-        self.lan_tasks.stop().await;
-        drop(self.data_dir);
-        info!("agent shutdown complete");
+            // The leader's tasks stop only now, together with the replica.
+            self.stop_leading.cancel();
+            self.node.parts.role.shutdown().await;
+            self.node.has_left.send_replace(Some(leaves));
+            wait_for_tasks(self.tasks).await;
+            self.lan_tasks.stop().await;
+            drop(self.data_dir);
+            info!("agent shutdown complete");
+        })
     }
 
     /// Leaves the federation, while this node can still serve it, and then the datacenter. A server stops serving
@@ -433,7 +439,7 @@ fn initial_dns_config(settings: &Settings) -> LiveDnsConfig {
 }
 
 /// Waits for the listeners to drain in-flight requests, and logs if that takes long.
-async fn wait_for_tasks(mut tasks: JoinSet<&'static str>) {
+async fn wait_for_tasks(mut tasks: TaskSet) {
     let mut all_ended = std::pin::pin!(async { while tasks.join_next().await.is_some() {} });
     if timeout(SILENT_WAIT, &mut all_ended).await.is_err() {
         info!("waiting a few seconds for in-flight requests to finish");

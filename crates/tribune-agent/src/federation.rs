@@ -17,7 +17,6 @@ use anyhow::Context as _;
 use arc_swap::ArcSwapOption;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -35,6 +34,7 @@ use crate::listeners::connection_limits::{WAN_SIXTEENTHS, share_open_files};
 use crate::listeners::listener_context::NodeListenerContext;
 use crate::server::ServerAgent;
 use crate::start_context::StartContext;
+use crate::task_set::TaskSet;
 use crate::tls::security::NodeSecurity;
 
 use cache_files::CacheFiles;
@@ -133,7 +133,7 @@ impl Federation {
     }
 
     /// Starts the links, the cache and the tasks that follow them, until `stop`.
-    pub(crate) fn spawn_tasks(&self, replica: Replica, tasks: &mut JoinSet<&'static str>, stop: &CancellationToken) {
+    pub(crate) fn spawn_tasks(&self, replica: Replica, tasks: &mut TaskSet, stop: &CancellationToken) {
         let links = self.links.clone();
         let describer = self.describer.clone();
         let stopped = stop.clone();
@@ -169,7 +169,7 @@ impl Federation {
         replica: Replica,
         configured_primary: DatacenterName,
         token: ReplicationToken,
-        tasks: &mut JoinSet<&'static str>,
+        tasks: &mut TaskSet,
         stop: CancellationToken,
     ) {
         let status = self.acl_replication.clone();
@@ -194,7 +194,7 @@ impl Federation {
         listener: TcpListener,
         tls: TlsCredentials,
         context: NodeListenerContext<'_>,
-        tasks: &mut JoinSet<&'static str>,
+        tasks: &mut TaskSet,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
         let NodeListenerContext { settings, frontend, rpc_service, .. } = context;

@@ -13,6 +13,7 @@ mod host_port;
 pub mod logging;
 pub mod runtimes;
 pub mod shell;
+mod task_set;
 pub mod telemetry;
 pub mod version;
 pub mod watch;

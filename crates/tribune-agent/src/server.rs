@@ -14,7 +14,6 @@ use std::time::{Duration, SystemTime};
 
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -35,6 +34,7 @@ use crate::listeners::connection_limits::{NODE_SIXTEENTHS, share_open_files};
 use crate::listeners::listener_context::NodeListenerContext;
 use crate::membership;
 use crate::start_context::StartContext;
+use crate::task_set::TaskSet;
 use crate::tls::security::NodeSecurity;
 
 use agent_ca_store::AgentCaStore;
@@ -173,7 +173,7 @@ impl ServerAgent {
         security: &NodeSecurity,
         context: NodeListenerContext<'_>,
         issuer: Option<CertificateIssuer>,
-        tasks: &mut JoinSet<&'static str>,
+        tasks: &mut TaskSet,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
         let NodeListenerContext { settings, frontend, rpc_service, nacos, takeover } = context;
@@ -218,7 +218,7 @@ impl ServerAgent {
         &self,
         settings: &Settings,
         record: tribune_core::Node,
-        tasks: &mut JoinSet<&'static str>,
+        tasks: &mut TaskSet,
         stop: CancellationToken,
     ) {
         if let NodeRole::Server { bootstrap: BootstrapMode::Expect(expected), .. } = settings.cluster.role {

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use arguments::JoinStringPairs;
 use aws::AwsInstances;
+use futures::future::BoxFuture;
 use kubernetes::KubernetesPods;
 pub use kubernetes::pod_address;
 use srv::SrvTargets;
@@ -62,16 +63,18 @@ impl JoinSource {
     }
 
     /// Returns the current addresses as `host` or `host:port`. The list is not empty.
-    pub async fn discover(&self) -> Result<Vec<String>, String> {
-        let (name, found) = match &self.0 {
-            DiscoveryProvider::Aws(it) => ("provider=aws", within_timeout(Box::pin(it.discover())).await),
-            DiscoveryProvider::Kubernetes(it) => ("provider=k8s", within_timeout(Box::pin(it.discover())).await),
-            DiscoveryProvider::Srv(it) => ("provider=srv", within_timeout(Box::pin(it.discover())).await),
-            DiscoveryProvider::Program(command) => ("exec", within_timeout(Box::pin(program::run(command))).await),
-        };
-        let mut addresses = found.map_err(|reason| format!("{name}: {reason}"))?;
-        addresses.truncate(ADDRESSES_MAX);
-        if addresses.is_empty() { Err(format!("{name}: found no addresses")) } else { Ok(addresses) }
+    pub fn discover(&self) -> BoxFuture<'_, Result<Vec<String>, String>> {
+        Box::pin(async move {
+            let (name, found) = match &self.0 {
+                DiscoveryProvider::Aws(it) => ("provider=aws", within_timeout(Box::pin(it.discover())).await),
+                DiscoveryProvider::Kubernetes(it) => ("provider=k8s", within_timeout(Box::pin(it.discover())).await),
+                DiscoveryProvider::Srv(it) => ("provider=srv", within_timeout(Box::pin(it.discover())).await),
+                DiscoveryProvider::Program(command) => ("exec", within_timeout(Box::pin(program::run(command))).await),
+            };
+            let mut addresses = found.map_err(|reason| format!("{name}: {reason}"))?;
+            addresses.truncate(ADDRESSES_MAX);
+            if addresses.is_empty() { Err(format!("{name}: found no addresses")) } else { Ok(addresses) }
+        })
     }
 }
 

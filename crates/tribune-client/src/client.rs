@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -153,60 +154,70 @@ impl Client {
     }
 
     /// Sends a request to each agent in turn, retrying as far as the policy and the budget allow.
-    pub(crate) async fn send_with_retries(&self, request: &ApiRequest) -> Result<RawResponse, Error> {
-        let policy = &self.inner.config.retry;
-        let mut attempts = 0;
-        loop {
-            attempts += 1;
-            let last = match self.try_each_agent(request).await {
-                Ok(reply) => {
-                    self.inner.budget.lock().deposit();
-                    return Ok(reply);
+    pub(crate) fn send_with_retries<'a>(
+        &'a self,
+        request: &'a ApiRequest,
+    ) -> BoxFuture<'a, Result<RawResponse, Error>> {
+        Box::pin(async move {
+            let policy = &self.inner.config.retry;
+            let mut attempts = 0;
+            loop {
+                attempts += 1;
+                let last = match self.try_each_agent(request).await {
+                    Ok(reply) => {
+                        self.inner.budget.lock().deposit();
+                        return Ok(reply);
+                    }
+                    Err(AttemptError::Final(error)) => return Err(error),
+                    Err(AttemptError::OutcomeUnknown(failure)) if !request.is_read() => {
+                        return Err(Error::OutcomeUnknown(failure));
+                    }
+                    Err(AttemptError::NotDone(failure) | AttemptError::OutcomeUnknown(failure)) => failure,
+                };
+                let resting = matches!(last, AttemptFailure::CircuitOpen { .. });
+                if resting || attempts >= policy.attempts_max || !self.inner.budget.lock().try_withdraw() {
+                    return Err(Error::Unavailable { attempts, last });
                 }
-                Err(AttemptError::Final(error)) => return Err(error),
-                Err(AttemptError::OutcomeUnknown(failure)) if !request.is_read() => {
-                    return Err(Error::OutcomeUnknown(failure));
-                }
-                Err(AttemptError::NotDone(failure) | AttemptError::OutcomeUnknown(failure)) => failure,
-            };
-            let resting = matches!(last, AttemptFailure::CircuitOpen { .. });
-            if resting || attempts >= policy.attempts_max || !self.inner.budget.lock().try_withdraw() {
-                return Err(Error::Unavailable { attempts, last });
-            }
 
-            let pause = policy.backoff_delay(attempts, rand::random());
-            debug!(error = %last, attempt = attempts, pause_ms = pause.as_millis(), "request failed, retrying");
-            tokio::time::sleep(pause).await;
-        }
+                let pause = policy.backoff_delay(attempts, rand::random());
+                debug!(error = %last, attempt = attempts, pause_ms = pause.as_millis(), "request failed, retrying");
+                tokio::time::sleep(pause).await;
+            }
+        })
     }
 
     /// Tries each agent once until one responds, starting with the preferred one and skipping open circuit breakers.
-    pub(crate) async fn try_each_agent(&self, request: &ApiRequest) -> Result<RawResponse, AttemptError> {
-        let endpoints = &self.inner.endpoints;
-        let first = self.inner.preferred.load(Ordering::Relaxed);
-        let mut last = None;
-        let mut rest_min = Duration::MAX;
-        for number in (first..endpoints.len()).chain(0..first) {
-            let permit = match endpoints[number].try_acquire() {
-                Ok(permit) => permit,
-                Err(rest) => {
-                    rest_min = rest_min.min(rest);
-                    continue;
+    pub(crate) fn try_each_agent<'a>(
+        &'a self,
+        request: &'a ApiRequest,
+    ) -> BoxFuture<'a, Result<RawResponse, AttemptError>> {
+        Box::pin(async move {
+            let endpoints = &self.inner.endpoints;
+            let first = self.inner.preferred.load(Ordering::Relaxed);
+            let mut last = None;
+            let mut rest_min = Duration::MAX;
+            for number in (first..endpoints.len()).chain(0..first) {
+                let permit = match endpoints[number].try_acquire() {
+                    Ok(permit) => permit,
+                    Err(rest) => {
+                        rest_min = rest_min.min(rest);
+                        continue;
+                    }
+                };
+                match permit.send_request(request).await {
+                    Ok(reply) => {
+                        self.inner.preferred.store(number, Ordering::Relaxed);
+                        return Ok(reply);
+                    }
+                    Err(AttemptError::OutcomeUnknown(failure)) if !request.is_read() => {
+                        return Err(AttemptError::OutcomeUnknown(failure));
+                    }
+                    Err(AttemptError::Final(error)) => return Err(AttemptError::Final(error)),
+                    Err(error) => last = Some(error),
                 }
-            };
-            match permit.send_request(request).await {
-                Ok(reply) => {
-                    self.inner.preferred.store(number, Ordering::Relaxed);
-                    return Ok(reply);
-                }
-                Err(AttemptError::OutcomeUnknown(failure)) if !request.is_read() => {
-                    return Err(AttemptError::OutcomeUnknown(failure));
-                }
-                Err(AttemptError::Final(error)) => return Err(AttemptError::Final(error)),
-                Err(error) => last = Some(error),
             }
-        }
-        Err(last.unwrap_or(AttemptError::NotDone(AttemptFailure::CircuitOpen { retry_in: rest_min })))
+            Err(last.unwrap_or(AttemptError::NotDone(AttemptFailure::CircuitOpen { retry_in: rest_min })))
+        })
     }
 }
 

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -78,60 +79,62 @@ impl Drop for UnsyncedKeys<'_> {
 
 impl AgentState {
     /// Sends the current state of these registrations to the catalog.
-    pub(crate) async fn push_changes(&self, keys: BTreeSet<RegistryKey>) -> Result<(), CallError> {
-        if keys.is_empty() {
-            return Ok(());
-        }
-        let mut unsynced = UnsyncedKeys { state: self, keys, wake: true };
-        if self.is_paused() {
-            return Ok(());
-        }
+    pub(crate) fn push_changes(&self, keys: BTreeSet<RegistryKey>) -> BoxFuture<'_, Result<(), CallError>> {
+        Box::pin(async move {
+            if keys.is_empty() {
+                return Ok(());
+            }
+            let mut unsynced = UnsyncedKeys { state: self, keys, wake: true };
+            if self.is_paused() {
+                return Ok(());
+            }
 
-        let node = self.node.load_full();
-        let mut failed = None;
-        let reader = &self.authorizer.reader();
-        for commands in in_write_order(self.build_commands(&node, &unsynced.keys)) {
-            let mut responses = stream::iter(commands)
-                .map(|sync| async move {
-                    let response = self.propose_with_token(&self.catalog, reader, &sync).await;
-                    (sync.command, response)
-                })
-                .buffer_unordered(PROPOSALS_MAX);
+            let node = self.node.load_full();
+            let mut failed = None;
+            let reader = &self.authorizer.reader();
+            for commands in in_write_order(self.build_commands(&node, &unsynced.keys)) {
+                let mut responses = stream::iter(commands)
+                    .map(|sync| async move {
+                        let response = self.propose_with_token(&self.catalog, reader, &sync).await;
+                        (sync.command, response)
+                    })
+                    .buffer_unordered(PROPOSALS_MAX);
 
-            while let Some((command, response)) = responses.next().await {
-                let keys = keys_of(&command);
-                match response {
-                    Ok(outcome) => {
-                        self.restart_outage_timer();
-                        self.denied.note(&command, None);
-                        unsynced.remove(&keys);
-                        self.handle_outcome(&command, &keys, &node, outcome);
+                while let Some((command, response)) = responses.next().await {
+                    let keys = keys_of(&command);
+                    match response {
+                        Ok(outcome) => {
+                            self.restart_outage_timer();
+                            self.denied.note(&command, None);
+                            unsynced.remove(&keys);
+                            self.handle_outcome(&command, &keys, &node, outcome);
+                        }
+                        // An immediate retry would be denied again, so treat it as synced until the next full sync.
+                        Err(error) if error.is_denied() => {
+                            unsynced.remove(&keys);
+                            self.update_registry(|registry, _| registry.forget_departed(&keys));
+                            self.denied.note(&command, Some(&error));
+                            report_denial(&command, &error);
+                        }
+                        Err(error) => failed = Some(error),
                     }
-                    // An immediate retry would be denied again, so treat it as synced until the next full sync.
-                    Err(error) if error.is_denied() => {
-                        unsynced.remove(&keys);
-                        self.update_registry(|registry, _| registry.forget_departed(&keys));
-                        self.denied.note(&command, Some(&error));
-                        report_denial(&command, &error);
-                    }
-                    Err(error) => failed = Some(error),
                 }
             }
-        }
 
-        // Retry failures after a backoff, not immediately.
-        unsynced.wake = failed.is_none();
-        match failed {
-            Some(error) => {
-                self.syncs_failed.fetch_add(1, Ordering::Relaxed);
-                metrics::counter!("agent.ae.sync_failed").increment(1);
-                drop(unsynced);
-                self.sync_failed.store(true, Ordering::Release);
-                self.sync_wanted.notify_one();
-                Err(error)
+            // Retry failures after a backoff, not immediately.
+            unsynced.wake = failed.is_none();
+            match failed {
+                Some(error) => {
+                    self.syncs_failed.fetch_add(1, Ordering::Relaxed);
+                    metrics::counter!("agent.ae.sync_failed").increment(1);
+                    drop(unsynced);
+                    self.sync_failed.store(true, Ordering::Release);
+                    self.sync_wanted.notify_one();
+                    Err(error)
+                }
+                None => Ok(()),
             }
-            None => Ok(()),
-        }
+        })
     }
 
     /// Proposes a command with the token that registered it. If that is denied, the agent's own token still removes

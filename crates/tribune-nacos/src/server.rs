@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{Request, Response};
 use http_body_util::Full;
 use tokio::time::sleep;
@@ -81,31 +82,35 @@ impl NacosServer {
     }
 
     /// Expires instances and idle watches until the server is stopped, then waits for its tasks.
-    pub async fn run(&self) {
-        // Steps are counted instead of measured, so that a pause of this process does not count against clients.
-        while self.stop.run_until_cancelled(sleep(TICK)).await.is_some() {
-            self.registry.expire_heartbeats(TICK);
-            self.services.release_idle();
-            self.configs.release_idle();
-        }
-        self.tasks.close();
-        self.tasks.wait().await;
+    pub fn run(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // Steps are counted instead of measured, so that a pause of this process does not count against clients.
+            while self.stop.run_until_cancelled(sleep(TICK)).await.is_some() {
+                self.registry.expire_heartbeats(TICK);
+                self.services.release_idle();
+                self.configs.release_idle();
+            }
+            self.tasks.close();
+            self.tasks.wait().await;
+        })
     }
 
     /// Handles a request on the HTTP port.
-    pub async fn handle_http(&self, request: Request<RequestBody>) -> Response<Full<Bytes>> {
-        http_api::handle(self, request).await
+    pub fn handle_http(&self, request: Request<RequestBody>) -> BoxFuture<'_, Response<Full<Bytes>>> {
+        Box::pin(async move { http_api::handle(self, request).await })
     }
 
     /// Handles a request on the gRPC port.
-    pub async fn handle_grpc(self: &Arc<Self>, request: Request<RequestBody>) -> Response<tonic::body::Body> {
-        grpc_api::handle(self, request).await
+    pub fn handle_grpc(self: &Arc<Self>, request: Request<RequestBody>) -> BoxFuture<'_, Response<tonic::body::Body>> {
+        Box::pin(async move { grpc_api::handle(self, request).await })
     }
 
     /// Applies a change from another server if this one holds the instance. The change is authorized again.
-    pub async fn apply_forwarded(&self, change: &ForwardedChange) -> ForwardOutcome {
-        // After the stop, another server must take the instance over.
-        if self.stop.is_cancelled() { ForwardOutcome::NotHeld } else { self.registry.apply_forwarded(change).await }
+    pub fn apply_forwarded<'a>(&'a self, change: &'a ForwardedChange) -> BoxFuture<'a, ForwardOutcome> {
+        Box::pin(async move {
+            // After the stop, another server must take the instance over.
+            if self.stop.is_cancelled() { ForwardOutcome::NotHeld } else { self.registry.apply_forwarded(change).await }
+        })
     }
 
     /// Fails a request as soon as the server stops. The Python client never listens for changes again if it reconnects

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use http::StatusCode;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -99,22 +100,24 @@ impl TakeoverCoordinator {
     }
 
     /// Runs jobs whenever this server is the leader. Returns when the replica has stopped.
-    pub async fn run(&self) {
-        let mut leadership = self.config.replica.watch_leadership();
-        let mut role = leadership.next_role().await;
-        while let Some(current) = role {
-            let lead = async {
-                match current {
-                    RaftRole::Leader { term } => self.lead(term).await,
-                    RaftRole::Other => std::future::pending().await,
-                }
-            };
-            role = tokio::select! {
-                next = leadership.next_role() => next,
-                () = lead => role,
-            };
-            self.finish_job(Err("the leader has changed".to_owned()));
-        }
+    pub fn run(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut leadership = self.config.replica.watch_leadership();
+            let mut role = leadership.next_role().await;
+            while let Some(current) = role {
+                let lead = async {
+                    match current {
+                        RaftRole::Leader { term } => self.lead(term).await,
+                        RaftRole::Other => std::future::pending().await,
+                    }
+                };
+                role = tokio::select! {
+                    next = leadership.next_role() => next,
+                    () = lead => role,
+                };
+                self.finish_job(Err("the leader has changed".to_owned()));
+            }
+        })
     }
 
     async fn lead(&self, term: u64) {
@@ -168,27 +171,29 @@ impl TakeoverCoordinator {
     }
 
     /// Handles a call from an agent, and returns the reply.
-    pub async fn handle(&self, TakeoverRequest(call): TakeoverRequest) -> impl Serialize + use<> {
-        match call {
-            _ if !self.is_leader() => LeaderReply::NotLeader,
-            LeaderCall::Poll { node, followed, report } => {
-                if let Some(report) = followed.zip(report.map(Arc::new)) {
-                    self.reports
-                        .send_if_modified(|reports| reports.get_mut(&node).map(|it| *it = Some(report)).is_some());
+    pub fn handle(&self, TakeoverRequest(call): TakeoverRequest) -> BoxFuture<'_, impl Serialize + use<>> {
+        Box::pin(async move {
+            match call {
+                _ if !self.is_leader() => LeaderReply::NotLeader,
+                LeaderCall::Poll { node, followed, report } => {
+                    if let Some(report) = followed.zip(report.map(Arc::new)) {
+                        self.reports
+                            .send_if_modified(|reports| reports.get_mut(&node).map(|it| *it = Some(report)).is_some());
+                    }
+                    self.wait_for_instruction(followed).await.map_or(LeaderReply::NotLeader, LeaderReply::Instruction)
                 }
-                self.wait_for_instruction(followed).await.map_or(LeaderReply::NotLeader, LeaderReply::Instruction)
-            }
-            LeaderCall::Start { action, force, token } => {
-                match self.start_job(JobRequest { action, force, token }).await {
-                    Ok(job) => LeaderReply::Job(job),
-                    Err((status, text)) => LeaderReply::Refused(status.as_u16(), text),
+                LeaderCall::Start { action, force, token } => {
+                    match self.start_job(JobRequest { action, force, token }).await {
+                        Ok(job) => LeaderReply::Job(job),
+                        Err((status, text)) => LeaderReply::Refused(status.as_u16(), text),
+                    }
+                }
+                LeaderCall::ReadJob { id } => {
+                    let job = self.jobs.lock().recent.iter().find(|job| job.id == id).cloned();
+                    job.map_or_else(|| LeaderReply::Refused(404, "the leader has changed".to_owned()), LeaderReply::Job)
                 }
             }
-            LeaderCall::ReadJob { id } => {
-                let job = self.jobs.lock().recent.iter().find(|job| job.id == id).cloned();
-                job.map_or_else(|| LeaderReply::Refused(404, "the leader has changed".to_owned()), LeaderReply::Job)
-            }
-        }
+        })
     }
 
     fn is_leader(&self) -> bool {

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
+use futures::future::BoxFuture;
 use http::StatusCode;
 use moka::future::Cache;
 use tokio::time::timeout;
@@ -95,25 +96,28 @@ impl ConsulDatacenters {
     }
 
     /// Forwards a request that names `datacenter` in `?dc=`.
-    pub async fn forward(&self, datacenter: &DatacenterName, request: Request) -> Response {
-        metrics::counter!("tribune.takeover.forwarded").increment(1);
-        let token = request_token(&request);
-        let may_repeat = is_read(request.method());
-        let limit =
-            if request.uri().query().is_some_and(is_likely_blocking) { BLOCKING_TIMEOUT } else { RESPONSE_TIMEOUT };
-        let (mut head, body) = request.into_parts();
-        set_token(&mut head.headers, &token);
+    pub fn forward<'a>(&'a self, datacenter: &'a DatacenterName, request: Request) -> BoxFuture<'a, Response> {
+        Box::pin(async move {
+            metrics::counter!("tribune.takeover.forwarded").increment(1);
+            let token = request_token(&request);
+            let may_repeat = is_read(request.method());
+            let limit =
+                if request.uri().query().is_some_and(is_likely_blocking) { BLOCKING_TIMEOUT } else { RESPONSE_TIMEOUT };
+            let (mut head, body) = request.into_parts();
+            set_token(&mut head.headers, &token);
 
-        let body = match collect_body(body, BODY_BYTES_MAX, BODY_TIMEOUT).await {
-            Ok(body) => body,
-            Err(error) => return (error.status(), error.to_string()).into_response(),
-        };
-        let forwarded = async {
-            let request = || Request::from_parts(head.clone(), Body::from(body.clone()));
-            self.agents_of(datacenter)?.try_each(may_repeat, limit, |agent| agent.forward(request())).await
-        };
-        forwarded.await.unwrap_or_else(|reason| {
-            (StatusCode::INTERNAL_SERVER_ERROR, format!("No path to datacenter {datacenter}: {reason}")).into_response()
+            let body = match collect_body(body, BODY_BYTES_MAX, BODY_TIMEOUT).await {
+                Ok(body) => body,
+                Err(error) => return (error.status(), error.to_string()).into_response(),
+            };
+            let forwarded = async {
+                let request = || Request::from_parts(head.clone(), Body::from(body.clone()));
+                self.agents_of(datacenter)?.try_each(may_repeat, limit, |agent| agent.forward(request())).await
+            };
+            forwarded.await.unwrap_or_else(|reason| {
+                (StatusCode::INTERNAL_SERVER_ERROR, format!("No path to datacenter {datacenter}: {reason}"))
+                    .into_response()
+            })
         })
     }
 

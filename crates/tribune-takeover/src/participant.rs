@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{debug, info, warn};
 use tribune_api::takeover::TakeoverRoute;
@@ -118,21 +119,23 @@ impl TakeoverParticipant {
     }
 
     /// Follows the leader. Never returns.
-    pub async fn run(&self) {
-        let mut state = FollowerState { saved_route: self.config.saved_route, copied_in: None };
-        let mut instruction = match timeout(STARTUP_HOLD, self.next_instruction(None, None)).await {
-            Ok(instruction) => instruction,
-            Err(_) => {
-                if !state.saved_route.paused {
-                    self.open(state.saved_route.registry);
+    pub fn run(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut state = FollowerState { saved_route: self.config.saved_route, copied_in: None };
+            let mut instruction = match timeout(STARTUP_HOLD, self.next_instruction(None, None)).await {
+                Ok(instruction) => instruction,
+                Err(_) => {
+                    if !state.saved_route.paused {
+                        self.open(state.saved_route.registry);
+                    }
+                    self.next_instruction(None, None).await
                 }
-                self.next_instruction(None, None).await
+            };
+            loop {
+                let report = self.follow(instruction, &mut state).await;
+                instruction = self.next_instruction(Some(instruction), report).await;
             }
-        };
-        loop {
-            let report = self.follow(instruction, &mut state).await;
-            instruction = self.next_instruction(Some(instruction), report).await;
-        }
+        })
     }
 
     async fn next_instruction(

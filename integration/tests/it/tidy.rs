@@ -53,13 +53,14 @@ const EDGES: [(&str, &[&str]); 19] = [
     ("tribune", &["core", "fs", "api", "net", "raft", "gossip", "client", "agent"]),
 ];
 /// The top-level modules of `tribune-agent`. Each may use only those before it.
-const AGENT_MODULES: [&str; 23] = [
+const AGENT_MODULES: [&str; 24] = [
     "fuzzer",
     "data_dir",
     "host_port",
     "logging",
     "runtimes",
     "shell",
+    "task_set",
     "telemetry",
     "version",
     "watch",

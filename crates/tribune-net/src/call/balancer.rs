@@ -209,32 +209,34 @@ impl Balancer {
         }
     }
 
-    async fn try_send(
-        &self,
-        candidates: &[DiscoveredEndpoint],
-        request: &BalancedRequest,
+    fn try_send<'a>(
+        &'a self,
+        candidates: &'a [DiscoveredEndpoint],
+        request: &'a BalancedRequest,
         contact_timeout: Duration,
-    ) -> Result<Response<RemoteBody>, CallError> {
-        loop {
-            let salt = self.transport.rng.lock().random();
-            let order = self.transport.health.lock().rank(candidates, Instant::now(), salt);
-            if order.is_empty() {
-                metrics::counter!("tribune.wan.failed_fast").increment(1);
-                return Err(no_response());
-            }
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, CallError>> {
+        Box::pin(async move {
+            loop {
+                let salt = self.transport.rng.lock().random();
+                let order = self.transport.health.lock().rank(candidates, Instant::now(), salt);
+                if order.is_empty() {
+                    metrics::counter!("tribune.wan.failed_fast").increment(1);
+                    return Err(no_response());
+                }
 
-            let silence = self.liveness.as_ref().map(|checks| checks.rule(&order, candidates, contact_timeout));
-            let routed = RoutedRequest { request, candidates, contact_timeout, silence };
-            if request.kind == RequestKind::Read {
-                return self.send_read(&order, &routed).await;
-            }
+                let silence = self.liveness.as_ref().map(|checks| checks.rule(&order, candidates, contact_timeout));
+                let routed = RoutedRequest { request, candidates, contact_timeout, silence };
+                if request.kind == RequestKind::Read {
+                    return self.send_read(&order, &routed).await;
+                }
 
-            match self.send_once(order, &routed).await {
-                // The query was moved: see `send_to_endpoint`.
-                Err(CallError::Unknown(_)) if matches!(request.kind, RequestKind::Wait(_)) => {}
-                sent => return sent,
+                match self.send_once(order, &routed).await {
+                    // The query was moved: see `send_to_endpoint`.
+                    Err(CallError::Unknown(_)) if matches!(request.kind, RequestKind::Wait(_)) => {}
+                    sent => return sent,
+                }
             }
-        }
+        })
     }
 
     /// Sends a read. If the response comes from a server without a leader, tries the servers that may have one.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tribune_core::CallError;
 
@@ -35,28 +36,30 @@ impl Replica {
     ///
     /// `NoLeader` means that no leader served the request. After `Unknown`, the leader may have acted on it or reported
     /// a failure.
-    pub async fn call_leader(&self, request: Bytes) -> Result<Bytes, Error> {
-        let hold = self.0.config.rpc_hold_timeout;
-        let deadline = Instant::now() + hold;
-        loop {
-            let result = match self.remote_leader() {
-                None => Ok(self.handle_as_leader(request.clone()).await),
-                Some(leader) => {
-                    let call = LeaderServiceCall { request: request.clone() };
-                    self.0.client.call(&leader, RaftMethod::LeaderService, call, Instant::now() + hold).await
-                }
-            };
+    pub fn call_leader(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes, Error>> {
+        Box::pin(async move {
+            let hold = self.0.config.rpc_hold_timeout;
+            let deadline = Instant::now() + hold;
+            loop {
+                let result = match self.remote_leader() {
+                    None => Ok(self.handle_as_leader(request.clone()).await),
+                    Some(leader) => {
+                        let call = LeaderServiceCall { request: request.clone() };
+                        self.0.client.call(&leader, RaftMethod::LeaderService, call, Instant::now() + hold).await
+                    }
+                };
 
-            match result {
-                Ok(LeaderServiceReply::Response(response)) => return Ok(response),
-                Ok(LeaderServiceReply::Failed(reason)) => return Err(Error::Unknown(reason)),
-                Err(CallError::Unknown(reason)) => return Err(Error::Unknown(reason)),
-                Ok(LeaderServiceReply::NotLeader)
-                | Err(CallError::NotSent(_) | CallError::Refused(_) | CallError::Denied(_)) => {
-                    self.wait_to_retry(deadline).await?;
+                match result {
+                    Ok(LeaderServiceReply::Response(response)) => return Ok(response),
+                    Ok(LeaderServiceReply::Failed(reason)) => return Err(Error::Unknown(reason)),
+                    Err(CallError::Unknown(reason)) => return Err(Error::Unknown(reason)),
+                    Ok(LeaderServiceReply::NotLeader)
+                    | Err(CallError::NotSent(_) | CallError::Refused(_) | CallError::Denied(_)) => {
+                        self.wait_to_retry(deadline).await?;
+                    }
                 }
             }
-        }
+        })
     }
 
     /// Returns whether a quorum confirms this server's leadership, after applying all previously committed entries.

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::{Instant as _, RaftMetrics, ReadPolicy};
@@ -55,8 +56,8 @@ impl Replica {
         if self.can_read_locally(false) || Fault::StaleServedAsDefault.is_planted() {
             return Ok(self.state());
         }
-        // Box the slow path to keep the fast-path future small.
-        Box::pin(self.read_with_read_index(false)).await
+        // The slow path is boxed to keep the fast-path future small.
+        self.read_with_read_index(false).await
     }
 
     /// Returns a state with every write that was acknowledged before the call, confirmed by a quorum and not by a
@@ -68,7 +69,7 @@ impl Replica {
         if self.can_read_locally(true) {
             return Ok(self.state());
         }
-        Box::pin(self.read_with_read_index(true)).await
+        self.read_with_read_index(true).await
     }
 
     /// Performs a consistent read and records its latency as Consul does.
@@ -79,23 +80,25 @@ impl Replica {
         state
     }
 
-    async fn read_with_read_index(&self, confirmed: bool) -> Result<Arc<State>, Error> {
-        let batcher = if confirmed { &self.0.quorum_reads } else { &self.0.lease_reads };
-        let deadline = Instant::now() + self.0.config.rpc_hold_timeout;
-        loop {
-            let read_index = batcher.next_result(|| self.request_read_index(confirmed));
-            match tokio::time::timeout_at(deadline, read_index).await {
-                Ok(ReadIndexOutcome::From(index)) => {
-                    if !Fault::ReadBeforeApplied.is_planted() {
-                        self.wait_applied(index, deadline).await?;
+    fn read_with_read_index(&self, confirmed: bool) -> BoxFuture<'_, Result<Arc<State>, Error>> {
+        Box::pin(async move {
+            let batcher = if confirmed { &self.0.quorum_reads } else { &self.0.lease_reads };
+            let deadline = Instant::now() + self.0.config.rpc_hold_timeout;
+            loop {
+                let read_index = batcher.next_result(|| self.request_read_index(confirmed));
+                match tokio::time::timeout_at(deadline, read_index).await {
+                    Ok(ReadIndexOutcome::From(index)) => {
+                        if !Fault::ReadBeforeApplied.is_planted() {
+                            self.wait_applied(index, deadline).await?;
+                        }
+                        return Ok(self.state());
                     }
-                    return Ok(self.state());
+                    Ok(ReadIndexOutcome::Stopped) => return self.state_after_stop(),
+                    Ok(ReadIndexOutcome::NoLeader) => self.wait_to_retry(deadline).await?,
+                    Err(_) => return Err(Error::NoLeader(self.0.config.rpc_hold_timeout)),
                 }
-                Ok(ReadIndexOutcome::Stopped) => return self.state_after_stop(),
-                Ok(ReadIndexOutcome::NoLeader) => self.wait_to_retry(deadline).await?,
-                Err(_) => return Err(Error::NoLeader(self.0.config.rpc_hold_timeout)),
             }
-        }
+        })
     }
 
     /// Requests the read index from the leader: the index that must be applied to match the leader's state.

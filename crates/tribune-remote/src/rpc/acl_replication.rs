@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use http::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
 use tribune_core::acl::{AclChange, GLOBAL_MANAGEMENT};
@@ -82,17 +83,19 @@ impl AclUpdate {
 
 impl Forwarder {
     /// Requests an update from the primary datacenter, using the replication token if there is one.
-    pub async fn fetch_acl_update(
-        &self,
-        primary: &DatacenterName,
-        request: &AclCopyRequest,
-        authority: &Authority,
-    ) -> Result<AclUpdate, CallError> {
-        let transport = self.datacenter_transport();
-        let kind = request.kind();
-        let called = call_server(&*transport, primary, NodeCall::AclCopy, request, kind, authority).await?;
-        let (response, _): (Result<AclUpdate, CallErrorMessage>, _) = called;
-        response.map_err(CallError::from)
+    pub fn fetch_acl_update<'a>(
+        &'a self,
+        primary: &'a DatacenterName,
+        request: &'a AclCopyRequest,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<AclUpdate, CallError>> {
+        Box::pin(async move {
+            let transport = self.datacenter_transport();
+            let kind = request.kind();
+            let called = call_server(&*transport, primary, NodeCall::AclCopy, request, kind, authority).await?;
+            let (response, _): (Result<AclUpdate, CallErrorMessage>, _) = called;
+            response.map_err(CallError::from)
+        })
     }
 }
 

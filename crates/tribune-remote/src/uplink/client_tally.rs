@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use foldhash::fast::RandomState;
+use futures::future::BoxFuture;
 use http::header::USER_AGENT;
 use parking_lot::Mutex;
 use tribune_api::clients::program_of_user_agent;
@@ -48,15 +49,22 @@ impl Uplink {
     }
 
     /// Sends the lookups since the last call to a server, if there are any. They are dropped if that fails.
-    pub async fn report_lookups(&self, own_address: IpAddr, authority: &Authority) -> Result<(), ForwardError> {
-        let report = ClientReport { node: self.node.clone(), counts: self.tally.take(own_address) };
-        if report.counts.is_empty() {
-            return Ok(());
-        }
-        // A write is never hedged, so nothing is counted twice.
-        let call = ForwardedRequest::node_call(NodeCall::ReportClients, encode_message(&report)?, RequestKind::Write);
-        let call = ForwardedRequest { hold: HoldPolicy::Never, ..call.on_authority_of(authority) };
-        send_call::<()>(&*self.transport, &self.transport.own, call).await.map(drop)
+    pub fn report_lookups<'a>(
+        &'a self,
+        own_address: IpAddr,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<(), ForwardError>> {
+        Box::pin(async move {
+            let report = ClientReport { node: self.node.clone(), counts: self.tally.take(own_address) };
+            if report.counts.is_empty() {
+                return Ok(());
+            }
+            // A write is never hedged, so nothing is counted twice.
+            let call =
+                ForwardedRequest::node_call(NodeCall::ReportClients, encode_message(&report)?, RequestKind::Write);
+            let call = ForwardedRequest { hold: HoldPolicy::Never, ..call.on_authority_of(authority) };
+            send_call::<()>(&*self.transport, &self.transport.own, call).await.map(drop)
+        })
     }
 }
 

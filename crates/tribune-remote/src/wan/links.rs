@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use parking_lot::RwLock;
 use smol_str::SmolStr;
@@ -141,8 +142,10 @@ impl Links {
     }
 
     /// Maintains the links and records the directory in the log. Never returns; dropping the future stops its tasks.
-    pub async fn run(&self) {
-        tokio::join!(self.follow_log(), self.record_changes(), self.run_dialers());
+    pub fn run(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            tokio::join!(self.follow_log(), self.record_changes(), self.run_dialers());
+        })
     }
 
     async fn run_dialers(&self) {
@@ -220,13 +223,15 @@ impl Links {
     }
 
     /// Sends this datacenter's entry over all links and to its other servers, before this server leaves.
-    pub async fn announce_to_all(&self) {
-        let endpoints: Vec<NodeEndpoint> = {
-            let table = self.0.table.read();
-            let linked = table.links.values().filter_map(|link| link.endpoint().cloned());
-            linked.chain(endpoints_of(&table, &self.0.config.datacenter)).collect()
-        };
-        join_all(endpoints.iter().map(|endpoint| self.announce(endpoint))).await;
+    pub fn announce_to_all(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let endpoints: Vec<NodeEndpoint> = {
+                let table = self.0.table.read();
+                let linked = table.links.values().filter_map(|link| link.endpoint().cloned());
+                linked.chain(endpoints_of(&table, &self.0.config.datacenter)).collect()
+            };
+            join_all(endpoints.iter().map(|endpoint| self.announce(endpoint))).await;
+        })
     }
 
     fn state(&self) -> Option<Arc<State>> {

@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -125,8 +126,10 @@ impl CatalogMirror {
     }
 
     /// Follows the datacenters in use and saves the cache. Never returns; dropping the future stops its tasks.
-    pub async fn run(&self) {
-        tokio::join!(self.run_followers(), self.save_changes(), self.share_names());
+    pub fn run(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            tokio::join!(self.run_followers(), self.save_changes(), self.share_names());
+        })
     }
 
     /// Returns the time since the cached services of a datacenter were last confirmed, if there are any.

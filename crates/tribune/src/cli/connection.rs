@@ -195,13 +195,18 @@ const REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Runs the asynchronous part of a command on this thread.
 pub(super) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let mut output = None;
+    run_to_completion(Box::pin(async { output = Some(future.await) }))?;
+    output.expect("the future has completed")
+}
+
+/// Not generic, so that the runtime's code is compiled once instead of once per command.
+fn run_to_completion(future: Pin<Box<dyn Future<Output = ()> + '_>>) -> std::io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // Erase the future's type so that the runtime code is compiled once, not per command.
-    let future: Pin<Box<dyn Future<Output = anyhow::Result<T>> + '_>> = Box::pin(future);
-    let result = runtime.block_on(future);
+    runtime.block_on(future);
     // A thread may still be blocked waiting for a key press.
     runtime.shutdown_background();
-    result
+    Ok(())
 }
 
 /// Directs a query to `datacenter`, if there is one.

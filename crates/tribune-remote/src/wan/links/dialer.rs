@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use foldhash::quality::FixedState;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::sync::Notify;
@@ -58,43 +59,47 @@ pub struct WanJoinError(String);
 
 impl Links {
     /// Joins the federation through the server at `address`, and returns its datacenter, which may be the local one.
-    pub async fn join(&self, address: SocketAddr) -> Result<DatacenterName, WanJoinError> {
-        if let Some(reason) = self.address_rejection(address) {
-            return Err(WanJoinError(reason));
-        }
-        let failed = |error: CallError| WanJoinError(error.reason().to_owned());
-        let loaded = self.wait_for(|table| table.directory.own_entry().map(drop));
-        timeout(RECHECK_INTERVAL, loaded).await.map_err(|_| failed(no_state_error()))?;
-
-        // The name is only a hint. The calls that follow verify it against the certificate.
-        let own = &self.0.config.datacenter;
-        let unknown = NodeEndpoint { address, datacenter: own.clone() };
-        let ping = request::ping_request(own);
-        let response = self.0.transports.unverified.send(&unknown, ping, Instant::now() + RECHECK_INTERVAL).await;
-        let response = response.map_err(|error| failed(error.without_peer(&unknown)))?;
-        let Some(datacenter) = responding_datacenter(&response) else {
-            return Err(WanJoinError("this is not the WAN port of a server (ports.serf_wan)".to_owned()));
-        };
-        let endpoint = |address| NodeEndpoint { address, datacenter: datacenter.clone() };
-        match self.exchange(&*self.0.transports.direct, &endpoint(address), Duration::ZERO, true).await {
-            Ok(_) => Ok(datacenter),
-            Err(LinkFailure { reason, servers, .. }) => {
-                let others: Vec<_> = servers
-                    .into_iter()
-                    .filter(|it| *it != address && self.address_rejection(*it).is_none())
-                    .map(endpoint)
-                    .collect();
-                join_all(others.iter().map(|other| self.announce(other))).await;
-                Err(WanJoinError(reason))
+    pub fn join(&self, address: SocketAddr) -> BoxFuture<'_, Result<DatacenterName, WanJoinError>> {
+        Box::pin(async move {
+            if let Some(reason) = self.address_rejection(address) {
+                return Err(WanJoinError(reason));
             }
-        }
+            let failed = |error: CallError| WanJoinError(error.reason().to_owned());
+            let loaded = self.wait_for(|table| table.directory.own_entry().map(drop));
+            timeout(RECHECK_INTERVAL, loaded).await.map_err(|_| failed(no_state_error()))?;
+
+            // The name is only a hint. The calls that follow verify it against the certificate.
+            let own = &self.0.config.datacenter;
+            let unknown = NodeEndpoint { address, datacenter: own.clone() };
+            let ping = request::ping_request(own);
+            let response = self.0.transports.unverified.send(&unknown, ping, Instant::now() + RECHECK_INTERVAL).await;
+            let response = response.map_err(|error| failed(error.without_peer(&unknown)))?;
+            let Some(datacenter) = responding_datacenter(&response) else {
+                return Err(WanJoinError("this is not the WAN port of a server (ports.serf_wan)".to_owned()));
+            };
+            let endpoint = |address| NodeEndpoint { address, datacenter: datacenter.clone() };
+            match self.exchange(&*self.0.transports.direct, &endpoint(address), Duration::ZERO, true).await {
+                Ok(_) => Ok(datacenter),
+                Err(LinkFailure { reason, servers, .. }) => {
+                    let others: Vec<_> = servers
+                        .into_iter()
+                        .filter(|it| *it != address && self.address_rejection(*it).is_none())
+                        .map(endpoint)
+                        .collect();
+                    join_all(others.iter().map(|other| self.announce(other))).await;
+                    Err(WanJoinError(reason))
+                }
+            }
+        })
     }
 
     /// Sends this datacenter's entry to a server, which then probes its own link to this datacenter if that is down.
-    pub async fn announce(&self, endpoint: &NodeEndpoint) {
-        if let Err(failure) = self.exchange(&*self.0.transports.requests, endpoint, Duration::ZERO, true).await {
-            debug!(%endpoint, reason = failure.reason, "failed to announce this datacenter");
-        }
+    pub fn announce<'a>(&'a self, endpoint: &'a NodeEndpoint) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if let Err(failure) = self.exchange(&*self.0.transports.requests, endpoint, Duration::ZERO, true).await {
+                debug!(%endpoint, reason = failure.reason, "failed to announce this datacenter");
+            }
+        })
     }
 
     /// Maintains the link to a datacenter. `wake` requests a probe.

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 use tribune_core::federation::{DatacenterEntry, DatacenterStatus, FederationStatus, LinkState};
 use tribune_core::{DatacenterName, Timestamp};
@@ -18,16 +19,18 @@ const DETECTION_MAX: Duration = VERDICT_TIMEOUT.saturating_mul(2);
 
 impl Links {
     /// Probes the links that have been quiet for a few seconds, and waits for the results if `waits`.
-    pub async fn check(&self, waits: bool) {
-        let started = Instant::now();
-        let is_quiet = |link: &DatacenterLink| {
-            link.endpoint().is_some() && link.last_contact.is_none_or(|last| last + WAN_SILENCE_MAX < started)
-        };
-        self.0.table.read().links.values().filter(|link| is_quiet(link)).for_each(|link| link.wake.notify_one());
-        let is_open = || self.0.table.read().links.values().any(|link| is_quiet(link) || link.state.0.is_none());
-        while waits && started.elapsed() < VERDICT_TIMEOUT && is_open() {
-            sleep(CHECK_INTERVAL).await;
-        }
+    pub fn check(&self, waits: bool) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let started = Instant::now();
+            let is_quiet = |link: &DatacenterLink| {
+                link.endpoint().is_some() && link.last_contact.is_none_or(|last| last + WAN_SILENCE_MAX < started)
+            };
+            self.0.table.read().links.values().filter(|link| is_quiet(link)).for_each(|link| link.wake.notify_one());
+            let is_open = || self.0.table.read().links.values().any(|link| is_quiet(link) || link.state.0.is_none());
+            while waits && started.elapsed() < VERDICT_TIMEOUT && is_open() {
+                sleep(CHECK_INTERVAL).await;
+            }
+        })
     }
 
     /// Returns the status as it is known now, without the ages of cached services.

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, SystemTime};
 
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
@@ -64,8 +65,10 @@ struct SavedSlice {
 
 impl CatalogMirror {
     /// Saves the whole cache, before the server stops.
-    pub async fn save(&self) {
-        self.save_older_than(Duration::ZERO).await;
+    pub fn save(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.save_older_than(Duration::ZERO).await;
+        })
     }
 
     pub(super) async fn save_changes(&self) {
