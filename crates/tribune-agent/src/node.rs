@@ -26,8 +26,8 @@ use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -326,7 +326,6 @@ impl RunningNode {
     }
 }
 
-#[async_trait]
 impl AgentOperations for RunningNode {
     fn agent_self(&self) -> AgentSelf {
         agent_self::describe_agent(self)
@@ -385,62 +384,75 @@ impl AgentOperations for RunningNode {
         })
     }
 
-    async fn reload_config(&self) -> Result<(), OperationError> {
-        RunningNode::reload(self).await.map_err(host_error)
+    fn reload_config(&self) -> BoxFuture<'_, Result<(), OperationError>> {
+        Box::pin(async move { RunningNode::reload(self).await.map_err(host_error) })
     }
 
     fn default_token(&self) -> Option<TokenSecret> {
         self.parts.tokens.load().get(AgentTokenPurpose::Default).cloned()
     }
 
-    async fn set_token(&self, name: &str, secret: Option<TokenSecret>) -> Result<(), OperationError> {
-        let unknown = || OperationError::NotFound(format!("Token {name:?} is unknown"));
-        let kind = AgentTokenPurpose::parse(name).ok_or_else(unknown)?;
-        let tokens = self.parts.tokens.clone();
-        let setting = tokio::task::spawn_blocking(move || tokens.set(kind, secret));
-        setting.await.map_err(host_error)?.map_err(host_error)
+    fn set_token<'a>(
+        &'a self,
+        name: &'a str,
+        secret: Option<TokenSecret>,
+    ) -> BoxFuture<'a, Result<(), OperationError>> {
+        Box::pin(async move {
+            let unknown = || OperationError::NotFound(format!("Token {name:?} is unknown"));
+            let kind = AgentTokenPurpose::parse(name).ok_or_else(unknown)?;
+            let tokens = self.parts.tokens.clone();
+            let setting = tokio::task::spawn_blocking(move || tokens.set(kind, secret));
+            setting.await.map_err(host_error)?.map_err(host_error)
+        })
     }
 
-    async fn join_pool(&self, address: &str, wan: bool) -> Result<(), OperationError> {
-        let federation = wan.then(|| self.require_federation()).transpose()?;
-        let addresses = retry_join::resolve_address(address, self.gossip_port(wan)).await.map_err(host_error)?;
-        let failures = match federation {
-            Some(federation) => {
-                let join =
-                    async |address: SocketAddr| federation.join(address).await.err().map(|reason| (address, reason));
-                join_all(addresses.iter().copied().map(join)).await.into_iter().flatten().collect()
+    fn join_pool<'a>(&'a self, address: &'a str, wan: bool) -> BoxFuture<'a, Result<(), OperationError>> {
+        Box::pin(async move {
+            let federation = wan.then(|| self.require_federation()).transpose()?;
+            let addresses = retry_join::resolve_address(address, self.gossip_port(wan)).await.map_err(host_error)?;
+            let failures = match federation {
+                Some(federation) => {
+                    let join = async |address: SocketAddr| {
+                        federation.join(address).await.err().map(|reason| (address, reason))
+                    };
+                    join_all(addresses.iter().copied().map(join)).await.into_iter().flatten().collect()
+                }
+                None => self.parts.lan_pool.join(&addresses).await.failures,
+            };
+            if failures.len() < addresses.len() {
+                return Ok(());
             }
-            None => self.parts.lan_pool.join(&addresses).await.failures,
-        };
-        if failures.len() < addresses.len() {
-            return Ok(());
-        }
-        let reasons = failures.iter().map(|(address, reason)| format!("Failed to join {address}: {reason}"));
-        Err(host_error(reasons.collect::<Vec<_>>().join("; ")))
+            let reasons = failures.iter().map(|(address, reason)| format!("Failed to join {address}: {reason}"));
+            Err(host_error(reasons.collect::<Vec<_>>().join("; ")))
+        })
     }
 
-    async fn leave_pool(&self) -> Result<(), OperationError> {
-        let mut left = self.has_left.subscribe();
-        self.leave_requested.cancel();
-        // The caller may power off the host as soon as it gets a response, so wait for shutdown, which is bounded.
-        match left.wait_for(Option::is_some).await.as_deref() {
-            Ok(Some(true)) => Ok(()),
-            _ => Err(host_error("the agent stopped before it left the datacenter")),
-        }
+    fn leave_pool(&self) -> BoxFuture<'_, Result<(), OperationError>> {
+        Box::pin(async move {
+            let mut left = self.has_left.subscribe();
+            self.leave_requested.cancel();
+            // The caller may power off the host as soon as it gets a response, so wait for shutdown, which is bounded.
+            match left.wait_for(Option::is_some).await.as_deref() {
+                Ok(Some(true)) => Ok(()),
+                _ => Err(host_error("the agent stopped before it left the datacenter")),
+            }
+        })
     }
 
-    async fn force_leave(&self, node: &str, prune: bool, wan: bool) -> Result<(), OperationError> {
-        if node.eq_ignore_ascii_case(self.record.name.as_str()) {
-            // This node is alive, and live members are never forced out.
-            return Ok(());
-        }
-        let forced = match wan {
-            true => self.require_federation()?.force_leave(node, prune),
-            false => self.parts.lan_pool.force_leave(node, prune).await,
-        };
-        match forced {
-            true => Ok(()),
-            false => Err(host_error(format!("agent: No node found with name '{node}'"))),
-        }
+    fn force_leave<'a>(&'a self, node: &'a str, prune: bool, wan: bool) -> BoxFuture<'a, Result<(), OperationError>> {
+        Box::pin(async move {
+            if node.eq_ignore_ascii_case(self.record.name.as_str()) {
+                // This node is alive, and live members are never forced out.
+                return Ok(());
+            }
+            let forced = match wan {
+                true => self.require_federation()?.force_leave(node, prune),
+                false => self.parts.lan_pool.force_leave(node, prune).await,
+            };
+            match forced {
+                true => Ok(()),
+                false => Err(host_error(format!("agent: No node found with name '{node}'"))),
+            }
+        })
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use metrics::{Counter, Histogram};
 use moka::sync::Cache;
 use tokio::time::{Instant, sleep, timeout};
@@ -139,7 +139,6 @@ impl CatalogAuthorizer {
     }
 }
 
-#[async_trait]
 impl Authorizer for CatalogAuthorizer {
     fn default_policy(&self) -> Option<DefaultPolicy> {
         Some(self.scope.default)
@@ -157,39 +156,44 @@ impl Authorizer for CatalogAuthorizer {
         self.look_up(&*self.local_state()?, secret)
     }
 
-    async fn wait_for_change(&self, authority: &Authority) {
-        let (Authority::Token(token), Some(TokenSource::State { acl_index, .. })) = (authority, authority.source())
-        else {
-            return std::future::pending().await;
-        };
+    fn wait_for_change<'a>(&'a self, authority: &'a Authority) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let (Authority::Token(token), Some(TokenSource::State { acl_index, .. })) = (authority, authority.source())
+            else {
+                return std::future::pending().await;
+            };
 
-        let mut seen = *acl_index;
-        loop {
-            let now = Timestamp::from(SystemTime::now());
-            let valid_for = token.expires.map_or(Duration::MAX, |at| Duration::from_millis(at.0.saturating_sub(now.0)));
-            if let Ok(state) = self.wait_for_acl_change(seen, valid_for.min(RIGHTS_CHECK_INTERVAL_MAX)).await {
-                seen = state.index_of(&Topic::Acl);
+            let mut seen = *acl_index;
+            loop {
+                let now = Timestamp::from(SystemTime::now());
+                let valid_for =
+                    token.expires.map_or(Duration::MAX, |at| Duration::from_millis(at.0.saturating_sub(now.0)));
+                if let Ok(state) = self.wait_for_acl_change(seen, valid_for.min(RIGHTS_CHECK_INTERVAL_MAX)).await {
+                    seen = state.index_of(&Topic::Acl);
+                }
+                if self.cached(&token.secret).as_ref() != Some(authority) {
+                    return;
+                }
+                sleep(RIGHTS_CHECK_PAUSE).await;
             }
-            if self.cached(&token.secret).as_ref() != Some(authority) {
-                return;
-            }
-            sleep(RIGHTS_CHECK_PAUSE).await;
-        }
+        })
     }
 
     /// A locally unknown token may have just been created on another server, so this checks with the leader. Fails
     /// quickly if there is no leader.
-    async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
-        if let Some(authority) = self.cached(secret) {
-            return Ok(authority);
-        }
-        let deadline = Instant::now() + DECISION_TIMEOUT;
-        let read = self.catalog.read(&Topic::Acl, ReadConsistency::Consistent, &Authority::Unrestricted);
-        let no_leader = |_| CallError::NotSent("No cluster leader".to_owned());
-        let mut state = timeout(DECISION_TIMEOUT, read).await.map_err(no_leader)??;
-        if self.first_token.as_ref() == Some(secret) {
-            state = self.wait_for_first_token(state, deadline).await?;
-        }
-        self.look_up(&state, secret).ok_or(AuthorizeError::UnknownToken)
+    fn authorize<'a>(&'a self, secret: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+        Box::pin(async move {
+            if let Some(authority) = self.cached(secret) {
+                return Ok(authority);
+            }
+            let deadline = Instant::now() + DECISION_TIMEOUT;
+            let read = self.catalog.read(&Topic::Acl, ReadConsistency::Consistent, &Authority::Unrestricted);
+            let no_leader = |_| CallError::NotSent("No cluster leader".to_owned());
+            let mut state = timeout(DECISION_TIMEOUT, read).await.map_err(no_leader)??;
+            if self.first_token.as_ref() == Some(secret) {
+                state = self.wait_for_first_token(state, deadline).await?;
+            }
+            self.look_up(&state, secret).ok_or(AuthorizeError::UnknownToken)
+        })
     }
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 
 use crate::acl::{DefaultPolicy, RefusalCount, TokenSecret};
 use crate::agent_command::AgentCommand;
@@ -22,7 +22,6 @@ use crate::state::{State, Topic};
 ///
 /// A topic selects the data that the caller needs: the returned state covers that topic and may contain nothing else.
 /// Read it under the same authority ([`State::view`]).
-#[async_trait]
 pub trait Catalog: Send + Sync + 'static {
     /// Returns the cached state without blocking, or `None` if it is not cached. Cheap enough to call for every DNS
     /// query.
@@ -33,68 +32,91 @@ pub trait Catalog: Send + Sync + 'static {
     fn is_current(&self, topic: &Topic, authority: &Authority) -> bool;
 
     /// Returns a state that satisfies `consistency`.
-    async fn read(
-        &self,
-        topic: &Topic,
+    fn read<'a>(
+        &'a self,
+        topic: &'a Topic,
         consistency: ReadConsistency,
-        authority: &Authority,
-    ) -> Result<Arc<State>, CallError>;
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>>;
 
     /// Returns the state once the index of `topic` exceeds `after`, or after `wait` has elapsed. The state may be
     /// stale.
-    async fn wait_for_change(
-        &self,
-        topic: &Topic,
+    fn wait_for_change<'a>(
+        &'a self,
+        topic: &'a Topic,
         after: Index,
         wait: Duration,
-        authority: &Authority,
-    ) -> Result<Arc<State>, CallError>;
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>>;
 
     /// Like [`Catalog::wait_for_change`], with default consistency: fails instead of returning a stale state.
-    async fn wait_for_current(
-        &self,
-        topic: &Topic,
+    fn wait_for_current<'a>(
+        &'a self,
+        topic: &'a Topic,
         after: Index,
         wait: Duration,
-        authority: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        self.wait_for_change(topic, after, wait, authority).await?;
-        self.read(topic, ReadConsistency::Default, authority).await
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            self.wait_for_change(topic, after, wait, authority).await?;
+            self.read(topic, ReadConsistency::Default, authority).await
+        })
     }
 
     /// Returns a possibly stale state that maps `address` to its service instance. The only topic that covers this is
     /// the whole catalog, so remote catalogs override this method.
-    async fn read_address(&self, _address: IpAddr, authority: &Authority) -> Result<Arc<State>, CallError> {
-        self.read(&Topic::Catalog, ReadConsistency::Stale, authority).await
+    fn read_address<'a>(
+        &'a self,
+        _address: IpAddr,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move { self.read(&Topic::Catalog, ReadConsistency::Stale, authority).await })
     }
 
     /// Proposes a command. The error indicates whether the command may still be applied.
-    async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError>;
+    fn propose<'a>(
+        &'a self,
+        command: AgentCommand,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<CommandOutcome, CallError>>;
 }
 
 /// A catalog as an agent syncs its node with it: the log's, or the provisional catalog of one server.
-#[async_trait]
 pub trait SyncTarget: Send + Sync {
     /// Returns the catalog's current state, which covers at least this node.
-    async fn read_node(&self, node: &FoldedName, authority: &Authority) -> Result<Arc<State>, CallError>;
+    fn read_node<'a>(
+        &'a self,
+        node: &'a FoldedName,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>>;
 
     /// Applies a command. The error indicates whether the command may still be applied.
-    async fn write(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError>;
+    fn write<'a>(
+        &'a self,
+        command: AgentCommand,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<CommandOutcome, CallError>>;
 }
 
-#[async_trait]
 impl SyncTarget for Arc<dyn Catalog> {
-    async fn read_node(&self, node: &FoldedName, authority: &Authority) -> Result<Arc<State>, CallError> {
-        self.read(&Topic::Node(node.clone()), ReadConsistency::Default, authority).await
+    fn read_node<'a>(
+        &'a self,
+        node: &'a FoldedName,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move { self.read(&Topic::Node(node.clone()), ReadConsistency::Default, authority).await })
     }
 
-    async fn write(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
-        self.propose(command, authority).await
+    fn write<'a>(
+        &'a self,
+        command: AgentCommand,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move { self.propose(command, authority).await })
     }
 }
 
 /// Resolves tokens to their permissions.
-#[async_trait]
 pub trait Authorizer: Send + Sync + 'static {
     /// Returns the policy that applies when no rule matches, or `None` if ACLs are disabled.
     fn default_policy(&self) -> Option<DefaultPolicy>;
@@ -104,11 +126,11 @@ pub trait Authorizer: Send + Sync + 'static {
     fn cached(&self, secret: &TokenSecret) -> Option<Authority>;
 
     /// Returns the authority of a token, resolving it remotely on a cache miss.
-    async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError>;
+    fn authorize<'a>(&'a self, secret: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>>;
 
     /// Returns once the token behind `authority` has other rights, has been deleted or has expired. Never returns for a
     /// caller without a token. Waits use it through [`reauthorize_after`](crate::reauthorize_after).
-    async fn wait_for_change(&self, authority: &Authority);
+    fn wait_for_change<'a>(&'a self, authority: &'a Authority) -> BoxFuture<'a, ()>;
 
     /// Returns whether any token is known to exist. A token presented before bootstrap gets a distinct error.
     fn has_tokens(&self) -> bool {
@@ -121,14 +143,16 @@ pub trait Authorizer: Send + Sync + 'static {
     }
 
     /// Re-resolves an earlier authority, because its token may have been changed or deleted since.
-    async fn renew(&self, authority: &Authority) -> Result<Authority, AuthorizeError> {
-        match authority {
-            Authority::Token(token) => match self.cached(&token.secret) {
-                Some(authority) => Ok(authority),
-                None => self.authorize(&token.secret).await,
-            },
-            other => Ok(other.clone()),
-        }
+    fn renew<'a>(&'a self, authority: &'a Authority) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+        Box::pin(async move {
+            match authority {
+                Authority::Token(token) => match self.cached(&token.secret) {
+                    Some(authority) => Ok(authority),
+                    None => self.authorize(&token.secret).await,
+                },
+                other => Ok(other.clone()),
+            }
+        })
     }
 }
 
@@ -157,7 +181,6 @@ impl From<AuthorizeError> for CallError {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoAccessControl;
 
-#[async_trait]
 impl Authorizer for NoAccessControl {
     fn default_policy(&self) -> Option<DefaultPolicy> {
         None
@@ -167,12 +190,12 @@ impl Authorizer for NoAccessControl {
         Some(Authority::Anonymous)
     }
 
-    async fn authorize(&self, _: &TokenSecret) -> Result<Authority, AuthorizeError> {
-        Ok(Authority::Anonymous)
+    fn authorize<'a>(&'a self, _: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+        Box::pin(async move { Ok(Authority::Anonymous) })
     }
 
-    async fn wait_for_change(&self, _: &Authority) {
-        std::future::pending().await
+    fn wait_for_change<'a>(&'a self, _: &'a Authority) -> BoxFuture<'a, ()> {
+        Box::pin(async move { std::future::pending().await })
     }
 }
 
@@ -190,7 +213,6 @@ pub enum ReadConsistency {
 
 /// DNS lookups that the local catalog cannot serve: remote datacenters and prepared queries, which may fail over to yet
 /// another datacenter.
-#[async_trait]
 pub trait RemoteLookup: Send + Sync + 'static {
     /// Returns the cached result of [`RemoteLookup::fetch`] without blocking.
     fn cached(
@@ -203,34 +225,37 @@ pub trait RemoteLookup: Send + Sync + 'static {
 
     /// Fetches the records for `subject` from `datacenter`. `origin` applies only to prepared queries. Returns
     /// [`CallError::Refused`] if the datacenter is unknown.
-    async fn fetch(
-        &self,
-        datacenter: &DatacenterName,
-        subject: &DnsSubject,
-        origin: &QueryOrigin,
-        authority: &Authority,
-    ) -> Result<FoundRecords, CallError>;
+    fn fetch<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        subject: &'a DnsSubject,
+        origin: &'a QueryOrigin,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<FoundRecords, CallError>>;
 
     /// Returns the cached result of [`RemoteLookup::search`] without blocking.
     fn cached_search(&self, search: &ServiceSearch, authority: &Authority) -> Option<FederatedRecords>;
 
     /// Looks up a service across datacenters. Returns [`CallError::Refused`] if the sameness group does not exist.
-    async fn search(&self, search: &ServiceSearch, authority: &Authority) -> Result<FederatedRecords, CallError>;
+    fn search<'a>(
+        &'a self,
+        search: &'a ServiceSearch,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<FederatedRecords, CallError>>;
 }
 
 /// The catalogs of datacenters outside the federation, such as those that still run Consul.
-#[async_trait]
 pub trait ForeignCatalogs: Send + Sync + 'static {
     /// Returns whether `datacenter` is one of them.
     fn contains(&self, datacenter: &DatacenterName) -> bool;
 
     /// Reads one service or node with the caller's token.
-    async fn read(
-        &self,
-        datacenter: &DatacenterName,
-        topic: &Topic,
-        caller: &Authority,
-    ) -> Result<FoundRecords, CallError>;
+    fn read<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        topic: &'a Topic,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<FoundRecords, CallError>>;
 }
 
 /// Records of one datacenter.

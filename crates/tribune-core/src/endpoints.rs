@@ -6,7 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -22,7 +22,6 @@ use crate::state::InstanceView;
 use crate::wan_address::WanAddressUse;
 
 /// Looks up endpoints, on a server or through one.
-#[async_trait]
 pub trait EndpointSource: Send + Sync + 'static {
     /// Returns the endpoints that `token` may see as soon as their version differs from `known`, or `None` if that has
     /// not happened after some time.
@@ -30,12 +29,12 @@ pub trait EndpointSource: Send + Sync + 'static {
     /// # Errors
     ///
     /// [`AuthorizeError::Call`] if they are unknown, because no datacenter that may have them is reachable.
-    async fn wait_for_endpoints(
-        &self,
-        request: &EndpointRequest,
+    fn wait_for_endpoints<'a>(
+        &'a self,
+        request: &'a EndpointRequest,
         known: Option<u64>,
-        token: &TokenSecret,
-    ) -> Result<Option<EndpointSet>, AuthorizeError>;
+        token: &'a TokenSecret,
+    ) -> BoxFuture<'a, Result<Option<EndpointSet>, AuthorizeError>>;
 }
 
 /// A lookup, with the DNS settings of the agent that received it.

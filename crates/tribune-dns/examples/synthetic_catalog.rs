@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tribune_core::dns::{DomainName, Zone};
 use tribune_core::{
@@ -23,7 +23,6 @@ use tribune_dns::{Config, DnsServer, DnsSockets, DnsSources, LiveDnsConfig, NoOt
 /// A catalog that never changes.
 struct FixedCatalog(Arc<State>);
 
-#[async_trait]
 impl Catalog for FixedCatalog {
     fn cached(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
         Some(self.0.clone())
@@ -33,23 +32,30 @@ impl Catalog for FixedCatalog {
         true
     }
 
-    async fn read(&self, _: &Topic, _: ReadConsistency, _: &Authority) -> Result<Arc<State>, CallError> {
-        Ok(self.0.clone())
+    fn read<'a>(
+        &'a self,
+        _: &'a Topic,
+        _: ReadConsistency,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move { Ok(self.0.clone()) })
     }
 
-    async fn wait_for_change(
-        &self,
-        _: &Topic,
+    fn wait_for_change<'a>(
+        &'a self,
+        _: &'a Topic,
         _: Index,
         wait: Duration,
-        _: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        tokio::time::sleep(wait).await;
-        Ok(self.0.clone())
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            tokio::time::sleep(wait).await;
+            Ok(self.0.clone())
+        })
     }
 
-    async fn propose(&self, _: AgentCommand, _: &Authority) -> Result<CommandOutcome, CallError> {
-        Err(CallError::Refused("this catalog is read-only".to_owned()))
+    fn propose<'a>(&'a self, _: AgentCommand, _: &'a Authority) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move { Err(CallError::Refused("this catalog is read-only".to_owned())) })
     }
 }
 

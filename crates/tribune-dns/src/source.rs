@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tribune_core::dns::DnsSubject;
 use tribune_core::federation::{FederatedRecords, ServiceSearch};
 use tribune_core::prepared_query::QueryOrigin;
@@ -30,27 +30,30 @@ pub type ServiceQueryObserver = Arc<dyn Fn(&FoldedName, IpAddr, u32, Timestamp) 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoOtherDatacenters;
 
-#[async_trait]
 impl RemoteLookup for NoOtherDatacenters {
     fn cached(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
         None
     }
 
-    async fn fetch(
-        &self,
-        _: &DatacenterName,
-        _: &DnsSubject,
-        _: &QueryOrigin,
-        _: &Authority,
-    ) -> Result<FoundRecords, CallError> {
-        Err(CallError::Refused("there are no other datacenters".to_owned()))
+    fn fetch<'a>(
+        &'a self,
+        _: &'a DatacenterName,
+        _: &'a DnsSubject,
+        _: &'a QueryOrigin,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
+        Box::pin(async move { Err(CallError::Refused("there are no other datacenters".to_owned())) })
     }
 
     fn cached_search(&self, _: &ServiceSearch, _: &Authority) -> Option<FederatedRecords> {
         None
     }
 
-    async fn search(&self, _: &ServiceSearch, _: &Authority) -> Result<FederatedRecords, CallError> {
-        Err(CallError::Refused("there are no other datacenters".to_owned()))
+    fn search<'a>(
+        &'a self,
+        _: &'a ServiceSearch,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
+        Box::pin(async move { Err(CallError::Refused("there are no other datacenters".to_owned())) })
     }
 }

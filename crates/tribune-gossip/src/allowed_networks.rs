@@ -6,8 +6,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use ipnet::IpNet;
 use tribune_core::CallError;
 
@@ -50,18 +50,21 @@ impl AllowedNetworks {
 
 struct ConfinedTransport(AllowedNetworks, Arc<dyn GossipTransport>);
 
-#[async_trait]
 impl GossipTransport for ConfinedTransport {
-    async fn send_packet(&self, to: SocketAddr, bytes: Bytes) {
-        if self.0.admits(to.ip()) {
-            self.1.send_packet(to, bytes).await;
-        }
+    fn send_packet(&self, to: SocketAddr, bytes: Bytes) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.0.admits(to.ip()) {
+                self.1.send_packet(to, bytes).await;
+            }
+        })
     }
 
-    async fn send_request(&self, to: SocketAddr, bytes: Bytes) -> Result<Bytes, CallError> {
-        match self.0.refusal(to.ip()) {
-            Some(reason) => Err(CallError::Refused(reason)),
-            None => self.1.send_request(to, bytes).await,
-        }
+    fn send_request(&self, to: SocketAddr, bytes: Bytes) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            match self.0.refusal(to.ip()) {
+                Some(reason) => Err(CallError::Refused(reason)),
+                None => self.1.send_request(to, bytes).await,
+            }
+        })
     }
 }

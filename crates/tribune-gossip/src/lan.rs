@@ -8,8 +8,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
@@ -55,31 +55,34 @@ impl LanTransport {
     }
 }
 
-#[async_trait]
 impl GossipTransport for LanTransport {
-    async fn send_packet(&self, to: SocketAddr, bytes: Bytes) {
-        if let Err(error) = self.0.send_to(&bytes, to).await {
-            debug!(%to, %error, "failed to send packet");
-        }
+    fn send_packet(&self, to: SocketAddr, bytes: Bytes) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Err(error) = self.0.send_to(&bytes, to).await {
+                debug!(%to, %error, "failed to send packet");
+            }
+        })
     }
 
-    async fn send_request(&self, to: SocketAddr, bytes: Bytes) -> Result<Bytes, CallError> {
-        let exchange = async {
-            metrics::counter!("memberlist.tcp.connect", "network" => "lan").increment(1);
-            let mut stream = self.connect(to).await?;
-            stream.set_nodelay(true)?;
-            write_frame(&mut stream, &bytes).await?;
-            let length = read_length(&mut stream, EXCHANGE_BYTES_MAX).await?;
-            read_body(&mut stream, length).await
-        };
+    fn send_request(&self, to: SocketAddr, bytes: Bytes) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            let exchange = async {
+                metrics::counter!("memberlist.tcp.connect", "network" => "lan").increment(1);
+                let mut stream = self.connect(to).await?;
+                stream.set_nodelay(true)?;
+                write_frame(&mut stream, &bytes).await?;
+                let length = read_length(&mut stream, EXCHANGE_BYTES_MAX).await?;
+                read_body(&mut stream, length).await
+            };
 
-        let response = match exchange.await {
-            Err(error) if consul::is_hang_up(&error) && consul::is_consul_agent(to).await => {
-                Err(io::Error::other(ConsulAgentFound))
-            }
-            response => response,
-        };
-        response.map_err(|error| CallError::Unknown(error.to_string()))
+            let response = match exchange.await {
+                Err(error) if consul::is_hang_up(&error) && consul::is_consul_agent(to).await => {
+                    Err(io::Error::other(ConsulAgentFound))
+                }
+                response => response,
+            };
+            response.map_err(|error| CallError::Unknown(error.to_string()))
+        })
     }
 }
 

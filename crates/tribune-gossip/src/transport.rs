@@ -3,8 +3,8 @@
 
 use std::net::SocketAddr;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tribune_core::CallError;
 
 /// Maximum size of a packet passed to a transport. With headers, it fits the minimum IPv6 MTU (1280 bytes).
@@ -14,12 +14,11 @@ pub const PACKET_BYTES_MAX: usize = 1232;
 pub(crate) const EXCHANGE_BYTES_MAX: usize = 8 << 20;
 
 /// Sends unreliable packets and request-response exchanges.
-#[async_trait]
 pub trait GossipTransport: Send + Sync + 'static {
     /// Sends a packet. Its loss is not reported.
-    async fn send_packet(&self, to: SocketAddr, bytes: Bytes);
+    fn send_packet(&self, to: SocketAddr, bytes: Bytes) -> BoxFuture<'_, ()>;
 
     /// Sends a request and returns the response. Errors should not repeat the address being joined. The caller enforces
     /// the timeout, so dropping the future must cancel the attempt.
-    async fn send_request(&self, to: SocketAddr, bytes: Bytes) -> Result<Bytes, CallError>;
+    fn send_request(&self, to: SocketAddr, bytes: Bytes) -> BoxFuture<'_, Result<Bytes, CallError>>;
 }

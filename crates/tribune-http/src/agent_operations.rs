@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
@@ -16,7 +16,6 @@ use tribune_net::AgentCa;
 pub type AgentCaWatch = watch::Receiver<Option<AgentCa>>;
 
 /// Operations on the agent process, implemented by the binary.
-#[async_trait]
 pub trait AgentOperations: Send + Sync + 'static {
     /// Returns the body of `/v1/agent/self`.
     fn agent_self(&self) -> AgentSelf;
@@ -46,22 +45,23 @@ pub trait AgentOperations: Send + Sync + 'static {
     fn stream_logs(&self, level: Level, json: bool) -> mpsc::Receiver<Bytes>;
 
     /// Reloads the configuration files and applies the settings that can change at run time.
-    async fn reload_config(&self) -> Result<(), OperationError>;
+    fn reload_config(&self) -> BoxFuture<'_, Result<(), OperationError>>;
 
     /// Returns the token used for requests that carry none.
     fn default_token(&self) -> Option<TokenSecret>;
 
     /// Sets or removes one of the agent's own tokens, identified by its API name.
-    async fn set_token(&self, name: &str, secret: Option<TokenSecret>) -> Result<(), OperationError>;
+    fn set_token<'a>(&'a self, name: &'a str, secret: Option<TokenSecret>)
+    -> BoxFuture<'a, Result<(), OperationError>>;
 
     /// Joins the pool that the member at `address` is in.
-    async fn join_pool(&self, address: &str, wan: bool) -> Result<(), OperationError>;
+    fn join_pool<'a>(&'a self, address: &'a str, wan: bool) -> BoxFuture<'a, Result<(), OperationError>>;
 
     /// Starts a graceful shutdown of this agent without waiting for it to finish.
-    async fn leave_pool(&self) -> Result<(), OperationError>;
+    fn leave_pool(&self) -> BoxFuture<'_, Result<(), OperationError>>;
 
     /// Marks a failed member as left; with `prune` it is removed from the member list.
-    async fn force_leave(&self, node: &str, prune: bool, wan: bool) -> Result<(), OperationError>;
+    fn force_leave<'a>(&'a self, node: &'a str, prune: bool, wan: bool) -> BoxFuture<'a, Result<(), OperationError>>;
 }
 
 /// Parses a Consul log level name, case-insensitively.

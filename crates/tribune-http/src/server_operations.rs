@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::Response;
 use tribune_api::coordinate::CoordinateEntry;
 use tribune_api::operator::{KeyringPool, RaftConfigurationBody};
@@ -17,9 +17,11 @@ use tribune_core::{Authority, DatacenterName, Index, NodeName};
 use crate::agent_operations::{AgentCaWatch, OperationError};
 use crate::forwarded_call::ForwardedCall;
 
+/// The name of a server, and its response.
+type ServerResponse = (String, Result<Response<Bytes>, OperationError>);
+
 /// Operations on the server, implemented by the binary. Methods marked "Leader only" are called only on the leader: the
 /// API forwards requests that need them.
-#[async_trait]
 pub trait ServerOperations: Send + Sync + 'static {
     /// Returns whether this server is the leader of its datacenter.
     fn is_leader(&self) -> bool;
@@ -31,57 +33,53 @@ pub trait ServerOperations: Send + Sync + 'static {
 
     /// Forwards a request to the leader and returns its response, whatever the status. Returns
     /// [`OperationError::Failed`] with Consul's text if there is no leader or it is unreachable.
-    async fn forward_to_leader(&self, call: ForwardedCall) -> Result<Response<Bytes>, OperationError>;
+    fn forward_to_leader(&self, call: ForwardedCall) -> BoxFuture<'_, Result<Response<Bytes>, OperationError>>;
 
     /// Sends a request to every other server in this datacenter. Returns each server's name and response, whatever the
     /// status. The result is an error for a server that takes longer than `timeout` or that gossip lists as failed.
-    async fn query_other_servers(
-        &self,
-        call: ForwardedCall,
-        timeout: Duration,
-    ) -> Vec<(String, Result<Response<Bytes>, OperationError>)>;
+    fn query_other_servers(&self, call: ForwardedCall, timeout: Duration) -> BoxFuture<'_, Vec<ServerResponse>>;
 
     /// Describes the gossip members whose nodes `caller` may read, without their disk usage.
     fn list_servers(&self, caller: &Authority) -> ServersBody;
 
     /// Returns this server's name and disk usage, or `None` if it has no data directory or cannot measure it promptly.
-    async fn disk_usage(&self) -> Option<(String, DiskUsageBody)>;
+    fn disk_usage(&self) -> BoxFuture<'_, Option<(String, DiskUsageBody)>>;
 
     /// Returns whether gossip lists an agent for a node, and that agent has not left.
     fn has_agent(&self, node: &NodeName) -> bool;
 
     /// Asks the agent of a node to start a full sync. Delivery is not guaranteed. The caller bounds the wait.
-    async fn request_full_sync(&self, node: &NodeName);
+    fn request_full_sync<'a>(&'a self, node: &'a NodeName) -> BoxFuture<'a, ()>;
 
     /// Forwards a request to any server of another datacenter.
-    async fn forward_to_datacenter(
-        &self,
-        datacenter: &DatacenterName,
+    fn forward_to_datacenter<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
         call: ForwardedCall,
-    ) -> Result<Response<Bytes>, OperationError>;
+    ) -> BoxFuture<'a, Result<Response<Bytes>, OperationError>>;
 
     /// Returns the access to the services of other datacenters, or `None` if this server cannot federate.
     fn remote_catalogs(&self) -> Option<Arc<dyn RemoteCatalogs>>;
 
     /// Returns the status of all datacenters, and checks the links that have been quiet for a few seconds. If `waits`,
     /// the status includes the results of those checks.
-    async fn federation_status(&self, waits: bool) -> FederationStatus;
+    fn federation_status(&self, waits: bool) -> BoxFuture<'_, FederationStatus>;
 
     /// Returns the status of ACL replication, or `None` in the primary datacenter or if ACLs are disabled. Leader only.
     fn acl_replication(&self) -> Option<AclReplicationStatus>;
 
     /// Waits until the ACL replica has everything that the primary had before this call, or replication is refused.
     /// Returns `false` if this server is not the one that replicates, or stops being it. The caller bounds the wait.
-    async fn sync_acl_replica(&self) -> bool;
+    fn sync_acl_replica(&self) -> BoxFuture<'_, bool>;
 
     /// Returns the Raft membership as known to this server.
     fn raft_membership(&self) -> RaftConfigurationBody;
 
     /// Removes a server from the Raft cluster, whether or not it is alive. Leader only.
-    async fn remove_peer(&self, id: &str) -> Result<(), OperationError>;
+    fn remove_peer<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<(), OperationError>>;
 
     /// Transfers leadership to the given server, or to the one with the longest log. Leader only.
-    async fn transfer_leader(&self, to: Option<&str>) -> Result<(), OperationError>;
+    fn transfer_leader<'a>(&'a self, to: Option<&'a str>) -> BoxFuture<'a, Result<(), OperationError>>;
 
     /// Returns the latest server health report of [`tribune_core::autopilot::Autopilot`], or `None` before its first
     /// round. Leader only.
@@ -89,13 +87,16 @@ pub trait ServerOperations: Send + Sync + 'static {
 
     /// Lists or changes the gossip keys on all members of the LAN pool, the only pool with keys. Returns the result per
     /// pool.
-    async fn run_keyring_command(&self, operation: &KeyringCommand) -> Result<Vec<KeyringPool>, OperationError>;
+    fn run_keyring_command<'a>(
+        &'a self,
+        operation: &'a KeyringCommand,
+    ) -> BoxFuture<'a, Result<Vec<KeyringPool>, OperationError>>;
 
     /// Returns the index in the ACL bootstrap reset file, if that file exists. Leader only.
-    async fn bootstrap_reset(&self) -> Option<Index>;
+    fn bootstrap_reset(&self) -> BoxFuture<'_, Option<Index>>;
 
     /// Removes the ACL bootstrap reset file. Leader only.
-    async fn remove_bootstrap_reset(&self);
+    fn remove_bootstrap_reset(&self) -> BoxFuture<'_, ()>;
 
     /// Returns the servers of all datacenters with their network coordinates, as measured by this server. Names have no
     /// datacenter suffix.

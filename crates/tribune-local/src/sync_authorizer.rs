@@ -1,6 +1,6 @@
 //! Authorization of the agent's catalog writes. Each registration is written with the token that registered it.
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, AuthorizeError};
 
@@ -16,17 +16,16 @@ pub enum SyncToken {
 }
 
 /// Resolves this agent's tokens to authorities.
-#[async_trait]
 pub trait SyncAuthorizer: Send + Sync + 'static {
     /// Returns the authority for the agent's catalog reads.
     fn reader(&self) -> Authority;
 
     /// Resolves a token to its authority.
-    async fn writer(&self, token: &SyncToken) -> Result<Authority, AuthorizeError>;
+    fn writer<'a>(&'a self, token: &'a SyncToken) -> BoxFuture<'a, Result<Authority, AuthorizeError>>;
 
     /// Returns the authority for the node's own record and coordinate, but not for anything registered on it.
-    async fn node_writer(&self) -> Result<Authority, AuthorizeError> {
-        self.writer(&SyncToken::Agent).await
+    fn node_writer(&self) -> BoxFuture<'_, Result<Authority, AuthorizeError>> {
+        Box::pin(async move { self.writer(&SyncToken::Agent).await })
     }
 }
 
@@ -34,13 +33,12 @@ pub trait SyncAuthorizer: Send + Sync + 'static {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OwnAuthority;
 
-#[async_trait]
 impl SyncAuthorizer for OwnAuthority {
     fn reader(&self) -> Authority {
         Authority::Unrestricted
     }
 
-    async fn writer(&self, _: &SyncToken) -> Result<Authority, AuthorizeError> {
-        Ok(Authority::Unrestricted)
+    fn writer<'a>(&'a self, _: &'a SyncToken) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+        Box::pin(async move { Ok(Authority::Unrestricted) })
     }
 }

@@ -2,13 +2,12 @@
 
 use std::net::IpAddr;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tribune_core::acl::TokenSecret;
 
 use crate::registry::{ForwardOutcome, ForwardedChange};
 
 /// The agent that runs the Nacos server.
-#[async_trait]
 pub trait NacosHost: Send + Sync + 'static {
     /// Returns the name of the agent's node.
     fn node_name(&self) -> &str;
@@ -27,5 +26,5 @@ pub trait NacosHost: Send + Sync + 'static {
 
     /// On a server, passes a change to [`NacosServer::apply_forwarded`](crate::NacosServer::apply_forwarded) on all
     /// other live servers. Returns the node names and outcomes of those that responded in time.
-    async fn forward(&self, change: &ForwardedChange) -> Vec<(String, ForwardOutcome)>;
+    fn forward<'a>(&'a self, change: &'a ForwardedChange) -> BoxFuture<'a, Vec<(String, ForwardOutcome)>>;
 }

@@ -9,8 +9,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -192,37 +192,39 @@ struct SimulatedTransport {
     from: String,
 }
 
-#[async_trait]
 impl RaftTransport for SimulatedTransport {
-    async fn call(
-        &self,
-        server: &ServerInfo,
+    fn call<'a>(
+        &'a self,
+        server: &'a ServerInfo,
         method: RaftMethod,
         body: Bytes,
         deadline: Instant,
-    ) -> Result<Bytes, CallError> {
-        let lost = |direction: &str| CallError::Unknown(format!("the {direction} was lost"));
-        let (arrives, delay) = self.fabric.plan_delivery(&self.from, &server.id, body.len());
-        tokio::time::sleep(delay).await;
-        if !arrives {
-            tokio::time::sleep_until(deadline).await;
-            return Err(lost("call"));
-        }
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            let lost = |direction: &str| CallError::Unknown(format!("the {direction} was lost"));
+            let (arrives, delay) = self.fabric.plan_delivery(&self.from, &server.id, body.len());
+            tokio::time::sleep(delay).await;
+            if !arrives {
+                tokio::time::sleep_until(deadline).await;
+                return Err(lost("call"));
+            }
 
-        let Some(receiver) = self.fabric.process_call(&server.id, method, body) else {
-            return Err(CallError::NotSent(format!("server {} is not running", server.id)));
-        };
-        let sender = match tokio::time::timeout_at(deadline, receiver).await {
-            Ok(Ok(sender)) => sender,
-            Ok(Err(_)) | Err(_) => return Err(lost("answer")),
-        };
+            let Some(receiver) = self.fabric.process_call(&server.id, method, body) else {
+                return Err(CallError::NotSent(format!("server {} is not running", server.id)));
+            };
+            let sender = match tokio::time::timeout_at(deadline, receiver).await {
+                Ok(Ok(sender)) => sender,
+                Ok(Err(_)) | Err(_) => return Err(lost("answer")),
+            };
 
-        let (arrives, delay) = self.fabric.plan_delivery(&server.id, &self.from, sender.as_ref().map_or(0, Bytes::len));
-        tokio::time::sleep(delay).await;
-        if !arrives || self.fabric.drops_response(method) {
-            tokio::time::sleep_until(deadline).await;
-            return Err(lost("answer"));
-        }
-        sender
+            let (arrives, delay) =
+                self.fabric.plan_delivery(&server.id, &self.from, sender.as_ref().map_or(0, Bytes::len));
+            tokio::time::sleep(delay).await;
+            if !arrives || self.fabric.drops_response(method) {
+                tokio::time::sleep_until(deadline).await;
+                return Err(lost("answer"));
+            }
+            sender
+        })
     }
 }

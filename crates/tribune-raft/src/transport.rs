@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tribune_core::CallError;
 
@@ -15,18 +15,17 @@ use crate::config::ServerInfo;
 pub const BODY_BYTES_MAX: usize = 16 << 20;
 
 /// Carries calls to other servers.
-#[async_trait]
 pub trait RaftTransport: Send + Sync {
     /// Delivers `body` to [`crate::Replica::serve`] on `server` and returns the response. `server` comes from the
     /// membership and its address may be outdated; an implementation that knows a newer address for the id uses that.
     /// Must return by `deadline`.
-    async fn call(
-        &self,
-        server: &ServerInfo,
+    fn call<'a>(
+        &'a self,
+        server: &'a ServerInfo,
         method: RaftMethod,
         body: Bytes,
         deadline: Instant,
-    ) -> Result<Bytes, CallError>;
+    ) -> BoxFuture<'a, Result<Bytes, CallError>>;
 }
 
 impl fmt::Debug for dyn RaftTransport {
@@ -119,16 +118,15 @@ impl fmt::Display for RaftMethod {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct NoTransport;
 
-#[async_trait]
 impl RaftTransport for NoTransport {
-    async fn call(
-        &self,
-        server: &ServerInfo,
+    fn call<'a>(
+        &'a self,
+        server: &'a ServerInfo,
         _method: RaftMethod,
         _body: Bytes,
         _deadline: Instant,
-    ) -> Result<Bytes, CallError> {
-        Err(CallError::NotSent(format!("there is no transport to server {}", server.id)))
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async move { Err(CallError::NotSent(format!("there is no transport to server {}", server.id))) })
     }
 }
 

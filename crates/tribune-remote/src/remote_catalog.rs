@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tribune_core::{
     AgentCommand, Authority, CallError, Catalog, CommandOutcome, DatacenterName, FoldedName, Index, ReadConsistency,
@@ -32,7 +32,6 @@ impl RemoteCatalog {
     }
 }
 
-#[async_trait]
 impl Catalog for RemoteCatalog {
     fn cached(&self, topic: &Topic, authority: &Authority) -> Option<Arc<State>> {
         Some(self.cache.peek(&self.key(topic, authority))?.state)
@@ -42,78 +41,95 @@ impl Catalog for RemoteCatalog {
         self.cache.peek(&self.key(topic, authority)).is_some_and(|cached| cached.age.is_none())
     }
 
-    async fn read(
-        &self,
-        topic: &Topic,
+    fn read<'a>(
+        &'a self,
+        topic: &'a Topic,
         consistency: ReadConsistency,
-        authority: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        match consistency {
-            ReadConsistency::Stale => Ok(self.cache.get(self.key(topic, authority)).await?.state),
-            ReadConsistency::Default => {
-                let transport = self.cache.transport();
-                let fetched =
-                    request_slice(transport, &self.key(topic, authority), topic, Index(0), Duration::ZERO, true)
-                        .await?;
-                Ok(fetched?.records.state)
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            match consistency {
+                ReadConsistency::Stale => Ok(self.cache.get(self.key(topic, authority)).await?.state),
+                ReadConsistency::Default => {
+                    let transport = self.cache.transport();
+                    let fetched =
+                        request_slice(transport, &self.key(topic, authority), topic, Index(0), Duration::ZERO, true)
+                            .await?;
+                    Ok(fetched?.records.state)
+                }
+                ReadConsistency::Consistent => Err(CallError::Refused(
+                    "consistent reads of a slice are not supported: use the HTTP API".to_owned(),
+                )),
             }
-            ReadConsistency::Consistent => {
-                Err(CallError::Refused("consistent reads of a slice are not supported: use the HTTP API".to_owned()))
-            }
-        }
+        })
     }
 
-    async fn wait_for_change(
-        &self,
-        topic: &Topic,
+    fn wait_for_change<'a>(
+        &'a self,
+        topic: &'a Topic,
         after: Index,
         wait: Duration,
-        authority: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        let until = Instant::now() + wait;
-        // Index 0 returns immediately; 1 is the lowest valid index.
-        let mut known = if wait.is_zero() { Index(0) } else { after.max(Index(1)) };
-        loop {
-            let wait = until.saturating_duration_since(Instant::now());
-            let transport = self.cache.transport();
-            let fetched = request_slice(transport, &self.key(topic, authority), topic, known, wait, false).await?;
-            let CatalogSlice { index, records, .. } = fetched?;
-            if records.state.index_of(topic) > after || Instant::now() >= until {
-                return Ok(records.state);
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            let until = Instant::now() + wait;
+            // Index 0 returns immediately; 1 is the lowest valid index.
+            let mut known = if wait.is_zero() { Index(0) } else { after.max(Index(1)) };
+            loop {
+                let wait = until.saturating_duration_since(Instant::now());
+                let transport = self.cache.transport();
+                let fetched = request_slice(transport, &self.key(topic, authority), topic, known, wait, false).await?;
+                let CatalogSlice { index, records, .. } = fetched?;
+                if records.state.index_of(topic) > after || Instant::now() >= until {
+                    return Ok(records.state);
+                }
+                // A watch on a nonexistent node wakes on any node change, so keep waiting.
+                known = index;
             }
-            // A watch on a nonexistent node wakes on any node change, so keep waiting.
-            known = index;
-        }
+        })
     }
 
     /// Not cached: any catalog change could affect the result, and most addresses are looked up only once.
-    async fn read_address(&self, address: IpAddr, authority: &Authority) -> Result<Arc<State>, CallError> {
-        // The address takes precedence over the topic.
-        let topic = Topic::Service(FoldedName::new(""));
-        let request = SliceRequest {
-            topic,
-            index: Index(0),
-            wait_ms: 0,
-            fresh: false,
-            address: Some(address),
-            with_failover_group: false,
-        };
+    fn read_address<'a>(
+        &'a self,
+        address: IpAddr,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            // The address takes precedence over the topic.
+            let topic = Topic::Service(FoldedName::new(""));
+            let request = SliceRequest {
+                topic,
+                index: Index(0),
+                wait_ms: 0,
+                fresh: false,
+                address: Some(address),
+                with_failover_group: false,
+            };
 
-        let transport = self.cache.transport();
-        let kind = RequestKind::Read;
-        let called = rpc::call_server(transport, &self.datacenter, NodeCall::Slice, &request, kind, authority).await?;
-        let (response, _): (Result<SliceResponse, CallErrorMessage>, _) = called;
-        state_from_records(response?.records)
+            let transport = self.cache.transport();
+            let kind = RequestKind::Read;
+            let called =
+                rpc::call_server(transport, &self.datacenter, NodeCall::Slice, &request, kind, authority).await?;
+            let (response, _): (Result<SliceResponse, CallErrorMessage>, _) = called;
+            state_from_records(response?.records)
+        })
     }
 
     /// Sent once. Only the servers of the agent's own datacenter accept it.
-    async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
-        let transport = self.cache.transport();
-        let kind = RequestKind::Write;
-        let called =
-            rpc::call_server(transport, &self.datacenter, NodeCall::Propose, &command, kind, authority).await?;
-        let (response, _): (Result<_, CallErrorMessage>, _) = called;
-        response.map_err(CallError::from)
+    fn propose<'a>(
+        &'a self,
+        command: AgentCommand,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move {
+            let transport = self.cache.transport();
+            let kind = RequestKind::Write;
+            let called =
+                rpc::call_server(transport, &self.datacenter, NodeCall::Propose, &command, kind, authority).await?;
+            let (response, _): (Result<_, CallErrorMessage>, _) = called;
+            response.map_err(CallError::from)
+        })
     }
 }
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
@@ -144,23 +143,24 @@ impl ConsulDatacenters {
     }
 }
 
-#[async_trait]
 impl ForeignCatalogs for ConsulDatacenters {
     fn contains(&self, datacenter: &DatacenterName) -> bool {
         self.datacenters.contains_key(datacenter)
     }
 
-    async fn read(
-        &self,
-        datacenter: &DatacenterName,
-        topic: &Topic,
-        caller: &Authority,
-    ) -> Result<FoundRecords, CallError> {
-        let token = caller.secret().cloned().unwrap_or(TokenSecret::ANONYMOUS);
-        let key = (datacenter.clone(), topic.clone(), token.clone());
-        let state = self.lookups.try_get_with(key, Box::pin(self.look_up(datacenter, topic, &token))).await;
-        let state = state.map_err(|reason| CallError::NotSent(reason.to_string()))?;
-        // Consul has filtered the records by the token.
-        Ok(FoundRecords::new(datacenter.clone(), state, Authority::unrestricted()))
+    fn read<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        topic: &'a Topic,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
+        Box::pin(async move {
+            let token = caller.secret().cloned().unwrap_or(TokenSecret::ANONYMOUS);
+            let key = (datacenter.clone(), topic.clone(), token.clone());
+            let state = self.lookups.try_get_with(key, Box::pin(self.look_up(datacenter, topic, &token))).await;
+            let state = state.map_err(|reason| CallError::NotSent(reason.to_string()))?;
+            // Consul has filtered the records by the token.
+            Ok(FoundRecords::new(datacenter.clone(), state, Authority::unrestricted()))
+        })
     }
 }

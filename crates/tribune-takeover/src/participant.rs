@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{debug, info, warn};
@@ -43,7 +42,6 @@ const HELD_RETRY_PAUSE: Duration = Duration::from_millis(50);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// What a participant needs from the rest of its agent.
-#[async_trait]
 pub trait TakeoverHost: Send + Sync + 'static {
     /// Returns Tribune's servers.
     fn servers(&self) -> Vec<NodeEndpoint>;
@@ -52,13 +50,13 @@ pub trait TakeoverHost: Send + Sync + 'static {
     fn route_dns(&self, registry: ActiveRegistry);
 
     /// Stores the route durably, for [`ParticipantConfig::saved_route`].
-    async fn save_route(&self, route: TakeoverRoute) -> Result<(), String>;
+    fn save_route(&self, route: TakeoverRoute) -> BoxFuture<'_, Result<(), String>>;
 
     /// Adopts the tokens that Consul's agent has persisted. Returns a warning if this agent needs one and has none.
-    async fn adopt_tokens(&self) -> Result<Option<String>, String>;
+    fn adopt_tokens(&self) -> BoxFuture<'_, Result<Option<String>, String>>;
 
     /// Discards cached permissions, because the ACLs have been replaced. Returns whether DNS is authorized.
-    async fn refresh_permissions(&self) -> bool;
+    fn refresh_permissions(&self) -> BoxFuture<'_, bool>;
 
     /// Returns the token that is most likely to have `agent:read` on Consul's agent.
     fn agent_secret(&self) -> TokenSecret;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, AuthorizeError, Authorizer};
 use tribune_local::{SyncAuthorizer, SyncToken};
@@ -35,7 +35,6 @@ impl TokenAuthorities {
     }
 }
 
-#[async_trait]
 impl SyncAuthorizer for TokenAuthorities {
     /// Reads on a server are unrestricted, because it holds the whole catalog anyway.
     fn reader(&self) -> Authority {
@@ -45,20 +44,24 @@ impl SyncAuthorizer for TokenAuthorities {
         Authority::Bearer(self.tokens.load().for_use(AgentTokenPurpose::Agent))
     }
 
-    async fn writer(&self, token: &SyncToken) -> Result<Authority, AuthorizeError> {
-        match token {
-            SyncToken::Client(Some(secret)) => self.of_secret(secret.clone()).await,
-            SyncToken::Client(None) => self.of(AgentTokenPurpose::Default).await,
-            SyncToken::File => self.of(AgentTokenPurpose::ConfigFileServiceRegistration).await,
-            SyncToken::Agent => self.of(AgentTokenPurpose::Agent).await,
-        }
+    fn writer<'a>(&'a self, token: &'a SyncToken) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+        Box::pin(async move {
+            match token {
+                SyncToken::Client(Some(secret)) => self.of_secret(secret.clone()).await,
+                SyncToken::Client(None) => self.of(AgentTokenPurpose::Default).await,
+                SyncToken::File => self.of(AgentTokenPurpose::ConfigFileServiceRegistration).await,
+                SyncToken::Agent => self.of(AgentTokenPurpose::Agent).await,
+            }
+        })
     }
 
     /// A server needs no token for its node, which the leader registers without one too.
-    async fn node_writer(&self) -> Result<Authority, AuthorizeError> {
-        if self.is_server && self.tokens.load().get(AgentTokenPurpose::Agent).is_none() {
-            return Ok(Authority::Unrestricted);
-        }
-        self.of(AgentTokenPurpose::Agent).await
+    fn node_writer(&self) -> BoxFuture<'_, Result<Authority, AuthorizeError>> {
+        Box::pin(async move {
+            if self.is_server && self.tokens.load().get(AgentTokenPurpose::Agent).is_none() {
+                return Ok(Authority::Unrestricted);
+            }
+            self.of(AgentTokenPurpose::Agent).await
+        })
     }
 }

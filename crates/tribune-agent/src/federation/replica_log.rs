@@ -1,6 +1,6 @@
 //! Records the federation in the Raft log.
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tribune_core::federation::{ClusterId, FederationChange};
 use tribune_core::{Authority, CallError, Command};
 use tribune_raft::Replica;
@@ -10,7 +10,6 @@ pub(super) struct ReplicaFederationLog {
     pub(super) replica: Replica,
 }
 
-#[async_trait]
 impl FederationLog for ReplicaFederationLog {
     fn cluster_id(&self) -> Option<ClusterId> {
         self.replica.cluster_id().map(|id| ClusterId(id.into()))
@@ -20,11 +19,13 @@ impl FederationLog for ReplicaFederationLog {
         self.replica.cluster().is_leader
     }
 
-    async fn record(&self, change: FederationChange) -> Result<(), CallError> {
-        if self.replica.cluster().leader.is_none() {
-            return Err(CallError::NotSent("there is no leader that can record the federation".to_owned()));
-        }
-        self.replica.propose(&Authority::Unrestricted, Command::Federation(Box::new(change))).await?;
-        Ok(())
+    fn record(&self, change: FederationChange) -> BoxFuture<'_, Result<(), CallError>> {
+        Box::pin(async move {
+            if self.replica.cluster().leader.is_none() {
+                return Err(CallError::NotSent("there is no leader that can record the federation".to_owned()));
+            }
+            self.replica.propose(&Authority::Unrestricted, Command::Federation(Box::new(change))).await?;
+            Ok(())
+        })
     }
 }

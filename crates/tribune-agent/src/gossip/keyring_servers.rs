@@ -4,8 +4,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 use tribune_core::DatacenterName;
@@ -35,30 +35,31 @@ impl fmt::Debug for TlsKeyringServers {
     }
 }
 
-#[async_trait]
 impl KeyringServers for TlsKeyringServers {
-    async fn request(&self, members: &[GossipMember], request: Bytes) -> Result<Bytes, String> {
-        // To a member with outdated keys all servers seem to have failed.
-        let is_candidate =
-            |member: &&GossipMember| membership::is_server(member) && member.status != MemberStatus::Left;
-        let mut servers: Vec<&GossipMember> = members.iter().filter(is_candidate).collect();
-        servers.sort_by_key(|server| (server.status, server.since));
+    fn request<'a>(&'a self, members: &'a [GossipMember], request: Bytes) -> BoxFuture<'a, Result<Bytes, String>> {
+        Box::pin(async move {
+            // To a member with outdated keys all servers seem to have failed.
+            let is_candidate =
+                |member: &&GossipMember| membership::is_server(member) && member.status != MemberStatus::Left;
+            let mut servers: Vec<&GossipMember> = members.iter().filter(is_candidate).collect();
+            servers.sort_by_key(|server| (server.status, server.since));
 
-        let deadline = Instant::now() + RESPONSE_TIMEOUT;
-        let mut calls = stream::FuturesUnordered::new();
-        for address in servers.into_iter().filter_map(membership::rpc_address).take(SERVERS_MAX) {
-            let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
-            let request = request.clone();
-            calls.push(async move { self.client.post(&to, KEYRING_PATH, request, deadline).await });
-        }
-
-        let mut failure = "no server is known".to_owned();
-        while let Some(response) = calls.next().await {
-            match response {
-                Ok(response) => return Ok(response),
-                Err(error) => failure = error.reason().to_owned(),
+            let deadline = Instant::now() + RESPONSE_TIMEOUT;
+            let mut calls = stream::FuturesUnordered::new();
+            for address in servers.into_iter().filter_map(membership::rpc_address).take(SERVERS_MAX) {
+                let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
+                let request = request.clone();
+                calls.push(async move { self.client.post(&to, KEYRING_PATH, request, deadline).await });
             }
-        }
-        Err(failure)
+
+            let mut failure = "no server is known".to_owned();
+            while let Some(response) = calls.next().await {
+                match response {
+                    Ok(response) => return Ok(response),
+                    Err(error) => failure = error.reason().to_owned(),
+                }
+            }
+            Err(failure)
+        })
     }
 }

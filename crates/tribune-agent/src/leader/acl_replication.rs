@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -65,11 +65,12 @@ pub(crate) struct AclReplicator {
 /// Writes admissions to the log of the primary datacenter.
 pub(crate) struct ReplicaAdmissionWriter(pub(crate) Replica);
 
-#[async_trait]
 impl AdmissionWriter for ReplicaAdmissionWriter {
-    async fn write_admission(&self, change: AclChange) -> Result<(), CallError> {
-        self.0.propose(&Authority::unrestricted(), Command::Acl(Box::new(change))).await?;
-        Ok(())
+    fn write_admission(&self, change: AclChange) -> BoxFuture<'_, Result<(), CallError>> {
+        Box::pin(async move {
+            self.0.propose(&Authority::unrestricted(), Command::Acl(Box::new(change))).await?;
+            Ok(())
+        })
     }
 }
 

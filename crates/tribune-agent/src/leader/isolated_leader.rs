@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tribune_core::membership::Liveness;
 use tribune_core::{CallError, DatacenterName, NodeName};
 use tribune_gossip::{Config as GossipConfig, GossipTransport};
@@ -20,12 +20,13 @@ const LONG: Duration = Duration::from_secs(100);
 /// Gossip through a blocked port.
 struct BlockedGossip;
 
-#[async_trait]
 impl GossipTransport for BlockedGossip {
-    async fn send_packet(&self, _: SocketAddr, _: Bytes) {}
+    fn send_packet(&self, _: SocketAddr, _: Bytes) -> BoxFuture<'_, ()> {
+        Box::pin(async move {})
+    }
 
-    async fn send_request(&self, _: SocketAddr, _: Bytes) -> Result<Bytes, CallError> {
-        Err(CallError::NotSent("blocked".to_owned()))
+    fn send_request(&self, _: SocketAddr, _: Bytes) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(async move { Err(CallError::NotSent("blocked".to_owned())) })
     }
 }
 

@@ -19,8 +19,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::future::join;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -234,21 +234,22 @@ impl SessionLeases {
     }
 }
 
-#[async_trait]
 impl LeaderService for SessionLeases {
-    async fn handle(&self, body: Bytes) -> Result<Bytes, String> {
-        match SessionRenewal::decode_request(&body) {
-            Some(id) => {
-                let started = Instant::now();
-                let renewal = self.renew_session(&id).await;
-                metrics::histogram!("session.renew").record(started.elapsed().as_secs_f64() * 1e3);
-                renewal.map(|renewal| Bytes::from_static(renewal.as_str().as_bytes()))
+    fn handle(&self, body: Bytes) -> BoxFuture<'_, Result<Bytes, String>> {
+        Box::pin(async move {
+            match SessionRenewal::decode_request(&body) {
+                Some(id) => {
+                    let started = Instant::now();
+                    let renewal = self.renew_session(&id).await;
+                    metrics::histogram!("session.renew").record(started.elapsed().as_secs_f64() * 1e3);
+                    renewal.map(|renewal| Bytes::from_static(renewal.as_str().as_bytes()))
+                }
+                None => {
+                    let request = serde_json::from_slice(&body).or(Err("this server does not support the request"))?;
+                    serde_json::to_vec(&self.nodes.handle(&request)).map(Bytes::from).map_err(|error| error.to_string())
+                }
             }
-            None => {
-                let request = serde_json::from_slice(&body).or(Err("this server does not support the request"))?;
-                serde_json::to_vec(&self.nodes.handle(&request)).map(Bytes::from).map_err(|error| error.to_string())
-            }
-        }
+        })
     }
 }
 

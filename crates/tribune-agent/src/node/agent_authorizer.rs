@@ -4,7 +4,7 @@
 use std::future::pending;
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tribune_core::acl::{AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
 use tribune_core::{Authority, AuthorizeError, Authorizer, NodeName, TokenAuthority};
 
@@ -58,7 +58,6 @@ fn bearer_of(secret: &TokenSecret, rights: Arc<Rights>) -> Authority {
     Authority::Token(Arc::new(TokenAuthority::configured(secret, rights)))
 }
 
-#[async_trait]
 impl Authorizer for AgentAuthorizer {
     fn default_policy(&self) -> Option<DefaultPolicy> {
         self.datacenter.default_policy()
@@ -68,24 +67,28 @@ impl Authorizer for AgentAuthorizer {
         self.authorize_recovery(secret).or_else(|| self.datacenter.cached(secret))
     }
 
-    async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
-        if let Some(authority) = self.authorize_recovery(secret) {
-            return Ok(authority);
-        }
-        match Box::pin(self.authorize_without_certificate(secret)).await {
-            Some(authority) => Ok(authority),
-            None => self.datacenter.authorize(secret).await,
-        }
+    fn authorize<'a>(&'a self, secret: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+        Box::pin(async move {
+            if let Some(authority) = self.authorize_recovery(secret) {
+                return Ok(authority);
+            }
+            match Box::pin(self.authorize_without_certificate(secret)).await {
+                Some(authority) => Ok(authority),
+                None => self.datacenter.authorize(secret).await,
+            }
+        })
     }
 
-    async fn wait_for_change(&self, authority: &Authority) {
-        let mut tokens = self.tokens.subscribe();
-        let Authority::Token(token) = authority else { return pending().await };
-        if !Arc::ptr_eq(&token.rights, &self.recovery) {
-            return self.datacenter.wait_for_change(authority).await;
-        }
-        // `self` owns the sender, so the channel cannot close.
-        while self.authorize_recovery(&token.secret).is_some() && tokens.changed().await.is_ok() {}
+    fn wait_for_change<'a>(&'a self, authority: &'a Authority) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let mut tokens = self.tokens.subscribe();
+            let Authority::Token(token) = authority else { return pending().await };
+            if !Arc::ptr_eq(&token.rights, &self.recovery) {
+                return self.datacenter.wait_for_change(authority).await;
+            }
+            // `self` owns the sender, so the channel cannot close.
+            while self.authorize_recovery(&token.secret).is_some() && tokens.changed().await.is_ok() {}
+        })
     }
 }
 
@@ -99,7 +102,6 @@ mod tests {
     /// Servers that recognize no token.
     struct RejectingAuthorizer;
 
-    #[async_trait]
     impl Authorizer for RejectingAuthorizer {
         fn default_policy(&self) -> Option<DefaultPolicy> {
             Some(DefaultPolicy::Allow)
@@ -109,12 +111,12 @@ mod tests {
             None
         }
 
-        async fn authorize(&self, _: &TokenSecret) -> Result<Authority, AuthorizeError> {
-            Err(AuthorizeError::UnknownToken)
+        fn authorize<'a>(&'a self, _: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+            Box::pin(async move { Err(AuthorizeError::UnknownToken) })
         }
 
-        async fn wait_for_change(&self, _: &Authority) {
-            pending().await
+        fn wait_for_change<'a>(&'a self, _: &'a Authority) -> BoxFuture<'a, ()> {
+            Box::pin(async move { pending().await })
         }
     }
 

@@ -1,6 +1,6 @@
 //! User events: sending them by gossip, and collecting those that concern this node for the API.
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tribune_core::event::Event;
 use tribune_gossip::UserEvent;
 use tribune_http::{OperationError, ReceivedEvents, UserEvents};
@@ -8,16 +8,17 @@ use tribune_http::{OperationError, ReceivedEvents, UserEvents};
 use super::RunningNode;
 use super::operator::host_error;
 
-#[async_trait]
 impl UserEvents for RunningNode {
-    async fn fire_event(&self, event: Event) -> Result<Event, OperationError> {
-        let mut sent = UserEvent::new(event.id.as_str(), event.name.as_str(), event.payload.clone());
-        sent.node_filter.clone_from(&event.node_filter);
-        sent.service_filter.clone_from(&event.service_filter);
-        sent.tag_filter.clone_from(&event.tag_filter);
-        let sent = self.parts.lan_pool.fire_event(sent).await.map_err(host_error)?;
-        self.collect_events();
-        Ok(Event { ltime: sent.lamport_time, ..event })
+    fn fire_event(&self, event: Event) -> BoxFuture<'_, Result<Event, OperationError>> {
+        Box::pin(async move {
+            let mut sent = UserEvent::new(event.id.as_str(), event.name.as_str(), event.payload.clone());
+            sent.node_filter.clone_from(&event.node_filter);
+            sent.service_filter.clone_from(&event.service_filter);
+            sent.tag_filter.clone_from(&event.tag_filter);
+            let sent = self.parts.lan_pool.fire_event(sent).await.map_err(host_error)?;
+            self.collect_events();
+            Ok(Event { ltime: sent.lamport_time, ..event })
+        })
     }
 
     fn received_events(&self) -> &ReceivedEvents {

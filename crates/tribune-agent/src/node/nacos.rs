@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use axum::response::IntoResponse;
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use http::{Request, StatusCode};
 use tokio::time::{Instant, sleep};
@@ -146,7 +146,6 @@ impl NacosAgent {
     }
 }
 
-#[async_trait]
 impl NacosHost for NacosAgent {
     fn node_name(&self) -> &str {
         &self.name
@@ -169,20 +168,22 @@ impl NacosHost for NacosAgent {
     }
 
     /// Calls only Raft peers, because the change carries a token and anyone can claim to be a server in gossip.
-    async fn forward(&self, change: &ForwardedChange) -> Vec<(String, ForwardOutcome)> {
-        let RunningRole::Server(own, _) = &self.role else { return Vec::new() };
-        let servers = own.replica.cluster().servers;
-        let deadline = Instant::now() + FORWARD_TIMEOUT;
-        let is_failed = |name: &str| self.member(name).is_some_and(|member| member.status != MemberStatus::Alive);
-        let others = servers
-            .iter()
-            .map(|it| &it.server)
-            .filter(|it| it.name.as_str() != self.name && !is_failed(it.name.as_str()));
-        let calls = others.map(|server| async move {
-            let outcome = self.client.call(&own.current_endpoint(server), NACOS_PATH, change, deadline).await;
-            let log = |error: &_| debug!(server = %server.name, %error, "failed to forward a Nacos request");
-            Some((server.name.to_string(), outcome.inspect_err(log).ok()?))
-        });
-        join_all(calls).await.into_iter().flatten().collect()
+    fn forward<'a>(&'a self, change: &'a ForwardedChange) -> BoxFuture<'a, Vec<(String, ForwardOutcome)>> {
+        Box::pin(async move {
+            let RunningRole::Server(own, _) = &self.role else { return Vec::new() };
+            let servers = own.replica.cluster().servers;
+            let deadline = Instant::now() + FORWARD_TIMEOUT;
+            let is_failed = |name: &str| self.member(name).is_some_and(|member| member.status != MemberStatus::Alive);
+            let others = servers
+                .iter()
+                .map(|it| &it.server)
+                .filter(|it| it.name.as_str() != self.name && !is_failed(it.name.as_str()));
+            let calls = others.map(|server| async move {
+                let outcome = self.client.call(&own.current_endpoint(server), NACOS_PATH, change, deadline).await;
+                let log = |error: &_| debug!(server = %server.name, %error, "failed to forward a Nacos request");
+                Some((server.name.to_string(), outcome.inspect_err(log).ok()?))
+            });
+            join_all(calls).await.into_iter().flatten().collect()
+        })
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use http::{Request, Response};
 use http_body_util::Full;
@@ -65,7 +65,6 @@ pub(super) fn host_error(reason: impl ToString) -> OperationError {
     OperationError::Failed(reason.to_string())
 }
 
-#[async_trait]
 impl ServerOperations for RunningNode {
     fn is_leader(&self) -> bool {
         self.require_server().is_ok_and(|server| server.replica.cluster().is_leader)
@@ -75,40 +74,44 @@ impl ServerOperations for RunningNode {
         tribune_http::AgentOperations::agent_ca(self)
     }
 
-    async fn forward_to_leader(&self, call: ForwardedCall) -> Result<Response<Bytes>, OperationError> {
-        let server = self.require_server()?;
-        let leader = server.replica.cluster().leader.ok_or_else(|| host_error(NO_CLUSTER_LEADER))?;
-        let request = build_request(call)?;
-        let deadline = Instant::now() + FORWARD_TIMEOUT;
-        let sent = server.rpc_client.send(&server.current_endpoint(&leader), request, deadline).await;
-        collect_response(sent.map_err(host_error)?).await
+    fn forward_to_leader(&self, call: ForwardedCall) -> BoxFuture<'_, Result<Response<Bytes>, OperationError>> {
+        Box::pin(async move {
+            let server = self.require_server()?;
+            let leader = server.replica.cluster().leader.ok_or_else(|| host_error(NO_CLUSTER_LEADER))?;
+            let request = build_request(call)?;
+            let deadline = Instant::now() + FORWARD_TIMEOUT;
+            let sent = server.rpc_client.send(&server.current_endpoint(&leader), request, deadline).await;
+            collect_response(sent.map_err(host_error)?).await
+        })
     }
 
-    async fn query_other_servers(
+    fn query_other_servers(
         &self,
         call: ForwardedCall,
         timeout: Duration,
-    ) -> Vec<(String, Result<Response<Bytes>, OperationError>)> {
-        let Ok(server) = self.require_server() else { return Vec::new() };
-        let members = self.parts.lan_pool.members();
-        let cluster = server.replica.cluster();
-        let others = cluster.servers.iter().map(|it| &it.server).filter(|it| it.id != self.record.id.as_str());
-        let deadline = Instant::now() + timeout;
-        let responses = others.map(async |other| {
-            let member = members.iter().find(|member| member.id == other.id);
-            let response = async {
-                if member.is_some_and(|member| member.status == MemberStatus::Failed) {
-                    return Err(host_error("gossip lists the server as failed"));
-                }
-                let request = build_request(call.clone())?;
-                let sent = server.rpc_client.send(&server.current_endpoint(other), request, deadline).await;
-                collect_response(sent.map_err(host_error)?).await
-            };
-            let response = tokio::time::timeout_at(deadline, response).await;
-            let response = response.unwrap_or_else(|_| Err(host_error(format!("no response within {timeout:?}"))));
-            (member.map_or(&other.id, |member| &member.name).clone(), response)
-        });
-        join_all(responses).await
+    ) -> BoxFuture<'_, Vec<(String, Result<Response<Bytes>, OperationError>)>> {
+        Box::pin(async move {
+            let Ok(server) = self.require_server() else { return Vec::new() };
+            let members = self.parts.lan_pool.members();
+            let cluster = server.replica.cluster();
+            let others = cluster.servers.iter().map(|it| &it.server).filter(|it| it.id != self.record.id.as_str());
+            let deadline = Instant::now() + timeout;
+            let responses = others.map(async |other| {
+                let member = members.iter().find(|member| member.id == other.id);
+                let response = async {
+                    if member.is_some_and(|member| member.status == MemberStatus::Failed) {
+                        return Err(host_error("gossip lists the server as failed"));
+                    }
+                    let request = build_request(call.clone())?;
+                    let sent = server.rpc_client.send(&server.current_endpoint(other), request, deadline).await;
+                    collect_response(sent.map_err(host_error)?).await
+                };
+                let response = tokio::time::timeout_at(deadline, response).await;
+                let response = response.unwrap_or_else(|_| Err(host_error(format!("no response within {timeout:?}"))));
+                (member.map_or(&other.id, |member| &member.name).clone(), response)
+            });
+            join_all(responses).await
+        })
     }
 
     fn list_servers(&self, caller: &Authority) -> ServersBody {
@@ -122,44 +125,52 @@ impl ServerOperations for RunningNode {
         body
     }
 
-    async fn disk_usage(&self) -> Option<(String, DiskUsageBody)> {
-        let data_dir = self.settings.load().data_dir.clone()?;
-        Some((self.record.name.to_string(), measure_disk_usage(data_dir).await?))
+    fn disk_usage(&self) -> BoxFuture<'_, Option<(String, DiskUsageBody)>> {
+        Box::pin(async move {
+            let data_dir = self.settings.load().data_dir.clone()?;
+            Some((self.record.name.to_string(), measure_disk_usage(data_dir).await?))
+        })
     }
 
     fn has_agent(&self, node: &NodeName) -> bool {
         self.member_of_node(node).is_some()
     }
 
-    async fn request_full_sync(&self, node: &NodeName) {
-        self.send_sync_request(node).await;
+    fn request_full_sync<'a>(&'a self, node: &'a NodeName) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            self.send_sync_request(node).await;
+        })
     }
 
-    async fn forward_to_datacenter(
-        &self,
-        datacenter: &DatacenterName,
+    fn forward_to_datacenter<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
         call: ForwardedCall,
-    ) -> Result<Response<Bytes>, OperationError> {
-        let federation = self.federation().ok_or_else(|| host_error(NO_PATH_TO_DATACENTER))?;
-        let request = build_request(call)?.map(Full::new);
-        let forwarding = async { collect_response(federation.forwarder.handle(datacenter, request).await).await };
-        let result = tokio::time::timeout(FORWARD_TIMEOUT, forwarding).await;
-        result.map_err(|_| host_error("the remote datacenter did not respond in time"))?
+    ) -> BoxFuture<'a, Result<Response<Bytes>, OperationError>> {
+        Box::pin(async move {
+            let federation = self.federation().ok_or_else(|| host_error(NO_PATH_TO_DATACENTER))?;
+            let request = build_request(call)?.map(Full::new);
+            let forwarding = async { collect_response(federation.forwarder.handle(datacenter, request).await).await };
+            let result = tokio::time::timeout(FORWARD_TIMEOUT, forwarding).await;
+            result.map_err(|_| host_error("the remote datacenter did not respond in time"))?
+        })
     }
 
     fn remote_catalogs(&self) -> Option<Arc<dyn RemoteCatalogs>> {
         Some(Arc::new(self.federation()?.mirror.clone()))
     }
 
-    async fn federation_status(&self, waits: bool) -> FederationStatus {
-        let Some(federation) = self.federation() else {
-            let settings = self.settings.load();
-            let mut status = local_status(settings.datacenter.clone(), &self.parts.lan_pool, &self.record.id);
-            status.join_failure = (!settings.cluster.wan.retry_join.is_empty()).then(|| NO_FEDERATION.to_owned());
-            return status;
-        };
-        federation.links.check(waits).await;
-        federation.status()
+    fn federation_status(&self, waits: bool) -> BoxFuture<'_, FederationStatus> {
+        Box::pin(async move {
+            let Some(federation) = self.federation() else {
+                let settings = self.settings.load();
+                let mut status = local_status(settings.datacenter.clone(), &self.parts.lan_pool, &self.record.id);
+                status.join_failure = (!settings.cluster.wan.retry_join.is_empty()).then(|| NO_FEDERATION.to_owned());
+                return status;
+            };
+            federation.links.check(waits).await;
+            federation.status()
+        })
     }
 
     fn acl_replication(&self) -> Option<AclReplicationStatus> {
@@ -174,11 +185,13 @@ impl ServerOperations for RunningNode {
         }))
     }
 
-    async fn sync_acl_replica(&self) -> bool {
-        match self.federation().filter(|_| self.acl_replication().is_some()) {
-            Some(federation) => federation.acl_replication.sync().await,
-            None => true,
-        }
+    fn sync_acl_replica(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            match self.federation().filter(|_| self.acl_replication().is_some()) {
+                Some(federation) => federation.acl_replication.sync().await,
+                None => true,
+            }
+        })
     }
 
     fn raft_membership(&self) -> RaftConfigurationBody {
@@ -198,12 +211,12 @@ impl ServerOperations for RunningNode {
         RaftConfigurationBody { servers: servers.collect(), index: 0 }
     }
 
-    async fn remove_peer(&self, id: &str) -> Result<(), OperationError> {
-        self.require_server()?.replica.admin().remove_server(id).await.map_err(host_error)
+    fn remove_peer<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<(), OperationError>> {
+        Box::pin(async move { self.require_server()?.replica.admin().remove_server(id).await.map_err(host_error) })
     }
 
-    async fn transfer_leader(&self, to: Option<&str>) -> Result<(), OperationError> {
-        self.require_server()?.replica.admin().transfer_leader(to).await.map_err(host_error)
+    fn transfer_leader<'a>(&'a self, to: Option<&'a str>) -> BoxFuture<'a, Result<(), OperationError>> {
+        Box::pin(async move { self.require_server()?.replica.admin().transfer_leader(to).await.map_err(host_error) })
     }
 
     fn autopilot_report(&self) -> Option<AutopilotReport> {
@@ -211,35 +224,44 @@ impl ServerOperations for RunningNode {
         Some(AutopilotReport::clone(&report))
     }
 
-    async fn bootstrap_reset(&self) -> Option<Index> {
-        let data_dir = self.settings.load().data_dir.clone()?;
-        read_bootstrap_reset(&data_dir).await
+    fn bootstrap_reset(&self) -> BoxFuture<'_, Option<Index>> {
+        Box::pin(async move {
+            let data_dir = self.settings.load().data_dir.clone()?;
+            read_bootstrap_reset(&data_dir).await
+        })
     }
 
-    async fn remove_bootstrap_reset(&self) {
-        let data_dir = self.settings.load().data_dir.clone();
-        if let Some(data_dir) = data_dir {
-            remove_bootstrap_reset(&data_dir).await;
-        }
+    fn remove_bootstrap_reset(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let data_dir = self.settings.load().data_dir.clone();
+            if let Some(data_dir) = data_dir {
+                remove_bootstrap_reset(&data_dir).await;
+            }
+        })
     }
 
     /// Applies only to the LAN pool. Traffic between datacenters uses mTLS and has no keys of its own. Clients expect a
     /// WAN pool with the same keys, so the result is also reported as that.
-    async fn run_keyring_command(&self, operation: &KeyringCommand) -> Result<Vec<KeyringPool>, OperationError> {
-        let datacenter = self.settings.load().datacenter.to_string();
-        match (apply_keyring_command(&self.parts.lan_pool, operation).await, operation) {
-            // A partial listing reports the unresponsive members along with the keys of the others.
-            (Ok(report), _) | (Err(KeyringError::Partial { report, .. }), KeyringCommand::List) => {
-                let lan = pool_keys(datacenter, report);
-                Ok(vec![KeyringPool { wan: true, ..lan.clone() }, lan])
+    fn run_keyring_command<'a>(
+        &'a self,
+        operation: &'a KeyringCommand,
+    ) -> BoxFuture<'a, Result<Vec<KeyringPool>, OperationError>> {
+        Box::pin(async move {
+            let datacenter = self.settings.load().datacenter.to_string();
+            match (apply_keyring_command(&self.parts.lan_pool, operation).await, operation) {
+                // A partial listing reports the unresponsive members along with the keys of the others.
+                (Ok(report), _) | (Err(KeyringError::Partial { report, .. }), KeyringCommand::List) => {
+                    let lan = pool_keys(datacenter, report);
+                    Ok(vec![KeyringPool { wan: true, ..lan.clone() }, lan])
+                }
+                (Err(KeyringError::NotEncrypted), _) => {
+                    let reason = "Keyring is empty (encryption not enabled)".to_owned();
+                    let messages = BTreeMap::from([(self.record.name.to_string(), reason)]);
+                    Err(keyring_failure(&datacenter, "1/1 nodes reported failure", &messages))
+                }
+                (Err(error), _) => Err(keyring_failure(&datacenter, &error.to_string(), error.messages())),
             }
-            (Err(KeyringError::NotEncrypted), _) => {
-                let reason = "Keyring is empty (encryption not enabled)".to_owned();
-                let messages = BTreeMap::from([(self.record.name.to_string(), reason)]);
-                Err(keyring_failure(&datacenter, "1/1 nodes reported failure", &messages))
-            }
-            (Err(error), _) => Err(keyring_failure(&datacenter, &error.to_string(), error.messages())),
-        }
+        })
     }
 
     fn server_coordinates(&self) -> Vec<(DatacenterName, CoordinateEntry)> {

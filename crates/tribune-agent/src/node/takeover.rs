@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use anyhow::{Context as _, anyhow};
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use futures::future::OptionFuture;
 use tribune_api::takeover::TakeoverRoute;
 use tribune_client::ClientTls;
@@ -152,7 +152,6 @@ struct AgentTakeoverHost {
     dns_config: LiveDnsConfig,
 }
 
-#[async_trait]
 impl TakeoverHost for AgentTakeoverHost {
     fn servers(&self) -> Vec<NodeEndpoint> {
         match &self.role {
@@ -167,40 +166,47 @@ impl TakeoverHost for AgentTakeoverHost {
         self.dns_config.set_proxy_target(self.consul.dns.filter(|_| registry == ActiveRegistry::Consul));
     }
 
-    async fn save_route(&self, route: TakeoverRoute) -> Result<(), String> {
-        let Some(file) = self.file.clone() else { return Ok(()) };
-        run_blocking(move || write_atomically(&file, serde_json::to_vec(&route)?, 0o644)).await
+    fn save_route(&self, route: TakeoverRoute) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let Some(file) = self.file.clone() else { return Ok(()) };
+            run_blocking(move || write_atomically(&file, serde_json::to_vec(&route)?, 0o644)).await
+        })
     }
 
-    async fn adopt_tokens(&self) -> Result<Option<String>, String> {
-        let tokens = self.tokens.clone();
-        let directory = self.consul.data_dir.clone();
-        run_blocking(move || tokens.adopt(&directory)).await?;
-        let is_denied = self.role.authorizer().default_policy() == Some(DefaultPolicy::Deny)
-            && self.tokens.load().for_use(AgentTokenPurpose::Agent) == TokenSecret::ANONYMOUS;
-        let warning = "it has no agent token. Set acl.tokens.agent, or acl.enable_token_persistence on both agents.";
-        Ok(is_denied.then(|| warning.to_owned()))
+    fn adopt_tokens(&self) -> BoxFuture<'_, Result<Option<String>, String>> {
+        Box::pin(async move {
+            let tokens = self.tokens.clone();
+            let directory = self.consul.data_dir.clone();
+            run_blocking(move || tokens.adopt(&directory)).await?;
+            let is_denied = self.role.authorizer().default_policy() == Some(DefaultPolicy::Deny)
+                && self.tokens.load().for_use(AgentTokenPurpose::Agent) == TokenSecret::ANONYMOUS;
+            let warning =
+                "it has no agent token. Set acl.tokens.agent, or acl.enable_token_persistence on both agents.";
+            Ok(is_denied.then(|| warning.to_owned()))
+        })
     }
 
-    async fn refresh_permissions(&self) -> bool {
-        let authorizer = self.role.authorizer();
-        let secret = self.tokens.load().for_use(AgentTokenPurpose::Dns);
-        if authorizer.default_policy().is_none() {
-            return true;
-        }
+    fn refresh_permissions(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let authorizer = self.role.authorizer();
+            let secret = self.tokens.load().for_use(AgentTokenPurpose::Dns);
+            if authorizer.default_policy().is_none() {
+                return true;
+            }
 
-        let authority = match &self.role {
-            RunningRole::Server(server, _) => {
-                // This server may not have applied the restore yet.
-                let Ok(_) = server.replica.confirmed_state().await else { return false };
-                authorizer.authorize(&secret).await
-            }
-            RunningRole::Client(uplink) => {
-                uplink.forget_tokens();
-                authorizer.authorize(&secret).await.map(|_| Authority::Bearer(secret))
-            }
-        };
-        authority.map(|authority| self.dns_config.authorize(Some(&authority))).is_ok()
+            let authority = match &self.role {
+                RunningRole::Server(server, _) => {
+                    // This server may not have applied the restore yet.
+                    let Ok(_) = server.replica.confirmed_state().await else { return false };
+                    authorizer.authorize(&secret).await
+                }
+                RunningRole::Client(uplink) => {
+                    uplink.forget_tokens();
+                    authorizer.authorize(&secret).await.map(|_| Authority::Bearer(secret))
+                }
+            };
+            authority.map(|authority| self.dns_config.authorize(Some(&authority))).is_ok()
+        })
     }
 
     fn agent_secret(&self) -> TokenSecret {

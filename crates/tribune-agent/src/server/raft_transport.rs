@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tribune_core::{CallError, DatacenterName};
 use tribune_net::{NodeClient, NodeEndpoint, NodeTransport as _};
@@ -25,36 +25,37 @@ pub(crate) struct HttpRaftTransport {
     pub(crate) request_client: NodeClient,
 }
 
-#[async_trait]
 impl RaftTransport for HttpRaftTransport {
-    async fn call(
-        &self,
-        server: &ServerInfo,
+    fn call<'a>(
+        &'a self,
+        server: &'a ServerInfo,
         method: RaftMethod,
         body: Bytes,
         deadline: Instant,
-    ) -> Result<Bytes, CallError> {
-        let address = self.server_addresses.next_address(server);
-        let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
-        let path = format!("/raft/{}", method.as_str());
-        let result = match method {
-            // Only one of each is in flight at a time, and writes and reads wait for them.
-            RaftMethod::AppendEntries => self.log_client.post_sequential(&to, &path, body, deadline).await,
-            RaftMethod::ReadIndex | RaftMethod::CurrentVote => {
-                self.request_client.post_sequential(&to, &path, body, deadline).await
-            }
-            RaftMethod::Vote | RaftMethod::PreVote | RaftMethod::Heartbeat => {
-                self.heartbeat_client.post(&to, &path, body, deadline).await
-            }
-            RaftMethod::SnapshotChunk => self.snapshot_client.post(&to, &path, body, deadline).await,
-            RaftMethod::TransferLeader | RaftMethod::StateHashes | RaftMethod::DiskSpace => {
-                self.log_client.post(&to, &path, body, deadline).await
-            }
-            RaftMethod::Propose | RaftMethod::LeaderService | RaftMethod::Admin => {
-                self.request_client.post(&to, &path, body, deadline).await
-            }
-        };
-        self.server_addresses.record_call(server, address, result.is_ok());
-        result
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            let address = self.server_addresses.next_address(server);
+            let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
+            let path = format!("/raft/{}", method.as_str());
+            let result = match method {
+                // Only one of each is in flight at a time, and writes and reads wait for them.
+                RaftMethod::AppendEntries => self.log_client.post_sequential(&to, &path, body, deadline).await,
+                RaftMethod::ReadIndex | RaftMethod::CurrentVote => {
+                    self.request_client.post_sequential(&to, &path, body, deadline).await
+                }
+                RaftMethod::Vote | RaftMethod::PreVote | RaftMethod::Heartbeat => {
+                    self.heartbeat_client.post(&to, &path, body, deadline).await
+                }
+                RaftMethod::SnapshotChunk => self.snapshot_client.post(&to, &path, body, deadline).await,
+                RaftMethod::TransferLeader | RaftMethod::StateHashes | RaftMethod::DiskSpace => {
+                    self.log_client.post(&to, &path, body, deadline).await
+                }
+                RaftMethod::Propose | RaftMethod::LeaderService | RaftMethod::Admin => {
+                    self.request_client.post(&to, &path, body, deadline).await
+                }
+            };
+            self.server_addresses.record_call(server, address, result.is_ok());
+            result
+        })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -16,7 +16,6 @@ use crate::prepared_query::ServiceQuery;
 ///
 /// `caller` is always an authority of the local datacenter. Its permissions in the other datacenter are applied to the
 /// result. No method waits longer than a few seconds, except [`RemoteCatalogs::wait_for_change`].
-#[async_trait]
 pub trait RemoteCatalogs: Send + Sync + 'static {
     /// Returns the other datacenters, nearest first. Those without a measurement come last. The order changes only
     /// after distances have differed by 20% for a minute.
@@ -28,41 +27,41 @@ pub trait RemoteCatalogs: Send + Sync + 'static {
     ///
     /// [`CallError::Refused`] if the datacenter is unknown. Any other error means that it is unreachable and nothing
     /// recent enough is cached.
-    async fn read_service(
-        &self,
-        datacenter: &DatacenterName,
-        service: &FoldedName,
-        caller: &Authority,
-    ) -> Result<FoundRecords, CallError>;
+    fn read_service<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        service: &'a FoldedName,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<FoundRecords, CallError>>;
 
     /// Returns the names and tags of the services in another datacenter. Fails like [`RemoteCatalogs::read_service`].
-    async fn list_services(
-        &self,
-        datacenter: &DatacenterName,
-        caller: &Authority,
-    ) -> Result<RemoteServiceList, CallError>;
+    fn list_services<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<RemoteServiceList, CallError>>;
 
     /// Returns the records of the first datacenter in `order` for which `matches` holds. A reachable datacenter takes
     /// precedence over the cached records of an unreachable one. Unknown datacenters are skipped.
     ///
     /// `local` holds the records of this datacenter, which `order` may contain, and the caller's authority.
-    async fn first_match(
-        &self,
-        local: &FoundRecords,
-        order: &[DatacenterName],
-        service: &FoldedName,
-        matches: &(dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync),
-    ) -> FederatedRecords;
+    fn first_match<'a>(
+        &'a self,
+        local: &'a FoundRecords,
+        order: &'a [DatacenterName],
+        service: &'a FoldedName,
+        matches: &'a (dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync),
+    ) -> BoxFuture<'a, FederatedRecords>;
 
     /// Returns the records of all datacenters: `local` first, then the others by distance.
-    async fn union(&self, local: &FoundRecords, service: &FoldedName) -> FederatedRecords;
+    fn union<'a>(&'a self, local: &'a FoundRecords, service: &'a FoldedName) -> BoxFuture<'a, FederatedRecords>;
 
     /// Returns a number that increases whenever the result of another method may have changed.
     fn generation(&self) -> u64;
 
     /// Returns once the generation exceeds `seen`, and after two seconds at the latest. A blocking query must then read
     /// again, because only reads detect a silent partition promptly.
-    async fn wait_for_change(&self, seen: u64);
+    fn wait_for_change(&self, seen: u64) -> BoxFuture<'_, ()>;
 }
 
 /// The records of a service in several datacenters.

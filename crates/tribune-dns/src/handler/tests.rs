@@ -5,6 +5,7 @@ mod federation;
 use std::net::{IpAddr, Ipv4Addr};
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use hickory_proto::op::Message;
 use proptest::prelude::*;
 use tribune_core::dns::{DnsSubject, DomainName, UDP_BYTES_MAX};
@@ -149,28 +150,31 @@ fn unauthorized_catalog_lookup_returns_servfail() {
 /// A source whose lookups never complete.
 struct Silent;
 
-#[async_trait::async_trait]
 impl RemoteLookup for Silent {
     fn cached(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
         None
     }
 
-    async fn fetch(
-        &self,
-        _: &DatacenterName,
-        _: &DnsSubject,
-        _: &QueryOrigin,
-        _: &Authority,
-    ) -> Result<FoundRecords, CallError> {
-        std::future::pending().await
+    fn fetch<'a>(
+        &'a self,
+        _: &'a DatacenterName,
+        _: &'a DnsSubject,
+        _: &'a QueryOrigin,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
+        Box::pin(async move { std::future::pending().await })
     }
 
     fn cached_search(&self, _: &ServiceSearch, _: &Authority) -> Option<FederatedRecords> {
         None
     }
 
-    async fn search(&self, _: &ServiceSearch, _: &Authority) -> Result<FederatedRecords, CallError> {
-        std::future::pending().await
+    fn search<'a>(
+        &'a self,
+        _: &'a ServiceSearch,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
+        Box::pin(async move { std::future::pending().await })
     }
 }
 
@@ -243,7 +247,6 @@ impl Servers {
     }
 }
 
-#[async_trait::async_trait]
 impl Catalog for Servers {
     fn cached(&self, topic: &Topic, _: &Authority) -> Option<Arc<State>> {
         self.cached.then(|| self.slice(topic))
@@ -253,16 +256,27 @@ impl Catalog for Servers {
         self.are_reachable
     }
 
-    async fn read(&self, topic: &Topic, _: ReadConsistency, _: &Authority) -> Result<Arc<State>, CallError> {
-        if self.are_reachable { Ok(self.slice(topic)) } else { Err(unreachable_error()) }
+    fn read<'a>(
+        &'a self,
+        topic: &'a Topic,
+        _: ReadConsistency,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move { if self.are_reachable { Ok(self.slice(topic)) } else { Err(unreachable_error()) } })
     }
 
-    async fn wait_for_change(&self, _: &Topic, _: Index, _: Duration, _: &Authority) -> Result<Arc<State>, CallError> {
-        unreachable!("DNS waits for no change")
+    fn wait_for_change<'a>(
+        &'a self,
+        _: &'a Topic,
+        _: Index,
+        _: Duration,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move { unreachable!("DNS waits for no change") })
     }
 
-    async fn propose(&self, _: AgentCommand, _: &Authority) -> Result<CommandOutcome, CallError> {
-        unreachable!("DNS changes nothing")
+    fn propose<'a>(&'a self, _: AgentCommand, _: &'a Authority) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move { unreachable!("DNS changes nothing") })
     }
 }
 
@@ -272,7 +286,6 @@ fn unreachable_error() -> CallError {
 
 /// Every datacenter has the same queries: `here` finds `web` in the queried datacenter, `there` finds it in dc3, and
 /// `lost` cannot be executed.
-#[async_trait::async_trait]
 impl RemoteLookup for Servers {
     fn cached(
         &self,
@@ -284,22 +297,26 @@ impl RemoteLookup for Servers {
         self.cached.then(|| self.find(datacenter, subject).ok()).flatten()
     }
 
-    async fn fetch(
-        &self,
-        datacenter: &DatacenterName,
-        subject: &DnsSubject,
-        _: &QueryOrigin,
-        _: &Authority,
-    ) -> Result<FoundRecords, CallError> {
-        self.find(datacenter, subject)
+    fn fetch<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        subject: &'a DnsSubject,
+        _: &'a QueryOrigin,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
+        Box::pin(async move { self.find(datacenter, subject) })
     }
 
     fn cached_search(&self, _: &ServiceSearch, _: &Authority) -> Option<FederatedRecords> {
         None
     }
 
-    async fn search(&self, _: &ServiceSearch, _: &Authority) -> Result<FederatedRecords, CallError> {
-        Err(unreachable_error())
+    fn search<'a>(
+        &'a self,
+        _: &'a ServiceSearch,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
+        Box::pin(async move { Err(unreachable_error()) })
     }
 }
 

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
 use tokio_util::sync::CancellationToken;
@@ -52,7 +53,6 @@ impl Catalog {
     }
 }
 
-#[async_trait::async_trait]
 impl tribune_core::Catalog for Catalog {
     fn cached(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
         Some(self.0.lock().unwrap().clone())
@@ -62,16 +62,27 @@ impl tribune_core::Catalog for Catalog {
         true
     }
 
-    async fn read(&self, _: &Topic, _: ReadConsistency, _: &Authority) -> Result<Arc<State>, CallError> {
-        unreachable!("a server answers from local data")
+    fn read<'a>(
+        &'a self,
+        _: &'a Topic,
+        _: ReadConsistency,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move { unreachable!("a server answers from local data") })
     }
 
-    async fn wait_for_change(&self, _: &Topic, _: Index, _: Duration, _: &Authority) -> Result<Arc<State>, CallError> {
-        unreachable!("DNS waits for no change")
+    fn wait_for_change<'a>(
+        &'a self,
+        _: &'a Topic,
+        _: Index,
+        _: Duration,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move { unreachable!("DNS waits for no change") })
     }
 
-    async fn propose(&self, _: AgentCommand, _: &Authority) -> Result<CommandOutcome, CallError> {
-        unreachable!("DNS changes nothing")
+    fn propose<'a>(&'a self, _: AgentCommand, _: &'a Authority) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move { unreachable!("DNS changes nothing") })
     }
 }
 

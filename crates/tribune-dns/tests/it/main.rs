@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use harness::{Client, Server, TIMEOUT, config, question, receive_tcp, send_tcp, with_edns};
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::rdata::opt::EdnsOption;
@@ -479,39 +480,44 @@ async fn rate_limit_drops_or_truncates_udp_answers() {
 /// Resolves the service `far` in dc2, and reports dc3 as unreachable.
 struct Elsewhere;
 
-#[async_trait::async_trait]
 impl RemoteLookup for Elsewhere {
     fn cached(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
         None
     }
 
-    async fn fetch(
-        &self,
-        datacenter: &DatacenterName,
-        subject: &DnsSubject,
-        _: &QueryOrigin,
-        authority: &Authority,
-    ) -> Result<FoundRecords, CallError> {
-        match datacenter.as_str() {
-            "dc2" => {
-                assert!(matches!(subject, DnsSubject::Service { name, .. } if name == "far"));
-                let catalog = harness::Catalog::default();
-                catalog.register("far", 1, "10.7.0.1");
-                let state = catalog.cached(&subject.topic().unwrap(), authority).unwrap();
-                let authority = tribune_core::Authority::anonymous();
-                Ok(FoundRecords::new(datacenter.clone(), state, authority))
+    fn fetch<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        subject: &'a DnsSubject,
+        _: &'a QueryOrigin,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
+        Box::pin(async move {
+            match datacenter.as_str() {
+                "dc2" => {
+                    assert!(matches!(subject, DnsSubject::Service { name, .. } if name == "far"));
+                    let catalog = harness::Catalog::default();
+                    catalog.register("far", 1, "10.7.0.1");
+                    let state = catalog.cached(&subject.topic().unwrap(), authority).unwrap();
+                    let authority = tribune_core::Authority::anonymous();
+                    Ok(FoundRecords::new(datacenter.clone(), state, authority))
+                }
+                "dc3" => Err(CallError::Unknown("no answer".to_owned())),
+                _ => Err(CallError::Refused("no such datacenter".to_owned())),
             }
-            "dc3" => Err(CallError::Unknown("no answer".to_owned())),
-            _ => Err(CallError::Refused("no such datacenter".to_owned())),
-        }
+        })
     }
 
     fn cached_search(&self, _: &ServiceSearch, _: &Authority) -> Option<FederatedRecords> {
         None
     }
 
-    async fn search(&self, _: &ServiceSearch, _: &Authority) -> Result<FederatedRecords, CallError> {
-        Err(CallError::Refused("no such sameness group".to_owned()))
+    fn search<'a>(
+        &'a self,
+        _: &'a ServiceSearch,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
+        Box::pin(async move { Err(CallError::Refused("no such sameness group".to_owned())) })
     }
 }
 

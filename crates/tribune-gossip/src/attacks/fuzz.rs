@@ -1,7 +1,7 @@
 //! Sends mutated and then encrypted packets and requests to a new node each, which must stay alive and keep answering.
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tribune_core::CallError;
 
 use super::*;
@@ -11,12 +11,13 @@ use crate::{GossipTransport, Keyring, start_pool_with_transport};
 /// Discards everything, so that nothing is sent to a mutated address.
 struct BlackholeTransport;
 
-#[async_trait]
 impl GossipTransport for BlackholeTransport {
-    async fn send_packet(&self, _: SocketAddr, _: Bytes) {}
+    fn send_packet(&self, _: SocketAddr, _: Bytes) -> BoxFuture<'_, ()> {
+        Box::pin(async move {})
+    }
 
-    async fn send_request(&self, _: SocketAddr, _: Bytes) -> Result<Bytes, CallError> {
-        std::future::pending().await
+    fn send_request(&self, _: SocketAddr, _: Bytes) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(async move { std::future::pending().await })
     }
 }
 

@@ -11,8 +11,8 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
@@ -29,11 +29,10 @@ const CATCH_UP_ATTEMPTS: usize = 5;
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(500);
 
 /// The servers of a datacenter, reached over connections that verify their certificates.
-#[async_trait]
 pub trait KeyringServers: Debug + Send + Sync + 'static {
     /// Sends a request to the servers among `members`, which pass it to [`GossipPool::handle_sealed_keyring_request`].
     /// Returns the first successful response, or the reason for a failure, within a few seconds.
-    async fn request(&self, members: &[GossipMember], request: Bytes) -> Result<Bytes, String>;
+    fn request<'a>(&'a self, members: &'a [GossipMember], request: Bytes) -> BoxFuture<'a, Result<Bytes, String>>;
 }
 
 /// An operation that a server has sent to one member.

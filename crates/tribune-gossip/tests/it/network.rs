@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -175,43 +175,46 @@ impl SimulatedNetwork {
     }
 }
 
-#[async_trait]
 impl GossipTransport for SimulatedTransport {
-    async fn send_packet(&self, to: SocketAddr, bytes: Bytes) {
-        self.network.count(|traffic| {
-            traffic.packets += 1;
-            // UDP and IP header overhead.
-            traffic.packet_bytes += bytes.len() as u64 + 28;
-        });
-        self.network.keep(&bytes);
-        assert!(bytes.len() <= tribune_gossip::PACKET_BYTES_MAX);
-        if let Some((pool, delay)) = self.network.route(self.local, to, true) {
-            sleep(delay).await;
-            pool.receive_packet(&bytes);
-        }
+    fn send_packet(&self, to: SocketAddr, bytes: Bytes) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.network.count(|traffic| {
+                traffic.packets += 1;
+                // UDP and IP header overhead.
+                traffic.packet_bytes += bytes.len() as u64 + 28;
+            });
+            self.network.keep(&bytes);
+            assert!(bytes.len() <= tribune_gossip::PACKET_BYTES_MAX);
+            if let Some((pool, delay)) = self.network.route(self.local, to, true) {
+                sleep(delay).await;
+                pool.receive_packet(&bytes);
+            }
+        })
     }
 
-    async fn send_request(&self, to: SocketAddr, bytes: Bytes) -> Result<Bytes, CallError> {
-        let sent = bytes.len() as u64;
-        // A stream retransmits, so packet loss only delays it.
-        let loss = self.network.0.lock().loss;
-        let repeats = Duration::from_millis(200).mul_f64(loss * 4.0);
-        let Some((pool, delay)) = self.network.route(self.local, to, false) else {
-            sleep(Duration::from_secs(3600)).await;
-            return Err(CallError::NotSent("unreachable".into()));
-        };
+    fn send_request(&self, to: SocketAddr, bytes: Bytes) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            let sent = bytes.len() as u64;
+            // A stream retransmits, so packet loss only delays it.
+            let loss = self.network.0.lock().loss;
+            let repeats = Duration::from_millis(200).mul_f64(loss * 4.0);
+            let Some((pool, delay)) = self.network.route(self.local, to, false) else {
+                sleep(Duration::from_secs(3600)).await;
+                return Err(CallError::NotSent("unreachable".into()));
+            };
 
-        sleep(delay * 3 + repeats).await;
-        let response = pool.receive_request(bytes).await;
-        if self.network.route(to, self.local, false).is_none() {
-            sleep(Duration::from_secs(3600)).await;
-        }
+            sleep(delay * 3 + repeats).await;
+            let response = pool.receive_request(bytes).await;
+            if self.network.route(to, self.local, false).is_none() {
+                sleep(Duration::from_secs(3600)).await;
+            }
 
-        sleep(delay).await;
-        self.network.count(|traffic| {
-            traffic.exchanges += 1;
-            traffic.exchange_bytes += sent + response.len() as u64;
-        });
-        Ok(response)
+            sleep(delay).await;
+            self.network.count(|traffic| {
+                traffic.exchanges += 1;
+                traffic.exchange_bytes += sent + response.len() as u64;
+            });
+            Ok(response)
+        })
     }
 }

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use axum::{Extension, Router};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::HeaderValue;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -30,11 +30,10 @@ use crate::service_context::ServiceContext;
 const EVENT_WAIT_LIMITS: WaitLimits = WaitLimits { default: Duration::from_secs(600), max: Duration::from_secs(600) };
 
 /// Sends and receives user events. Implemented by the binary.
-#[async_trait]
 pub trait UserEvents: Send + Sync + 'static {
     /// Sends an event with a caller-chosen ID to all agents of the datacenter, and returns it as sent. An oversized
     /// event is rejected with [`OperationError::Failed`].
-    async fn fire_event(&self, event: Event) -> Result<Event, OperationError>;
+    fn fire_event(&self, event: Event) -> BoxFuture<'_, Result<Event, OperationError>>;
 
     /// Returns the received events.
     fn received_events(&self) -> &ReceivedEvents;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use serde_json::json;
 use tribune_core::event::Event;
 use tribune_http::{OperationError, ReceivedEvents, UserEvents};
@@ -16,15 +16,16 @@ pub(crate) struct Post {
     ltime: AtomicU64,
 }
 
-#[async_trait]
 impl UserEvents for Post {
-    async fn fire_event(&self, mut event: Event) -> Result<Event, OperationError> {
-        if event.payload.len() > 512 {
-            return Err(OperationError::Failed("user event exceeds configured limit of 512 bytes".to_owned()));
-        }
-        event.ltime = self.ltime.fetch_add(1, Ordering::Relaxed) + 2;
-        self.inbox.add_event(event.clone());
-        Ok(event)
+    fn fire_event(&self, mut event: Event) -> BoxFuture<'_, Result<Event, OperationError>> {
+        Box::pin(async move {
+            if event.payload.len() > 512 {
+                return Err(OperationError::Failed("user event exceeds configured limit of 512 bytes".to_owned()));
+            }
+            event.ltime = self.ltime.fetch_add(1, Ordering::Relaxed) + 2;
+            self.inbox.add_event(event.clone());
+            Ok(event)
+        })
     }
 
     fn received_events(&self) -> &ReceivedEvents {

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use http::Request;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -56,50 +56,59 @@ impl FakeCatalogs {
     }
 }
 
-#[async_trait]
 impl RemoteCatalogs for FakeCatalogs {
     fn nearest(&self) -> Vec<DatacenterName> {
         ["dc2", "dc3"].map(|name| DatacenterName::new(name).unwrap()).to_vec()
     }
 
-    async fn read_service(
-        &self,
-        name: &DatacenterName,
-        _: &FoldedName,
-        _: &Authority,
-    ) -> Result<FoundRecords, CallError> {
-        self.find(name)
+    fn read_service<'a>(
+        &'a self,
+        name: &'a DatacenterName,
+        _: &'a FoldedName,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
+        Box::pin(async move { self.find(name) })
     }
 
-    async fn list_services(&self, name: &DatacenterName, caller: &Authority) -> Result<RemoteServiceList, CallError> {
-        let FoundRecords { state, age, .. } = self.find(name)?;
-        let services = state.view(caller).services().map(|it| (it.name().clone(), it.tags().cloned().collect()));
-        Ok(RemoteServiceList { services: services.collect(), index: state.index_of(&Topic::Services), age })
+    fn list_services<'a>(
+        &'a self,
+        name: &'a DatacenterName,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<RemoteServiceList, CallError>> {
+        Box::pin(async move {
+            let FoundRecords { state, age, .. } = self.find(name)?;
+            let services = state.view(caller).services().map(|it| (it.name().clone(), it.tags().cloned().collect()));
+            Ok(RemoteServiceList { services: services.collect(), index: state.index_of(&Topic::Services), age })
+        })
     }
 
-    async fn first_match(
-        &self,
-        local: &FoundRecords,
-        order: &[DatacenterName],
-        _: &FoldedName,
-        matches: &(dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync),
-    ) -> FederatedRecords {
-        let mut all = self.collect(local, order);
-        all.parts.retain(|part| matches(part));
-        all.parts.truncate(1);
-        all
+    fn first_match<'a>(
+        &'a self,
+        local: &'a FoundRecords,
+        order: &'a [DatacenterName],
+        _: &'a FoldedName,
+        matches: &'a (dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync),
+    ) -> BoxFuture<'a, FederatedRecords> {
+        Box::pin(async move {
+            let mut all = self.collect(local, order);
+            all.parts.retain(|part| matches(part));
+            all.parts.truncate(1);
+            all
+        })
     }
 
-    async fn union(&self, local: &FoundRecords, _: &FoldedName) -> FederatedRecords {
-        self.collect(local, &[vec![local.datacenter.clone()], self.nearest()].concat())
+    fn union<'a>(&'a self, local: &'a FoundRecords, _: &'a FoldedName) -> BoxFuture<'a, FederatedRecords> {
+        Box::pin(async move { self.collect(local, &[vec![local.datacenter.clone()], self.nearest()].concat()) })
     }
 
     fn generation(&self) -> u64 {
         *self.generation.borrow()
     }
 
-    async fn wait_for_change(&self, seen: u64) {
-        self.generation.subscribe().wait_for(|generation| *generation > seen).await.unwrap();
+    fn wait_for_change(&self, seen: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.generation.subscribe().wait_for(|generation| *generation > seen).await.unwrap();
+        })
     }
 }
 

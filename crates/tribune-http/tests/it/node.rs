@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use axum::body::Body;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use http_body_util::BodyExt;
 use serde_json::Value;
@@ -50,21 +50,21 @@ pub(crate) struct TestResponse {
 /// A leader that renews every session, and has no node leases.
 struct Renewals;
 
-#[async_trait]
 impl LeaderService for Renewals {
-    async fn handle(&self, request: Bytes) -> Result<Bytes, String> {
-        if serde_json::from_slice::<tribune_api::node_lease::NodeLeaseRequest>(&request).is_ok() {
-            return Ok(Bytes::from_static(b"[]"));
-        }
-        assert!(SessionRenewal::decode_request(&request).is_some());
-        Ok(Bytes::from_static(SessionRenewal::Renewed.as_str().as_bytes()))
+    fn handle(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes, String>> {
+        Box::pin(async move {
+            if serde_json::from_slice::<tribune_api::node_lease::NodeLeaseRequest>(&request).is_ok() {
+                return Ok(Bytes::from_static(b"[]"));
+            }
+            assert!(SessionRenewal::decode_request(&request).is_some());
+            Ok(Bytes::from_static(SessionRenewal::Renewed.as_str().as_bytes()))
+        })
     }
 }
 
 /// A process stub that reports only its name.
 struct Process;
 
-#[async_trait]
 impl AgentOperations for Process {
     fn agent_self(&self) -> AgentSelf {
         let mut about = AgentSelf::default();
@@ -104,28 +104,28 @@ impl AgentOperations for Process {
         receiver
     }
 
-    async fn reload_config(&self) -> Result<(), OperationError> {
-        Ok(())
+    fn reload_config(&self) -> BoxFuture<'_, Result<(), OperationError>> {
+        Box::pin(async move { Ok(()) })
     }
 
     fn default_token(&self) -> Option<TokenSecret> {
         None
     }
 
-    async fn set_token(&self, name: &str, _: Option<TokenSecret>) -> Result<(), OperationError> {
-        Err(OperationError::NotFound(format!("Token {name:?} is unknown")))
+    fn set_token<'a>(&'a self, name: &'a str, _: Option<TokenSecret>) -> BoxFuture<'a, Result<(), OperationError>> {
+        Box::pin(async move { Err(OperationError::NotFound(format!("Token {name:?} is unknown"))) })
     }
 
-    async fn join_pool(&self, address: &str, _: bool) -> Result<(), OperationError> {
-        Err(OperationError::Failed(format!("nobody answers at {address}")))
+    fn join_pool<'a>(&'a self, address: &'a str, _: bool) -> BoxFuture<'a, Result<(), OperationError>> {
+        Box::pin(async move { Err(OperationError::Failed(format!("nobody answers at {address}"))) })
     }
 
-    async fn leave_pool(&self) -> Result<(), OperationError> {
-        Ok(())
+    fn leave_pool(&self) -> BoxFuture<'_, Result<(), OperationError>> {
+        Box::pin(async move { Ok(()) })
     }
 
-    async fn force_leave(&self, node: &str, _: bool, _: bool) -> Result<(), OperationError> {
-        Err(OperationError::Failed(format!("agent: No node found with name '{node}'")))
+    fn force_leave<'a>(&'a self, node: &'a str, _: bool, _: bool) -> BoxFuture<'a, Result<(), OperationError>> {
+        Box::pin(async move { Err(OperationError::Failed(format!("agent: No node found with name '{node}'"))) })
     }
 }
 

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use serde_json::{Value, json};
 use tribune_api::coordinate::CoordinateEntry;
@@ -67,28 +67,31 @@ fn server(id: &str, is_leader: bool) -> ServerHealth {
     }
 }
 
-#[async_trait]
 impl ServerOperations for Others {
     fn is_leader(&self) -> bool {
         !self.follows.load(Ordering::Relaxed)
     }
 
-    async fn forward_to_leader(&self, call: ForwardedCall) -> Result<Response<Bytes>, OperationError> {
-        self.note(format!("{} {} {}", call.method, call.path_and_query, call.headers.len()));
-        let response = Response::builder()
-            .status(StatusCode::TOO_MANY_REQUESTS)
-            .header(http::header::CONTENT_TYPE, "application/json")
-            .header(http::header::CONTENT_LENGTH, "12345");
-        Ok(response.body(Bytes::from("[\"from afar\"]")).unwrap())
+    fn forward_to_leader(&self, call: ForwardedCall) -> BoxFuture<'_, Result<Response<Bytes>, OperationError>> {
+        Box::pin(async move {
+            self.note(format!("{} {} {}", call.method, call.path_and_query, call.headers.len()));
+            let response = Response::builder()
+                .status(StatusCode::TOO_MANY_REQUESTS)
+                .header(http::header::CONTENT_TYPE, "application/json")
+                .header(http::header::CONTENT_LENGTH, "12345");
+            Ok(response.body(Bytes::from("[\"from afar\"]")).unwrap())
+        })
     }
 
-    async fn query_other_servers(
+    fn query_other_servers(
         &self,
         call: ForwardedCall,
         _: Duration,
-    ) -> Vec<(String, Result<Response<Bytes>, OperationError>)> {
-        self.note(format!("all: {} {}", call.method, call.path_and_query));
-        vec![("node-s2".to_owned(), Err(OperationError::Failed("down".to_owned())))]
+    ) -> BoxFuture<'_, Vec<(String, Result<Response<Bytes>, OperationError>)>> {
+        Box::pin(async move {
+            self.note(format!("all: {} {}", call.method, call.path_and_query));
+            vec![("node-s2".to_owned(), Err(OperationError::Failed("down".to_owned())))]
+        })
     }
 
     fn list_servers(&self, _: &Authority) -> ServersBody {
@@ -96,54 +99,60 @@ impl ServerOperations for Others {
         ServersBody { servers: vec![server("node-s1"), server("node-s2")], ..ServersBody::default() }
     }
 
-    async fn disk_usage(&self) -> Option<(String, DiskUsageBody)> {
-        Some(("node-s1".to_owned(), DiskUsageBody::default()))
+    fn disk_usage(&self) -> BoxFuture<'_, Option<(String, DiskUsageBody)>> {
+        Box::pin(async move { Some(("node-s1".to_owned(), DiskUsageBody::default())) })
     }
 
     fn has_agent(&self, _: &NodeName) -> bool {
         false
     }
 
-    async fn request_full_sync(&self, _: &NodeName) {
-        self.sync_requested.notify_one();
+    fn request_full_sync<'a>(&'a self, _: &'a NodeName) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            self.sync_requested.notify_one();
+        })
     }
 
-    async fn forward_to_datacenter(
-        &self,
-        datacenter: &DatacenterName,
+    fn forward_to_datacenter<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
         call: ForwardedCall,
-    ) -> Result<Response<Bytes>, OperationError> {
-        self.note(format!("{datacenter}: {} {}", call.method, call.path_and_query));
-        let known = self.datacenters.lock().unwrap();
-        let Some((_, _, body)) = known.iter().find(|(name, ..)| *name == datacenter.as_str()) else {
-            return Err(OperationError::Failed("No path to datacenter".to_owned()));
-        };
-        Ok(Response::new(Bytes::from(*body)))
+    ) -> BoxFuture<'a, Result<Response<Bytes>, OperationError>> {
+        Box::pin(async move {
+            self.note(format!("{datacenter}: {} {}", call.method, call.path_and_query));
+            let known = self.datacenters.lock().unwrap();
+            let Some((_, _, body)) = known.iter().find(|(name, ..)| *name == datacenter.as_str()) else {
+                return Err(OperationError::Failed("No path to datacenter".to_owned()));
+            };
+            Ok(Response::new(Bytes::from(*body)))
+        })
     }
 
     fn remote_catalogs(&self) -> Option<Arc<dyn RemoteCatalogs>> {
         self.catalogs.lock().unwrap().clone()
     }
 
-    async fn federation_status(&self, _: bool) -> FederationStatus {
-        let local = DatacenterStatus {
-            entry: DatacenterEntry::new(DatacenterName::new("dc1").unwrap()),
-            state: LinkState::Local,
-            since: Timestamp(0),
-            reason: String::new(),
-            conflict: None,
-            round_trip: None,
-            cache_age: None,
-        };
-        FederationStatus { datacenters: vec![local], ..FederationStatus::default() }
+    fn federation_status(&self, _: bool) -> BoxFuture<'_, FederationStatus> {
+        Box::pin(async move {
+            let local = DatacenterStatus {
+                entry: DatacenterEntry::new(DatacenterName::new("dc1").unwrap()),
+                state: LinkState::Local,
+                since: Timestamp(0),
+                reason: String::new(),
+                conflict: None,
+                round_trip: None,
+                cache_age: None,
+            };
+            FederationStatus { datacenters: vec![local], ..FederationStatus::default() }
+        })
     }
 
     fn acl_replication(&self) -> Option<AclReplicationStatus> {
         None
     }
 
-    async fn sync_acl_replica(&self) -> bool {
-        true
+    fn sync_acl_replica(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move { true })
     }
 
     fn raft_membership(&self) -> RaftConfigurationBody {
@@ -159,14 +168,18 @@ impl ServerOperations for Others {
         RaftConfigurationBody { servers: vec![server("s1", true), server("s2", false)], index: 7 }
     }
 
-    async fn remove_peer(&self, id: &str) -> Result<(), OperationError> {
-        self.note(format!("remove {id}"));
-        Ok(())
+    fn remove_peer<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<(), OperationError>> {
+        Box::pin(async move {
+            self.note(format!("remove {id}"));
+            Ok(())
+        })
     }
 
-    async fn transfer_leader(&self, to: Option<&str>) -> Result<(), OperationError> {
-        self.note(format!("transfer to {to:?}"));
-        Ok(())
+    fn transfer_leader<'a>(&'a self, to: Option<&'a str>) -> BoxFuture<'a, Result<(), OperationError>> {
+        Box::pin(async move {
+            self.note(format!("transfer to {to:?}"));
+            Ok(())
+        })
     }
 
     fn autopilot_report(&self) -> Option<AutopilotReport> {
@@ -179,19 +192,26 @@ impl ServerOperations for Others {
         Some(AutopilotReport { healthy: !is_unhealthy, failure_tolerance: 0, leader: "s1".into(), servers })
     }
 
-    async fn bootstrap_reset(&self) -> Option<Index> {
-        *self.bootstrap_reset.lock().unwrap()
+    fn bootstrap_reset(&self) -> BoxFuture<'_, Option<Index>> {
+        Box::pin(async move { *self.bootstrap_reset.lock().unwrap() })
     }
 
-    async fn remove_bootstrap_reset(&self) {
-        *self.bootstrap_reset.lock().unwrap() = None;
+    fn remove_bootstrap_reset(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            *self.bootstrap_reset.lock().unwrap() = None;
+        })
     }
 
-    async fn run_keyring_command(&self, operation: &KeyringCommand) -> Result<Vec<KeyringPool>, OperationError> {
-        self.note(format!("{operation:?}"));
-        let keys = BTreeMap::from([("a2V5".to_owned(), 2)]);
-        let pool = KeyringPool { datacenter: "dc1".to_owned(), keys, num_nodes: 2, ..KeyringPool::default() };
-        Ok(vec![KeyringPool { wan: true, ..pool.clone() }, pool])
+    fn run_keyring_command<'a>(
+        &'a self,
+        operation: &'a KeyringCommand,
+    ) -> BoxFuture<'a, Result<Vec<KeyringPool>, OperationError>> {
+        Box::pin(async move {
+            self.note(format!("{operation:?}"));
+            let keys = BTreeMap::from([("a2V5".to_owned(), 2)]);
+            let pool = KeyringPool { datacenter: "dc1".to_owned(), keys, num_nodes: 2, ..KeyringPool::default() };
+            Ok(vec![KeyringPool { wan: true, ..pool.clone() }, pool])
+        })
     }
 
     fn server_coordinates(&self) -> Vec<(DatacenterName, CoordinateEntry)> {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tribune_core::{
@@ -85,7 +85,6 @@ impl Datacenter {
     }
 }
 
-#[async_trait]
 impl Catalog for Datacenter {
     fn cached(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
         Some(self.newest())
@@ -95,45 +94,60 @@ impl Catalog for Datacenter {
         !self.leaderless.load(Ordering::Relaxed)
     }
 
-    async fn read(&self, _: &Topic, _: ReadConsistency, authority: &Authority) -> Result<Arc<State>, CallError> {
-        let secret = authority.secret().map(|secret| secret.expose_secret().to_owned());
-        self.readers.lock().unwrap().extend(secret);
-        self.reads.fetch_add(1, Ordering::Relaxed);
-        if self.leaderless.load(Ordering::Relaxed) {
-            return Err(CallError::NotSent("No cluster leader".into()));
-        }
-        Ok(self.newest())
-    }
-
-    async fn wait_for_change(
-        &self,
-        topic: &Topic,
-        after: Index,
-        wait: Duration,
-        _: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        let mut changes = self.newest.subscribe();
-        let newer = changes.wait_for(|state| state.index_of(topic) > after);
-        Ok(match timeout(wait, newer).await {
-            Ok(Ok(state)) => state.clone(),
-            _ => self.newest(),
+    fn read<'a>(
+        &'a self,
+        _: &'a Topic,
+        _: ReadConsistency,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            let secret = authority.secret().map(|secret| secret.expose_secret().to_owned());
+            self.readers.lock().unwrap().extend(secret);
+            self.reads.fetch_add(1, Ordering::Relaxed);
+            if self.leaderless.load(Ordering::Relaxed) {
+                return Err(CallError::NotSent("No cluster leader".into()));
+            }
+            Ok(self.newest())
         })
     }
 
-    async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
-        tokio::task::yield_now().await;
-        self.is_holding.subscribe().wait_for(|is_holding| !is_holding).await.unwrap();
-        if let Some(secret) = authority.secret() {
-            self.proposals.lock().unwrap().push(describe(&command, secret.expose_secret()));
-            if self.denied.lock().unwrap().contains(secret.expose_secret()) {
-                return Err(CallError::Denied("Permission denied: token lacks permission".to_owned()));
+    fn wait_for_change<'a>(
+        &'a self,
+        topic: &'a Topic,
+        after: Index,
+        wait: Duration,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            let mut changes = self.newest.subscribe();
+            let newer = changes.wait_for(|state| state.index_of(topic) > after);
+            Ok(match timeout(wait, newer).await {
+                Ok(Ok(state)) => state.clone(),
+                _ => self.newest(),
+            })
+        })
+    }
+
+    fn propose<'a>(
+        &'a self,
+        command: AgentCommand,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move {
+            tokio::task::yield_now().await;
+            self.is_holding.subscribe().wait_for(|is_holding| !is_holding).await.unwrap();
+            if let Some(secret) = authority.secret() {
+                self.proposals.lock().unwrap().push(describe(&command, secret.expose_secret()));
+                if self.denied.lock().unwrap().contains(secret.expose_secret()) {
+                    return Err(CallError::Denied("Permission denied: token lacks permission".to_owned()));
+                }
             }
-        }
-        if self.leaderless.load(Ordering::Relaxed) {
-            return Err(CallError::NotSent("No cluster leader".to_owned()));
-        }
-        self.writes.fetch_add(1, Ordering::Relaxed);
-        Ok(self.apply(command))
+            if self.leaderless.load(Ordering::Relaxed) {
+                return Err(CallError::NotSent("No cluster leader".to_owned()));
+            }
+            self.writes.fetch_add(1, Ordering::Relaxed);
+            Ok(self.apply(command))
+        })
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tribune_core::acl::TokenSecret;
 use tribune_core::{
     AgentCommand, Authority, AuthorizeError, CheckDefinition, CheckId, CheckSpec, HealthStatus, Node, NodeName,
@@ -19,19 +19,20 @@ use crate::{check, eventually, instance, memory, service, ttl};
 /// Shows each token as it is.
 struct Tokens;
 
-#[async_trait]
 impl SyncAuthorizer for Tokens {
     fn reader(&self) -> Authority {
         Authority::Unrestricted
     }
 
-    async fn writer(&self, token: &SyncToken) -> Result<Authority, AuthorizeError> {
-        let secret = match token {
-            SyncToken::Agent => TokenSecret::new("agent"),
-            SyncToken::File => TokenSecret::new("file"),
-            SyncToken::Client(secret) => secret.clone().unwrap_or(TokenSecret::new("default")),
-        };
-        Ok(Authority::Bearer(secret))
+    fn writer<'a>(&'a self, token: &'a SyncToken) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+        Box::pin(async move {
+            let secret = match token {
+                SyncToken::Agent => TokenSecret::new("agent"),
+                SyncToken::File => TokenSecret::new("file"),
+                SyncToken::Client(secret) => secret.clone().unwrap_or(TokenSecret::new("default")),
+            };
+            Ok(Authority::Bearer(secret))
+        })
     }
 }
 
@@ -150,14 +151,19 @@ async fn alias_check_reads_with_its_registration_token() {
 async fn a_waiting_alias_shows_nothing_after_its_token_is_deleted() {
     struct Revocable(AtomicBool);
 
-    #[async_trait]
     impl SyncAuthorizer for Revocable {
         fn reader(&self) -> Authority {
             Authority::Unrestricted
         }
 
-        async fn writer(&self, token: &SyncToken) -> Result<Authority, AuthorizeError> {
-            if self.0.load(Ordering::Relaxed) { Err(AuthorizeError::UnknownToken) } else { Tokens.writer(token).await }
+        fn writer<'a>(&'a self, token: &'a SyncToken) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+            Box::pin(async move {
+                if self.0.load(Ordering::Relaxed) {
+                    Err(AuthorizeError::UnknownToken)
+                } else {
+                    Tokens.writer(token).await
+                }
+            })
         }
     }
 

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{Request, Response};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -224,15 +224,14 @@ impl NodeClient {
     }
 }
 
-#[async_trait]
 impl NodeTransport for NodeClient {
-    async fn send(
-        &self,
-        to: &NodeEndpoint,
+    fn send<'a>(
+        &'a self,
+        to: &'a NodeEndpoint,
         request: Request<Bytes>,
         deadline: Instant,
-    ) -> Result<Response<RemoteBody>, CallError> {
-        self.send_over(false, to, request, deadline).await
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, CallError>> {
+        Box::pin(async move { self.send_over(false, to, request, deadline).await })
     }
 
     fn last_received(&self, to: &NodeEndpoint) -> Option<Instant> {

@@ -4,8 +4,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -24,16 +24,15 @@ pub const RESPONSE_BYTES_MAX: usize = 16 << 20;
 const REVERSE_CONNECTIONS_MAX: usize = 64;
 
 /// Sends one request to one node.
-#[async_trait]
 pub trait NodeTransport: Send + Sync + 'static {
     /// Sends `request`, whose URI is a path and query, and returns the response with a streaming body. `deadline`
     /// applies to both headers and body.
-    async fn send(
-        &self,
-        to: &NodeEndpoint,
+    fn send<'a>(
+        &'a self,
+        to: &'a NodeEndpoint,
         request: Request<Bytes>,
         deadline: Instant,
-    ) -> Result<Response<RemoteBody>, CallError>;
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, CallError>>;
 
     /// Returns when a byte last arrived on the connection or reverse tunnel that [`send`](Self::send) uses for `to`, if
     /// known. Bytes of a handshake count, even if it failed.
@@ -46,13 +45,24 @@ pub trait NodeTransport: Send + Sync + 'static {
     fn disconnect(&self, _to: &NodeEndpoint) {}
 
     /// Posts a message and returns the whole response body, if the status is 200.
-    async fn post(&self, to: &NodeEndpoint, path: &str, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
-        self.fetch(to, post_request(path, body)?, deadline).await
+    fn post<'a>(
+        &'a self,
+        to: &'a NodeEndpoint,
+        path: &'a str,
+        body: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async move { self.fetch(to, post_request(path, body)?, deadline).await })
     }
 
     /// Sends `request` and returns the whole body of the response, if its status is 200.
-    async fn fetch(&self, to: &NodeEndpoint, request: Request<Bytes>, deadline: Instant) -> Result<Bytes, CallError> {
-        read_response(self.send(to, request, deadline).await?, deadline).await
+    fn fetch<'a>(
+        &'a self,
+        to: &'a NodeEndpoint,
+        request: Request<Bytes>,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async move { read_response(self.send(to, request, deadline).await?, deadline).await })
     }
 }
 
@@ -142,27 +152,28 @@ impl TwoWayTransport {
     }
 }
 
-#[async_trait]
 impl NodeTransport for TwoWayTransport {
-    async fn send(
-        &self,
-        to: &NodeEndpoint,
+    fn send<'a>(
+        &'a self,
+        to: &'a NodeEndpoint,
         request: Request<Bytes>,
         deadline: Instant,
-    ) -> Result<Response<RemoteBody>, CallError> {
-        if let Some(connection) = self.reverse_connection(to) {
-            match connection.send(request.clone(), deadline).await {
-                Err(error) if error.is_unprocessed() => {}
-                result => return result,
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, CallError>> {
+        Box::pin(async move {
+            if let Some(connection) = self.reverse_connection(to) {
+                match connection.send(request.clone(), deadline).await {
+                    Err(error) if error.is_unprocessed() => {}
+                    result => return result,
+                }
             }
-        }
-        match self.client.send(to, request.clone(), deadline).await {
-            Err(error) if error.is_unprocessed() => match self.reverse_connection(to) {
-                Some(connection) => connection.send(request, deadline).await,
-                None => Err(error),
-            },
-            result => result,
-        }
+            match self.client.send(to, request.clone(), deadline).await {
+                Err(error) if error.is_unprocessed() => match self.reverse_connection(to) {
+                    Some(connection) => connection.send(request, deadline).await,
+                    None => Err(error),
+                },
+                result => result,
+            }
+        })
     }
 
     fn last_received(&self, to: &NodeEndpoint) -> Option<Instant> {

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Empty, StreamBody};
 use hyper::body::Frame;
@@ -50,26 +50,27 @@ impl SimulatedLinks {
     }
 }
 
-#[async_trait]
 impl NodeTransport for SimulatedLinks {
-    async fn send(
-        &self,
-        to: &NodeEndpoint,
+    fn send<'a>(
+        &'a self,
+        to: &'a NodeEndpoint,
         request: Request<Bytes>,
         _deadline: Instant,
-    ) -> Result<Response<RemoteBody>, CallError> {
-        let path = request.uri().path();
-        let work = path.strip_prefix("/wait/").map_or(0, |it| it.parse().unwrap());
-        self.with(to, |link| link.requests += usize::from(path != "/ping"));
-        // A cold connection needs a handshake.
-        sleep(self.with(to, |link| link.round_trip * if link.last_received.is_some() { 1 } else { 4 }) + ms(work))
-            .await;
-        sleep_until(self.with(to, |link| link.stalled_until).unwrap_or_else(Instant::now)).await;
-        self.with(to, |link| link.last_received = Some(Instant::now()));
-        Ok(Response::new(match path {
-            "/open" => remote_body(StreamBody::new(futures::stream::pending::<Result<Frame<Bytes>, BodyError>>())),
-            _ => remote_body(Empty::<Bytes>::new()),
-        }))
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, CallError>> {
+        Box::pin(async move {
+            let path = request.uri().path();
+            let work = path.strip_prefix("/wait/").map_or(0, |it| it.parse().unwrap());
+            self.with(to, |link| link.requests += usize::from(path != "/ping"));
+            // A cold connection needs a handshake.
+            sleep(self.with(to, |link| link.round_trip * if link.last_received.is_some() { 1 } else { 4 }) + ms(work))
+                .await;
+            sleep_until(self.with(to, |link| link.stalled_until).unwrap_or_else(Instant::now)).await;
+            self.with(to, |link| link.last_received = Some(Instant::now()));
+            Ok(Response::new(match path {
+                "/open" => remote_body(StreamBody::new(futures::stream::pending::<Result<Frame<Bytes>, BodyError>>())),
+                _ => remote_body(Empty::<Bytes>::new()),
+            }))
+        })
     }
 
     fn last_received(&self, to: &NodeEndpoint) -> Option<Instant> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tribune_core::acl::{Access, Resource};
 use tribune_core::check::is_maintenance_check;
@@ -16,7 +16,6 @@ use super::Replica;
 use crate::error::Error;
 
 /// Returns the entire state regardless of the topic. ACL filtering happens when the state is viewed.
-#[async_trait]
 impl Catalog for Replica {
     fn cached(&self, _: &Topic, authority: &Authority) -> Option<Arc<State>> {
         self.stale_state().filter(|_| is_known(authority).is_ok())
@@ -26,52 +25,65 @@ impl Catalog for Replica {
         self.stale_state().is_some() && self.leader_status().known_leader
     }
 
-    async fn read(
-        &self,
-        _: &Topic,
+    fn read<'a>(
+        &'a self,
+        _: &'a Topic,
         consistency: ReadConsistency,
-        authority: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        is_known(authority)?;
-        Ok(self.read(consistency).await?)
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            is_known(authority)?;
+            Ok(self.read(consistency).await?)
+        })
     }
 
-    async fn wait_for_change(
-        &self,
-        topic: &Topic,
+    fn wait_for_change<'a>(
+        &'a self,
+        topic: &'a Topic,
         after: Index,
         wait: Duration,
-        authority: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        is_known(authority)?;
-        Ok(self.changed(topic, after, Instant::now() + wait).await)
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            is_known(authority)?;
+            Ok(self.changed(topic, after, Instant::now() + wait).await)
+        })
     }
 
-    async fn wait_for_current(
-        &self,
-        topic: &Topic,
+    fn wait_for_current<'a>(
+        &'a self,
+        topic: &'a Topic,
         after: Index,
         wait: Duration,
-        authority: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        is_known(authority)?;
-        let until = Instant::now() + wait;
-        Ok(self.read_after_wait(ReadConsistency::Default, until, self.changed(topic, after, until)).await?)
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            is_known(authority)?;
+            let until = Instant::now() + wait;
+            Ok(self.read_after_wait(ReadConsistency::Default, until, self.changed(topic, after, until)).await?)
+        })
     }
 
-    async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
-        let failing = match &command {
-            AgentCommand::Register(registration) if registration.has_only_failing_checks() => {
-                Some(registration.clone())
+    fn propose<'a>(
+        &'a self,
+        command: AgentCommand,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move {
+            let failing = match &command {
+                AgentCommand::Register(registration) if registration.has_only_failing_checks() => {
+                    Some(registration.clone())
+                }
+                _ => None,
+            };
+            match (self.propose_by(registration_author(&command, authority), authority, command.into()).await, failing)
+            {
+                (Err(Error::Denied(_)), Some(failing)) if may_degrade(&self.state(), authority, &failing) => {
+                    Ok(self.propose(authority, Command::Degrade(failing)).await?)
+                }
+                (outcome, _) => Ok(outcome?),
             }
-            _ => None,
-        };
-        match (self.propose_by(registration_author(&command, authority), authority, command.into()).await, failing) {
-            (Err(Error::Denied(_)), Some(failing)) if may_degrade(&self.state(), authority, &failing) => {
-                Ok(self.propose(authority, Command::Degrade(failing)).await?)
-            }
-            (outcome, _) => Ok(outcome?),
-        }
+        })
     }
 }
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tribune_core::state::ProvisionalCatalog;
 use tribune_core::{
@@ -53,7 +53,6 @@ impl DiscoveryCatalog {
     }
 }
 
-#[async_trait]
 impl Catalog for DiscoveryCatalog {
     fn cached(&self, _: &Topic, authority: &Authority) -> Option<Arc<State>> {
         is_known(authority).ok()?;
@@ -64,57 +63,76 @@ impl Catalog for DiscoveryCatalog {
         self.0.provisional_state().is_none() && self.0.is_current(topic, authority)
     }
 
-    async fn read(
-        &self,
-        _: &Topic,
+    fn read<'a>(
+        &'a self,
+        _: &'a Topic,
         consistency: ReadConsistency,
-        authority: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        is_known(authority)?;
-        Ok(self.read_state(consistency).await?)
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            is_known(authority)?;
+            Ok(self.read_state(consistency).await?)
+        })
     }
 
-    async fn wait_for_change(
-        &self,
-        topic: &Topic,
+    fn wait_for_change<'a>(
+        &'a self,
+        topic: &'a Topic,
         after: Index,
         wait: Duration,
-        authority: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        is_known(authority)?;
-        Ok(self.0.changed_in(|| self.state(), topic, after, Instant::now() + wait).await)
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            is_known(authority)?;
+            Ok(self.0.changed_in(|| self.state(), topic, after, Instant::now() + wait).await)
+        })
     }
 
-    async fn wait_for_current(
-        &self,
-        topic: &Topic,
+    fn wait_for_current<'a>(
+        &'a self,
+        topic: &'a Topic,
         after: Index,
         wait: Duration,
-        authority: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        self.0.wait_for_current(topic, after, wait, authority).await
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move { self.0.wait_for_current(topic, after, wait, authority).await })
     }
 
-    async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
-        Catalog::propose(&self.0, command, authority).await
+    fn propose<'a>(
+        &'a self,
+        command: AgentCommand,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move { Catalog::propose(&self.0, command, authority).await })
     }
 }
 
-#[async_trait]
 impl SyncTarget for DiscoveryCatalog {
-    async fn read_node(&self, _: &FoldedName, authority: &Authority) -> Result<Arc<State>, CallError> {
-        is_known(authority)?;
-        self.0.provisional_state().ok_or_else(no_provisional_error)
+    fn read_node<'a>(
+        &'a self,
+        _: &'a FoldedName,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            is_known(authority)?;
+            self.0.provisional_state().ok_or_else(no_provisional_error)
+        })
     }
 
-    async fn write(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
-        if matches!(command, AgentCommand::PutCoordinates(_)) {
-            return Err(CallError::Refused("a provisional catalog accepts only services and checks".to_owned()));
-        }
-        let command = Arc::new(Command::from(command));
-        encoded_length(&LogProposal::Command(command.clone(), None))?;
-        let edit = self.0.edit_provisional(|catalog| apply_permitted(catalog, authority, &command)).await;
-        edit?.ok_or_else(no_provisional_error)
+    fn write<'a>(
+        &'a self,
+        command: AgentCommand,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move {
+            if matches!(command, AgentCommand::PutCoordinates(_)) {
+                return Err(CallError::Refused("a provisional catalog accepts only services and checks".to_owned()));
+            }
+            let command = Arc::new(Command::from(command));
+            encoded_length(&LogProposal::Command(command.clone(), None))?;
+            let edit = self.0.edit_provisional(|catalog| apply_permitted(catalog, authority, &command)).await;
+            edit?.ok_or_else(no_provisional_error)
+        })
     }
 }
 

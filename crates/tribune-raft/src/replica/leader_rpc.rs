@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
@@ -16,13 +15,12 @@ use crate::transport::RaftMethod;
 use crate::wire::{LeaderServiceCall, LeaderServiceReply};
 
 /// Handles requests that servers send to their leader.
-#[async_trait]
 pub trait LeaderService: Send + Sync {
     /// Returns the response. Called only after a quorum has confirmed this server's leadership since the request
     /// arrived, so [`Replica::state`] includes every write acknowledged before the request.
     ///
     /// Requests must be idempotent: if the leadership ends first, the next leader receives the request too.
-    async fn handle(&self, request: Bytes) -> Result<Bytes, String>;
+    fn handle(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes, String>>;
 }
 
 impl Replica {

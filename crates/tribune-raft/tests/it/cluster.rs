@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+
 use crate::harness;
 use crate::harness::cluster::{Cluster, id, try_propose, until};
 use crate::harness::{propose, register};
-use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::time::Instant;
 use tribune_core::{Authority, CallError, CommandOutcome, FoldedName, NodeName, ReadConsistency, Topic};
@@ -508,13 +509,20 @@ async fn follower_catches_up_on_many_large_values() {
 #[derive(Debug)]
 struct TightTransport(Arc<dyn RaftTransport>);
 
-#[async_trait]
 impl RaftTransport for TightTransport {
-    async fn call(&self, to: &ServerInfo, method: RaftMethod, body: Bytes, until: Instant) -> Result<Bytes, CallError> {
-        match body.len() > 4 << 10 {
-            true => Err(CallError::Refused("no room".to_owned())),
-            false => self.0.call(to, method, body, until).await,
-        }
+    fn call<'a>(
+        &'a self,
+        to: &'a ServerInfo,
+        method: RaftMethod,
+        body: Bytes,
+        until: Instant,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            match body.len() > 4 << 10 {
+                true => Err(CallError::Refused("no room".to_owned())),
+                false => self.0.call(to, method, body, until).await,
+            }
+        })
     }
 }
 

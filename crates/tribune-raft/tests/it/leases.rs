@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 use tribune_core::{
     Command, CommandOutcome, KvChange, KvKey, KvPut, KvPutMode, KvValue, ReadConsistency, SessionChange,
@@ -17,10 +17,9 @@ use crate::harness::{change_sessions, create_session, propose, put_key, register
 /// Stands in for session renewals.
 struct Echo;
 
-#[async_trait]
 impl LeaderService for Echo {
-    async fn handle(&self, request: Bytes) -> Result<Bytes, String> {
-        Ok(request)
+    fn handle(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes, String>> {
+        Box::pin(async move { Ok(request) })
     }
 }
 

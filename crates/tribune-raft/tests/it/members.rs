@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+
 use crate::harness;
 use crate::harness::cluster::{Cluster, id, server, try_propose, until};
 use crate::harness::{holds, propose, register};
@@ -399,20 +401,21 @@ struct RecordingTransport {
     refusals: Mutex<Vec<String>>,
 }
 
-#[async_trait::async_trait]
 impl RaftTransport for RecordingTransport {
-    async fn call(
-        &self,
-        server: &ServerInfo,
+    fn call<'a>(
+        &'a self,
+        server: &'a ServerInfo,
         method: RaftMethod,
         body: Bytes,
         deadline: Instant,
-    ) -> Result<Bytes, CallError> {
-        let response = self.inner.call(server, method, body, deadline).await;
-        if let Err(CallError::Refused(reason)) = &response {
-            self.refusals.lock().push(reason.clone());
-        }
-        response
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            let response = self.inner.call(server, method, body, deadline).await;
+            if let Err(CallError::Refused(reason)) = &response {
+                self.refusals.lock().push(reason.clone());
+            }
+            response
+        })
     }
 }
 
@@ -456,13 +459,14 @@ async fn calls_from_another_cluster_are_rejected() {
 
 struct Echo(&'static str);
 
-#[async_trait::async_trait]
 impl LeaderService for Echo {
-    async fn handle(&self, request: Bytes) -> Result<Bytes, String> {
-        match &request[..] {
-            b"fail" => Err("it cannot be done".into()),
-            _ => Ok(Bytes::from([self.0.as_bytes(), &request].concat())),
-        }
+    fn handle(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes, String>> {
+        Box::pin(async move {
+            match &request[..] {
+                b"fail" => Err("it cannot be done".into()),
+                _ => Ok(Bytes::from([self.0.as_bytes(), &request].concat())),
+            }
+        })
     }
 }
 
@@ -495,11 +499,12 @@ async fn leader_requests_are_routed_from_any_server() {
 /// A service that reports a request and never responds, like that of a server whose leader tasks have ended.
 struct Stalled(Notify);
 
-#[async_trait::async_trait]
 impl LeaderService for Stalled {
-    async fn handle(&self, _: Bytes) -> Result<Bytes, String> {
-        self.0.notify_one();
-        std::future::pending().await
+    fn handle(&self, _: Bytes) -> BoxFuture<'_, Result<Bytes, String>> {
+        Box::pin(async move {
+            self.0.notify_one();
+            std::future::pending().await
+        })
     }
 }
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body;
 use parking_lot::Mutex;
@@ -46,14 +46,13 @@ const EVENT_STREAM: &str = "text/event-stream";
 const MODE_PARAMETERS: [&str; 4] = ["index", "wait", "cached", "dc"];
 
 /// Sends requests to other datacenters, or to the servers of the local one.
-#[async_trait]
 pub(crate) trait DatacenterTransport: Send + Sync + 'static {
     /// Sends the request to a datacenter and returns the response.
-    async fn send(
-        &self,
-        datacenter: &DatacenterName,
+    fn send<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
         forwarded: ForwardedRequest,
-    ) -> Result<Response<RemoteBody>, ForwardError>;
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>>;
 
     /// Returns the time of the last contact with a datacenter.
     fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant>;
@@ -65,7 +64,9 @@ pub(crate) trait DatacenterTransport: Send + Sync + 'static {
     }
 
     /// Tries to look up a token that has no version.
-    async fn resolve_token(&self, _secret: &TokenSecret) {}
+    fn resolve_token<'a>(&'a self, _secret: &'a TokenSecret) -> BoxFuture<'a, ()> {
+        Box::pin(async move {})
+    }
 }
 
 /// Settings for fetching and caching responses.

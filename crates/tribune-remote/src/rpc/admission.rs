@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use http::StatusCode;
 use tribune_core::acl::{Access, AclChange, DatacenterAdmission, Resource};
 use tribune_core::state::AclTable;
@@ -16,10 +16,9 @@ use crate::forward::error::ForwardError;
 use crate::forward::request::ForwardedRequest;
 
 /// Writes admissions to the log of the primary datacenter.
-#[async_trait]
 pub trait AdmissionWriter: Send + Sync {
     /// Proposes an [`AclChange::Admit`] and waits for its outcome.
-    async fn write_admission(&self, change: AclChange) -> Result<(), CallError>;
+    fn write_admission(&self, change: AclChange) -> BoxFuture<'_, Result<(), CallError>>;
 }
 
 impl RpcService {

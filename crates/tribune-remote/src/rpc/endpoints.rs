@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use http::Response;
 use serde::{Deserialize, Serialize};
 use tribune_core::acl::TokenSecret;
@@ -35,24 +35,26 @@ pub(crate) struct RemoteEndpoints {
     pub(crate) slices: CatalogCache,
 }
 
-#[async_trait]
 impl EndpointSource for RemoteEndpoints {
-    async fn wait_for_endpoints(
-        &self,
-        request: &EndpointRequest,
+    fn wait_for_endpoints<'a>(
+        &'a self,
+        request: &'a EndpointRequest,
         known: Option<u64>,
-        token: &TokenSecret,
-    ) -> Result<Option<EndpointSet>, AuthorizeError> {
-        let kind = if known.is_some() { RequestKind::Wait(QUERY_WAIT) } else { RequestKind::Read };
-        let call = EndpointsCall { request: request.clone(), known, wait_ms: wait_ms(QUERY_WAIT) };
-        let caller = Authority::Bearer(token.clone());
-        let called = call_server(self.slices.transport(), &self.own, NodeCall::Endpoints, &call, kind, &caller).await;
-        let (response, _): (Result<_, CallErrorMessage>, _) =
-            called.map_err(|error| match error.is_unknown_token() {
-                true => AuthorizeError::UnknownToken,
-                false => CallError::from(error).into(),
-            })?;
-        Ok(response.map_err(CallError::from)?)
+        token: &'a TokenSecret,
+    ) -> BoxFuture<'a, Result<Option<EndpointSet>, AuthorizeError>> {
+        Box::pin(async move {
+            let kind = if known.is_some() { RequestKind::Wait(QUERY_WAIT) } else { RequestKind::Read };
+            let call = EndpointsCall { request: request.clone(), known, wait_ms: wait_ms(QUERY_WAIT) };
+            let caller = Authority::Bearer(token.clone());
+            let called =
+                call_server(self.slices.transport(), &self.own, NodeCall::Endpoints, &call, kind, &caller).await;
+            let (response, _): (Result<_, CallErrorMessage>, _) =
+                called.map_err(|error| match error.is_unknown_token() {
+                    true => AuthorizeError::UnknownToken,
+                    false => CallError::from(error).into(),
+                })?;
+            Ok(response.map_err(CallError::from)?)
+        })
     }
 }
 

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use http::{Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -57,22 +57,34 @@ impl RemoteProvisionalCatalog {
     }
 }
 
-#[async_trait]
 impl SyncTarget for RemoteProvisionalCatalog {
-    async fn read_node(&self, node: &FoldedName, authority: &Authority) -> Result<Arc<State>, CallError> {
-        state_from_records(self.call(ProvisionalRequest::Read(node.clone()), authority).await?)
+    fn read_node<'a>(
+        &'a self,
+        node: &'a FoldedName,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move { state_from_records(self.call(ProvisionalRequest::Read(node.clone()), authority).await?) })
     }
 
-    async fn write(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
-        self.call(ProvisionalRequest::Write(command), authority).await
+    fn write<'a>(
+        &'a self,
+        command: AgentCommand,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move { self.call(ProvisionalRequest::Write(command), authority).await })
     }
 }
 
-#[async_trait]
 impl DatacenterTransport for RemoteProvisionalCatalog {
-    async fn send(&self, _: &DatacenterName, call: ForwardedRequest) -> Result<Response<RemoteBody>, ForwardError> {
-        let sent = self.transport.send(&self.server, call.to_request()?, Instant::now() + CALL_TIMEOUT).await;
-        sent.map_err(|error| ForwardError::from_call(error, call.kind))
+    fn send<'a>(
+        &'a self,
+        _: &'a DatacenterName,
+        call: ForwardedRequest,
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> {
+        Box::pin(async move {
+            let sent = self.transport.send(&self.server, call.to_request()?, Instant::now() + CALL_TIMEOUT).await;
+            sent.map_err(|error| ForwardError::from_call(error, call.kind))
+        })
     }
 
     fn last_contact(&self, _: &DatacenterName) -> Option<Instant> {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use metrics::{Counter, Histogram};
 use moka::ops::compute::Op;
 use moka::sync::Cache;
@@ -265,7 +265,6 @@ impl UplinkAuthorizer {
     }
 }
 
-#[async_trait]
 impl Authorizer for UplinkAuthorizer {
     fn default_policy(&self) -> Option<DefaultPolicy> {
         Some(self.config.default_policy)
@@ -285,38 +284,43 @@ impl Authorizer for UplinkAuthorizer {
         Some(known.authority)
     }
 
-    async fn wait_for_change(&self, authority: &Authority) {
-        let Authority::Token(token) = authority else { return std::future::pending().await };
-        loop {
-            let age = self.servers.known.get(&token.secret).map_or(Duration::MAX, |known| known.resolved_at.elapsed());
-            sleep(self.config.token_ttl.saturating_sub(age).max(RECHECK_PAUSE)).await;
-            if self.authorize(&token.secret).await.as_ref() != Ok(authority) {
-                return;
+    fn wait_for_change<'a>(&'a self, authority: &'a Authority) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let Authority::Token(token) = authority else { return std::future::pending().await };
+            loop {
+                let age =
+                    self.servers.known.get(&token.secret).map_or(Duration::MAX, |known| known.resolved_at.elapsed());
+                sleep(self.config.token_ttl.saturating_sub(age).max(RECHECK_PAUSE)).await;
+                if self.authorize(&token.secret).await.as_ref() != Ok(authority) {
+                    return;
+                }
             }
-        }
+        })
     }
 
-    async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
-        if let Some(authority) = self.cached(secret) {
-            return Ok(authority);
-        }
-        let extends_cache = matches!(self.config.down_policy, DownPolicy::ExtendCache | DownPolicy::AsyncCache);
-        let has_fallback = extends_cache && self.servers.known.contains_key(secret);
-        let hold = if has_fallback { HoldPolicy::Never } else { HoldPolicy::WhilePaused };
-        self.cache_misses.increment(1);
+    fn authorize<'a>(&'a self, secret: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+        Box::pin(async move {
+            if let Some(authority) = self.cached(secret) {
+                return Ok(authority);
+            }
+            let extends_cache = matches!(self.config.down_policy, DownPolicy::ExtendCache | DownPolicy::AsyncCache);
+            let has_fallback = extends_cache && self.servers.known.contains_key(secret);
+            let hold = if has_fallback { HoldPolicy::Never } else { HoldPolicy::WhilePaused };
+            self.cache_misses.increment(1);
 
-        let started = Instant::now();
-        let resolved = self.servers.resolve(secret, hold).await;
-        self.resolve_time.record(started.elapsed().as_secs_f64() * 1e3);
-        let reason = match resolved {
-            Err(AuthorizeError::Call(error)) => error.reason().to_owned(),
-            decided => return decided,
-        };
+            let started = Instant::now();
+            let resolved = self.servers.resolve(secret, hold).await;
+            self.resolve_time.record(started.elapsed().as_secs_f64() * 1e3);
+            let reason = match resolved {
+                Err(AuthorizeError::Call(error)) => error.reason().to_owned(),
+                decided => return decided,
+            };
 
-        if self.outage_log.lock().admit((), Instant::now()).is_some() {
-            let policy = self.config.down_policy.as_str();
-            warn!(%reason, down_policy = policy, "failed to resolve token on any server, applying down policy");
-        }
-        self.decide_alone(secret)
+            if self.outage_log.lock().admit((), Instant::now()).is_some() {
+                let policy = self.config.down_policy.as_str();
+                warn!(%reason, down_policy = policy, "failed to resolve token on any server, applying down policy");
+            }
+            self.decide_alone(secret)
+        })
     }
 }

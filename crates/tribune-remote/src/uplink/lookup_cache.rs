@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use moka::sync::Cache;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -142,7 +142,6 @@ impl LookupCache {
     }
 }
 
-#[async_trait]
 impl RemoteLookup for LookupCache {
     fn cached(
         &self,
@@ -157,25 +156,31 @@ impl RemoteLookup for LookupCache {
         }
     }
 
-    async fn fetch(
-        &self,
-        datacenter: &DatacenterName,
-        subject: &DnsSubject,
-        origin: &QueryOrigin,
-        authority: &Authority,
-    ) -> Result<FoundRecords, CallError> {
-        match self.key(datacenter, subject, authority) {
-            Some(key) => self.get(key).await?.parts.pop().ok_or_else(|| ForwardError::Unreachable.into()),
-            None => self.slices.fetch(datacenter, subject, origin, authority).await,
-        }
+    fn fetch<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        subject: &'a DnsSubject,
+        origin: &'a QueryOrigin,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
+        Box::pin(async move {
+            match self.key(datacenter, subject, authority) {
+                Some(key) => self.get(key).await?.parts.pop().ok_or_else(|| ForwardError::Unreachable.into()),
+                None => self.slices.fetch(datacenter, subject, origin, authority).await,
+            }
+        })
     }
 
     fn cached_search(&self, search: &ServiceSearch, authority: &Authority) -> Option<FederatedRecords> {
         self.peek(&(LookupSubject::Search(search.clone()), authority.to_bearer()))
     }
 
-    async fn search(&self, search: &ServiceSearch, authority: &Authority) -> Result<FederatedRecords, CallError> {
-        self.get((LookupSubject::Search(search.clone()), authority.to_bearer())).await
+    fn search<'a>(
+        &'a self,
+        search: &'a ServiceSearch,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
+        Box::pin(async move { self.get((LookupSubject::Search(search.clone()), authority.to_bearer())).await })
     }
 }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use http::Response;
 use metrics::Counter;
 use tokio::sync::Semaphore;
@@ -102,33 +102,36 @@ impl ServerTransport {
     }
 }
 
-#[async_trait]
 impl DatacenterTransport for ServerTransport {
-    async fn send(
-        &self,
-        datacenter: &DatacenterName,
+    fn send<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
         forwarded: ForwardedRequest,
-    ) -> Result<Response<RemoteBody>, ForwardError> {
-        self.requests.increment(1);
-        let forwarded = if *datacenter == self.own { forwarded } else { forwarded.with_datacenter(datacenter) };
-        let mut request = forwarded.to_balanced()?;
-        // The servers hold requests too, and the usual timeout covers only the default.
-        request.response_timeout += self.hold_timeout.saturating_sub(HOLD_TIMEOUT_DEFAULT);
-        match self.send_with_hold(datacenter, &request, forwarded.hold).await {
-            Ok(response) => match ForwardError::from_response(&response) {
-                Some(failure) => Err(failure),
-                None => {
-                    // A local server may have responded for another datacenter from its cache.
-                    let is_live = response.status().is_success() && read_age(response.headers()).is_zero();
-                    if *datacenter == self.own || is_live {
-                        self.balancer.note_contact(datacenter);
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> {
+        Box::pin(async move {
+            self.requests.increment(1);
+            let forwarded = if *datacenter == self.own { forwarded } else { forwarded.with_datacenter(datacenter) };
+            let mut request = forwarded.to_balanced()?;
+            // The servers hold requests too, and the usual timeout covers only the default.
+            request.response_timeout += self.hold_timeout.saturating_sub(HOLD_TIMEOUT_DEFAULT);
+            match self.send_with_hold(datacenter, &request, forwarded.hold).await {
+                Ok(response) => match ForwardError::from_response(&response) {
+                    Some(failure) => Err(failure),
+                    None => {
+                        // A local server may have responded for another datacenter from its cache.
+                        let is_live = response.status().is_success() && read_age(response.headers()).is_zero();
+                        if *datacenter == self.own || is_live {
+                            self.balancer.note_contact(datacenter);
+                        }
+                        Ok(response)
                     }
-                    Ok(response)
+                },
+                Err(error @ CallError::Unknown(_)) => Err(ForwardError::from_call(error, request.kind)),
+                Err(CallError::NotSent(_) | CallError::Refused(_) | CallError::Denied(_)) => {
+                    Err(ForwardError::NoServers)
                 }
-            },
-            Err(error @ CallError::Unknown(_)) => Err(ForwardError::from_call(error, request.kind)),
-            Err(CallError::NotSent(_) | CallError::Refused(_) | CallError::Denied(_)) => Err(ForwardError::NoServers),
-        }
+            }
+        })
     }
 
     fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {

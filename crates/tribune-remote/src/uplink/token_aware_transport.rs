@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use http::{Response, StatusCode};
 use http_body::Body;
 use tokio::time::Instant;
@@ -29,25 +29,26 @@ pub(crate) struct TokenAwareTransport {
     pub(crate) authorizer: Arc<UplinkAuthorizer>,
 }
 
-#[async_trait]
 impl DatacenterTransport for TokenAwareTransport {
-    async fn send(
-        &self,
-        datacenter: &DatacenterName,
+    fn send<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
         forwarded: ForwardedRequest,
-    ) -> Result<Response<RemoteBody>, ForwardError> {
-        let token = forwarded.token();
-        let response = self.servers.send(datacenter, forwarded).await?;
-        let is_short = response.body().size_hint().exact() == Some(ACL_NOT_FOUND.len() as u64);
-        if response.status() != StatusCode::FORBIDDEN || !is_short {
-            return Ok(response);
-        }
-        let (head, body) = response.into_parts();
-        let text = collect_body(body, ACL_NOT_FOUND.len(), REJECTION_TIMEOUT).await.unwrap_or_default();
-        if text == ACL_NOT_FOUND {
-            self.authorizer.confirm_rejection(&token).await;
-        }
-        Ok(Response::from_parts(head, full_body(text)))
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> {
+        Box::pin(async move {
+            let token = forwarded.token();
+            let response = self.servers.send(datacenter, forwarded).await?;
+            let is_short = response.body().size_hint().exact() == Some(ACL_NOT_FOUND.len() as u64);
+            if response.status() != StatusCode::FORBIDDEN || !is_short {
+                return Ok(response);
+            }
+            let (head, body) = response.into_parts();
+            let text = collect_body(body, ACL_NOT_FOUND.len(), REJECTION_TIMEOUT).await.unwrap_or_default();
+            if text == ACL_NOT_FOUND {
+                self.authorizer.confirm_rejection(&token).await;
+            }
+            Ok(Response::from_parts(head, full_body(text)))
+        })
     }
 
     fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
@@ -58,7 +59,9 @@ impl DatacenterTransport for TokenAwareTransport {
         self.authorizer.token_version(secret)
     }
 
-    async fn resolve_token(&self, secret: &TokenSecret) {
-        self.authorizer.try_resolve(secret).await;
+    fn resolve_token<'a>(&'a self, secret: &'a TokenSecret) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            self.authorizer.try_resolve(secret).await;
+        })
     }
 }

@@ -6,8 +6,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::future::{Either, join_all, ready, select};
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body::Body;
@@ -164,41 +164,42 @@ struct FederationTransport {
     failed_relays: Mutex<HashMap<(DatacenterName, DatacenterName), Instant>>,
 }
 
-#[async_trait]
 impl DatacenterTransport for FederationTransport {
-    async fn send(
-        &self,
-        datacenter: &DatacenterName,
+    fn send<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
         forwarded: ForwardedRequest,
-    ) -> Result<Response<RemoteBody>, ForwardError> {
-        if matches!(forwarded.target.node_call(), Some(NodeCall::Feed | NodeCall::AclCopy)) {
-            return Box::pin(self.send_stream_call(datacenter, forwarded)).await;
-        }
-        let route = self.topology.route(datacenter)?;
-        if !route.exists() {
-            metrics::counter!("tribune.wan.failed_fast").increment(1);
-            return Err(ForwardError::Unreachable);
-        }
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> {
+        Box::pin(async move {
+            if matches!(forwarded.target.node_call(), Some(NodeCall::Feed | NodeCall::AclCopy)) {
+                return Box::pin(self.send_stream_call(datacenter, forwarded)).await;
+            }
+            let route = self.topology.route(datacenter)?;
+            if !route.exists() {
+                metrics::counter!("tribune.wan.failed_fast").increment(1);
+                return Err(ForwardError::Unreachable);
+            }
 
-        let shown = match forwarded.target.path().starts_with(STATUS_PREFIX) {
-            true => TokenSecret::ANONYMOUS,
-            false => self.tokens.shown_in(datacenter, forwarded.token())?,
-        };
-        let forwarded = forwarded.on_authority_of(&Authority::Bearer(shown)).with_datacenter(datacenter);
-        let request = self.address(forwarded, &route)?;
-        if !route.is_direct {
-            let relayed = Box::pin(self.send_by_relay(datacenter, route.relays, &request)).await;
-            return relayed.inspect_err(|_| self.topology.suspect(datacenter));
-        }
-
-        let mut direct = pin!(self.send_directly(datacenter, &request));
-        if request.kind == RequestKind::Read {
-            return match timeout(SUSPECT_AFTER, &mut direct).await {
-                Ok(sent) => self.finish_or_relay(datacenter, sent, &request).await,
-                Err(_) => Box::pin(self.hedge_by_relay(datacenter, direct, &request)).await,
+            let shown = match forwarded.target.path().starts_with(STATUS_PREFIX) {
+                true => TokenSecret::ANONYMOUS,
+                false => self.tokens.shown_in(datacenter, forwarded.token())?,
             };
-        }
-        self.finish_or_relay(datacenter, direct.await, &request).await
+            let forwarded = forwarded.on_authority_of(&Authority::Bearer(shown)).with_datacenter(datacenter);
+            let request = self.address(forwarded, &route)?;
+            if !route.is_direct {
+                let relayed = Box::pin(self.send_by_relay(datacenter, route.relays, &request)).await;
+                return relayed.inspect_err(|_| self.topology.suspect(datacenter));
+            }
+
+            let mut direct = pin!(self.send_directly(datacenter, &request));
+            if request.kind == RequestKind::Read {
+                return match timeout(SUSPECT_AFTER, &mut direct).await {
+                    Ok(sent) => self.finish_or_relay(datacenter, sent, &request).await,
+                    Err(_) => Box::pin(self.hedge_by_relay(datacenter, direct, &request)).await,
+                };
+            }
+            self.finish_or_relay(datacenter, direct.await, &request).await
+        })
     }
 
     fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {

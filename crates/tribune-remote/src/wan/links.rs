@@ -30,7 +30,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::future::join_all;
@@ -297,7 +296,6 @@ impl EndpointDiscovery for Links {
     }
 }
 
-#[async_trait]
 impl WanTopology for Links {
     fn identity(&self) -> Option<ClusterId> {
         self.0.table.read().directory.identity().cloned()
@@ -352,38 +350,46 @@ impl WanTopology for Links {
         HEARTBEAT_PER_DATACENTER.saturating_mul(others).clamp(least, HEARTBEAT_MAX)
     }
 
-    async fn stream_endpoint(
-        &self,
-        datacenter: &DatacenterName,
+    fn stream_endpoint<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
         may_relay: bool,
-    ) -> Result<NodeEndpoint, ForwardError> {
-        let decided = self.wait_for(|table| {
-            let Some(link) = table.links.get(datacenter) else { return table.route(datacenter).err().map(Err) };
-            let endpoint = if may_relay { table.stream_endpoint(datacenter) } else { link.endpoint() };
-            match (endpoint, &link.health) {
-                (Some(endpoint), _) => Some(Ok(endpoint.clone())),
-                (None, LinkHealth::Connecting) if link.may_dial || link.state.0.is_none() => None,
-                (None, LinkHealth::Down { reason, is_rejected: true, .. }) => {
-                    Some(Err(ForwardError::refused(http::StatusCode::SERVICE_UNAVAILABLE, reason.clone())))
+    ) -> BoxFuture<'a, Result<NodeEndpoint, ForwardError>> {
+        Box::pin(async move {
+            let decided = self.wait_for(|table| {
+                let Some(link) = table.links.get(datacenter) else { return table.route(datacenter).err().map(Err) };
+                let endpoint = if may_relay { table.stream_endpoint(datacenter) } else { link.endpoint() };
+                match (endpoint, &link.health) {
+                    (Some(endpoint), _) => Some(Ok(endpoint.clone())),
+                    (None, LinkHealth::Connecting) if link.may_dial || link.state.0.is_none() => None,
+                    (None, LinkHealth::Down { reason, is_rejected: true, .. }) => {
+                        Some(Err(ForwardError::refused(http::StatusCode::SERVICE_UNAVAILABLE, reason.clone())))
+                    }
+                    (None, _) if table.stream_endpoint(datacenter).is_some() => {
+                        // The direct link may be in a long backoff.
+                        link.wake.notify_one();
+                        let text = format!("this call is not relayed, and there is no direct link to {datacenter}");
+                        Some(Err(ForwardError::refused(http::StatusCode::SERVICE_UNAVAILABLE, text)))
+                    }
+                    (None, _) => Some(Err(ForwardError::Unreachable)),
                 }
-                (None, _) if table.stream_endpoint(datacenter).is_some() => {
-                    // The direct link may be in a long backoff.
-                    link.wake.notify_one();
-                    let text = format!("this call is not relayed, and there is no direct link to {datacenter}");
-                    Some(Err(ForwardError::refused(http::StatusCode::SERVICE_UNAVAILABLE, text)))
-                }
-                (None, _) => Some(Err(ForwardError::Unreachable)),
-            }
-        });
-        timeout(VERDICT_TIMEOUT, decided).await.unwrap_or(Err(ForwardError::Unreachable))
+            });
+            timeout(VERDICT_TIMEOUT, decided).await.unwrap_or(Err(ForwardError::Unreachable))
+        })
     }
 
-    async fn wait_for_move(&self, datacenter: &DatacenterName, endpoint: &NodeEndpoint) {
-        self.wait_for(|table| (table.stream_endpoint(datacenter) != Some(endpoint)).then_some(())).await;
+    fn wait_for_move<'a>(&'a self, datacenter: &'a DatacenterName, endpoint: &'a NodeEndpoint) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            self.wait_for(|table| (table.stream_endpoint(datacenter) != Some(endpoint)).then_some(())).await;
+        })
     }
 
-    async fn handle_link(&self, from: &DatacenterName, request: &[u8]) -> Result<Bytes, ForwardError> {
-        self.respond(from, request).await
+    fn handle_link<'a>(
+        &'a self,
+        from: &'a DatacenterName,
+        request: &'a [u8],
+    ) -> BoxFuture<'a, Result<Bytes, ForwardError>> {
+        Box::pin(async move { self.respond(from, request).await })
     }
 }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use futures::future::select_all;
 use smol_str::SmolStr;
 use tokio::time::{Instant, sleep};
@@ -267,7 +267,6 @@ impl PreparedQueryExecutor {
 }
 
 /// DNS lookups on a server: executes local queries, and calls other datacenters for their queries and catalogs.
-#[async_trait]
 impl RemoteLookup for PreparedQueryExecutor {
     fn cached(
         &self,
@@ -286,24 +285,26 @@ impl RemoteLookup for PreparedQueryExecutor {
         }
     }
 
-    async fn fetch(
-        &self,
-        datacenter: &DatacenterName,
-        subject: &DnsSubject,
-        origin: &QueryOrigin,
-        authority: &Authority,
-    ) -> Result<FoundRecords, CallError> {
-        match (self.own_query(datacenter, subject), subject.topic()) {
-            (Some(name), _) => self.execute(name, authority).await.map_err(|failure| match failure {
-                QueryFailure::Caller(error) => error.into(),
-                QueryFailure::QueryToken => CallError::Unknown(failure.to_string()),
-            }),
-            (None, Some(topic)) => self.read_remote(datacenter, &topic, authority).await,
-            (None, None) => {
-                let mirror = self.mirror().ok_or(ForwardError::UnknownDatacenter)?;
-                mirror.per_token().fetch(datacenter, subject, origin, authority).await
+    fn fetch<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        subject: &'a DnsSubject,
+        origin: &'a QueryOrigin,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
+        Box::pin(async move {
+            match (self.own_query(datacenter, subject), subject.topic()) {
+                (Some(name), _) => self.execute(name, authority).await.map_err(|failure| match failure {
+                    QueryFailure::Caller(error) => error.into(),
+                    QueryFailure::QueryToken => CallError::Unknown(failure.to_string()),
+                }),
+                (None, Some(topic)) => self.read_remote(datacenter, &topic, authority).await,
+                (None, None) => {
+                    let mirror = self.mirror().ok_or(ForwardError::UnknownDatacenter)?;
+                    mirror.per_token().fetch(datacenter, subject, origin, authority).await
+                }
             }
-        }
+        })
     }
 
     fn cached_search(&self, search: &ServiceSearch, authority: &Authority) -> Option<FederatedRecords> {
@@ -314,11 +315,17 @@ impl RemoteLookup for PreparedQueryExecutor {
         }
     }
 
-    async fn search(&self, search: &ServiceSearch, authority: &Authority) -> Result<FederatedRecords, CallError> {
-        let plan = self.0.plan_search(search, authority)?;
-        Ok(match (&search.scope, self.mirror()) {
-            (SearchScope::All, Some(mirror)) => mirror.union(&plan.local, &plan.service).await,
-            _ => plan.run(self.mirror()).await,
+    fn search<'a>(
+        &'a self,
+        search: &'a ServiceSearch,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
+        Box::pin(async move {
+            let plan = self.0.plan_search(search, authority)?;
+            Ok(match (&search.scope, self.mirror()) {
+                (SearchScope::All, Some(mirror)) => mirror.union(&plan.local, &plan.service).await,
+                _ => plan.run(self.mirror()).await,
+            })
         })
     }
 }

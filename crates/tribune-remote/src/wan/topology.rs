@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tribune_core::federation::ClusterId;
 use tribune_core::{DatacenterName, Index};
@@ -12,7 +12,6 @@ use tribune_net::{EndpointDiscovery, NodeEndpoint};
 use crate::forward::error::ForwardError;
 
 /// The members of the federation and the routes to them. Only the `async` methods block.
-#[async_trait]
 pub trait WanTopology: EndpointDiscovery {
     /// Returns the cluster ID of this datacenter, or `None` while this server has no state.
     fn identity(&self) -> Option<ClusterId>;
@@ -51,14 +50,21 @@ pub trait WanTopology: EndpointDiscovery {
 
     /// Returns the server that carries long-lived internal calls for a datacenter: the one that its link, or that of a
     /// relay, is connected to. The link's heartbeats then cover those calls too.
-    async fn stream_endpoint(&self, datacenter: &DatacenterName, may_relay: bool)
-    -> Result<NodeEndpoint, ForwardError>;
+    fn stream_endpoint<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        may_relay: bool,
+    ) -> BoxFuture<'a, Result<NodeEndpoint, ForwardError>>;
 
     /// Returns once `endpoint` no longer carries the calls for a datacenter.
-    async fn wait_for_move(&self, datacenter: &DatacenterName, endpoint: &NodeEndpoint);
+    fn wait_for_move<'a>(&'a self, datacenter: &'a DatacenterName, endpoint: &'a NodeEndpoint) -> BoxFuture<'a, ()>;
 
     /// Serves a link call from a server whose certificate names `from`, and returns the encoded response.
-    async fn handle_link(&self, from: &DatacenterName, request: &[u8]) -> Result<Bytes, ForwardError>;
+    fn handle_link<'a>(
+        &'a self,
+        from: &'a DatacenterName,
+        request: &'a [u8],
+    ) -> BoxFuture<'a, Result<Bytes, ForwardError>>;
 }
 
 /// The ways to reach a datacenter. It is unreachable if there are none.

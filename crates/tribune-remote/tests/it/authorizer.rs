@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::Request;
 use http_body_util::Full;
 use tokio::time::Instant;
@@ -21,7 +21,6 @@ const TTL: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 struct Server(Arc<Mutex<Option<AccessLevel>>>);
 
-#[async_trait]
 impl Authorizer for Server {
     fn default_policy(&self) -> Option<DefaultPolicy> {
         Some(DefaultPolicy::Deny)
@@ -36,19 +35,18 @@ impl Authorizer for Server {
         Some(Authority::Token(Arc::new(TokenAuthority { accessor, ..TokenAuthority::configured(secret, rights) })))
     }
 
-    async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
-        self.cached(secret).ok_or(AuthorizeError::UnknownToken)
+    fn authorize<'a>(&'a self, secret: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+        Box::pin(async move { self.cached(secret).ok_or(AuthorizeError::UnknownToken) })
     }
 
-    async fn wait_for_change(&self, _: &Authority) {
-        std::future::pending().await
+    fn wait_for_change<'a>(&'a self, _: &'a Authority) -> BoxFuture<'a, ()> {
+        Box::pin(async move { std::future::pending().await })
     }
 }
 
 /// A server that has no leader until this time, and therefore cannot tell whether any token exists.
 struct Electing(Instant);
 
-#[async_trait]
 impl Authorizer for Electing {
     fn default_policy(&self) -> Option<DefaultPolicy> {
         Some(DefaultPolicy::Deny)
@@ -58,15 +56,17 @@ impl Authorizer for Electing {
         None
     }
 
-    async fn authorize(&self, _: &TokenSecret) -> Result<Authority, AuthorizeError> {
-        if Instant::now() < self.0 {
-            return Err(CallError::NotSent("No cluster leader".to_owned()).into());
-        }
-        Err(AuthorizeError::UnknownToken)
+    fn authorize<'a>(&'a self, _: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+        Box::pin(async move {
+            if Instant::now() < self.0 {
+                return Err(CallError::NotSent("No cluster leader".to_owned()).into());
+            }
+            Err(AuthorizeError::UnknownToken)
+        })
     }
 
-    async fn wait_for_change(&self, _: &Authority) {
-        std::future::pending().await
+    fn wait_for_change<'a>(&'a self, _: &'a Authority) -> BoxFuture<'a, ()> {
+        Box::pin(async move { std::future::pending().await })
     }
 }
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use axum::Router;
 use axum::body::Body;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::Request;
 use http_body_util::Full;
 use tribune_core::acl::{
@@ -34,7 +34,6 @@ fn id(number: u32) -> AclId {
 /// Resolves the tokens of a datacenter, and denies by default.
 struct Guard(&'static str, Arc<FakeStore>);
 
-#[async_trait]
 impl Authorizer for Guard {
     fn default_policy(&self) -> Option<DefaultPolicy> {
         Some(DefaultPolicy::Deny)
@@ -45,16 +44,18 @@ impl Authorizer for Guard {
         Some(Authority::Token(Arc::new(self.1.newest().authorize(secret, &scope, Timestamp(0))?)))
     }
 
-    async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
-        self.cached(secret).ok_or(AuthorizeError::UnknownToken)
+    fn authorize<'a>(&'a self, secret: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+        Box::pin(async move { self.cached(secret).ok_or(AuthorizeError::UnknownToken) })
     }
 
-    async fn wait_for_change(&self, authority: &Authority) {
-        let Authority::Token(token) = authority else { return std::future::pending().await };
-        while self.cached(&token.secret).as_ref() == Some(authority) {
-            let seen = self.1.newest().index_of(&Topic::Acl);
-            self.1.wait_for_change(&Topic::Acl, seen, Duration::from_secs(60), authority).await.unwrap();
-        }
+    fn wait_for_change<'a>(&'a self, authority: &'a Authority) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let Authority::Token(token) = authority else { return std::future::pending().await };
+            while self.cached(&token.secret).as_ref() == Some(authority) {
+                let seen = self.1.newest().index_of(&Topic::Acl);
+                self.1.wait_for_change(&Topic::Acl, seen, Duration::from_secs(60), authority).await.unwrap();
+            }
+        })
     }
 }
 

@@ -4,8 +4,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tribune_core::DatacenterName;
 use tribune_core::federation::ClusterId;
@@ -70,7 +70,6 @@ impl EndpointDiscovery for StaticTopology {
     }
 }
 
-#[async_trait]
 impl WanTopology for StaticTopology {
     fn identity(&self) -> Option<ClusterId> {
         Some(cluster_of(self.own.as_str()))
@@ -116,18 +115,24 @@ impl WanTopology for StaticTopology {
         Duration::from_secs(15)
     }
 
-    async fn stream_endpoint(&self, to: &DatacenterName, may_relay: bool) -> Result<NodeEndpoint, ForwardError> {
-        self.endpoint(to, may_relay)
+    fn stream_endpoint<'a>(
+        &'a self,
+        to: &'a DatacenterName,
+        may_relay: bool,
+    ) -> BoxFuture<'a, Result<NodeEndpoint, ForwardError>> {
+        Box::pin(async move { self.endpoint(to, may_relay) })
     }
 
-    async fn wait_for_move(&self, datacenter: &DatacenterName, endpoint: &NodeEndpoint) {
-        let mut changes = self.routes.subscribe();
-        while self.endpoint(datacenter, true).as_ref() == Ok(endpoint) {
-            changes.changed().await.unwrap();
-        }
+    fn wait_for_move<'a>(&'a self, datacenter: &'a DatacenterName, endpoint: &'a NodeEndpoint) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let mut changes = self.routes.subscribe();
+            while self.endpoint(datacenter, true).as_ref() == Ok(endpoint) {
+                changes.changed().await.unwrap();
+            }
+        })
     }
 
-    async fn handle_link(&self, from: &DatacenterName, _: &[u8]) -> Result<Bytes, ForwardError> {
-        Ok(format!("link from {from}").into())
+    fn handle_link<'a>(&'a self, from: &'a DatacenterName, _: &'a [u8]) -> BoxFuture<'a, Result<Bytes, ForwardError>> {
+        Box::pin(async move { Ok(format!("link from {from}").into()) })
     }
 }

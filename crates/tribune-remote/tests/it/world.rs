@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
-use async_trait::async_trait;
 use axum::Router;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -205,41 +204,43 @@ impl WorldTransport {
     }
 }
 
-#[async_trait]
 impl NodeTransport for WorldTransport {
-    async fn send(
-        &self,
-        to: &NodeEndpoint,
+    fn send<'a>(
+        &'a self,
+        to: &'a NodeEndpoint,
         mut request: Request<Bytes>,
         _deadline: Instant,
-    ) -> Result<Response<RemoteBody>, CallError> {
-        let (host, link) = self.route(to);
-        assert_eq!(host.datacenter, to.datacenter);
-        let delay = match link {
-            Link::Closed => return Err(CallError::NotSent("connection refused".into())),
-            Link::Cut => return futures::future::pending().await,
-            Link::Up(delay) => delay,
-            Link::OneWay => Duration::from_millis(1),
-        };
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, CallError>> {
+        Box::pin(async move {
+            let (host, link) = self.route(to);
+            assert_eq!(host.datacenter, to.datacenter);
+            let delay = match link {
+                Link::Closed => return Err(CallError::NotSent("connection refused".into())),
+                Link::Cut => return futures::future::pending().await,
+                Link::Up(delay) => delay,
+                Link::OneWay => Duration::from_millis(1),
+            };
 
-        let sent = Sent { to: host.name.clone(), uri: request.uri().to_string(), headers: request.headers().clone() };
-        self.world.0.lock().unwrap().sent.push(sent);
-        let _open = Open::new(&self.world);
-        let role = PeerRole::Server;
-        let datacenter = dc(&self.from);
-        request.extensions_mut().insert(PeerIdentity { role, datacenter, expires: UNIX_EPOCH });
-        tokio::time::sleep(delay).await;
+            let sent =
+                Sent { to: host.name.clone(), uri: request.uri().to_string(), headers: request.headers().clone() };
+            self.world.0.lock().unwrap().sent.push(sent);
+            let _open = Open::new(&self.world);
+            let role = PeerRole::Server;
+            let datacenter = dc(&self.from);
+            request.extensions_mut().insert(PeerIdentity { role, datacenter, expires: UNIX_EPOCH });
+            tokio::time::sleep(delay).await;
 
-        let is_ping = request.uri().path() == "/rpc/ping";
-        let response = (host.serve)(request).await;
-        if self.route(to).1 == Link::Cut {
-            return futures::future::pending().await;
-        }
-        if link == Link::OneWay && !is_ping {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            return Err(CallError::Unknown("the connection broke".into()));
-        }
-        Ok(response)
+            let is_ping = request.uri().path() == "/rpc/ping";
+            let response = (host.serve)(request).await;
+            if self.route(to).1 == Link::Cut {
+                return futures::future::pending().await;
+            }
+            if link == Link::OneWay && !is_ping {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                return Err(CallError::Unknown("the connection broke".into()));
+            }
+            Ok(response)
+        })
     }
 }
 
@@ -345,7 +346,6 @@ pub(crate) fn registration(service: &str, node: &str) -> AgentCommand {
     }))
 }
 
-#[async_trait]
 impl Catalog for FakeStore {
     fn cached(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
         (!self.is_blank.load(Ordering::Relaxed)).then(|| self.newest())
@@ -355,37 +355,53 @@ impl Catalog for FakeStore {
         *self.refuses.lock().unwrap() != Some(no_leader())
     }
 
-    async fn read(&self, _: &Topic, consistency: ReadConsistency, _: &Authority) -> Result<Arc<State>, CallError> {
-        let refusal = self.refuses.lock().unwrap().clone();
-        match refusal.filter(|error| consistency != ReadConsistency::Stale || *error != no_leader()) {
-            Some(error) => Err(error),
-            None => Ok(self.newest()),
-        }
+    fn read<'a>(
+        &'a self,
+        _: &'a Topic,
+        consistency: ReadConsistency,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            let refusal = self.refuses.lock().unwrap().clone();
+            match refusal.filter(|error| consistency != ReadConsistency::Stale || *error != no_leader()) {
+                Some(error) => Err(error),
+                None => Ok(self.newest()),
+            }
+        })
     }
 
-    async fn wait_for_change(
-        &self,
-        topic: &Topic,
+    fn wait_for_change<'a>(
+        &'a self,
+        topic: &'a Topic,
         after: Index,
         wait: Duration,
-        _: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        let wait = if self.newest().has_reached(after) { wait } else { wait.min(tribune_core::UNKNOWN_INDEX_WAIT_MAX) };
-        let until = Instant::now() + wait;
-        loop {
-            let changed = self.changed.notified();
-            let state = self.newest();
-            if state.index_of(topic) > after || tokio::time::timeout_at(until, changed).await.is_err() {
-                return Ok(self.newest());
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            let wait =
+                if self.newest().has_reached(after) { wait } else { wait.min(tribune_core::UNKNOWN_INDEX_WAIT_MAX) };
+            let until = Instant::now() + wait;
+            loop {
+                let changed = self.changed.notified();
+                let state = self.newest();
+                if state.index_of(topic) > after || tokio::time::timeout_at(until, changed).await.is_err() {
+                    return Ok(self.newest());
+                }
             }
-        }
+        })
     }
 
-    async fn propose(&self, command: AgentCommand, _: &Authority) -> Result<CommandOutcome, CallError> {
-        let refusal = self.refuses.lock().unwrap().clone();
-        match refusal {
-            Some(error) => Err(error),
-            None => Ok(self.apply(&command.into())),
-        }
+    fn propose<'a>(
+        &'a self,
+        command: AgentCommand,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move {
+            let refusal = self.refuses.lock().unwrap().clone();
+            match refusal {
+                Some(error) => Err(error),
+                None => Ok(self.apply(&command.into())),
+            }
+        })
     }
 }

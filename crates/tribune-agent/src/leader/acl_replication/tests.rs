@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::UNIX_EPOCH;
 
-use async_trait::async_trait;
 use axum::Router;
 use axum::body::Body;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{Request, Response};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -65,20 +65,21 @@ struct Link {
     is_cut: AtomicBool,
 }
 
-#[async_trait]
 impl NodeTransport for Link {
-    async fn send(
-        &self,
-        _: &NodeEndpoint,
+    fn send<'a>(
+        &'a self,
+        _: &'a NodeEndpoint,
         mut request: Request<Bytes>,
         _: Instant,
-    ) -> Result<Response<RemoteBody>, CallError> {
-        let gateway = self.gateway.lock().clone().filter(|_| !self.is_cut.load(Ordering::Relaxed));
-        let gateway = gateway.ok_or_else(|| CallError::NotSent("the link is cut".to_owned()))?;
-        let peer = PeerIdentity { role: PeerRole::Server, datacenter: dc("dc2"), expires: UNIX_EPOCH };
-        request.extensions_mut().insert(peer);
-        let Ok(response) = gateway.oneshot(request.map(Body::from)).await;
-        Ok(response.map(remote_body))
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, CallError>> {
+        Box::pin(async move {
+            let gateway = self.gateway.lock().clone().filter(|_| !self.is_cut.load(Ordering::Relaxed));
+            let gateway = gateway.ok_or_else(|| CallError::NotSent("the link is cut".to_owned()))?;
+            let peer = PeerIdentity { role: PeerRole::Server, datacenter: dc("dc2"), expires: UNIX_EPOCH };
+            request.extensions_mut().insert(peer);
+            let Ok(response) = gateway.oneshot(request.map(Body::from)).await;
+            Ok(response.map(remote_body))
+        })
     }
 }
 
@@ -95,7 +96,6 @@ impl EndpointDiscovery for BothKnown {
     }
 }
 
-#[async_trait]
 impl WanTopology for BothKnown {
     fn identity(&self) -> Option<ClusterId> {
         None
@@ -135,16 +135,20 @@ impl WanTopology for BothKnown {
         QUERY_WAIT_MIN
     }
 
-    async fn stream_endpoint(&self, datacenter: &DatacenterName, _: bool) -> Result<NodeEndpoint, ForwardError> {
-        Ok(self.gateways(datacenter).remove(0).endpoint)
+    fn stream_endpoint<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        _: bool,
+    ) -> BoxFuture<'a, Result<NodeEndpoint, ForwardError>> {
+        Box::pin(async move { Ok(self.gateways(datacenter).remove(0).endpoint) })
     }
 
-    async fn wait_for_move(&self, _: &DatacenterName, _: &NodeEndpoint) {
-        std::future::pending().await
+    fn wait_for_move<'a>(&'a self, _: &'a DatacenterName, _: &'a NodeEndpoint) -> BoxFuture<'a, ()> {
+        Box::pin(async move { std::future::pending().await })
     }
 
-    async fn handle_link(&self, _: &DatacenterName, _: &[u8]) -> Result<Bytes, ForwardError> {
-        Err(ForwardError::Unreachable)
+    fn handle_link<'a>(&'a self, _: &'a DatacenterName, _: &'a [u8]) -> BoxFuture<'a, Result<Bytes, ForwardError>> {
+        Box::pin(async move { Err(ForwardError::Unreachable) })
     }
 }
 

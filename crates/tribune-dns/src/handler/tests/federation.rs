@@ -1,5 +1,6 @@
 //! Handler tests of stale answers, sameness groups and `_all`, with scripted remote lookups.
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, ConfigKind, SamenessGroup};
 use tribune_core::federation::SearchScope;
@@ -22,31 +23,40 @@ struct ScriptedRemote {
     is_cached: bool,
 }
 
-#[async_trait::async_trait]
 impl RemoteLookup for ScriptedRemote {
     fn cached(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
         self.records.lock().clone().filter(|_| self.is_cached)?.parts.pop()
     }
 
-    async fn fetch(
-        &self,
-        _: &DatacenterName,
-        _: &DnsSubject,
-        _: &QueryOrigin,
-        _: &Authority,
-    ) -> Result<FoundRecords, CallError> {
-        self.records.lock().clone().and_then(|mut records| records.parts.pop()).ok_or_else(unreachable_error)
+    fn fetch<'a>(
+        &'a self,
+        _: &'a DatacenterName,
+        _: &'a DnsSubject,
+        _: &'a QueryOrigin,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
+        Box::pin(async move {
+            self.records.lock().clone().and_then(|mut records| records.parts.pop()).ok_or_else(unreachable_error)
+        })
     }
 
     fn cached_search(&self, search: &ServiceSearch, authority: &Authority) -> Option<FederatedRecords> {
         self.search(search, authority).now_or_never()?.ok().filter(|_| self.is_cached)
     }
 
-    async fn search(&self, search: &ServiceSearch, _: &Authority) -> Result<FederatedRecords, CallError> {
-        match &search.scope {
-            SearchScope::Group(name) if name.as_str() != "europe" => Err(CallError::Refused("no such group".into())),
-            _ => self.records.lock().clone().ok_or_else(unreachable_error),
-        }
+    fn search<'a>(
+        &'a self,
+        search: &'a ServiceSearch,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<FederatedRecords, CallError>> {
+        Box::pin(async move {
+            match &search.scope {
+                SearchScope::Group(name) if name.as_str() != "europe" => {
+                    Err(CallError::Refused("no such group".into()))
+                }
+                _ => self.records.lock().clone().ok_or_else(unreachable_error),
+            }
+        })
     }
 }
 

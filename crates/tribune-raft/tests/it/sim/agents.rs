@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -91,18 +91,29 @@ impl LossyTarget {
     }
 }
 
-#[async_trait]
 impl SyncTarget for LossyTarget {
-    async fn read_node(&self, node: &FoldedName, authority: &Authority) -> Result<Arc<State>, CallError> {
-        let (server, arrives) = self.reach()?;
-        let state = server.discovery().read_node(node, authority).await?;
-        if arrives { Ok(state) } else { Err(lost_response()) }
+    fn read_node<'a>(
+        &'a self,
+        node: &'a FoldedName,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            let (server, arrives) = self.reach()?;
+            let state = server.discovery().read_node(node, authority).await?;
+            if arrives { Ok(state) } else { Err(lost_response()) }
+        })
     }
 
-    async fn write(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
-        let (server, arrives) = self.reach()?;
-        let outcome = server.discovery().write(command, authority).await?;
-        if arrives { Ok(outcome) } else { Err(lost_response()) }
+    fn write<'a>(
+        &'a self,
+        command: AgentCommand,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move {
+            let (server, arrives) = self.reach()?;
+            let outcome = server.discovery().write(command, authority).await?;
+            if arrives { Ok(outcome) } else { Err(lost_response()) }
+        })
     }
 }
 
@@ -110,7 +121,6 @@ fn lost_response() -> CallError {
     CallError::Unknown("the response was lost".to_owned())
 }
 
-#[async_trait]
 impl Catalog for LossyCatalog {
     fn cached(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
         None
@@ -120,31 +130,39 @@ impl Catalog for LossyCatalog {
         false
     }
 
-    async fn read(
-        &self,
-        topic: &Topic,
+    fn read<'a>(
+        &'a self,
+        topic: &'a Topic,
         consistency: ReadConsistency,
-        authority: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        let (server, arrives) = self.reach()?;
-        let state = Catalog::read(&server, topic, consistency, authority).await?;
-        if arrives { Ok(state) } else { Err(lost_response()) }
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            let (server, arrives) = self.reach()?;
+            let state = Catalog::read(&server, topic, consistency, authority).await?;
+            if arrives { Ok(state) } else { Err(lost_response()) }
+        })
     }
 
-    async fn wait_for_change(
-        &self,
-        topic: &Topic,
+    fn wait_for_change<'a>(
+        &'a self,
+        topic: &'a Topic,
         after: Index,
         wait: Duration,
-        authority: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        self.reach()?.0.wait_for_change(topic, after, wait, authority).await
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move { self.reach()?.0.wait_for_change(topic, after, wait, authority).await })
     }
 
-    async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
-        let (server, arrives) = self.reach()?;
-        let outcome = Catalog::propose(&server, command, authority).await?;
-        if arrives { Ok(outcome) } else { Err(lost_response()) }
+    fn propose<'a>(
+        &'a self,
+        command: AgentCommand,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move {
+            let (server, arrives) = self.reach()?;
+            let outcome = Catalog::propose(&server, command, authority).await?;
+            if arrives { Ok(outcome) } else { Err(lost_response()) }
+        })
     }
 }
 

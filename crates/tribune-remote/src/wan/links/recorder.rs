@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use tokio::time::sleep;
 use tribune_core::federation::{ClusterId, DatacenterIdentity, FederationChange};
 use tribune_core::{Authority, CallError, State, Topic};
@@ -24,14 +24,13 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const ENTRIES_MAX: usize = 16;
 
 /// The log of the local datacenter.
-#[async_trait]
 pub trait FederationLog: Send + Sync + 'static {
     /// Returns the ID of the Raft cluster, or `None` before this server has joined one.
     fn cluster_id(&self) -> Option<ClusterId>;
     /// Returns whether this server is the leader.
     fn is_leader(&self) -> bool;
     /// Proposes a change and waits until it is committed.
-    async fn record(&self, change: FederationChange) -> Result<(), CallError>;
+    fn record(&self, change: FederationChange) -> BoxFuture<'_, Result<(), CallError>>;
 }
 
 impl Links {

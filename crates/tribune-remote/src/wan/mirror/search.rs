@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use futures::stream::FuturesOrdered;
 use tokio::time::timeout;
@@ -60,72 +60,77 @@ impl CatalogMirror {
     }
 }
 
-#[async_trait]
 impl RemoteCatalogs for CatalogMirror {
     fn nearest(&self) -> Vec<DatacenterName> {
         self.0.forwarder.topology().nearest()
     }
 
-    async fn read_service(
-        &self,
-        datacenter: &DatacenterName,
-        service: &FoldedName,
-        caller: &Authority,
-    ) -> Result<FoundRecords, CallError> {
-        self.read(datacenter, &Topic::Service(service.clone()), caller).await
+    fn read_service<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        service: &'a FoldedName,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<FoundRecords, CallError>> {
+        Box::pin(async move { self.read(datacenter, &Topic::Service(service.clone()), caller).await })
     }
 
-    async fn list_services(
-        &self,
-        datacenter: &DatacenterName,
-        caller: &Authority,
-    ) -> Result<RemoteServiceList, CallError> {
-        self.read_list(datacenter, caller).await
+    fn list_services<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<RemoteServiceList, CallError>> {
+        Box::pin(async move { self.read_list(datacenter, caller).await })
     }
 
-    async fn first_match(
-        &self,
-        local: &FoundRecords,
-        order: &[DatacenterName],
-        service: &FoldedName,
-        matches: &(dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync),
-    ) -> FederatedRecords {
-        if let Some(records) = self.peek_first_match(local, order, service, matches) {
-            return records;
-        }
-        // Read all at once, so that the request waits for the WAN only once.
-        let mut reads = FuturesOrdered::new();
-        for name in order {
-            reads.push_back(async move {
-                match *name == local.datacenter {
-                    true => (name, Ok(local.clone())),
-                    false => (name, self.read_service(name, service, &local.authority).await),
-                }
-            });
-        }
-
-        let mut records = FederatedRecords::default();
-        while let Some((name, result)) = reads.next().await {
-            if add_candidate(&mut records, name, result, matches) {
-                break;
+    fn first_match<'a>(
+        &'a self,
+        local: &'a FoundRecords,
+        order: &'a [DatacenterName],
+        service: &'a FoldedName,
+        matches: &'a (dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync),
+    ) -> BoxFuture<'a, FederatedRecords> {
+        Box::pin(async move {
+            if let Some(records) = self.peek_first_match(local, order, service, matches) {
+                return records;
             }
-        }
-        records
+            // Read all at once, so that the request waits for the WAN only once.
+            let mut reads = FuturesOrdered::new();
+            for name in order {
+                reads.push_back(async move {
+                    match *name == local.datacenter {
+                        true => (name, Ok(local.clone())),
+                        false => (name, self.read_service(name, service, &local.authority).await),
+                    }
+                });
+            }
+
+            let mut records = FederatedRecords::default();
+            while let Some((name, result)) = reads.next().await {
+                if add_candidate(&mut records, name, result, matches) {
+                    break;
+                }
+            }
+            records
+        })
     }
 
-    async fn union(&self, local: &FoundRecords, service: &FoldedName) -> FederatedRecords {
-        let others = self.nearest();
-        let reads: Vec<_> = others.iter().map(|name| self.read_service(name, service, &local.authority)).collect();
-        unite(local, &others, join_all(reads).await)
+    fn union<'a>(&'a self, local: &'a FoundRecords, service: &'a FoldedName) -> BoxFuture<'a, FederatedRecords> {
+        Box::pin(async move {
+            let others = self.nearest();
+            let reads: Vec<_> = others.iter().map(|name| self.read_service(name, service, &local.authority)).collect();
+            unite(local, &others, join_all(reads).await)
+        })
     }
 
     fn generation(&self) -> u64 {
         *self.0.generation.borrow()
     }
 
-    async fn wait_for_change(&self, seen: u64) {
-        let mut generations = self.0.generation.subscribe();
-        let _ = timeout(CHANGE_WAIT_MAX, async { generations.wait_for(|now| *now > seen).await.is_ok() }).await;
+    fn wait_for_change(&self, seen: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut generations = self.0.generation.subscribe();
+            let _ = timeout(CHANGE_WAIT_MAX, async { generations.wait_for(|now| *now > seen).await.is_ok() }).await;
+        })
     }
 }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use foldhash::quality::FixedState;
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use tribune_core::acl::TokenSecret;
@@ -49,17 +49,18 @@ struct EndpointPlan {
     topics: WatchedTopics,
 }
 
-#[async_trait]
 impl EndpointSource for LocalEndpoints {
-    async fn wait_for_endpoints(
-        &self,
-        request: &EndpointRequest,
+    fn wait_for_endpoints<'a>(
+        &'a self,
+        request: &'a EndpointRequest,
         known: Option<u64>,
-        token: &TokenSecret,
-    ) -> Result<Option<EndpointSet>, AuthorizeError> {
-        self.executor.check_caught_up()?;
-        let caller = self.authorizer.authorize(token).await?;
-        self.executor.endpoints_when_changed(request, known, QUERY_WAIT, &*self.authorizer, caller).await
+        token: &'a TokenSecret,
+    ) -> BoxFuture<'a, Result<Option<EndpointSet>, AuthorizeError>> {
+        Box::pin(async move {
+            self.executor.check_caught_up()?;
+            let caller = self.authorizer.authorize(token).await?;
+            self.executor.endpoints_when_changed(request, known, QUERY_WAIT, &*self.authorizer, caller).await
+        })
     }
 }
 

@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use axum::Router;
 use axum::body::Body;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use http::{Request, Response};
 use http_body_util::Full;
@@ -184,20 +184,21 @@ struct Plug {
     verifies: bool,
 }
 
-#[async_trait]
 impl NodeTransport for Plug {
-    async fn send(
-        &self,
-        to: &NodeEndpoint,
+    fn send<'a>(
+        &'a self,
+        to: &'a NodeEndpoint,
         request: Request<Bytes>,
         deadline: Instant,
-    ) -> Result<Response<RemoteBody>, CallError> {
-        let expected = self.verifies.then_some(&to.datacenter);
-        tokio::select! {
-            biased;
-            () = self.kill_switch.over() => futures::future::pending().await,
-            result = self.network.fetch((self.local, to.address), expected, request, deadline) => result,
-        }
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, CallError>> {
+        Box::pin(async move {
+            let expected = self.verifies.then_some(&to.datacenter);
+            tokio::select! {
+                biased;
+                () = self.kill_switch.over() => futures::future::pending().await,
+                result = self.network.fetch((self.local, to.address), expected, request, deadline) => result,
+            }
+        })
     }
 
     fn last_received(&self, to: &NodeEndpoint) -> Option<Instant> {
@@ -225,7 +226,6 @@ struct SiteLog {
     is_leader: bool,
 }
 
-#[async_trait]
 impl FederationLog for SiteLog {
     fn cluster_id(&self) -> Option<ClusterId> {
         Some(self.site.cluster())
@@ -235,13 +235,15 @@ impl FederationLog for SiteLog {
         self.is_leader && !self.site.is_leaderless()
     }
 
-    async fn record(&self, change: FederationChange) -> Result<(), CallError> {
-        sleep(COMMIT_TIME).await;
-        if self.site.is_leaderless() {
-            return Err(CallError::NotSent(NO_LEADER.to_owned()));
-        }
-        self.site.record(change);
-        Ok(())
+    fn record(&self, change: FederationChange) -> BoxFuture<'_, Result<(), CallError>> {
+        Box::pin(async move {
+            sleep(COMMIT_TIME).await;
+            if self.site.is_leaderless() {
+                return Err(CallError::NotSent(NO_LEADER.to_owned()));
+            }
+            self.site.record(change);
+            Ok(())
+        })
     }
 }
 

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use axum::Router;
 use axum::body::Body;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
@@ -244,7 +244,6 @@ fn text(status: StatusCode, text: String) -> Response<RemoteBody> {
     response
 }
 
-#[async_trait]
 impl Catalog for Site {
     fn cached(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
         Some(self.newest())
@@ -254,29 +253,38 @@ impl Catalog for Site {
         !self.is_leaderless()
     }
 
-    async fn read(&self, _: &Topic, _: ReadConsistency, _: &Authority) -> Result<Arc<State>, CallError> {
-        if self.is_leaderless() { Err(CallError::NotSent(NO_LEADER.to_owned())) } else { Ok(self.newest()) }
+    fn read<'a>(
+        &'a self,
+        _: &'a Topic,
+        _: ReadConsistency,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            if self.is_leaderless() { Err(CallError::NotSent(NO_LEADER.to_owned())) } else { Ok(self.newest()) }
+        })
     }
 
-    async fn wait_for_change(
-        &self,
-        topic: &Topic,
+    fn wait_for_change<'a>(
+        &'a self,
+        topic: &'a Topic,
         after: Index,
         wait: Duration,
-        _: &Authority,
-    ) -> Result<Arc<State>, CallError> {
-        let until = Instant::now() + wait;
-        loop {
-            let mut changed = std::pin::pin!(self.changed.notified());
-            changed.as_mut().enable();
-            let state = self.newest();
-            if state.index_of(topic) > after || timeout_at(until, changed).await.is_err() {
-                return Ok(self.newest());
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            let until = Instant::now() + wait;
+            loop {
+                let mut changed = std::pin::pin!(self.changed.notified());
+                changed.as_mut().enable();
+                let state = self.newest();
+                if state.index_of(topic) > after || timeout_at(until, changed).await.is_err() {
+                    return Ok(self.newest());
+                }
             }
-        }
+        })
     }
 
-    async fn propose(&self, _: AgentCommand, _: &Authority) -> Result<CommandOutcome, CallError> {
-        Err(CallError::Refused("proposals are not supported".into()))
+    fn propose<'a>(&'a self, _: AgentCommand, _: &'a Authority) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move { Err(CallError::Refused("proposals are not supported".into())) })
     }
 }
