@@ -28,6 +28,12 @@ fn wait_for_management_token(cluster: &TestCluster) {
         .unwrap();
 }
 
+fn enable_acls(dc1: &mut TestCluster) {
+    dc1.kill(0).unwrap();
+    dc1.node_mut(0).configure(&acl_configuration("dc1")).unwrap();
+    dc1.restart(0).unwrap();
+}
+
 fn edge_receives_token_from(cluster: &TestCluster) -> bool {
     let request = with_management_token("GET", "/v1/acl/token/self?dc=edge");
     let mut is_echoed = false;
@@ -49,9 +55,7 @@ fn restoring_snapshot_without_acls_sends_no_token_to_unadmitted_datacenter() {
     let primary = federation.dc_mut(0);
     let archive = primary.send_until_ok(0, &Request::new("GET", "/v1/snapshot")).unwrap().body;
 
-    primary.kill(0).unwrap();
-    primary.node_mut(0).configure(&acl_configuration("dc1")).unwrap();
-    primary.restart(0).unwrap();
+    enable_acls(primary);
     federation.dcs().iter().for_each(wait_for_management_token);
     let primary = federation.dc(0);
     assert!(!edge_receives_token_from(primary), "sent before the restore");
@@ -78,4 +82,29 @@ fn secondary_without_replicated_acls_sends_no_token_to_unadmitted_datacenter() {
     let secondary = federation.dc(0);
     secondary.send_until_ok(0, &Request::new("GET", "/v1/status/leader?dc=edge")).unwrap();
     assert!(!edge_receives_token_from(secondary));
+}
+
+#[test]
+fn promotion_announced_while_acls_are_disabled_grants_no_trust() {
+    if Program::under_test().is_consul() {
+        return skip("Consul has no admissions");
+    }
+    let mut federation =
+        Federation::start(vec![Member::new("dc1", 1, 0), edge(), Member::new("marker", 1, 0)]).unwrap();
+    let edge = federation.dc(1);
+    wait_for_management_token(edge);
+    edge.send_until_ok(0, &with_management_token("PUT", "/v1/tribune/datacenters/edge/primary")).unwrap();
+
+    // A later change takes the same link, and is recorded after any promotion.
+    let get = |target| federation.dc(0).send_until_ok(0, &Request::new("GET", target)).unwrap();
+    let log_index = || get("/v1/snapshot").header("X-Consul-Index").unwrap().to_owned();
+    let index_before = log_index();
+    edge.send_until_ok(0, &with_management_token("DELETE", "/v1/tribune/datacenters/marker")).unwrap();
+    eventually("dc1 records the removal", LIMIT, || {
+        Ok(!get("/v1/catalog/datacenters").text().contains("marker") && log_index() != index_before)
+    })
+    .unwrap();
+
+    enable_acls(federation.dc_mut(0));
+    assert!(!edge_receives_token_from(federation.dc(0)));
 }

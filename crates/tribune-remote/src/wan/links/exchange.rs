@@ -164,10 +164,12 @@ impl Links {
     }
 
     /// A promotion hands over all ACLs, so its sender must be trusted. Its subject may have been admitted after
-    /// this datacenter's replica was last updated.
+    /// this datacenter's replica was last updated. Without ACLs every sender is trusted, so a promotion is ignored:
+    /// it would override the configured primary once they are enabled.
     fn accepts_promotion(&self, sender: &DatacenterName, promotion: &Promotion) -> bool {
         let Some(state) = self.state() else { return false };
-        state.trusts(sender, self.0.config.acl_primary.as_ref())
+        let Some(primary) = &self.0.config.acl_primary else { return false };
+        state.trusts(sender, Some(primary))
             && !self.is_restricted(sender)
             && !self.is_restricted(&promotion.datacenter)
             && state.follows_promotion(&self.0.config.datacenter, promotion)
