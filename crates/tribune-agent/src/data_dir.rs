@@ -224,7 +224,7 @@ fn read_marker(path: &Path, datacenter: &str, readable: &'static str) -> anyhow:
     };
     bail!(RejectedDataDir(format!(
         "data_dir {}: the marker file tribune.json {problem}; the data itself is unchanged. If it belongs to \
-         datacenter {datacenter}, recreate the marker with: echo '{}' > {file:?}",
+         datacenter {datacenter} and this version wrote it, recreate the marker with: echo '{}' > {file:?}",
         path.display(),
         DataDirMarker::json_for(datacenter)
     )))

@@ -73,7 +73,7 @@ pub enum AgentTokenKind {
 }
 
 impl AgentTokenKind {
-    /// Returns the name used in the path, and the legacy name for older agents.
+    /// Returns the name used in the path, and the legacy name for old Consul versions.
     fn path_names(self) -> (&'static str, Option<&'static str>) {
         match self {
             Self::Default => ("default", None),

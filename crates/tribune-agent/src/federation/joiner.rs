@@ -122,7 +122,7 @@ impl WanJoiner {
             self.federation.join_failure.store(failure.map(|(target, reason)| Arc::new(format!("{target}: {reason}"))));
             attempts = if failure.is_some() { attempts + 1 } else { 0 };
             if joining.retry_max.is_some_and(|max| attempts >= max) {
-                return Err(format!("failed to join the WAN pool after {attempts} attempts (retry_max)"));
+                return Err(format!("failed to join the federation after {attempts} attempts (retry_max)"));
             }
 
             let is_urgent = failure.is_some() && joining.retry_max.is_none();

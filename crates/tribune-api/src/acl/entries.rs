@@ -18,7 +18,7 @@ pub struct TokenEntry {
     /// Public identifier, a UUID.
     #[serde(rename = "AccessorID", skip_serializing_if = "String::is_empty")]
     pub accessor_id: String,
-    /// The secret that the bearer sends. `<hidden>` for readers without permission to write tokens. Older servers omit
+    /// The secret that the bearer sends. `<hidden>` for readers without permission to write tokens. Old Consul omits
     /// it from lists.
     #[serde(rename = "SecretID", skip_serializing_if = "Option::is_none")]
     pub secret_id: Option<String>,
@@ -44,7 +44,7 @@ pub struct TokenEntry {
     /// Hash of the content.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hash: String,
-    /// Whether the token belongs to Consul's legacy ACL system. Present only in lists from older servers.
+    /// Whether the token belongs to Consul's legacy ACL system. Present only in lists from old Consul versions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub legacy: Option<bool>,
 }
@@ -58,7 +58,7 @@ impl std::fmt::Debug for TokenEntry {
     }
 }
 
-/// A token with the rules of all its grants. Older servers return only the token.
+/// A token with the rules of all its grants. Old Consul versions return only the token.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ExpandedTokenEntry {

@@ -29,7 +29,7 @@ pub fn expanded_token(accessor_id: &str) -> ApiQuery<ExpandedTokenEntry> {
 
 impl Client {
     /// Creates the initial management token. Succeeds only once. The servers generate the secret unless one is given;
-    /// older servers ignore a given secret.
+    /// old Consul versions ignore a given secret.
     pub async fn bootstrap_acl(&self, secret: Option<&str>, datacenter: Option<&str>) -> Result<TokenEntry, Error> {
         let mut request = ApiRequest::put(&["acl", "bootstrap"]);
         if let Some(secret) = secret {

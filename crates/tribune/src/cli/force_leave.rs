@@ -15,7 +15,7 @@ pub(super) struct ForceLeaveArguments {
     /// Removes the member from the member list entirely.
     #[arg(long)]
     prune: bool,
-    /// Uses the WAN pool, where members are named node.datacenter.
+    /// Selects a server of the federation, named node.datacenter.
     #[arg(long)]
     wan: bool,
     /// Name of the member.

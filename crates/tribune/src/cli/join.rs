@@ -8,7 +8,7 @@ use super::output::{CommandResult, request_failed, succeed_with};
 /// Joins the agent to another agent's datacenter, or with -wan joins a server to other datacenters.
 #[derive(Debug, clap::Args)]
 pub(super) struct JoinArguments {
-    /// Joins the WAN pool of servers in other datacenters.
+    /// Joins the federation through servers in other datacenters.
     #[arg(long)]
     wan: bool,
     /// Addresses of members: host or host:port.

@@ -19,7 +19,7 @@ struct PoolAgent {
 }
 
 impl PoolAgent {
-    /// With an authority it is the server of a datacenter of its own, and joins the WAN pool.
+    /// With an authority it is the server of a datacenter of its own, and joins the federation.
     fn start(name: &str, host: &Host, authority: Option<&CertificateAuthority>, more: Value) -> Self {
         let ports = Ports::choose(host).unwrap();
         let mut settings = NodeSettings { host: host.clone(), ready: Ready::Responding, ..NodeSettings::default() };

@@ -18,7 +18,7 @@ const STATE_WAIT: Duration = Duration::from_secs(600);
 const LEADER_DELAY: Duration = Duration::from_millis(50);
 /// The same for other servers. Most changes reach the leader too, which has recorded them by then.
 const FOLLOWER_DELAY: Duration = Duration::from_millis(400);
-/// Delay after a failed proposal, for example without a quorum or during an upgrade.
+/// Delay after a failed proposal, for example without a quorum.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of entries in one proposal, which keeps it far below the size limit of the log.
 const ENTRIES_MAX: usize = 16;
