@@ -42,7 +42,8 @@ fn prepared_query_returns_only_selected_data() {
         assert_eq!(created.status, 200);
     }
 
-    let execute = |name| call(server, "/rpc/query", &json!({"name": name, "known": null, "wait_ms": 0})).text();
+    let execute =
+        |name| call(server, "/rpc/query", &json!({"name": name, "origin": {}, "known": null, "wait_ms": 0})).text();
     let result = execute("with-token");
     assert!(result.contains("selected-node"), "{result}");
     assert!(!result.contains("filtered-node") && !result.contains("internal-tag"), "{result}");
@@ -62,7 +63,9 @@ fn a_slice_does_not_reveal_when_a_hidden_name_changed() {
     register(&cluster, "later", "later", "a");
     cluster.node(0).put("/v1/kv/hidden", &json!(1)).unwrap();
     let slice = |kind: &str, name: &str| {
-        call(server, "/rpc/slice", &json!({"topic": {kind: name}, "index": 0, "wait_ms": 0, "fresh": false}))
+        let request =
+            json!({"topic": {kind: name}, "index": 0, "wait_ms": 0, "fresh": false, "with_failover_group": false});
+        call(server, "/rpc/slice", &request)
     };
     for kind in ["Service", "Node"] {
         // The names have the same length, so the bodies are equal once the name is masked, unless the leader has
