@@ -87,6 +87,7 @@ DELETE policy/{ops}
 "#;
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn acl_api_matches_consul() {
     compare(REQUESTS, &[]);
 }

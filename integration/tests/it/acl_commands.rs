@@ -127,6 +127,7 @@ acl auth-method delete -name m
 "#;
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn acl_commands_match_consul() {
     let peer = match Program::under_test() {
         Program::Consul(path) => path,

@@ -34,6 +34,7 @@ fn setup_assigns_working_agent_and_dns_tokens() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn denied_registrations_are_reported_without_blocking_setup() {
     let acl = json!({"enabled": true, "default_policy": "deny", "tokens": {"initial_management": ROOT}});
     let configuration = json!({"acl": acl, "service": {"name": "web", "port": 80}});

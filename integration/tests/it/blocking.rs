@@ -43,6 +43,7 @@ struct WatcherHistory {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn ten_thousand_watchers_use_little_memory_and_wake_only_for_their_changes() {
     let watchers = watchers_allowed();
     if watchers < WATCHERS {

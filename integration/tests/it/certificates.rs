@@ -52,6 +52,7 @@ fn request_with_curl(
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn ports_accept_only_authorized_certificates() {
     use AccessResult::{Allowed, Forbidden, Refused};
 

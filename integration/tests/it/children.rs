@@ -60,6 +60,7 @@ fn has_exited(pid: u32) -> bool {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn children_of_lock_and_watch_exit_with_their_parent() {
     if Program::under_test().is_consul() {
         return skip("its programs survive SIGKILL");

@@ -44,6 +44,7 @@ fn three_servers_and_a_client_agent_are_one_datacenter() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn minority_rejects_writes_promptly_and_serves_stale_reads() {
     let mut cluster = TestCluster::start(3, 1).unwrap();
     cluster.write("before", "yes").unwrap();
@@ -90,6 +91,7 @@ fn minority_rejects_writes_promptly_and_serves_stale_reads() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn client_agent_serves_cached_data_without_servers() {
     if Program::under_test().is_consul() {
         return skip("Consul's client agents cannot respond without servers");
@@ -149,6 +151,7 @@ fn alias_check_on_a_client_agent_tracks_another_node() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_dead_client_agents_services_leave_dns_and_come_back_with_it() {
     let mut cluster = TestCluster::start(3, 1).unwrap();
     let client = cluster.clients().start;
@@ -178,6 +181,7 @@ fn a_dead_client_agents_services_leave_dns_and_come_back_with_it() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_server_returns_with_another_address() {
     let mut cluster = TestCluster::start(3, 0).unwrap();
     let mover = cluster.followers().unwrap()[0];
@@ -204,6 +208,7 @@ fn a_server_returns_with_another_address() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn agents_leave_and_come_back() {
     let mut cluster = TestCluster::start(3, 1).unwrap();
     let client = cluster.clients().start;
@@ -242,6 +247,7 @@ fn agents_leave_and_come_back() {
 
 /// The leader stalls or dies when it receives the removal request, so the request must be resent to the next leader.
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn server_leaving_during_an_election_is_removed_from_the_voters() {
     if Program::under_test().is_consul() {
         return skip("Consul reports this differently");
@@ -274,12 +280,14 @@ fn leaves_without(lose: ClusterAction, regain: ClusterAction) {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_rolling_restart_loses_no_write_and_fails_no_stale_read() {
     let mut cluster = TestCluster::start(3, 0).unwrap();
     restart_one_by_one(&mut cluster, &[0, 1, 2], |_| {});
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_rolling_replacement_of_all_servers_loses_no_write_and_fails_no_stale_read() {
     let mut cluster = TestCluster::start(3, 0).unwrap();
     restart_one_by_one(&mut cluster, &[0, 1, 2], |server| fs::remove_dir_all(server.data_dir()).unwrap());

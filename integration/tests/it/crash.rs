@@ -34,6 +34,7 @@ struct KnownVersions {
 type WriterVersions = [KnownVersions; INSTANCES];
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn acknowledged_registrations_survive_sigkill_intact() {
     let rounds = std::env::var("TRIBUNE_CRASH_ROUNDS").map_or(ROUNDS, |rounds| rounds.parse().unwrap());
     let mut node = TestNode::start().unwrap();

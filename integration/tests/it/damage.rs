@@ -57,6 +57,7 @@ impl Damage {
 }
 
 #[test]
+#[ignore = "slow; run .ci/faults"]
 fn damage_to_any_page_of_any_file_loses_nothing_or_stops_the_start() {
     if Program::under_test() != Program::Tribune {
         return skip("another program has other files");
@@ -148,6 +149,7 @@ fn is_refused(node: &mut TestNode, files: &Files, file: &Path, damage: Damage) -
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_flipped_bit_on_one_follower_erases_nothing_on_the_others() {
     lose_data_on_the_only_follower(|cluster, _, follower| {
         let directory = cluster.node(follower).data_dir();
@@ -170,6 +172,7 @@ fn a_flipped_bit_on_one_follower_erases_nothing_on_the_others() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_wiped_follower_is_refilled_and_elects_no_stale_server() {
     lose_data_on_the_only_follower(|cluster, leader, follower| {
         fs::remove_dir_all(cluster.node(follower).data_dir().join("raft")).unwrap();

@@ -35,6 +35,7 @@ fn status_output(cluster: &TestCluster) -> String {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_mass_failure_keeps_only_the_instances_of_services_that_would_have_none() {
     let mut federation = start_secured(vec![Member::new("dc1", 1, 4)], &json!({}));
     let cluster = federation.dc_mut(0);
@@ -59,6 +60,7 @@ fn a_mass_failure_keeps_only_the_instances_of_services_that_would_have_none() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_replaced_agent_takes_over_from_its_dead_address() {
     let mut federation = start_secured(vec![Member::new("dc1", 1, 1)], &json!({}));
     let cluster = federation.dc_mut(0);

@@ -131,6 +131,7 @@ fn command(host: &Host, dir: &Path) -> Result<Command> {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn consul_configuration_files_deploy_two_datacenters() {
     let Some(network) = Network::create(6) else { return };
     let authority = CertificateAuthority::create(&Program::under_test()).unwrap();

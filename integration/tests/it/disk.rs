@@ -18,6 +18,7 @@ const ELECTIONS: usize = 6;
 const PADDING_BYTES: usize = 8000;
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn full_disk_rejects_writes_and_keeps_acknowledged_data() {
     let Some(disk) = SmallDisk::mount() else { return };
     let settings = NodeSettings { data_dir: Some(disk.data_dir()), ..NodeSettings::default() };
@@ -33,11 +34,13 @@ fn full_disk_rejects_writes_and_keeps_acknowledged_data() {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn full_follower_disk_is_reported_and_cluster_stays_available() {
     assert_available_with_one_full_disk(|cluster| cluster.followers().unwrap()[0]);
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn full_leader_disk_is_reported_and_cluster_stays_available() {
     assert_available_with_one_full_disk(|cluster| cluster.wait_leader().unwrap());
 }
@@ -101,6 +104,7 @@ fn assert_available_with_one_full_disk(choose: impl FnOnce(&TestCluster) -> usiz
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn log_that_cannot_grow_fails_writes_and_keeps_acknowledged_data() {
     // A shell sets the limit; the signal that would end the program at the limit is ignored by its children.
     let limit = format!("trap '' XFSZ; ulimit -f {}; exec \"$0\" \"$@\"", FILE_BLOCKS_MAX);

@@ -53,6 +53,7 @@ fn a_killed_leader_is_replaced_and_no_acknowledged_write_is_lost() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_paused_leader_is_replaced_and_follows_when_it_comes_back() {
     let cluster = TestCluster::start(3, 0).unwrap();
     cluster.write("paused", "old").unwrap();
@@ -121,6 +122,7 @@ impl Progress {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn watchers_see_every_change_with_monotonic_indexes_across_failovers() {
     let mut cluster = TestCluster::start(3, 1).unwrap();
     let seen = run_with_watchers(&mut cluster, |cluster, progress| {
@@ -149,6 +151,7 @@ fn watchers_see_every_change_with_monotonic_indexes_across_failovers() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn watchers_follow_a_restore_and_a_subsequent_failover() {
     if Program::under_test().is_consul() {
         return skip("Consul's indexes fall back to those of the snapshot");

@@ -156,6 +156,7 @@ fn two_datacenters_reach_each_other() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn identical_remote_queries_are_coalesced() {
     let federation = Federation::start(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 0)]).unwrap();
     let local = federation.dc(0);
@@ -189,6 +190,7 @@ fn identical_remote_queries_are_coalesced() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn remote_queries_work_without_a_local_leader() {
     let mut federation = Federation::start(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)]).unwrap();
     register_marker_service(&federation);

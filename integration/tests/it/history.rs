@@ -54,6 +54,7 @@ fn all_changes(cluster: &TestCluster, server: usize) -> Value {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn history_returns_each_change_once_across_servers() {
     let mut cluster = TestCluster::start(3, 1).unwrap();
     let mut reader = Reader { cursor: "0.0".to_owned(), seen: Vec::new() };

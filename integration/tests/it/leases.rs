@@ -45,6 +45,7 @@ fn holder(cluster: &TestCluster, key: &str) -> Option<Option<String>> {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn renewed_lock_survives_failovers_and_never_expires_early() {
     let mut configuration = long_election_timeout();
     configuration["session_ttl_min"] = json!("1s");

@@ -81,6 +81,7 @@ struct ListedMetric {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn metric_names_match_consul_dashboards() {
     let program = Program::under_test();
     let configuration = json!({
@@ -128,6 +129,7 @@ fn metric_names_match_consul_dashboards() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn tokens_keys_lookups_and_a_lost_leader_are_measured() {
     if Program::under_test().is_consul() {
         return skip("1.8.7 lacks some of these");

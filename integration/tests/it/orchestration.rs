@@ -11,6 +11,7 @@ fn readiness(cluster: &TestCluster, node: usize) -> u16 {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_lease_expires_under_a_new_leader_and_readiness_outlasts_the_quorum() {
     if Program::under_test().is_consul() {
         return skip("it has neither probes nor leases");

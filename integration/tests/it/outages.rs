@@ -146,16 +146,19 @@ fn pause_all_servers(count: usize) {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn no_request_fails_while_the_only_server_pauses() {
     pause_all_servers(1);
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn no_request_fails_while_three_servers_pause() {
     pause_all_servers(3);
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn no_request_fails_while_the_leader_pauses_and_is_replaced() {
     let federation = start_with_client_agent(3);
     let cluster = federation.dc(0);
@@ -168,6 +171,7 @@ fn no_request_fails_while_the_leader_pauses_and_is_replaced() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn watches_recover_promptly_after_the_server_was_down() {
     /// Long enough for the failures that open a circuit breaker with the default thresholds.
     const DOWN: Duration = Duration::from_secs(6);

@@ -83,6 +83,7 @@ fn write_meanwhile(cluster: &TestCluster, server: usize) -> String {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn three_servers_stay_available_with_one_link_cut() {
     let Some((cluster, network)) = start_with(3, long_election_timeout()) else { return };
     // Between the followers it changes nothing: the leader reaches both.
@@ -106,6 +107,7 @@ fn three_servers_stay_available_with_one_link_cut() {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn five_servers_in_a_chain_elect_a_leader() {
     let Some((cluster, network)) = start(5) else { return };
     for one in 0..5 {
@@ -132,6 +134,7 @@ fn five_servers_in_a_chain_elect_a_leader() {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn rejoining_follower_does_not_disrupt_the_leader() {
     let Some((cluster, network)) = start_with(3, long_election_timeout()) else { return };
     let stayed = stays(&cluster, |leader, followers| {
@@ -145,6 +148,7 @@ fn rejoining_follower_does_not_disrupt_the_leader() {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn minority_leader_acknowledges_no_writes_and_serves_no_stale_data() {
     let Some((cluster, network)) = start(5) else { return };
     cluster.write("sides", "old").unwrap();
@@ -181,6 +185,7 @@ fn minority_leader_acknowledges_no_writes_and_serves_no_stale_data() {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn leader_behind_a_one_way_partition_is_replaced() {
     let Some((cluster, network)) = start(3) else { return };
     for deaf in [false, true] {
@@ -202,6 +207,7 @@ fn leader_behind_a_one_way_partition_is_replaced() {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn writes_continue_while_a_link_flaps() {
     let Some((cluster, network)) = start(3) else { return };
     let (leader, followers) = cluster.roles().unwrap();

@@ -100,6 +100,7 @@ fn instances(probe: &DnsProbe, name: &str) -> Option<usize> {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn datacenter_recovers_from_a_full_restart_with_new_addresses() {
     let mut cluster = TestCluster::start(3, 1).unwrap();
     let client = cluster.clients().start;
@@ -158,6 +159,7 @@ fn lan(cluster: &TestCluster, server: usize) -> String {
 
 /// As another server, with an id of its own, in the place of the old one.
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn wiped_server_rejoins_under_its_name() {
     assert_wiped_server_rejoins(&vec![json!({}); 3]);
 }
@@ -342,6 +344,7 @@ fn agent_returning_to_its_former_cluster_logs_how_to_move_it() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn client_agents_follow_a_recovered_server() {
     if Program::under_test().is_consul() {
         return skip("Consul is recovered by a file");

@@ -22,6 +22,7 @@ struct PartyTokens {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_datacenter_is_operated_through_any_agent() {
     let members = vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)];
     let mut federation = start_secured(members, &json!({"raft_multiplier": 5}));

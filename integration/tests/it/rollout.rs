@@ -62,6 +62,7 @@ fn tls_configurations(authority: &CertificateAuthority, servers: usize) -> Vec<V
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn tls_and_gossip_encryption_are_enabled_host_by_host() {
     if Program::under_test().is_consul() {
         return skip("its client agents fail reads during an election");
@@ -109,6 +110,7 @@ fn restart_with(cluster: &mut TestCluster, agent: usize, configuration: &Value) 
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn certificates_and_their_ca_are_replaced_on_disk() {
     /// Shorter than the lifetime of an issued certificate, which therefore shows its issuer.
     const NEW_LIFETIME: Duration = Duration::from_secs(24 * 3600);

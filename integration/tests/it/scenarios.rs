@@ -23,6 +23,7 @@ pub(crate) fn selected_scenarios() -> Vec<Scenario> {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn every_scenario_gets_the_expected_responses() {
     let program = Program::under_test();
     let scenarios = selected_scenarios();

@@ -275,6 +275,22 @@ fn files_are_short_and_descriptively_named() {
 }
 
 /// A test name states the subject and the expected behavior, as in `policy_update_revokes_and_grants_access`.
+/// The gate finds its opt-in tests by their reason, and reads each name from the next line.
+#[test]
+fn ignored_tests_name_the_script_that_runs_them() {
+    let attribute = Regex::new(r"(?m)^ *#\[ignore.*\n.*").unwrap();
+    let valid = Regex::new(r#"= "(.+); run (\.ci/[a-z-]+)"]\n *(?:async )?fn "#).unwrap();
+    for file in sources() {
+        for found in attribute.find_iter(&fs::read_to_string(&file).unwrap()) {
+            let is_run = valid.captures(found.as_str()).is_some_and(|parts| match &parts[2] {
+                ".ci/run" => ["slow", "needs a client", "needs root"].contains(&&parts[1]),
+                script => repository().join(script).exists(),
+            });
+            assert!(is_run, "{}: no script runs\n{}", file.display(), found.as_str());
+        }
+    }
+}
+
 #[test]
 fn test_names_use_searchable_terms() {
     let test_function = Regex::new(r"#\[(?:tokio::)?test[\](][^{]*?\sfn (\w+)").unwrap();

@@ -116,6 +116,7 @@ async fn agent_stays(servers: u16) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/run"]
 async fn isolated_leader_removes_no_nodes() {
     assert!(agent_stays(3).await);
     assert!(!agent_stays(1).await, "a server that is the only voter sees all of them");

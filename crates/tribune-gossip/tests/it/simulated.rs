@@ -92,6 +92,7 @@ async fn join_burst_batches_member_list_updates() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/run"]
 async fn two_hundred_members_converge_and_detect_failure() {
     let network = SimulatedNetwork::new(2);
     let mut hosts = network.hosts(200, &GossipTiming::lan()).await;
@@ -110,6 +111,7 @@ async fn two_hundred_members_converge_and_detect_failure() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/run"]
 async fn packet_loss_causes_no_false_failures() {
     let network = SimulatedNetwork::new(3);
     let hosts = network.hosts(50, &GossipTiming::lan()).await;
@@ -364,6 +366,7 @@ async fn rolling_restart_tolerates_clock_regression() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/run"]
 async fn a_server_detects_a_lost_zone_within_ten_seconds() {
     for (count, survivors, seeds) in [(6, 3, 20), (9, 6, 20), (8, 3, 20), (30, 20, 3), (90, 60, 1)] {
         for seed in 0..seeds {

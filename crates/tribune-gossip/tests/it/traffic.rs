@@ -1,5 +1,5 @@
 //! Measures traffic volume and broadcast latency in pools of 50 and 200 members. To print the results, run `cargo test
-//! -p tribune-gossip --test it traffic -- --nocapture`.
+//! -p tribune-gossip --test it traffic -- --ignored --nocapture`.
 
 use std::time::Duration;
 
@@ -58,12 +58,14 @@ async fn measure(count: u16) -> f64 {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/run"]
 async fn traffic_of_fifty() {
     let bytes = measure(50).await;
     assert!(bytes < 2_000.0, "{bytes} B per second and node");
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/simulations"]
 async fn traffic_of_two_hundred() {
     let bytes = measure(200).await;
     assert!(bytes < 4_000.0, "{bytes} B per second and node");

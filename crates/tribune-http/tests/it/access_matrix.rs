@@ -480,6 +480,7 @@ fn route_of<'a>(routes: &BTreeSet<&'a str>, path: &str) -> Option<&'a str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; run .ci/run"]
 async fn every_route_enforces_its_permissions() {
     let mut matrix = Matrix::start().await;
     matrix.restore_subjects().await;

@@ -181,6 +181,7 @@ fn run_captured<F: Future<Output = ()>>(test: impl FnOnce(CapturedAlarms) -> F) 
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn restarts_and_replacements_raise_no_divergence_alarm() {
     run_captured(async |alarms| {
         let mut datacenter = Datacenter::bootstrap().await;
@@ -204,6 +205,7 @@ fn restarts_and_replacements_raise_no_divergence_alarm() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn diverged_follower_is_reported_until_replaced() {
     run_captured(async |alarms| {
         let mut datacenter = Datacenter::bootstrap().await;

@@ -163,6 +163,7 @@ fn sum(one: (u64, u64), other: (u64, u64)) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn partial_partitions_elect_leader_without_needless_elections() {
     let (elections, terms) = thread::scope(|scope| {
         let scenarios = [

@@ -16,7 +16,7 @@ const FAULT: &str = "TRIBUNE_PLANTED_FAULT";
 
 fn run(scenario: &str, fault: Option<Fault>) -> Output {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", &format!("faults::{scenario}"), "--nocapture"]);
+    command.args(["--include-ignored", "--exact", &format!("faults::{scenario}"), "--nocapture"]);
     command.env(FAULT, fault.map_or_else(|| "none".to_owned(), |fault| format!("{fault:?}")));
     command.output().unwrap()
 }
@@ -42,6 +42,7 @@ fn plant_requested_fault() -> bool {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn planted_faults_are_found_in_their_scenarios() {
     if std::env::var(FAULT).is_ok() {
         return;

@@ -132,6 +132,7 @@ async fn membership_change_that_breaks_quorum_is_rejected() {
 
 /// Servers 1 to 3 are replaced by 4 to 6, one after the other, while clients write.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/run"]
 async fn all_servers_are_replaced_under_writes() {
     let mut cluster = Cluster::bootstrap_with(3, |config| Config {
         snapshot_threshold: 100,
@@ -197,6 +198,7 @@ async fn all_servers_are_replaced_under_writes() {
 
 /// The new server needs purged entries, so it receives a snapshot while writes continue and some chunks are lost.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/run"]
 async fn empty_server_installs_snapshot_during_writes() {
     let mut cluster = Cluster::bootstrap_with(3, |config| Config {
         snapshot_threshold: 300,

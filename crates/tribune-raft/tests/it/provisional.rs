@@ -35,6 +35,7 @@ async fn register(replica: &Replica, authority: &Authority) -> Result<CommandOut
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/run"]
 async fn the_follower_of_a_leader_without_a_quorum_has_no_leader() {
     let (cluster, _tasks) = start(5, true).await;
     let side = [cluster.leader().await, cluster.follower().await];
@@ -48,6 +49,7 @@ async fn the_follower_of_a_leader_without_a_quorum_has_no_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/run"]
 async fn none_starts_because_the_servers_were_paused() {
     let (cluster, _tasks) = start(3, true).await;
     sleep(MINUTE).await;
@@ -59,6 +61,7 @@ async fn none_starts_because_the_servers_were_paused() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/run"]
 async fn disabled_provisional_catalog_does_not_start() {
     let (cluster, _tasks) = start(3, false).await;
     cut_off(&cluster, &[1]);

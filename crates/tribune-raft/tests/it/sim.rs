@@ -3,7 +3,7 @@
 //! restarts within a lease, suspended clocks, wiped disks and flipped bits. Each guarantee has its own checker. At the
 //! end all faults are cleared and the servers must make progress.
 //!
-//! `TRIBUNE_SIM_SEEDS=1000 cargo test --release -p tribune-raft --test it sim::` runs that many seeds, each in its own
+//! `TRIBUNE_SIM_SEEDS=1000 .ci/simulations` runs that many seeds, each in its own
 //! process; `TRIBUNE_SIM_SEED=17` runs one and prints a trace. `TRIBUNE_SIM_FIRST` is the first seed;
 //! `TRIBUNE_SIM_CLIENTS=lock` runs only that type of client (`catalog`, `chain`, `lock`, `agents`, `undo`).
 
@@ -132,6 +132,7 @@ fn run_all(seeds: impl Iterator<Item = u64>, fault: Option<Fault>) -> (u64, Opti
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn invariants_hold_under_random_faults() {
     if number("TRIBUNE_SIM_SEED").is_some() {
         return;
@@ -165,6 +166,7 @@ fn the_same_seed_gives_the_same_trace() {
 
 /// The simulation detects injected faults.
 #[test]
+#[ignore = "slow; run .ci/faults"]
 fn the_simulation_finds_planted_faults() {
     if number("TRIBUNE_SIM_SEED").is_some() {
         return;
@@ -182,6 +184,7 @@ fn the_simulation_finds_planted_faults() {
 
 /// Each kind of client detects faults that other kinds would otherwise find first.
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn each_client_kind_detects_planted_fault() {
     if number("TRIBUNE_SIM_SEED").is_some() {
         return;

@@ -29,6 +29,7 @@ fn isolate(cluster: &Cluster, server: usize) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/run"]
 async fn an_isolated_server_fails_all_waits_but_stale_ones() {
     for is_leader in [false, true] {
         let cluster = Cluster::bootstrap(3).await;

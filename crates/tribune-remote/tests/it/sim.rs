@@ -7,7 +7,7 @@
 //! faults are healed and the federation must converge. `scenarios` has the cases that chance does not produce, and
 //! `traffic` measures idle traffic.
 //!
-//! `TRIBUNE_SIM_SEEDS=1000 cargo test --release -p tribune-remote --test it sim::` runs that many seeds, and extends
+//! `TRIBUNE_SIM_SEEDS=1000 .ci/simulations` runs that many seeds, and extends
 //! the long partition to a week. `TRIBUNE_SIM_SEED=17` runs one seed and prints its trace. `TRIBUNE_SIM_FIRST` is the
 //! first seed.
 //!
@@ -79,6 +79,7 @@ fn run_all(seeds: impl Iterator<Item = u64>, chaos: Duration, mut done: impl FnM
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn invariants_hold_under_random_faults() {
     if let Some(seed) = number("TRIBUNE_SIM_SEED") {
         let outcome = random_run::run(seed, CHAOS, true);

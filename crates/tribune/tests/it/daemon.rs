@@ -326,6 +326,7 @@ const BLOCKED_FOR: Duration = Duration::from_secs(5);
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "slow; run .ci/run"]
 async fn request_overload_causes_no_election_or_member_failure() {
     let requests = Builder::new_multi_thread().worker_threads(REQUEST_THREADS).enable_all().build().unwrap();
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();

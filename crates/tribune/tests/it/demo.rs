@@ -108,6 +108,7 @@ fn until(description: &str, mut condition: impl FnMut() -> bool) {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn sigterm_stops_the_demo_and_cleans_up() {
     let mut demo = Demo::start(&["-servers=1"]);
     demo.wait_for_output("dc2-1 is the leader");
@@ -119,6 +120,7 @@ fn sigterm_stops_the_demo_and_cleans_up() {
 
 /// The whole tour: an instance, a failover, the link, the leader.
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn scripted_tour_completes() {
     let saw_everything = (0..TOURS).any(|_| {
         let mut demo = Demo::start(&["-script"]);
@@ -134,6 +136,7 @@ fn scripted_tour_completes() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_key_kills_the_quorum_and_discovery_continues() {
     let mut demo = Demo::start(&[]);
     demo.child.stdin.take().unwrap().write_all(b"kq").unwrap();

@@ -14,12 +14,14 @@ use super::{CLIENTS, CallOutcome, ChaosCluster, ChaosEndpoint, STALE, WriteOutco
 const RUNS: usize = 4;
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn keys_are_linearizable_while_servers_are_killed_stopped_and_cut_off() {
     let mut chaos = ChaosCluster::start();
     chaos.check_linearizable::<KvModel, _>(client);
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn checker_detects_stale_reads() {
     let mut chaos = ChaosCluster::start();
     let caught = (0..RUNS).any(|_| {

@@ -8,6 +8,7 @@ use tribune_integration::linear::{LockCall, LockModel};
 use super::{CLIENTS, CallOutcome, ChaosCluster, ChaosEndpoint, WriteOutcome};
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn locks_have_one_holder_while_servers_are_killed_stopped_and_cut_off() {
     let mut chaos = ChaosCluster::start();
     // No fault can invalidate this session. Other tests cover invalidation.

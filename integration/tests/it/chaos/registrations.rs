@@ -12,6 +12,7 @@ use super::{CLIENTS, CallOutcome, ChaosCluster, ChaosEndpoint, WriteOutcome};
 const INSTANCES: u32 = 3;
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn registrations_are_linearizable_while_servers_are_killed_stopped_and_cut_off() {
     let mut chaos = ChaosCluster::start();
     chaos.check_linearizable::<CatalogModel, _>(|number| {

@@ -64,6 +64,7 @@ fn address(node: &TestNode, path: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs a client; run .ci/run"]
 fn every_page_is_readable_on_every_screen() {
     let node = start();
     let Some(browser) = Browser::start(node.dir()) else { return };
@@ -120,6 +121,7 @@ fn unnamed_elements(browser: &Browser) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "needs a client; run .ci/run"]
 fn page_updates_live_and_keeps_expanded_sections() {
     let node = start();
     let Some(browser) = Browser::start(node.dir()) else { return };
@@ -141,6 +143,7 @@ fn page_updates_live_and_keeps_expanded_sections() {
 }
 
 #[test]
+#[ignore = "needs a client; run .ci/run"]
 fn ui_is_navigable_by_keyboard() {
     let node = start();
     let Some(browser) = Browser::start(node.dir()) else { return };

@@ -7,6 +7,7 @@ use tribune_integration::Client;
 use super::Web;
 
 #[test]
+#[ignore = "needs a client; run .ci/run"]
 fn dig_finds_instances_over_udp_and_tcp() {
     let Some(dig) = Client::find("dig") else { return };
     let web = Web::start();

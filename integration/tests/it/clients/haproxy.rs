@@ -12,6 +12,7 @@ use crate::LIMIT;
 const REQUESTS: usize = 30;
 
 #[test]
+#[ignore = "needs a client; run .ci/run"]
 fn haproxy_stops_using_a_server_whose_check_is_critical_and_uses_it_again() {
     let Some(haproxy) = Client::find("haproxy") else { return };
     let mut web = Web::start();

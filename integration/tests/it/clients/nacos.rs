@@ -192,18 +192,19 @@ fn use_all_calls(names: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs a client; run .ci/run"]
 fn an_http_and_a_grpc_client_register_subscribe_and_share_configuration() {
     use_all_calls(&["java1", "java2"]);
 }
 
 #[test]
-#[ignore = "needs all clients; run by .ci/nacos"]
+#[ignore = "needs all clients; run .ci/nacos"]
 fn all_clients_register_subscribe_and_share_configuration() {
     use_all_calls(&ALL_CLIENTS);
 }
 
 #[test]
-#[ignore = "needs all clients; run by .ci/nacos"]
+#[ignore = "needs all clients; run .ci/nacos"]
 fn no_instance_is_missing_while_each_server_fails_and_restarts() {
     let Some(mut site) = NacosSite::start() else { return };
     let mut applications = site.launch_peers(&ALL_CLIENTS, &[0, 1, 2]);
@@ -229,7 +230,7 @@ fn no_instance_is_missing_while_each_server_fails_and_restarts() {
 }
 
 #[test]
-#[ignore = "needs all clients; run by .ci/nacos"]
+#[ignore = "needs all clients; run .ci/nacos"]
 fn instances_outlast_their_agent_but_not_their_application() {
     let Some(mut site) = NacosSite::start() else { return };
     let mut applications = site.launch_peers(&ALL_CLIENTS, &[3]);
@@ -253,7 +254,7 @@ fn instances_outlast_their_agent_but_not_their_application() {
 }
 
 #[test]
-#[ignore = "needs all clients; run by .ci/nacos"]
+#[ignore = "needs all clients; run .ci/nacos"]
 fn dubbo_calls_the_live_providers() {
     let Some(mut site) = NacosSite::start() else { return };
     let mut ports = [free_port().unwrap().to_string(), free_port().unwrap().to_string()];

@@ -16,6 +16,7 @@ const RULES: &str = r#"key_prefix "service/pg/" { policy = "write" } session_pre
 const KEYS: [&str; 6] = ["config", "initialize", "leader", "members/one", "members/two", "status"];
 
 #[test]
+#[ignore = "needs a client; run .ci/run"]
 fn patroni_elects_a_leader_and_fails_over() {
     let Some(python) = python_with("patroni, psycopg", "patroni[consul] psycopg[binary]") else { return };
     let Some(binaries) = postgresql() else { return };

@@ -10,6 +10,7 @@ use super::Web;
 use crate::LIMIT;
 
 #[test]
+#[ignore = "needs a client; run .ci/run"]
 fn prometheus_discovers_three_targets_with_tags_and_metadata() {
     let Some(program) = find_prometheus() else { return };
     let web = Web::start();
@@ -25,6 +26,7 @@ fn prometheus_discovers_three_targets_with_tags_and_metadata() {
 }
 
 #[test]
+#[ignore = "needs a client; run .ci/run"]
 fn prometheus_finds_the_services_that_its_token_may_read() {
     let Some(program) = find_prometheus() else { return };
     let node = TestNode::start_with(NodeSettings::with_access_control()).unwrap();

@@ -6,6 +6,7 @@ use std::process::Command;
 use tribune_integration::{Client, TestNode};
 
 #[test]
+#[ignore = "needs a client; run .ci/run"]
 fn a_python_client_reads_writes_and_locks_keys() {
     let Some(python) = python_with("consul", "py-consul") else { return };
     let node = TestNode::start().unwrap();

@@ -17,21 +17,25 @@ fn check(has_configuration: bool, has_acl: bool) {
 }
 
 #[test]
+#[ignore = "slow; run .ci/entry-points"]
 fn default_configuration_without_acls() {
     check(false, false);
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn default_configuration_with_acls() {
     check(false, true);
 }
 
 #[test]
+#[ignore = "slow; run .ci/entry-points"]
 fn custom_configuration_without_acls() {
     check(true, false);
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn custom_configuration_with_acls() {
     check(true, true);
 }

@@ -16,6 +16,7 @@ fn sessions(cluster: &TestCluster, agent: usize) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_lock_outlives_a_server_and_ends_with_its_agent() {
     let mut cluster = TestCluster::start(3, 1).unwrap();
     let agent = cluster.clients().start;
@@ -44,6 +45,7 @@ fn a_lock_outlives_a_server_and_ends_with_its_agent() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn each_agent_gets_its_own_instance_first() {
     let cluster = TestCluster::start(3, 1).unwrap();
     let agents = cluster.servers().chain(cluster.clients());

@@ -90,6 +90,7 @@ fn primary_acls_apply_in_all_datacenters() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn replicated_tokens_work_without_the_primary() {
     if Program::under_test().is_consul() {
         return skip("Consul copies tokens only when it is set up for it");

@@ -19,6 +19,7 @@ fn show(federation: &mut Federation, identity: &CertificateFiles) {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn expired_certificate_is_rejected_until_replaced() {
     if Program::under_test().is_consul() {
         return skip("Consul's gossip between datacenters has no certificates");

@@ -96,6 +96,7 @@ fn assert_cut_off(federation: &Federation, scenario: &str) {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn link_failure_is_isolated_and_recovers() {
     let federation = federation();
     let all =
@@ -112,6 +113,7 @@ fn link_failure_is_isolated_and_recovers() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn lost_connections_are_opened_again() {
     let federation = federation();
     let local = federation.dc(0);
@@ -126,6 +128,7 @@ fn lost_connections_are_opened_again() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn slow_link_only_adds_latency() {
     let federation = federation();
     federation.delay(Duration::from_millis(500)).unwrap();
@@ -145,6 +148,7 @@ fn slow_link_only_adds_latency() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_dead_gateway_is_replaced_by_another() {
     let members = vec![Member::new("dc1", 1, 1), Member::new("dc2", 3, 0)];
     let mut federation = Federation::start(members).unwrap();
@@ -172,6 +176,7 @@ fn a_dead_gateway_is_replaced_by_another() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn datacenter_failure_is_isolated_and_recovers() {
     let mut federation = federation();
     warm_caches(&federation);

@@ -27,6 +27,7 @@ fn start(network: &Network) -> Federation {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn three_datacenters_survive_partitions_one_way_links_and_packet_loss() {
     let Some(network) = Network::create(3 * SERVERS) else { return };
     let federation = start(&network);

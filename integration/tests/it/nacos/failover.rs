@@ -81,6 +81,7 @@ fn any_server_accepts_the_requests_for_an_instance_that_one_holds() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_failed_or_restarted_server_removes_no_instance() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 3, 1)]);
     let cluster = federation.dc_mut(0);
@@ -105,6 +106,7 @@ fn a_failed_or_restarted_server_removes_no_instance() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_client_agent_without_data_returns_an_error_instead_of_an_empty_list() {
     let mut federation = start_datacenters(vec![
         Member::new("dc1", 1, 1).configured(&json!({"performance": {"rpc_hold_timeout": "200ms"}})),
@@ -158,7 +160,7 @@ fn a_pending_call_fails_when_the_agent_stops() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run by .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/nacos"]
 fn instances_that_do_not_return_are_removed_after_a_failure_or_restart() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 3, 2)]);
     let cluster = federation.dc_mut(0);
@@ -188,7 +190,7 @@ fn instances_that_do_not_return_are_removed_after_a_failure_or_restart() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run by .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/nacos"]
 fn a_long_pause_of_an_agent_does_not_expire_its_clients() {
     let federation = start_datacenters(vec![Member::new("dc1", 3, 1)]);
     let cluster = federation.dc(0);
@@ -206,7 +208,7 @@ fn a_long_pause_of_an_agent_does_not_expire_its_clients() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run by .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/nacos"]
 fn instances_move_and_expire_without_a_quorum() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 3, 1)]);
     let cluster = federation.dc_mut(0);
@@ -230,7 +232,7 @@ fn instances_move_and_expire_without_a_quorum() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run by .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/nacos"]
 fn a_server_that_leaves_lets_its_clients_move_first() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 3, 0)]);
     let cluster = federation.dc_mut(0);
@@ -252,7 +254,7 @@ fn a_server_that_leaves_lets_its_clients_move_first() {
 }
 
 #[test]
-#[ignore = "waits for timeouts; run by .ci/nacos"]
+#[ignore = "waits for timeouts; run .ci/nacos"]
 fn an_inactive_client_is_disconnected_with_an_error() {
     let node = start_node(json!({}));
     let active = GrpcClient::connect(&node, "");

@@ -14,6 +14,7 @@ use super::*;
 const INSTANCE: &str = "ns/instance?serviceName=web&ip=10.0.0.9&port=80";
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn instances_are_shared_with_dns_consul_clients_and_other_datacenters() {
     let federation = start_datacenters(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)]);
     let agent = federation.dc(0).node(3);

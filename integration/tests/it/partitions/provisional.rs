@@ -213,6 +213,7 @@ fn wait_for_handover(cluster: &TestCluster, watchers: Vec<JoinHandle<Observation
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn discovery_continues_with_two_of_three_servers_down() {
     let Some((mut federation, _network)) = start() else { return };
     let side = [ISOLATED, CLIENTS[0], CLIENTS[1]];
@@ -239,6 +240,7 @@ fn discovery_continues_with_two_of_three_servers_down() {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn discovery_continues_on_both_sides_of_a_partition() {
     let Some((federation, network)) = start() else { return };
     let cluster = federation.dc(0);
@@ -256,6 +258,7 @@ fn discovery_continues_on_both_sides_of_a_partition() {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn discovery_continues_on_a_server_that_is_cut_off_from_the_other_servers() {
     let Some((mut federation, network)) = start() else { return };
     let side = [ISOLATED, OTHERS[0], OTHERS[1], CLIENTS[0], CLIENTS[1]];
@@ -273,6 +276,7 @@ fn discovery_continues_on_a_server_that_is_cut_off_from_the_other_servers() {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn indexes_rise_across_a_restart_during_the_outage() {
     let Some((mut federation, _network)) = start() else { return };
     let cluster = federation.dc_mut(0);
@@ -288,6 +292,7 @@ fn indexes_rise_across_a_restart_during_the_outage() {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn discovery_continues_on_a_leader_and_a_follower_of_five_servers() {
     if Program::under_test().is_consul() {
         return;

@@ -36,11 +36,13 @@ fn lose_the_leaders_zone(clients: usize) {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn one_zone_of_three_leaves_dns() {
     lose_the_leaders_zone(6);
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn half_of_the_members_leave_dns() {
     lose_the_leaders_zone(3);
 }

@@ -84,6 +84,7 @@ fn tribune(cluster: &TestCluster, agent: usize, words: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_certificate_alone_replicates_nothing_until_setup_admits_the_datacenter() {
     if Program::under_test().is_consul() {
         return skip("Consul has no admission by name");
@@ -119,6 +120,7 @@ fn a_certificate_alone_replicates_nothing_until_setup_admits_the_datacenter() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_secondary_stores_only_hashes_and_verifies_them_offline_and_after_a_promotion() {
     if Program::under_test().is_consul() {
         return skip("Consul replicates secrets");
@@ -173,6 +175,7 @@ fn a_secondary_stores_only_hashes_and_verifies_them_offline_and_after_a_promotio
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn restore_in_secondary_hashes_secrets_and_erases_log_while_follower_is_down() {
     if Program::under_test().is_consul() {
         return skip("Consul replicates secrets");

@@ -102,6 +102,7 @@ impl AutoEncryptCluster {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_certificate_needs_node_write_at_first_issue_and_at_renewal() {
     if Program::under_test().is_consul() {
         return skip("its agents do not start without a certificate");
@@ -136,6 +137,7 @@ fn a_certificate_needs_node_write_at_first_issue_and_at_renewal() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn https_verifies_against_the_roots_across_leader_changes_and_never_as_a_server() {
     if Program::under_test().is_consul() {
         return skip("it issues any name");

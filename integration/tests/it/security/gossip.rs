@@ -129,6 +129,7 @@ fn saved_keys(agent: &TestNode) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn impostors_brought_by_a_joiner_displace_no_living_member() {
     let dc = GuardedDatacenter::start(3, 1);
     let agents = 0..4;
@@ -176,6 +177,7 @@ fn client_agent_keeps_its_verified_server_despite_an_earlier_impostor() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn the_address_of_a_failed_or_departed_node_changes_only_with_its_token() {
     let mut dc = GuardedDatacenter::start(1, 1);
     let name = dc.cluster.name(1);
@@ -215,6 +217,7 @@ fn the_address_of_a_failed_or_departed_node_changes_only_with_its_token() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn an_agent_with_its_token_replaces_a_failed_one_with_another_id_and_address() {
     let mut dc = GuardedDatacenter::start(1, 1);
     let name = dc.cluster.name(1);
@@ -230,6 +233,7 @@ fn an_agent_with_its_token_replaces_a_failed_one_with_another_id_and_address() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn a_member_with_the_name_or_id_of_an_external_node_does_not_change_it() {
     let dc = GuardedDatacenter::start(1, 0);
     let id = "22222222-aaaa-4000-8000-000000000002";
@@ -266,6 +270,7 @@ fn a_server_without_a_certificate_neither_changes_nor_reads_the_keyring() {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn rotated_keys_reach_a_returning_agent_but_no_outsider() {
     let mut dc = GuardedDatacenter::start(1, 2);
     dc.stop(2);

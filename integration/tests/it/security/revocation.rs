@@ -127,6 +127,7 @@ fn expect(readers: &[&Reader], is_granted: bool, step: &str) {
 }
 
 #[test]
+#[ignore = "needs root; run .ci/run"]
 fn every_reader_follows_grants_and_revocations() {
     let mut federation = start();
     federation.dcs().iter().for_each(|datacenter| put_data(datacenter.node(0)));

@@ -63,6 +63,7 @@ fn served_variants(to: SocketAddr, call: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn internal_rpcs_are_unreachable_over_the_http_api() {
     if Program::under_test().is_consul() {
         return skip("its ports speak another protocol");

@@ -18,7 +18,12 @@ const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
 
 fn run_scenario(scenario: &str, fault: Option<Fault>) -> (bool, String) {
     let mut child = Child::new(std::env::current_exe().unwrap());
-    child.args(["--exact", &format!("leader::session_expiry::fail_over::{scenario}"), "--nocapture"]);
+    child.args([
+        "--include-ignored",
+        "--exact",
+        &format!("leader::session_expiry::fail_over::{scenario}"),
+        "--nocapture",
+    ]);
     child.env(FAULT, fault.map_or_else(|| "none".to_owned(), |fault| format!("{fault:?}")));
     let Output { status, stdout, stderr } = child.output().unwrap();
     assert!(String::from_utf8_lossy(&stdout).contains("running 1 test"), "there is no {scenario}");
@@ -26,6 +31,7 @@ fn run_scenario(scenario: &str, fault: Option<Fault>) -> (bool, String) {
 }
 
 #[test]
+#[ignore = "slow; run .ci/run"]
 fn planted_faults_are_found_in_their_scenarios() {
     if std::env::var(FAULT).is_ok() {
         return;
@@ -164,6 +170,7 @@ async fn sessions_survive_reelection_of_a_former_leader() {
 /// All links are down for longer than a session lasts. When they return the leader resumes, unless another server
 /// starts an election first; the test then retries at a different point in the election cycle.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/run"]
 async fn sessions_survive_quorum_loss() {
     let datacenter = SimulatedDatacenter::bootstrap().await;
     datacenter.make_leader(0).await;
@@ -190,6 +197,7 @@ async fn sessions_survive_quorum_loss() {
 /// Models a Patroni primary, which requests a TTL of half the time within which it stops when it cannot renew. A
 /// waiting contender must get the key neither earlier nor much later, even across leader changes.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow; run .ci/run"]
 async fn a_primary_that_cannot_renew_has_stopped_before_the_next_one_starts() {
     const STOPPED_AFTER: Duration = Duration::from_secs(30);
     const LOOP_WAIT: Duration = Duration::from_secs(10);

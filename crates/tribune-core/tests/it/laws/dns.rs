@@ -179,6 +179,7 @@ proptest! {
 
     /// The slice requested for a question is enough to answer it, unless an alias leads elsewhere.
     #[test]
+    #[ignore = "slow; run .ci/run"]
     fn required_topics_suffice_to_resolve_a_question(state in states(), question in questions(), zone in zones()) {
         let authority = Authority::unrestricted();
         let DnsResolution::Answer(whole) = resolve_question(&question, state.view(&authority), &zone) else { return Ok(()) };

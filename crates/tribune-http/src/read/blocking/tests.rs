@@ -210,6 +210,7 @@ async fn follow(dc: Arc<DatacenterContext>, last: u16) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run .ci/run"]
 async fn watchers_reach_the_last_change_without_duplicates() {
     const CHANGES: u16 = 300;
     let dc = datacenter().await;
