@@ -68,8 +68,8 @@ impl ApiSession {
         response
     }
 
-    /// Performs a stale read for a page that does not depend on it. A remote datacenter gets [`OPTIONAL_READ_TIMEOUT`] to respond;
-    /// without cached data, the read then fails with 504.
+    /// Performs a stale read for a page that does not depend on it. A remote datacenter gets [`OPTIONAL_READ_TIMEOUT`]
+    /// to respond; without cached data, the read then fails with 504.
     pub(crate) async fn read_optional(&self, path: ApiTarget) -> Result<ApiResponse, ApiFailure> {
         let path = path.parameter("stale", "");
         match self.is_remote {
