@@ -1,5 +1,6 @@
-//! The HTTP API of Nacos 1, and the login that all versions use.
+//! The HTTP APIs `/v1` and `/v2`, and the login that all versions use.
 
+mod envelope;
 mod listener;
 mod naming;
 mod parameters;
@@ -19,6 +20,7 @@ use crate::error::{Error, count_request};
 use crate::names::ConfigName;
 use crate::registry::InstanceAction;
 use crate::server::{BODY_BYTES_MAX, BODY_TIMEOUT, NacosServer};
+use envelope::{v2_error_response, v2_response};
 use parameters::RequestParameters;
 
 /// Seconds after which clients log in again, as in Nacos. The token itself does not expire then.
@@ -29,10 +31,12 @@ const LOGIN_PATHS: [&str; 3] = ["/nacos/v3/auth/user/login", "/nacos/v1/auth/use
 type HttpResponse = Response<Full<Bytes>>;
 
 pub(crate) async fn handle(server: &NacosServer, request: Request<RequestBody>) -> HttpResponse {
+    let is_v2 = request.uri().path().starts_with("/nacos/v2/");
     let result = server.unless_stopped(route(server, request)).await;
     count_request("http", result.as_ref().err());
     result.unwrap_or_else(|error| {
-        let mut response = text_response(error.to_string());
+        let enveloped = if is_v2 { v2_error_response(&error).ok() } else { None };
+        let mut response = enveloped.unwrap_or_else(|| text_response(error.to_string()));
         *response.status_mut() = match error {
             Error::Invalid(_) => StatusCode::BAD_REQUEST,
             Error::Denied(_) => StatusCode::FORBIDDEN,
@@ -61,31 +65,32 @@ async fn route(server: &NacosServer, request: Request<RequestBody>) -> Result<Ht
     let caller =
         &NacosCaller { token: server.api.parse_token(parameters.text_or_header("accessToken"))?, address, connection };
     let change = async |action| naming::change_instance(server, caller, action, parameters).await;
-    match (method, path.strip_prefix("/nacos/v1/").unwrap_or_default()) {
-        ("POST", "ns/instance") => change(InstanceAction::Register).await,
-        ("PUT", "ns/instance") => change(InstanceAction::Update).await,
-        ("DELETE", "ns/instance") => change(InstanceAction::Deregister).await,
-        ("PUT", "ns/instance/beat") => naming::beat(server, caller, parameters).await,
-        ("GET", "ns/instance/list") => naming::list_instances(server, caller, parameters).await,
-        ("GET", "ns/service/list") => naming::list_services(server, caller, parameters).await,
-        ("GET", "ns/operator/metrics") => json_response(&json!({"status": "UP"})),
-        ("GET", "cs/configs") => {
+    match (method, path.strip_prefix("/nacos/").unwrap_or_default()) {
+        ("POST", "v1/ns/instance") => change(InstanceAction::Register).await,
+        ("PUT", "v1/ns/instance") => change(InstanceAction::Update).await,
+        ("DELETE", "v1/ns/instance") => change(InstanceAction::Deregister).await,
+        ("PUT", "v1/ns/instance/beat") => naming::beat(server, caller, parameters).await,
+        ("GET", "v1/ns/instance/list") => naming::list_instances(server, caller, parameters).await,
+        ("GET", "v1/ns/service/list") => naming::list_services(server, caller, parameters).await,
+        ("GET", "v1/ns/operator/metrics") => json_response(&json!({"status": "UP"})),
+        ("GET", "v2/ns/operator/metrics") => v2_response(&json!({"status": "UP"})),
+        ("GET", "v1/cs/configs") => {
             let content = config_name(parameters)?.get(&server.api, caller).await?;
             let mut response = text_response(content.text);
             response.headers_mut().insert(HeaderName::from_static("config-type"), HeaderValue::from_static("text"));
             Ok(response)
         }
-        ("POST", "cs/configs") => {
+        ("POST", "v1/cs/configs") => {
             let content = parameters.text("content").to_owned();
             let md5 = parameters.text_or_header("casMd5");
             config_name(parameters)?.publish(&server.api, caller, content, md5).await?;
             json_response(&true)
         }
-        ("DELETE", "cs/configs") => {
+        ("DELETE", "v1/cs/configs") => {
             config_name(parameters)?.remove(&server.api, caller).await?;
             json_response(&true)
         }
-        ("POST", "cs/configs/listener") => listener::listen(server, caller, parameters).await.map(text_response),
+        ("POST", "v1/cs/configs/listener") => listener::listen(server, caller, parameters).await.map(text_response),
         _ => Err(Error::Unsupported(format!("{method} {path}"))),
     }
 }
