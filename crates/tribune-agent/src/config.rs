@@ -58,7 +58,7 @@ pub(crate) struct Config {
     keys: BTreeMap<String, KnownKey>,
     refusals: Vec<Diagnostic>,
     warnings: Vec<Diagnostic>,
-    /// Errors in service and check definitions, each with its consequence.
+    /// Errors that do not prevent startup, each with its consequence.
     faults: Vec<(Diagnostic, &'static str)>,
     /// Errors that caused a definition to be skipped.
     left_out: Vec<Diagnostic>,

@@ -132,12 +132,7 @@ pub(crate) fn is_server(member: &Gossiped) -> bool {
 /// Returns the role of the member whose name or address is among a certificate's `names`. Servers take precedence.
 pub(crate) fn role_of_host(members: &[Gossiped], names: &[String]) -> Option<PeerRole> {
     let is_named = |member: &&Gossiped| {
-        let node = member.name.to_lowercase();
-        let address = member.address.ip().to_string();
-        // A node name is often the first label of the hostname.
-        let matches_name =
-            |name: &String| *name == node || *name == address || name.split('.').next() == Some(node.as_str());
-        member.status != MemberStatus::Left && names.iter().any(matches_name)
+        member.status != MemberStatus::Left && tribune_net::names_host(names, &member.name, member.address.ip())
     };
     let role = |member: &Gossiped| if is_server(member) { PeerRole::Server } else { PeerRole::Client };
     members.iter().filter(is_named).map(role).min()

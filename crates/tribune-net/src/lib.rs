@@ -54,9 +54,10 @@ pub use request_body::{RequestBody, UPLOAD_BYTES_MIN};
 pub use tls::agent_ca::{AgentCa, CertificateNamePolicy};
 pub use tls::ca;
 pub use tls::certificates::{TlsCredentials, TlsError, TlsFiles, TlsVersion};
-pub use tls::datacenter_rules::{DatacenterRules, HostRole};
+pub use tls::datacenter_rules::{DatacenterRules, HostRole, names_host};
 pub use tls::identity::{PeerIdentity, PeerRole};
 pub use tls::issued_certificate::{AgentKey, ISSUED_DAYS};
+pub use tls::self_check::SelfCheckError;
 pub use tls::verifier::ClientAuth;
 
 #[cfg(test)]

@@ -8,4 +8,5 @@ pub(crate) mod error;
 pub(crate) mod handshake;
 pub(crate) mod identity;
 pub(crate) mod issued_certificate;
+pub(crate) mod self_check;
 pub(crate) mod verifier;

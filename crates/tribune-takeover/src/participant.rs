@@ -46,6 +46,9 @@ pub trait TakeoverHost: Send + Sync + 'static {
     /// Returns Tribune's servers.
     fn servers(&self) -> Vec<NodeEndpoint>;
 
+    /// Returns why other nodes will reject this agent's certificate, with the remedy.
+    fn certificate_problem(&self) -> Option<String>;
+
     /// Sends DNS queries to `registry`.
     fn route_dns(&self, registry: ActiveRegistry);
 
@@ -170,6 +173,7 @@ impl TakeoverParticipant {
                 Err(error) => failure = format!(" (last error: {})", error.reason()),
             }
         }
+        failure.extend(self.config.host.certificate_problem().map(|problem| format!("; {problem}")));
         Err(format!("none of the {} known Tribune servers is a leader with a takeover block{failure}", servers.len()))
     }
 
@@ -203,6 +207,7 @@ impl TakeoverParticipant {
 
         let mut report = self.build_report(copied, self.config.host.refresh_permissions().await);
         report.warnings.extend(self.warning_about_watches().await);
+        report.warnings.extend(self.config.host.certificate_problem());
         Some(report)
     }
 

@@ -17,6 +17,12 @@ impl Config {
         self.refusals.push(node.diagnostic(text));
     }
 
+    /// Records an error for a key that fails `validate`, but is only a warning at startup.
+    pub(crate) fn fail_validation(&mut self, key: &str, reason: &str) {
+        let location = self.location_of(key);
+        self.faults.push((Diagnostic { location, text: format!("{key} {reason}") }, ""));
+    }
+
     /// Records an error that affects only one definition. `effect` describes the consequence.
     pub(crate) fn report_invalid_definition(&mut self, fault: Diagnostic, effect: &'static str) {
         self.faults.push((fault, effect));

@@ -16,6 +16,7 @@ mod identity;
 mod logging;
 pub mod naming;
 mod network;
+mod own_certificate;
 mod raft;
 mod reload;
 mod takeover;
@@ -146,7 +147,8 @@ impl Settings {
     /// Reads all sources and applies defaults. The returned diagnostics are warnings.
     pub fn read(sources: &ConfigSources) -> Result<(Self, Vec<Diagnostic>), ConfigError> {
         let mut config = sources.read();
-        let settings = Self::resolve(&mut config);
+        let mut settings = Self::resolve(&mut config);
+        settings.tls.certificate_problem = own_certificate::check_own_certificate(&mut config, &settings);
         Ok((settings, config.finish()?))
     }
 

@@ -36,7 +36,7 @@ pub struct ConfigSources {
     pub is_dev: bool,
     /// Whether to skip loading referenced certificates (`validate -text-only`).
     pub text_only: bool,
-    /// Whether invalid service and check definitions are errors instead of warnings (`validate`).
+    /// Whether invalid definitions and rejected certificates are errors instead of warnings (`validate`).
     pub refuses_faults: bool,
 }
 

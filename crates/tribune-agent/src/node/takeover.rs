@@ -27,6 +27,7 @@ use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::{AgentTokenPurpose, ConsulAgentSettings, ConsulApiSettings, Settings};
 use crate::data_dir::{TAKEOVER_FILE, write_atomically};
 use crate::membership::TAKEOVER_TAG;
+use crate::tls::security::NodeSecurity;
 
 /// The parts of a migration that this node has. All are `None` without a `takeover` block.
 #[derive(Clone, Default)]
@@ -60,6 +61,7 @@ impl TakeoverParts {
             role: parts.role.clone(),
             tokens: parts.tokens.clone(),
             dns_config: parts.dns_config.clone(),
+            security: parts.security.clone(),
         };
         takeover.participant = Some(Arc::new(TakeoverParticipant::new(ParticipantConfig {
             node: settings.identity.name.to_string(),
@@ -150,6 +152,7 @@ struct AgentTakeoverHost {
     role: RunningRole,
     tokens: Arc<AgentTokenStore>,
     dns_config: LiveDnsConfig,
+    security: NodeSecurity,
 }
 
 impl TakeoverHost for AgentTakeoverHost {
@@ -160,6 +163,10 @@ impl TakeoverHost for AgentTakeoverHost {
                 server.replica.cluster().leader.iter().map(|it| server.current_endpoint(it)).collect()
             }
         }
+    }
+
+    fn certificate_problem(&self) -> Option<String> {
+        self.security.certificate_problem()
     }
 
     fn route_dns(&self, registry: ActiveRegistry) {

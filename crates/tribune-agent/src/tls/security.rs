@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tracing::warn;
 use tribune_core::acl::DefaultPolicy;
@@ -31,6 +32,8 @@ pub(crate) struct NodeSecurity {
     /// Whether to fall back to plaintext for nodes without TLS.
     is_rpc_tls_optional: bool,
     https_client_auth: ClientAuth,
+    /// Why other nodes will reject the certificate that was loaded last.
+    certificate_problem: Arc<Mutex<Option<String>>>,
     /// Other nodes with which this one has no connection, and why.
     pub(crate) refusals: PeerRefusals,
     /// The servers whose certificate this node has verified, if it is a client agent.
@@ -58,6 +61,7 @@ impl NodeSecurity {
             is_rpc_tls_optional: settings.tls.is_optional_for_rpc,
             lan_source: specific_address(settings.network.rpc.ip()),
             wan_source: settings.network.wan.and_then(|wan| specific_address(wan.ip())),
+            certificate_problem: Arc::new(Mutex::new(settings.tls.certificate_problem.clone())),
             refusals: PeerRefusals::default(),
             verified_servers: Arc::new(VerifiedServers::new(settings.data_dir.as_deref())),
             probe_credentials: ProbeCredentials::default(),
@@ -100,12 +104,7 @@ impl NodeSecurity {
         let Some(tls) = &self.rpc else { return };
         let pool = pool.clone();
         let host_role: HostRole = Arc::new(move |names: &[String]| membership::role_of_host(&pool.members(), names));
-        tls.set_rules(DatacenterRules {
-            datacenter: settings.datacenter.clone(),
-            issues_certificates: settings.tls.issues_certificates,
-            awaits_certificate: settings.tls.awaits_certificate,
-            host_role: settings.tls.accepts_host_names.then_some(host_role),
-        });
+        tls.set_rules(settings.tls.datacenter_rules(&settings.datacenter, host_role));
     }
 
     /// Returns the credentials for issuing certificates to client agents, if this server does so.
@@ -242,7 +241,13 @@ impl NodeSecurity {
             }
         }
         self.update_probe_credentials(settings);
+        self.certificate_problem.lock().clone_from(&settings.certificate_problem);
         Ok(())
+    }
+
+    /// Returns why other nodes will reject this node's certificate, with the remedy.
+    pub(crate) fn certificate_problem(&self) -> Option<String> {
+        self.certificate_problem.lock().clone()
     }
 
     /// Returns the expiry of the certificate presented to other nodes.

@@ -237,10 +237,10 @@ impl TlsCredentials {
         authorities.chain(own).filter(|(_, from)| *from > now).max_by_key(|(_, from)| *from)
     }
 
-    /// Returns whether this node's certificate names a role in any datacenter, rather than only hosts.
-    pub fn names_role(&self) -> bool {
-        let own = self.own_certificate();
-        own.is_some_and(|own| !identity::certificate_claims(&own.cert[0], self.domain()).is_empty())
+    /// Returns whether this node's certificate names roles in more than one datacenter.
+    pub fn names_several_datacenters(&self) -> bool {
+        let claims = self.own_certificate().map(|own| identity::certificate_claims(&own.cert[0], self.domain()));
+        claims.is_some_and(|claims| claims.iter().any(|claim| claim.datacenter != claims[0].datacenter))
     }
 
     /// Returns the DNS names and IP addresses in this node's certificate.

@@ -2,6 +2,7 @@
 //! member's name or address, client agents with a server-issued certificate, and holders of a certificate that covers
 //! all nodes.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -29,6 +30,14 @@ pub struct DatacenterRules {
 
 /// First labels of names in the cluster's domain that denote a role, such as a CLI user, rather than a host.
 const ROLE_PREFIXES: [&str; 3] = ["server.", "client.", "cli."];
+
+/// Returns whether the lowercase `names` of a certificate include a member's name or address.
+pub fn names_host(names: &[String], node: &str, address: IpAddr) -> bool {
+    let node = node.to_lowercase();
+    let address = address.to_string();
+    // A node name is often the first label of the hostname.
+    names.iter().any(|name| *name == node || *name == address || name.split('.').next() == Some(node.as_str()))
+}
 
 impl TlsCredentials {
     /// Derives an identity from the host names of a certificate that names no role.
@@ -60,15 +69,6 @@ impl TlsCredentials {
             role => role,
         };
         Some(PeerIdentity { role, datacenter: rules.datacenter.clone(), expires })
-    }
-
-    /// Returns whether this node's certificate covers all nodes of a datacenter: it has the wildcard for their names,
-    /// or it is the CA certificate, whose holder could issue any other.
-    pub fn stands_for_all_nodes(&self, datacenter: &DatacenterName) -> bool {
-        self.own_certificate().is_some_and(|own| {
-            let names = identity::host_names(&own.cert[0]).map(|(names, _)| names).unwrap_or_default();
-            names.contains(&self.any_node_name(datacenter)) || self.is_authority(&own.cert[0])
-        })
     }
 
     /// Returns the wildcard that covers `server.<dc>.<domain>`. It grants that name, but only within the datacenter.

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use tempfile::TempDir;
+use tribune_agent::config::settings::Settings;
+use tribune_agent::config::{ConfigSource, ConfigSources};
 
 const FIXTURE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/configurations");
 
@@ -40,20 +42,25 @@ fn prepare_files() -> TempDir {
         assert!(created.unwrap().status.success(), "{line}");
     };
     run("tls ca create");
-    run("tls cert create -server -dc east");
-    for (created, named) in [
-        ("consul-agent-ca.pem", "ca.pem"),
-        ("east-server-consul-0.pem", "server.pem"),
-        ("east-server-consul-0-key.pem", "server-key.pem"),
-    ] {
-        fs::rename(dir.path().join(created), dir.path().join(named)).unwrap();
-    }
-
     fs::write(dir.path().join("host.json"), r#"{"advertise_addr": "10.20.0.99"}"#).unwrap();
-    let certificates = dir.path().display().to_string();
     for verdict in read_verdicts() {
-        let text = fs::read_to_string(Path::new(FIXTURE_DIR).join(&verdict.file)).unwrap();
-        fs::write(dir.path().join(verdict.file), text.replace("@TLS@", &certificates)).unwrap();
+        let fixture = Path::new(FIXTURE_DIR).join(&verdict.file);
+        let text = fs::read_to_string(&fixture).unwrap();
+        let certificates = dir.path().join(format!("{}.tls", verdict.file));
+        fs::write(dir.path().join(verdict.file), text.replace("@TLS@", certificates.to_str().unwrap())).unwrap();
+        if !text.contains("@TLS@") {
+            continue;
+        }
+
+        let sources = ConfigSources { files: vec![ConfigSource::Path(fixture)], ..ConfigSources::default() };
+        let dc = Settings::read_keys_only(&sources).map_or("dc1".to_owned(), |(it, _)| it.datacenter.to_string());
+        run(&format!("tls cert create -server -dc {dc}"));
+        fs::create_dir(&certificates).unwrap();
+        fs::copy(dir.path().join("consul-agent-ca.pem"), certificates.join("ca.pem")).unwrap();
+        for suffix in [".pem", "-key.pem"] {
+            let created = dir.path().join(format!("{dc}-server-consul-0{suffix}"));
+            fs::rename(created, certificates.join(format!("server{suffix}"))).unwrap();
+        }
     }
     dir
 }

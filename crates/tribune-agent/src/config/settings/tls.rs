@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use tribune_core::DatacenterName;
-use tribune_net::{ClientAuth, PeerRole, TlsCredentials, TlsFiles, TlsVersion};
+use tribune_net::{ClientAuth, DatacenterRules, HostRole, TlsCredentials, TlsFiles, TlsVersion};
 
 use crate::config::{Config, ConfigType};
 
@@ -52,6 +52,8 @@ pub struct TlsSettings {
     pub shows_certificate_to_checks: bool,
     /// The name accepted in those services' certificates. `None` means this node's name.
     pub server_name: Option<String>,
+    /// Why other nodes will reject this node's certificate, with the remedy.
+    pub certificate_problem: Option<String>,
 }
 
 impl TlsSettings {
@@ -73,6 +75,16 @@ impl TlsSettings {
         match self.verify_incoming_rpc {
             true => ClientAuth::Node(Some(datacenter.clone())),
             false => ClientAuth::Optional,
+        }
+    }
+
+    /// Returns the rules for certificates that name no role. `host_role` applies only if host names are accepted.
+    pub(crate) fn datacenter_rules(&self, datacenter: &DatacenterName, host_role: HostRole) -> DatacenterRules {
+        DatacenterRules {
+            datacenter: datacenter.clone(),
+            issues_certificates: self.issues_certificates,
+            awaits_certificate: self.awaits_certificate,
+            host_role: self.accepts_host_names.then_some(host_role),
         }
     }
 
@@ -118,9 +130,9 @@ impl TlsResolver<'_> {
         let https_files = self.read_files("https");
         let [verify_outgoing, verify_names] = self.read_verify_outgoing(&rpc_files);
         let accepts_host_names = !matches!(verify_names, Some((_, true))) && rpc_files.has_authority();
-        let files = self.load_files(&rpc_files, accepts_host_names);
+        let files = self.load_files(&rpc_files);
         let is_same = rpc_files.files == https_files.files;
-        let for_https = if is_same { files.clone() } else { self.load_files(&https_files, false) };
+        let for_https = if is_same { files.clone() } else { self.load_files(&https_files) };
 
         let of_rpc = self.read_verify_incoming("internal_rpc", "verify_incoming_rpc");
         let of_https = self.read_verify_incoming("https", "verify_incoming_https");
@@ -168,6 +180,7 @@ impl TlsResolver<'_> {
             requested_names: self.read_requested_names(),
             shows_certificate_to_checks,
             server_name,
+            certificate_problem: None,
         }
     }
 
@@ -406,7 +419,7 @@ impl TlsResolver<'_> {
 
     /// Validates and returns the files, if any. Unusable files are reported but still returned, to avoid follow-on
     /// errors.
-    fn load_files(&mut self, named: &ConfiguredTlsFiles, accepts_host_names: bool) -> Option<TlsFiles> {
+    fn load_files(&mut self, named: &ConfiguredTlsFiles) -> Option<TlsFiles> {
         if named.key_paths.is_empty() {
             return None;
         }
@@ -418,7 +431,7 @@ impl TlsResolver<'_> {
             Ok(None) => {}
             Ok(Some(tls)) => {
                 self.warn_of_clock(named, &tls);
-                self.warn_of_certificate(named, &tls, accepts_host_names);
+                self.warn_of_expiry(named, &tls);
             }
             Err(error) => {
                 let reason = format!("{}: {}", error.path.display(), error.reason);
@@ -446,38 +459,20 @@ impl TlsResolver<'_> {
         self.config.warn(path.map_or(key, String::as_str), &reason);
     }
 
-    /// Warns about certificates that other nodes will reject.
-    fn warn_of_certificate(&mut self, named: &ConfiguredTlsFiles, tls: &TlsCredentials, accepts_host_names: bool) {
+    /// Warns about a certificate that has expired or is about to.
+    fn warn_of_expiry(&mut self, named: &ConfiguredTlsFiles, tls: &TlsCredentials) {
         let (Some(path), Some(file)) = (named.key_paths.get("cert_file"), &named.files.cert_file) else { return };
         let file = file.display();
         let left = tls.expiry().map(|expiry| expiry.duration_since(SystemTime::now()));
         match left {
             Some(Err(_)) => {
-                self.config.warn(path, &format!("{file}: the certificate has expired; other nodes will reject it"));
+                self.config.warn(path, &format!("{file}: the certificate has expired; renew it and reload"));
             }
             Some(Ok(left)) if left < EXPIRY_NEAR => {
                 let days = left.as_secs() / DAY.as_secs();
                 self.config.warn(path, &format!("{file}: expires in {days} days; renew it and reload"));
             }
             _ => {}
-        }
-
-        let identity = tls.identity(self.datacenter);
-        let fits = identity.is_some_and(|identity| !self.is_server || identity.role == PeerRole::Server);
-        if named.has_authority() && !fits {
-            let dc = self.datacenter.as_str();
-            let domain = tls.domain();
-            let role = if self.is_server { "server" } else { "client" };
-            let consequence = match accepts_host_names && !tls.names_role() {
-                _ if tls.stands_for_all_nodes(self.datacenter) => "it is valid only within this datacenter",
-                true => "it is valid only within this datacenter, for the member whose name or address it contains",
-                false => "other nodes may reject it",
-            };
-            let reason = format!(
-                "{file}: the certificate does not contain the name {role}.{dc}.{domain}, so {consequence}; `tribune \
-                 tls cert create -{role} -dc {dc}` generates one that does"
-            );
-            self.config.warn(path, &reason);
         }
     }
 }
@@ -606,10 +601,7 @@ mod tests {
         let https = tls.https_files.unwrap();
         assert!(files.cert_file.unwrap().ends_with("server.pem") && https.cert_file.unwrap().ends_with("other.pem"));
         assert_eq!((files.min_version, https.min_version), (TlsVersion::V1_3, TlsVersion::V1_2));
-
-        let [warning] = &warnings[..] else { panic!("{warnings:?}") };
-        assert!(warning.text.contains("does not contain the name server.dc1.consul"), "{warning}");
-        assert!(warning.location.to_string().starts_with("-hcl:1:"), "{warning}");
+        assert_eq!(warnings, [], "a certificate for HTTPS needs no role");
     }
 
     #[test]
