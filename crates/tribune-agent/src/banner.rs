@@ -14,7 +14,7 @@ pub fn startup_banner(settings: &Settings, daemon: &Daemon) -> String {
     let network = &settings.network;
     let client: Vec<String> = network.client.iter().map(ToString::to_string).collect();
     let reach = &daemon.node.parts.advertised;
-    let wan = reach.wan.map_or(-1, |wan| i32::from(wan.port()));
+    let wan = reach.wan_bind_port.map_or(-1, i32::from);
     let is_server = settings.cluster.is_server();
     let bootstraps_alone = settings.cluster.bootstraps_alone() && !settings.is_dev;
     let segment = if is_server { "<all>" } else { "<default>" };

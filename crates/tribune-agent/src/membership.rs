@@ -58,6 +58,8 @@ pub(crate) struct AdvertisedAddresses {
     pub(crate) lan: SocketAddr,
     /// Address for other datacenters.
     pub(crate) wan: Option<SocketAddr>,
+    /// The local port behind `wan`.
+    pub(crate) wan_bind_port: Option<u16>,
 }
 
 pub(crate) fn own_node_record(settings: &Settings, id: &str) -> Node {

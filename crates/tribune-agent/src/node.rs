@@ -180,7 +180,7 @@ impl RunningNode {
     /// nodes.
     pub(crate) fn gossip_port(&self, wan: bool) -> u16 {
         let advertised = &self.parts.advertised;
-        advertised.wan.filter(|_| wan).unwrap_or(advertised.lan).port()
+        advertised.wan_bind_port.filter(|_| wan).unwrap_or(advertised.lan.port())
     }
 
     /// Returns a server's executor for prepared queries and DNS lookups in other datacenters.

@@ -288,6 +288,23 @@ mod tests {
     }
 
     #[test]
+    fn wan_address_takes_an_optional_port() {
+        for (text, host, port) in [
+            ("192.0.2.1:18302", "192.0.2.1", Some(18_302)),
+            ("[2001:db8::1]:443", "2001:db8::1", Some(443)),
+            ("2001:db8::1:443", "2001:db8::1:443", None),
+            ("wan.example.com:443", "wan.example.com", Some(443)),
+        ] {
+            let network = resolve(&format!("advertise_addr_wan = {text:?}"), true).unwrap().0.network;
+            assert_eq!(network.tagged_addresses["wan"], host);
+            assert_eq!(network.advertise_wan_port, port, "{text}");
+        }
+        for port in ["", "0", "65536", "https"] {
+            refuse(&format!("advertise_addr_wan = \"192.0.2.1:{port}\""), "must have a port from 1 to 65535");
+        }
+    }
+
+    #[test]
     fn dev_mode_has_working_defaults() {
         let (settings, warnings) = resolve("node_name = \"one\"", true).unwrap();
         assert_eq!(warnings, []);

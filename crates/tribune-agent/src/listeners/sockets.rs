@@ -125,10 +125,13 @@ pub(crate) fn bind_all(
     let wan = network.wan.filter(|_| is_server && with_wan);
     let wan = wan.map(|address| listen_tcp("WAN traffic", "ports.serf_wan", address, false)).transpose()?;
     let lan = bind_gossip(network.lan)?;
+    let wan_bind_port = wan.as_ref().and_then(|socket| socket.local_addr().ok()).map(|address| address.port());
     let advertised = AdvertisedAddresses {
         rpc: rpc.as_ref().and_then(|socket| advertised_address(network.advertise, socket)),
         lan: SocketAddr::new(network.advertise, lan.1.local_addr().map_or(network.lan.port(), |it| it.port())),
-        wan: wan.as_ref().and_then(|socket| advertised_address(network.advertise_wan, socket)),
+        wan: wan_bind_port
+            .map(|port| SocketAddr::new(network.advertise_wan, network.advertise_wan_port.unwrap_or(port))),
+        wan_bind_port,
     };
     Ok((
         BoundSockets { http, https, socket_files, dns, dns_tls, dns_https, nacos, xds, xds_tls, rpc, wan, advertised },

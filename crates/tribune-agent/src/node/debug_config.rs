@@ -119,7 +119,7 @@ fn address_fields(node: &RunningNode, settings: &Settings) -> DebugFields {
     let served = &node.parts.served;
     // As in Consul, these show the configured port on a node that does not listen on it.
     let rpc_port = advertised.rpc.unwrap_or(network.rpc).port();
-    let wan_port = advertised.wan.or(network.wan).map(|wan| wan.port());
+    let wan_port = advertised.wan_bind_port.or(network.wan.map(|wan| wan.port()));
     let url = |ip, port| format!("tcp://{}", SocketAddr::new(ip, port));
     vec![
         ("AdvertiseAddrLAN", json!(network.advertise)),
@@ -137,11 +137,14 @@ fn address_fields(node: &RunningNode, settings: &Settings) -> DebugFields {
         ("RPCAdvertiseAddr", json!(url(network.advertise, rpc_port))),
         ("RPCBindAddr", json!(url(network.rpc.ip(), rpc_port))),
         ("SerfAdvertiseAddrLAN", json!(url(network.advertise, advertised.lan.port()))),
-        ("SerfAdvertiseAddrWAN", json!(wan_port.map(|port| url(network.advertise_wan, port)))),
+        (
+            "SerfAdvertiseAddrWAN",
+            json!(network.advertise_wan_port.or(wan_port).map(|port| url(network.advertise_wan, port))),
+        ),
         ("SerfBindAddrLAN", json!(url(network.lan.ip(), advertised.lan.port()))),
         ("SerfBindAddrWAN", json!(network.wan.zip(wan_port).map(|(wan, port)| url(wan.ip(), port)))),
         ("SerfPortLAN", json!(advertised.lan.port())),
-        ("SerfPortWAN", json!(advertised.wan.map_or(-1, |wan| i32::from(wan.port())))),
+        ("SerfPortWAN", json!(advertised.wan_bind_port.map_or(-1, i32::from))),
         ("ServerPort", json!(advertised.rpc.map_or(-1, |rpc| i32::from(rpc.port())))),
         ("TaggedAddresses", json!(network.tagged_addresses)),
         ("TranslateWANAddrs", json!(settings.cluster.translate_wan_addrs)),

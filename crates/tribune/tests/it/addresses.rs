@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
+use tribune_core::DatacenterName;
+use tribune_net::ca::{self, CaRequest, CertificateHolder, CertificateRequest};
 
 use crate::daemon::{get, json, put, start};
 
@@ -54,6 +56,55 @@ async fn wildcards_cover_both_ip_versions() {
         let gossip = format!("[::1]:{}", itself["Member"]["Port"]);
         assert_eq!(itself["DebugConfig"]["SerfAdvertiseAddrLAN"], format!("tcp://{gossip}"));
         TcpStream::connect(gossip).await.expect("the advertised address is served");
+        daemon.stop(false).await;
+    }
+}
+
+/// Forwards each connection to a port of 127.0.0.1, like a NAT.
+async fn forward(listener: tokio::net::TcpListener, port: u16) {
+    let mut connections = tokio::task::JoinSet::new();
+    while let Ok((mut outer, _)) = listener.accept().await {
+        connections.spawn(async move {
+            let mut inner = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
+            tokio::io::copy_bidirectional(&mut outer, &mut inner).await
+        });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn datacenters_federate_through_mapped_ports() {
+    let ca = ca::create_ca(&CaRequest::default()).unwrap();
+    let mut forwarders = tokio::task::JoinSet::new();
+    let mut servers = Vec::new();
+    let mut mapped: Vec<String> = Vec::new();
+    for dc in ["dc1", "dc2"] {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = tokio::net::TcpListener::bind("127.0.0.2:0").await.unwrap();
+        let outer = listener.local_addr().unwrap().to_string();
+        let mut text = format!("datacenter = {dc:?} advertise_addr_wan = {outer:?} retry_join_wan = {mapped:?}");
+        let request = CertificateRequest::new(CertificateHolder::Server, DatacenterName::new(dc).unwrap(), "consul");
+        let own = ca::issue_certificate(&ca, &request).unwrap();
+        for (key, pem) in [("ca_file", &ca.certificate), ("cert_file", &own.certificate), ("key_file", &own.key)] {
+            std::fs::write(dir.path().join(key), pem).unwrap();
+            text.push_str(&format!(" {key} = {:?}", dir.path().join(key)));
+        }
+
+        let daemon = start(&dir.path().join("data"), &text).await.unwrap();
+        let itself = json(daemon.http_addresses[0], "/v1/agent/self").await;
+        forwarders.spawn(forward(listener, itself["DebugConfig"]["SerfPortWAN"].to_string().parse().unwrap()));
+        mapped.push(outer);
+        servers.push((daemon, dir));
+    }
+
+    for ((daemon, _), path) in servers.iter().zip(["/v1/catalog/nodes?dc=dc2", "/v1/catalog/nodes?dc=dc1"]) {
+        let reached = async {
+            while !get(daemon.http_addresses[0], path).await.starts_with("HTTP/1.1 200") {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        timeout(TEST_TIMEOUT, reached).await.expect(path);
+    }
+    for (daemon, _dir) in servers {
         daemon.stop(false).await;
     }
 }

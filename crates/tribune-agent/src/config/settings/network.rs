@@ -34,6 +34,8 @@ pub struct NetworkSettings {
     pub advertise_wan: IpAddr,
     /// The hostname whose address replaces `advertise_wan` once it resolves.
     pub advertise_wan_host: Option<String>,
+    /// The port advertised to other datacenters, if a NAT or load balancer maps it to the one in `wan`.
+    pub advertise_wan_port: Option<u16>,
     /// Tagged addresses, as listed in the catalog.
     pub tagged_addresses: TextMap,
     /// HTTP listen addresses, empty if disabled. With port 0, the OS chooses.
@@ -105,6 +107,22 @@ fn is_hostname(text: &str) -> bool {
     text.contains(|character: char| character.is_ascii_alphabetic()) && !text.contains([' ', ':', '/', '{'])
 }
 
+/// The parts of `advertise_addr_wan`.
+struct ConfiguredWanAddress {
+    address: Option<IpAddr>,
+    hostname: Option<String>,
+    port: Option<u16>,
+}
+
+/// Splits `host:port`, where the host is a name, an IPv4 address, an IPv6 address in brackets, or a template.
+fn split_port(text: &str) -> Option<(&str, &str)> {
+    let (host, port) = text.rsplit_once(':').filter(|(host, port)| !host.is_empty() && !port.contains(['}', ']']))?;
+    match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(ipv6) => Some((ipv6, port)),
+        None => (host.ends_with("}}") || !host.contains(':')).then_some((host, port)),
+    }
+}
+
 struct NetworkResolver<'a> {
     config: &'a mut Config,
     host: HostAddresses,
@@ -122,7 +140,8 @@ impl NetworkResolver<'_> {
         let bind = bind.unwrap_or(any);
         let lan = self.address("serf_lan", "bind address for LAN gossip; defaults to `bind_addr`");
         let wan = self.address("serf_wan", "bind address for traffic between datacenters; defaults to `bind_addr`");
-        let (advertise, advertise_wan, tagged_addresses) = self.resolve_advertised(bind);
+        let configured_wan = self.read_wan_address();
+        let (advertise, advertise_wan, tagged_addresses) = self.resolve_advertised(bind, &configured_wan);
 
         let description = "space-separated bind addresses for HTTP and DNS; defaults to 127.0.0.1";
         let client = self.config.get("client_addr", None::<String>, description);
@@ -161,7 +180,8 @@ impl NetworkResolver<'_> {
             wan_networks: self.allowed_networks("serf_wan_allowed_cidrs"),
             advertise,
             advertise_wan,
-            advertise_wan_host: self.wan_hostname(),
+            advertise_wan_host: configured_wan.hostname,
+            advertise_wan_port: configured_wan.port,
             tagged_addresses,
             http,
             https,
@@ -180,7 +200,7 @@ impl NetworkResolver<'_> {
     }
 
     /// Resolves the LAN and WAN advertise addresses and the node's tagged addresses.
-    fn resolve_advertised(&mut self, bind: IpAddr) -> (IpAddr, IpAddr, TextMap) {
+    fn resolve_advertised(&mut self, bind: IpAddr, configured_wan: &ConfiguredWanAddress) -> (IpAddr, IpAddr, TextMap) {
         let description =
             "address advertised to other nodes; defaults to the bind address or the host's private IPv4 address";
         let advertise = self.advertised_address("advertise_addr", description);
@@ -195,12 +215,7 @@ impl NetworkResolver<'_> {
         let [(_, ipv4), (_, ipv6), ..] = by_version;
         let bound = Some(bind).filter(|bind| !bind.is_unspecified());
         let lan = advertise.or(bound).or(ipv4).or(ipv6).unwrap_or_else(|| self.reachable_address(bind.is_ipv6()));
-        let description =
-            "address or hostname advertised to other datacenters; defaults to the address for other nodes";
-        let wan_host =
-            self.wan_hostname().and_then(|_| self.config.get("advertise_addr_wan", None::<String>, description));
-        let wan = if wan_host.is_some() { None } else { self.advertised_address("advertise_addr_wan", description) };
-        let wan = wan.unwrap_or(lan);
+        let wan = configured_wan.address.unwrap_or(lan);
 
         let version = |ip: IpAddr| if ip.is_ipv4() { "ipv4" } else { "ipv6" };
         let mut tagged = TextMap::from([
@@ -209,7 +224,7 @@ impl NetworkResolver<'_> {
             (format!("lan_{}", version(lan)), lan.to_string()),
             (format!("wan_{}", version(wan)), wan.to_string()),
         ]);
-        tagged.extend(wan_host.map(|host| ("wan".to_owned(), host)));
+        tagged.extend(configured_wan.hostname.clone().map(|host| ("wan".to_owned(), host)));
 
         let by_version = by_version.into_iter().filter_map(|(purpose, ip)| Some((purpose.to_owned(), ip?)));
         tagged.extend(by_version.map(|(purpose, ip)| (purpose, ip.to_string())));
@@ -225,9 +240,14 @@ impl NetworkResolver<'_> {
         (lan, wan, tagged)
     }
 
-    /// Reads an advertise address, which must not be a wildcard and must have the IP version in its key's name.
     fn advertised_address(&mut self, key: &str, description: &'static str) -> Option<IpAddr> {
-        let address = self.address(key, description)?;
+        let text = self.config.get(key, None::<String>, description)?;
+        self.parse_advertised(key, &text)
+    }
+
+    /// Parses an advertise address, which must not be a wildcard and must have the IP version in its key's name.
+    fn parse_advertised(&mut self, key: &str, text: &str) -> Option<IpAddr> {
+        let address = self.parse_address(key, text)?;
         let expected = match address {
             _ if address.is_unspecified() => "an address that other nodes can reach",
             IpAddr::V6(_) if key.ends_with("_ipv4") => "an IPv4 address",
@@ -279,9 +299,21 @@ impl NetworkResolver<'_> {
         addresses
     }
 
-    /// Returns `advertise_addr_wan` if it is a hostname.
-    fn wan_hostname(&self) -> Option<String> {
-        self.config.peek::<String>("advertise_addr_wan").filter(|text| is_hostname(text))
+    fn read_wan_address(&mut self) -> ConfiguredWanAddress {
+        let key = "advertise_addr_wan";
+        let description = "address or hostname advertised to other datacenters, with an optional `:port`; defaults to \
+                           the address for other nodes and `ports.serf_wan`";
+        let text = self.config.get(key, None::<String>, description).unwrap_or_default();
+        let parts = split_port(&text);
+        let port = parts.and_then(|(_, port)| port.parse::<u16>().ok()).filter(|port| *port != 0);
+        if parts.is_some() && port.is_none() {
+            self.config.refuse(key, &format!("must have a port from 1 to 65535 after the colon, not {text:?}"));
+        }
+
+        match parts.map_or(text.as_str(), |(host, _)| host) {
+            host if is_hostname(host) => ConfiguredWanAddress { address: None, hostname: Some(host.to_owned()), port },
+            host => ConfiguredWanAddress { address: self.parse_advertised(key, host), hostname: None, port },
+        }
     }
 
     /// Returns the HTTP and gRPC addresses for Nacos clients.
