@@ -14,6 +14,10 @@ data_dir   = "/var/lib/tribune"
 
 client_addr = "127.0.0.1"
 
+dns_config {
+  enable_truncate = true # without it, many resolvers see only three instances of a service
+}
+
 # The address advertised to other nodes. Optional if the host has exactly one private IPv4 address.
 advertise_addr = "10.1.0.10"
 

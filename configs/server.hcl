@@ -53,7 +53,7 @@ dns_config {
 
   node_ttl = "30s"
 
-  # Set the TC flag on truncated UDP answers, so that clients retry over TCP. HAProxy discards such answers.
+  # Set the TC flag on truncated UDP answers, so that clients retry over TCP and get all instances.
   enable_truncate = true
 
   soa {

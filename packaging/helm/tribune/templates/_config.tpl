@@ -6,6 +6,8 @@ domain: {{ quote .Values.domain }}
 data_dir: /var/lib/tribune
 client_addr: 0.0.0.0
 auto_reload_config: true
+dns_config:
+  enable_truncate: true
 {{- if .Values.server.enabled }}
 retry_join: [{{ .Release.Name }}-server.{{ .Release.Namespace }}.svc]
 {{- else }}
