@@ -1,80 +1,106 @@
-//! HAProxy with a server template populated from DNS, and no health checks of its own.
+//! HAProxy with the configuration from its guide, which fills a server template from SRV records.
+//!
+//! HAProxy logs every server that it takes out of service, so the log shows even a removal that lasted a moment.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 
-use tribune_integration::{Client, Request, eventually, free_port};
+use regex::Regex;
+use serde_json::json;
+use tribune_integration::{Client, Request, TestNode, eventually, free_port};
 
-use super::Web;
-use crate::LIMIT;
+use super::fleet::{Fleet, HEALTHY_COUNT};
+use crate::{LIMIT, repository};
 
-/// Number of requests that must all reach live servers: several rounds of round-robin.
-const REQUESTS: usize = 30;
+/// The alternatives that the guide describes, as replacements in its configuration.
+const SMALLER_PAYLOAD: (&str, &str) = ("accepted_payload_size 65535", "accepted_payload_size 8192");
+const OVER_TCP: (&str, &str) = ("nameserver agent ", "nameserver agent tcp@");
 
 #[test]
 #[ignore = "needs a client; run .ci/run"]
-fn haproxy_stops_using_a_server_whose_check_is_critical_and_uses_it_again() {
-    let Some(haproxy) = Client::find("haproxy") else { return };
-    let mut web = Web::start();
-    let front = free_port().unwrap();
-    let configuration = web.node.dir().join("haproxy.cfg");
-    fs::write(&configuration, text(web.node.dns().port(), front)).unwrap();
-    let log = web.node.dir().join("haproxy.log");
-    let _haproxy = Client::start(&haproxy, &["-f", &configuration.display().to_string()], &log).unwrap();
-
-    wait_for(front, &["one", "two", "three"]);
-    web.backends[1].kill();
-    web.wait_for_passing(2);
-    wait_for(front, &["one", "three"]);
-    web.backends[1].revive().unwrap();
-    web.wait_for_passing(3);
-    wait_for(front, &["one", "two", "three"]);
+fn haproxy_follows_100_instances_and_never_removes_a_healthy_one() {
+    let Some(program) = Client::find("haproxy") else { return };
+    let mut fleet = Fleet::start(&json!({}));
+    let [local, remote] = fleet.entry_points();
+    let proxies = [(local, None), (remote, None), (local, Some(SMALLER_PAYLOAD)), (remote, Some(OVER_TCP))]
+        .map(|((agent, domain), alternative)| Haproxy::start(&program, agent, domain, alternative));
+    fleet.churn(|fleet| proxies.iter().for_each(|proxy| proxy.assert_follows(fleet)));
 }
 
-/// Waits until a series of requests is served by exactly these servers.
-fn wait_for(front: u16, expected: &[&str]) {
-    let expected: BTreeSet<_> = expected.iter().map(|name| (*name).to_owned()).collect();
-    let mut seen = BTreeSet::new();
-    let done = eventually("HAProxy follows", LIMIT, || {
-        seen = (0..REQUESTS).map(|_| serving_backend(front)).collect();
-        Ok(seen == expected)
-    });
-    assert!(done.is_ok(), "HAProxy sends to {seen:?} instead of {expected:?}");
+struct Haproxy {
+    _program: Client,
+    configuration: String,
+    frontend: SocketAddr,
+    log: PathBuf,
 }
 
-/// Returns the name of the server that responded, or the error.
-fn serving_backend(front: u16) -> String {
-    match Request::new("GET", "/").send(([127, 0, 0, 1], front).into()) {
-        Ok(response) if response.status == 200 => response.text(),
-        Ok(response) => format!("status {}", response.status),
-        Err(error) => format!("{error:#}"),
+impl Haproxy {
+    fn start(program: &Path, agent: &TestNode, domain: &str, alternative: Option<(&str, &str)>) -> Self {
+        let frontend = SocketAddr::from(([127, 0, 0, 1], free_port().unwrap()));
+        let dns = agent.dns().to_string();
+        let bind = frontend.to_string();
+        let addresses = [(":8080", bind.as_str()), ("127.0.0.1:8600", dns.as_str()), ("service.consul", domain)];
+        let mut configuration = configuration_from_guide();
+        for (from, to) in addresses.into_iter().chain(alternative) {
+            assert!(configuration.contains(from), "the guide's configuration lacks {from:?}");
+            configuration = configuration.replace(from, to);
+        }
+
+        let file = agent.dir().join(format!("haproxy-{}.cfg", frontend.port()));
+        fs::write(&file, &configuration).unwrap();
+        let log = file.with_extension("log");
+        // Without a connection limit, HAProxy allocates memory for as many files as the process may open.
+        let running = Client::start(program, &["-n", "200", "-f", file.to_str().unwrap()], &log).unwrap();
+        Self { _program: running, configuration, frontend, log }
+    }
+
+    /// Waits until exactly the healthy instances get requests. HAProxy must have removed only the withdrawn ones.
+    fn assert_follows(&self, fleet: &Fleet) {
+        let healthy: BTreeSet<_> = fleet.healthy().map(|backend| backend.name().to_owned()).collect();
+        assert_eq!(healthy.len(), HEALTHY_COUNT);
+        let mut serving = BTreeSet::new();
+        let outcome = eventually("HAProxy uses the healthy instances", LIMIT, || {
+            let removals = self.removed_addresses().len();
+            if removals == fleet.withdrawn.len() {
+                serving = (0..2 * HEALTHY_COUNT).map_while(|_| self.serving_backend()).collect();
+            }
+            Ok(serving == healthy || removals > fleet.withdrawn.len())
+        });
+
+        let details = format!("{}\n{}", self.configuration, fs::read_to_string(&self.log).unwrap());
+        let mut withdrawn = fleet.withdrawn.clone();
+        withdrawn.sort();
+        assert_eq!(self.removed_addresses(), withdrawn, "HAProxy removed the wrong servers\n{details}");
+        assert!(outcome.is_ok(), "HAProxy sends to {serving:?} instead of {healthy:?}\n{details}");
+    }
+
+    /// Returns an address for each time that a server went down or was given another address, sorted.
+    fn removed_addresses(&self) -> Vec<IpAddr> {
+        let event =
+            Regex::new(r"web/(web[0-9]+) (?:changed its IP from [^ ]+ to ([0-9.]+) |is (?:going )?DOWN)").unwrap();
+        let log = fs::read_to_string(&self.log).unwrap();
+        let mut servers = BTreeMap::<String, IpAddr>::new();
+        let mut removed = Vec::new();
+        for found in event.captures_iter(&log) {
+            removed.extend(servers.remove(&found[1]));
+            if let Some(address) = found.get(2) {
+                servers.insert(found[1].to_owned(), address.as_str().parse().unwrap());
+            }
+        }
+        removed.sort();
+        removed
+    }
+
+    fn serving_backend(&self) -> Option<String> {
+        let response = Request::new("GET", "/").send(self.frontend).ok()?;
+        (response.status == 200).then(|| response.text())
     }
 }
 
-fn text(dns: u16, front: u16) -> String {
-    format!(
-        "global
-    maxconn 200
-defaults
-    mode http
-    timeout connect 2s
-    timeout client 5s
-    timeout server 5s
-resolvers registry
-    nameserver local 127.0.0.1:{dns}
-    accepted_payload_size 8192
-    resolve_retries 3
-    timeout resolve 200ms
-    timeout retry 200ms
-    hold valid 200ms
-    hold obsolete 0s
-    hold nx 200ms
-frontend front
-    bind 127.0.0.1:{front}
-    default_backend web
-backend web
-    balance roundrobin
-    server-template web 5 _web._tcp.service.consul resolvers registry resolve-prefer ipv4 init-addr none
-"
-    )
+fn configuration_from_guide() -> String {
+    let guide = fs::read_to_string(repository().join("docs/integrations/haproxy.md")).unwrap();
+    let (_, block) = guide.split_once("```text\n").unwrap();
+    block.split_once("```").unwrap().0.to_owned()
 }

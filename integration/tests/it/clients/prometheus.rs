@@ -1,49 +1,30 @@
-//! Prometheus discovering its targets through the HTTP API.
+//! Prometheus discovering its targets through the HTTP API, in its own datacenter and in another.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde_json::{Value, json};
-use tribune_integration::{Client, NodeSettings, Request, TestNode, eventually, free_port};
+use tribune_integration::{Client, Request, eventually, free_port};
 
-use super::Web;
+use super::fleet::{Fleet, WebInstance};
 use crate::LIMIT;
 
+const JOBS: [&str; 2] = ["local", "remote"];
+/// Listing 200 targets is expensive, and Prometheus updates them only every five seconds.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// The jobs name no service, so only their token keeps the other services out.
 #[test]
 #[ignore = "needs a client; run .ci/run"]
-fn prometheus_discovers_three_targets_with_tags_and_metadata() {
+fn prometheus_follows_100_instances_that_its_token_may_read() {
     let Some(program) = find_prometheus() else { return };
-    let web = Web::start();
-    let prometheus = Prometheus::start(&program, &web.node, "services: [web]");
-    let targets = prometheus.wait_for_targets("Prometheus scrapes all three", |targets| {
-        targets.len() == 3 && targets.iter().all(|target| target["health"] == "up")
-    });
-    for backend in &web.backends {
-        let address = backend.address().to_string();
-        let found = targets.iter().find(|target| target["labels"]["instance"] == address.as_str());
-        check(&found.expect("a target for every backend")["discoveredLabels"], backend.name());
-    }
+    let mut fleet = Fleet::start(&json!({}));
+    let prometheus = Prometheus::start(&program, &fleet);
+    fleet.churn(|fleet| prometheus.assert_follows(fleet));
 }
 
-#[test]
-#[ignore = "needs a client; run .ci/run"]
-fn prometheus_finds_the_services_that_its_token_may_read() {
-    let Some(program) = find_prometheus() else { return };
-    let node = TestNode::start_with(NodeSettings::with_access_control()).unwrap();
-    for (port, name) in (1..).zip(["db", "web"]) {
-        let registration = json!({"Name": name, "Address": "127.0.0.1", "Port": port});
-        node.put("/v1/agent/service/register", &registration).unwrap();
-    }
-    let rules =
-        r#"agent_prefix "" { policy = "read" } node_prefix "" { policy = "read" } service "web" { policy = "read" }"#;
-    let token = node.token("prometheus", rules).unwrap();
-    let prometheus = Prometheus::start(&program, &node, &format!("token: {token}"));
-    let targets = prometheus.wait_for_targets("Prometheus finds a service", |targets| !targets.is_empty());
-    let services: Vec<_> = targets.iter().map(|target| &target["discoveredLabels"]["__meta_consul_service"]).collect();
-    assert_eq!(services, ["web"]);
-}
-
-/// A Prometheus that discovers its targets through a node.
 struct Prometheus {
     _program: Client,
     port: u16,
@@ -51,14 +32,13 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts it with one more line for its discovery.
-    fn start(program: &Path, node: &TestNode, discovery: &str) -> Self {
-        let dir = node.dir();
+    fn start(program: &Path, fleet: &Fleet) -> Self {
+        let dir = fleet.entry_points()[0].0.dir();
         let port = free_port().unwrap();
-        let configuration = dir.join("prometheus.yml");
-        fs::write(&configuration, text(node.http().port(), discovery)).unwrap();
+        let file = dir.join("prometheus.yml");
+        fs::write(&file, configuration(fleet).to_string()).unwrap();
         let arguments = [
-            format!("--config.file={}", configuration.display()),
+            format!("--config.file={}", file.display()),
             format!("--storage.tsdb.path={}", dir.join("prometheus").display()),
             format!("--web.listen-address=127.0.0.1:{port}"),
         ];
@@ -67,23 +47,58 @@ impl Prometheus {
         Self { _program: Client::start(program, &arguments, &log).unwrap(), port, log }
     }
 
-    /// Waits until Prometheus's targets satisfy `is_expected` and returns them.
-    fn wait_for_targets(&self, description: &str, is_expected: impl Fn(&[Value]) -> bool) -> Vec<Value> {
-        let mut targets = Vec::new();
-        let done = eventually(description, LIMIT, || {
-            let Ok(response) = Request::new("GET", "/api/v1/targets").send(([127, 0, 0, 1], self.port).into()) else {
-                return Ok(false);
-            };
-            if response.status != 200 {
-                return Ok(false);
-            }
-            targets = response.json()?["data"]["activeTargets"].as_array().cloned().unwrap_or_default();
-            Ok(is_expected(&targets))
+    /// Waits until both jobs scrape exactly the registered instances, including the critical ones.
+    fn assert_follows(&self, fleet: &Fleet) {
+        let expected: BTreeSet<_> = (fleet.instances.iter())
+            .flat_map(|(number, instance)| JOBS.map(|job| expected_target(job, *number, instance)))
+            .collect();
+        let mut targets = BTreeSet::new();
+        let outcome = eventually("Prometheus scrapes all instances", LIMIT, || {
+            std::thread::sleep(POLL_INTERVAL);
+            targets = self.targets().unwrap_or_default();
+            Ok(targets == expected)
         });
-        let log = fs::read_to_string(&self.log).unwrap_or_default();
-        assert!(done.is_ok(), "targets: {targets:#?}\n{log}");
-        targets
+        let missing: Vec<_> = expected.difference(&targets).collect();
+        let unexpected: Vec<_> = targets.difference(&expected).collect();
+        let log = fs::read_to_string(&self.log).unwrap();
+        assert!(outcome.is_ok(), "missing: {missing:#?}\nunexpected: {unexpected:#?}\n{log}");
     }
+
+    /// Returns `None` while Prometheus is starting.
+    fn targets(&self) -> Option<BTreeSet<String>> {
+        let response = Request::new("GET", "/api/v1/targets").send(([127, 0, 0, 1], self.port).into()).ok()?;
+        let body = response.json().ok()?;
+        Some(body["data"]["activeTargets"].as_array()?.iter().map(describe_target).collect())
+    }
+}
+
+fn describe_target(target: &Value) -> String {
+    let scrape = [&target["labels"]["job"], &target["labels"]["instance"], &target["health"]];
+    let discovered = ["dc", "node", "service", "service_id", "service_metadata_backend", "tags", "health"]
+        .map(|label| &target["discoveredLabels"][format!("__meta_consul_{label}")]);
+    let values: Vec<_> = scrape.into_iter().chain(discovered).map(|value| value.as_str().unwrap_or("?")).collect();
+    values.join(" ")
+}
+
+fn expected_target(job: &str, number: u8, instance: &WebInstance) -> String {
+    let address = instance.backend.address();
+    let name = instance.backend.name();
+    let health = if instance.is_healthy { "passing" } else { "critical" };
+    format!("{job} {address} up dc1 dc1-client-0 web web-{number} {name} ,http,{name}, {health}")
+}
+
+fn configuration(fleet: &Fleet) -> Value {
+    let [local, mut remote] = fleet
+        .entry_points()
+        .map(|(agent, _)| json!({"server": agent.http(), "token": fleet.discovery_token, "refresh_interval": "1s"}));
+    remote["datacenter"] = json!("dc1");
+    json!({
+        "global": {"scrape_interval": "2s"},
+        "scrape_configs": [
+            {"job_name": JOBS[0], "consul_sd_configs": [local]},
+            {"job_name": JOBS[1], "consul_sd_configs": [remote]},
+        ],
+    })
 }
 
 /// A Prometheus that has this discovery.
@@ -100,33 +115,4 @@ fn find_prometheus() -> Option<PathBuf> {
 fn supports_consul_discovery(prometheus: &Path) -> bool {
     const LABEL: &[u8] = b"__meta_consul_";
     fs::read(prometheus).unwrap().windows(LABEL.len()).any(|window| window == LABEL)
-}
-
-fn check(labels: &Value, name: &str) {
-    let expected = [
-        ("__meta_consul_dc", "dc1"),
-        ("__meta_consul_node", "scenario"),
-        ("__meta_consul_service", "web"),
-        ("__meta_consul_service_id", &format!("web-{name}")),
-        ("__meta_consul_service_metadata_colour", name),
-        ("__meta_consul_tags", &format!(",http,{name},")),
-        ("__meta_consul_health", "passing"),
-    ];
-    for (label, value) in expected {
-        assert_eq!(labels[label], value, "{label} in {labels:#}");
-    }
-}
-
-fn text(http: u16, discovery: &str) -> String {
-    format!(
-        "global:
-  scrape_interval: 1s
-scrape_configs:
-  - job_name: web
-    consul_sd_configs:
-      - server: 127.0.0.1:{http}
-        {discovery}
-        refresh_interval: 1s
-"
-    )
 }
