@@ -67,7 +67,7 @@ pub enum Command {
     Federation(Box<FederationChange>),
     /// Changes configuration entries.
     Config(Box<ConfigChange>),
-    /// Advances the index to this one, past the indexes of a provisional catalog. Does nothing if it has been reached.
+    /// Ends a provisional catalog: advances the index to at least this one, and wakes all watchers of the catalog.
     ShiftIndex(Index),
     /// Replaces the state of a migration from Consul. Does nothing unless it is the direct successor of the current one.
     SetTakeover(TakeoverState),

@@ -164,6 +164,16 @@ fn validate(text: &str) -> Result<(), InvalidName> {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Index(pub u64);
 
+impl Index {
+    /// The largest index in a response. Clients that store numbers as doubles are exact only up to here.
+    pub const MAX: Self = Self((1 << 53) - 1);
+    /// The largest index that a restore or a shift can reach. No log is long enough to get from here to [`Self::MAX`].
+    pub const JUMP_TARGET_MAX: Self = Self(1 << 52);
+    /// How far a restore or an export moves past the index of its state, because the source has kept running and
+    /// clients hold its later indexes. Covers two days at 100 writes per second, and fits 127 times into 31 bits.
+    pub const RESTORE_MARGIN: u64 = 1 << 24;
+}
+
 impl fmt::Display for Index {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)

@@ -49,7 +49,7 @@ pub use acl::{
 pub use catalog::LIVENESS_CHECK;
 pub use departed_nodes::DepartedNode;
 pub use federation::FederationTable;
-pub use provisional::{InvalidProvisionalStatus, ProvisionalCatalog, ProvisionalRange, ProvisionalStatus};
+pub use provisional::{InvalidProvisionalStatus, ProvisionalCatalog, ProvisionalOrigin, ProvisionalStatus};
 pub use service_summary::{InstanceCounts, NodeRecords, ServiceOutline, SummaryChanges};
 pub use snapshot::{RestoreMark, SnapshotError, SnapshotRecord};
 pub use topic::Topic;
@@ -86,8 +86,8 @@ pub struct State {
     federation: FederationTable,
     config: config_entries::ConfigTable,
     takeover: TakeoverState,
-    /// Set in the state of a [`ProvisionalCatalog`], which is never stored or replicated.
-    provisional: Option<provisional::ProvisionalOrigin>,
+    /// Set in the state of a [`ProvisionalCatalog`], which is never stored or replicated, and in its slices.
+    provisional: Option<ProvisionalOrigin>,
 }
 
 /// The effect of one command: its outcome, the affected topics and the change events.
@@ -111,7 +111,8 @@ impl State {
     fn apply_recorded(&mut self, index: Index, command: &Command, recorder: ChangeRecorder) -> CommandEffect {
         debug_assert!(index >= self.index, "the log was applied out of order");
         self.index = index;
-        let mut change = StateChange::new(self, index, recorder);
+        let record_index = self.record_index();
+        let mut change = StateChange::new(self, record_index, recorder);
         let refused = match command {
             Command::Register(registration) => change.register(registration).err(),
             Command::Degrade(registration) => change.degrade(registration).err(),
@@ -149,6 +150,8 @@ impl State {
             Command::SetDatacenterLink { datacenter, is_cut } => return self.set_datacenter_link(datacenter, *is_cut),
         };
 
+        // Topics have the index of the state even where records do not.
+        change.index = index;
         let (touched, changes) = change.finish();
         let outcome = match refused {
             Some(refusal) => CommandOutcome::Refused(refusal),

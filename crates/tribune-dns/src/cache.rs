@@ -14,7 +14,7 @@ use std::sync::Arc;
 use foldhash::fast::RandomState;
 use tribune_core::dns::{DraftDependencies, EncodedDraft, NAME_WIRE_BYTES_MAX, RecordType};
 use tribune_core::federation::FederatedRecords;
-use tribune_core::{DatacenterName, FoldedName, FoundRecords, Index, State};
+use tribune_core::{DatacenterName, FoldedName, FoundRecords, State};
 
 use crate::config::Config;
 
@@ -63,8 +63,8 @@ enum DraftValidity {
     /// The local datacenter's state.
     Local {
         depends: DraftDependencies,
-        /// The newest state in which the entry is known to be valid.
-        valid_at: Index,
+        /// The version of the last state in which the entry is known to be valid.
+        valid_at: u64,
     },
     /// The result of a remote lookup. State indexes do not identify it, because different states can have equal ones.
     Remote { parts: Vec<RemotePartVersion>, has_unreachable: bool },
@@ -181,11 +181,11 @@ impl DnsAnswerCache {
     pub(crate) fn get(&mut self, key: &DnsCacheKey, state: &State) -> Option<&mut DnsCacheEntry> {
         let entry = self.promote(key)?;
         let DraftValidity::Local { depends, valid_at } = &mut entry.validity else { return None };
-        if *valid_at != state.index() {
+        if *valid_at != state.cache_version(state.index()) {
             if !depends.holds_in(state) {
                 return None;
             }
-            *valid_at = state.index();
+            *valid_at = state.cache_version(state.index());
         }
         Some(entry)
     }
@@ -208,7 +208,7 @@ impl DnsAnswerCache {
         depends: DraftDependencies,
         state: &State,
     ) {
-        let validity = DraftValidity::Local { depends, valid_at: state.index() };
+        let validity = DraftValidity::Local { depends, valid_at: state.cache_version(state.index()) };
         self.store_entry(key.as_slice().into(), DnsCacheEntry::new(prepared, validity));
     }
 

@@ -9,7 +9,6 @@
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::SetOnce;
-use tribune_core::Index;
 
 use crate::config::Config;
 use crate::data_directory::RaftDataDirectory;
@@ -27,7 +26,7 @@ pub(crate) struct ClusterIdentity {
     store: ClusterIdStore,
 }
 
-/// Where the id of the cluster is stored, along with the ceiling of this server's provisional indexes.
+/// Where the id of the cluster is stored.
 #[derive(Debug)]
 pub(crate) enum ClusterIdStore {
     /// Not persisted, for in-memory replicas.
@@ -96,28 +95,6 @@ impl ClusterIdentity {
         match self.cluster() == cluster {
             true => Ok(()),
             false => Err(std::io::Error::other("the server joined another cluster meanwhile")),
-        }
-    }
-
-    /// Returns the index below which provisional catalogs of this server have issued indexes, or zero.
-    pub(crate) fn provisional_ceiling(&self) -> Index {
-        match &self.store {
-            ClusterIdStore::Nowhere => Index(0),
-            ClusterIdStore::Directory(directory) => directory.lock().provisional_ceiling(),
-            #[cfg(feature = "testing")]
-            ClusterIdStore::Simulated(disk) => disk.provisional_ceiling(),
-        }
-    }
-
-    /// Durably records that index. Blocks the thread.
-    pub(crate) fn set_provisional_ceiling(&self, ceiling: Index) -> Result<(), std::io::Error> {
-        match &self.store {
-            ClusterIdStore::Nowhere => Ok(()),
-            ClusterIdStore::Directory(directory) => {
-                directory.lock().set_provisional_ceiling(ceiling).map_err(std::io::Error::other)
-            }
-            #[cfg(feature = "testing")]
-            ClusterIdStore::Simulated(disk) => disk.store_provisional_ceiling(ceiling),
         }
     }
 

@@ -16,8 +16,6 @@ use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use tribune_core::Index;
-
 use crate::error::ReplicaStartError;
 use crate::log::{JOURNAL_FILE, LogDatabase, LogDatabaseError, LogOptions, LogTail, tail};
 use crate::snapshot::file::{self, SnapshotReadError};
@@ -52,8 +50,6 @@ struct DirectoryIdentity {
     used: bool,
     /// The cluster id, once the server has joined a cluster.
     cluster: Option<String>,
-    /// The ceiling of the last provisional catalog that issued an index, or zero.
-    provisional_ceiling: Index,
 }
 
 /// Reads the cluster id from a data directory without starting a replica. Returns `None` if there is none or it is
@@ -121,16 +117,6 @@ impl RaftDataDirectory {
             cluster: Some(cluster.to_owned()),
             ..self.identity.clone()
         })
-    }
-
-    /// Returns the index below which provisional catalogs of this server have issued indexes.
-    pub(crate) fn provisional_ceiling(&self) -> Index {
-        self.identity.provisional_ceiling
-    }
-
-    /// Records that index. Blocks the thread.
-    pub(crate) fn set_provisional_ceiling(&mut self, ceiling: Index) -> Result<(), ReplicaStartError> {
-        self.update_identity(DirectoryIdentity { provisional_ceiling: ceiling, ..self.identity.clone() })
     }
 
     fn update_identity(&mut self, identity: DirectoryIdentity) -> Result<(), ReplicaStartError> {
@@ -230,8 +216,7 @@ fn create_identity(path: &Path, server: &str, is_log_unused: bool) -> Result<Dir
     if !is_log_unused || !files.is_empty() {
         return Err(missing_error(path, IDENTITY, "a log or snapshots exist, but the identity file does not"));
     }
-    let identity =
-        DirectoryIdentity { server: server.to_owned(), used: false, cluster: None, provisional_ceiling: Index(0) };
+    let identity = DirectoryIdentity { server: server.to_owned(), used: false, cluster: None };
     identity.write(path).map_err(|error| io_error("write", &path.join(IDENTITY), error))?;
     Ok(identity)
 }
@@ -261,10 +246,7 @@ impl DirectoryIdentity {
     fn to_text(&self) -> String {
         let used = if self.used { "yes" } else { "no" };
         let cluster = self.cluster.as_ref().map(|cluster| format!("cluster {cluster}\n")).unwrap_or_default();
-        let mut text = format!("{TITLE}\nform {FORM}\nserver {}\nused {used}\n{cluster}", self.server);
-        if self.provisional_ceiling > Index(0) {
-            text += &format!("provisional {}\n", self.provisional_ceiling);
-        }
+        let text = format!("{TITLE}\nform {FORM}\nserver {}\nused {used}\n{cluster}", self.server);
         format!("{text}checksum {:08x}\n", crc32fast::hash(text.as_bytes()))
     }
 
@@ -293,8 +275,7 @@ impl DirectoryIdentity {
         let server = value("server").ok_or_else(damaged)?;
         let used = value("used").ok_or_else(damaged)? == "yes";
         let cluster = value("cluster");
-        let ceiling = value("provisional").map_or(Ok(0), |ceiling| ceiling.parse()).map_err(|_| damaged())?;
-        Ok(Self { server, used, cluster, provisional_ceiling: Index(ceiling) })
+        Ok(Self { server, used, cluster })
     }
 
     fn write(&self, directory: &Path) -> Result<(), io::Error> {
@@ -329,12 +310,10 @@ mod tests {
     fn identity_round_trips_and_detects_corruption() {
         let parse = |text: &str| DirectoryIdentity::parse(Path::new(IDENTITY), text);
         let is_damaged = |text: &str| matches!(parse(text), Err(ReplicaStartError::Damaged { .. }));
-        let identity =
-            DirectoryIdentity { server: "6f4b".into(), used: true, cluster: None, provisional_ceiling: Index(0) };
+        let identity = DirectoryIdentity { server: "6f4b".into(), used: true, cluster: None };
         assert_eq!(parse(&identity.to_text()).unwrap(), identity);
 
-        let identity =
-            DirectoryIdentity { cluster: Some("77aa".into()), provisional_ceiling: Index(1 << 40), ..identity };
+        let identity = DirectoryIdentity { cluster: Some("77aa".into()), ..identity };
         let text = identity.to_text();
         assert_eq!(parse(&text).unwrap(), identity);
 

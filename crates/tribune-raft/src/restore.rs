@@ -37,7 +37,7 @@ pub(crate) enum RestoreStep {
     End {
         id: String,
         length: u64,
-        /// The mark to store, except for its index.
+        /// The time of the restore, and the lowest index that it may have.
         mark: RestoreMark,
     },
 }
@@ -76,8 +76,9 @@ pub(crate) struct CompleteRestore {
 impl CompleteRestore {
     /// Builds the state that replaces `old` at this log position. Blocks the thread.
     pub(crate) fn replace_state(self, old: &State, position: u64) -> Result<State, SnapshotReadError> {
+        let required_shift = self.mark.at.min(Index::JUMP_TARGET_MAX).0.saturating_sub(position);
         // The shift must never decrease, or indexes would go backward.
-        let index_shift = self.mark.index_shift.max(old.restored().index_shift);
+        let index_shift = required_shift.max(old.restored().index_shift);
         let mark = RestoreMark { at: Index(position.saturating_add(index_shift)), index_shift, ..self.mark };
 
         let mut state = file::decode_rebased_chunks(self.chunks, mark.at)?;

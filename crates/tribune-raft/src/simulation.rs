@@ -14,7 +14,6 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use redb::StorageBackend;
-use tribune_core::Index;
 
 pub use crate::runtime::seed_randomness;
 
@@ -30,7 +29,6 @@ struct DiskContent {
     /// The snapshot and the cluster id are modeled as files that are replaced atomically.
     snapshot: Option<Vec<Bytes>>,
     cluster: Option<String>,
-    provisional_ceiling: Index,
     rng: StdRng,
 }
 
@@ -142,7 +140,6 @@ impl SimulatedDisk {
             generation: 0,
             snapshot: None,
             cluster: None,
-            provisional_ceiling: Index(0),
             rng: StdRng::seed_from_u64(seed),
         })))
     }
@@ -158,22 +155,13 @@ impl SimulatedDisk {
 
     /// Returns a separate disk with the same content, like a backup.
     pub fn copy(&self) -> Self {
-        let DiskContent { log, journal, snapshot, cluster, provisional_ceiling, rng, .. } = &mut *self.0.lock();
+        let DiskContent { log, journal, snapshot, cluster, rng, .. } = &mut *self.0.lock();
         let log = log.clone();
         let journal = journal.clone();
         let snapshot = snapshot.clone();
         let cluster = cluster.clone();
         let rng = StdRng::seed_from_u64(rng.random());
-        let provisional_ceiling = *provisional_ceiling;
-        Self(Arc::new(Mutex::new(DiskContent {
-            log,
-            journal,
-            generation: 0,
-            snapshot,
-            cluster,
-            provisional_ceiling,
-            rng,
-        })))
+        Self(Arc::new(Mutex::new(DiskContent { log, journal, generation: 0, snapshot, cluster, rng })))
     }
 
     /// Removes everything from the disk. No replica may be running on it.
@@ -182,7 +170,6 @@ impl SimulatedDisk {
         (content.log, content.journal) = Default::default();
         content.snapshot = None;
         content.cluster = None;
-        content.provisional_ceiling = Index(0);
     }
 
     /// Flips one random bit of a file and returns the byte's offset, or `None` if the file is empty. No replica may be
@@ -254,17 +241,6 @@ impl OpenedSimulatedDisk {
 
     pub(crate) fn cluster(&self) -> Option<String> {
         self.disk.0.lock().cluster.clone()
-    }
-
-    pub(crate) fn provisional_ceiling(&self) -> Index {
-        self.disk.0.lock().provisional_ceiling
-    }
-
-    pub(crate) fn store_provisional_ceiling(&self, ceiling: Index) -> Result<(), io::Error> {
-        self.with_content(|disk| {
-            disk.provisional_ceiling = ceiling;
-            Ok(())
-        })
     }
 
     pub(crate) fn store_cluster(&self, cluster: &str) -> Result<(), io::Error> {

@@ -445,10 +445,11 @@ pub(crate) async fn request_slice(
     let (response, bytes): (Result<SliceResponse, CallErrorMessage>, _) = called;
     Ok(response.map_err(CallError::from).and_then(|response| {
         let datacenter = datacenter.clone();
-        let state = state_from_records(response.records)?;
+        let index = response.index;
+        let state = response.into_state()?;
         let records =
             FoundRecords { version: Some(rand::random()), ..FoundRecords::new(datacenter, state, authority.clone()) };
-        Ok(CatalogSlice { index: response.index, records, version: None, bytes })
+        Ok(CatalogSlice { index, records, version: None, bytes })
     }))
 }
 

@@ -12,7 +12,7 @@ use tribune_core::{
     State, Topic,
 };
 
-use crate::catalog_cache::{CatalogCache, CatalogSlice, SliceKey, request_slice, state_from_records};
+use crate::catalog_cache::{CatalogCache, CatalogSlice, SliceKey, request_slice};
 use crate::forward::error::ForwardError;
 use crate::forward::request::RequestKind;
 use crate::forward::target::NodeCall;
@@ -112,7 +112,7 @@ impl Catalog for RemoteCatalog {
             let called =
                 rpc::call_server(transport, &self.datacenter, NodeCall::Slice, &request, kind, authority).await?;
             let (response, _): (Result<SliceResponse, CallErrorMessage>, _) = called;
-            state_from_records(response?.records)
+            response?.into_state()
         })
     }
 

@@ -4,7 +4,7 @@
 use super::domain_name::DomainName;
 use super::extended_error::ExtendedDnsError;
 use super::record::{DnsRecord, RecordData, RecordType, ResponseCode};
-use crate::ids::{FoldedName, Index};
+use crate::ids::FoldedName;
 use crate::state::{State, Topic};
 
 /// Maximum number of a host name's records copied into one answer.
@@ -69,8 +69,8 @@ pub enum MessageSection {
 /// The conditions that invalidate a draft.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DraftDependencies {
-    /// Stale once any of these topics has a newer index. Never stale if empty.
-    Topics(Vec<(Topic, Index)>),
+    /// Stale once any of these topics has another [`State::cache_version`]. Never stale if empty.
+    Topics(Vec<(Topic, u64)>),
     /// Stale after any state change.
     Everything,
 }
@@ -87,9 +87,11 @@ impl DraftDependencies {
         }
     }
 
-    /// `topics` with their indexes in `state`.
+    /// `topics` with their versions in `state`.
     pub(super) fn on_topics(state: &State, topics: impl IntoIterator<Item = Topic>) -> Self {
-        Self::Topics(topics.into_iter().map(|topic| (topic.clone(), state.index_of(&topic))).collect())
+        Self::Topics(
+            topics.into_iter().map(|topic| (topic.clone(), state.cache_version(state.index_of(&topic)))).collect(),
+        )
     }
 
     /// The union of both.
@@ -110,7 +112,9 @@ impl DraftDependencies {
     /// Returns whether a draft built from an older state is still valid in `state`.
     pub fn holds_in(&self, state: &State) -> bool {
         match self {
-            Self::Topics(topics) => topics.iter().all(|(topic, index)| state.index_of(topic) == *index),
+            Self::Topics(topics) => {
+                topics.iter().all(|(topic, version)| state.cache_version(state.index_of(topic)) == *version)
+            }
             Self::Everything => false,
         }
     }

@@ -1,14 +1,15 @@
 //! The provisional catalog: a copy of the state that agents keep current while their server has no leader.
 //!
 //! Each node has one writer, its agent, so nothing is merged and nothing provisional enters the log. The catalog
-//! numbers its changes from a [`ProvisionalRange`] that the log never uses. When and how it starts and ends is decided
-//! in `tribune-raft`.
+//! counts on from the log's index, so until the log is shifted past it, one index can have two meanings. Caches tell
+//! them apart with [`State::cache_version`]. When and how it starts and ends is decided in `tribune-raft`.
 
-mod range;
 mod status;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
 
 use super::session::SessionTable;
 use super::{NodeView, State, Topic};
@@ -19,14 +20,17 @@ use crate::membership::{Member, reachability};
 use crate::model::Check;
 use crate::reconcile::SERVER_INSTANCE;
 
-pub use range::ProvisionalRange;
 pub use status::{InvalidProvisionalStatus, ProvisionalStatus};
+
+/// How far the `CreateIndex` and `ModifyIndex` of a provisional record are ahead of its topic. The log probably uses
+/// the topic's index for another version of the same record, which a check-and-set must not match. Zero would match an
+/// absent record, and any constant would hide changes from clients that compare these fields.
+const RECORD_INDEX_LEAD: u64 = 1 << 28;
 
 /// The catalog of a server without a leader. Cloning is O(1).
 #[derive(Debug, Clone)]
 pub struct ProvisionalCatalog {
     state: State,
-    range: ProvisionalRange,
     /// The nodes that their agents have changed here.
     changed_nodes: imbl::OrdSet<FoldedName>,
     /// The hosts that this server's gossip does not reach.
@@ -34,27 +38,21 @@ pub struct ProvisionalCatalog {
 }
 
 /// Where the indexes of a provisional state come from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ProvisionalOrigin {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProvisionalOrigin {
     /// The index of the log's state that was copied.
     base: Index,
-    range: ProvisionalRange,
+    /// The random ID of the catalog.
+    id: u64,
 }
 
 impl ProvisionalCatalog {
-    /// Copies the log's state. Topics keep their indexes until they change.
-    pub fn new(log: &State, range: ProvisionalRange) -> Self {
-        let provisional = Some(ProvisionalOrigin { base: log.index, range });
+    /// Copies the log's state. Topics keep their indexes until they change. `id` must be random.
+    pub fn new(log: &State, id: u64) -> Self {
+        let provisional = Some(ProvisionalOrigin { base: log.index, id });
         // Without sessions, no check can invalidate one and so remove its prepared queries.
         let state = State { provisional, sessions: SessionTable::default(), ..log.clone() };
-        Self { state, range, changed_nodes: imbl::OrdSet::new(), unreachable: Arc::default() }
-    }
-
-    /// Replaces a catalog that was lost in a restart. Clients hold its indexes, so every topic gets a higher one.
-    pub fn after_restart(log: &State, range: ProvisionalRange) -> Self {
-        let mut catalog = Self::new(log, range);
-        catalog.state.touch_catalog(range.first);
-        catalog
+        Self { state, changed_nodes: imbl::OrdSet::new(), unreachable: Arc::default() }
     }
 
     /// Returns the state to serve discovery from. It has no sessions, and its keys and ACLs do not follow the log.
@@ -109,15 +107,10 @@ impl ProvisionalCatalog {
         self.differing_nodes(log) == 0 && reachability::agrees_with(members, log.view(&Authority::Unrestricted))
     }
 
-    /// Returns whether so few indexes remain that agents' commands must be rejected.
-    pub fn is_exhausted(&self) -> bool {
-        self.range.is_nearly_used(self.state.index)
-    }
-
     /// Applies a command at the next index, which is used up only by a change.
     fn apply_numbered(&mut self, command: &Command) -> (CommandOutcome, Vec<Topic>) {
         let last = self.state.index;
-        let effect = self.state.apply(Index(last.0 + 1).max(self.range.first), command);
+        let effect = self.state.apply(Index(last.0 + 1), command);
         if !effect.outcome.is_change() {
             self.state.index = last;
         }
@@ -138,16 +131,34 @@ impl State {
         self.provisional.is_some()
     }
 
-    /// Returns the index that the log must be shifted to before it replaces this state, or `None` if this state has no
-    /// provisional changes.
-    pub fn provisional_ceiling(&self) -> Option<Index> {
-        self.provisional.filter(|origin| self.index > origin.base).map(|origin| origin.range.ceiling)
+    /// Returns the provisional catalog that has changed this state, or `None` if the log has had the same state.
+    pub fn provisional_origin(&self) -> Option<ProvisionalOrigin> {
+        self.provisional.filter(|origin| self.index > origin.base)
+    }
+
+    /// Gives a slice the [`State::provisional_origin`] of the state that it was taken from.
+    pub fn set_provisional_origin(&mut self, origin: Option<ProvisionalOrigin>) {
+        self.provisional = origin;
+    }
+
+    /// Converts an index of this state into a cache key that differs between the log and each provisional catalog,
+    /// unless the index predates their split. Versions have no order.
+    pub fn cache_version(&self, index: Index) -> u64 {
+        match self.provisional {
+            Some(origin) if index > origin.base => origin.id.wrapping_add(index.0) | (1 << 63),
+            Some(_) | None => index.0,
+        }
     }
 
     /// Returns whether a client can have received `index` from this state or an earlier one. Otherwise it comes from a
     /// server that is ahead, from the other side of a partition, or from another datacenter.
     pub fn has_reached(&self, index: Index) -> bool {
-        index <= self.index && self.provisional.is_none_or(|origin| index <= origin.base || index >= origin.range.first)
+        index <= self.index
+    }
+
+    /// Returns the `ModifyIndex` of the records that the current command changes.
+    pub(super) fn record_index(&self) -> Index {
+        if self.is_provisional() { Index(self.index.0 + RECORD_INDEX_LEAD) } else { self.index }
     }
 }
 

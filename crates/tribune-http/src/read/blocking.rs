@@ -234,7 +234,7 @@ impl DatacenterContext {
         }
 
         let has_new_data = shared.rendered.index > known && !shared.rendered.was_current_at(known);
-        if known == Index(0) || has_new_data || shared.rights_index > known {
+        if known == Index(0) || has_new_data || shared.is_renumbered || shared.rights_index > known {
             return Ok(shared);
         }
         // A client whose index is ahead of this server's state has not seen this response.
@@ -285,7 +285,7 @@ impl DatacenterContext {
             last = self.find_or_render(last.entry, query, read_options, state, &mut caller, render).await?;
             // The index may advance without changing this response, in which case the client keeps waiting.
             let is_new = seen.as_ref().is_none_or(|seen| !seen.same_as(&last.rendered.json));
-            if !has_changed || is_new || Instant::now() >= until {
+            if !has_changed || is_new || last.is_renumbered || Instant::now() >= until {
                 return Ok(CachedRendering { is_cache_hit, ..last });
             }
         }
@@ -344,7 +344,8 @@ impl DatacenterContext {
         let rights_index = query.topics.rights_index(state.view(caller));
         let index = rendered.index.max(rights_index);
         let is_behind = index < read_options.index && !state.has_reached(read_options.index);
-        Ok(CachedRendering { index, rights_index, entry, rendered, is_cache_hit, is_behind })
+        let is_renumbered = read_options.index < index.min(state.renumbered_at());
+        Ok(CachedRendering { index, rights_index, entry, rendered, is_cache_hit, is_behind, is_renumbered })
     }
 
     /// Returns the response for a version of data that the local indexes do not describe. The caller must set its
@@ -374,7 +375,15 @@ impl DatacenterContext {
                 (Box::pin(self.response_cache.render_once(&entry, rendering, client, is_large, render)).await?, false)
             }
         };
-        Ok(CachedRendering { entry, rendered, index: Index(0), rights_index: Index(0), is_cache_hit, is_behind: false })
+        Ok(CachedRendering {
+            entry,
+            rendered,
+            index: Index(0),
+            rights_index: Index(0),
+            is_cache_hit,
+            is_behind: false,
+            is_renumbered: false,
+        })
     }
 
     /// Builds the HTTP response from a cached response and the read headers.
@@ -464,6 +473,8 @@ pub(crate) struct CachedRendering {
     rights_index: Index,
     is_cache_hit: bool,
     is_behind: bool,
+    /// Whether the client's index predates a shift or a restore, so that it does not tell what the client has.
+    is_renumbered: bool,
 }
 
 #[cfg(test)]

@@ -79,7 +79,7 @@ impl LocalDependency {
         authority: Authority,
     ) -> (FoundRecords, Self) {
         let view = state.view(&authority);
-        let version = Some(topics.data_index(view).0);
+        let version = Some(state.cache_version(topics.data_index(view)));
         let index = topics.visible_index(view);
         let records = FoundRecords::new(read.dc.config.name.clone(), state, authority.clone());
         (FoundRecords { version, ..records }, Self { topics, authority, index })

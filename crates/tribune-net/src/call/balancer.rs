@@ -18,6 +18,7 @@
 mod catch_up;
 mod hedged_read;
 mod liveness;
+mod outage_affinity;
 mod recovery;
 mod tracked_transport;
 mod wait_monitor;
@@ -93,6 +94,8 @@ pub struct BalancedRequest {
     pub request: Request<Bytes>,
     /// The retry semantics.
     pub kind: RequestKind,
+    /// Whether it is a blocking query that a provisional catalog can serve.
+    pub is_stale_discovery: bool,
     /// Timeout for the response from a reachable node.
     pub response_timeout: Duration,
     /// When the caller made the request.
@@ -281,12 +284,18 @@ impl Balancer {
             order.insert(0, responsive.clone());
         }
 
+        if routed.request.is_stale_discovery {
+            self.transport.affinity.lock().reorder(&mut order, Instant::now());
+        }
         let (from, response) = self.send_one_by_one(&order, routed).await?;
-        let Some(index) = unreached_index(&response).filter(|_| routed.request.kind.blocks()) else {
+        if unreached_index(&response).is_none() || !routed.request.kind.blocks() {
+            if routed.request.is_stale_discovery && has_no_leader_hint(&response) && !is_leaderless(&response) {
+                self.transport.affinity.lock().note_response(from);
+            }
             return Ok(response);
-        };
+        }
         let others = order.iter().filter(|other| *other != from).cloned().collect();
-        Box::pin(self.send_to_reached(others, routed, index, response)).await
+        Box::pin(self.send_to_reached(others, routed, response)).await
     }
 
     /// Returns the response and the node that sent it.
@@ -413,6 +422,7 @@ impl Balancer {
     }
 
     fn note_failure(&self, endpoint: &NodeEndpoint, error: &CallError, sent: Option<Instant>) {
+        self.transport.affinity.lock().release(endpoint);
         if !self.transport.note_failure(endpoint, error, sent) {
             return;
         }

@@ -111,6 +111,7 @@ impl RemoteServers {
         let request = BalancedRequest {
             request: request(path),
             kind,
+            is_stale_discovery: false,
             response_timeout: if is_blocking { WAIT } else { ms(10_000) },
             started: Instant::now(),
             with_wait: |request, _| request.clone(),

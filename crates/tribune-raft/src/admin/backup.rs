@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
-use tribune_core::state::{ProvisionalRange, RestoreMark, SnapshotRecord};
+use tribune_core::state::{RestoreMark, SnapshotRecord};
 use tribune_core::{Authority, ChangeAuthor, Command, Index, ReadConsistency, State};
 
 use super::{ClusterAdmin, ClusterAdminError};
@@ -14,11 +14,6 @@ use crate::error::Error;
 use crate::restore::{RESTORE_BYTES_MAX, RestoreStep};
 use crate::snapshot::file;
 use crate::types::{ApplyResult, LogProposal, ProposalAuthor, SnapshotMeta};
-
-/// Margin by which indexes jump past a restored state that comes from a longer log, without provisional catalogs. The
-/// source datacenter kept running after the backup, and clients hold indexes from that period. Covers two days at 100
-/// writes per second, yet is small enough for clients with 32-bit indexes.
-const FOREIGN_INDEX_MARGIN: u64 = 1 << 24;
 
 /// A point-in-time copy of the state, with its metadata.
 #[derive(Debug, Clone)]
@@ -114,21 +109,12 @@ impl ClusterAdmin {
     /// Builds the mark that restoring these records leaves in the state.
     async fn prepare_mark(&self, records: &[SnapshotRecord]) -> Result<RestoreMark, ClusterAdminError> {
         let state = self.0.confirmed_state().await?;
-        let present = state.restored().index_shift;
-        let index_shift = match records.first() {
-            Some(SnapshotRecord::Header { index, .. }) if *index > state.index() => {
-                let position = state.index().0 - present;
-                let target = match self.0.0.config.provisional_catalog {
-                    // The outage that destroyed the datacenter has probably started a provisional catalog.
-                    true => ProvisionalRange::ceiling_after_outages(*index).0,
-                    false => index.0.saturating_add(FOREIGN_INDEX_MARGIN),
-                };
-                target.saturating_sub(position)
-            }
-            _ => present,
+        let at = match records.first() {
+            Some(SnapshotRecord::Header { index, .. }) if *index > state.index() => index_after(*index)?,
+            _ => Index(0),
         };
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        Ok(RestoreMark { index_shift, seconds, ..RestoreMark::default() })
+        Ok(RestoreMark { at, seconds, ..RestoreMark::default() })
     }
 
     async fn propose_step(
@@ -159,6 +145,15 @@ impl ClusterAdmin {
             }
         }
     }
+}
+
+/// Returns the index at which to restore a state that comes from a longer log.
+fn index_after(saved: Index) -> Result<Index, ClusterAdminError> {
+    let limit = Index::JUMP_TARGET_MAX.0 - Index::RESTORE_MARGIN;
+    if saved.0 > limit {
+        return Err(ClusterAdminError::Invalid(format!("the state has the index {saved}, the limit is {limit}")));
+    }
+    Ok(Index(saved.0 + Index::RESTORE_MARGIN))
 }
 
 /// Encodes the records as chunks, verifies that they form a valid state, and derives the id of the restore that begins

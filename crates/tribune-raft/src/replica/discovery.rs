@@ -142,9 +142,6 @@ fn apply_permitted(
     authority: &Authority,
     command: &Command,
 ) -> Result<(CommandOutcome, Vec<Topic>), CallError> {
-    if catalog.is_exhausted() {
-        return Err(CallError::Refused("the provisional catalog has no indexes left: restart this server".to_owned()));
-    }
     match (catalog.state().permit(authority, command), command) {
         (Ok(()), _) => Ok(catalog.apply(command)),
         (Err(_), Command::Register(failing))

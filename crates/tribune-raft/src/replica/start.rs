@@ -107,7 +107,7 @@ impl Replica {
             id,
             metrics: raft.metrics(),
             raft,
-            provisional: ProvisionalSlot::new(identity.provisional_ceiling()),
+            provisional: ProvisionalSlot::default(),
             identity,
             client,
             offload,
@@ -146,7 +146,6 @@ impl Replica {
             return Err(error);
         }
 
-        replica.resume_provisional().await;
         replica.0.background_tasks.spawn_tasks(&replica);
         Ok(replica)
     }

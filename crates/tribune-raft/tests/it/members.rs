@@ -357,7 +357,7 @@ async fn new_cluster_restores_snapshot_with_higher_index() {
 
     let records: Vec<SnapshotRecord> = old.get(1).admin().save_state().await.unwrap().state.records().collect();
     old.end().await;
-    let new = Cluster::bootstrap_with(3, |config| tribune_raft::Config { provisional_catalog: true, ..config }).await;
+    let new = Cluster::bootstrap(3).await;
     let Some(SnapshotRecord::Header { index: saved, .. }) = records.first() else { panic!("no header") };
     assert!(*saved > new.get(1).state().index());
 
@@ -366,7 +366,7 @@ async fn new_cluster_restores_snapshot_with_higher_index() {
     assert!(holds(&state, 49));
     // Indexes are never reused: all new ones exceed those that clients hold from the old cluster.
     assert!(state.restored().at > Index(saved.0 + 1000) && state.index() >= state.restored().at);
-    assert!(state.restored().at > Index(32 << 32), "a provisional catalog may have issued a higher index");
+    assert_eq!(state.restored().at, Index(saved.0 + (1 << 24)));
 
     for record in state.records() {
         let newest = match record {

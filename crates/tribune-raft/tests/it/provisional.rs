@@ -14,7 +14,7 @@ use crate::harness::{holds, instance, node};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-async fn start(count: usize, provisional_catalog: bool) -> (Cluster, JoinSet<()>) {
+pub(crate) async fn start(count: usize, provisional_catalog: bool) -> (Cluster, JoinSet<()>) {
     let cluster = Cluster::bootstrap_with(count, move |config| Config { provisional_catalog, ..config }).await;
     let maintain = |replica: Replica| async move {
         replica.maintain_provisional(Vec::new).await;
@@ -23,7 +23,7 @@ async fn start(count: usize, provisional_catalog: bool) -> (Cluster, JoinSet<()>
     (cluster, tasks)
 }
 
-fn cut_off(cluster: &Cluster, side: &[usize]) {
+pub(crate) fn cut_off(cluster: &Cluster, side: &[usize]) {
     for other in cluster.numbers().into_iter().filter(|other| !side.contains(other)) {
         side.iter().for_each(|server| cluster.network.cut_link(&id(*server), &id(other)));
     }

@@ -11,6 +11,7 @@ mod agents;
 mod chain;
 mod chaos;
 mod incidents;
+mod index_growth;
 mod lock;
 mod oracle;
 mod provisional;

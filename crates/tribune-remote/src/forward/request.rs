@@ -285,7 +285,29 @@ impl ForwardedRequest {
     pub(crate) fn to_balanced(&self) -> Result<BalancedRequest, ForwardError> {
         let request = self.to_request()?;
         let response_timeout = self.response_timeout();
-        Ok(BalancedRequest { request, kind: self.kind, response_timeout, started: Instant::now(), with_wait })
+        Ok(BalancedRequest {
+            request,
+            kind: self.kind,
+            is_stale_discovery: self.is_stale_discovery(),
+            response_timeout,
+            started: Instant::now(),
+            with_wait,
+        })
+    }
+
+    /// Returns whether this is a blocking query that a provisional catalog can serve.
+    fn is_stale_discovery(&self) -> bool {
+        if matches!(self.kind, RequestKind::Read | RequestKind::Write) {
+            return false;
+        }
+        if let RequestTarget::Call(call) = &self.target {
+            return matches!(call, NodeCall::Slice | NodeCall::Query | NodeCall::Endpoints);
+        }
+        let has_any = |names: &[&str]| names.iter().any(|name| self.query.has_flag(name));
+        let is_stale_by_default = self.origin.as_ref().is_some_and(|it| it.settings.discovery_max_stale.is_some());
+        let is_stale =
+            has_any(&["stale", "max_stale", "cached"]) || (is_stale_by_default && !has_any(&["consistent", "leader"]));
+        is_stale && PATHS_WITH_ADDRESSES.iter().any(|prefix| self.target.path().starts_with(prefix))
     }
 }
 

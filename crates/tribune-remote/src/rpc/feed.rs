@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tribune_core::acl::DefaultPolicy;
 use tribune_core::federation::ClusterId;
-use tribune_core::state::{NodeRecords, SummaryChanges};
+use tribune_core::state::{NodeRecords, ProvisionalOrigin, SummaryChanges};
 use tribune_core::{Authority, DatacenterName, FoldedName, Index, State, Topic};
 use tribune_net::ClientAddress;
 
@@ -61,12 +61,18 @@ pub(crate) struct FeedRequest {
 /// A position in a datacenter's changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FeedCursor {
-    /// The Raft cluster, and the index of its last restore or the ceiling of a provisional catalog. Indexes are
-    /// comparable only within one lineage.
-    lineage: (Option<ClusterId>, Index),
+    lineage: FeedLineage,
     /// For a restricted caller, the index of the configuration entries that define its exports.
     exports: Option<Index>,
     pub(crate) index: Index,
+}
+
+/// A sequence of states. Indexes are comparable only within one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct FeedLineage {
+    cluster: Option<ClusterId>,
+    restored_at: Index,
+    provisional: Option<ProvisionalOrigin>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -172,13 +178,13 @@ impl RpcService {
         let state = self.discovery.cached(&Topic::Catalog, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
         let log = self.catalog.cached(&Topic::Acl, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
         let is_leaderless = !self.has_leader() || state.is_provisional();
-        let ceiling = state.provisional_ceiling();
-        let log_id = self.forwarder.as_ref().and_then(|it| it.topology().log_id());
-        let lineage = (log_id, ceiling.unwrap_or(state.restored().at));
+        let cluster = self.forwarder.as_ref().and_then(|it| it.topology().log_id());
+        let lineage =
+            FeedLineage { cluster, restored_at: state.restored().at, provisional: state.provisional_origin() };
         let is_behind = |known: &FeedCursor| match known.lineage == lineage {
             true => known.index > state.index(),
             // Agents keep a provisional catalog current, so it may replace data from the same cluster.
-            false => is_leaderless && (ceiling.is_none() || known.lineage.0 != lineage.0),
+            false => is_leaderless && (lineage.provisional.is_none() || known.lineage.cluster != lineage.cluster),
         };
 
         if request.cursor.as_ref().is_some_and(is_behind) {

@@ -11,11 +11,12 @@ use serde::{Deserialize, Serialize};
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_core::acl::{AclId, DefaultPolicy, Rights, Rule, TokenSecret};
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryOrigin};
-use tribune_core::state::SnapshotRecord;
+use tribune_core::state::{ProvisionalOrigin, SnapshotRecord};
 use tribune_core::{
-    Authority, AuthorizeError, CallError, DatacenterName, Index, Timestamp, TokenAuthority, TokenSource, Topic,
+    Authority, AuthorizeError, CallError, DatacenterName, Index, State, Timestamp, TokenAuthority, TokenSource, Topic,
 };
 
+use crate::catalog_cache::state_from_records;
 use crate::forward::error::ForwardError;
 
 /// The wire form of a [`CallError`].
@@ -75,6 +76,17 @@ pub(crate) struct SliceResponse {
     /// The index for the next blocking call.
     pub(crate) index: Index,
     pub(crate) records: Vec<SnapshotRecord>,
+    /// The provisional catalog that the records come from, whose indexes caches must not take for those of the log.
+    pub(crate) provisional: Option<ProvisionalOrigin>,
+}
+
+impl SliceResponse {
+    /// Builds the state that serves the slice's topic.
+    pub(crate) fn into_state(self) -> Result<Arc<State>, CallError> {
+        let mut state = state_from_records(self.records)?;
+        Arc::make_mut(&mut state).set_provisional_origin(self.provisional);
+        Ok(state)
+    }
 }
 
 /// A request to execute a prepared query.

@@ -32,7 +32,7 @@ struct SharedSliceKey {
     authority: Authority,
     topic: Topic,
     with_failover_group: bool,
-    state_index: Index,
+    state_version: u64,
     rights_index: Index,
 }
 
@@ -54,7 +54,11 @@ impl RpcService {
         match request.address {
             Some(address) => {
                 let records = read.state.view(&read.authority).address_slice(address);
-                result_response(Ok(SliceResponse { index: Index(0), records }))
+                result_response(Ok(SliceResponse {
+                    index: Index(0),
+                    records,
+                    provisional: read.state.provisional_origin(),
+                }))
             }
             None => {
                 let view = read.state.view(&read.authority);
@@ -97,12 +101,18 @@ impl RpcService {
         let WatchOutcome { state, authority } = read;
         let is_long = state.estimated_bytes(&request.topic, SHARED_SLICE_BYTES_MIN) >= SHARED_SLICE_BYTES_MIN;
         let shared = is_long.then(|| {
-            let state_index = state.index();
+            let state_version = state.cache_version(state.index());
             let rights_index = authority.rights_index(&state);
             let authority = authority.clone();
             let topic = request.topic.clone();
             let with_failover_group = request.with_failover_group;
-            self.shared_slices.cell(SharedSliceKey { authority, topic, with_failover_group, state_index, rights_index })
+            self.shared_slices.cell(SharedSliceKey {
+                authority,
+                topic,
+                with_failover_group,
+                state_version,
+                rights_index,
+            })
         });
 
         let response = move || {
@@ -110,7 +120,11 @@ impl RpcService {
             let mut records = view.slice(&request.topic);
             let group = state.default_failover_group().filter(|_| includes_group(&request));
             records.extend(group.map(|group| SnapshotRecord::ConfigEntry(Box::new(group.clone()))));
-            SliceResponse { index: slice_topics(&request, view).visible_index(view), records }
+            SliceResponse {
+                index: slice_topics(&request, view).visible_index(view),
+                records,
+                provisional: state.provisional_origin(),
+            }
         };
 
         let Some(shared) = shared else { return result_response(Ok(response())) };

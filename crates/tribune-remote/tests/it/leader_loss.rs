@@ -10,7 +10,7 @@ use http_body_util::Full;
 use tokio::time::{Instant, sleep};
 use tribune_api::QueryParameters;
 use tribune_api::query_parameters::WaitLimits;
-use tribune_core::{Authority, Catalog, FoldedName, Index, NoAccessControl, NodeName, ReadConsistency, Topic};
+use tribune_core::{Authority, Catalog, FoldedName, NoAccessControl, NodeName, ReadConsistency, Topic};
 use tribune_remote::{ForwardingConfig, RpcService, Uplink};
 
 use crate::world::{FakeStore, Link, World, dc, get, no_leader, ok_response, read, registration};
@@ -147,7 +147,7 @@ async fn a_cached_slice_follows_the_server_with_a_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cached_slice_does_not_go_back_to_a_server_that_is_behind() {
+async fn a_cached_slice_stays_with_its_provisional_catalog_during_the_handover() {
     let servers = Servers::start().await;
     let catalog = servers.uplink.catalog();
     let authority = Authority::unrestricted();
@@ -156,14 +156,24 @@ async fn a_cached_slice_does_not_go_back_to_a_server_that_is_behind() {
         state.unwrap().view(&authority).instances("web").count()
     };
 
-    servers.states["near"].apply_at(Index(2 << 32), &registration("web", "n2").into());
-    assert_eq!(instances().await, 2);
+    assert_eq!(instances().await, 1);
+    sleep(Duration::from_secs(1)).await;
     servers.set_leader("near", false);
-    for _ in 0..300 {
+    servers.set_leader("far", false);
+    servers.states["near"].register("web", "n2");
+    sleep(Duration::from_secs(60)).await;
+
+    // The log has a higher index, but not yet the new instance.
+    for node in ["n3", "n4"] {
+        servers.states["far"].register("web", node);
+    }
+    servers.set_leader("far", true);
+    for _ in 0..10 {
         assert_eq!(instances().await, 2);
-        assert!(catalog.is_current(&Topic::Service(FoldedName::new("web")), &authority), "the wait never ends");
         sleep(Duration::from_secs(1)).await;
     }
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(instances().await, 3, "a server that stays cut off must lose its watchers");
 }
 
 #[tokio::test(start_paused = true)]

@@ -20,10 +20,6 @@ use crate::snapshot::read::read_files;
 use crate::snapshot::write::pack_state;
 use crate::snapshot::{ArchiveError, ArchiveMeta};
 
-/// Margin by which an archive's index exceeds that of its state. Tribune keeps running after the export, and Consul
-/// blocks a query with an index that it has not reached. Covers two days at 100 writes per second.
-const INDEX_MARGIN: u64 = 1 << 24;
-
 /// Consul's tables whose index an export raises above all that Tribune has returned.
 const TABLES: [&str; 16] = [
     "nodes",
@@ -112,7 +108,8 @@ pub fn export_archive(
     foreign: &ForeignRecords,
     now: Timestamp,
 ) -> Result<ConsulExport, ArchiveError> {
-    let index = state.index().0.saturating_add(INDEX_MARGIN);
+    // Consul blocks a query with an index that it has not reached.
+    let index = state.index().0.saturating_add(Index::RESTORE_MARGIN);
     let mut writer = StateWriter::default();
     msgpack::encode(&record! {"LastIndex": index}, &mut writer.encoded);
     // These come first, so that a token that was created again in Tribune replaces the one with the same secret.

@@ -24,7 +24,7 @@ use crate::snapshot::ArchiveError;
 use crate::snapshot::read::invalid_archive;
 
 /// Maximum index of an archive. Indexes continue above it, and JSON clients are exact only up to 2^53.
-const INDEX_MAX: u64 = 1 << 52;
+const INDEX_MAX: u64 = Index::JUMP_TARGET_MAX.0;
 
 const NO_MESH: &str = "Tribune has no service mesh";
 const NO_PEERING: &str = "Tribune has no cluster peering";

@@ -3,9 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::ids::Index;
-
-/// The status of a provisional catalog. Its text form is the four fields, separated by colons.
+/// The status of a provisional catalog. Its text form is the three fields, separated by colons.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProvisionalStatus {
     /// A random number that identifies the catalog. Agents reconcile with each new one.
@@ -14,13 +12,11 @@ pub struct ProvisionalStatus {
     pub since: u64,
     /// The number of nodes that agents have changed in it and that differ from the log.
     pub differing_nodes: usize,
-    /// The index that the log must be shifted to, or zero while the catalog has issued none.
-    pub ceiling: Index,
 }
 
 /// A text that is not a [`ProvisionalStatus`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("expected the status of a provisional catalog as id:since:nodes:ceiling")]
+#[error("expected the status of a provisional catalog as id:since:nodes")]
 pub struct InvalidProvisionalStatus;
 
 impl ProvisionalStatus {
@@ -30,7 +26,7 @@ impl ProvisionalStatus {
 
 impl fmt::Display for ProvisionalStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}:{}", self.id, self.since, self.differing_nodes, self.ceiling)
+        write!(f, "{}:{}:{}", self.id, self.since, self.differing_nodes)
     }
 }
 
@@ -44,7 +40,6 @@ impl FromStr for ProvisionalStatus {
         let id = next()?;
         let since = next()?;
         let nodes = next()?;
-        let ceiling = Index(next()?);
-        Ok(Self { id, since, differing_nodes: usize::try_from(nodes).unwrap_or(usize::MAX), ceiling })
+        Ok(Self { id, since, differing_nodes: usize::try_from(nodes).unwrap_or(usize::MAX) })
     }
 }

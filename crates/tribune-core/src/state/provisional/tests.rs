@@ -8,6 +8,7 @@ use crate::{
 };
 
 const ALL: &Authority = &Authority::Unrestricted;
+const ID: u64 = 0x5eed_0000_0000;
 
 fn node(name: &str) -> Node {
     let meta = [(crate::membership::AGENT_META_KEY.into(), "".into())].into_iter().collect();
@@ -51,10 +52,6 @@ fn datacenter() -> State {
     log
 }
 
-fn range(log: &State) -> ProvisionalRange {
-    ProvisionalRange::above(log.index(), 1, 3, 7).unwrap()
-}
-
 fn passing(catalog: &ProvisionalCatalog) -> String {
     let instances = ["db", "web"].into_iter().flat_map(|service| catalog.state().view(ALL).instances(service));
     let passing = instances.filter(|instance| instance.status() == HealthStatus::Passing);
@@ -68,24 +65,54 @@ fn service(name: &str) -> Topic {
 #[test]
 fn only_changes_use_provisional_indexes() {
     let log = datacenter();
-    let mut catalog = ProvisionalCatalog::new(&log, range(&log));
+    let mut catalog = ProvisionalCatalog::new(&log, ID);
     assert_eq!(catalog.apply(&register("a", "web", HealthStatus::Passing)), (CommandOutcome::Unchanged, vec![]));
     assert_eq!(catalog.observe_members(&members("")), []);
-    assert_eq!((catalog.state().index(), catalog.state().provisional_ceiling()), (log.index(), None));
+    assert_eq!((catalog.state().index(), catalog.state().provisional_origin()), (log.index(), None));
 
     catalog.apply(&register("c", "web", HealthStatus::Passing));
     let state = catalog.state();
-    let range = range(&log);
-    assert_eq!((state.index_of(&service("web")), state.provisional_ceiling()), (range.first, Some(range.ceiling)));
+    assert_eq!(state.index_of(&service("web")), Index(log.index().0 + 1));
     assert_eq!(state.index_of(&service("db")), log.index_of(&service("db")));
-    let reached = [log.index().0, log.index().0 + 1, range.first.0 - 1, range.first.0, range.first.0 + 1];
-    assert_eq!(reached.map(|index| state.has_reached(Index(index))), [true, false, false, true, false]);
+    assert!(state.provisional_origin().is_some());
+}
+
+/// Returns a log and two provisional catalogs that have each given the same check another status at the same index.
+fn diverged_states() -> [State; 3] {
+    let mut log = datacenter();
+    let [one, other] = [(ID, HealthStatus::Warning), (2 * ID, HealthStatus::Critical)].map(|(id, status)| {
+        let mut catalog = ProvisionalCatalog::new(&log, id);
+        catalog.apply(&register("c", "web", status));
+        catalog.state().clone()
+    });
+    commit(&mut log, &register("c", "web", HealthStatus::Passing));
+    assert_eq!([one.index(), other.index()], [log.index(); 2]);
+    [log, one, other]
+}
+
+#[test]
+fn one_index_with_several_meanings_has_several_cache_versions() {
+    let states = diverged_states();
+    for (name, expected) in [("web", 3), ("db", 1)] {
+        let versions: BTreeSet<u64> = states.iter().map(|it| it.cache_version(it.index_of(&service(name)))).collect();
+        assert_eq!(versions.len(), expected, "{name}");
+    }
+}
+
+#[test]
+fn a_provisional_record_has_an_index_that_no_check_and_set_matches() {
+    let [log, provisional, _] = diverged_states();
+    let instance = provisional.view(ALL).instances("web").last().unwrap();
+    for modified in [instance.service.modified, instance.own_checks().next().unwrap().modified] {
+        assert!(modified.0 > log.index().0 + Index::RESTORE_MARGIN && modified.0 < 1 << 31, "{modified}");
+    }
+    assert_eq!(provisional.index_of(&Topic::Node(FoldedName::new("c"))), log.index());
 }
 
 #[test]
 fn unreachable_instances_serve_only_while_no_other_passes() {
     let log = datacenter();
-    let mut catalog = ProvisionalCatalog::new(&log, range(&log));
+    let mut catalog = ProvisionalCatalog::new(&log, ID);
     for (failed, expected) in [
         ("b", "db@c web@a"),
         ("b c", "db@b db@c web@a"),
@@ -114,7 +141,7 @@ fn unreachable_instances_serve_only_while_no_other_passes() {
 fn a_host_that_failed_before_the_outage_can_return() {
     let mut log = datacenter();
     commit_members(&mut log, "b");
-    let mut catalog = ProvisionalCatalog::new(&log, range(&log));
+    let mut catalog = ProvisionalCatalog::new(&log, ID);
     assert_eq!(catalog.observe_members(&members("b")), []);
     let mut impostors = members("");
     impostors[1].node.address = "10.6.6.6".into();
@@ -127,7 +154,7 @@ fn a_host_that_failed_before_the_outage_can_return() {
 #[test]
 fn the_log_matches_once_it_has_the_changes_and_agrees_with_gossip() {
     let mut log = datacenter();
-    let mut catalog = ProvisionalCatalog::new(&log, range(&log));
+    let mut catalog = ProvisionalCatalog::new(&log, ID);
     let changes = [
         register("a", "web", HealthStatus::Warning),
         register("a", "db", HealthStatus::Passing),
@@ -156,37 +183,49 @@ fn a_provisional_check_invalidates_no_session() {
         Session { node_checks: Some([CheckId::new("web").unwrap()].into()), ..Session::new(id, node("a").name) };
     assert!(commit(&mut log, &Command::Session(Box::new(SessionChange::Create(session)))).is_change());
     let failure = register("a", "web", HealthStatus::Critical);
-    let (_, touched) = ProvisionalCatalog::new(&log, range(&log)).apply(&failure);
+    let (_, touched) = ProvisionalCatalog::new(&log, ID).apply(&failure);
     assert!(!touched.is_empty() && touched.iter().all(Topic::is_of_catalog), "{touched:?}");
     assert!(log.apply(Index(log.index().0 + 1), &failure).touched.contains(&Topic::Sessions));
 }
 
 #[test]
-fn a_restart_and_a_shift_raise_every_catalog_index() {
+fn a_shift_raises_every_catalog_index() {
     let mut log = datacenter();
     commit(&mut log, &deregister("b", "db"));
     commit(&mut log, &deregister("c", "db"));
     log.acl.secrets_hashed = Index(2);
-    let range = range(&log);
+    let target = Index(100);
     let position = log.index().0 + 1;
     let [known, unknown] = ["a", "nobody"].map(|name| Topic::Node(FoldedName::new(name)));
     let lists = [Topic::Catalog, Topic::Nodes, Topic::Services, Topic::Checks];
     let topics: Vec<_> =
         [service("web"), service("db"), service("never"), known, unknown].into_iter().chain(lists).collect();
-    let restarted = ProvisionalCatalog::after_restart(&log, range);
-    assert!(topics.iter().all(|topic| restarted.state().index_of(topic) == range.first));
 
-    assert_eq!(commit(&mut log, &Command::ShiftIndex(range.ceiling)), CommandOutcome::Applied);
-    assert!(topics.iter().all(|topic| log.index_of(topic) == range.ceiling));
-    assert_eq!(log.index_at(position + 1), Index(range.ceiling.0 + 1));
+    assert_eq!(commit(&mut log, &Command::ShiftIndex(target)), CommandOutcome::Applied);
+    assert!(topics.iter().all(|topic| log.index_of(topic) == target));
+    assert_eq!(log.index_at(position + 1), Index(target.0 + 1));
     assert_eq!(log.acl.secrets_hashed.0 - log.restored().index_shift, 2);
     assert_eq!(State::from_records(log.records()).as_ref(), Ok(&log));
-    assert_eq!(commit(&mut log, &Command::ShiftIndex(range.ceiling)), CommandOutcome::Unchanged);
+
+    // A log that is already ahead has used the same indexes, so its watchers must wake too.
+    commit(&mut log, &Command::ShiftIndex(target));
+    assert!(topics.iter().all(|topic| log.index_of(topic) == Index(101)));
+    assert_eq!(log.renumbered_at(), Index(101));
+}
+
+#[test]
+fn a_shift_cannot_use_up_the_indexes() {
+    let limit = Index::JUMP_TARGET_MAX.0;
+    for (at, expected) in [(7, 7 + (1 << 24)), (limit - 1, limit), (limit + 1, limit + 1)] {
+        let mut log = State::default();
+        log.apply(Index(at), &Command::ShiftIndex(Index(u64::MAX)));
+        assert_eq!(log.index(), Index(expected));
+    }
 }
 
 #[test]
 fn status_round_trips_through_text() {
-    let status = ProvisionalStatus { id: u64::MAX, since: 1_800_000_000, differing_nodes: 3, ceiling: Index(5 << 31) };
+    let status = ProvisionalStatus { id: u64::MAX, since: 1_800_000_000, differing_nodes: 3 };
     assert_eq!(format!("{status}:later").parse(), Ok(status));
-    assert!(["", "1:2:3", "1:2:3:x", "-1:2:3:4"].iter().all(|text| text.parse::<ProvisionalStatus>().is_err()));
+    assert!(["", "1:2", "1:2:x", "-1:2:3"].iter().all(|text| text.parse::<ProvisionalStatus>().is_err()));
 }

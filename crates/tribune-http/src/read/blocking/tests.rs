@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::task::JoinSet;
 use tribune_core::acl::{DefaultPolicy, Rights, TokenSecret};
-use tribune_core::state::{ProvisionalCatalog, ProvisionalRange};
+use tribune_core::state::ProvisionalCatalog;
 use tribune_core::{
     Authority, Check, CheckId, Command, CommandOutcome, FoldedName, HealthStatus, InstanceId, NoAccessControl, Node,
     NodeName, Registration, ServiceInstance, ServiceName, TokenAuthority, Topic,
@@ -96,6 +96,20 @@ async fn query_for_missing_service_blocks_until_registration() {
     let (found, ()) = tokio::join!(blocking_read(&dc, 1, TIMEOUT), put(&dc, SERVICE, 80, ""));
     assert_eq!(found.text(), "80");
     assert!(found.rendered.index > Index(1));
+}
+
+/// The client may have received the same index from a provisional catalog, with other instances.
+#[tokio::test]
+async fn a_shift_wakes_a_watcher_whose_response_is_unchanged() {
+    let dc = datacenter().await;
+    put(&dc, SERVICE, 80, "").await;
+    let known = blocking_read(&dc, 0, TIMEOUT).await.index;
+    let watch = || tokio::time::timeout(TIMEOUT / 2, blocking_read(&dc, known.0, TIMEOUT));
+    let all = Authority::unrestricted();
+    let (waiting, shifted) = tokio::join!(watch(), dc.replica.propose(&all, Command::ShiftIndex(known)));
+    shifted.unwrap();
+    assert!(waiting.unwrap().index > known);
+    assert!(watch().await.unwrap().index > known);
 }
 
 #[tokio::test]
@@ -273,7 +287,7 @@ async fn a_caller_is_authorized_again_for_a_provisional_state() {
     let rights = Arc::new(Rights::new(DefaultPolicy::Deny, &[]));
     let caller = Authority::Token(Arc::new(TokenAuthority::configured(TokenSecret::new("secret"), rights)));
     let log = dc.replica.state();
-    let provisional = ProvisionalCatalog::new(&log, ProvisionalRange::above(log.index(), 0, 1, 0).unwrap());
+    let provisional = ProvisionalCatalog::new(&log, 7);
     assert_eq!(dc.current_authority(&log, &caller).await.unwrap(), caller);
     assert_eq!(dc.current_authority(provisional.state(), &caller).await.unwrap(), Authority::Anonymous);
 }

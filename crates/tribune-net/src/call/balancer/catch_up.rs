@@ -1,10 +1,8 @@
 //! Repeats a blocking query elsewhere if its server has not reached its index, so that the caller does not get older
-//! data than it has. The query thus finds the provisional catalog that issued the index, even if other servers have a
-//! leader.
+//! data than it has.
 
 use http::{Response, StatusCode};
-use tribune_core::state::ProvisionalRange;
-use tribune_core::{CallError, Index};
+use tribune_core::CallError;
 
 use super::{ATTEMPTS_MAX, Balancer, RequestKind, RoutedRequest};
 use crate::call::discovery::NodeEndpoint;
@@ -12,12 +10,11 @@ use crate::call::remote_body::RemoteBody;
 use crate::call::response_markers::{has_no_leader_hint, is_leaderless, unreached_index};
 
 impl Balancer {
-    /// Returns the response of another server that has reached `index`, or `older` if none has.
+    /// Returns the response of another server that has reached the query's index, or `older` if none has.
     pub(super) async fn send_to_reached(
         &self,
         others: Vec<NodeEndpoint>,
         routed: &RoutedRequest<'_>,
-        index: Index,
         older: Response<RemoteBody>,
     ) -> Result<Response<RemoteBody>, CallError> {
         let was_leaderless = |it: &NodeEndpoint| self.transport.health.lock().is_leaderless(it);
@@ -25,11 +22,10 @@ impl Balancer {
         // Each provisional catalog has its own indexes, whereas the servers with a leader share theirs.
         let leaderless = leaderless.into_iter();
         let led = led.into_iter().take(1);
-        let order: Vec<NodeEndpoint> = match (has_no_leader_hint(&older), ProvisionalRange::is_provisional(index)) {
-            (true, _) => led.chain(leaderless).collect(),
-            (false, true) => leaderless.chain(led).collect(),
-            // A provisional catalog would respond with a higher index, but without the majority's changes.
-            (false, false) => led.collect(),
+        let order: Vec<NodeEndpoint> = match has_no_leader_hint(&older) {
+            true => led.chain(leaderless).collect(),
+            // A provisional catalog may respond with a higher index, but without the majority's changes.
+            false => led.collect(),
         };
 
         let request = routed.request;

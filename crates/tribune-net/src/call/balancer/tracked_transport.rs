@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use tribune_core::CallError;
 
 use super::liveness::{ServerLiveness, ping_until_silent};
+use super::outage_affinity::OutageAffinity;
 use super::{CONTACT_ROUND_TRIPS, CONTACT_TIMEOUT, LATENCY_ALLOWANCE_MAX, SendAttempt, no_response};
 use crate::call::discovery::NodeEndpoint;
 use crate::call::endpoint_health::{EndpointFailure, EndpointHealth};
@@ -30,6 +31,7 @@ pub(super) struct TrackedTransport {
     pub(super) transport: Arc<dyn NodeTransport>,
     pub(super) ping: Request<Bytes>,
     pub(super) health: Mutex<EndpointHealth>,
+    pub(super) affinity: Mutex<OutageAffinity>,
     pub(super) rng: Mutex<StdRng>,
     /// Whether the endpoints are in other datacenters.
     pub(super) is_wan: bool,
@@ -38,7 +40,7 @@ pub(super) struct TrackedTransport {
 impl TrackedTransport {
     pub(super) fn new(transport: Arc<dyn NodeTransport>, ping: Request<Bytes>, seed: u64) -> Self {
         let rng = Mutex::new(StdRng::seed_from_u64(seed));
-        Self { transport, ping, health: Mutex::default(), rng, is_wan: false }
+        Self { transport, ping, health: Mutex::default(), affinity: Mutex::default(), rng, is_wan: false }
     }
 
     /// Returns the extra time to allow for the node's round-trip time.

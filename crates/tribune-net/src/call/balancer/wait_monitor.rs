@@ -96,11 +96,18 @@ async fn should_move(transport: &TrackedTransport, endpoint: &NodeEndpoint, alte
         return false;
     }
     let own = ping(transport, endpoint).await;
+    if own != PingResult::Leaderless {
+        transport.affinity.lock().release(endpoint);
+    }
     if own == PingResult::HasLeader {
         return false;
     }
     let pings: FuturesUnordered<_> = alternatives.iter().map(|other| ping(transport, other)).collect();
-    pings.any(|other| std::future::ready(other > own)).await
+    let has_better = pings.any(|other| std::future::ready(other > own)).await;
+    if !has_better {
+        transport.affinity.lock().note_outage(Instant::now());
+    }
+    has_better
 }
 
 /// The result of a ping, from worst to best.

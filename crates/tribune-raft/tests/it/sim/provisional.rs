@@ -17,19 +17,19 @@ use crate::sim::simulation::Simulation;
 /// Longer than a seed lasts, so that the timeout cannot mask a missed wakeup.
 const WAIT: Duration = Duration::from_secs(300);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-const BLOCK: u64 = 1 << 32;
 
 /// The oracle for the results of stale discovery reads.
 #[derive(Debug, Default)]
 pub(crate) struct DiscoveryOracle {
     /// The last index that the watcher of each server has received.
     seen: BTreeMap<usize, Index>,
-    results: BTreeMap<Index, String>,
+    /// The results by cache version.
+    results: BTreeMap<u64, String>,
     pub(crate) provisional_results: usize,
 }
 
 impl DiscoveryOracle {
-    /// Invariants: an index never decreases on a server, and means the same on all servers.
+    /// Invariants: an index never decreases on a running server, and a cache version means the same on all servers.
     fn record(&mut self, server: usize, state: &State) -> Result<(), Violation> {
         let index = state.index_of(&topic());
         let before = self.seen.insert(server, index).unwrap_or_default();
@@ -39,8 +39,9 @@ impl DiscoveryOracle {
         let view = state.view(&Authority::Unrestricted);
         let describe = |it: InstanceView<'_>| format!("{:?} {:?}", it.service, it.own_checks().collect::<Vec<_>>());
         let result: String = view.instances(SERVICE).map(describe).collect();
-        self.provisional_results += usize::from(is_provisional(index));
-        match self.results.insert(index, result.clone()) {
+        let version = state.cache_version(index);
+        self.provisional_results += usize::from(version != index.0);
+        match self.results.insert(version, result.clone()) {
             Some(other) if other != result => Err(format!("BROKEN: index {index} means {other} and {result}")),
             _ => Ok(()),
         }
@@ -51,21 +52,12 @@ fn topic() -> Topic {
     Topic::Service(FoldedName::new(SERVICE))
 }
 
-/// Returns whether the log was shifted to this index.
-pub(crate) fn is_shift(index: Index) -> bool {
-    index.0 % BLOCK == BLOCK / 2
-}
-
-fn is_provisional(index: Index) -> bool {
-    index.0 >= BLOCK && index.0 % BLOCK < BLOCK / 2
-}
-
 /// Invariant: nothing provisional enters the log.
 fn check_log(log: &State) -> Result<(), Violation> {
     let mut checks = log.view(&Authority::Unrestricted).checks().map(|it| it.check);
     let has_provisional_check =
-        checks.any(|it| it.value.id.as_str().starts_with(REACHABLE_PREFIX) || is_provisional(it.modified));
-    match log.is_provisional() || is_provisional(log.index()) || has_provisional_check {
+        checks.any(|it| it.value.id.as_str().starts_with(REACHABLE_PREFIX) || it.modified > log.index());
+    match log.is_provisional() || has_provisional_check {
         true => Err(format!("BROKEN: the log's state at {} has provisional data", log.index())),
         false => Ok(()),
     }
@@ -93,7 +85,7 @@ pub(crate) async fn run_server(simulation: Rc<Simulation>, server: usize) {
                 () = watch(&simulation, server, &replica) => {}
             }
             // After a power cut, a server replays its log only as far as it knows it to be committed.
-            simulation.discovery.borrow_mut().seen.retain(|on, seen| *on != server || is_provisional(*seen));
+            simulation.discovery.borrow_mut().seen.remove(&server);
         }
         sleep(RETRY_PAUSE).await;
     }

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use tribune_core::{Authority, FoldedName, Index, State, Topic};
 use tribune_raft::Replica;
 
+use crate::sim::chain;
 use crate::sim::oracle::Violation;
 use crate::sim::simulation::Simulation;
-use crate::sim::{chain, provisional};
 
 /// Maximum wait of a watcher. Longer than a seed lasts, so that the timeout cannot mask a missed wakeup.
 const WAIT: Duration = Duration::from_secs(300);
@@ -30,6 +30,8 @@ pub(crate) struct WatcherOracle {
     seen: BTreeMap<(usize, Topic), Index>,
     /// Results by index, which must be the same on all servers.
     responses: BTreeMap<(Topic, Index), usize>,
+    /// The indexes that the log was shifted to.
+    shifts: BTreeSet<Index>,
 }
 
 impl WatcherOracle {
@@ -42,11 +44,12 @@ impl WatcherOracle {
             return Err(format!("BROKEN: {topic:?} fell from {before} to {index} on server {server}"));
         }
 
+        self.shifts.insert(state.renumbered_at());
         self.responses.insert((topic.clone(), index), size);
         let of_topic = |at: &Index| (topic.clone(), *at);
         let older = self.responses.range(of_topic(&Index(0))..of_topic(&index)).next_back();
         let newer = self.responses.range(of_topic(&Index(index.0 + 1))..=of_topic(&Index(u64::MAX))).next();
-        let follows = |old, new, at| old < new || (old == new && provisional::is_shift(at));
+        let follows = |old, new, at: Index| old < new || (old == new && self.shifts.contains(&at));
         let is_another = older.is_none_or(|(_, older)| follows(*older, size, index))
             && newer.is_none_or(|((_, at), newer)| follows(size, *newer, *at));
         match is_another {

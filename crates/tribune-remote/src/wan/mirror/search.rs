@@ -26,7 +26,7 @@ pub(crate) fn local_records(
     service: &FoldedName,
     caller: &Authority,
 ) -> FoundRecords {
-    let version = Some(with_rights(state.index_of(&Topic::Service(service.clone())).0, caller));
+    let version = Some(with_rights(state.cache_version(state.index_of(&Topic::Service(service.clone()))), caller));
     FoundRecords { version, ..FoundRecords::new(own.clone(), state, caller.clone()) }
 }
 
