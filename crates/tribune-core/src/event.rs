@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::ids::Index;
 use crate::name_pattern::NamePattern;
 
 /// Maximum number of events that an agent retains. Older ones are dropped.
@@ -88,11 +89,12 @@ impl Event {
             })
     }
 
-    /// Returns the index for blocking queries: the XOR of both halves of the ID. It is not monotonic.
+    /// Returns the index for blocking queries: the XOR of both halves of the ID, as clients compute it. It is
+    /// not monotonic. The IDs that agents generate need no truncation to [`Index::MAX`].
     pub fn index(&self) -> u64 {
         let digits: String = self.id.chars().filter(|c| *c != '-').collect();
         let half = |range| digits.get(range).and_then(|half| u64::from_str_radix(half, 16).ok()).unwrap_or(0);
-        half(0..16) ^ half(16..32)
+        (half(0..16) ^ half(16..32)) & Index::MAX.0
     }
 }
 
@@ -169,7 +171,7 @@ mod tests {
     #[test]
     fn the_index_is_made_of_both_halves_of_the_id() {
         let event = Event { id: "f11345b7-2d3e-6498-e649-3adc785bbca5".into(), ..Event::default() };
-        assert_eq!(event.index(), 1_682_797_509_747_267_645);
+        assert_eq!(event.index(), 1_682_797_509_747_267_645 % (1 << 53));
         assert_eq!(Event::default().index(), 0);
     }
 

@@ -17,7 +17,7 @@ use crate::read::blocking::{KNOWN_LEADER, LAST_CONTACT, WaitingQuery};
 use crate::read::content_index::{describes_content, next_content_index};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::FederatedResponse;
-use crate::read::response_cache::RenderedJson;
+use crate::read::response_cache::{RenderedJson, ResponseCacheEntry};
 
 /// Maximum wait of a client whose index is ahead of the cache. The cache lags by a second at most, so after this time
 /// the index must be from before the datacenter was rebuilt, and the client needs the current data.
@@ -28,6 +28,7 @@ pub(crate) struct FederatedEvaluation<T> {
     pub(crate) output: T,
     /// A hash of the content, which is the same on every server.
     pub(crate) hash: u64,
+    pub(crate) entry: Arc<ResponseCacheEntry>,
     pub(crate) local: LocalDependency,
 }
 
@@ -124,15 +125,14 @@ where
     loop {
         let generation = read.server.remote_catalogs().map_or(0, |remote| remote.generation());
         caller = read.dc.current_authority(&state, &caller).await?;
-        let FederatedEvaluation { output, hash, local } = Box::pin(evaluate(state, caller.clone())).await?;
+        let FederatedEvaluation { output, hash, entry, local } = Box::pin(evaluate(state, caller.clone())).await?;
         if read.have_rights_changed(&caller).await? || read.have_rights_changed(&local.authority).await? {
             state = read.read_state().await?;
             continue;
         }
 
         if !describes_content(known, hash) || *first_hash.get_or_insert(hash) != hash {
-            let tick = read.dc.index_clock.tick_at(SystemTime::now());
-            return Ok((output, next_content_index(known, tick, hash)));
+            return Ok((output, issue_content_index(read, &entry, hash)));
         }
 
         if is_over || Instant::now() >= until {
@@ -140,7 +140,7 @@ where
         }
 
         // A waiting query must not keep old states alive.
-        drop(output);
+        drop((output, entry));
         waiting.get_or_insert_with(|| read.dc.count_waiting());
         let wait = Box::pin(local.wait(read, generation, until));
         let (has_changed, renewed) = reauthorize_after(&*read.dc.authorizer, &caller, wait).await?;
@@ -194,15 +194,21 @@ where
 fn cached_index(read: &DatacenterRead, federated: &FederatedResponse, at_source: Index) -> Index {
     if read.dc.authorizer.default_policy().is_none() {
         // Never 0, which clients interpret as a non-blocking query.
-        return at_source.max(Index(1));
+        return at_source.clamp(Index(1), Index::MAX);
     }
     // A change of permissions changes the response, but not the index at the source.
     let known = read.options.index;
     let hash = federated.content_hash();
     match describes_content(known, hash) {
         true => known,
-        false => next_content_index(known, read.dc.index_clock.tick_at(SystemTime::now()), hash),
+        false => issue_content_index(read, &federated.shared.entry, hash),
     }
+}
+
+/// Returns the index for content that is new to the client.
+fn issue_content_index(read: &DatacenterRead, entry: &ResponseCacheEntry, hash: u64) -> Index {
+    let now = read.dc.index_clock.tick_at(SystemTime::now());
+    next_content_index(read.options.index, entry.content_index.advance(now, hash), hash)
 }
 
 /// Builds the response from another datacenter's cached data. The leader headers describe that datacenter.

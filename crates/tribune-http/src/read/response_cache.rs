@@ -21,6 +21,7 @@ use tribune_api::ApiError;
 use tribune_core::{Authority, Index};
 
 use crate::limits::GZIP_INLINE_BYTES_MAX;
+use crate::read::content_index::LastContentIndex;
 use crate::read::rendering_pool::{PooledCell, RenderingClient};
 use crate::response::{JsonBody, compress_gzip};
 
@@ -53,6 +54,8 @@ pub(crate) struct ResponseKey {
 pub(crate) struct ResponseCacheEntry {
     key: ResponseKey,
     newest: ArcSwap<Rendering>,
+    /// Used only by queries that involve other datacenters.
+    pub(crate) content_index: LastContentIndex,
 }
 
 /// A response that has been or is being rendered.
@@ -186,7 +189,11 @@ impl ResponseCache {
 
 impl ResponseCacheEntry {
     fn new(key: ResponseKey) -> Self {
-        Self { key, newest: ArcSwap::from_pointee(Rendering::new(Index(0), None)) }
+        Self {
+            key,
+            newest: ArcSwap::from_pointee(Rendering::new(Index(0), None)),
+            content_index: LastContentIndex::default(),
+        }
     }
 
     /// Returns the entry's query and authority.

@@ -74,7 +74,7 @@ async fn fire_event(
 
     let text = |name| query.get(name).unwrap_or_default().to_owned();
     let event = Event {
-        id: uuid::Uuid::new_v4().to_string().into(),
+        id: new_event_id().to_string().into(),
         name: name.into(),
         payload: payload.to_vec(),
         node_filter: text("node"),
@@ -88,6 +88,13 @@ async fn fire_event(
     // As in Consul the response has no Lamport time: the event may not have arrived anywhere yet.
     let shown = Shown { ltime: 0, ..Shown::from(&sent) };
     Ok(json::to_vec(&shown, query.layout)?.into())
+}
+
+/// Returns a random ID whose [`Event::index`] fits in 31 bits and is above 1, the index of an empty list.
+fn new_event_id() -> uuid::Uuid {
+    let (first, second) = uuid::Uuid::new_v4().as_u64_pair();
+    let index = (second % (1 << 31)).max(2);
+    uuid::Uuid::from_u64_pair(first, first ^ index)
 }
 
 fn invalid_event_error(error: InvalidEvent) -> ApiError {

@@ -131,7 +131,7 @@ impl InstanceListing {
             (None, None) => records_of(own),
         };
         let output = self.render_records(read, records).await?;
-        Ok(FederatedEvaluation { hash: output.content_hash(), output, local })
+        Ok(FederatedEvaluation { hash: output.content_hash(), entry: Arc::clone(&output.shared.entry), output, local })
     }
 
     /// Returns the records of the first member with a healthy selected instance, or else the local ones if this

@@ -76,7 +76,7 @@ async fn read_all(
         others.iter().zip(results).for_each(|(datacenter, result)| lists.add(datacenter, result));
     }
     let output = lists.into_rendered(read, query, caller).await?;
-    Ok(FederatedEvaluation { hash: output.content_hash(), output, local })
+    Ok(FederatedEvaluation { hash: output.content_hash(), entry: Arc::clone(&output.shared.entry), output, local })
 }
 
 impl ServiceLists {

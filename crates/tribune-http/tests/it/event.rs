@@ -54,8 +54,9 @@ async fn events_are_sent_and_listed() {
 
     let named = node.get("/v1/event/list?name=deploy").await;
     assert_eq!(named.json().as_array().unwrap().len(), 1);
-    let event = Event { id: sent["ID"].as_str().unwrap().into(), ..Event::default() };
-    assert_eq!(named.index(), event.index());
+    let (first, second) = uuid::Uuid::parse_str(sent["ID"].as_str().unwrap()).unwrap().as_u64_pair();
+    assert_eq!(named.index(), first ^ second, "the Go client derives the index from the ID");
+    assert!(named.index() < 1 << 31);
 }
 
 #[tokio::test]

@@ -155,6 +155,7 @@ fn marks(response: &TestResponse) -> [&str; 3] {
 /// Returns the response to a blocking query that is waiting when `change` runs.
 async fn after_change(node: &TestNode, uri: &str, change: impl Future<Output = ()>) -> TestResponse {
     let index = node.get(uri).await.index();
+    assert!(index < 1 << 53, "a double cannot hold the index {index} of {uri}");
     assert_eq!(node.get(&format!("{uri}&index={index}&wait=5ms")).await.index(), index, "{uri}");
     let blocking = format!("{uri}&index={index}&wait=60s");
     let (response, ()) = tokio::join!(node.get(&blocking), change);

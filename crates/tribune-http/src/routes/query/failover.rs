@@ -95,5 +95,6 @@ async fn fail_over(
     let render = move |_: &[FoundRecords], _: &AtomicBool| unshuffled.render(0, usize::MAX);
     let federated = FederatedResponse::render(read, &cached, records, render).await?;
     let hash = stable_hash((federated.content_hash(), failovers, &query.service.service, query.dns_ttl.as_str()));
-    Ok(FederatedEvaluation { output: FailoverOutcome { query, rendering, failovers, federated }, hash, local })
+    let entry = Arc::clone(&federated.shared.entry);
+    Ok(FederatedEvaluation { output: FailoverOutcome { query, rendering, failovers, federated }, hash, entry, local })
 }
