@@ -13,8 +13,9 @@ use http::{HeaderValue, Request, Response, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
+use tribune_api::headers;
 use tribune_core::acl::TokenSecret;
-use tribune_core::{Authority, CallError, Catalog, DatacenterName};
+use tribune_core::{Authority, CallError, Catalog, DatacenterName, Index};
 use tribune_net::{
     BalancedRequest, Balancer, DiscoveredEndpoint, EndpointStatus, FAILURE_HEADER, NOT_FEDERATED, NodeEndpoint,
     NodeTransport, RemoteBody, WAN_SILENCE_MAX, wait_for_silence, without_response_markers,
@@ -413,10 +414,20 @@ impl FederationTransport {
             Some(failure) => Err(failure),
             None => {
                 self.balancer.note_contact(datacenter);
-                Ok(without_response_markers(response))
+                Ok(limit_index(without_response_markers(response)))
             }
         }
     }
+}
+
+/// Lowers an index that no correct peer sends to the largest one that clients can store.
+fn limit_index(mut response: Response<RemoteBody>) -> Response<RemoteBody> {
+    let parse = |value: &HeaderValue| value.to_str().ok()?.parse().ok().map(Index);
+    let is_invalid = |value: &HeaderValue| parse(value).is_none_or(|index| index > Index::MAX);
+    if response.headers().get_all(headers::INDEX).iter().any(is_invalid) {
+        response.headers_mut().insert(headers::INDEX, HeaderValue::from(Index::MAX.0));
+    }
+    response
 }
 
 /// Returns the datacenter that a response claims to come from.

@@ -272,3 +272,17 @@ async fn data_that_arrives_too_late_to_be_current_is_returned_with_its_age() {
     let shop = RunningMirror::start(config(), Arc::default(), forwarder);
     assert!(matches!(shop.count("web").await, Ok((1, Some(_)))));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_provisional_catalog_is_not_taken_for_the_log_at_the_same_index() {
+    let (world, hub) = world();
+    let provisional = hub.diverge("web");
+    let log = hub.newest().as_ref().clone();
+    let shop = start(&world, config());
+    for (state, node) in [(log.clone(), "logged"), (provisional, "provisional"), (log, "logged")] {
+        hub.replace(state);
+        sleep(10 * SECOND).await;
+        let found = shop.mirror.read_service(&dc("hub"), &FoldedName::new("web"), &Authority::anonymous()).await;
+        assert!(found.unwrap().state.view(&Authority::Unrestricted).node(node).is_some(), "{node}");
+    }
+}

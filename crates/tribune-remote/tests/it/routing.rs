@@ -525,3 +525,15 @@ async fn prepared_queries_are_coalesced_per_client_address() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_cannot_send_an_index_that_a_double_cannot_hold() {
+    let world = World::default();
+    world.put("dc2", "a", |_: Request<Bytes>| async {
+        let mut response = ok_response("");
+        response.headers_mut().insert("x-consul-index", u64::MAX.into());
+        response
+    });
+    let (_, headers, _) = fetch(&world.forwarder("dc1"), "dc2", "/v1/kv/a").await;
+    assert_eq!(headers["x-consul-index"], "9007199254740991");
+}

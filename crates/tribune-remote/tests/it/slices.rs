@@ -222,3 +222,20 @@ async fn malformed_slice_is_rejected() {
         assert_eq!(slices.size(), (0, 0), "{description}");
     }
 }
+
+/// The service is large enough for the server to share its encoded slice between callers.
+#[tokio::test(start_paused = true)]
+async fn a_provisional_slice_is_not_taken_for_the_log_at_the_same_index() {
+    let (_world, store, forwarder) = world();
+    (0..1000).for_each(|node| store.register("web", &format!("n{node}")));
+    let provisional = store.diverge("web");
+    let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
+    assert_eq!(count(&slices).await, Ok(1001));
+    let logged = peek(&slices).unwrap();
+
+    store.replace(provisional);
+    tokio::time::sleep(secs(40)).await;
+    let slice = peek(&slices).unwrap();
+    assert!(slice.view(&Authority::Unrestricted).node("provisional").is_some());
+    assert_ne!(slice.cache_version(slice.index_of(&web())), logged.cache_version(logged.index_of(&web())));
+}

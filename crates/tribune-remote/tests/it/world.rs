@@ -14,6 +14,7 @@ use http_body::Body;
 use http_body_util::{BodyExt, Full};
 use tokio::time::Instant;
 use tower::ServiceExt;
+use tribune_core::state::ProvisionalCatalog;
 use tribune_core::{
     AgentCommand, Authority, Authorizer, CallError, Catalog, Command, CommandOutcome, DatacenterName, Index,
     InstanceId, Node, NodeName, ReadConsistency, Registration, ServiceInstance, ServiceName, State, Topic,
@@ -316,14 +317,9 @@ impl FakeStore {
     }
 
     pub(crate) fn apply(&self, command: &Command) -> CommandOutcome {
-        self.apply_at(Index(0), command)
-    }
-
-    /// Applies a command at `index`, or at the next index if that is higher.
-    pub(crate) fn apply_at(&self, index: Index, command: &Command) -> CommandOutcome {
         let mut held = self.state.lock().unwrap();
         let mut state = State::clone(&held);
-        let outcome = state.apply(Index(state.index().0 + 1).max(index), command).outcome;
+        let outcome = state.apply(Index(state.index().0 + 1), command).outcome;
         *held = Arc::new(state);
         drop(held);
         self.changed.notify_waiters();
@@ -331,6 +327,21 @@ impl FakeStore {
     }
 
     /// Puts an instance of `service` on a node of its own.
+    /// Switches to another state, as a server does when a provisional catalog starts or ends.
+    pub(crate) fn replace(&self, state: State) {
+        *self.state.lock().unwrap() = Arc::new(state);
+        self.changed.notify_waiters();
+    }
+
+    /// Returns a provisional state with one more instance, and gives the log another change at the same index.
+    pub(crate) fn diverge(&self, service: &str) -> State {
+        let mut catalog = ProvisionalCatalog::new(&self.newest(), 7);
+        catalog.apply(&registration(service, "provisional").into());
+        self.register(service, "logged");
+        assert_eq!(catalog.state().index(), self.newest().index());
+        catalog.state().clone()
+    }
+
     pub(crate) fn register(&self, service: &str, node: &str) {
         self.apply(&registration(service, node).into());
     }

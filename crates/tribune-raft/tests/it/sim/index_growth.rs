@@ -1,11 +1,11 @@
 //! Stored indexes fit in 31 bits after many outages and restores, because some clients parse them as Java integers.
 
 use tribune_core::state::SnapshotRecord;
-use tribune_core::{AgentCommand, Authority, Command, Index, State, SyncTarget, Topic};
+use tribune_core::{AgentCommand, Authority, Index, Registration, ServiceInstance, State, SyncTarget, Topic};
 use tribune_raft::ClusterAdminError;
 
 use crate::harness::cluster::{Cluster, until};
-use crate::harness::{propose, put_key, register_with_meta};
+use crate::harness::{instance, node, propose, put_key};
 use crate::provisional::{cut_off, start};
 
 /// The changes that each provisional catalog receives. Only the last one enters the log.
@@ -23,13 +23,16 @@ async fn next_stored_index(cluster: &Cluster) -> u64 {
 /// Isolates each of `servers`, changes a service in their provisional catalogs, and heals the network.
 async fn run_outage(cluster: &Cluster, servers: &[usize]) {
     let before = next_stored_index(cluster).await;
-    let change = |number: usize| register_with_meta(1, "web", &format!("{before}-{number}"));
+    let change = |number: usize| {
+        let port = u16::try_from(before % 1000 * 10 + number as u64).unwrap();
+        Registration { service: Some(ServiceInstance { port, ..instance("web") }), ..Registration::new(node(1)) }
+    };
     servers.iter().for_each(|server| cut_off(cluster, &[*server]));
     let mut issued = Index(0);
     for server in servers.iter().map(|server| cluster.get(*server)) {
         until("a provisional catalog", || server.provisional_status().is_some()).await;
         for number in 1..=CHANGES {
-            let Command::Register(registration) = change(number) else { panic!("not a registration") };
+            let registration = Box::new(change(number));
             server.discovery().write(AgentCommand::Register(registration), &Authority::Unrestricted).await.unwrap();
         }
         issued = issued.max(server.discovery().state().index());
@@ -37,7 +40,7 @@ async fn run_outage(cluster: &Cluster, servers: &[usize]) {
 
     cluster.network.clear_faults();
     let leader = cluster.get(cluster.leader().await);
-    propose(leader, change(CHANGES)).await;
+    propose(leader, change(CHANGES).into()).await;
     until("the handover", || cluster.running.values().all(|it| it.provisional_status().is_none())).await;
     assert!(leader.state().index_of(&Topic::Services) > issued);
     let after = next_stored_index(cluster).await;
