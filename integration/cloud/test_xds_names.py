@@ -105,7 +105,7 @@ class NamesTest(DeploymentTest):
             )
             self.addCleanup(agent.put, f"/v1/agent/service/deregister/{self.name}-{port}")
         self.expect({self.name: [AGENT_ZONE, "own"]}, lambda found: [it.zone for it in sorted(endpoints(found))])
-        wait_for(lambda: agent.get(f"/v1/catalog/node/{agent.name}")["Node"]["Meta"].get("locality-zone"), AGENT_ZONE)
+        wait_for(lambda: agent.get(f"/v1/catalog/node/{agent.name}")["Node"].get("Locality"), {"Zone": AGENT_ZONE})
 
     def test_the_zone_of_a_client_defaults_to_that_of_its_agent(self):
         self.register(A, Locality={"Zone": AGENT_ZONE})

@@ -72,6 +72,7 @@ pub(crate) fn own_node_record(settings: &Settings, id: &str) -> Node {
         address: settings.network.advertise.to_string().into(),
         tagged_addresses: to_small_map(&settings.network.tagged_addresses),
         meta: to_small_map(&meta),
+        locality: settings.identity.locality.clone().map(Into::into),
     }
 }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tribune_core::ServiceWeights;
+use tribune_core::locality::Locality;
 
 use crate::agent::DefinitionOrigin;
 use crate::decode::{DecodeError, ObjectDecoder, or_default, parse_body};
@@ -31,6 +32,8 @@ pub struct NodeBody {
     /// Metadata.
     #[serde(deserialize_with = "or_default")]
     pub meta: BTreeMap<String, String>,
+    /// Region and zone.
+    pub locality: Option<Locality>,
     /// Index at which the node was created.
     pub create_index: u64,
     /// Index of the last modification.
@@ -123,6 +126,9 @@ pub struct NodeService {
     /// Proxy configuration, if the service is a proxy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy: Option<ProxyBody>,
+    /// Region and zone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub locality: Option<Locality>,
     /// Content hash, set when a single service is read from an agent.
     #[serde(skip_serializing)]
     pub content_hash: String,
@@ -173,6 +179,8 @@ pub struct CatalogService {
     pub service_meta: BTreeMap<String, String>,
     /// Port.
     pub service_port: u16,
+    /// Region and zone.
+    pub service_locality: Option<Locality>,
     /// Whether tags may be changed through the catalog.
     pub service_enable_tag_override: bool,
     /// Index at which the instance was created.
@@ -209,6 +217,9 @@ pub struct RegistrationBody {
     pub tagged_addresses: BTreeMap<String, String>,
     /// Metadata of the node.
     pub node_meta: BTreeMap<String, String>,
+    /// Region and zone of the node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub locality: Option<Locality>,
     /// Whether to leave an existing node unchanged.
     pub skip_node_update: bool,
     /// An instance on the node.
@@ -247,7 +258,8 @@ impl RegistrationBody {
             node: object.take_text(&["Node"])?,
             address: object.take_text(&["Address"])?,
             tagged_addresses: object.take_text_map(&["TaggedAddresses"])?,
-            node_meta: object.take_meta_with_zone("NodeMeta")?,
+            node_meta: object.take_text_map(&["NodeMeta"])?,
+            locality: object.take_locality()?,
             skip_node_update: object.take_bool(&["SkipNodeUpdate"])?.unwrap_or(false),
             service: object.take_nested(&["Service"], NodeService::decode)?,
             checks,
@@ -270,7 +282,8 @@ impl NodeService {
             tags: object.take_texts(&["Tags"])?,
             address: object.take_text(&["Address"])?,
             tagged_addresses: object.take_map(&["TaggedAddresses"], TaggedAddress::decode)?,
-            meta: object.take_meta_with_zone("Meta")?,
+            meta: object.take_text_map(&["Meta"])?,
+            locality: object.take_locality()?,
             port: object.take_count(&["Port"], u16::MAX)?,
             socket_path: object.take_text(&["SocketPath"])?,
             weights: object.take_nested(&["Weights"], |weights| WeightsBody::decode(weights, 0))?.unwrap_or_default(),

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use smol_str::SmolStr;
 use tribune_core::check::{ReservedCheck, truncate_output};
 use tribune_core::duration::GoDuration;
-use tribune_core::locality::LOCALITY_ZONE_KEY;
 use tribune_core::{
     Check, CheckDefinition as Probe, CheckId, CheckKind, CheckSpec, Command, Deregistration, DeregistrationTarget,
     HealthStatus, InstanceId, InvalidName, NamedPort, Node, NodeName, Registration, ServiceAddress, ServiceInstance,
@@ -84,6 +83,7 @@ impl ServiceSpec {
             tagged_addresses: with_ip_families(body.tagged_addresses, &address, port),
             tags: body.tags.into_iter().map(SmolStr::from).collect(),
             meta: to_pairs(body.meta),
+            locality: body.locality.map(Arc::new),
             port,
             named_ports,
             mesh: ProxyBody::to_role(body.proxy.as_ref(), &body.kind).map(Arc::new),
@@ -220,6 +220,7 @@ fn catalog_node(body: &catalog::RegistrationBody) -> Result<Node, ApiError> {
         address: body.address.as_str().into(),
         tagged_addresses: to_pairs(body.tagged_addresses.clone()),
         meta: to_pairs(body.node_meta.clone()),
+        locality: body.locality.clone().map(Arc::new),
     })
 }
 
@@ -246,6 +247,7 @@ fn catalog_service(body: catalog::NodeService, node: &NodeName) -> Result<Servic
         address: service_address(&body.address)?,
         tagged_addresses: convert_addresses(body.tagged_addresses),
         meta: to_pairs(body.meta),
+        locality: body.locality.map(Arc::new),
         port,
         named_ports,
         mesh: ProxyBody::to_role(body.proxy.as_ref(), &body.kind).map(Arc::new),
@@ -344,8 +346,7 @@ fn convert_ports(port: u16, ports: Vec<PortBody>) -> Result<(u16, Box<[NamedPort
 
 /// Checks the metadata of a node or service against its limits.
 pub fn validate_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
-    // The zone is stored as metadata, but given separately.
-    if meta.len() - usize::from(meta.contains_key(LOCALITY_ZONE_KEY)) > META_PAIRS_MAX {
+    if meta.len() > META_PAIRS_MAX {
         return Err(format!("Node metadata cannot contain more than {META_PAIRS_MAX} key/value pairs"));
     }
     for (key, value) in meta {

@@ -5,6 +5,7 @@
 
 use smol_str::SmolStr;
 use tribune_core::filter::{Filter, FilterField, FilterFieldType, FilterValue, Filterable};
+use tribune_core::locality::Locality;
 use tribune_core::state::InstanceView;
 use tribune_core::{ServiceAddress, ServiceInstance, SmallMap};
 
@@ -63,6 +64,8 @@ const PROXY: &[FilterField] = &[
     ),
 ];
 
+const LOCALITY: &[FilterField] = &[field("Region", FilterFieldType::Text), field("Zone", FilterFieldType::Text)];
+
 const CONNECT: &[FilterField] = &[field("Native", FilterFieldType::Bool)];
 
 const NODE: &[FilterField] = &[
@@ -72,6 +75,7 @@ const NODE: &[FilterField] = &[
     field("Datacenter", FilterFieldType::Text),
     field("TaggedAddresses", FilterFieldType::Map),
     field("Meta", FilterFieldType::Map),
+    field("Locality", FilterFieldType::Object(LOCALITY)),
     field("PeerName", FilterFieldType::Text),
 ];
 
@@ -83,6 +87,7 @@ const SERVICE: &[FilterField] = &[
     field("Address", FilterFieldType::Text),
     field("TaggedAddresses", FilterFieldType::ObjectMap(ADDRESS)),
     field("Meta", FilterFieldType::Map),
+    field("Locality", FilterFieldType::Object(LOCALITY)),
     field("Port", FilterFieldType::Number),
     field("SocketPath", FilterFieldType::Text),
     field("Weights", FilterFieldType::Object(WEIGHTS)),
@@ -106,6 +111,7 @@ const CATALOG_SERVICE: &[FilterField] = &[
     field("ServiceAddress", FilterFieldType::Text),
     field("ServiceTaggedAddresses", FilterFieldType::ObjectMap(ADDRESS)),
     field("ServiceMeta", FilterFieldType::Map),
+    field("ServiceLocality", FilterFieldType::Object(LOCALITY)),
     field("ServicePort", FilterFieldType::Number),
     field("ServiceSocketPath", FilterFieldType::Text),
     field("ServiceWeights", FilterFieldType::Object(WEIGHTS)),
@@ -151,6 +157,7 @@ impl Filterable for NodeJson<'_> {
             "Datacenter" => probe(FilterValue::Text(self.datacenter)),
             "TaggedAddresses" => match_pairs(&node.tagged_addresses, rest, probe),
             "Meta" => match_pairs(&node.meta, rest, probe),
+            "Locality" => match_locality(node.locality.as_deref(), rest, probe),
             "PeerName" => probe(FilterValue::Text("")),
             _ => false,
         }
@@ -250,6 +257,7 @@ fn match_service_field(service: &ServiceInstance, name: &str, rest: &[SmolStr], 
         "Address" => probe(FilterValue::Text(&service.address)),
         "TaggedAddresses" => match_tagged_addresses(&service.tagged_addresses, rest, probe),
         "Meta" => match_pairs(&service.meta, rest, probe),
+        "Locality" => match_locality(service.locality.as_deref(), rest, probe),
         "Port" => probe(FilterValue::Number(service.port.into())),
         "SocketPath" => probe(FilterValue::Text(&service.socket_path)),
         "Weights" if inner == "Passing" => probe(FilterValue::Number(service.weights.passing.into())),
@@ -259,6 +267,11 @@ fn match_service_field(service: &ServiceInstance, name: &str, rest: &[SmolStr], 
         "Proxy" => match_proxy(service.mesh.as_deref(), rest, probe),
         _ => false,
     }
+}
+
+fn match_locality(locality: Option<&Locality>, rest: &[SmolStr], probe: ValuePredicate<'_>) -> bool {
+    let is_region = rest.first().is_some_and(|name| name == "Region");
+    probe(FilterValue::Text(locality.map_or("", |it| if is_region { it.region.as_str() } else { it.zone.as_str() })))
 }
 
 fn match_pairs(pairs: &SmallMap, rest: &[SmolStr], probe: ValuePredicate<'_>) -> bool {

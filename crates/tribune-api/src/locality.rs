@@ -1,25 +1,25 @@
-//! Decoding of `Locality`, whose zone is stored as metadata. The region is ignored, because the datacenter serves that
-//! purpose.
-
-use std::collections::BTreeMap;
+//! Decoding of the `Locality` of nodes and services.
 
 use serde_json::Value;
-use tribune_core::locality::LOCALITY_ZONE_KEY;
+use tribune_core::locality::Locality;
 
-use crate::decode::{DecodeError, ObjectDecoder};
+use crate::convert::META_VALUE_BYTES_MAX;
+use crate::decode::{DecodeError, DecodeReason, ObjectDecoder};
 
 impl ObjectDecoder {
-    /// Takes the metadata in the field `key`, and adds the zone of the object's `Locality`.
-    pub(crate) fn take_meta_with_zone(&mut self, key: &'static str) -> Result<BTreeMap<String, String>, DecodeError> {
-        let mut meta = self.take_text_map(&[key])?;
-        let zone = |value: Value| {
-            // A block in a configuration file is a list.
-            let value = if let Value::Array(mut blocks) = value { blocks.pop().unwrap_or_default() } else { value };
-            ObjectDecoder::new(value)?.take_text(&["Zone"])
-        };
-        if let Some(zone) = self.take_nested(&["Locality"], zone)?.filter(|zone| !zone.is_empty()) {
-            meta.insert(LOCALITY_ZONE_KEY.to_owned(), zone);
-        }
-        Ok(meta)
+    /// Takes `Locality`. An empty one is `None`.
+    pub(crate) fn take_locality(&mut self) -> Result<Option<Locality>, DecodeError> {
+        Ok(self.take_nested(&["Locality"], decode_locality)?.flatten())
     }
+}
+
+fn decode_locality(value: Value) -> Result<Option<Locality>, DecodeError> {
+    let mut object = ObjectDecoder::new(value)?;
+    let region = object.take_text(&["Region"])?;
+    let zone = object.take_text(&["Zone"])?;
+    if region.len().max(zone.len()) > META_VALUE_BYTES_MAX {
+        let rule = format!("Invalid Locality: Region and Zone are limited to {META_VALUE_BYTES_MAX} bytes each");
+        return Err(DecodeError::from_reason(DecodeReason::Invalid(rule)));
+    }
+    object.finish(Locality::from_parts(&region, &zone))
 }

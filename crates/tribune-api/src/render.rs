@@ -41,6 +41,9 @@ impl Serialize for NodeJson<'_> {
         out.serialize_field("Datacenter", self.datacenter)?;
         out.serialize_field("TaggedAddresses", &NullablePairsJson(&node.tagged_addresses))?;
         out.serialize_field("Meta", &NullablePairsJson(&node.meta))?;
+        if let Some(locality) = &node.locality {
+            out.serialize_field("Locality", locality)?;
+        }
         out.serialize_field("CreateIndex", &created.0)?;
         out.serialize_field("ModifyIndex", &modified.0)?;
         out.end()
@@ -78,6 +81,9 @@ impl Serialize for ServiceJson<'_> {
 
         out.serialize_field("Weights", &WeightsBody::from(service.weights))?;
         out.serialize_field("EnableTagOverride", &service.enable_tag_override)?;
+        if let Some(locality) = &service.locality {
+            out.serialize_field("Locality", locality)?;
+        }
         out.serialize_field("Proxy", &ProxyJson(service))?;
         out.serialize_field("Connect", &connect_json(service))?;
         out.serialize_field("CreateIndex", &created.0)?;
@@ -130,6 +136,9 @@ impl Serialize for CatalogServiceJson<'_> {
         out.serialize_field("ServiceEnableTagOverride", &service.enable_tag_override)?;
         out.serialize_field("ServiceProxy", &ProxyJson(service))?;
         out.serialize_field("ServiceConnect", &connect_json(service))?;
+        if let Some(locality) = &service.locality {
+            out.serialize_field("ServiceLocality", locality)?;
+        }
         out.serialize_field("CreateIndex", &created.0)?;
         out.serialize_field("ModifyIndex", &modified.0)?;
         out.end()
@@ -303,6 +312,9 @@ impl Serialize for AgentServiceJson<'_> {
 
         out.serialize_field("Weights", &WeightsBody::from(service.weights))?;
         out.serialize_field("EnableTagOverride", &service.enable_tag_override)?;
+        if let Some(locality) = &service.locality {
+            out.serialize_field("Locality", locality)?;
+        }
         if role.is_some() {
             out.serialize_field("Proxy", &ProxyJson(service))?;
         }

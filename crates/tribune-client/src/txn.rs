@@ -30,7 +30,7 @@ impl TxnOperation {
     pub fn compare_and_set_node(node: &NodeBody) -> Self {
         let node = json!({
             "ID": node.id, "Node": node.node, "Address": node.address, "TaggedAddresses": node.tagged_addresses,
-            "Meta": node.meta, "ModifyIndex": node.modify_index,
+            "Meta": node.meta, "Locality": node.locality, "ModifyIndex": node.modify_index,
         });
         Self(json!({"Node": {"Verb": "cas", "Node": node}}))
     }

@@ -15,7 +15,7 @@ use crate::catalog::{AuthorizeError, FoundRecords};
 use crate::dns::{DnsSubject, DomainName, RecordType, SubjectLocation, Zone, parse_subject};
 use crate::federation::SearchScope;
 use crate::ids::{DatacenterName, FoldedName};
-use crate::locality::instance_zone;
+use crate::locality::{instance_zone, node_zone};
 use crate::model::{HealthStatus, SmallMap};
 use crate::prepared_query::{ServiceQuery, matching_instances};
 use crate::state::InstanceView;
@@ -165,7 +165,9 @@ impl EndpointRequest {
                 selected.omitted_host.get_or_insert_with(|| host.into());
                 continue;
             };
-            let zone = instance_zone(|key| text(&service.meta, key), |key| text(&node.meta, key)).unwrap_or_default();
+            let zone = instance_zone(service.locality.as_deref(), |key| text(&service.meta, key))
+                .or_else(|| node_zone(node.locality.as_deref(), |key| text(&node.meta, key)))
+                .unwrap_or_default();
             let address = SocketAddr::new(ip.to_canonical(), port);
             selected.endpoints.push(ServiceEndpoint { address, zone: zone.into(), weight });
         }

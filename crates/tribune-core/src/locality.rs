@@ -1,26 +1,47 @@
-//! The availability zone of an instance, which is part of its metadata or of its node's.
+//! The region and availability zone of nodes and instances. Metadata can supply a zone too.
 
-/// The metadata key that holds `Locality.Zone` of a registration, and `locality.zone` of an agent.
-pub const LOCALITY_ZONE_KEY: &str = "locality-zone";
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
 /// The metadata key that holds the zone of a Kubernetes endpoint.
 pub const KUBERNETES_ZONE_KEY: &str = "external-k8s-topology-zone";
 
 const ZONE_KEY: &str = "zone";
 
-/// Returns the zone of an instance, given lookups in its own metadata and in its node's.
-pub fn instance_zone<'a>(
-    instance: impl Fn(&str) -> Option<&'a str>,
-    node: impl Fn(&str) -> Option<&'a str>,
-) -> Option<&'a str> {
-    first_value(&[LOCALITY_ZONE_KEY, ZONE_KEY, KUBERNETES_ZONE_KEY], instance).or_else(|| node_zone(node))
+/// Where a node or an instance runs. Either part may be empty. The API uses the same field names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Locality {
+    /// The region. It is only stored, because routing goes by datacenter.
+    #[serde(skip_serializing_if = "SmolStr::is_empty")]
+    pub region: SmolStr,
+    /// The availability zone.
+    #[serde(skip_serializing_if = "SmolStr::is_empty")]
+    pub zone: SmolStr,
+}
+
+impl Locality {
+    /// Returns a locality, or `None` if both parts are empty.
+    pub fn from_parts(region: &str, zone: &str) -> Option<Self> {
+        (!region.is_empty() || !zone.is_empty()).then(|| Self { region: region.into(), zone: zone.into() })
+    }
+}
+
+/// Returns an instance's own zone, given a lookup in its metadata. Without one, it is in the zone of its node.
+pub fn instance_zone<'a>(locality: Option<&'a Locality>, meta: impl Fn(&str) -> Option<&'a str>) -> Option<&'a str> {
+    first_zone(locality, &[ZONE_KEY, KUBERNETES_ZONE_KEY], meta)
 }
 
 /// Returns the zone of a node, given a lookup in its metadata.
-pub fn node_zone<'a>(node: impl Fn(&str) -> Option<&'a str>) -> Option<&'a str> {
-    first_value(&[LOCALITY_ZONE_KEY, ZONE_KEY], node)
+pub fn node_zone<'a>(locality: Option<&'a Locality>, meta: impl Fn(&str) -> Option<&'a str>) -> Option<&'a str> {
+    first_zone(locality, &[ZONE_KEY], meta)
 }
 
-fn first_value<'a>(keys: &[&str], meta: impl Fn(&str) -> Option<&'a str>) -> Option<&'a str> {
-    keys.iter().filter_map(|key| meta(key)).find(|zone| !zone.is_empty())
+fn first_zone<'a>(
+    locality: Option<&'a Locality>,
+    keys: &[&str],
+    meta: impl Fn(&str) -> Option<&'a str>,
+) -> Option<&'a str> {
+    let given = locality.map(|locality| locality.zone.as_str());
+    given.into_iter().chain(keys.iter().filter_map(|key| meta(key))).find(|zone| !zone.is_empty())
 }

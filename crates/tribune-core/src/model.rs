@@ -14,6 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use smol_str::SmolStr;
 
 use crate::ids::{CheckId, FoldedName, Index, InstanceId, NodeName, ServiceName};
+use crate::locality::Locality;
 use crate::secret::{SecretHeaders, SecretUrl};
 
 /// A small sorted map with unique keys.
@@ -86,6 +87,9 @@ pub struct Node {
     pub tagged_addresses: SmallMap,
     /// Arbitrary metadata.
     pub meta: SmallMap,
+    /// Region and zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locality: Option<Arc<Locality>>,
 }
 
 impl Node {
@@ -93,7 +97,7 @@ impl Node {
     pub fn new(name: NodeName, address: impl Into<SmolStr>) -> Self {
         let tagged_addresses = SmallMap::default();
         let meta = SmallMap::default();
-        Self { name, id: SmolStr::default(), address: address.into(), tagged_addresses, meta }
+        Self { name, id: SmolStr::default(), address: address.into(), tagged_addresses, meta, locality: None }
     }
 }
 
@@ -168,7 +172,7 @@ pub struct ServiceInstance {
     pub port: u16,
     /// Path of a Unix socket, or empty.
     #[serde(default)]
-    pub socket_path: SmolStr,
+    pub socket_path: Box<str>,
     /// SRV weights.
     pub weights: ServiceWeights,
     /// Whether the tags may be changed in the catalog without the agent reverting them.
@@ -182,6 +186,9 @@ pub struct ServiceInstance {
     /// The instance's service mesh role, which is usually `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mesh: Option<Arc<MeshRole>>,
+    /// Region and zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locality: Option<Arc<Locality>>,
 }
 
 impl ServiceInstance {
@@ -195,12 +202,13 @@ impl ServiceInstance {
             tagged_addresses: SmallMap::default(),
             meta: SmallMap::default(),
             port: 0,
-            socket_path: SmolStr::default(),
+            socket_path: Box::default(),
             weights: ServiceWeights::default(),
             enable_tag_override: false,
             connect_native: false,
             named_ports: Box::default(),
             mesh: None,
+            locality: None,
         }
     }
 

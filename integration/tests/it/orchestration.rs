@@ -71,7 +71,7 @@ fn a_server_without_an_agent_token_updates_its_node_but_removes_nothing_from_it(
     let meta: serde_json::Map<_, _> = (0..64).map(|number| (format!("k{number}"), json!("v"))).collect();
     restart_with(&mut node, json!({"node_meta": meta, "locality": {"zone": "a"}}));
     eventually("the node is updated, and the removal is denied", LIMIT, || {
-        let zone = &node.json("/v1/catalog/node/scenario")?["Node"]["Meta"]["locality-zone"];
+        let zone = &node.json("/v1/catalog/node/scenario")?["Node"]["Locality"]["Zone"];
         Ok(zone == "a" && node.log().contains("deregistration blocked by ACLs"))
     })
     .unwrap();

@@ -43,7 +43,7 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
         Unsupported(""),
         TEXT,
         "addresses.grpc addresses.grpc_tls autopilot.redundancy_zone_tag \
-         autopilot.upgrade_version_tag default_intention_policy license_path locality.region partition segment \
+         autopilot.upgrade_version_tag default_intention_policy license_path partition segment \
          telemetry.circonus_api_app telemetry.circonus_api_url telemetry.circonus_broker_id \
          telemetry.circonus_broker_select_tag telemetry.circonus_check_display_name \
          telemetry.circonus_check_force_metric_activation telemetry.circonus_check_id \

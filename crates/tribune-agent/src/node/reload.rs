@@ -69,7 +69,7 @@ impl RunningNode {
             self.update_frontend();
         }
 
-        if old.identity.meta != new.identity.meta {
+        if old.identity.meta != new.identity.meta || old.identity.locality != new.identity.locality {
             let record = membership::own_node_record(&new, &self.record.id);
             if let Err(error) = self.parts.local_agent.update_node(record).await {
                 warn!(error = error.reason(), "failed to sync node metadata to the catalog; will retry");

@@ -66,8 +66,8 @@ impl XdsHost for XdsAgent {
     }
 
     fn zone(&self) -> Option<String> {
-        let meta = &self.node.settings.load().identity.meta;
-        node_zone(|key| meta.get(key).map(String::as_str)).map(str::to_owned)
+        let identity = &self.node.settings.load().identity;
+        node_zone(identity.locality.as_ref(), |key| identity.meta.get(key).map(String::as_str)).map(str::to_owned)
     }
 
     fn default_token(&self) -> Option<TokenSecret> {

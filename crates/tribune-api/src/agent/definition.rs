@@ -8,6 +8,7 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 use tribune_core::CheckDefinition as Probe;
 use tribune_core::check::{HostCheck, HostResource};
+use tribune_core::locality::Locality;
 
 use crate::catalog::{PortBody, TaggedAddress, WeightsBody};
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder, parse_body};
@@ -71,6 +72,8 @@ pub struct ServiceDefinition {
     pub socket_path: String,
     /// Metadata.
     pub meta: BTreeMap<String, String>,
+    /// Region and zone.
+    pub locality: Option<Locality>,
     /// SRV weights; both default to 1.
     pub weights: Option<WeightsBody>,
     /// Whether tags may be changed through the catalog.
@@ -155,7 +158,8 @@ impl ServiceDefinition {
             tagged_addresses: object.take_map(&["TaggedAddresses", "tagged_addresses"], TaggedAddress::decode)?,
             port: object.take_count(&["Port"], u16::MAX)?,
             socket_path: object.take_text(&["SocketPath", "socket_path"])?,
-            meta: object.take_meta_with_zone("Meta")?,
+            meta: object.take_text_map(&["Meta"])?,
+            locality: object.take_locality()?,
             weights: object.take_nested(&["Weights"], |weights| WeightsBody::decode(weights, missing_weight))?,
             enable_tag_override: object.take_bool(&["EnableTagOverride", "enable_tag_override"])?.unwrap_or(false),
             token: object.take_text(&["Token"])?,
@@ -275,6 +279,7 @@ impl Serialize for ServiceDefinition {
         entry.write_some("Port", (self.port != 0).then_some(self.port))?;
         entry.write_text("SocketPath", &self.socket_path)?;
         entry.write_some("Meta", (!self.meta.is_empty()).then_some(&self.meta))?;
+        entry.write_some("Locality", self.locality.as_ref())?;
         entry.write_some("Weights", self.weights)?;
         entry.write_flag("EnableTagOverride", self.enable_tag_override)?;
 

@@ -35,6 +35,9 @@ pub(super) fn sidecar_spec(
     if sidecar.meta.is_empty() {
         sidecar.meta.clone_from(&owner.meta);
     }
+    if sidecar.locality.is_none() {
+        sidecar.locality.clone_from(&owner.locality);
+    }
 
     let proxy = sidecar.proxy.get_or_insert_default();
     set_if_empty(&mut proxy.destination_service_name, || owner.name.clone());

@@ -10,7 +10,7 @@ use tribune_core::{
 };
 
 use super::{catalog_check, catalog_service, invalid_name, node_name, to_pairs, validate_uuid};
-use crate::catalog::NodeService;
+use crate::catalog::{NodeBody, NodeService};
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder, parse_body};
 use crate::error::ApiError;
 use crate::health::HealthCheck;
@@ -174,40 +174,49 @@ impl KvOperationFields {
     }
 }
 
+fn decode_node(value: Value) -> Result<NodeBody, DecodeError> {
+    let mut object = ObjectDecoder::new(value)?;
+    let read = NodeBody {
+        id: object.take_text(&["ID"])?,
+        node: object.take_text(&["Node"])?,
+        address: object.take_text(&["Address"])?,
+        tagged_addresses: object.take_text_map(&["TaggedAddresses"])?,
+        meta: object.take_text_map(&["Meta"])?,
+        locality: object.take_locality()?,
+        modify_index: object.take_nested(&["ModifyIndex"], decode_number)?.unwrap_or(0),
+        ..NodeBody::default()
+    };
+    object.skip_fields(&["Datacenter", "CreateIndex"])?;
+    object.refuse_unsupported(&["PeerName"], "cluster peering is not supported by Tribune; remove this field")?;
+    object.refuse_enterprise()?;
+    object.finish(read)
+}
+
 fn decode_node_op(value: Value) -> Result<Result<TxnOp, ApiError>, DecodeError> {
     let mut object = ObjectDecoder::new(value)?;
     let verb = object.take_text(&["Verb"])?;
-    let read = object.take_nested(&["Node"], |value| {
-        let mut node = ObjectDecoder::new(value)?;
-        let read = (node.take_text(&["ID"])?, node.take_text(&["Node"])?, node.take_text(&["Address"])?);
-        let maps = (node.take_text_map(&["TaggedAddresses"])?, node.take_meta_with_zone("Meta")?);
-        let index = node.take_nested(&["ModifyIndex"], decode_number)?.unwrap_or(0);
-        node.skip_fields(&["Datacenter", "CreateIndex"])?;
-        node.refuse_unsupported(&["PeerName"], "cluster peering is not supported by Tribune; remove this field")?;
-        node.refuse_enterprise()?;
-        node.finish((read, maps, Index(index)))
-    })?;
+    let body = object.take_nested(&["Node"], decode_node)?.unwrap_or_default();
     object.finish(())?;
 
-    let ((id, name, address), (tagged_addresses, meta), index) = read.unwrap_or_default();
-    let named = NodeReference { name: name.as_str().into(), id: id.to_ascii_lowercase().into() };
+    let named = NodeReference { name: body.node.as_str().into(), id: body.id.to_ascii_lowercase().into() };
     let key = || {
         // A node can be read by its id alone.
-        let is_identified = verb == "get" && !id.is_empty();
-        if is_identified { Ok(named.clone()) } else { node_name(&name).map(|_| named.clone()) }
+        let is_identified = verb == "get" && !body.id.is_empty();
+        if is_identified { Ok(named.clone()) } else { node_name(&body.node).map(|_| named.clone()) }
     };
 
     let node = || {
-        validate_uuid(&id).map_err(|reason| ApiError::server_error(format!("Bad node ID: {reason}")))?;
+        validate_uuid(&body.id).map_err(|reason| ApiError::server_error(format!("Bad node ID: {reason}")))?;
         Ok(Node {
-            name: node_name(&name)?,
+            name: node_name(&body.node)?,
             id: named.id.clone(),
-            address: address.into(),
-            tagged_addresses: to_pairs(tagged_addresses),
-            meta: to_pairs(meta),
+            address: body.address.into(),
+            tagged_addresses: to_pairs(body.tagged_addresses),
+            meta: to_pairs(body.meta),
+            locality: body.locality.map(Into::into),
         })
     };
-    Ok(catalog_op("Node", &verb, index, key, node).map(TxnOp::Node))
+    Ok(catalog_op("Node", &verb, Index(body.modify_index), key, node).map(TxnOp::Node))
 }
 
 fn decode_service_op(value: Value) -> Result<Result<TxnOp, ApiError>, DecodeError> {

@@ -228,6 +228,7 @@ impl Servers {
             ..Registration::new(Node {
                 name: NodeName::new("n1").unwrap(),
                 id: "1234".into(),
+                locality: None,
                 address: "10.0.0.1".into(),
                 tagged_addresses: [("wan".into(), "198.51.100.1".into())].into_iter().collect(),
                 meta: SmallMap::default(),

@@ -11,7 +11,7 @@ use kube::api::ObjectMeta;
 use kube::{Resource as _, ResourceExt as _};
 use sha2::{Digest as _, Sha256};
 use tribune_client::health::HealthEntry;
-use tribune_core::locality::instance_zone;
+use tribune_core::locality::{instance_zone, node_zone};
 
 use super::cache::SERVICE_NAME_LABEL;
 
@@ -101,7 +101,9 @@ impl MirroredService {
         let endpoint = Endpoint {
             addresses: vec![ip.to_string()],
             conditions: Some(EndpointConditions { ready, ..EndpointConditions::default() }),
-            zone: instance_zone(meta, |key| node.meta.get(key).map(String::as_str)).map(str::to_owned),
+            zone: instance_zone(service.locality.as_ref(), meta)
+                .or_else(|| node_zone(node.locality.as_ref(), |key| node.meta.get(key).map(String::as_str)))
+                .map(str::to_owned),
             ..Endpoint::default()
         };
 

@@ -60,7 +60,10 @@ impl Serialize for Positional<'_, Registration> {
 
 impl Serialize for Positional<'_, Node> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        let Node { name, id, address, tagged_addresses, meta } = self.0;
+        let Node { name, id, address, tagged_addresses, meta, locality } = self.0;
+        if locality.is_some() {
+            return self.0.serialize(out);
+        }
         (name, id, address, tagged_addresses, meta).serialize(out)
     }
 }
@@ -81,9 +84,10 @@ impl Serialize for Positional<'_, ServiceInstance> {
             connect_native: native,
             named_ports,
             mesh,
+            locality,
         } = self.0;
 
-        if !named_ports.is_empty() || mesh.is_some() {
+        if !named_ports.is_empty() || mesh.is_some() || locality.is_some() {
             return self.0.serialize(out);
         }
         let weights = (passing, warning);
@@ -110,6 +114,7 @@ mod tests {
     use std::sync::Arc;
 
     use serde_json::{Value, json};
+    use tribune_core::locality::Locality;
     use tribune_core::{CheckDefinition, Index, MeshRole, NamedPort, State};
 
     use super::*;
@@ -151,8 +156,9 @@ mod tests {
 
     #[test]
     fn commands_and_records_round_trip_with_extra_fields() {
-        let changes: [fn(&mut ServiceInstance, &mut Check); 4] = [
+        let changes: [fn(&mut ServiceInstance, &mut Check); 5] = [
             |_, _| (),
+            |service, _| service.locality = Locality::from_parts("", "z").map(Arc::new),
             |service, _| service.mesh = Some(Arc::new(MeshRole { is_sidecar: true, ..MeshRole::default() })),
             |service, _| service.named_ports = [NamedPort { name: "http".into(), port: 80, is_default: true }].into(),
             |_, check| check.definition = Some(Arc::new(CheckDefinition { tcp: "h:1".into(), ..Default::default() })),
@@ -161,6 +167,7 @@ mod tests {
         for change in changes {
             let mut registration = registration();
             change(registration.service.as_mut().unwrap(), &mut registration.checks[0]);
+            registration.node.locality = registration.service.as_ref().unwrap().locality.clone();
             let command = Command::from(registration);
             let mut state = State::default();
             state.apply(Index(1), &command);

@@ -1,7 +1,7 @@
 //! A node's identity: its name, ID, metadata and datacenter.
 
-use tribune_api::convert::{META_PAIRS_MAX, validate_meta_pair};
-use tribune_core::locality::LOCALITY_ZONE_KEY;
+use tribune_api::convert::{META_PAIRS_MAX, META_VALUE_BYTES_MAX, validate_meta_pair};
+use tribune_core::locality::Locality;
 use tribune_core::{DatacenterName, NodeName};
 
 use super::naming;
@@ -16,6 +16,8 @@ pub struct IdentitySettings {
     pub id: Option<String>,
     /// Node metadata.
     pub meta: TextMap,
+    /// Region and zone.
+    pub locality: Option<Locality>,
     /// The OS hostname.
     pub host_name: String,
 }
@@ -47,14 +49,11 @@ pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {
         config.refuse("node_id", &format!("must be a UUID such as 6d4a2f3c-0b1e-4c5d-8f7a-9e0b1c2d3e4f, not {id:?}"));
     }
 
-    let mut meta = config.get("node_meta", TextMap::new(), "metadata of this node, at most 64 pairs");
+    let meta = config.get("node_meta", TextMap::new(), "metadata of this node, at most 64 pairs");
     if meta.len() > META_PAIRS_MAX {
         config.refuse("node_meta", &format!("has {} pairs; at most {META_PAIRS_MAX} are allowed", meta.len()));
     }
 
-    let description = "availability zone of this node, stored as its metadata `locality-zone`";
-    let zone = config.get("locality.zone", None::<String>, description).filter(|zone| !zone.is_empty());
-    meta.extend(zone.map(|zone| (LOCALITY_ZONE_KEY.to_owned(), zone)));
     for (key, value) in &meta {
         // Reserved keys are case-insensitive.
         if let Err(reason) = validate_meta_pair(&key.to_ascii_lowercase(), value) {
@@ -62,7 +61,18 @@ pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {
             config.refuse("node_meta", &reason);
         }
     }
-    IdentitySettings { name, id, meta, host_name }
+
+    let region = read_locality_part(config, "locality.region", "region of this node, shown in the catalog");
+    let zone = read_locality_part(config, "locality.zone", "availability zone of this node");
+    IdentitySettings { name, id, meta, locality: Locality::from_parts(&region, &zone), host_name }
+}
+
+fn read_locality_part(config: &mut Config, key: &'static str, description: &'static str) -> String {
+    let text = config.get(key, None::<String>, description).unwrap_or_default();
+    if text.len() > META_VALUE_BYTES_MAX {
+        config.refuse(key, &format!("is longer than {META_VALUE_BYTES_MAX} bytes"));
+    }
+    text
 }
 
 /// Resolves this node's datacenter and the primary datacenter.

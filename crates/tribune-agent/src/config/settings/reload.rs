@@ -16,6 +16,7 @@ impl Settings {
     pub(crate) fn apply_reloadable(&mut self, new: Self) -> Vec<&'static str> {
         let unapplied = self.keys_needing_restart(&new);
         self.identity.meta = new.identity.meta;
+        self.identity.locality = new.identity.locality;
         self.acl.tokens = new.acl.tokens;
         self.federation.restricted = new.federation.restricted;
         self.http = new.http;

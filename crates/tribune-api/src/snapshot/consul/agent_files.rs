@@ -129,6 +129,7 @@ pub fn service_definition(instance: &ServiceInstance) -> ServiceDefinition {
         ports: ports.map(|it| PortBody { name: it.name.to_string(), port: it.port, default: it.is_default }).collect(),
         socket_path: instance.socket_path.to_string(),
         meta: instance.meta.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect(),
+        locality: instance.locality.as_deref().cloned(),
         weights: Some(instance.weights.into()),
         enable_tag_override: instance.enable_tag_override,
         connect_native: instance.connect_native,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use tribune_core::duration::GoDuration;
+use tribune_core::locality::Locality;
 use tribune_core::{
     Check, CheckDefinition, CheckId, HealthStatus, InstanceId, NamedPort, Node, NodeName, ServiceAddress,
     ServiceInstance, ServiceName, ServiceWeights, shared_text,
@@ -24,6 +25,7 @@ pub(super) fn read_node(fields: RecordFields<'_>, meta: &str) -> Result<Node, Re
         address: fields.string("Address")?,
         tagged_addresses: fields.string_map("TaggedAddresses")?,
         meta: fields.string_map(meta)?,
+        locality: read_locality(fields)?,
     })
 }
 
@@ -56,7 +58,13 @@ pub(super) fn read_instance(fields: RecordFields<'_>) -> Result<ServiceInstance,
         connect_native: fields.nested("Connect")?.flag("Native")?,
         named_ports,
         mesh: mesh.map(Arc::new),
+        locality: read_locality(fields)?,
     })
+}
+
+fn read_locality(owner: RecordFields<'_>) -> Result<Option<Arc<Locality>>, RecordError> {
+    let fields = owner.nested("Locality")?;
+    Ok(Locality::from_parts(&fields.text("Region")?, &fields.text("Zone")?).map(Arc::new))
 }
 
 fn read_proxy(value: &ConsulValue<'_>) -> Result<Option<ProxyBody>, RecordError> {
@@ -129,6 +137,7 @@ pub(super) fn write_node<'a>(datacenter: &'a str, node: &'a Node) -> ConsulValue
         "Address": &node.address,
         "TaggedAddresses": &node.tagged_addresses,
         "NodeMeta": &node.meta,
+        "Locality": node.locality.as_deref().map(write_locality),
     }
 }
 
@@ -146,15 +155,20 @@ pub(super) fn write_instance(instance: &ServiceInstance) -> ConsulValue<'_> {
         "Address": &instance.address,
         "TaggedAddresses": ConsulValue::Map(tagged.collect()),
         "Meta": &instance.meta,
+        "Locality": instance.locality.as_deref().map(write_locality),
         "Port": instance.port,
         "Ports": ConsulValue::from_list(ports),
-        "SocketPath": &instance.socket_path,
+        "SocketPath": &*instance.socket_path,
         "Weights": record! {"Passing": instance.weights.passing, "Warning": instance.weights.warning},
         "EnableTagOverride": instance.enable_tag_override,
         "Connect": record! {"Native": instance.connect_native},
         "Proxy": mesh.and_then(|role| serde_json::from_str::<Value>(&role.proxy).ok()),
         "LocallyRegisteredAsSidecar": mesh.is_some_and(|role| role.is_sidecar),
     }
+}
+
+fn write_locality(locality: &Locality) -> ConsulValue<'_> {
+    record! {"Region": &locality.region, "Zone": &locality.zone}
 }
 
 pub(super) fn write_check<'a>(node: &'a Node, check: &'a Check) -> ConsulValue<'a> {

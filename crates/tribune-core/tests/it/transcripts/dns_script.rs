@@ -250,6 +250,7 @@ fn supply(words: &str) -> Vec<DnsRecord> {
 
 fn register(words: &str) -> Command {
     let node = Node {
+        locality: None,
         name: NodeName::new(word(words, "node").expect(WELL_FORMED)).expect(WELL_FORMED),
         id: word(words, "id").unwrap_or_default().into(),
         address: word(words, "addr").unwrap_or("10.0.0.1").into(),
