@@ -8,6 +8,7 @@ mod txn;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use smol_str::SmolStr;
 use tribune_core::check::{ReservedCheck, truncate_output};
@@ -277,16 +278,14 @@ fn catalog_check(body: HealthCheck, node: &NodeName) -> Result<Check, ApiError> 
         text => parse_check_status(text)?,
     };
 
+    let kind = catalog_check_kind(&body)?;
+    let interval = duration_text(body.definition.interval, &body.interval);
+    let timeout = duration_text(body.definition.timeout, &body.timeout);
     let definition = Some(body.definition).filter(|definition| *definition != Probe::default());
-    let kind = match (&definition, body.kind.as_str()) {
-        (Some(definition), "") => definition.kind().map_or("", CheckKind::as_str).into(),
-        (_, kind) => kind.into(),
-    };
-
     Ok(Check {
         id: CheckId::new(id).map_err(|reason| invalid_name("check ID", id, reason))?,
-        interval: GoDuration::text_of(definition.as_ref().and_then(|definition| definition.interval)),
-        timeout: GoDuration::text_of(definition.as_ref().and_then(|definition| definition.timeout)),
+        interval,
+        timeout,
         name: body.name.into(),
         status,
         notes: shared_text(&body.notes),
@@ -295,6 +294,20 @@ fn catalog_check(body: HealthCheck, node: &NodeName) -> Result<Check, ApiError> 
         kind,
         definition: definition.map(Arc::new),
     })
+}
+
+/// Returns the given type of a check, or else the one that its definition implies.
+fn catalog_check_kind(body: &HealthCheck) -> Result<SmolStr, ApiError> {
+    match (body.kind.as_str(), body.definition.session_name.as_str()) {
+        ("", "") => Ok(body.definition.kind().map_or("", CheckKind::as_str).into()),
+        (kind, "") | (kind @ Check::SESSION_KIND, _) => Ok(kind.into()),
+        _ => Err(ApiError::bad_request("Invalid check: Definition.SessionName requires the Type \"session\"")),
+    }
+}
+
+/// Formats a duration of a check's definition, or returns the text given beside the definition if it has none.
+fn duration_text(defined: Option<Duration>, given: &str) -> SmolStr {
+    if defined.is_some() { GoDuration::text_of(defined) } else { given.into() }
 }
 
 /// Parses a status name.

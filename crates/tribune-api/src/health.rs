@@ -79,18 +79,16 @@ impl HealthCheck {
             output: object.take_text(&["Output"])?,
             service_id: object.take_text(&["ServiceID"])?,
             kind: object.take_text(&["Type"])?,
-            definition: object
-                .take_nested(&["Definition"], |value| {
-                    // Other fields of a definition are ignored, as in Consul.
-                    decode_check_definition(&mut ObjectDecoder::new(value)?)
-                })?
-                .unwrap_or_default(),
+            interval: object.take_text(&["Interval"])?,
+            timeout: object.take_text(&["Timeout"])?,
+            definition: object.take_nested(&["Definition"], decode_catalog_definition)?.unwrap_or_default(),
             ..Self::default()
         };
 
         // Ignore server-set response fields so that clients can write back what they read.
         object.skip_fields(&["ServiceName", "ServiceTags", "CreateIndex", "ModifyIndex"])?;
-        object.skip_fields(&["Interval", "Timeout", "ExposedPort"])?;
+        object
+            .refuse_unsupported(&["ExposedPort"], "the service mesh is not supported by Tribune; remove this field")?;
         object.refuse_unsupported(&["PeerName"], "cluster peering is not supported by Tribune; remove this field")?;
         object.refuse_enterprise()?;
         object.finish(read)
@@ -111,6 +109,8 @@ impl Serialize for HealthCheck {
             ("Output", &self.output),
             ("ServiceID", &self.service_id),
             ("Type", &self.kind),
+            ("Interval", &self.interval),
+            ("Timeout", &self.timeout),
         ] {
             entry.write_text(key, value)?;
         }
@@ -120,6 +120,13 @@ impl Serialize for HealthCheck {
         entry.write_some("Definition", definition)?;
         out.end()
     }
+}
+
+/// Decodes the `Definition` of a check in the catalog. Unknown fields are ignored, as in Consul.
+pub(crate) fn decode_catalog_definition(value: Value) -> Result<CheckDefinition, DecodeError> {
+    let mut object = ObjectDecoder::new(value)?;
+    let session_name = object.take_text(&["SessionName"])?.into();
+    Ok(CheckDefinition { session_name, ..decode_check_definition(&mut object)? })
 }
 
 /// Takes the fields of a check definition from an enclosing object, in both of Consul's spellings.
@@ -160,6 +167,7 @@ pub(crate) fn decode_check_definition(object: &mut ObjectDecoder) -> Result<Chec
         deregister_critical_service_after: object
             .take_duration(&["DeregisterCriticalServiceAfter", "deregister_critical_service_after"])?,
         output_max_size: output_max_size.and_then(|size| u32::try_from(size).ok()).filter(|&size| size > 0),
+        session_name: SmolStr::default(),
     })
 }
 
@@ -170,6 +178,5 @@ fn to_boxed_texts(texts: Vec<String>) -> Box<[SmolStr]> {
 /// Deserializes a check definition for clients. An invalid definition fails the whole response.
 fn definition<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<CheckDefinition, D::Error> {
     let value = Value::deserialize(deserializer)?;
-    let read = ObjectDecoder::new(value).and_then(|mut object| decode_check_definition(&mut object));
-    read.map_err(serde::de::Error::custom)
+    decode_catalog_definition(value).map_err(serde::de::Error::custom)
 }

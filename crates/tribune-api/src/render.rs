@@ -439,6 +439,7 @@ pub(crate) fn write_check_definition<M: SerializeMap>(
     entry.write_text("Shell", &it.shell)?;
     entry.write_text("GRPC", &it.grpc)?;
     entry.write_flag("GRPCUseTLS", it.grpc_use_tls)?;
+    entry.write_text("SessionName", &it.session_name)?;
     entry.write_text("AliasNode", &it.alias_node)?;
     entry.write_text("AliasService", &it.alias_service)
 }

@@ -295,6 +295,9 @@ pub struct Check {
 }
 
 impl Check {
+    /// The type of a check whose status follows a session on its node.
+    pub const SESSION_KIND: &'static str = "session";
+
     /// Creates a node check with empty output and no other details.
     pub fn new(id: CheckId, name: impl Into<SmolStr>, status: HealthStatus) -> Self {
         Self {
@@ -367,4 +370,7 @@ pub struct CheckDefinition {
     pub deregister_critical_service_after: Option<Duration>,
     /// Maximum output size in bytes.
     pub output_max_size: Option<u32>,
+    /// Name of the sessions that a check of the type [`Check::SESSION_KIND`] follows.
+    #[serde(skip_serializing_if = "SmolStr::is_empty")]
+    pub session_name: SmolStr,
 }

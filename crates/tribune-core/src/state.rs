@@ -24,6 +24,7 @@ mod preview;
 mod provisional;
 mod service_summary;
 mod session;
+mod session_checks;
 mod size_estimate;
 mod slice;
 mod snapshot;

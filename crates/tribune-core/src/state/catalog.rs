@@ -16,6 +16,7 @@ use crate::command::{CommandRefusal, DeregistrationTarget, Registration};
 use crate::ids::{FoldedName, Index, InstanceId, NodeName};
 use crate::kv::KvKey;
 use crate::model::{Check, HealthStatus, Node, ServiceInstance, Versioned};
+use crate::session::Session;
 
 /// The ID of the node liveness check, which the leader writes based on gossip.
 pub const LIVENESS_CHECK: &str = "serfHealth";
@@ -31,6 +32,8 @@ pub(super) struct StateChange<'a> {
     listings: BTreeMap<FoldedName, Option<ServiceListing>>,
     /// Keys that did not exist before.
     pub(super) new_keys: Vec<KvKey>,
+    /// Sessions that have ended and whose session checks have yet to fail.
+    pub(super) ended_sessions: Vec<Arc<Versioned<Session>>>,
     pub(super) recorder: ChangeRecorder,
 }
 
@@ -43,6 +46,7 @@ impl<'a> StateChange<'a> {
             touched: BTreeSet::new(),
             listings: BTreeMap::new(),
             new_keys: Vec::new(),
+            ended_sessions: Vec::new(),
             recorder,
         }
     }
@@ -226,7 +230,7 @@ impl<'a> StateChange<'a> {
         }
     }
 
-    fn put_check(&mut self, node_key: &FoldedName, check: &Check) {
+    pub(super) fn put_check(&mut self, node_key: &FoldedName, check: &Check) {
         let Some(node) = self.state.nodes.get(node_key) else { return };
         let id = check.id.folded();
         let old = node.checks.get(&id).cloned();

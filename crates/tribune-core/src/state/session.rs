@@ -87,7 +87,7 @@ impl SessionTable {
         checks
     }
 
-    fn bound_to(&self, node: &FoldedName, check: &FoldedName) -> Vec<SessionId> {
+    pub(super) fn bound_to(&self, node: &FoldedName, check: &FoldedName) -> Vec<SessionId> {
         let bound = self.bindings.range((node.clone(), check.clone(), SessionId::range_start())..);
         let bound = bound.take_while(|(on, to, _)| on == node && to == check);
         bound.map(|(_, _, id)| id.clone()).collect()
@@ -191,6 +191,7 @@ impl StateChange<'_> {
         self.recorder.record_session(session, None);
         let stored = Versioned { value: session.clone(), created: self.index, modified: self.index };
         self.state.sessions.insert_session(stored);
+        self.pass_session_checks(session);
         Ok(())
     }
 
@@ -201,6 +202,8 @@ impl StateChange<'_> {
         for id in session.checks() {
             match node.checks.get(&id.folded()) {
                 None => return Err(SessionRefusal::NoCheck(id.clone())),
+                // The new session makes this check pass.
+                Some(check) if check.value.followed_session() == Some(session.name.as_str()) => {}
                 Some(check) if check.value.status == HealthStatus::Critical => {
                     return Err(SessionRefusal::CriticalCheck(id.clone()));
                 }
@@ -210,8 +213,9 @@ impl StateChange<'_> {
         Ok(())
     }
 
-    fn end_session(&mut self, id: &SessionId, reason: SessionEnd) {
+    pub(super) fn end_session(&mut self, id: &SessionId, reason: SessionEnd) {
         let Some(session) = self.state.sessions.remove_session(id) else { return };
+        self.ended_sessions.push(Arc::clone(&session));
         let session = &session.value;
         self.touch_session(session);
         self.recorder.record_session(session, Some(reason));
@@ -272,6 +276,7 @@ impl StateChange<'_> {
                 self.end_session(&id, reason);
             }
         }
+        self.fail_session_checks();
     }
 
     fn invalidated_sessions(&self, node: &FoldedName) -> Vec<(SessionId, SessionEnd)> {

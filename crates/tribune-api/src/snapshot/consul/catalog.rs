@@ -13,8 +13,7 @@ use tribune_core::{
 use super::RecordError;
 use super::value::{ConsulValue, RecordFields, record};
 use crate::convert::status_from_text;
-use crate::decode::ObjectDecoder;
-use crate::health::decode_check_definition;
+use crate::health::decode_catalog_definition;
 use crate::mesh::ProxyBody;
 
 /// Reads a node. Its metadata is `NodeMeta` in a registration and `Meta` in a response.
@@ -122,8 +121,7 @@ pub(super) fn read_status(fields: RecordFields<'_>) -> Result<HealthStatus, Reco
 }
 
 pub(super) fn read_probe(value: &ConsulValue<'_>) -> Result<CheckDefinition, RecordError> {
-    let decoded = ObjectDecoder::new(value.to_json()).and_then(|mut object| decode_check_definition(&mut object));
-    let mut probe = decoded.map_err(RecordError::rejected)?;
+    let mut probe = decode_catalog_definition(value.to_json()).map_err(RecordError::rejected)?;
     probe.h2ping_use_tls &= !probe.h2ping.is_empty();
     Ok(probe)
 }
@@ -181,6 +179,8 @@ pub(super) fn write_check<'a>(node: &'a Node, check: &'a Check) -> ConsulValue<'
         "Output": &*check.output,
         "ServiceID": check.service_id.as_ref().map(InstanceId::as_str),
         "Type": &check.kind,
+        "Interval": &check.interval,
+        "Timeout": &check.timeout,
         "Definition": check.definition.as_deref().map(write_probe),
     }
 }
@@ -208,6 +208,7 @@ fn write_probe(probe: &CheckDefinition) -> ConsulValue<'_> {
         "Shell": &probe.shell,
         "AliasNode": &probe.alias_node,
         "AliasService": &probe.alias_service,
+        "SessionName": &probe.session_name,
         "TTL": probe.ttl,
         "Interval": probe.interval,
         "Timeout": probe.timeout,
