@@ -9,7 +9,7 @@ use tribune_core::ServiceWeights;
 use tribune_core::locality::Locality;
 
 use crate::agent::DefinitionOrigin;
-use crate::decode::{DecodeError, ObjectDecoder, or_default, parse_body};
+use crate::decode::{DecodeError, DecodeReason, ObjectDecoder, or_default, parse_body};
 use crate::health::HealthCheck;
 use crate::mesh::{MeshFields, ProxyBody};
 
@@ -276,6 +276,11 @@ impl NodeService {
     pub(crate) fn decode(value: Value) -> Result<Self, DecodeError> {
         let mut object = ObjectDecoder::new(value)?;
         let mesh = MeshFields::decode(&mut object, DefinitionOrigin::Request)?;
+        if mesh.sidecar.is_some() {
+            let reason = DecodeReason::Unsupported("only agents register sidecars; use /v1/agent/service/register");
+            return Err(DecodeError { path: "Connect.SidecarService".to_owned(), reason });
+        }
+
         let read = Self {
             id: object.take_text(&["ID"])?,
             service: object.take_text(&["Service"])?,
@@ -296,7 +301,13 @@ impl NodeService {
         };
 
         // Ignore response-only fields, ours and Consul's, so that clients can write back what they read.
-        object.skip_fields(&["CreateIndex", "ModifyIndex", "LocallyRegisteredAsSidecar"])?;
+        object.skip_fields(&[
+            "CreateIndex",
+            "ModifyIndex",
+            "ContentHash",
+            "Datacenter",
+            "LocallyRegisteredAsSidecar",
+        ])?;
         object.refuse_unsupported(&["PeerName"], "cluster peering is not supported by Tribune; remove this field")?;
         object.refuse_enterprise()?;
         object.finish(read)

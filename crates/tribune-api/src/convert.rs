@@ -348,13 +348,13 @@ fn convert_ports(port: u16, ports: Vec<PortBody>) -> Result<(u16, Box<[NamedPort
         return Err(ApiError::bad_request("Invalid Ports: only one port can be the Default"));
     }
 
-    let default = ports.iter().find(|it| it.default).unwrap_or(first).port;
-    if port != 0 && port != default {
+    let default = ports.iter().find(|it| it.default).unwrap_or(first);
+    if port != 0 && port != default.port {
         return Err(ApiError::bad_request("Invalid Ports: Port must be omitted or equal the default port"));
     }
     let named =
-        |it: &PortBody| NamedPort { name: it.name.as_str().into(), port: it.port, is_default: it.port == default };
-    Ok((default, ports.iter().map(named).collect()))
+        |it: &PortBody| NamedPort { name: it.name.as_str().into(), port: it.port, is_default: it.name == default.name };
+    Ok((default.port, ports.iter().map(named).collect()))
 }
 
 /// Checks the metadata of a node or service against its limits.

@@ -31,9 +31,14 @@ const WEIGHTS: &[FilterField] = &[field("Passing", FilterFieldType::Number), fie
 const UPSTREAM: &[FilterField] = &[
     field("DestinationType", FilterFieldType::Text),
     field("DestinationNamespace", FilterFieldType::Text),
+    field("DestinationPartition", FilterFieldType::Text),
+    field("DestinationPeer", FilterFieldType::Text),
+    field("DestinationPort", FilterFieldType::Text),
     field("DestinationName", FilterFieldType::Text),
     field("Datacenter", FilterFieldType::Text),
     field("LocalBindAddress", FilterFieldType::Text),
+    field("LocalBindSocketPath", FilterFieldType::Text),
+    field("LocalBindSocketMode", FilterFieldType::Text),
     field("LocalBindPort", FilterFieldType::Number),
     field("MeshGateway", FilterFieldType::Object(MESH_GATEWAY)),
 ];
@@ -48,11 +53,17 @@ const EXPOSED_PATH: &[FilterField] = &[
     field("ParsedFromCheck", FilterFieldType::Bool),
 ];
 
+const TRANSPARENT_PROXY: &[FilterField] =
+    &[field("OutboundListenerPort", FilterFieldType::Number), field("DialedDirectly", FilterFieldType::Bool)];
+
 const PROXY: &[FilterField] = &[
     field("DestinationServiceName", FilterFieldType::Text),
     field("DestinationServiceID", FilterFieldType::Text),
     field("LocalServiceAddress", FilterFieldType::Text),
     field("LocalServicePort", FilterFieldType::Number),
+    field("LocalServiceSocketPath", FilterFieldType::Text),
+    field("Mode", FilterFieldType::Text),
+    field("TransparentProxy", FilterFieldType::Object(TRANSPARENT_PROXY)),
     field("Upstreams", FilterFieldType::ObjectList(UPSTREAM)),
     field("MeshGateway", FilterFieldType::Object(MESH_GATEWAY)),
     field(
@@ -104,6 +115,7 @@ const CATALOG_SERVICE: &[FilterField] = &[
     field("Datacenter", FilterFieldType::Text),
     field("TaggedAddresses", FilterFieldType::Map),
     field("NodeMeta", FilterFieldType::Map),
+    field("PeerName", FilterFieldType::Text),
     field("ServiceKind", FilterFieldType::Text),
     field("ServiceID", FilterFieldType::Text),
     field("ServiceName", FilterFieldType::Text),
@@ -134,6 +146,7 @@ const CHECK: &[FilterField] = &[
     field("Type", FilterFieldType::Text),
     field("Interval", FilterFieldType::Text),
     field("Timeout", FilterFieldType::Text),
+    field("PeerName", FilterFieldType::Text),
     field("ExposedPort", FilterFieldType::Number),
 ];
 
@@ -216,6 +229,7 @@ impl Filterable for CheckJson<'_> {
             "Type" => FilterValue::Text(&check.kind),
             "Interval" => FilterValue::Text(&check.interval),
             "Timeout" => FilterValue::Text(&check.timeout),
+            "PeerName" => FilterValue::Text(""),
             "ExposedPort" => FilterValue::Number(0),
             _ => return false,
         })

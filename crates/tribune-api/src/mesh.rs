@@ -8,6 +8,7 @@ use tribune_core::filter::FilterValue;
 use tribune_core::{CONNECT_PROXY, MeshRole};
 
 use crate::agent::{DefinitionOrigin, ServiceDefinition};
+use crate::catalog::PortBody;
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder};
 
 /// A field's name in responses and in configuration files.
@@ -40,6 +41,26 @@ const EXPOSED_PATH: &[FieldNames] = &[
     ["ParsedFromCheck", "parsed_from_check"],
 ];
 
+const TRANSPARENT_PROXY: &[FieldNames] =
+    &[["OutboundListenerPort", "outbound_listener_port"], ["DialedDirectly", "dialed_directly"]];
+
+const ACCESS_LOGS: &[FieldNames] = &[
+    ["Enabled", "enabled"],
+    ["DisableListenerLogs", "disable_listener_logs"],
+    ["Type", "type"],
+    ["Path", "path"],
+    ["JSONFormat", "json_format"],
+    ["TextFormat", "text_format"],
+];
+
+const ENVOY_EXTENSION: &[FieldNames] = &[
+    ["Name", "name"],
+    ["Required", "required"],
+    ["Arguments", "arguments"],
+    ["ConsulVersion", "consul_version"],
+    ["EnvoyVersion", "envoy_version"],
+];
+
 /// The configuration of a proxy. Nested settings are stored as given.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -56,6 +77,9 @@ pub struct ProxyBody {
     /// Port of that instance.
     #[serde(skip_serializing_if = "is_zero")]
     pub local_service_port: u16,
+    /// All ports of that instance, if it has several.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub local_service_ports: Vec<PortBody>,
     /// Path of a Unix socket of that instance, or empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub local_service_socket_path: String,
@@ -63,8 +87,8 @@ pub struct ProxyBody {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub mode: String,
     /// Settings for a transparent proxy.
-    #[serde(skip_serializing_if = "Value::is_null")]
-    pub transparent_proxy: Value,
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub transparent_proxy: Map<String, Value>,
     /// Opaque settings for the proxy implementation.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub config: Value,
@@ -75,6 +99,12 @@ pub struct ProxyBody {
     pub mesh_gateway: Map<String, Value>,
     /// Paths exposed outside the mesh.
     pub expose: Map<String, Value>,
+    /// Access log settings.
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub access_logs: Map<String, Value>,
+    /// Extensions of an Envoy proxy.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub envoy_extensions: Vec<Map<String, Value>>,
 }
 
 /// The service mesh fields of a service.
@@ -105,7 +135,8 @@ impl MeshFields {
             let is_native = connect.take_bool(&["Native"])?.unwrap_or(false);
             let sidecar = |value| ServiceDefinition::decode(value, origin);
             let sidecar = connect.take_nested(&["SidecarService", "sidecar_service"], sidecar)?;
-            connect.skip_fields(&["PeerMeta"])?;
+            connect
+                .refuse_unsupported(&["PeerMeta"], "cluster peering is not supported by Tribune; remove this field")?;
             connect.finish((is_native, sidecar))
         })?;
         (fields.is_native, fields.sidecar) = connect.unwrap_or_default();
@@ -121,18 +152,34 @@ impl ProxyBody {
             destination_service_id: object.take_text(&["DestinationServiceID", "destination_service_id"])?,
             local_service_address: object.take_text(&["LocalServiceAddress", "local_service_address"])?,
             local_service_port: object.take_count(&["LocalServicePort", "local_service_port"], u16::MAX)?,
+            local_service_ports: object.take_blocks(
+                &["LocalServicePorts", "local_service_ports"],
+                true,
+                PortBody::decode,
+            )?,
             local_service_socket_path: object.take_text(&["LocalServiceSocketPath", "local_service_socket_path"])?,
             mode: object.take_text(&["Mode"])?,
-            transparent_proxy: object.take_value(&["TransparentProxy", "transparent_proxy"])?.unwrap_or_default(),
+            transparent_proxy: take_block(&mut object, &["TransparentProxy", "transparent_proxy"], TRANSPARENT_PROXY)?,
             config: object.take_value(&["Config"])?.unwrap_or_default(),
             upstreams: object.take_blocks(&["Upstreams"], true, decode_upstream)?,
-            mesh_gateway: object.take_nested(&["MeshGateway", "mesh_gateway"], decode_gateway)?.unwrap_or_default(),
+            mesh_gateway: take_block(&mut object, &["MeshGateway", "mesh_gateway"], MESH_GATEWAY)?,
             expose: object.take_nested(&["Expose"], decode_expose)?.unwrap_or_default(),
+            access_logs: take_block(&mut object, &["AccessLogs", "access_logs"], ACCESS_LOGS)?,
+            envoy_extensions: object.take_blocks(&["EnvoyExtensions", "envoy_extensions"], true, |value| {
+                decode_block(value, ENVOY_EXTENSION)
+            })?,
         };
-
-        // These configure processes that the mesh runs, and Tribune runs none.
-        object.skip_fields(&["EnvoyExtensions", "envoy_extensions", "AccessLogs", "access_logs"])?;
         object.finish(read)
+    }
+
+    /// Makes upstreams without a type refer to services. Agents do this, whereas the catalog stores what it is given.
+    pub(crate) fn with_upstream_types(mut self) -> Self {
+        for kind in self.upstreams.iter_mut().filter_map(|upstream| upstream.get_mut("DestinationType")) {
+            if kind.as_str() == Some("") {
+                *kind = "service".into();
+            }
+        }
+        self
     }
 
     /// Returns the mesh role to store in the catalog, or `None` for a service that is not part of a mesh.
@@ -167,26 +214,31 @@ fn decode_fields(object: &mut ObjectDecoder, fields: &[FieldNames]) -> Result<Ma
 fn decode_upstream(value: Value) -> Result<Map<String, Value>, DecodeError> {
     let mut object = ObjectDecoder::new(value)?;
     let mut read = decode_fields(&mut object, UPSTREAM)?;
-    read.entry("DestinationType").or_insert_with(|| "service".into());
-    let gateway = object.take_nested(&["MeshGateway", "mesh_gateway"], decode_gateway)?.unwrap_or_default();
+    read.entry("DestinationType").or_insert_with(|| "".into());
+    let gateway = take_block(&mut object, &["MeshGateway", "mesh_gateway"], MESH_GATEWAY)?;
     read.insert("MeshGateway".to_owned(), gateway.into());
     object.finish(read)
 }
 
-fn decode_gateway(value: Value) -> Result<Map<String, Value>, DecodeError> {
+/// Takes a nested object with the given fields; absent is empty.
+fn take_block(
+    object: &mut ObjectDecoder,
+    names: &FieldNames,
+    fields: &[FieldNames],
+) -> Result<Map<String, Value>, DecodeError> {
+    Ok(object.take_nested(names, |value| decode_block(value, fields))?.unwrap_or_default())
+}
+
+fn decode_block(value: Value, fields: &[FieldNames]) -> Result<Map<String, Value>, DecodeError> {
     let mut object = ObjectDecoder::new(value)?;
-    let read = decode_fields(&mut object, MESH_GATEWAY)?;
+    let read = decode_fields(&mut object, fields)?;
     object.finish(read)
 }
 
 fn decode_expose(value: Value) -> Result<Map<String, Value>, DecodeError> {
     let mut object = ObjectDecoder::new(value)?;
     let mut read = decode_fields(&mut object, &[["Checks", "checks"]])?;
-    let paths = object.take_blocks(&["Paths"], true, |value| {
-        let mut path = ObjectDecoder::new(value)?;
-        let read = decode_fields(&mut path, EXPOSED_PATH)?;
-        path.finish(Value::from(read))
-    })?;
+    let paths = object.take_blocks(&["Paths"], true, |value| decode_block(value, EXPOSED_PATH).map(Value::from))?;
     if !paths.is_empty() {
         read.insert("Paths".to_owned(), paths.into());
     }
@@ -225,6 +277,7 @@ fn match_json(value: &Value, path: &[SmolStr], probe: &mut dyn FnMut(FilterValue
         (Value::Array(items), Some(_)) => items.iter().any(|item| match_json(item, path, probe)),
         (Value::Object(fields), Some((name, rest))) => match fields.get(name.as_str()) {
             Some(inner) => match_json(inner, rest, probe),
+            None if name == "TransparentProxy" => rest.first().is_some_and(|inner| probe(absent_value(inner))),
             None => rest.is_empty() && probe(absent_value(name)),
         },
         (Value::String(text), None) => probe(FilterValue::Text(text)),
@@ -238,8 +291,8 @@ fn match_json(value: &Value, path: &[SmolStr], probe: &mut dyn FnMut(FilterValue
 fn absent_value(name: &str) -> FilterValue<'static> {
     match name {
         "Upstreams" | "Paths" => FilterValue::ObjectCount(0),
-        "Checks" | "ParsedFromCheck" => FilterValue::Bool(false),
-        name if name.ends_with("Port") => FilterValue::Number(0),
+        "Checks" | "ParsedFromCheck" | "DialedDirectly" => FilterValue::Bool(false),
+        name if name.ends_with("Port") && name != "DestinationPort" => FilterValue::Number(0),
         _ => FilterValue::Text(""),
     }
 }

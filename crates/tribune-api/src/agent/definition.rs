@@ -36,6 +36,12 @@ impl DefinitionOrigin {
         self != Self::Request
     }
 
+    /// Takes `Token`. A request is authorized by its own token, so as in Consul the field has no effect there.
+    fn take_token(self, object: &mut ObjectDecoder) -> Result<String, DecodeError> {
+        let token = object.take_text(&["Token"])?;
+        Ok(if self.is_file() { token } else { String::new() })
+    }
+
     /// Decodes a check. In an agent's configuration, a failure yields the check's identity and the error instead.
     fn read_check(
         self,
@@ -162,12 +168,12 @@ impl ServiceDefinition {
             locality: object.take_locality()?,
             weights: object.take_nested(&["Weights"], |weights| WeightsBody::decode(weights, missing_weight))?,
             enable_tag_override: object.take_bool(&["EnableTagOverride", "enable_tag_override"])?.unwrap_or(false),
-            token: object.take_text(&["Token"])?,
+            token: origin.take_token(&mut object)?,
             checks,
             connect_native: mesh.is_native,
             ports: object.take_blocks(&["Ports"], true, PortBody::decode)?,
             kind: mesh.kind,
-            proxy: mesh.proxy,
+            proxy: mesh.proxy.map(ProxyBody::with_upstream_types),
             sidecar: mesh.sidecar.map(Box::new),
         };
 
@@ -187,7 +193,7 @@ impl AgentCheckDefinition {
         origin.read_check(value, |value| {
             let mut object = ObjectDecoder::new(value)?;
             let service_id = object.take_text(&["ServiceID", "service_id"])?;
-            let token = object.take_text(&["Token"])?;
+            let token = origin.take_token(&mut object)?;
             let id: &[_] = if origin.is_file() { &ID_SPELLINGS } else { &["ID"] };
             Ok(Self { service_id, token, ..Self::decode_fields(object, origin, id)? })
         })

@@ -8,6 +8,7 @@ use tribune_core::{CONNECT_PROXY, CheckDefinition, InstanceId};
 use super::ServiceSpec;
 use crate::agent::{AgentCheckDefinition, ServiceDefinition};
 use crate::error::ApiError;
+use crate::mesh::ProxyBody;
 
 /// The address at which a service and its proxy reach each other.
 const OWN_HOST: &str = "127.0.0.1";
@@ -25,10 +26,15 @@ pub(super) fn sidecar_spec(
     if sidecar.sidecar.is_some() {
         return Err(ApiError::bad_request("A SidecarService cannot have a nested SidecarService"));
     }
+    if !["", CONNECT_PROXY].contains(&sidecar.kind.as_str()) {
+        return Err(ApiError::bad_request("The Kind of a SidecarService must be connect-proxy"));
+    }
 
     sidecar.id = format!("{id}-sidecar-proxy");
     sidecar.kind = CONNECT_PROXY.to_owned();
     set_if_empty(&mut sidecar.name, || format!("{}-sidecar-proxy", owner.name));
+    set_if_empty(&mut sidecar.address, || owner.address.clone());
+    set_if_empty(&mut sidecar.token, || owner.token.clone());
     if sidecar.tags.is_empty() {
         sidecar.tags.clone_from(&owner.tags);
     }
@@ -42,10 +48,7 @@ pub(super) fn sidecar_spec(
     let proxy = sidecar.proxy.get_or_insert_default();
     set_if_empty(&mut proxy.destination_service_name, || owner.name.clone());
     set_if_empty(&mut proxy.destination_service_id, || id.to_string());
-    set_if_empty(&mut proxy.local_service_address, || OWN_HOST.to_owned());
-    if proxy.local_service_port == 0 {
-        proxy.local_service_port = owner.port;
-    }
+    set_local_service(proxy, owner);
 
     if sidecar.checks.is_empty() {
         sidecar.checks = default_checks(sidecar.port, id).into();
@@ -56,6 +59,22 @@ pub(super) fn sidecar_spec(
         Arc::make_mut(role).is_sidecar = true;
     }
     Ok(spec)
+}
+
+/// Points the proxy at its owner's socket or default port, unless it already has a target.
+fn set_local_service(proxy: &mut ProxyBody, owner: &ServiceDefinition) {
+    if proxy.local_service_port == 0 {
+        set_if_empty(&mut proxy.local_service_socket_path, || owner.socket_path.clone());
+    }
+    if !proxy.local_service_socket_path.is_empty() {
+        return;
+    }
+
+    set_if_empty(&mut proxy.local_service_address, || OWN_HOST.to_owned());
+    if proxy.local_service_port == 0 {
+        let default = owner.ports.iter().find(|it| it.default).or(owner.ports.first());
+        proxy.local_service_port = default.map_or(owner.port, |it| it.port);
+    }
 }
 
 /// Returns the default checks: the proxy's port is listening, and the service behind it is healthy.

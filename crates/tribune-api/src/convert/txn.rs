@@ -106,7 +106,14 @@ fn decode_operation(item: Value) -> Result<Option<Result<TxnOp, ApiError>>, Deco
     let check = object.take_nested(&["Check"], decode_check_op)?;
     object.refuse_unsupported(&["Intention"], "intentions are not supported by Tribune")?;
     object.refuse_unsupported(&["Session"], "sessions cannot be created or destroyed in a transaction")?;
-    object.finish(kv.or(node).or(service).or(check))
+
+    let mut given = [kv, node, service, check].into_iter().flatten();
+    let operation = given.next();
+    if given.next().is_some() {
+        let rule = "an operation must have only one of KV, Node, Service and Check".to_owned();
+        return Err(DecodeError::from_reason(DecodeReason::Invalid(rule)));
+    }
+    object.finish(operation)
 }
 
 /// The fields of a KV operation.

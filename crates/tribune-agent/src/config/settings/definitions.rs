@@ -108,10 +108,8 @@ fn find_fault(
 
 fn add_service(config: &mut Config, node: &ConfigNode, mut service: ServiceSpec, definitions: &mut FileDefinitions) {
     let sidecar = service.sidecar.take();
-    if !service.token.is_empty() {
-        let ids =
-            std::iter::once(&service.instance).chain(sidecar.as_ref().map(|it| &it.instance)).map(|it| it.id.clone());
-        definitions.service_tokens.extend(ids.map(|id| (id, TokenSecret::new(service.token.as_str()))));
+    for spec in std::iter::once(&service).chain(sidecar.as_deref()).filter(|spec| !spec.token.is_empty()) {
+        definitions.service_tokens.insert(spec.instance.id.clone(), TokenSecret::new(spec.token.as_str()));
     }
 
     definitions.services.push((service.instance, service.checks));

@@ -72,6 +72,7 @@ fn read_proxy(value: &ConsulValue<'_>) -> Result<Option<ProxyBody>, RecordError>
     }
     let mut proxy: ProxyBody = serde_json::from_value(without_zeros(value.to_json())).map_err(RecordError::rejected)?;
     for upstream in &mut proxy.upstreams {
+        upstream.entry("DestinationType").or_insert_with(|| "".into());
         upstream.entry("MeshGateway").or_insert_with(|| Value::Object(Default::default()));
     }
     Ok(Some(proxy))
@@ -82,7 +83,7 @@ fn without_zeros(json: Value) -> Value {
     match json {
         Value::Object(fields) => {
             let prune = |(name, value): (String, Value)| match name.as_str() {
-                "Config" => (!value.is_null()).then_some((name, value)),
+                "Config" | "Arguments" => (!value.is_null()).then_some((name, value)),
                 _ => (!ConsulValue::from(value.clone()).is_zero()).then(|| (name, without_zeros(value))),
             };
             Value::Object(fields.into_iter().filter_map(prune).collect())
