@@ -43,8 +43,6 @@ pub struct CoordinateUpdate {
     pub datacenter: String,
     /// The node.
     pub node: String,
-    /// The node's network segment.
-    pub segment: String,
     /// The new coordinate, if the request has one.
     pub coord: Option<CoordinateBody>,
 }
@@ -56,9 +54,9 @@ impl CoordinateUpdate {
         let read = Self {
             datacenter: object.take_text(&["Datacenter"])?,
             node: object.take_text(&["Node"])?,
-            segment: object.take_text(&["Segment"])?,
             coord: object.take_value(&["Coord"])?.map(decode_coordinate).transpose()?,
         };
+        object.refuse_unsupported(&["Segment"], "network segments are a Consul Enterprise feature")?;
         object.refuse_enterprise()?;
         object.finish(read)
     }

@@ -10,6 +10,8 @@ use tribune_core::state::InstanceView;
 use tribune_core::{ServiceAddress, ServiceInstance, SmallMap};
 
 use crate::address_translation::AddressTranslation;
+use crate::agent::MemberBody;
+use crate::convert::to_pairs;
 use crate::error::ApiError;
 use crate::mesh::match_proxy;
 use crate::render::{AgentServiceJson, CatalogServiceJson, CheckJson, HealthEntryJson, NodeJson, ServiceJson};
@@ -252,6 +254,41 @@ impl Filterable for HealthEntryJson<'_> {
             "Checks" => self.instance.checks().any(|check| CheckJson::from(check).any_value(rest, probe)),
             _ => false,
         }
+    }
+}
+
+impl Filterable for MemberBody {
+    const FIELDS: &'static [FilterField] = &[
+        field("Name", FilterFieldType::Text),
+        field("Addr", FilterFieldType::Text),
+        field("Tags", FilterFieldType::Map),
+        field("Port", FilterFieldType::Number),
+        field("Status", FilterFieldType::Number),
+        field("ProtocolMin", FilterFieldType::Number),
+        field("ProtocolMax", FilterFieldType::Number),
+        field("ProtocolCur", FilterFieldType::Number),
+        field("DelegateMin", FilterFieldType::Number),
+        field("DelegateMax", FilterFieldType::Number),
+        field("DelegateCur", FilterFieldType::Number),
+    ];
+
+    fn any_value(&self, path: &[SmolStr], probe: ValuePredicate<'_>) -> bool {
+        let Some((name, rest)) = path.split_first() else { return false };
+        let value = match name.as_str() {
+            "Name" => FilterValue::Text(&self.name),
+            "Addr" => FilterValue::Text(&self.addr),
+            "Tags" => return match_pairs(&to_pairs(self.tags.clone()), rest, probe),
+            "Port" => FilterValue::Number(self.port.into()),
+            "Status" => FilterValue::Number(self.status.into()),
+            "ProtocolMin" => FilterValue::Number(self.protocol_min.into()),
+            "ProtocolMax" => FilterValue::Number(self.protocol_max.into()),
+            "ProtocolCur" => FilterValue::Number(self.protocol_cur.into()),
+            "DelegateMin" => FilterValue::Number(self.delegate_min.into()),
+            "DelegateMax" => FilterValue::Number(self.delegate_max.into()),
+            "DelegateCur" => FilterValue::Number(self.delegate_cur.into()),
+            _ => return false,
+        };
+        probe(value)
     }
 }
 

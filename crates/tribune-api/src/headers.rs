@@ -39,8 +39,6 @@ pub const DEFAULT_ACL_POLICY: &str = "x-consul-default-acl-policy";
 pub const RESULTS_FILTERED: &str = "x-consul-results-filtered-by-acls";
 /// A caller's token.
 pub const TOKEN: &str = "x-consul-token";
-/// An enterprise namespace.
-pub const NAMESPACE: &str = "x-consul-namespace";
 /// The client's address, followed by those of proxies: the meaning of `near=_ip`.
 pub const FORWARDED_FOR: &str = "x-forwarded-for";
 /// Set on all responses of an agent that translates the addresses of other datacenters.
@@ -65,16 +63,6 @@ pub fn consistency_name(consistency: ReadConsistency) -> &'static str {
         ReadConsistency::Default => "leader",
         ReadConsistency::Consistent => "consistent",
         ReadConsistency::Stale => "stale",
-    }
-}
-
-/// Rejects an `X-Consul-Namespace` other than the default namespace.
-pub fn refuse_namespace(header: Option<&str>) -> Result<(), ApiError> {
-    match header {
-        None | Some("" | "default") => Ok(()),
-        Some(_) => Err(ApiError::bad_request(
-            "Invalid header: \"X-Consul-Namespace\" - Namespaces are a Consul Enterprise feature",
-        )),
     }
 }
 

@@ -351,6 +351,11 @@ impl CaRoots {
     pub fn new(trust_domain: &str, root: CaRoot) -> Self {
         Self { active_root_id: root.id.clone(), trust_domain: trust_domain.to_owned(), roots: [root] }
     }
+
+    /// Returns the root certificates in PEM format.
+    pub fn into_pem(self) -> String {
+        self.roots.map(|root| root.root_cert).concat()
+    }
 }
 
 impl CaRoot {

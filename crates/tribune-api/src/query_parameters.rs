@@ -133,12 +133,12 @@ impl QueryParameters {
         self.has_flag("pretty")
     }
 
-    /// Parses `?passing`, which selects only passing instances if it is true or has no value.
-    pub fn parse_passing(&self) -> Result<bool, ApiError> {
-        match self.get("passing") {
+    /// Parses a parameter such as `?passing`, which is on if it is true or has no value.
+    pub fn parse_switch(&self, name: &str) -> Result<bool, ApiError> {
+        match self.get(name) {
             None => Ok(false),
             Some("") => Ok(true),
-            Some(text) => parse_bool(text).ok_or_else(|| ApiError::bad_request("Invalid value for ?passing")),
+            Some(text) => parse_bool(text).ok_or_else(|| ApiError::bad_request(format!("Invalid value for ?{name}"))),
         }
     }
 
@@ -150,7 +150,6 @@ impl QueryParameters {
 
     /// Parses the options common to all reads. Fails if they are invalid or conflict.
     pub fn read_options(&self, waits: WaitLimits) -> Result<ReadOptions, ApiError> {
-        self.refuse_enterprise()?;
         let index = self.parse_index()?;
         let wait = self.parse_wait(waits)?;
         let max_stale = self.parse_max_stale()?;
@@ -199,31 +198,6 @@ impl QueryParameters {
         let span: Result<GoDuration, _> = text.parse();
         span.map(GoDuration::to_positive_duration)
             .map_err(|_| ApiError::bad_request(format!("Invalid max_stale value {text:?}")))
-    }
-
-    /// Rejects parameters of Consul features that Tribune does not support, unless they name the default. Reads instead
-    /// accept `?peer` and return no results for it.
-    pub fn refuse_unsupported(&self) -> Result<(), ApiError> {
-        self.refuse_enterprise()?;
-        if self.get_non_empty("peer").is_some() {
-            return Err(ApiError::bad_request(
-                "Invalid query parameter: \"peer\" - cluster peering is not supported by Tribune; use ?dc to query \
-                 another datacenter",
-            ));
-        }
-        Ok(())
-    }
-
-    /// Rejects any `ns` or `partition` other than the default.
-    fn refuse_enterprise(&self) -> Result<(), ApiError> {
-        for (name, feature) in [("ns", "Namespaces"), ("partition", "Partitions")] {
-            if self.get_non_empty(name).is_some_and(|value| value != "default") {
-                return Err(ApiError::bad_request(format!(
-                    "Invalid query parameter: \"{name}\" - {feature} are a Consul Enterprise feature"
-                )));
-            }
-        }
-        Ok(())
     }
 }
 
@@ -368,8 +342,6 @@ mod tests {
             ("stale&consistent", "Cannot specify ?stale with ?consistent, conflicting semantics."),
             ("max_stale=1s&consistent", "Cannot specify ?stale with ?consistent, conflicting semantics."),
             ("cached&consistent", "Cannot specify ?cached with ?consistent, conflicting semantics."),
-            ("ns=foo", "Invalid query parameter: \"ns\" - Namespaces are a Consul Enterprise feature"),
-            ("partition=p", "Invalid query parameter: \"partition\" - Partitions are a Consul Enterprise feature"),
             ("a=%zz", "Invalid query string: invalid percent escape or UTF-8 in \"%zz\""),
             ("a=%f", "Invalid query string: invalid percent escape or UTF-8 in \"%f\""),
             ("a=%ff", "Invalid query string: invalid percent escape or UTF-8 in \"%ff\""),
@@ -377,7 +349,6 @@ mod tests {
             assert_eq!(options(raw).unwrap_err(), message, "{raw}");
         }
 
-        assert!(options("ns=default&partition=&ns=foo").is_ok());
         assert!(options(&"a&".repeat(300)).unwrap_err().contains("more than 256"));
     }
 
@@ -393,7 +364,7 @@ mod tests {
 
     #[test]
     fn boolean_parsing_matches_go() {
-        let passing = |raw: &str| QueryParameters::parse(raw).unwrap().parse_passing();
+        let passing = |raw: &str| QueryParameters::parse(raw).unwrap().parse_switch("passing");
         assert_eq!(passing(""), Ok(false));
         assert_eq!(passing("passing"), Ok(true));
         assert_eq!(passing("passing=0"), Ok(false));

@@ -5,15 +5,19 @@ use tribune_core::prepared_query::NEAR_AGENT;
 
 use crate::query_parameters::QueryParameters;
 
+/// The parameters that name a datacenter, in order of precedence.
+pub const DATACENTER_PARAMETERS: [&str; 3] = ["peer", "dc", "datacenter"];
+
 /// The route that lists the names and tags of all services.
 const SERVICE_LIST_PATH: &str = "/v1/catalog/services";
 /// The routes that list the instances of the service whose name follows.
 const INSTANCE_LIST_PREFIXES: [&str; 2] = ["/v1/health/service/", "/v1/catalog/service/"];
 
 impl QueryParameters {
-    /// Returns the requested datacenter: `dc`, or else its long form `datacenter`.
+    /// Returns the requested datacenter: `peer`, or else `dc` or its long form `datacenter`. Clients add their own
+    /// `dc` to the lookup of a peer, which has the same name in every datacenter.
     pub fn datacenter(&self) -> Option<&str> {
-        self.get_non_empty("dc").or_else(|| self.get_non_empty("datacenter"))
+        DATACENTER_PARAMETERS.into_iter().find_map(|name| self.get_non_empty(name))
     }
 
     /// Returns the requested sameness group: `sameness-group`, or else its short form `sg`.
@@ -40,7 +44,6 @@ pub fn is_served_from_remote_cache(routed_path: &str, query: &QueryParameters) -
         && !query.has_flag("consistent")
         && supports_all_datacenters(routed_path)
         && !(routed_path == SERVICE_LIST_PATH && selects_instances())
-        && query.get_non_empty("peer").is_none()
         && query.get_non_empty("near").is_none_or(|near| near == NEAR_AGENT)
         && query.sameness_group().is_none()
 }
@@ -74,7 +77,7 @@ mod tests {
             ("/v1/health/service/web", "", false),
             ("/v1/health/service/web", "cached&consistent", false),
             ("/v1/health/service/web", "cached&near=n1", false),
-            ("/v1/health/service/web", "cached&peer=p", false),
+            ("/v1/health/service/web", "cached&peer=p", true),
             ("/v1/health/service/web", "cached&sg=europe", false),
         ] {
             assert_eq!(is_served_from_remote_cache(path, &parse(raw)), expected, "{path}?{raw}");

@@ -25,6 +25,7 @@ use crate::error::{Error, error_response};
 use crate::limits::{GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX};
 use crate::middleware::body_limit::{BodyLimit, drain_refused_body};
 use crate::middleware::path::{NormalizedPath, encode_path, normalize_path};
+use crate::middleware::request_scope::check_request_scope;
 use crate::read::plan_cache::{PlanCache, allows_plan};
 use crate::read::rendering_pool::RenderingClient;
 use crate::response::{ARCHIVE, GZIP, compress_gzip, takes_gzip};
@@ -104,7 +105,8 @@ impl HttpService {
         let limit = BodyLimit::of(&routed_path(request.uri().path()), &origin.settings);
         request.extensions_mut().insert(origin);
 
-        let mut response = match limit.check_announced_length(request.body()) {
+        let checked = check_request_scope(&request).and(limit.check_announced_length(request.body()));
+        let mut response = match checked {
             Ok(()) => forward(request).await,
             Err(error) => {
                 drain_refused_body(request.body_mut()).await;
@@ -162,6 +164,7 @@ impl HttpService {
             NormalizedPath::Clean(path) => *request.uri_mut() = routed_uri(&path, uri.query())?,
         }
 
+        check_request_scope(request)?;
         if request.method() == Method::HEAD {
             // axum routes HEAD to the GET handlers, but Consul rejects HEAD. No route handles TRACE.
             *request.method_mut() = Method::TRACE;

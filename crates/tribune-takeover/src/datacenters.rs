@@ -9,10 +9,11 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
-use http::StatusCode;
+use http::{StatusCode, Uri};
 use moka::future::Cache;
 use tokio::time::timeout;
-use tribune_api::query_parameters::{PercentEncoded, is_likely_blocking};
+use tribune_api::query_parameters::{PercentEncoded, QueryParameters, is_likely_blocking};
+use tribune_api::read_scope::DATACENTER_PARAMETERS;
 use tribune_api::snapshot::consul::{state_from_instances, state_from_node};
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, CallError, DatacenterName, ForeignCatalogs, FoundRecords, State, Topic};
@@ -104,6 +105,9 @@ impl ConsulDatacenters {
                 if request.uri().query().is_some_and(is_likely_blocking) { BLOCKING_TIMEOUT } else { RESPONSE_TIMEOUT };
             let (mut head, body) = request.into_parts();
             set_token(&mut head.headers, &token);
+            if let Some(uri) = with_dc_for_peer(&head.uri, datacenter) {
+                head.uri = uri;
+            }
 
             let body = match collect_body(body, BODY_BYTES_MAX, BODY_TIMEOUT).await {
                 Ok(body) => body,
@@ -163,4 +167,12 @@ impl ForeignCatalogs for ConsulDatacenters {
             Ok(FoundRecords::new(datacenter.clone(), state, Authority::unrestricted()))
         })
     }
+}
+
+/// Replaces `?peer` with `?dc`, because Consul would look for a cluster peering. Returns `None` without a `?peer`.
+fn with_dc_for_peer(uri: &Uri, datacenter: &DatacenterName) -> Option<Uri> {
+    let mut query = QueryParameters::parse(uri.query()?).ok().filter(|query| query.has_flag("peer"))?;
+    DATACENTER_PARAMETERS.into_iter().for_each(|name| query.remove(name));
+    query.push("dc", datacenter.as_str());
+    format!("{}?{query}", uri.path()).parse().ok()
 }

@@ -27,11 +27,6 @@ use crate::response::takes_gzip;
 use crate::server_context::ServerContext;
 use crate::service_clients::{ServiceClient, WaitingServiceClient};
 
-/// The routes whose clients could expect `?sameness-group` to select a datacenter. Others ignore it.
-const DISCOVERY_PREFIXES: [&str; 3] = ["/v1/catalog/", "/v1/health/", "/v1/query/"];
-/// The only one of those routes that supports it.
-const SAMENESS_GROUP_PREFIX: &str = "/v1/health/service/";
-
 /// Renders a response as JSON in the requested layout.
 pub(crate) trait RenderJson: Fn(View<'_>, Layout) -> Result<Vec<u8>, ApiError> + Send + Sync + 'static {}
 
@@ -66,12 +61,9 @@ impl FromRequestParts<Guarded<ServerContext>> for DatacenterRead {
         let context = Authorized::from_request_parts(parts, state).await?;
         let query = Query::from_request_parts(parts, state).await?;
         let requested = query.read_options(context.dc.config.waits)?;
-        let options = EffectiveReadOptions::new(&requested, parts, &context)?;
+        let options = EffectiveReadOptions::new(&requested, parts, &context);
         let directives = parts.headers.get(CACHE_CONTROL).and_then(|it| it.to_str().ok()).filter(|_| requested.cached);
         let cache_control = directives.map(CacheControl::parse).transpose()?.map(Box::new);
-        if query.sameness_group().is_some() {
-            refuse_sameness_group(parts.uri.path())?;
-        }
         let client = ReadingClient::of(&parts.extensions, &parts.headers);
         Ok(Self { context, query, requested, options, takes_gzip: takes_gzip(&parts.headers), cache_control, client })
     }
@@ -197,8 +189,7 @@ impl DatacenterRead {
         Ok(response)
     }
 
-    /// Adds the request's layout, address translation and peer, which affect every response, to the query and its
-    /// renderer.
+    /// Adds the request's layout and address translation, which affect every response, to the query and its renderer.
     fn complete(&self, mut query: CacheableQuery, render: impl RenderJson) -> (CacheableQuery, Renderer) {
         let layout = self.query.layout;
         if layout == Layout::Pretty {
@@ -208,16 +199,7 @@ impl DatacenterRead {
             query.add_parameter("under", "wan");
         }
 
-        let of_peer = self.query.get_non_empty("peer").is_some();
-        if of_peer {
-            query.add_parameter("peer", "");
-        }
-
-        let render = move |view: View<'_>| match of_peer {
-            // This cluster has no peers, so there is no imported data.
-            true => render(State::default().view(&Authority::Unrestricted), layout),
-            false => render(view, layout),
-        };
+        let render = move |view: View<'_>| render(view, layout);
         (query, Arc::new(render))
     }
 
@@ -230,13 +212,4 @@ impl DatacenterRead {
         let _waiting = query.service().and_then(|service| self.note_service_client(service));
         self.dc.execute_query(&mut query, &self.options, state, render).await
     }
-}
-
-/// Rejects `?sameness-group` on a route where ignoring it would mislead the client.
-fn refuse_sameness_group(path: &str) -> Result<(), ApiError> {
-    if path.starts_with(SAMENESS_GROUP_PREFIX) || !DISCOVERY_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) {
-        return Ok(());
-    }
-    let text = format!("Invalid query parameter: \"sameness-group\" - only {SAMENESS_GROUP_PREFIX} supports it");
-    Err(ApiError::bad_request(text))
 }

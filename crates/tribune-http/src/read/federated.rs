@@ -71,7 +71,6 @@ impl FederatedScope {
             }
         };
 
-        read.query.refuse_unsupported()?;
         Ok(Some(scope))
     }
 

@@ -4,11 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::request::Parts;
-use tribune_api::headers;
 use tribune_api::query_parameters::ReadOptions;
 use tribune_core::{Authority, Index, ReadConsistency, SplitMix64};
 
-use crate::error::Error;
 use crate::extract::Authorized;
 use crate::read::rendering_pool::RenderingClient;
 
@@ -44,11 +42,8 @@ pub(crate) struct EffectiveReadOptions {
 
 impl EffectiveReadOptions {
     /// Combines the options of a request with the settings of the agent at which it entered.
-    pub(crate) fn new<T>(options: &ReadOptions, request: &Parts, context: &Authorized<T>) -> Result<Self, Error> {
+    pub(crate) fn new<T>(options: &ReadOptions, request: &Parts, context: &Authorized<T>) -> Self {
         let settings = &context.origin.settings;
-        let header = |name: &str| request.headers.get(name)?.to_str().ok();
-        headers::refuse_namespace(header(headers::NAMESPACE))?;
-
         let path = request.uri.path();
         let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
         let default_bound = settings.discovery_max_stale.filter(|_| is_below(&DISCOVERY_PATHS));
@@ -58,7 +53,7 @@ impl EffectiveReadOptions {
             (None, None) => (ReadConsistency::Default, None),
         };
 
-        Ok(Self {
+        Self {
             consistency,
             max_stale,
             index: Index(options.index),
@@ -69,7 +64,7 @@ impl EffectiveReadOptions {
                 || (is_below(&["/v1/query/"]) && path.ends_with("/execute")),
             client: context.client.clone(),
             authority: context.authority.clone(),
-        })
+        }
     }
 }
 

@@ -60,7 +60,7 @@ impl ListSelection {
 
     /// Adds `?passing`, for lists of instances with their checks.
     pub(crate) fn with_passing(mut self, read: &DatacenterRead) -> Result<Self, ApiError> {
-        self.passing = read.query.parse_passing()?;
+        self.passing = read.query.parse_switch("passing")?;
         Ok(self)
     }
 

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, StatusCode};
-use tribune_api::agent::AgentTokenUpdate;
+use tribune_api::agent::{AgentTokenUpdate, MemberBody};
 use tribune_api::query_parameters::WaitLimits;
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource, TokenSecret};
@@ -29,7 +29,7 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::read::options::WaitJitter;
 use crate::read::rendering_pool::RenderingClient;
-use crate::read::selection::has_regex;
+use crate::read::selection::{CompiledFilter, has_regex};
 use crate::response::JsonBody;
 use registration_access::RegistrationAccess;
 
@@ -92,9 +92,19 @@ async fn get_host(context: Authorized<AgentContext>, query: Query) -> Result<Jso
 }
 
 async fn list_members(context: Authorized<AgentContext>, query: Query) -> Result<JsonBody, Error> {
+    if query.get_non_empty("segment").is_some_and(|name| name != "_all") {
+        let text = "Invalid query parameter: \"segment\" - Network segments are a Consul Enterprise feature";
+        return Err(ApiError::bad_request(text).into());
+    }
+
     let mut members = context.operations.list_members(query.get_non_empty("wan").is_some());
     members.retain(|member| context.authority.allows(Resource::Node, &member.name, Access::Read));
-    Ok(json::list_to_vec(members, query.layout)?.into())
+    let layout = query.layout;
+    respond_filtered(context.client.clone(), &query, move |filter| {
+        let filter = CompiledFilter::new::<MemberBody>(filter)?;
+        json::list_to_vec(members.into_iter().filter(|member| filter.matches(member)), layout)
+    })
+    .await
 }
 
 async fn get_metrics(context: Authorized<AgentContext>, query: Query, headers: HeaderMap) -> Result<Response, Error> {

@@ -6,6 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use axum::response::{IntoResponse, Response};
 use http::HeaderValue;
+use http::header::CONTENT_TYPE;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tribune_api::mesh::{CaRoot, CaRoots};
 use tribune_api::timestamp::format_rfc3339;
@@ -69,6 +70,12 @@ async fn wait_for_change(ca: &mut Option<AgentCaWatch>, until: Instant) {
 
 async fn roots_response(query: &Query, ca: &mut Option<AgentCaWatch>) -> Result<Response, Error> {
     let (index, roots) = current_roots(ca).await?;
+    if query.parse_switch("pem")? {
+        let content_type = HeaderValue::from_static("application/pem-certificate-chain");
+        return Ok(
+            ([(INDEX, HeaderValue::from(index)), (CONTENT_TYPE, content_type)], roots.into_pem()).into_response()
+        );
+    }
     let body = JsonBody::from(json::to_vec(&roots, query.layout)?);
     Ok(([(INDEX, HeaderValue::from(index))], body).into_response())
 }

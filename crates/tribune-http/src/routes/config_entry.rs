@@ -31,7 +31,6 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 }
 
 async fn put_entry(context: Authorized<ServerContext>, query: Query, body: Bytes) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let entry = ConfigEntryDocument::from_body(&body)?.into_entry()?;
     let is_done = apply_change(&context, ConfigChange::Put { entry, expected: parse_cas(&query)? }).await?;
     Ok(json::to_vec(&is_done, query.layout)?.into())
@@ -39,7 +38,6 @@ async fn put_entry(context: Authorized<ServerContext>, query: Query, body: Bytes
 
 /// Responds with `{}`, or with a boolean for `?cas`, as Consul does.
 async fn delete_entry(context: Authorized<ServerContext>, path: PathTail, query: Query) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let (kind, name) = split_kind_and_name(&path);
     if name.is_empty() {
         return Err(ApiError::not_found("Must provide both a kind and name to delete").into());

@@ -68,7 +68,6 @@ async fn fire_event(
     query: Query,
     payload: Bytes,
 ) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let name = name.require("Missing name")?;
     events.authority.require(Resource::Event, name, Access::Write)?;
 

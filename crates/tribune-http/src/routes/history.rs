@@ -47,7 +47,6 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 }
 
 async fn read_history(context: Authorized<ServerContext>, query: Query, headers: HeaderMap) -> Result<Response, Error> {
-    query.refuse_unsupported()?;
     // A server without data would report an empty history.
     context.dc.replica.read(ReadConsistency::Stale).await?;
 
@@ -264,7 +263,6 @@ fn render_events(page: &HistoryPage) -> String {
 }
 
 async fn list_since(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let state = context.dc.replica.read(ReadConsistency::Stale).await?;
     let history = context.dc.replica.history().clone();
     let authority = context.authority.clone();

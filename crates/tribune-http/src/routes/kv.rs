@@ -143,7 +143,6 @@ async fn put_key(
     query: Query,
     value: Bytes,
 ) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let put = kv::parse_put(&key, &query, &value)?;
     apply_change(&context, KvChange::Put(put), &query).await
 }
@@ -153,7 +152,6 @@ async fn delete_key(
     PathTail(key): PathTail,
     query: Query,
 ) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     apply_change(&context, kv::parse_delete(&key, &query)?, &query).await
 }
 

@@ -24,7 +24,6 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 
 /// Grants or renews a lease. Only a new TTL is written to the log.
 async fn renew_lease(context: Authorized<ServerContext>, node: PathTail, query: Query) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let ttl = query.get("ttl").and_then(|ttl| ttl.parse::<GoDuration>().ok()?.to_positive_duration());
     let ttl = ttl.filter(|ttl| LEASE_TTLS.contains(ttl));
     let ttl = ttl.ok_or_else(|| ApiError::bad_request("ttl must be a duration between 10s and 720h"))?;
@@ -35,7 +34,6 @@ async fn renew_lease(context: Authorized<ServerContext>, node: PathTail, query: 
 }
 
 async fn release_lease(context: Authorized<ServerContext>, node: PathTail, query: Query) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     set_ttl(&context, &node, None).await?;
     Ok(json::to_vec(&true, query.layout)?.into())
 }

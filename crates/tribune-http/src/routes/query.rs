@@ -79,7 +79,6 @@ fn require_read(caller: &Authority, query: &PreparedQueryDefinition) -> Result<(
 }
 
 async fn create_query(context: Authorized<ServerContext>, query: Query, body: Bytes) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let new = decode_prepared_query(&body)?;
     if !new.id.is_empty() {
         return Err(ApiError::server_error("ID must be empty when creating a new prepared query").into());
@@ -95,7 +94,6 @@ async fn update_query(
     query: Query,
     body: Bytes,
 ) -> Result<(), Error> {
-    query.refuse_unsupported()?;
     let changed = decode_prepared_query(&body)?;
     put_query(&context, PreparedQueryDefinition { id: id.to_lowercase().into(), ..changed }, false).await
 }

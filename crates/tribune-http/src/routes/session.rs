@@ -34,7 +34,6 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 }
 
 async fn create_session(context: Authorized<ServerContext>, query: Query, body: Bytes) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let request = SessionCreateRequest::from_body(&body)?;
     let id = Uuid::new_v4().to_string();
     let id = SessionId::new(&id).map_err(|reason| ApiError::server_error(reason.to_string()))?;
@@ -45,14 +44,12 @@ async fn create_session(context: Authorized<ServerContext>, query: Query, body: 
 }
 
 async fn destroy_session(context: Authorized<ServerContext>, id: PathTail, query: Query) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let command = Command::Session(Box::new(SessionChange::Destroy(session_id(&id)?)));
     context.apply_and_confirm(command, query.layout).await
 }
 
 /// Resets a session's TTL. The leader tracks TTLs in memory, so nothing is written to the log.
 async fn renew_session(context: Authorized<ServerContext>, id: PathTail, query: Query) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let id = session_id(&id)?;
     let gone = || ApiError::not_found(format!("Session id '{id}' not found"));
     let state = context.dc.replica.confirmed_state().await?;

@@ -112,7 +112,6 @@ async fn respond_with_matches(
     query: &Query,
     find: impl FnOnce(View<'_>, &str, usize, Layout) -> Result<Vec<u8>, ApiError> + Send + 'static,
 ) -> Result<Response, Error> {
-    query.refuse_unsupported()?;
     let search_term = query.get_non_empty("matching").unwrap_or_default().to_lowercase();
     let limit = query.parse_change_limit()?;
     let layout = query.layout;

@@ -30,7 +30,6 @@ async fn run_transaction(
     read: Result<DatacenterRead, Error>,
     body: Bytes,
 ) -> Result<Response, Error> {
-    query.refuse_unsupported()?;
     match convert::decode_transaction(&body, context.origin.settings.value_bytes_max)? {
         Err(invalid) => {
             let state = context.dc.replica.state();

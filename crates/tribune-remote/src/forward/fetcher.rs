@@ -439,7 +439,6 @@ fn cache_key(
     // Responses are per token. Hash it, so that keys contain no secrets.
     let token = Sha256::digest(forwarded.token().expose_secret());
     let encoding = text(header(header::ACCEPT_ENCODING.as_str()));
-    let namespace = text(header(headers::NAMESPACE));
 
     // Include the client address only where it matters, so that clients behind a proxy share responses.
     let path = forwarded.target.path();
@@ -451,10 +450,7 @@ fn cache_key(
 
     // `is_cached` separates responses that may come from a remote cache from all others.
     let caller = format!("{token:x} {token_version:x}");
-    format!(
-        "{datacenter}\n{path}\n{pairs:?}\n{caller}\n{encoding:?}\n{namespace:?}\n{client:?}\n{settings:?}\n{is_cached}"
-    )
-    .into()
+    format!("{datacenter}\n{path}\n{pairs:?}\n{caller}\n{encoding:?}\n{client:?}\n{settings:?}\n{is_cached}").into()
 }
 
 /// Fetches and buffers a response if the memory budget allows. An interrupted read is retried once.

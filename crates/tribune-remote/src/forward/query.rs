@@ -23,15 +23,16 @@ impl ForwardedQuery {
         &self.raw
     }
 
-    /// Replaces `datacenter` with its short form `dc`, the only one that cache keys and older Consul versions know.
+    /// Replaces `datacenter` and `peer` with `dc`, the only form that cache keys and older Consul versions know.
     pub(crate) fn shorten_datacenter(&mut self) {
-        if self.get("datacenter").is_none() {
+        if self.get("datacenter").is_none() && self.get("peer").is_none() {
             return;
         }
         if let Some(name) = self.datacenter().map(str::to_owned) {
             self.set("dc", &name);
         }
         self.remove("datacenter");
+        self.remove("peer");
     }
 
     /// Returns whether the query asks for the union of all datacenters.

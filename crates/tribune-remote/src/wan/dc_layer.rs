@@ -7,7 +7,7 @@ use axum::extract::Request;
 use axum::response::IntoResponse;
 use http::{Method, StatusCode};
 use tribune_api::query_parameters::{may_name, routed_path};
-use tribune_api::read_scope::{is_served_from_remote_cache, supports_all_datacenters};
+use tribune_api::read_scope::{DATACENTER_PARAMETERS, is_served_from_remote_cache, supports_all_datacenters};
 use tribune_api::request_token::token_or_anonymous;
 use tribune_api::{OriginAgent, QueryParameters};
 use tribune_core::federation::ALL_DATACENTERS;
@@ -92,7 +92,7 @@ pub fn remote_datacenter(own: &DatacenterName, uri: &http::Uri) -> Option<String
 /// Returns the query of an API request that names another datacenter. A request with a malformed query stays local,
 /// where it is rejected with the reason.
 fn remote_query(own: &DatacenterName, uri: &http::Uri) -> Option<QueryParameters> {
-    let raw = uri.query().filter(|raw| may_name(raw, "dc") || may_name(raw, "datacenter"))?;
+    let raw = uri.query().filter(|raw| DATACENTER_PARAMETERS.iter().any(|name| may_name(raw, name)))?;
     let path = ApiPath::new(uri.path())?;
     let path = path.routed();
     if LOCAL_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) {

@@ -23,6 +23,9 @@ pub(super) struct MembersArguments {
     /// Lists only members whose status matches this regular expression.
     #[arg(long, default_value = ".*", value_name = "REGEX")]
     status: String,
+    /// Lists only members that match this filter expression.
+    #[arg(long, value_name = "EXPRESSION")]
+    filter: Option<String>,
     /// Network segment. Only the default segment exists.
     #[arg(long, hide = true, value_parser = parse_segment)]
     segment: Option<()>,
@@ -44,9 +47,12 @@ fn parse_segment(name: &str) -> Result<(), String> {
 
 pub(super) fn run(arguments: &MembersArguments) -> CommandResult {
     let status = Regex::new(&arguments.status).context("Failed to compile status regexp")?;
-    let query = if arguments.wan { agent::members().wan() } else { agent::members() };
+    let mut query = if arguments.wan { agent::members().wan() } else { agent::members() };
+    if let Some(expression) = &arguments.filter {
+        query = query.filter(expression);
+    }
     let mut members = arguments.connection.query("Error retrieving members", query)?;
-    if arguments.wan && members.iter().all(|member| member.tags.contains_key(ALONE_TAG)) {
+    if arguments.wan && arguments.filter.is_none() && members.iter().all(|member| member.tags.contains_key(ALONE_TAG)) {
         eprintln!(
             "This agent is not part of a federation: query a server (-http-addr=IP:8500) that has a certificate \
              (ca_file, cert_file, key_file)."

@@ -69,7 +69,6 @@ async fn put_method(
     query: Query,
     body: Bytes,
 ) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let body = AuthMethodBody::decode(&body)?;
     let name = body.name_for(&name)?;
     let state = context.dc.replica.confirmed_state().await?;
@@ -88,7 +87,6 @@ async fn put_method(
 
 /// Deletes an auth method together with its binding rules and the tokens it created.
 async fn delete_method(context: Authorized<ServerContext>, name: PathTail, query: Query) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let name = FoldedName::new(name.require(MISSING_NAME)?);
     context.remove_acl_object(AclKey::AuthMethod(name), query.layout).await
 }

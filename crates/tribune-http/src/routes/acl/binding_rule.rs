@@ -58,7 +58,6 @@ async fn put_rule(
     query: Query,
     body: Bytes,
 ) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let body = BindingRuleBody::decode(&body)?;
     body.require_id(&id)?;
     let state = context.dc.replica.confirmed_state().await?;
@@ -71,7 +70,6 @@ async fn put_rule(
 }
 
 async fn delete_rule(context: Authorized<ServerContext>, id: PathTail, query: Query) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let id = parse_acl_id(id.require(MISSING_ID)?)?;
     context.remove_acl_object(AclKey::BindingRule(id), query.layout).await
 }

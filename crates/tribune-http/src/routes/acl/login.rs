@@ -88,7 +88,6 @@ async fn log_in(
     query: Query,
     body: Bytes,
 ) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let body = LoginBody::decode(&body)?;
     let _permit = login_state.admit(client.map_or(Ipv4Addr::UNSPECIFIED.into(), |Extension(client)| client.0))?;
     let state = context.dc.replica.confirmed_state().await?;
@@ -179,7 +178,6 @@ async fn make_token(
 
 /// Deletes the caller's token if it was created by a login.
 async fn log_out(context: Authorized<ServerContext>, query: Query, call: ForwardedCall) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let accessor = match &context.authority {
         Authority::Token(token) => token.accessor.as_ref(),
         Authority::Unrestricted | Authority::Anonymous | Authority::Bearer(_) => None,

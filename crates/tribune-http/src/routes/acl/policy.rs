@@ -76,7 +76,6 @@ async fn create_policy(
     query: Query,
     call: ForwardedCall,
 ) -> Result<Response, Error> {
-    query.refuse_unsupported()?;
     let body = PolicyBody::decode(&call.body)?;
     body.require_no_id()?;
     put_policy(&context, &query, body, None, call).await
@@ -91,7 +90,6 @@ async fn update_policy(
     if id.is_empty() {
         return create_policy(context, query, call).await;
     }
-    query.refuse_unsupported()?;
     let body = PolicyBody::decode(&call.body)?;
     body.require_id(&id)?;
     put_policy(&context, &query, body, Some(&id), call).await
@@ -152,7 +150,6 @@ async fn delete_policy(
     query: Query,
     call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let id = parse_acl_id(id.require("Missing policy ID")?)?;
     context.forward_unless_primary(call).await?;
     let state = context.dc.replica.confirmed_state().await?;

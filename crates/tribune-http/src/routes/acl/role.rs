@@ -68,7 +68,6 @@ fn no_such_role() -> ApiError {
 }
 
 async fn create_role(context: Authorized<ServerContext>, query: Query, call: ForwardedCall) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     put_role(&context, &query, "", call).await
 }
 
@@ -78,7 +77,6 @@ async fn update_role(
     query: Query,
     call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     put_role(&context, &query, &id, call).await
 }
 
@@ -109,7 +107,6 @@ async fn delete_role(
     query: Query,
     call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let id = parse_acl_id(id.require("Missing role ID")?)?;
     context.forward_unless_primary(call).await?;
     context.remove_acl_object(AclKey::Role(id), query.layout).await

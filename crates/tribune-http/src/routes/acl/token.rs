@@ -187,7 +187,6 @@ async fn create_token(
     query: Query,
     call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let body = TokenBody::decode(&call.body)?;
     if !body.is_local {
         context.forward_unless_primary(call).await?;
@@ -219,7 +218,6 @@ async fn update_or_clone_token(
     if path.is_empty() {
         return create_token(context, query, call).await;
     }
-    query.refuse_unsupported()?;
     let (id, is_clone) = path.strip_suffix("/clone").map_or((path.as_str(), false), |id| (id, true));
     let body = TokenBody::decode(&call.body)?;
     if !is_clone {
@@ -245,7 +243,6 @@ async fn delete_token(
     query: Query,
     call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let id = id.require(MISSING_ID)?;
     let invalid = |_| ApiError::server_error("Accessor ID is missing or an invalid UUID");
     let accessor = AclId::new(id).map_err(invalid)?;

@@ -31,7 +31,6 @@ async fn get_configuration(read: DatacenterRead) -> Result<JsonBody, Error> {
 }
 
 async fn set_configuration(context: Authorized<ServerContext>, query: Query, body: Bytes) -> Result<JsonBody, Error> {
-    query.refuse_unsupported()?;
     let config = decode_autopilot_configuration(&body)?;
     let expected = match query.get_non_empty("cas") {
         None => None,

@@ -171,7 +171,7 @@ fn client_address(call: &ForwardedCall) -> Option<IpAddr> {
 pub(super) fn find_query_for(state: &State, name: &str, parameters: &Query) -> Result<PreparedQueryDefinition, Error> {
     let mut query = find_query(state, name)?.value;
     // `?connect` narrows a query that was not written for the mesh.
-    query.service.connect |= parameters.has_flag("connect");
+    query.service.connect |= parameters.parse_switch("connect")?;
     Ok(query)
 }
 

@@ -40,6 +40,9 @@ struct ServiceFlags {
     /// Port of the service.
     #[arg(long)]
     port: Option<u16>,
+    /// Path of the Unix socket of the service.
+    #[arg(long, value_name = "PATH")]
+    socket: Option<String>,
     /// A tag. Can be repeated.
     #[arg(long)]
     tag: Vec<String>,
@@ -79,6 +82,7 @@ impl ServiceFlags {
             kind: self.kind.clone().unwrap_or_default(),
             address: self.address.clone().unwrap_or_default(),
             port: self.port.unwrap_or(0),
+            socket_path: self.socket.clone().unwrap_or_default(),
             tags: self.tag.clone(),
             meta: self.meta.iter().cloned().collect(),
             tagged_addresses: addresses.collect::<anyhow::Result<_>>()?,

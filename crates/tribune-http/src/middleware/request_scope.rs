@@ -1,0 +1,69 @@
+//! Rejects a request for a namespace, partition, peer or sameness group that its route cannot serve, because it would
+//! read or change the wrong data. This happens before a request is routed or forwarded, so no handler has to remember.
+
+use axum::extract::Request;
+use http::Method;
+use tribune_api::query_parameters::{may_name, routed_path};
+use tribune_api::{ApiError, QueryParameters};
+use tribune_core::federation::ALL_DATACENTERS;
+
+/// The parameters and headers that may only name the default, each with its feature.
+const TENANT_PARAMETERS: [(&str, &str); 3] =
+    [("ns", "Namespaces"), ("authmethod-ns", "Namespaces"), ("partition", "Partitions")];
+const TENANT_HEADERS: [(&str, &str); 2] = [("X-Consul-Namespace", "Namespaces"), ("X-Consul-Partition", "Partitions")];
+
+/// The other parameters that are checked here.
+const DATACENTER_SELECTORS: [&str; 3] = ["peer", "sameness-group", "sg"];
+
+/// The routes with which clients find out what they are connected to. They are the same for all tenants.
+const TENANTLESS_PREFIXES: [&str; 2] = ["/v1/status/", "/v1/agent/self"];
+/// The routes whose reads support `?peer`.
+const PEER_PREFIXES: [&str; 2] = ["/v1/catalog/", "/v1/health/"];
+/// The only route that supports `?sameness-group`.
+const SAMENESS_GROUP_PREFIX: &str = "/v1/health/service/";
+
+pub(crate) fn check_request_scope(request: &Request) -> Result<(), ApiError> {
+    let raw = request.uri().query().unwrap_or_default();
+    let mut names = TENANT_PARAMETERS.into_iter().map(|(name, _)| name).chain(DATACENTER_SELECTORS);
+    let may_have_scope = names.any(|name| may_name(raw, name));
+    let query = if may_have_scope { QueryParameters::parse(raw)? } else { QueryParameters::default() };
+    let path = routed_path(request.uri().path());
+    let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
+
+    if !is_below(&TENANTLESS_PREFIXES) {
+        check_tenant(request, &query)?;
+    }
+    if query.sameness_group().is_some() && !path.starts_with(SAMENESS_GROUP_PREFIX) {
+        return Err(invalid_parameter("sameness-group", &format!("only {SAMENESS_GROUP_PREFIX} supports it")));
+    }
+
+    let Some(peer) = query.get_non_empty("peer") else { return Ok(()) };
+    if request.method() != Method::GET || !is_below(&PEER_PREFIXES) {
+        return Err(invalid_parameter("peer", "only catalog and health reads support it; use ?dc"));
+    }
+    let mut named = query.get_all("dc").chain(query.get_all("datacenter")).chain([peer]);
+    if query.sameness_group().is_some() || named.any(|name| name.eq_ignore_ascii_case(ALL_DATACENTERS)) {
+        return Err(invalid_parameter("peer", "it names one datacenter, which excludes _all and ?sameness-group"));
+    }
+    Ok(())
+}
+
+fn check_tenant(request: &Request, query: &QueryParameters) -> Result<(), ApiError> {
+    let is_other = |name: &[u8]| !name.is_empty() && !name.eq_ignore_ascii_case(b"default");
+    for (name, feature) in TENANT_HEADERS {
+        if request.headers().get_all(name).iter().any(|value| is_other(value.as_bytes())) {
+            let text = format!("Invalid header: {name:?} - {feature} are a Consul Enterprise feature");
+            return Err(ApiError::bad_request(text));
+        }
+    }
+    for (name, feature) in TENANT_PARAMETERS {
+        if query.get_all(name).any(|value| is_other(value.as_bytes())) {
+            return Err(invalid_parameter(name, &format!("{feature} are a Consul Enterprise feature")));
+        }
+    }
+    Ok(())
+}
+
+fn invalid_parameter(name: &str, reason: &str) -> ApiError {
+    ApiError::bad_request(format!("Invalid query parameter: {name:?} - {reason}"))
+}
