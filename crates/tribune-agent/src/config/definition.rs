@@ -16,6 +16,9 @@ const REFUSED_FIELDS: [&str; 5] = ["Namespace", "Partition", "ProxyGRPC", "Proxy
 /// Paths at which a service holds checks: its own and its sidecar's. Elsewhere, a field of that name is not a list.
 const CHECK_HOLDERS: [&[&str]; 2] = [&[], &["connect", "sidecar_service"]];
 
+/// The other fields in which each repeated block adds an item.
+const LIST_FIELDS: [&str; 5] = ["ports", "upstreams", "paths", "local_service_ports", "envoy_extensions"];
+
 /// Configuration field names, keyed by normalized name. `None` if the names are user-defined.
 type FieldNames = Option<Arc<BTreeMap<String, String>>>;
 
@@ -93,15 +96,39 @@ fn rename_fields(kind: DefinitionKind, path: &[&str], node: &ConfigNode, errors:
         if CHECK_HOLDERS.contains(&path) && (field == "check" || field == "checks") {
             let checks = read_definitions(DefinitionKind::Check, value, errors);
             add_items(&mut renamed, field, value, checks);
+        } else if known.is_some() && LIST_FIELDS.contains(&field.as_str()) {
+            let inner_path = [path, &[field]].concat();
+            let items = list_items(value).iter().map(|item| rename_fields(kind, &inner_path, item, errors));
+            add_items(&mut renamed, field, value, items.collect());
         } else {
             let inner = rename_fields(kind, &[path, &[field]].concat(), value, errors);
-            renamed.push((field.clone(), inner));
+            add_field(&mut renamed, field, inner);
         }
     }
     ConfigNode { location: node.location.clone(), value: ConfigValue::Map(renamed) }
 }
 
-/// Appends items, so that checks in repeated blocks accumulate.
+fn list_items(node: &ConfigNode) -> &[ConfigNode] {
+    match &node.value {
+        ConfigValue::List(items) => items,
+        ConfigValue::Null => &[],
+        _ => std::slice::from_ref(node),
+    }
+}
+
+/// Adds a field. A repeated block, such as a second `meta`, extends the first, as do the lists in it.
+fn add_field(entries: &mut Entries, name: &str, node: ConfigNode) {
+    let present = entries.iter_mut().rfind(|(other, _)| other == name).map(|(_, present)| &mut present.value);
+    match (present, node.value) {
+        (Some(ConfigValue::Map(present)), ConfigValue::Map(added)) => {
+            added.into_iter().for_each(|(name, node)| add_field(present, &name, node));
+        }
+        (Some(ConfigValue::List(present)), ConfigValue::List(added)) => present.extend(added),
+        (_, value) => entries.push((name.to_owned(), ConfigNode { location: node.location, value })),
+    }
+}
+
+/// Appends items, so that repeated blocks accumulate.
 fn add_items(entries: &mut Entries, name: &str, written: &ConfigNode, mut items: Vec<ConfigNode>) {
     match entries.iter_mut().find(|(other, _)| other == name) {
         Some((_, ConfigNode { value: ConfigValue::List(present), .. })) => present.append(&mut items),
@@ -165,6 +192,16 @@ mod tests {
                 "checks": [{"ttl": "1s"}], "proxy": {"expose": {"checks": true}},
             }}}),
         );
+    }
+
+    #[test]
+    fn repeated_blocks_accumulate() {
+        check("ports { port = 1 } ports { port = 2 }", json!({"ports": [{"port": 1}, {"port": 2}]}));
+        check(
+            "proxy { upstreams { LocalBindPort = 1 } upstreams { local_bind_port = 2 } }",
+            json!({"proxy": {"upstreams": [{"local_bind_port": 1}, {"local_bind_port": 2}]}}),
+        );
+        check(r#"meta { a = "1" } meta { ports = "2" }"#, json!({"meta": {"a": "1", "ports": "2"}}));
     }
 
     #[test]
