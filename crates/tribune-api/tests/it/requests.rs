@@ -357,6 +357,25 @@ fn definition_files_number_check_field_last_and_default_weights() {
 }
 
 #[test]
+fn sidecar_inherits_what_it_does_not_set() {
+    let sidecar_of = |sidecar: serde_json::Value| {
+        let written = json!({
+            "name": "w", "address": "h", "token": "t", "socket_path": "/s", "locality": {"zone": "a"},
+            "connect": {"sidecar_service": sidecar},
+        });
+        ServiceSpec::try_from(ServiceDefinition::decode(written, DefinitionOrigin::File).unwrap())
+            .unwrap()
+            .sidecar
+            .unwrap()
+    };
+    let plain = sidecar_of(json!({}));
+    assert_eq!((plain.token.as_str(), plain.instance.address.as_str()), ("t", "h"));
+    assert_eq!(json!(plain.instance.locality), json!({"Zone": "a"}));
+    assert!(plain.instance.mesh.unwrap().proxy.contains(r#""LocalServiceSocketPath":"/s""#));
+    assert_eq!(sidecar_of(json!({"token": "own"})).token, "own");
+}
+
+#[test]
 fn request_bodies_round_trip() {
     let probe = tribune_core::CheckDefinition {
         http: "http://u:pw@h".into(),

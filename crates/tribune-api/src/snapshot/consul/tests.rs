@@ -196,6 +196,26 @@ fn records_of_later_versions_are_imported_in_any_order() {
 }
 
 #[test]
+fn localities_and_session_checks_survive_import_and_export() {
+    let service = json!({"ID": "web", "Service": "web", "Locality": {"Region": "r", "Zone": "b"}});
+    let check = json!({"CheckID": "c", "Type": "session", "Interval": "5s", "Definition": {"SessionName": "s"}});
+    let archive = from_json(&[
+        (0, json!({"Node": "n", "Locality": {"Zone": "a"}, "Service": service})),
+        (0, json!({"Node": "n", "Locality": {"Zone": "a"}, "Check": check})),
+    ]);
+    let (state, _) = import(&archive).unwrap();
+    let foreign = ForeignRecords::read(archive.as_slice(), &state).unwrap();
+    let (state, _) = import(&export_archive(&state, "dc1", &foreign, Timestamp(0)).unwrap().archive).unwrap();
+
+    let everything = Authority::unrestricted();
+    let instance = state.view(&everything).instances("web").next().unwrap();
+    assert_eq!(json!(instance.node.value.locality), json!({"Zone": "a"}));
+    assert_eq!(json!(service_definition(&instance.service.value))["Locality"], service["Locality"]);
+    let check = &instance.node_checks().next().unwrap().value;
+    assert_eq!((check.definition.as_ref().unwrap().session_name.as_str(), check.interval.as_str()), ("s", "5s"));
+}
+
+#[test]
 fn a_token_is_not_imported_without_a_policy_that_may_deny() {
     let id = |n: u8| format!("00000000-0000-4000-8000-00000000000{n}");
     let (state, report) = import(&from_json(&[
