@@ -15,7 +15,10 @@ LISTENER = "type.googleapis.com/envoy.config.listener.v3.Listener"
 CLUSTER = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
 ASSIGNMENT = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 
-Response = collections.namedtuple("Response", "version type nonce resources")
+# Stands for the assignment of a name that has the error PERMISSION_DENIED.
+DENIED = "status 7"
+
+Response = collections.namedtuple("Response", "version type nonce resources errors")
 Endpoint = collections.namedtuple("Endpoint", "address priority datacenter zone weight locality_weight")
 
 
@@ -80,7 +83,8 @@ def encode_request(type_url, names, node=b"", reply_to=None, error=None):
 def decode_response(data):
     message = Message(data)
     resources = {resource.text(1): resource for resource in (wrapper[2] for wrapper in message.all(2))}
-    return Response(message.text(1), message.text(4), message.text(5), resources)
+    errors = {error[1].text(1): f"status {error[2].integer(1)}" for error in message.all(7)}
+    return Response(message.text(1), message.text(4), message.text(5), resources, errors)
 
 
 def endpoints(assignment):
@@ -150,7 +154,7 @@ class Stream:
         if isinstance(response, grpc.RpcError):
             raise response
         if response.type == ASSIGNMENT:
-            self.assignments.update(response.resources)
+            self.assignments.update(response.resources | response.errors)
         return response
 
     def wait_until(self, read, expected):
@@ -168,7 +172,17 @@ class Stream:
         """Waits until `view` of the assignment of each name in the dictionary `expected` has the value given there."""
 
         def read(_response):
-            return {name: view(self.assignments[name]) for name in expected if name in self.assignments}
+            found = {name: self.assignments[name] for name in expected if name in self.assignments}
+            return {name: value if isinstance(value, str) else view(value) for name, value in found.items()}
 
         if read(None) != expected:
             self.wait_until(read, expected)
+
+    def expect_denial(self, reason):
+        """Asserts that the stream ends with PERMISSION_DENIED, without sending or removing a resource before."""
+        try:
+            while True:
+                response = self.receive()
+                assert response.type == ASSIGNMENT and not response.resources, response
+        except grpc.RpcError as error:
+            assert error.code() == grpc.StatusCode.PERMISSION_DENIED and reason in error.details(), error

@@ -2,7 +2,7 @@
 
 import uuid
 
-from ads import CLUSTER, Stream
+from ads import CLUSTER, DENIED, LISTENER, Stream
 from deployment import APP_TOKEN, READ_NODES, DeploymentTest, new_name, read_service
 from grpc_clients import UNAVAILABLE, Clients, backends
 
@@ -23,34 +23,53 @@ class AclTest(DeploymentTest):
                 ({"header": header, "token": metadata}, by_header),
                 ({"token": metadata}, by_metadata),
                 ({"token": None}, by_default),
-                ({"token": str(uuid.uuid4())}, None),
-                ({"header": str(uuid.uuid4()), "token": metadata}, None),
             ]:
                 with self.subTest(agent=agent.name, tokens=list(tokens), readable=readable):
-                    expected = {name: [{ADDRESS}] if name == readable else [] for name in names}
+                    expected = {name: [{ADDRESS}] if name == readable else DENIED for name in names}
                     Stream(self, agent.xds, **tokens).watch(*names).expect(expected)
+            for tokens in [{"token": str(uuid.uuid4())}, {"header": str(uuid.uuid4()), "token": metadata}]:
+                Stream(self, agent.xds, **tokens).request(LISTENER, names).expect_denial("ACL not found")
 
     def test_streams_with_different_tokens_do_not_share_an_assignment(self):
         self.register(ADDRESS)
         for stream in self.streams(APP_TOKEN, self.name):
             stream.expect({self.name: [{ADDRESS}]})
-        for rules in [READ_NODES, f'service "{self.name}" {{ policy = "read" }}']:
+        service = f'service "{self.name}" {{ policy = "read" }}\n'
+        for rules in [READ_NODES, service, service + 'node "other" { policy = "read" }']:
             for stream in self.streams(self.deployment.create_token(rules)["SecretID"], self.name):
-                self.assertEqual(stream.receive().resources[self.name].all(2), [], rules)
+                stream.expect_denial("Permission denied")
 
-    def test_calls_fail_at_once_while_the_token_lacks_permission(self):
+    def test_a_denied_name_does_not_affect_the_others(self):
+        other, remote = new_name(), f"{self.name}.service.dc2"
+        self.register(ADDRESS)
+        self.register_in_dc2(ADDRESS)
+        both = f'{read_service(other)}\nservice "{self.name}" {{ policy = "read" }}'
+        token = self.deployment.create_token(both)
+        streams = self.streams(token["SecretID"], self.name, remote, other)
+        for rules, expected in [(both, [{ADDRESS}]), (read_service(other), DENIED), (both, [{ADDRESS}])]:
+            self.deployment.set_rules(token, rules)
+            for stream in streams:
+                stream.expect({self.name: expected, remote: expected, other: []})
+
+    def test_calls_fail_at_once_without_permission_and_continue_after_it_is_revoked(self):
         backend = backends()[0]
         self.register(backend)
         token = self.deployment.create_token(READ_NODES)
         clients = Clients(self, self.deployment.entry_points, token=token["SecretID"])
         clients.expect(self.name, {UNAVAILABLE})
+        self.assertIn("service:read", clients.log())
         self.deployment.set_rules(token, read_service(self.name))
         clients.converge(self.name, {backend}, meanwhile={UNAVAILABLE})
+        streams = self.streams(token["SecretID"], self.name)
+        for stream in streams:
+            stream.expect({self.name: [{backend}]})
         self.deployment.set_rules(token, READ_NODES)
-        clients.converge(self.name, {UNAVAILABLE}, meanwhile={backend})
+        for stream in streams:
+            stream.expect_denial("service:read")
+        clients.expect(self.name, {backend})
         self.assertNotIn(token["SecretID"], clients.log())
 
-    def test_deleting_the_token_empties_local_and_remote_assignments(self):
+    def test_deleting_the_token_ends_the_stream_without_emptying_an_assignment(self):
         self.register(ADDRESS)
         self.register_in_dc2(ADDRESS)
         names = self.name, f"{self.name}.service.dc2"
@@ -60,7 +79,7 @@ class AclTest(DeploymentTest):
             stream.expect({name: [{ADDRESS}] for name in names})
         self.deployment.server.call("DELETE", f"/v1/acl/token/{token['AccessorID']}")
         for stream in streams:
-            stream.expect({name: [] for name in names})
+            stream.expect_denial("ACL not found")
         for agent in self.deployment.entry_points:
             self.assertNotIn(token["SecretID"], agent.log())
 
@@ -80,4 +99,5 @@ class AclTest(DeploymentTest):
         self.deployment.set_rules(token, read_service(other))
         expect({other})
         self.deployment.server.call("DELETE", f"/v1/acl/token/{token['AccessorID']}")
-        expect(set())
+        for stream in streams:
+            stream.expect_denial("ACL not found")

@@ -5,7 +5,7 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use crate::acl::{Access, AclId, DefaultPolicy, Permission, PermissionDenied, Resource, Rights, TokenSecret};
-use crate::ids::{Index, NodeName, ServiceName};
+use crate::ids::{FoldedName, Index, NodeName, ServiceName};
 use crate::kv::KvKey;
 use crate::state::{AccessScope, State, Topic};
 use crate::time::Timestamp;
@@ -137,6 +137,39 @@ impl Authority {
     /// Checks a permission, returning the error that clients match on if it is missing.
     pub fn require(&self, resource: Resource, name: &str, access: Access) -> Result<(), PermissionDenied> {
         if self.allows(resource, name, access) { Ok(()) } else { Err(self.denial(resource, name, access)) }
+    }
+
+    /// Fails if the caller may read no resource of this type, whatever its name.
+    pub fn require_any_read(&self, resource: Resource) -> Result<(), PermissionDenied> {
+        if let Self::Token(token) = self
+            && token.rights.rules().any(|rule| rule.resource == resource && rule.level.includes(Access::Read))
+        {
+            return Ok(());
+        }
+        self.require(resource, "", Access::Read)
+    }
+
+    /// Fails unless the caller may read the service in some spelling.
+    pub fn require_service_read(&self, service: &FoldedName) -> Result<(), PermissionDenied> {
+        if let Self::Token(token) = self
+            && token.rights.may_allow_any_spelling(Resource::Service, service, Access::Read)
+        {
+            return Ok(());
+        }
+        self.require(Resource::Service, service.as_str(), Access::Read)
+    }
+
+    /// For a caller that sees no instance of `service`, returns the error text if its permissions may be the cause. A
+    /// subscriber gets that error, because it would take an empty list as true and stop calling the service.
+    /// `is_filtered` tells whether ACLs omitted anything from the result.
+    pub fn empty_list_denial(&self, service: &FoldedName, is_filtered: bool) -> Option<String> {
+        if let Err(denied) = self.require_service_read(service) {
+            return Some(denied.to_string());
+        }
+        // If the token may read only a spelling with uppercase letters, even a missing service is reported as filtered.
+        let has_hidden_nodes = is_filtered && self.allows(Resource::Service, service.as_str(), Access::Read);
+        let reason = "Permission denied: listing instances needs read access to the service and to their nodes";
+        (has_hidden_nodes || self.require_any_read(Resource::Node).is_err()).then(|| reason.to_owned())
     }
 
     /// Builds the error for a missing permission and reports it to the observer.

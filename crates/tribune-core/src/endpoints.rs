@@ -86,6 +86,8 @@ pub struct EndpointSet {
     pub services: Vec<SmolStr>,
     /// The datacenters in order of preference.
     pub datacenters: Vec<DatacenterEndpoints>,
+    /// Why the caller may not see the result. The other fields are empty then, and must not be sent to a client.
+    pub denial: Option<String>,
 }
 
 /// The usable instances of one datacenter.

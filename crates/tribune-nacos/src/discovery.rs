@@ -8,7 +8,7 @@ use tribune_api::health::HealthEntry;
 use tribune_api::in_process::ApiResponse;
 use tribune_api::prepared_query::QueryExecuteResponse;
 use tribune_api::query_parameters::PercentEncoded;
-use tribune_core::acl::{Access, Resource, TokenSecret};
+use tribune_core::acl::{Resource, TokenSecret};
 use tribune_core::{Authority, FoldedName};
 
 use crate::agent_api::{AgentApi, decode, undecodable};
@@ -25,7 +25,7 @@ impl FollowedSubject for ServiceSource {
 
     fn check_access(&self, authority: &Authority) -> Result<(), Error> {
         match self {
-            Self::Local(service) => require_read(authority, service),
+            Self::Local(service) => Ok(authority.require_service_read(service)?),
             // A policy may apply only in that datacenter, and a query may have its own token.
             Self::Remote { .. } | Self::PreparedQuery(_) => Ok(()),
         }
@@ -51,7 +51,11 @@ impl FollowedSubject for ServiceSource {
             }
         };
         if entries.is_empty() {
-            refuse_hidden_service(&api.authorize(token).await?, &service, &response)?;
+            let authority = api.authorize(token).await?;
+            if let Some(denial) = authority.empty_list_denial(&service, response.has_header(headers::RESULTS_FILTERED))
+            {
+                return Err(Error::Denied(denial));
+            }
         }
 
         let hosts = HostList::new(&entries, |node| matches!(self, Self::Local(_)) && api.host.has_long_failed(node));
@@ -98,30 +102,6 @@ async fn request_instances(
     api.get_for_subscribers(&target, token).await
 }
 
-/// The API omits what a token may not read. A Nacos client would take the empty list as true and stop calling the
-/// service, so it gets an error and keeps its last list.
-fn refuse_hidden_service(authority: &Authority, service: &FoldedName, response: &ApiResponse) -> Result<(), Error> {
-    require_read(authority, service)?;
-    // If the token may read only a spelling with uppercase letters, even a missing service is reported as filtered.
-    if response.has_header(headers::RESULTS_FILTERED)
-        && authority.allows(Resource::Service, service.as_str(), Access::Read)
-    {
-        let reason = "Permission denied: listing instances needs read access to the service and to their nodes";
-        return Err(Error::Denied(reason.to_owned()));
-    }
-    Ok(())
-}
-
-/// Fails unless the caller may read the service in some spelling.
-fn require_read(authority: &Authority, service: &FoldedName) -> Result<(), Error> {
-    match authority {
-        Authority::Token(token) if token.rights.may_allow_any_spelling(Resource::Service, service, Access::Read) => {
-            Ok(())
-        }
-        _ => Ok(authority.require(Resource::Service, service.as_str(), Access::Read)?),
-    }
-}
-
 /// Returns the number of services in a group, and the names on one page. Pages are numbered from 1.
 pub(crate) async fn list_services(
     api: &AgentApi,
@@ -131,6 +111,9 @@ pub(crate) async fn list_services(
     page_size: Option<u32>,
 ) -> Result<(usize, Vec<String>), Error> {
     let services: BTreeMap<String, IgnoredAny> = decode(&api.get_latest("/v1/catalog/services", token).await?)?;
+    if services.is_empty() {
+        api.authorize(token).await?.require_any_read(Resource::Service)?;
+    }
     let names: Vec<&str> = services.keys().filter_map(|service| group.member_name(service)).collect();
     let size = page_size.map_or(usize::MAX, |size| size as usize);
     let skipped = size.saturating_mul(page_number.unwrap_or(1).saturating_sub(1) as usize);

@@ -2,6 +2,9 @@
 //!
 //! A response is built from the latest state only when the client is ready to receive it, so nothing queues for a slow
 //! client.
+//!
+//! A name that the token may not read gets an error instead of an empty assignment, so the client keeps what it has.
+//! Not all clients report errors for single resources, so a stream that may read nothing ends with that error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,14 +12,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use envoy_types::pb::envoy::service::discovery::v3::DiscoveryResponse;
+use envoy_types::pb::envoy::service::discovery::v3::{DiscoveryResponse, ResourceError, ResourceName};
 use envoy_types::pb::google::protobuf::Any;
+use envoy_types::pb::google::rpc;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep_until};
-use tonic::{Status, Streaming};
+use tokio::time::{Instant, sleep_until, timeout};
+use tonic::{Code, Status, Streaming};
 use tracing::warn;
 use tribune_core::acl::TokenSecret;
 use tribune_net::{ClientConnection, MemoryReservation};
@@ -41,6 +45,8 @@ const LOGGED_REJECTIONS_MAX: usize = 16;
 const LOGGED_CHARS_MAX: usize = 1024;
 /// Interval at which a stream is counted as a client of its services.
 const COUNT_INTERVAL: Duration = Duration::from_secs(30);
+/// How long the first response waits for the check of the token.
+const ADMISSION_WAIT: Duration = Duration::from_secs(1);
 const WILDCARD: &str = "*";
 
 /// The caller of a stream.
@@ -112,12 +118,15 @@ impl AdsStream {
     /// Returns `None` once the client has closed its side.
     async fn next_response(&mut self) -> Result<Option<DiscoveryResponse>, Status> {
         loop {
-            if let Some((type_url, resources)) = self.due_resources() {
+            if let Some(denial) = self.denial_of_all() {
+                return Err(Status::permission_denied(denial));
+            }
+            if let Some(response) = self.due_response() {
                 metrics::counter!("tribune.xds.responses").increment(1);
                 self.nonce += 1;
                 let version_info = self.nonce.to_string();
                 let nonce = self.nonce.to_string();
-                return Ok(Some(DiscoveryResponse { version_info, resources, type_url, nonce, ..Default::default() }));
+                return Ok(Some(DiscoveryResponse { version_info, nonce, ..response }));
             }
 
             let request = {
@@ -131,12 +140,44 @@ impl AdsStream {
                 }
             };
             match request {
+                Some(Some(request)) if self.zone.is_none() => {
+                    self.accept(request)?;
+                    if let Ok(Some(denial)) = timeout(ADMISSION_WAIT, self.initial_denial()).await {
+                        return Err(Status::permission_denied(denial));
+                    }
+                }
                 Some(Some(request)) => self.accept(request)?,
                 Some(None) => return Ok(None),
                 None if Instant::now() >= self.count_at => self.count_lookups(),
                 None => {}
             }
         }
+    }
+
+    /// Returns an error text if the token may read none of the names in the first request. Listeners and clusters need
+    /// no permission, but gRPC reports the error of a stream, and backs off, only if it precedes the first response.
+    async fn initial_denial(&mut self) -> Option<String> {
+        let names = self.subscribed.values().next()?.0.clone();
+        let mut denial = None;
+        for name in names {
+            if name == WILDCARD {
+                return None;
+            }
+            let mut subscription = self.watch(Some(name)).ok()?;
+            subscription.updates.wait_for(Option::is_some).await.ok()?;
+            denial = Some(subscription.denial()?);
+        }
+        denial
+    }
+
+    /// Returns an error text if the token may read nothing that the client has subscribed to.
+    fn denial_of_all(&self) -> Option<String> {
+        let names = self.subscribed.values().flat_map(|(names, _)| names).filter(|name| *name != WILDCARD);
+        let mut denial = None;
+        for subscription in self.all_clusters.iter().map(Some).chain(names.map(|name| self.assignments.get(name))) {
+            denial = Some(subscription?.denial()?);
+        }
+        denial
     }
 
     fn accept(&mut self, request: AdsRequest) -> Result<(), Status> {
@@ -208,9 +249,10 @@ impl AdsStream {
         Ok(AdsSubscription { updates: watch.latest.clone(), sent: (None, None), _watch: watch })
     }
 
-    /// Returns the type and the resources of the next response, if one is due.
-    fn due_resources(&mut self) -> Option<(String, Vec<Any>)> {
+    /// Returns the next response without its nonce, if one is due.
+    fn due_response(&mut self) -> Option<DiscoveryResponse> {
         let services = self.all_clusters.as_mut().and_then(AdsSubscription::take_update);
+        let services = services.filter(|update| update.set.denial.is_none());
         match &services {
             Some(_) => drop(self.due.insert(CLUSTER.to_owned())),
             // Until the services are known, a response would tell the client to remove its clusters.
@@ -221,7 +263,7 @@ impl AdsStream {
         let type_url = if self.due.remove(CLUSTER) { Some(CLUSTER.to_owned()) } else { self.due.pop_first() };
         let Some(type_url) = type_url else { return self.due_assignments() };
         let Some((&known, (names, _))) = self.subscribed.get_key_value(type_url.as_str()) else {
-            return Some((type_url, Vec::new()));
+            return Some(DiscoveryResponse { type_url, ..Default::default() });
         };
 
         let listed = services.iter().flat_map(|update| &update.set.services).map(|name| name.as_str());
@@ -239,13 +281,14 @@ impl AdsStream {
 
         self.last_names.insert(known, names.first().copied().unwrap_or_default().to_owned());
         let build = if known == CLUSTER { resources::cluster } else { resources::listener };
-        Some((type_url, names.into_iter().map(build).collect()))
+        Some(DiscoveryResponse { type_url, resources: names.into_iter().map(build).collect(), ..Default::default() })
     }
 
     /// Unlike the other types, assignments that have not changed may be omitted.
-    fn due_assignments(&mut self) -> Option<(String, Vec<Any>)> {
+    fn due_assignments(&mut self) -> Option<DiscoveryResponse> {
         let zone = self.zone.as_ref()?.as_deref();
         let mut changed = Vec::new();
+        let mut resource_errors = Vec::new();
         let mut bytes = 0;
 
         // Start after the previous response's first name, so that a busy name cannot starve the others.
@@ -253,6 +296,12 @@ impl AdsStream {
         let (earlier, later): (Vec<_>, Vec<_>) = self.assignments.iter_mut().partition(|(name, _)| **name <= previous);
         for (name, subscription) in later.into_iter().chain(earlier) {
             let Some(update) = subscription.take_update() else { continue };
+            if let Some(denial) = &update.set.denial {
+                // Only an assignment clears the error, even if it equals the last one.
+                subscription.sent.1 = None;
+                resource_errors.push(denied_resource(name, denial));
+                continue;
+            }
             let assignment = update.assignment(name, zone);
             if subscription.sent.1.replace(assignment.clone()).is_some_and(|sent| sent == assignment) {
                 continue;
@@ -268,7 +317,11 @@ impl AdsStream {
                 break;
             }
         }
-        (!changed.is_empty()).then(|| (ASSIGNMENT.to_owned(), changed))
+        if changed.is_empty() && resource_errors.is_empty() {
+            return None;
+        }
+        let type_url = ASSIGNMENT.to_owned();
+        Some(DiscoveryResponse { type_url, resources: changed, resource_errors, ..Default::default() })
     }
 
     fn report_rejection(&mut self, type_url: &str, message: &str) {
@@ -295,11 +348,21 @@ impl Drop for AdsStream {
 }
 
 impl AdsSubscription {
+    fn denial(&self) -> Option<String> {
+        self.updates.borrow().as_ref()?.set.denial.clone()
+    }
+
     /// Returns the latest update, unless it has been returned before.
     fn take_update(&mut self) -> Option<Arc<EndpointUpdate>> {
         let update = self.updates.borrow_and_update().clone()?;
         (self.sent.0.replace(update.set.version) != Some(update.set.version)).then_some(update)
     }
+}
+
+fn denied_resource(name: &str, denial: &str) -> ResourceError {
+    let name = ResourceName { name: name.to_owned(), dynamic_parameter_constraints: None };
+    let status = rpc::Status { code: Code::PermissionDenied as i32, message: denial.to_owned(), details: Vec::new() };
+    ResourceError { resource_name: Some(name), error_detail: Some(status) }
 }
 
 fn check_length(subject: &str, text: &str) -> Result<(), Status> {

@@ -147,11 +147,10 @@ impl EndpointWatches {
             let changed;
             (changed, retry_pause) = match result {
                 Ok(changed) => (changed, None),
-                // A token that does not exist has no permissions.
-                Err(AuthorizeError::UnknownToken) => {
+                Err(error @ AuthorizeError::UnknownToken) => {
                     let backoff = Backoff::new(RETRY_PAUSE, UNKNOWN_TOKEN_PAUSE_MAX);
                     let pause = backoff.delay_after(retry_pause.unwrap_or_default());
-                    (Some(EndpointSet::default()), Some(pause))
+                    (Some(EndpointSet { denial: Some(error.to_string()), ..EndpointSet::default() }), Some(pause))
                 }
                 // Clients keep what they have.
                 Err(_) => (None, Some(RETRY_PAUSE)),

@@ -19,6 +19,7 @@ fn requests_need_the_permissions_of_their_v1_equivalents() {
     let agent = federation.dc(0).node(1);
     let token = server.token("web", &format!("{USE_WEB} {READ_NODES}")).unwrap();
     let without_nodes = server.token("no-nodes", USE_WEB).unwrap();
+    let only_nodes = server.token("only-nodes", READ_NODES).unwrap();
     let query = json!({"Name": "servers", "Service": {"Service": "consul"}}).to_string();
     assert_response(&Request::new("POST", "/v1/query").body(query).send(server.http()).unwrap(), 200, "ID");
     for node in [server, agent] {
@@ -57,6 +58,7 @@ fn requests_need_the_permissions_of_their_v1_equivalents() {
         wait_for_list(node, &format!("web&accessToken={token}"), &[80]);
         let list = format!("ns/instance/list?serviceName=web&accessToken={without_nodes}");
         assert_response(&send(node, "GET", &list, &[]), 403, "their nodes");
+        assert_response(&send(node, "GET", "ns/service/list", &[("accessToken", &only_nodes)]), 403, "service:read");
         assert!(!node.log().contains(&token));
         drop(client);
         wait_for_catalog(server, "web", 0);

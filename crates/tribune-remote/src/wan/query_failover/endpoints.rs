@@ -10,7 +10,7 @@ use foldhash::quality::FixedState;
 use futures::future::BoxFuture;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
-use tribune_core::acl::TokenSecret;
+use tribune_core::acl::{Resource, TokenSecret};
 use tribune_core::config_entry::SERVER_SERVICE;
 use tribune_core::dns::DnsSubject;
 use tribune_core::endpoints::{EndpointRequest, EndpointScope, EndpointSet, EndpointSource, EndpointSubject};
@@ -47,6 +47,8 @@ struct EndpointPlan {
     remote_subject: DnsSubject,
     /// The local inputs.
     topics: WatchedTopics,
+    /// Why nothing may be read.
+    denial: Option<String>,
 }
 
 impl EndpointSource for LocalEndpoints {
@@ -130,7 +132,7 @@ impl PreparedQueryExecutor {
             let consistency = ReadConsistency::Stale;
             let watch = Watch { catalog, authorizer, topics: &plan.topics, consistency };
             let any_change = async {
-                // The next round reports any error. A query whose token was deleted then finds nothing.
+                // The next round reports any error.
                 tokio::select! {
                     _ = watch.wait(&plan.authority, seen, until.saturating_duration_since(Instant::now())) => {}
                     () = remote_change => {}
@@ -189,7 +191,7 @@ impl PreparedQueryExecutor {
             }
             _ => has_local_endpoints.then(|| plan.criteria.service.as_str().into()).into_iter().collect(),
         };
-        let set = EndpointSet { version: 0, services, datacenters };
+        let set = EndpointSet { version: 0, services, datacenters, denial: plan.denial_of(&parts) };
         Ok(EndpointSet { version: FixedState::default().hash_one(&set), ..set })
     }
 }
@@ -202,10 +204,14 @@ impl QueryExecutorInner {
             order: Vec::new(),
             remote_subject: DnsSubject::Unsupported,
             topics: WatchedTopics::new(Topic::Config),
+            denial: None,
         };
 
         match subject {
-            EndpointSubject::ServiceNames => plan.topics = WatchedTopics::new(Topic::Services),
+            EndpointSubject::ServiceNames => {
+                plan.topics = WatchedTopics::new(Topic::Services);
+                plan.denial = caller.require_any_read(Resource::Service).err().map(|denied| denied.to_string());
+            }
             EndpointSubject::Service { criteria, scope, .. } => {
                 plan.order = self.scope_order(scope, &criteria.service, state);
                 plan.read_service(ServiceQuery::clone(criteria));
@@ -216,13 +222,17 @@ impl QueryExecutorInner {
             }
             EndpointSubject::Query(name, _) => {
                 plan.topics.add_topic(Topic::Queries);
-                if let Some(query) = state.find_prepared_query(name).ok().flatten().map(|found| found.value)
-                    && let Ok(authority) = self.executing_authority(state, &query, caller)
-                {
-                    let order = failover_datacenters(&query.service, state, &self.own, &self.other_datacenters());
-                    plan.authority = authority;
-                    plan.order = order.unwrap_or_default();
-                    plan.read_service(query.service);
+                let Some(query) = state.find_prepared_query(name).ok().flatten().map(|found| found.value) else {
+                    return plan;
+                };
+                match self.executing_authority(state, &query, caller) {
+                    Ok(authority) => {
+                        let order = failover_datacenters(&query.service, state, &self.own, &self.other_datacenters());
+                        plan.authority = authority;
+                        plan.order = order.unwrap_or_default();
+                        plan.read_service(query.service);
+                    }
+                    Err(failure) => plan.denial = Some(failure.to_string()),
                 }
             }
         }
@@ -246,6 +256,32 @@ impl QueryExecutorInner {
 }
 
 impl EndpointPlan {
+    /// Returns an error text if ACLs hide the service in every datacenter. If one shows it, even without instances, the
+    /// client must learn that those that it had there are gone.
+    fn denial_of(&self, parts: &[FoundRecords]) -> Option<String> {
+        let mut denial = self.denial.clone();
+        for found in parts {
+            denial.get_or_insert(self.denial_in(found)?);
+        }
+        denial
+    }
+
+    fn denial_in(&self, found: &FoundRecords) -> Option<String> {
+        let service = &found.query.as_ref().map_or(&self.criteria, |query| &query.service).service;
+        let omission = AtomicBool::new(false);
+        let view = found.state.view(&found.authority).tracking_omissions(&omission);
+        if service.is_empty() || view.instances(service).next().is_some() {
+            return None;
+        }
+
+        // For records that were filtered at their source, only the local permissions are known.
+        let authority =
+            if matches!(found.authority, Authority::Bearer(_)) { &self.authority } else { &found.authority };
+        // As over HTTP, an anonymous caller does not learn that hidden instances exist.
+        let is_filtered = omission.load(Ordering::Relaxed) && authority.secret().is_some();
+        authority.empty_list_denial(&FoldedName::new(service), is_filtered)
+    }
+
     fn read_service(&mut self, criteria: ServiceQuery) {
         let name = &criteria.service;
         self.topics.add_topic(Topic::Service(FoldedName::new(name)));
