@@ -82,8 +82,11 @@ impl fmt::Display for ClusterId {
 
 /// Returns whether a name matches a pattern in which `*` stands for any text. Case is ignored.
 pub fn matches_pattern(pattern: &str, name: &str) -> bool {
-    let pattern = pattern.to_lowercase();
-    let name = name.to_lowercase();
+    matches_cased_pattern(&pattern.to_lowercase(), &name.to_lowercase())
+}
+
+/// Like [`matches_pattern`], but case-sensitive.
+pub fn matches_cased_pattern(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(mut rest) = parts.next().and_then(|first| name.strip_prefix(first)) else { return false };
     let Some(last) = parts.next_back() else { return rest.is_empty() };

@@ -92,7 +92,8 @@ impl AgentApi {
 
     /// Reads `path` with all acknowledged writes if there is a leader, and otherwise as a stale read.
     pub(crate) async fn get_latest(&self, path: &str, token: Option<&TokenSecret>) -> Result<ApiResponse, Error> {
-        let target = format!("{path}?consistent");
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let target = format!("{path}{separator}consistent");
         let from_leader = async {
             loop {
                 match self.get(&target, token).await {
@@ -103,7 +104,7 @@ impl AgentApi {
         };
         match timeout_at((Instant::now() + LEADER_WAIT).max(self.started + STARTUP_WAIT), from_leader).await {
             Ok(settled) => settled,
-            Err(_) => self.get(&format!("{path}?stale"), token).await,
+            Err(_) => self.get(&format!("{path}{separator}stale"), token).await,
         }
     }
 
@@ -133,12 +134,23 @@ impl AgentApi {
         match response.status() {
             StatusCode::OK | StatusCode::NOT_FOUND => Ok(response),
             StatusCode::FORBIDDEN => Err(Error::Denied(reason())),
+            StatusCode::CONFLICT => Err(transaction_error(&response)),
             StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE => Err(Error::Invalid(reason())),
             status if status.is_redirection() => {
                 Err(Error::Invalid("this name is not a valid URL path; remove slashes and dot segments".into()))
             }
             _ => Err(Error::Failed(reason())),
         }
+    }
+}
+
+/// Returns why a transaction was rolled back. The API reports denials with the same status as conflicts.
+fn transaction_error(response: &ApiResponse) -> Error {
+    let body: serde_json::Value = response.decode().unwrap_or_default();
+    match body["Errors"][0]["What"].as_str() {
+        Some(reason) if reason.starts_with("Permission denied") => Error::Denied(reason.to_owned()),
+        Some(reason) => Error::Conflict(reason.to_owned()),
+        None => Error::Failed(response.text()),
     }
 }
 

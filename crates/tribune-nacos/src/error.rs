@@ -16,6 +16,9 @@ pub enum Error {
     /// The instance or configuration does not exist.
     #[error("{0}")]
     NotFound(String),
+    /// The stored data does not allow the request, so repeating it does not help. Nothing was changed.
+    #[error("{0}")]
+    Conflict(String),
     /// The request belongs to a part of Nacos that is not implemented.
     #[error("{0:.200} is not supported: Tribune implements only the naming and configuration calls of Nacos clients")]
     Unsupported(String),
@@ -44,7 +47,7 @@ pub(crate) fn count_request(transport: &'static str, error: Option<&Error>) {
         Some(Error::Invalid(_)) => "invalid",
         Some(Error::Denied(_)) => "denied",
         Some(Error::Unsupported(_)) => "unsupported",
-        Some(Error::NoStream | Error::Failed(_)) => "failed",
+        Some(Error::Conflict(_) | Error::NoStream | Error::Failed(_)) => "failed",
     };
     metrics::counter!("tribune.nacos.requests", "transport" => transport, "result" => result).increment(1);
 }

@@ -1,5 +1,6 @@
 //! The HTTP APIs `/v1` and `/v2`, and the login that all versions use.
 
+mod configs;
 mod envelope;
 mod listener;
 mod naming;
@@ -9,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
-use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::Full;
 use serde::Serialize;
 use serde_json::json;
@@ -17,7 +18,6 @@ use tribune_net::{ClientAddress, RequestBody, collect_body};
 
 use crate::agent_api::NacosCaller;
 use crate::error::{Error, count_request};
-use crate::names::ConfigName;
 use crate::registry::InstanceAction;
 use crate::server::{BODY_BYTES_MAX, BODY_TIMEOUT, NacosServer};
 use envelope::{v2_error_response, v2_response};
@@ -41,7 +41,7 @@ pub(crate) async fn handle(server: &NacosServer, request: Request<RequestBody>) 
             Error::Invalid(_) => StatusCode::BAD_REQUEST,
             Error::Denied(_) => StatusCode::FORBIDDEN,
             Error::NotFound(_) | Error::Unsupported(_) => StatusCode::NOT_FOUND,
-            Error::NoStream | Error::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            Error::Conflict(_) | Error::NoStream | Error::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
         response
     })
@@ -74,21 +74,12 @@ async fn route(server: &NacosServer, request: Request<RequestBody>) -> Result<Ht
         ("GET", "v1/ns/service/list") => naming::list_services(server, caller, parameters).await,
         ("GET", "v1/ns/operator/metrics") => json_response(&json!({"status": "UP"})),
         ("GET", "v2/ns/operator/metrics") => v2_response(&json!({"status": "UP"})),
-        ("GET", "v1/cs/configs") => {
-            let content = config_name(parameters)?.get(&server.api, caller).await?;
-            let mut response = text_response(content.text);
-            response.headers_mut().insert(HeaderName::from_static("config-type"), HeaderValue::from_static("text"));
-            Ok(response)
-        }
-        ("POST", "v1/cs/configs") => {
-            let content = parameters.text("content").to_owned();
-            let md5 = parameters.text_or_header("casMd5");
-            config_name(parameters)?.publish(&server.api, caller, content, md5).await?;
-            json_response(&true)
-        }
-        ("DELETE", "v1/cs/configs") => {
-            config_name(parameters)?.remove(&server.api, caller).await?;
-            json_response(&true)
+        ("GET", "v1/console/health/liveness") => Ok(text_response("OK".to_owned())),
+        ("GET", "v2/console/health/liveness") => v2_response(&"ok"),
+        ("GET", "v1/console/health/readiness") => check_ready(server).await.map(|()| text_response("OK".to_owned())),
+        ("GET", "v2/console/health/readiness") => check_ready(server).await.and_then(|()| v2_response(&"ok")),
+        (_, path @ ("v1/cs/configs" | "v2/cs/config" | "v2/cs/config/searchDetail")) => {
+            configs::handle(server, caller, method, path, parameters).await
         }
         ("POST", "v1/cs/configs/listener") => listener::listen(server, caller, parameters).await.map(text_response),
         _ => Err(Error::Unsupported(format!("{method} {path}"))),
@@ -110,12 +101,9 @@ async fn log_in(server: &NacosServer, parameters: &RequestParameters<'_>) -> Res
     )
 }
 
-fn config_name(parameters: &RequestParameters<'_>) -> Result<ConfigName, Error> {
-    // Serving or replacing the main content instead would defeat the purpose of these variants.
-    if let Some(variant) = ["tag", "betaIps"].into_iter().find(|name| !parameters.text_or_header(name).is_empty()) {
-        return Err(Error::Invalid(format!("{variant} is not supported: a configuration has only one version")));
-    }
-    ConfigName::new(parameters.text("tenant"), parameters.text("group"), parameters.text("dataId"))
+/// Fails with the reason unless the agent reports itself as ready.
+async fn check_ready(server: &NacosServer) -> Result<(), Error> {
+    server.api.get("/v1/tribune/ready", None).await.map(drop)
 }
 
 pub(crate) fn client_address<B>(request: &Request<B>) -> IpAddr {

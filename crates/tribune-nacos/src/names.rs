@@ -9,7 +9,7 @@ use crate::error::Error;
 
 pub(crate) const DEFAULT_CLUSTER: &str = "DEFAULT";
 const DEFAULT_GROUP: &str = "DEFAULT_GROUP";
-const DEFAULT_NAMESPACE: &str = "public";
+pub(crate) const DEFAULT_NAMESPACE: &str = "public";
 
 /// What follows a namespace and a group in a catalog name.
 const NAMESPACE_END: &str = "--";

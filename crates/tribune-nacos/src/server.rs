@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use http_body_util::Full;
+use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -33,6 +34,9 @@ pub(crate) const BODY_BYTES_MAX: usize = 4 << 20;
 /// Timeout for receiving a request body.
 pub(crate) const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Maximum number of concurrent searches for configurations. Each can hold a whole namespace in memory.
+const SEARCHES_MAX: usize = 4;
+
 /// The step in which heartbeat timeouts advance.
 const TICK: Duration = Duration::from_millis(500);
 
@@ -42,6 +46,7 @@ pub struct NacosServer {
     pub(crate) registry: InstanceRegistry,
     pub(crate) services: SharedWatches<ServiceSource>,
     pub(crate) configs: SharedWatches<ConfigName>,
+    pub(crate) searches: Semaphore,
     pub(crate) streams: OpenStreams,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
@@ -74,6 +79,7 @@ impl NacosServer {
             registry: InstanceRegistry::new(api.clone(), agent),
             services: SharedWatches::new(api.clone(), quota.clone(), tasks.clone(), stop.clone()),
             configs: SharedWatches::new(api.clone(), quota.clone(), tasks.clone(), stop.clone()),
+            searches: Semaphore::new(SEARCHES_MAX),
             streams: OpenStreams::default(),
             api,
             tasks,

@@ -14,6 +14,7 @@ use super::pushes::{ServiceInfoField, config_pushes, service_pushes};
 use super::stream::{NacosStream, PushSubject};
 use crate::agent_api::NacosCaller;
 use crate::config_listeners::{ConfigListeners, ListenedConfig, limit_entries};
+use crate::configs::ConfigPublication;
 use crate::discovery::list_services;
 use crate::error::{Error, count_request};
 use crate::json::{decode_bounded, decode_flat};
@@ -196,20 +197,18 @@ impl UnaryCall<'_> {
         Ok(self.success(json!({
             "md5": content.md5(),
             "content": content.text,
-            "contentType": "text",
+            "contentType": content.type_name,
             "lastModified": next_timestamp_ms(),
-            "encryptedDataKey": "",
+            "encryptedDataKey": content.attributes.encrypted_data_key,
         })))
     }
 
     async fn publish_config(&self) -> Result<Payload, Error> {
         let fields: PublishFields = self.fields()?;
-        if fields.is_variant() {
-            return Err(Error::Invalid(
-                "tag and betaIps are not supported: a configuration has only one version".into(),
-            ));
-        }
-        self.config_name()?.publish(&self.server.api, &self.caller, fields.content, &fields.cas_md5).await?;
+        let parameters = fields.parameters()?;
+        let publication =
+            ConfigPublication::new(&fields.content, &fields.cas_md5, |name| parameters.get(name).map_or("", text))?;
+        self.config_name()?.publish(&self.server.api, &self.caller, publication).await?;
         Ok(self.success(()))
     }
 
@@ -254,6 +253,7 @@ impl UnaryCall<'_> {
         let (error_code, response_type) = match error {
             Error::NotFound(_) if self.response_type == "ConfigQueryResponse" => (300, self.response_type),
             Error::Denied(_) => (403, self.response_type),
+            Error::Conflict(_) => (500, self.response_type),
             Error::NoStream => (301, "ErrorResponse"),
             Error::Unsupported(_) => (302, "ErrorResponse"),
             Error::Invalid(_) => (400, "ErrorResponse"),

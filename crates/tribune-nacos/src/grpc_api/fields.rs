@@ -1,11 +1,16 @@
 //! The fields of requests, in groups that are decoded separately. `null` counts as absent, and unknown fields are
 //! ignored.
 
+use std::collections::HashMap;
+
 use serde::Deserialize;
+use serde_json::value::RawValue;
 use tribune_api::decode::or_default;
 
+use crate::configs::refuse_variants;
 use crate::error::Error;
 use crate::instance::NacosInstance;
+use crate::json::decode_bounded;
 use crate::names::{ConfigName, NacosService};
 
 #[derive(Deserialize)]
@@ -48,6 +53,7 @@ pub(super) struct ConfigNameFields {
     tenant: Option<String>,
     group: Option<String>,
     data_id: Option<String>,
+    tag: Option<String>,
     #[serde(default, deserialize_with = "or_default")]
     pub(super) md5: String,
 }
@@ -59,14 +65,8 @@ pub(super) struct PublishFields {
     pub(super) content: String,
     #[serde(default, deserialize_with = "or_default")]
     pub(super) cas_md5: String,
-    addition_map: Option<PublishOptions>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct PublishOptions {
-    tag: Option<String>,
-    beta_ips: Option<String>,
+    /// Decoded separately, so that the commas in the content do not count as values.
+    addition_map: Option<Box<RawValue>>,
 }
 
 #[derive(Deserialize)]
@@ -85,14 +85,15 @@ impl ServiceFields {
 
 impl ConfigNameFields {
     pub(super) fn name(&self) -> Result<ConfigName, Error> {
+        refuse_variants(|name| if name == "tag" { text(&self.tag) } else { "" })?;
         ConfigName::new(text(&self.tenant), text(&self.group), text(&self.data_id))
     }
 }
 
 impl PublishFields {
-    /// Returns whether the content is meant for some clients only.
-    pub(super) fn is_variant(&self) -> bool {
-        self.addition_map.as_ref().is_some_and(|it| !text(&it.tag).is_empty() || !text(&it.beta_ips).is_empty())
+    /// Returns the type and the other optional parameters.
+    pub(super) fn parameters(&self) -> Result<HashMap<String, Option<String>>, Error> {
+        decode_bounded("additionMap", self.addition_map.as_deref().map_or("{}", RawValue::get).as_bytes())
     }
 }
 

@@ -23,6 +23,7 @@ pub(super) fn v2_error_response(error: &Error) -> Result<HttpResponse, Error> {
         Error::Denied(_) => (10001, "access denied"),
         Error::Invalid(_) => (20002, "parameter validate error"),
         Error::NotFound(_) | Error::Unsupported(_) => (20004, "resource not found"),
+        Error::Conflict(_) => (20005, "resource conflict"),
         Error::NoStream | Error::Failed(_) => (30000, "server error"),
     };
     json_response(&V2Envelope { code, message, data: error.to_string() })
