@@ -112,9 +112,10 @@ impl NacosPushes {
         self.receiver.next().await
     }
 
-    /// Acknowledges a push, which tells the server that this client is alive.
-    pub fn acknowledge(&mut self) -> Result<()> {
-        Ok(self.sender.send_data(encode("NotifySubscriberResponse", "", &json!({"success": true})), false)?)
+    /// Acknowledges the push with this ID. Any ID tells the server that this client is alive.
+    pub fn acknowledge(&mut self, request_id: &Value) -> Result<()> {
+        let fields = json!({"success": true, "requestId": request_id});
+        Ok(self.sender.send_data(encode("NotifySubscriberResponse", "", &fields), false)?)
     }
 }
 

@@ -21,6 +21,8 @@ pub(crate) struct ConfigListeners {
 pub(crate) struct ListenedConfig {
     pub(crate) name: ConfigName,
     md5: String,
+    /// Whether the client is known to have the current content.
+    pub(crate) is_current: bool,
     pub(crate) subscription: WatchSubscription<String>,
 }
 
@@ -42,9 +44,12 @@ impl ConfigListeners {
         let mut failure = None;
         for (name, md5) in entries {
             let subscribed = match name {
-                Ok(name) => {
-                    subscribe(name.clone()).await.map(|subscription| ListenedConfig { name, md5, subscription })
-                }
+                Ok(name) => subscribe(name.clone()).await.map(|subscription| ListenedConfig {
+                    name,
+                    md5,
+                    is_current: false,
+                    subscription,
+                }),
                 Err(error) => Err(error),
             };
             match subscribed {
@@ -61,7 +66,7 @@ impl ConfigListeners {
         let mut failure = self.failure.clone();
         for config in &mut self.configs {
             match config.subscription.current().await {
-                Ok((md5, _)) if *md5 == config.md5 => {}
+                Ok((md5, _)) if *md5 == config.md5 => config.is_current = true,
                 Ok(_) => changed.push(config.name.clone()),
                 Err(error) => failure = Some(error),
             }

@@ -5,6 +5,7 @@ mod calls;
 mod fields;
 mod payload;
 mod pushes;
+mod receipts;
 mod stream;
 
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tribune_core::acl::TokenSecret;
@@ -28,6 +28,9 @@ const SUBSCRIPTION_BYTES: usize = 1024;
 /// Minimum interval between reads that return no new index. After errors it grows to the maximum.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
+
+/// How long a subscription to pushes waits for its token to be resolved. Clients cancel a call after three seconds.
+const AUTHORIZATION_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a watch is kept for clients that poll. Java clients poll at least once a minute.
 const LINGER_TIME: Duration = Duration::from_secs(65);
@@ -119,6 +122,24 @@ impl<S: FollowedSubject> SharedWatches<S> {
         caller: &NacosCaller,
     ) -> Result<WatchSubscription<S::Value>, Error> {
         subject.check_access(&self.api.authorize(caller.token.as_ref()).await?)?;
+        self.join(subject, caller)
+    }
+
+    /// Like [`SharedWatches::subscribe`], but also succeeds while no server can resolve the token, because the Go client
+    /// subscribes only once after it has reconnected. The API still authorizes each read.
+    pub(crate) async fn subscribe_unless_denied(
+        &self,
+        subject: &S,
+        caller: &NacosCaller,
+    ) -> Result<WatchSubscription<S::Value>, Error> {
+        match timeout(AUTHORIZATION_WAIT, self.api.authorize(caller.token.as_ref())).await {
+            Err(_) | Ok(Err(Error::Failed(_))) => {}
+            Ok(authority) => subject.check_access(&authority?)?,
+        }
+        self.join(subject, caller)
+    }
+
+    fn join(&self, subject: &S, caller: &NacosCaller) -> Result<WatchSubscription<S::Value>, Error> {
         let exceeded = || {
             Error::Failed(
                 "per-client memory limit exceeded; unsubscribe from some services or configurations".to_owned(),

@@ -9,10 +9,14 @@ import com.alibaba.nacos.api.naming.pojo.Instance;
 import com.google.gson.Gson;
 import com.google.gson.GsonBuilder;
 import java.io.PrintStream;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.Properties;
 import java.util.Scanner;
+import java.util.concurrent.FutureTask;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.locks.LockSupport;
 
 public class App {
     static final String GROUP = "DEFAULT_GROUP";
@@ -41,6 +45,36 @@ public class App {
             emit(Map.of("event", "instances", "instances", usable.map(Instance::toInetAddr).sorted().toList()));
         }
         listed = true;
+    }
+
+    // Looks up new services while another client registers them. Returns those whose list stays empty.
+    static List<String> race(NamingService reader, NamingService writer, int count) throws Exception {
+        var wrong = new ArrayList<String>();
+        long registrationNanos = 0;
+        for (int number = 0; number < count; number++) {
+            String service = "race" + number;
+            var registration = new FutureTask<>(() -> {
+                long started = System.nanoTime();
+                writer.registerInstance(service, "10.0.0.9", 80);
+                return System.nanoTime() - started;
+            });
+            new Thread(registration).start();
+            // Spreads the lookups over the duration of a registration.
+            LockSupport.parkNanos(registrationNanos * (number % 10) / 10);
+            reader.getAllInstances(service);
+            registrationNanos = registration.get();
+            wrong.add(service);
+        }
+        long deadline = System.nanoTime() + TimeUnit.SECONDS.toNanos(10);
+        while (!wrong.isEmpty() && System.nanoTime() < deadline) {
+            Thread.sleep(100);
+            for (String service : List.copyOf(wrong)) {
+                if (!reader.getAllInstances(service).isEmpty()) {
+                    wrong.remove(service);
+                }
+            }
+        }
+        return wrong;
     }
 
     static void run() throws Exception {
@@ -84,6 +118,10 @@ public class App {
                     case "services" -> {
                         List<String> names = naming.getServicesOfServer(1, 1000, GROUP).getData();
                         emit(Map.of("event", "services", "services", names.stream().sorted().toList()));
+                    }
+                    case "race" -> {
+                        var writer = NacosFactory.createNamingService(options);
+                        emit(Map.of("event", "race", "wrong", race(naming, writer, Integer.parseInt(words[1]))));
                     }
                     default -> check(false, "unknown command: " + words[0]);
                 }

@@ -6,6 +6,7 @@ mod configs;
 mod failover;
 mod grpc_client;
 mod naming;
+mod pushes;
 
 use std::net::SocketAddr;
 

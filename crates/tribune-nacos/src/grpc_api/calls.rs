@@ -13,7 +13,7 @@ use super::payload::Payload;
 use super::pushes::{ServiceInfoField, config_pushes, service_pushes};
 use super::stream::{NacosStream, PushSubject};
 use crate::agent_api::NacosCaller;
-use crate::config_listeners::{ConfigListeners, ListenedConfig, limit_entries};
+use crate::config_listeners::{ConfigListeners, limit_entries};
 use crate::configs::ConfigPublication;
 use crate::discovery::list_services;
 use crate::error::{Error, count_request};
@@ -102,15 +102,17 @@ impl UnaryCall<'_> {
             return Ok(self.success(()));
         }
 
-        // Unknown tokens are rejected before lists are decoded.
         self.caller.token = api.parse_token(token)?;
+        if request_type == "SubscribeServiceRequest" {
+            return self.subscribe(&stream).await;
+        }
+        // Unknown tokens are rejected before lists are decoded.
         api.authorize(self.caller.token.as_ref()).await?;
 
         match request_type {
             "InstanceRequest" => self.change_instance(None).await,
             "PersistentInstanceRequest" => self.change_instance(Some(false)).await,
             "BatchInstanceRequest" => self.register_batch().await,
-            "SubscribeServiceRequest" => self.subscribe(&stream).await,
             "ServiceQueryRequest" => self.query_service().await,
             "ServiceListRequest" => self.list_services().await,
             "ConfigQueryRequest" => self.query_config().await,
@@ -157,14 +159,15 @@ impl UnaryCall<'_> {
         let fields: ServiceFields = self.fields()?;
         let selection =
             HostSelection::new(&fields.service()?, &fields.service_name, &fields.group_name, text(&fields.clusters))?;
-        let subscribe = || self.server.services.subscribe(&selection.source, &self.caller);
+        let services = &self.server.services;
         let subject = PushSubject::Service(selection.clone());
         if fields.subscribe == Some(true) {
-            stream.subscribe(subject, service_pushes(selection.clone(), subscribe().await?)).await?;
+            let watch = services.subscribe_unless_denied(&selection.source, &self.caller).await?;
+            stream.subscribe(subject, service_pushes(selection.clone(), watch, stream.receipts.clone())).await?;
         } else {
             stream.unsubscribe(&subject);
         }
-        self.respond_with_hosts(&selection, subscribe().await?).await
+        self.respond_with_hosts(&selection, services.subscribe(&selection.source, &self.caller).await?).await
     }
 
     async fn query_service(&self) -> Result<Payload, Error> {
@@ -225,8 +228,8 @@ impl UnaryCall<'_> {
         let subscribe = |name| async move { self.server.configs.subscribe(&name, &self.caller).await };
         let mut listeners = ConfigListeners::subscribe(entries, subscribe).await;
         let changed = listeners.changed().await;
-        for ListenedConfig { name, subscription, .. } in listeners.configs {
-            stream.subscribe(PushSubject::Config(name.clone()), config_pushes(name, subscription)).await?;
+        for config in listeners.configs {
+            stream.subscribe(PushSubject::Config(config.name.clone()), config_pushes(config)).await?;
         }
         Ok(self.success(json!({"changedConfigs": changed?})))
     }

@@ -15,8 +15,10 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Status, Streaming};
 
+use super::fields::CommonFields;
 use super::payload::Payload;
 use super::pushes::{PushStream, setup_acknowledgement};
+use super::receipts::PushReceipts;
 use crate::error::Error;
 use crate::names::ConfigName;
 use crate::server::NacosServer;
@@ -43,6 +45,7 @@ pub(crate) struct OpenStreams {
 /// The state of one stream.
 pub(super) struct NacosStream {
     is_active: AtomicBool,
+    pub(super) receipts: PushReceipts,
     subscriptions: Mutex<HashMap<PushSubject, AbortHandle>>,
     additions: mpsc::Sender<Abortable<PushStream>>,
 }
@@ -106,8 +109,10 @@ impl NacosStream {
                 Err(status) => return status,
             };
 
-            // Acknowledgements count only as activity, because the Go client sends some with the wrong type.
             self.is_active.store(true, Ordering::Relaxed);
+            if let Some(id) = acknowledged_list(&payload) {
+                self.receipts.acknowledge(id);
+            }
             let has_abilities = |setup: SetupBody| setup.ability_table.is_some();
             if payload.metadata.type_name == "ConnectionSetupRequest"
                 && serde_json::from_slice(&payload.body.json).is_ok_and(has_abilities)
@@ -137,7 +142,12 @@ pub(super) fn open(
     messages: Streaming<Payload>,
 ) -> Result<BoxStream<'static, Result<Payload, Status>>, Status> {
     let (additions, added) = mpsc::channel(PENDING_SUBSCRIPTIONS_MAX);
-    let stream = Arc::new(NacosStream { is_active: AtomicBool::new(true), subscriptions: Mutex::default(), additions });
+    let stream = Arc::new(NacosStream {
+        is_active: AtomicBool::new(true),
+        receipts: PushReceipts::default(),
+        subscriptions: Mutex::default(),
+        additions,
+    });
     if !server.registry.open_connection(connection) {
         return Err(Status::already_exists("this connection already has a stream"));
     }
@@ -162,6 +172,15 @@ pub(super) fn open(
         let _ = ending.send(status);
     });
     Ok(merge_pushes(added, ended))
+}
+
+/// Returns the ID of the pushed list that a message acknowledges. A client that fails to handle one sends an
+/// `ErrorResponse`, or nothing.
+fn acknowledged_list(payload: &Payload) -> Option<u64> {
+    if payload.metadata.type_name != "NotifySubscriberResponse" {
+        return None;
+    }
+    serde_json::from_slice::<CommonFields>(&payload.body.json).ok()?.request_id?.parse().ok()
 }
 
 /// Merges the pushes of all subscriptions until the stream has ended.

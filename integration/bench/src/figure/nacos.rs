@@ -95,10 +95,17 @@ async fn measure_idle_clients(program: &Program) -> Result<Readings> {
 
 /// Changes the service that the HTTP watchers followed, and measures in the same way.
 async fn measure_push(server: &Server, nacos: SocketAddr) -> Result<Duration> {
-    let mut subscribers = JoinSet::new();
+    let mut connected = Vec::new();
     for _ in 0..SUBSCRIBERS {
         let fields = json!({"serviceName": "watched", "subscribe": true});
-        let (connection, mut pushes) = connect(nacos, "SubscribeServiceRequest", &fields).await?;
+        connected.push(connect(nacos, "SubscribeServiceRequest", &fields).await?);
+    }
+
+    let mut subscribers = JoinSet::new();
+    for (connection, mut pushes) in connected {
+        // The first push of a subscription is delayed.
+        let first = pushes.next().await?.fields()?;
+        pushes.acknowledge(&first["requestId"])?;
         subscribers.spawn(async move {
             while memchr::memmem::find(&pushes.next().await?.json, b"\"port\":1026").is_none() {}
             anyhow::Ok((Instant::now(), connection, pushes))

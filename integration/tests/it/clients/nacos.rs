@@ -281,3 +281,14 @@ fn dubbo_calls_the_live_providers() {
         |it: &NacosApplication| it.events("instances", "instances").last().unwrap().as_array().unwrap().len() == 2;
     eventually("the consumers find the new provider", LIMIT, || Ok(consumers.iter().all(calls_both))).unwrap();
 }
+
+#[test]
+#[ignore = "needs all clients; run .ci/nacos"]
+fn no_subscription_that_races_with_a_registration_stays_wrong() {
+    let Some(site) = NacosSite::start() else { return };
+    let mut application = site.launch_peers(&["java2"], &[0, 1, 2]).remove(0);
+    application.send("race 1000");
+    let results = || [application.events("race", "wrong"), application.events("error", "message")].concat();
+    eventually("all services are registered", 8 * LIMIT, || Ok(!results().is_empty())).unwrap();
+    assert_eq!(results(), [json!([])]);
+}

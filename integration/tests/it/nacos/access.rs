@@ -94,7 +94,9 @@ fn a_subscriber_gets_pushes_only_while_it_may_read() {
     set_rules(&format!("{USE_WEB} {READ_NODES}")).unwrap();
     for (subscriber, seen) in subscribers.iter().zip(seen) {
         subscriber.wait_for_push("web", &[3]);
-        assert_eq!(subscriber.lists("web")[seen..], [[3]]);
+        let mut lists = subscriber.lists("web").split_off(seen - 1);
+        lists.dedup();
+        assert_eq!(lists, [[1], [3]]);
     }
 }
 

@@ -34,7 +34,7 @@ fn a_configuration_is_a_key_whose_changes_are_pushed() {
         client.succeed("ConfigBatchListenRequest", fields)["changedConfigs"].take()
     };
     let wait_for_pushes = |count| {
-        eventually("the change is pushed", LIMIT, || Ok(client.pushes("ConfigChangeNotifyRequest").len() == count))
+        eventually("the change is pushed", LIMIT, || Ok(client.pushes("ConfigChangeNotifyRequest").len() >= count))
             .unwrap();
     };
     let missing = client.call("ConfigQueryRequest", name.clone());

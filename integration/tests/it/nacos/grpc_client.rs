@@ -97,8 +97,13 @@ pub(super) fn instance_request(operation: &str, service: &str, port: u16) -> Val
 async fn record(mut stream: NacosPushes, pushes: Arc<Mutex<Vec<NacosMessage>>>) -> Result<()> {
     loop {
         match tokio::time::timeout(Duration::from_secs(2), stream.next()).await {
-            Ok(push) => pushes.lock().unwrap().extend([push?]),
-            Err(_) => stream.acknowledge()?,
+            Ok(push) => {
+                let push = push?;
+                // If the stream has ended, the next read tells why.
+                let _ = stream.acknowledge(&push.fields()?["requestId"]);
+                pushes.lock().unwrap().push(push);
+            }
+            Err(_) => stream.acknowledge(&Value::Null)?,
         }
     }
 }
