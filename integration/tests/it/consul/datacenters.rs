@@ -35,6 +35,7 @@ fn migrate_first(site: &Site, other: &Site) -> TestCluster {
         let escape = app.try_send("GET", &format!("/v1/kv/../agent/members?dc={name}"), "").unwrap();
         assert_ne!(escape.status, 200);
         assert_eq!(app.get(&format!("/v1/health/service/web?dc={name}"))[0]["Node"]["Datacenter"], name);
+        assert_eq!(app.get(&format!("/v1/health/service/web?dc=none&peer={name}"))[0]["Node"]["Datacenter"], name);
         let query = |labels: &str, kind| {
             DnsProbe::new(tribune.node(host).dns()).query(&format!("{labels}.{name}.consul."), kind).unwrap()
         };
