@@ -56,7 +56,7 @@ fn an_agent_that_is_not_ready_says_so_and_keeps_a_subscription() {
     cluster.node(0).put("/v1/agent/service/register", &json!({"Name": "web", "Port": 80})).unwrap();
     cluster.kill(1).unwrap();
     cluster.pause(0).unwrap();
-    cluster.restart(1).unwrap();
+    cluster.node_mut(1).relaunch().unwrap();
 
     let agent = cluster.node(1);
     let subscriber = retry(|| GrpcClient::connect_to(address(agent), ""));
