@@ -1,5 +1,8 @@
 //! Maps Nacos names to service names and keys. Names are kept as the client spelled them, because clients use the
 //! names in a response as cache keys.
+//!
+//! A catalog name is `[<namespace>--][<group>__]<service>`, where the first `--` ends the namespace and the next `__`
+//! the group. A default is omitted unless the rest would then be misread: the service `a--b` is `public--a--b`.
 
 use serde::Serialize;
 use tribune_core::reconcile::SERVER_INSTANCE;
@@ -18,8 +21,9 @@ const GROUP_END: &str = "__";
 /// A group in a namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ServiceGroup {
-    /// The common prefix of the group's services in the catalog.
-    prefix: String,
+    /// The namespace and the group as they appear in catalog names, each with its separator. `None` for a default.
+    namespace_prefix: Option<String>,
+    group_prefix: Option<String>,
     name: String,
 }
 
@@ -52,18 +56,33 @@ impl ServiceGroup {
         check_name("namespace", namespace)?;
         check_name("groupName", group)?;
         let name = or_default(group, DEFAULT_GROUP);
-        let parts = [(namespace, DEFAULT_NAMESPACE, NAMESPACE_END), (name, DEFAULT_GROUP, GROUP_END)];
-        let parts =
-            parts.into_iter().filter(|(part, default, _)| !part.is_empty() && !part.eq_ignore_ascii_case(default));
-        Ok(Self { prefix: parts.flat_map(|(part, _, end)| [part, end]).collect(), name: name.to_owned() })
+        Ok(Self {
+            namespace_prefix: catalog_prefix(namespace, DEFAULT_NAMESPACE, NAMESPACE_END),
+            group_prefix: catalog_prefix(group, DEFAULT_GROUP, GROUP_END),
+            name: name.to_owned(),
+        })
     }
 
     /// Returns the Nacos name of a catalog service, if it belongs to this group.
     pub(crate) fn member_name<'a>(&self, service: &'a str) -> Option<&'a str> {
-        let (prefix, name) = service.split_at_checked(self.prefix.len())?;
-        let is_member = FoldedName::new(prefix) == FoldedName::new(&self.prefix)
-            && !(name.is_empty() || name.contains(NAMESPACE_END) || name.contains(GROUP_END));
-        (is_member && service != SERVER_INSTANCE).then_some(name)
+        let grouped = service.split_once(NAMESPACE_END).map_or(service, |(_, rest)| rest);
+        let name = grouped.split_once(GROUP_END).map_or(grouped, |(_, rest)| rest);
+        (!name.is_empty() && FoldedName::new(&self.catalog_name(name)) == FoldedName::new(service)).then_some(name)
+    }
+
+    fn catalog_name(&self, service: &str) -> String {
+        let grouped = match &self.group_prefix {
+            Some(prefix) => format!("{prefix}{service}"),
+            None if service.contains(GROUP_END) => format!("{DEFAULT_GROUP}{GROUP_END}{service}"),
+            None => service.to_owned(),
+        };
+        match &self.namespace_prefix {
+            Some(prefix) => format!("{prefix}{grouped}"),
+            None if grouped.contains(NAMESPACE_END) || grouped.eq_ignore_ascii_case(SERVER_INSTANCE) => {
+                format!("{DEFAULT_NAMESPACE}{NAMESPACE_END}{grouped}")
+            }
+            None => grouped,
+        }
     }
 }
 
@@ -113,7 +132,7 @@ impl NacosService {
     }
 
     fn in_catalog(&self, name: &str) -> String {
-        format!("{}{name}", self.group.prefix)
+        self.group.catalog_name(name)
     }
 }
 
@@ -135,6 +154,20 @@ impl ConfigName {
     pub(crate) fn key_parts(&self) -> [&str; 4] {
         ["nacos", or_default(&self.tenant, DEFAULT_NAMESPACE), or_default(&self.group, DEFAULT_GROUP), &self.data_id]
     }
+}
+
+/// Returns a namespace or group followed by its separator `end`, or `None` for the default. If a separator would appear
+/// earlier, its character is percent-encoded throughout.
+fn catalog_prefix(part: &str, default: &str, end: &str) -> Option<String> {
+    if part.is_empty() || part.eq_ignore_ascii_case(default) {
+        return None;
+    }
+    let mark = &end[..1];
+    let mut escaped = part.replace('%', "%25");
+    if part.contains(end) || part.ends_with(mark) {
+        escaped = escaped.replace(mark, &format!("%{:02X}", mark.as_bytes()[0]));
+    }
+    Some(escaped + end)
 }
 
 pub(crate) fn or_default<'a>(text: &'a str, default: &'a str) -> &'a str {
@@ -165,6 +198,10 @@ mod tests {
             ("", "pay", "web", local("pay__web")),
             ("dev", "", "web", local("dev--web")),
             ("dev", "other", "pay@@web", local("dev--pay__web")),
+            ("", "", "a--b", local("public--a--b")),
+            ("", "", "a__b", local("DEFAULT_GROUP__a__b")),
+            ("", "", "consul", local("public--consul")),
+            ("a--b", "c_", "d", local("a%2D%2Db--c%5F__d")),
             ("", "", "providers:a.b.C::", local("providers:a.b.C::")),
             ("dev", "", "a.b.service.dc2.consul", remote),
             ("dev", "pay", "near.query.consul", ServiceSource::PreparedQuery(FoldedName::new("near"))),
@@ -176,6 +213,21 @@ mod tests {
             assert!(NacosService::new("", "", service).is_err(), "{service:?}");
         }
         assert!(NacosService::new("", "", "web.service.dc2.consul").unwrap().writable_name().is_err());
+    }
+
+    #[test]
+    fn every_name_is_listed_as_registered_and_collides_with_no_other() {
+        let parts =
+            ["", "a", "-", "_", "a-", "a_", "-a", "_a", "a--a", "a__a", "a%2D", "public--a", "DEFAULT_GROUP__a"];
+        let mut seen = std::collections::BTreeSet::new();
+        for (namespace, group) in parts.into_iter().flat_map(|namespace| parts.map(|group| (namespace, group))) {
+            let group = ServiceGroup::new(namespace, group).unwrap();
+            for service in &parts[1..] {
+                let name = group.catalog_name(service);
+                assert_eq!(group.member_name(&name), Some(*service), "{name}");
+                assert!(seen.insert(FoldedName::new(&name)), "{name}");
+            }
+        }
     }
 
     #[test]
