@@ -24,13 +24,15 @@ impl<'a> RequestParameters<'a> {
     pub(super) fn new(head: &'a Parts, body: &[u8]) -> Result<Self, Error> {
         let query = head.uri.query().unwrap_or_default().as_bytes();
         let mut values = HashMap::new();
-        if let Some(beat) = unescaped_beat(body) {
+        let mut forms = vec![query, body];
+        if let Some((at, beat)) = unescaped_beat(body) {
+            forms = vec![query, &body[..at], &body[at + beat.len()..]];
             values.insert("beat".to_owned(), beat.to_owned());
-        } else if [query, body].into_iter().any(|form| percent_decode(form).decode_utf8().is_err()) {
+        } else if forms.iter().any(|form| percent_decode(form).decode_utf8().is_err()) {
             return Err(Error::Invalid("parameters must be encoded in UTF-8".to_owned()));
         }
 
-        for (count, (name, value)) in form_urlencoded::parse(query).chain(form_urlencoded::parse(body)).enumerate() {
+        for (count, (name, value)) in forms.into_iter().flat_map(form_urlencoded::parse).enumerate() {
             if count == PARAMETERS_MAX {
                 return Err(Error::Invalid(format!("a request can have at most {PARAMETERS_MAX} parameters")));
             }
@@ -61,18 +63,25 @@ impl<'a> RequestParameters<'a> {
     }
 }
 
-/// Returns the `beat` parameter if it is plain JSON. The Go client does not escape it, so decoding it as part of a form
-/// would corrupt metadata that contains `&`, `+` or `%`.
-fn unescaped_beat(body: &[u8]) -> Option<&str> {
+/// Returns the offset and value of the `beat` parameter if it is plain JSON. The Go client does not escape it, so
+/// decoding it as part of a form would corrupt metadata that contains `&`, `+` or `%`.
+fn unescaped_beat(body: &[u8]) -> Option<(usize, &str)> {
     const START: &[u8] = b"beat={\"";
-    let at = body.windows(START.len()).position(|window| window == START)?;
-    let mut json = serde_json::Deserializer::from_slice(&body[at + "beat=".len()..]);
-    Some(<&RawValue>::deserialize(&mut json).ok()?.get())
+    let at = body.windows(START.len()).position(|window| window == START)? + "beat=".len();
+    let mut json = serde_json::Deserializer::from_slice(&body[at..]);
+    Some((at, <&RawValue>::deserialize(&mut json).ok()?.get()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unescaped_beat_adds_no_parameters() {
+        let (head, ()) = http::Request::put("/").body(()).unwrap().into_parts();
+        let parameters = RequestParameters::new(&head, br#"beat={"url":"x?a=1&cluster=b"}"#).unwrap();
+        assert_eq!(parameters.get("cluster"), None);
+    }
 
     #[test]
     fn a_beat_may_be_escaped_or_not() {
