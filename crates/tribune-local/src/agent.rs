@@ -131,7 +131,7 @@ impl LocalAgent {
 
     /// Registers a service that is not saved, and syncs it in the background. Each check has the status in its
     /// definition until [`LocalAgent::report_ephemeral`] changes it. Fails if the service or one of the checks would
-    /// replace one that is not ephemeral.
+    /// replace one that is not ephemeral. An adopted check enables maintenance mode, which outlasts later calls.
     pub fn register_ephemeral(&self, instance: &ServiceInstance, checks: Vec<CheckSpec>) -> Result<(), Error> {
         let registrar = Registrar { origin: RegistrationOrigin::Ephemeral, token: self.registrar.token.clone() };
         self.state.update_registry(|registry, now| registry.put_ephemeral(instance, checks, &registrar, now))
@@ -140,6 +140,11 @@ impl LocalAgent {
     /// Sets the status of an ephemeral service's check, if it still exists.
     pub fn report_ephemeral(&self, id: &CheckId, status: HealthStatus, output: &str) {
         self.state.update_registry(|registry, now| registry.report_ephemeral(&id.folded(), status, output.into(), now));
+    }
+
+    /// Marks a service as departed and makes its checks critical, if it is ephemeral.
+    pub fn mark_ephemeral_departed(&self, id: &InstanceId) {
+        self.state.update_registry(|registry, now| registry.mark_ephemeral_departed(&id.folded(), now));
     }
 
     /// Removes a service if it is ephemeral, and syncs that in the background.

@@ -93,10 +93,21 @@ impl AgentApi {
     /// Reads `path` with all acknowledged writes if there is a leader, and otherwise as a stale read.
     pub(crate) async fn get_latest(&self, path: &str, token: Option<&TokenSecret>) -> Result<ApiResponse, Error> {
         let separator = if path.contains('?') { '&' } else { '?' };
-        let target = format!("{path}{separator}consistent");
+        let read = |allows_stale: bool| {
+            let target = format!("{path}{separator}{}", if allows_stale { "stale" } else { "consistent" });
+            async move { self.get(&target, token).await }
+        };
+        self.read_latest(read).await
+    }
+
+    /// Like `get_latest`, for any read. Its argument says whether it may return stale data.
+    pub(crate) async fn read_latest<T, F>(&self, read: impl Fn(bool) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
         let from_leader = async {
             loop {
-                match self.get(&target, token).await {
+                match read(false).await {
                     Err(Error::Failed(_)) => sleep(RETRY_PAUSE).await,
                     settled => return settled,
                 }
@@ -104,7 +115,7 @@ impl AgentApi {
         };
         match timeout_at((Instant::now() + LEADER_WAIT).max(self.started + STARTUP_WAIT), from_leader).await {
             Ok(settled) => settled,
-            Err(_) => self.get(&format!("{path}{separator}stale"), token).await,
+            Err(_) => read(true).await,
         }
     }
 

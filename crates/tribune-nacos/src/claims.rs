@@ -6,12 +6,22 @@ use std::time::Duration;
 
 use tribune_core::{FoldedName, InstanceId, ServiceInstance};
 
+use crate::registry::PendingRegistration;
+
+/// How long an instance without claims is kept for an operator's values, as in Nacos.
+const DEPARTED_RETENTION: Duration = Duration::from_secs(60);
+
+/// Maximum number of such instances, which no connection pays for. Further ones are removed at once.
+const DEPARTED_MAX: usize = 16_384;
+
 /// The claims on this agent's ephemeral instances.
 #[derive(Debug, Default)]
 pub(crate) struct ClaimTable {
     instances: HashMap<FoldedName, InstanceClaims>,
     /// The instances that each open connection has registered, by service.
     connections: HashMap<u64, HashMap<FoldedName, Vec<InstanceId>>>,
+    /// Instances without claims, with the time for which they are still kept.
+    departed: HashMap<FoldedName, (InstanceId, Duration)>,
 }
 
 #[derive(Debug)]
@@ -20,6 +30,8 @@ struct InstanceClaims {
     /// In the order of registration.
     connections: Vec<u64>,
     heartbeat: Option<HeartbeatClaim>,
+    /// A registration that the agent does not have yet.
+    deferred: Option<Box<PendingRegistration>>,
 }
 
 #[derive(Debug)]
@@ -118,9 +130,43 @@ impl ClaimTable {
         self.drop_claim(connection, id)
     }
 
-    /// Drops all claims on an instance.
-    pub(crate) fn forget(&mut self, id: &InstanceId) {
-        self.instances.remove(&id.folded());
+    /// Returns the instances that a connection has in a service.
+    pub(crate) fn claimed_by(&self, connection: u64, service: &FoldedName) -> &[InstanceId] {
+        let ids = self.connections.get(&connection).and_then(|services| services.get(service));
+        ids.map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Drops all claims on an instance. Returns whether it had any.
+    pub(crate) fn forget(&mut self, id: &InstanceId) -> bool {
+        self.instances.remove(&id.folded()).is_some()
+    }
+
+    /// Keeps a registration until it is taken, or until the last claim on its instance ends.
+    pub(crate) fn defer(&mut self, id: &InstanceId, pending: PendingRegistration) {
+        self.claims_of(id).deferred = Some(Box::new(pending));
+    }
+
+    pub(crate) fn deferred(&self) -> impl Iterator<Item = &PendingRegistration> {
+        self.instances.values().filter_map(|claims| claims.deferred.as_deref())
+    }
+
+    pub(crate) fn take_deferred(&mut self, id: &InstanceId) -> Option<PendingRegistration> {
+        self.instances.get_mut(&id.folded())?.deferred.take().map(|pending| *pending)
+    }
+
+    /// Starts the retention of an instance without claims, which a new claim ends. Returns `false` if there is no room.
+    pub(crate) fn keep_departed(&mut self, id: &InstanceId) -> bool {
+        let has_room = self.departed.len() < DEPARTED_MAX;
+        if has_room {
+            self.departed.insert(id.folded(), (id.clone(), DEPARTED_RETENTION));
+        }
+        has_room
+    }
+
+    /// Lets time pass for the departed instances. Returns those to remove.
+    pub(crate) fn expire_departed(&mut self, elapsed: Duration) -> Vec<InstanceId> {
+        self.departed.values_mut().for_each(|(_, left)| *left = left.saturating_sub(elapsed));
+        self.departed.extract_if(|_, (_, left)| left.is_zero()).map(|(_, (id, _))| id).collect()
     }
 
     /// Returns whether a connection keeps the instance alive.
@@ -135,10 +181,10 @@ impl ClaimTable {
         self.claims_of(&instance.id).heartbeat.replace(claim).is_some_and(|old| old.is_critical)
     }
 
-    /// Makes the next [`ClaimTable::advance`] report the instance again if its heartbeats are overdue.
-    pub(crate) fn note_passing(&mut self, id: &InstanceId) {
+    /// Records the health that a registration has reported, so that a heartbeat or its absence changes it again.
+    pub(crate) fn note_health(&mut self, id: &InstanceId, is_healthy: bool) {
         if let Some(heartbeat) = self.instances.get_mut(&id.folded()).and_then(|claims| claims.heartbeat.as_mut()) {
-            heartbeat.is_critical = false;
+            heartbeat.is_critical = !is_healthy;
         }
     }
 
@@ -168,7 +214,8 @@ impl ClaimTable {
     }
 
     fn claims_of(&mut self, id: &InstanceId) -> &mut InstanceClaims {
-        let new = || InstanceClaims { id: id.clone(), connections: Vec::new(), heartbeat: None };
+        let new = || InstanceClaims { id: id.clone(), connections: Vec::new(), heartbeat: None, deferred: None };
+        self.departed.remove(&id.folded());
         self.instances.entry(id.folded()).or_insert_with(new)
     }
 
@@ -260,6 +307,17 @@ mod tests {
         let expected = [(16, HeartbeatExpiry::Critical(id.clone())), (31, HeartbeatExpiry::Removed(id))];
         assert_eq!(run(&mut table, 60), expected);
         assert_eq!(table.instance_count(), 0);
+    }
+
+    #[test]
+    fn a_departed_instance_expires_unless_it_is_claimed_again() {
+        let mut table = ClaimTable::default();
+        assert!(ids(&["a", "b"]).iter().all(|id| table.keep_departed(id)));
+        assert_eq!(table.expire_departed(DEPARTED_RETENTION / 2), []);
+        table.beat(&instance());
+        assert_eq!(table.expire_departed(DEPARTED_RETENTION / 2), ids(&["b"]));
+        let many = (0..=DEPARTED_MAX).map(|number| InstanceId::new(number.to_string()).unwrap());
+        assert_eq!(many.filter(|id| table.keep_departed(id)).count(), DEPARTED_MAX);
     }
 
     #[test]

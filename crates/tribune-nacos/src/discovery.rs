@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use serde::Deserialize;
 use serde::de::IgnoredAny;
 use tribune_api::headers;
 use tribune_api::health::HealthEntry;
@@ -13,12 +14,20 @@ use tribune_core::{Authority, FoldedName};
 
 use crate::agent_api::{AgentApi, decode, undecodable};
 use crate::error::Error;
+use crate::json::decode_flat;
 use crate::names::{ServiceGroup, ServiceSource};
 use crate::service_info::HostList;
 use crate::watches::{FollowedSubject, WatchPosition};
 
 /// The cost of a watch that repeats its request every second or is served by another datacenter.
 const INDIRECT_COST: usize = 16;
+
+/// The `selector` of a request for service names.
+#[derive(Deserialize)]
+struct NacosSelector {
+    #[serde(rename = "type")]
+    kind: String,
+}
 
 impl FollowedSubject for ServiceSource {
     type Value = HostList;
@@ -102,6 +111,14 @@ async fn request_instances(
     api.get_for_subscribers(&target, token).await
 }
 
+/// Rejects a selector unless it is empty or selects every service.
+pub(crate) fn refuse_selector(json: &str) -> Result<(), Error> {
+    if json.is_empty() || decode_flat::<NacosSelector>("selector", json.as_bytes())?.kind == "none" {
+        return Ok(());
+    }
+    Err(Error::Invalid("selectors are not supported; list all services and filter them in the client".to_owned()))
+}
+
 /// Returns the number of services in a group, and the names on one page. Pages are numbered from 1.
 pub(crate) async fn list_services(
     api: &AgentApi,
@@ -114,7 +131,8 @@ pub(crate) async fn list_services(
     if services.is_empty() {
         api.authorize(token).await?.require_any_read(Resource::Service)?;
     }
-    let names: Vec<&str> = services.keys().filter_map(|service| group.member_name(service)).collect();
+    let mut names: Vec<&str> = services.keys().filter_map(|service| group.member_name(service)).collect();
+    names.sort_unstable();
     let size = page_size.map_or(usize::MAX, |size| size as usize);
     let skipped = size.saturating_mul(page_number.unwrap_or(1).saturating_sub(1) as usize);
     Ok((names.len(), names.iter().skip(skipped).take(size).map(ToString::to_string).collect()))

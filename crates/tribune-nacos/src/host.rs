@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use futures::future::BoxFuture;
 use tribune_core::acl::TokenSecret;
+use tribune_core::ephemeral::{CopiesQuery, InstanceCopy};
+use tribune_core::{Authority, CallError};
 
 use crate::registry::{ForwardOutcome, ForwardedChange};
 
@@ -24,7 +26,14 @@ pub trait NacosHost: Send + Sync + 'static {
     /// Returns how many blocking queries the Nacos server may keep open.
     fn watches_max(&self) -> usize;
 
+    /// Runs a query on a server of this datacenter.
+    fn find_copies<'a>(
+        &'a self,
+        query: &'a CopiesQuery,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<Vec<InstanceCopy>, CallError>>;
+
     /// On a server, passes a change to [`NacosServer::apply_forwarded`](crate::NacosServer::apply_forwarded) on all
-    /// other live servers. Returns the node names and outcomes of those that responded in time.
-    fn forward<'a>(&'a self, change: &'a ForwardedChange) -> BoxFuture<'a, Vec<(String, ForwardOutcome)>>;
+    /// other live servers. Returns the outcomes of those that responded in time.
+    fn forward<'a>(&'a self, change: &'a ForwardedChange) -> BoxFuture<'a, Vec<ForwardOutcome>>;
 }

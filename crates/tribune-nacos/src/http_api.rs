@@ -18,7 +18,6 @@ use tribune_net::{ClientAddress, RequestBody, collect_body};
 
 use crate::agent_api::NacosCaller;
 use crate::error::{Error, count_request};
-use crate::registry::InstanceAction;
 use crate::server::{BODY_BYTES_MAX, BODY_TIMEOUT, NacosServer};
 use envelope::{v2_error_response, v2_response};
 use parameters::RequestParameters;
@@ -64,16 +63,11 @@ async fn route(server: &NacosServer, request: Request<RequestBody>) -> Result<Ht
 
     let caller =
         &NacosCaller { token: server.api.parse_token(parameters.text_or_header("accessToken"))?, address, connection };
-    let change = async |action| naming::change_instance(server, caller, action, parameters).await;
+    if let Some((version, resource)) = naming::split_path(path) {
+        let request = naming::NamingRequest { server, caller, parameters, version };
+        return request.handle(method, resource).await;
+    }
     match (method, path.strip_prefix("/nacos/").unwrap_or_default()) {
-        ("POST", "v1/ns/instance") => change(InstanceAction::Register).await,
-        ("PUT", "v1/ns/instance") => change(InstanceAction::Update).await,
-        ("DELETE", "v1/ns/instance") => change(InstanceAction::Deregister).await,
-        ("PUT", "v1/ns/instance/beat") => naming::beat(server, caller, parameters).await,
-        ("GET", "v1/ns/instance/list") => naming::list_instances(server, caller, parameters).await,
-        ("GET", "v1/ns/service/list") => naming::list_services(server, caller, parameters).await,
-        ("GET", "v1/ns/operator/metrics") => json_response(&json!({"status": "UP"})),
-        ("GET", "v2/ns/operator/metrics") => v2_response(&json!({"status": "UP"})),
         ("GET", "v1/console/health/liveness") => Ok(text_response("OK".to_owned())),
         ("GET", "v2/console/health/liveness") => v2_response(&"ok"),
         ("GET", "v1/console/health/readiness") => check_ready(server).await.map(|()| text_response("OK".to_owned())),

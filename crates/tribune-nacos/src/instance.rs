@@ -5,19 +5,28 @@ use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tribune_core::ephemeral::{EPHEMERAL_KEY, is_ephemeral};
+use tribune_core::ephemeral::{ENABLED_KEY, EPHEMERAL_KEY, INSTANCE_CHECK_PREFIX, OPERATOR_KEY, is_ephemeral};
 use tribune_core::{
     CheckDefinition, CheckId, CheckSpec, HealthStatus, InstanceId, ServiceInstance, ServiceName, ServiceWeights,
 };
 
 use crate::error::Error;
-use crate::names::{DEFAULT_CLUSTER, or_default};
+use crate::names::{DEFAULT_CLUSTER, check_name, or_default};
+use crate::operator::OperatorValues;
 
 /// The metadata keys that hold an instance's other fields. Clients can neither set nor see them.
 pub(crate) const RESERVED_PREFIX: &str = "nacos-";
 pub(crate) const CLUSTER_KEY: &str = "nacos-cluster";
-pub(crate) const ENABLED_KEY: &str = "nacos-enabled";
 pub(crate) const WEIGHT_KEY: &str = "nacos-weight";
+/// The application's own `instanceId`, if it has one.
+pub(crate) const INSTANCE_ID_KEY: &str = "nacos-instance-id";
+/// The address as it was registered, if that had brackets.
+pub(crate) const IP_KEY: &str = "nacos-ip";
+/// The entries of the application's metadata that an operator has overridden, as JSON.
+const OVERRIDDEN_KEY: &str = "nacos-overridden";
+
+/// The metadata key with which an application asks for another format of `instanceId`.
+const ID_GENERATOR_KEY: &str = "preserved.instance.id.generator";
 
 /// The ID prefix of the check that excludes a disabled instance from DNS.
 pub(crate) const DISABLED_CHECK_PREFIX: &str = "nacos-disabled:";
@@ -32,10 +41,14 @@ const METADATA_KEYS_MAX: usize = 4096;
 /// Interval and timeout of a persistent instance's TCP check.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Metadata as a client sends it. An entry without a value counts as absent.
+pub(crate) type InstanceMetadata = BTreeMap<String, Option<String>>;
+
 /// An instance as a client sends it. Absent fields have their default, or their current value in an update.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct NacosInstance {
+    pub(crate) instance_id: Option<String>,
     pub(crate) ip: Option<String>,
     pub(crate) port: Option<u16>,
     pub(crate) cluster_name: Option<String>,
@@ -43,7 +56,7 @@ pub(crate) struct NacosInstance {
     pub(crate) healthy: Option<bool>,
     pub(crate) enabled: Option<bool>,
     pub(crate) ephemeral: Option<bool>,
-    pub(crate) metadata: Option<BTreeMap<String, Option<String>>>,
+    pub(crate) metadata: Option<InstanceMetadata>,
 }
 
 /// An instance in the catalog's terms.
@@ -58,6 +71,31 @@ impl NacosInstance {
         self.ephemeral.unwrap_or(true)
     }
 
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.healthy.unwrap_or(true)
+    }
+
+    pub(crate) fn is_drained(&self) -> bool {
+        self.enabled == Some(false) || self.weight == Some(0.0)
+    }
+
+    pub(crate) fn has_default_cluster(&self) -> bool {
+        self.cluster() == DEFAULT_CLUSTER
+    }
+
+    /// Returns whether the instance has this address and port.
+    pub(crate) fn is_at(&self, ip: &str, port: u16) -> bool {
+        self.port == Some(port) && self.address().is_ok_and(|(own, _)| own.eq_ignore_ascii_case(without_brackets(ip)))
+    }
+
+    /// Fails if `other`, which has the same ID, is another instance. IDs ignore case, and their parts may have hyphens.
+    pub(crate) fn check_same_endpoint(&self, other: &ServiceInstance) -> Result<(), Error> {
+        if self.is_at(&other.address, other.port) && self.cluster() == Self::endpoint_of(other).cluster() {
+            return Ok(());
+        }
+        Err(Error::Invalid(format!("ID {} belongs to an instance with another address or cluster name", other.id)))
+    }
+
     /// Returns the instance's ID, `<service>-<ip>-<port>-<cluster>`.
     pub(crate) fn id(&self, service: &ServiceName) -> Result<InstanceId, Error> {
         let (ip, port) = self.address()?;
@@ -68,37 +106,85 @@ impl NacosInstance {
         Ok(InstanceId::new(format!("{service}-{ip}-{port}-{cluster}"))?)
     }
 
-    /// Fills in the fields that an update omits. An update cannot change whether the instance is ephemeral.
-    pub(crate) fn applied_to(&self, current: &ServiceInstance) -> Self {
-        let own = current.meta.iter().filter(|(key, _)| !key.starts_with(RESERVED_PREFIX));
-        let metadata = || own.map(|(key, value)| (key.to_string(), Some(value.to_string()))).collect();
+    /// Returns what a deregistration of this instance removes, given the `claimed` instances of its connection. Clients
+    /// name the default cluster if the application names none, so that stands for any unless it matches exactly.
+    pub(crate) fn deregistered_ids(
+        &self,
+        service: &ServiceName,
+        claimed: &[InstanceId],
+    ) -> Result<Vec<InstanceId>, Error> {
+        let id = self.id(service)?;
+        let key = id.folded();
+        if !self.has_default_cluster() || claimed.iter().any(|it| it.folded() == key) {
+            return Ok(vec![id]);
+        }
+        let prefix = &key.as_str()[..key.as_str().len() - DEFAULT_CLUSTER.len()];
+        Ok(claimed.iter().filter(|it| it.folded().as_str().starts_with(prefix)).cloned().collect())
+    }
+
+    /// Returns only the fields that identify a registered instance.
+    pub(crate) fn endpoint_of(current: &ServiceInstance) -> Self {
         Self {
-            weight: self.weight.or_else(|| current.meta.get(WEIGHT_KEY)?.parse().ok()),
-            enabled: self.enabled.or_else(|| current.meta.get(ENABLED_KEY)?.parse().ok()),
+            ip: Some(current.meta.get(IP_KEY).unwrap_or(&current.address).to_string()),
+            port: Some(current.port),
+            cluster_name: current.meta.get(CLUSTER_KEY).map(ToString::to_string),
+            ..Self::default()
+        }
+    }
+
+    /// Returns a registered instance with its application's metadata. An operator can change `weight` and `enabled`
+    /// again but not unset them, so the application's values of those are not kept.
+    pub(crate) fn as_registered(current: &ServiceInstance, operator: &OperatorValues) -> Self {
+        let overridden = current.meta.get(OVERRIDDEN_KEY).and_then(|json| serde_json::from_str(json).ok());
+        let mut metadata: InstanceMetadata = overridden.unwrap_or_default();
+        let is_own = |key: &str| !key.starts_with(RESERVED_PREFIX) && !operator.metadata.contains_key(key);
+        let own = current.meta.iter().filter(|(key, _)| is_own(key.as_str()));
+        metadata.extend(own.map(|(key, value)| (key.to_string(), Some(value.to_string()))));
+        Self {
+            instance_id: current.meta.get(INSTANCE_ID_KEY).map(ToString::to_string),
+            weight: current.meta.get(WEIGHT_KEY).and_then(|text| text.parse().ok()),
+            enabled: current.meta.get(ENABLED_KEY).and_then(|text| text.parse().ok()),
             ephemeral: Some(is_ephemeral(current)),
-            metadata: Some(self.metadata.clone().unwrap_or_else(metadata)),
-            ..self.clone()
+            metadata: Some(metadata),
+            ..Self::endpoint_of(current)
         }
     }
 
     /// Validates the instance and converts it.
     pub(crate) fn to_registration(&self, service: &ServiceName) -> Result<InstanceRegistration, Error> {
+        self.to_overridden_registration(service, &OperatorValues::default())
+    }
+
+    /// Like [`NacosInstance::to_registration`], with an operator's weight, `enabled` and metadata taking precedence.
+    pub(crate) fn to_overridden_registration(
+        &self,
+        service: &ServiceName,
+        operator: &OperatorValues,
+    ) -> Result<InstanceRegistration, Error> {
         let id = self.id(service)?;
         let (ip, port) = self.address()?;
         let cluster = self.cluster();
-        let weight = self.weight.unwrap_or(1.0);
-        let enabled = self.enabled.unwrap_or(true);
+        let weight = operator.weight.or(self.weight).unwrap_or(1.0);
+        let enabled = operator.enabled.or(self.enabled).unwrap_or(true);
         if !(0.0..=WEIGHT_MAX).contains(&weight) {
             return Err(Error::Invalid(format!("weight must be between 0 and {WEIGHT_MAX}")));
         }
+        check_name("instanceId", self.instance_id.as_deref().unwrap_or_default())?;
 
+        let (overridden, own): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            self.checked_metadata()?.into_iter().partition(|(key, _)| operator.metadata.contains_key(*key));
         let fields = [
-            (CLUSTER_KEY, cluster.to_owned()),
-            (ENABLED_KEY, enabled.to_string()),
-            (EPHEMERAL_KEY, self.is_ephemeral().to_string()),
-            (WEIGHT_KEY, weight.to_string()),
+            (CLUSTER_KEY, Some(cluster.to_owned())),
+            (ENABLED_KEY, Some(enabled.to_string())),
+            (EPHEMERAL_KEY, Some(self.is_ephemeral().to_string())),
+            (WEIGHT_KEY, Some(weight.to_string())),
+            (INSTANCE_ID_KEY, self.instance_id.clone().filter(|id| !id.is_empty())),
+            (IP_KEY, self.ip.clone().filter(|given| given != ip)),
+            (OPERATOR_KEY, operator.encode()),
+            (OVERRIDDEN_KEY, (!overridden.is_empty()).then(|| serde_json::json!(overridden).to_string())),
         ];
-        let meta = self.checked_metadata()?.into_iter().chain(fields.iter().map(|(key, value)| (*key, value.as_str())));
+        let meta = own.into_iter().chain(operator.metadata.iter().map(|(key, value)| (key.as_str(), value.as_str())));
+        let meta = meta.chain(fields.iter().filter_map(|(key, value)| Some((*key, value.as_deref()?))));
         let dns_weight = (weight.ceil() as u16).max(1);
         let instance = ServiceInstance {
             tags: (cluster != DEFAULT_CLUSTER).then(|| cluster.into()).into_iter().collect(),
@@ -115,17 +201,15 @@ impl NacosInstance {
         Ok(InstanceRegistration { instance, checks: checks.into_iter().flatten().collect() })
     }
 
-    fn address(&self) -> Result<(&str, u16), Error> {
+    pub(crate) fn address(&self) -> Result<(&str, u16), Error> {
         let ip = self.ip.as_deref().filter(|ip| !ip.is_empty()).ok_or_else(|| Error::missing("ip"))?;
         if !ip.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-_%[]".contains(&byte)) {
             return Err(Error::Invalid("ip must be an IP address or a host name".to_owned()));
         }
-        // Spring Cloud Alibaba puts IPv6 addresses in brackets.
-        let plain = ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).filter(|ip| !ip.is_empty());
-        Ok((plain.unwrap_or(ip), self.port.ok_or_else(|| Error::missing("port"))?))
+        Ok((without_brackets(ip), self.port.ok_or_else(|| Error::missing("port"))?))
     }
 
-    fn cluster(&self) -> &str {
+    pub(crate) fn cluster(&self) -> &str {
         or_default(self.cluster_name.as_deref().unwrap_or_default(), DEFAULT_CLUSTER)
     }
 
@@ -134,6 +218,11 @@ impl NacosInstance {
         let entries: Vec<_> = entries.collect();
         if entries.iter().any(|(key, _)| key.starts_with(RESERVED_PREFIX)) {
             return Err(Error::Invalid(format!("metadata keys that start with {RESERVED_PREFIX} are reserved")));
+        }
+        if entries.contains(&(ID_GENERATOR_KEY, "snowflake")) {
+            return Err(Error::Invalid(format!(
+                "{ID_GENERATOR_KEY}=snowflake is not supported; set instanceId instead"
+            )));
         }
         let bytes: usize = entries.iter().map(|(key, value)| key.len() + value.len()).sum();
         if bytes > METADATA_BYTES_MAX || self.metadata.iter().flatten().count() > METADATA_KEYS_MAX {
@@ -145,7 +234,7 @@ impl NacosInstance {
 
     fn liveness_check(&self, id: &InstanceId) -> Result<CheckSpec, Error> {
         let mut check = CheckSpec::new(liveness_check_id(id)?, "Nacos instance", CheckDefinition::default());
-        if self.is_ephemeral() || self.healthy != Some(false) {
+        if self.is_healthy() {
             check.status = HealthStatus::Passing;
         }
         if !self.is_ephemeral() {
@@ -170,7 +259,12 @@ impl NacosInstance {
 
 /// Returns the ID of the check that says whether an instance is alive.
 pub(crate) fn liveness_check_id(id: &InstanceId) -> Result<CheckId, Error> {
-    Ok(CheckId::new(format!("nacos:{id}"))?)
+    Ok(CheckId::new(format!("{INSTANCE_CHECK_PREFIX}{id}"))?)
+}
+
+/// Spring Cloud Alibaba puts IPv6 addresses in brackets.
+fn without_brackets(ip: &str) -> &str {
+    ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).filter(|ip| !ip.is_empty()).unwrap_or(ip)
 }
 
 #[cfg(test)]
@@ -226,6 +320,7 @@ mod tests {
             json!({"ip": "a b"}),
             json!({"port": null}),
             json!({"weight": -1}),
+            json!({"metadata": {"preserved.instance.id.generator": "snowflake"}}),
             json!({"weight": 10_001}),
             json!({"clusterName": "a,b"}),
             json!({"clusterName": "x".repeat(490)}),
@@ -237,10 +332,16 @@ mod tests {
     }
 
     #[test]
-    fn an_update_keeps_the_fields_that_it_omits() {
-        let current = convert(json!({"weight": 3, "ephemeral": false, "metadata": {"a": "b"}})).unwrap().instance;
-        let updated = NacosInstance { enabled: Some(false), ..NacosInstance::default() }.applied_to(&current);
-        let expected = json!({"weight": 3, "enabled": false, "ephemeral": false, "metadata": {"a": "b"}});
-        assert_eq!(updated, serde_json::from_value(expected).unwrap());
+    fn the_applications_values_are_recovered_from_an_overridden_registration() {
+        let fields = json!({
+            "instanceId": "mine", "ip": "[::1]", "port": 80, "clusterName": "east", "weight": 3, "enabled": true,
+            "ephemeral": false, "metadata": {"a": "1", "b": "1"},
+        });
+        let application: NacosInstance = serde_json::from_value(fields).unwrap();
+        let operator = OperatorValues::decode(Some(r#"{"revision": 1, "metadata": {"b": "2", "c": "2"}}"#), None);
+        let service = ServiceName::new("web").unwrap();
+        let current = application.to_overridden_registration(&service, &operator).unwrap().instance;
+        assert_eq!(["a", "b", "c"].map(|key| current.meta.get(key).unwrap().as_str()), ["1", "2", "2"]);
+        assert_eq!(NacosInstance::as_registered(&current, &operator), application);
     }
 }

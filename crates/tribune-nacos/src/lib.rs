@@ -16,6 +16,7 @@ mod names;
 
 mod claims;
 mod instance;
+mod operator;
 mod service_info;
 
 mod agent_api;
@@ -35,5 +36,5 @@ mod server;
 
 pub use error::Error;
 pub use host::NacosHost;
-pub use registry::{FORWARDED_BYTES_MAX, ForwardOutcome, ForwardedChange};
+pub use registry::{FORWARDED_BYTES_MAX, ForwardOutcome, ForwardedChange, HolderRank};
 pub use server::{GRPC_PORT_OFFSET, NacosServer, NacosStats};

@@ -87,18 +87,29 @@ impl NacosServer {
         }
     }
 
-    /// Expires instances and idle watches until the server is stopped, then waits for its tasks.
+    /// Expires instances and idle watches, and completes deferred registrations, until the server is stopped. Then waits
+    /// for its tasks.
     pub fn run(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            // Steps are counted instead of measured, so that a pause of this process does not count against clients.
-            while self.stop.run_until_cancelled(sleep(TICK)).await.is_some() {
-                self.registry.expire_heartbeats(TICK);
-                self.services.release_idle();
-                self.configs.release_idle();
-            }
+            let expire = async {
+                // Steps are counted instead of measured, so that a pause of this process does not count against clients.
+                while self.stop.run_until_cancelled(sleep(TICK)).await.is_some() {
+                    self.registry.expire_heartbeats(TICK);
+                    self.services.release_idle();
+                    self.configs.release_idle();
+                }
+            };
+            tokio::join!(expire, self.stop.run_until_cancelled(self.admit_deferred()));
             self.tasks.close();
             self.tasks.wait().await;
         })
+    }
+
+    async fn admit_deferred(&self) {
+        loop {
+            sleep(TICK).await;
+            self.registry.admit_deferred().await;
+        }
     }
 
     /// Handles a request on the HTTP port.

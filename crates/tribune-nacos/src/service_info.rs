@@ -8,17 +8,21 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde::Serialize;
 use tribune_api::health::{HealthCheck, HealthEntry};
 use tribune_core::HealthStatus;
-use tribune_core::ephemeral::{EPHEMERAL_KEY, is_agent_check};
+use tribune_core::check::SERVICE_MAINTENANCE_PREFIX;
+use tribune_core::ephemeral::{DEPARTED_KEY, ENABLED_KEY, EPHEMERAL_KEY, OPERATOR_KEY, is_agent_check};
 
 use crate::error::Error;
-use crate::instance::{CLUSTER_KEY, DISABLED_CHECK_PREFIX, ENABLED_KEY, RESERVED_PREFIX, WEIGHT_KEY, WEIGHT_MAX};
+use crate::instance::{
+    CLUSTER_KEY, DISABLED_CHECK_PREFIX, INSTANCE_ID_KEY, IP_KEY, NacosInstance, RESERVED_PREFIX, WEIGHT_KEY, WEIGHT_MAX,
+};
 use crate::names::{DEFAULT_CLUSTER, NacosService, ServiceSource, check_name, or_default};
+use crate::operator::{OperatorRank, OperatorValues};
 
 /// How far timestamps may run ahead of the clock to stay distinct. After a failover, a client discards the new
 /// agent's lists until that agent's clock has passed its last timestamp.
 const CLOCK_LEAD_MS_MAX: u64 = 50;
 
-/// The enabled instances of a service, shared by all its subscribers.
+/// The instances of a service, shared by all its subscribers.
 #[derive(Debug, PartialEq)]
 pub(crate) struct HostList {
     hosts: Vec<ListedHost>,
@@ -27,6 +31,9 @@ pub(crate) struct HostList {
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct ListedHost {
+    /// The application's own ID, if it has one.
+    #[serde(skip)]
+    instance_id: Option<String>,
     ip: String,
     port: u16,
     weight: f64,
@@ -40,7 +47,7 @@ struct ListedHost {
 /// A host with the names that one client uses for it.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct NamedHost<'a> {
+pub(crate) struct NamedHost<'a> {
     instance_id: String,
     service_name: &'a str,
     #[serde(flatten)]
@@ -107,7 +114,7 @@ impl HostList {
     /// moving to another agent, unless `has_long_failed` says that the time for that is over.
     pub(crate) fn new(entries: &[HealthEntry], has_long_failed: impl Fn(&str) -> bool) -> Self {
         let mut best = BTreeMap::new();
-        for entry in entries {
+        for entry in entries.iter().filter(|entry| !entry.service.meta.contains_key(DEPARTED_KEY)) {
             let candidate = HostCandidate::new(entry, &has_long_failed);
             match best.entry(candidate.endpoint()) {
                 Entry::Vacant(slot) => drop(slot.insert(candidate)),
@@ -115,8 +122,26 @@ impl HostList {
                 Entry::Occupied(_) => {}
             }
         }
-        let enabled = best.values().filter(|it| it.meta(ENABLED_KEY) != "false");
-        Self { hosts: enabled.map(HostCandidate::to_host).collect() }
+        Self { hosts: best.values().map(HostCandidate::to_host).collect() }
+    }
+
+    /// Returns the host with the address, port and cluster of `wanted`, even if it is disabled.
+    pub(crate) fn find<'a>(&'a self, wanted: &NacosInstance, selection: &'a HostSelection) -> Option<NamedHost<'a>> {
+        let mut hosts = self.hosts.iter().filter(|host| host.healthy || !selection.healthy_only);
+        let host = hosts.find(|host| wanted.is_at(&host.ip, host.port) && host.cluster_name == wanted.cluster())?;
+        Some(host.named(&selection.grouped_name))
+    }
+
+    /// Returns the address, port, cluster and kind of every host, including disabled ones.
+    pub(crate) fn endpoints(&self) -> Vec<NacosInstance> {
+        let endpoints = self.hosts.iter().map(|host| NacosInstance {
+            ip: Some(host.ip.clone()),
+            port: Some(host.port),
+            cluster_name: Some(host.cluster_name.clone()),
+            ephemeral: Some(host.ephemeral),
+            ..NacosInstance::default()
+        });
+        endpoints.collect()
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -131,11 +156,7 @@ impl HostList {
         let is_in_cluster =
             |host: &ListedHost| clusters.is_empty() || clusters.split(',').any(|it| it == host.cluster_name);
         let hosts = self.hosts.iter().filter(|host| is_in_cluster(host) && (host.healthy || !healthy_only));
-        let hosts = hosts.map(|host| NamedHost {
-            instance_id: format!("{}#{}#{}#{grouped_name}", host.ip, host.port, host.cluster_name),
-            service_name: grouped_name,
-            host,
-        });
+        let hosts = hosts.filter(|host| host.enabled).map(|host| host.named(grouped_name));
 
         ServiceInfo {
             name,
@@ -148,6 +169,17 @@ impl HostList {
             reach_protection_threshold: false,
             valid: true,
             hosts: hosts.collect(),
+        }
+    }
+}
+
+impl ListedHost {
+    fn named<'a>(&'a self, grouped_name: &'a str) -> NamedHost<'a> {
+        let generated = || format!("{}#{}#{}#{grouped_name}", self.ip, self.port, self.cluster_name);
+        NamedHost {
+            instance_id: self.instance_id.clone().unwrap_or_else(generated),
+            service_name: grouped_name,
+            host: self,
         }
     }
 }
@@ -178,7 +210,14 @@ impl<'a> HostCandidate<'a> {
 
     /// After a failover, the entry that the previous agent left behind ranks lower.
     fn rank(&self) -> impl Ord {
-        (self.has_live_agent, self.is_healthy, self.entry.service.modify_index)
+        (self.has_live_agent, self.operator_rank(), self.is_healthy, self.entry.service.modify_index)
+    }
+
+    fn operator_rank(&self) -> OperatorRank {
+        let mut critical = self.entry.checks.iter().filter(|check| check.status == HealthStatus::Critical.as_str());
+        let maintenance =
+            critical.find(|it| self.is_ephemeral() && it.check_id.starts_with(SERVICE_MAINTENANCE_PREFIX));
+        OperatorValues::decode(Some(self.meta(OPERATOR_KEY)), maintenance.map(|check| check.notes.as_str())).rank()
     }
 
     fn weight(&self) -> f64 {
@@ -193,11 +232,12 @@ impl<'a> HostCandidate<'a> {
         let mut metadata = self.entry.service.meta.clone();
         metadata.retain(|key, _| !key.starts_with(RESERVED_PREFIX));
         ListedHost {
-            ip: ip.to_owned(),
+            instance_id: self.entry.service.meta.get(INSTANCE_ID_KEY).cloned(),
+            ip: or_default(self.meta(IP_KEY), ip).to_owned(),
             port,
             weight: self.weight(),
             healthy: self.is_healthy,
-            enabled: true,
+            enabled: self.meta(ENABLED_KEY) != "false",
             ephemeral: self.is_ephemeral(),
             cluster_name: cluster.to_owned(),
             metadata,
@@ -269,6 +309,13 @@ mod tests {
         let left_behind = entry("a", json!({"nacos-ephemeral": "true"}), &["serfHealth"]);
         let disabled = entry("b", json!({"nacos-enabled": "false"}), &["nacos-disabled:web"]);
         assert_eq!(health(&[left_behind, disabled]), [false; 0]);
+    }
+
+    #[test]
+    fn an_entry_left_behind_does_not_hide_maintenance() {
+        let ephemeral = json!({"nacos-ephemeral": "true"});
+        let entries = [entry("a", ephemeral.clone(), &[]), entry("b", ephemeral, &["_service_maintenance:web"])];
+        assert_eq!(health(&entries), [false]);
     }
 
     #[test]

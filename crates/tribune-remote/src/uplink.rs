@@ -9,22 +9,25 @@ mod token_aware_transport;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use http::{Request, Response, Uri};
 use http_body::Body;
 use tokio::time::Instant;
 use tribune_api::headers;
 use tribune_core::endpoints::EndpointSource;
+use tribune_core::ephemeral::{CopiesQuery, InstanceCopy};
 use tribune_core::federation::ALL_DATACENTERS;
-use tribune_core::{Authorizer, DatacenterName, NoAccessControl, NodeName, RemoteLookup};
+use tribune_core::{Authority, Authorizer, CallError, DatacenterName, NoAccessControl, NodeName, RemoteLookup};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeTransport};
 
 use crate::catalog_cache::{CatalogCache, CatalogCacheConfig};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
-use crate::forward::request;
+use crate::forward::request::{self, RequestKind};
 use crate::forward::response_body::RemoteBody;
+use crate::forward::target::NodeCall;
 use crate::remote_catalog::RemoteCatalog;
-use crate::rpc::RemoteEndpoints;
+use crate::rpc::{CallErrorMessage, RemoteEndpoints, call_server};
 use crate::uplink::authorizer::{UplinkAuthorizer, UplinkAuthorizerConfig};
 use crate::uplink::client_tally::{ClientTally, client_of_cached_read};
 use crate::uplink::lookup_cache::LookupCache;
@@ -144,6 +147,21 @@ impl Uplink {
     /// Creates the source of endpoints for xDS.
     pub fn endpoint_source(&self) -> Arc<dyn EndpointSource> {
         Arc::new(RemoteEndpoints { own: self.transport.own.clone(), slices: self.catalogs.clone() })
+    }
+
+    /// Runs a query for the copies of Nacos instances on a server.
+    pub fn find_copies<'a>(
+        &'a self,
+        query: &'a CopiesQuery,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<Vec<InstanceCopy>, CallError>> {
+        Box::pin(async move {
+            let transport = self.catalogs.transport();
+            let call = NodeCall::InstanceCopies;
+            let (response, _): (Result<Vec<InstanceCopy>, CallErrorMessage>, _) =
+                call_server(transport, &self.transport.own, call, query, RequestKind::Read, caller).await?;
+            response.map_err(CallError::from)
+        })
     }
 
     /// Returns whether gossip reports a server as alive.

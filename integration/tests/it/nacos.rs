@@ -3,7 +3,9 @@
 
 mod access;
 mod configs;
+mod drains;
 mod failover;
+mod fields;
 mod grpc_client;
 mod naming;
 mod pushes;

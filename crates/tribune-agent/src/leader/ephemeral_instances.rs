@@ -41,6 +41,7 @@ fn due_removals(replica: &Replica, pool: &GossipPool, authority: &Authority) -> 
     let members = pool.members();
     let state = replica.state();
     let failed = members.iter().filter(|it| it.status == MemberStatus::Failed && it.since.elapsed() >= FAILOVER_GRACE);
-    let nodes = failed.filter_map(|member| state.view(authority).node_by_id(&member.id));
-    nodes.flat_map(removal_commands).take(REMOVALS_MAX).collect()
+    let catalog = state.view(authority);
+    let nodes = failed.filter_map(|member| Some((catalog.node_by_id(&member.id)?, member.since.elapsed())));
+    nodes.flat_map(|(node, failed_for)| removal_commands(catalog, node, failed_for)).take(REMOVALS_MAX).collect()
 }

@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use tribune_core::acl::TokenSecret;
-use tribune_core::ephemeral::FAILOVER_GRACE;
+use tribune_core::ephemeral::{CopiesQuery, FAILOVER_GRACE, InstanceCopy};
+use tribune_core::{Authority, CallError};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_local::LocalAgent;
 use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosHost, NacosServer};
@@ -167,8 +168,19 @@ impl NacosHost for NacosAgent {
         if matches!(self.role, RunningRole::Server(..)) { SERVER_WATCHES_MAX } else { CLIENT_WATCHES_MAX }
     }
 
+    fn find_copies<'a>(
+        &'a self,
+        query: &'a CopiesQuery,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<Vec<InstanceCopy>, CallError>> {
+        match &self.role {
+            RunningRole::Server(..) => Box::pin(async move { query.run(&*self.role.catalog(), caller).await }),
+            RunningRole::Client(uplink) => uplink.find_copies(query, caller),
+        }
+    }
+
     /// Calls only Raft peers, because the change carries a token and anyone can claim to be a server in gossip.
-    fn forward<'a>(&'a self, change: &'a ForwardedChange) -> BoxFuture<'a, Vec<(String, ForwardOutcome)>> {
+    fn forward<'a>(&'a self, change: &'a ForwardedChange) -> BoxFuture<'a, Vec<ForwardOutcome>> {
         Box::pin(async move {
             let RunningRole::Server(own, _) = &self.role else { return Vec::new() };
             let servers = own.replica.cluster().servers;
@@ -181,7 +193,7 @@ impl NacosHost for NacosAgent {
             let calls = others.map(|server| async move {
                 let outcome = self.client.call(&own.current_endpoint(server), NACOS_PATH, change, deadline).await;
                 let log = |error: &_| debug!(server = %server.name, %error, "failed to forward a Nacos request");
-                Some((server.name.to_string(), outcome.inspect_err(log).ok()?))
+                outcome.inspect_err(log).ok()
             });
             join_all(calls).await.into_iter().flatten().collect()
         })

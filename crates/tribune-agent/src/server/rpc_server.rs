@@ -15,6 +15,7 @@
 //! | `/rpc/slice` | servers and client agents | returns a part of the catalog, optionally blocking |
 //! | `/rpc/query` | servers and client agents | executes a prepared query, optionally blocking |
 //! | `/rpc/endpoints` | servers and client agents | returns the endpoints of a name for xDS, optionally blocking |
+//! | `/rpc/instance-copies` | servers and client agents | returns what operators have set on Nacos instances |
 //! | `/rpc/authorize` | servers and client agents | resolves a token's permissions |
 //! | `/rpc/clients` | servers and client agents | reports the service lookups that an agent answered from its caches |
 //! | `/rpc/takeover` | servers and client agents | follows or starts a migration from Consul |

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tribune_core::ephemeral::{DEPARTED_OUTPUT, into_departed};
 use tribune_core::{CheckKind, CheckSpec, FoldedName, HealthStatus, ServiceInstance, Timestamp};
 
 use super::{ExistingChecks, LocalRegistry, RegistryKey};
@@ -19,6 +20,7 @@ impl LocalRegistry {
         now: Timestamp,
     ) -> Result<(), Error> {
         let key = instance.id.folded();
+        let (maintenance, checks): (Vec<_>, Vec<_>) = checks.into_iter().partition(|spec| spec.is_adopted);
         let check_origins =
             checks.iter().filter_map(|it| self.view.check(it.id.as_str())).map(|it| it.registrar.origin);
         let mut origins = check_origins.chain(self.view.services.get(&key).map(|it| it.origin()));
@@ -27,7 +29,11 @@ impl LocalRegistry {
         }
 
         let checks: Vec<_> = checks.into_iter().map(|spec| (spec, CheckKind::Ttl)).collect();
-        if self.put_service(instance, &checks, registrar, ExistingChecks::Keep, now).changed {
+        let mut put = self.put_service(instance, &checks, registrar, ExistingChecks::Keep, now);
+        for spec in maintenance {
+            self.put_check(spec, CheckKind::Maintenance, &Registrar::client(None), now, &mut put);
+        }
+        if put.changed {
             self.mark_dirty([RegistryKey::Service(key)]);
         }
 
@@ -49,6 +55,20 @@ impl LocalRegistry {
         let Some(machine) = check.and_then(|_| self.machines.get_mut(key)) else { return };
         let change = machine.machine.report(now, status, output);
         self.apply_check_change(key, change, now);
+    }
+
+    /// Marks a service as departed and makes its checks critical, if it is ephemeral.
+    pub(crate) fn mark_ephemeral_departed(&mut self, key: &FoldedName, now: Timestamp) {
+        let service = self.view.services.get(key).filter(|it| it.origin() == RegistrationOrigin::Ephemeral);
+        let Some(service) = service.cloned() else { return };
+        let own = self.view.checks_of(key.as_str()).filter(|check| check.origin() == RegistrationOrigin::Ephemeral);
+        let checks: Vec<_> = own.map(|check| (CheckSpec::clone(&check.spec), check.kind)).collect();
+        let instance = into_departed(service.instance.clone());
+        self.put_service(&instance, &checks, &service.registrar, ExistingChecks::Keep, now);
+        self.mark_dirty([RegistryKey::Service(key.clone())]);
+        for (spec, _) in &checks {
+            self.report_ephemeral(&spec.id.folded(), HealthStatus::Critical, DEPARTED_OUTPUT.into(), now);
+        }
     }
 
     /// Removes a service if it is ephemeral.

@@ -15,7 +15,7 @@ use super::stream::{NacosStream, PushSubject};
 use crate::agent_api::NacosCaller;
 use crate::config_listeners::{ConfigListeners, limit_entries};
 use crate::configs::ConfigPublication;
-use crate::discovery::list_services;
+use crate::discovery::{list_services, refuse_selector};
 use crate::error::{Error, count_request};
 use crate::json::{decode_bounded, decode_flat};
 use crate::names::{ConfigName, ServiceGroup};
@@ -188,7 +188,8 @@ impl UnaryCall<'_> {
     }
 
     async fn list_services(&self) -> Result<Payload, Error> {
-        let ServiceFields { namespace, group_name, page_no, page_size, .. } = self.fields()?;
+        let ServiceFields { namespace, group_name, page_no, page_size, selector, .. } = self.fields()?;
+        refuse_selector(text(&selector))?;
         let group = ServiceGroup::new(&namespace, &group_name)?;
         let token = self.caller.token.as_ref();
         let (count, names) = list_services(&self.server.api, token, &group, page_no, page_size).await?;

@@ -34,6 +34,7 @@ pub(super) struct ServiceFields {
     pub(super) clusters: Option<String>,
     pub(super) cluster: Option<String>,
     pub(super) healthy_only: Option<bool>,
+    pub(super) selector: Option<String>,
     pub(super) page_no: Option<u32>,
     pub(super) page_size: Option<u32>,
 }

@@ -32,6 +32,8 @@ pub enum NodeCall {
     Lookup,
     /// Reads or watches the endpoints of a name, for the xDS clients of a client agent.
     Endpoints,
+    /// The copies of Nacos instances that a client agent is about to register.
+    InstanceCopies,
     /// Waits for changes to the directory of datacenters, and for a heartbeat.
     Link,
     /// Waits for changes to the services that another datacenter caches.
@@ -95,12 +97,13 @@ impl ApiPath {
 
 impl NodeCall {
     /// All calls.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Ping,
         Self::Slice,
         Self::Query,
         Self::Lookup,
         Self::Endpoints,
+        Self::InstanceCopies,
         Self::Link,
         Self::Feed,
         Self::Prefetch,
@@ -119,6 +122,7 @@ impl NodeCall {
             Self::Query => "/rpc/query",
             Self::Lookup => "/rpc/lookup",
             Self::Endpoints => "/rpc/endpoints",
+            Self::InstanceCopies => "/rpc/instance-copies",
             Self::Link => "/rpc/link",
             Self::Feed => "/rpc/feed",
             Self::Prefetch => "/rpc/prefetch",
@@ -138,6 +142,7 @@ impl NodeCall {
             Self::Lookup | Self::Endpoints | Self::Prefetch => {
                 Some("the cache of remote services serves only its own datacenter")
             }
+            Self::InstanceCopies => Some("instances are registered only in the agent's own datacenter"),
             Self::ReportClients => Some("agents report lookups only to their own datacenter"),
             Self::Ping | Self::Slice | Self::Query | Self::Link | Self::Feed | Self::AclCopy => None,
         }

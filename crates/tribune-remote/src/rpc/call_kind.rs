@@ -28,7 +28,12 @@ pub(crate) fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
         NodeCall::AclCopy => {
             return decode_message::<AclCopyRequest>(body).map_or(RequestKind::Read, |payload| payload.kind());
         }
-        NodeCall::Ping | NodeCall::Authorize | NodeCall::Lookup | NodeCall::Link | NodeCall::Prefetch => None,
+        NodeCall::Ping
+        | NodeCall::Authorize
+        | NodeCall::Lookup
+        | NodeCall::InstanceCopies
+        | NodeCall::Link
+        | NodeCall::Prefetch => None,
         NodeCall::Propose | NodeCall::Provisional | NodeCall::ReportClients => return RequestKind::Write,
     };
     wait_ms.map_or(RequestKind::Read, |wait| RequestKind::Wait(Duration::from_millis(wait).min(WAIT_MAX)))

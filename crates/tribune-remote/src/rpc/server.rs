@@ -9,6 +9,7 @@ use http::{Request, Response, StatusCode};
 use http_body::Body;
 use serde::Serialize;
 use tokio::time::Instant;
+use tribune_core::ephemeral::CopiesQuery;
 use tribune_core::{
     AgentCommand, Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, SyncTarget, Topic,
     UNKNOWN_INDEX_WAIT_MAX,
@@ -218,6 +219,10 @@ impl RpcService {
                 NodeCall::Provisional => self.handle_provisional(decode_message(body)?, caller).await,
                 NodeCall::Lookup => self.handle_lookup(decode_message(body)?, caller).await,
                 NodeCall::Endpoints => self.handle_endpoints(decode_message(body)?, caller).await,
+                NodeCall::InstanceCopies => {
+                    let query: CopiesQuery = decode_message(body)?;
+                    result_response(query.run(&*self.discovery, &caller).await)
+                }
                 NodeCall::ReportClients => self.handle_client_report(body, &caller),
                 NodeCall::Link | NodeCall::Feed | NodeCall::Prefetch | NodeCall::AclCopy => Err(agent_refusal()),
             }

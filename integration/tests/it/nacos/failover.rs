@@ -18,9 +18,10 @@ fn beat(node: &TestNode, port: u16) {
     assert_response(&send(node, "PUT", "ns/instance/beat?serviceName=web", &[("beat", &beat)]), 200, "10200");
 }
 
-/// Returns the numbers of the running servers whose agent has an instance.
+/// Returns the numbers of the running servers whose agent has an instance that has not departed.
 fn holders(cluster: &TestCluster) -> Vec<usize> {
-    let holds = |node: &TestNode| node.running() && node.json("/v1/agent/services").unwrap() != json!({});
+    let target = "/v1/agent/services?filter=%22nacos-departed%22+not+in+Meta";
+    let holds = |node: &TestNode| node.running() && node.json(target).unwrap() != json!({});
     cluster.servers().filter(|server| holds(cluster.node(*server))).collect()
 }
 
@@ -62,7 +63,7 @@ fn any_server_accepts_the_requests_for_an_instance_that_one_holds() {
 
     cluster.pause(first).unwrap();
     beat(cluster.node(second), 80);
-    let taken = cluster.node(second).json("/v1/agent/service/web-10.0.0.9-80-DEFAULT").unwrap();
+    let taken = retry(|| cluster.node(second).json("/v1/agent/service/web-10.0.0.9-80-DEFAULT"));
     assert_eq!((&taken["Meta"]["nacos-weight"], &taken["Meta"]["nacos-enabled"]), (&json!("5"), &json!("false")));
     cluster.resume(first).unwrap();
     let has_one_holder = || {
@@ -70,6 +71,7 @@ fn any_server_accepts_the_requests_for_an_instance_that_one_holds() {
         Ok(holders(cluster).len() == 1)
     };
     eventually("one server gives the instance up", LIMIT, has_one_holder).unwrap();
+    assert_eq!(holders(cluster), [second], "the server with the later operator's values keeps the instance");
     let other = cluster.servers().find(|server| !holders(cluster).contains(server)).unwrap();
     assert_response(&send(cluster.node(other), "DELETE", instance, &[]), 200, "ok");
     assert_eq!(holders(cluster), [0; 0]);

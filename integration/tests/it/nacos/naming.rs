@@ -149,7 +149,7 @@ fn an_operator_can_disable_the_instance_of_a_connection() {
     let status = String::from_utf8(status.unwrap().stdout).unwrap();
     assert!(status.contains("Nacos on port 8848: gRPC clients 1, ephemeral instances 1"), "{status}");
     drop(application);
-    wait_for_catalog(&node, "web", 0);
+    wait_for_catalog(&node, "web?passing", 0);
 }
 
 #[test]
