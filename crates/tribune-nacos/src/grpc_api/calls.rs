@@ -97,10 +97,11 @@ impl UnaryCall<'_> {
         if request_type == "ServerCheckRequest" {
             return Ok(self.success(json!({"connectionId": connection.to_string(), "supportAbilityNegotiation": true})));
         }
-        let stream = self.server.streams.find(connection).await?;
         if request_type == "HealthCheckRequest" {
+            self.server.streams.check_health(connection).await?;
             return Ok(self.success(()));
         }
+        let stream = self.server.streams.find(connection).await?;
 
         self.caller.token = api.parse_token(token)?;
         if request_type == "SubscribeServiceRequest" {

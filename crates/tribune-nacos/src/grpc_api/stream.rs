@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use futures::stream::{self, AbortHandle, Abortable, BoxStream, SelectAll};
 use futures::{FutureExt, StreamExt};
+use moka::policy::EvictionPolicy;
+use moka::sync::Cache;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -35,11 +37,15 @@ const IDLE_STEP: Duration = Duration::from_secs(2);
 /// Maximum number of new subscriptions that wait for the client to read its earlier pushes.
 const PENDING_SUBSCRIPTIONS_MAX: usize = 32;
 
+/// Maximum number of inactive clients that are remembered. The oldest are forgotten first.
+const TIMED_OUT_MAX: u64 = 16_384;
+
 /// The open streams, by connection ID.
-#[derive(Default)]
 pub(crate) struct OpenStreams {
     streams: Mutex<HashMap<u64, Arc<NacosStream>>>,
     opened: Notify,
+    /// The connections whose stream has ended for inactivity, until their next health check.
+    timed_out: Cache<u64, ()>,
 }
 
 /// The state of one stream.
@@ -64,9 +70,27 @@ struct SetupBody {
     ability_table: Option<IgnoredAny>,
 }
 
+impl Default for OpenStreams {
+    fn default() -> Self {
+        let timed_out = Cache::builder().max_capacity(TIMED_OUT_MAX).eviction_policy(EvictionPolicy::lru()).build();
+        Self { streams: Mutex::default(), opened: Notify::new(), timed_out }
+    }
+}
+
 impl OpenStreams {
     pub(crate) fn count(&self) -> usize {
         self.streams.lock().len()
+    }
+
+    /// Fails if the connection has no stream, except for the first check after its stream has timed out.
+    ///
+    /// A Java client that resumes after a pause reconnects once for the end of its stream, and once more if this check
+    /// fails. It can then credit a subscription on the first new connection to the second, and never get a push again.
+    pub(super) async fn check_health(&self, connection: u64) -> Result<(), Error> {
+        if self.timed_out.remove(&connection).is_some() {
+            return Ok(());
+        }
+        self.find(connection).await.map(drop)
     }
 
     /// Returns the stream of a connection that has sent a request.
@@ -159,7 +183,10 @@ pub(super) fn open(
     server.tasks.spawn(async move {
         let status = tokio::select! {
             status = stream.read_messages(messages) => status,
-            status = stream.wait_until_idle() => status,
+            status = stream.wait_until_idle() => {
+                owner.streams.timed_out.insert(connection, ());
+                status
+            }
             () = stream.additions.closed() => Status::unavailable("the client did not read its pushes"),
             () = owner.stop.cancelled() => Status::unavailable("the agent is stopping"),
         };

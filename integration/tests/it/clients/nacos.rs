@@ -245,12 +245,16 @@ fn instances_outlast_their_agent_but_not_their_application() {
     assert_none_was_missing(&applications);
     assert!(subscriber.lists(SERVICE).iter().all(|list| *list == all), "{:?}", subscriber.lists(SERVICE));
 
+    let spring_log = applications.last().unwrap().dir.path().join("log");
+    let reconnections = || fs::read_to_string(&spring_log).unwrap().matches("mark to redo completed").count();
+    let earlier = reconnections();
     applications.iter().for_each(|it| it.signal(Signal::SIGSTOP));
     wait_for_catalog(site.cluster().node(0), SERVICE, 0);
     applications.iter().for_each(|it| it.signal(Signal::SIGCONT));
     subscriber.wait_for_push(SERVICE, &all);
     drop(applications.drain(..all.len() - 1));
     applications[0].wait_for("instances", "instances", instances(all.len()..=all.len()));
+    assert_eq!(reconnections() - earlier, 1, "a second reconnection can lose the subscription");
 }
 
 #[test]
