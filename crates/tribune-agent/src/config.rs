@@ -13,6 +13,8 @@ mod check;
 mod definition;
 mod environment;
 mod ignored_keys;
+#[cfg(test)]
+mod inventory;
 mod port;
 pub mod settings;
 mod sources;
@@ -83,6 +85,8 @@ enum KeyEffect {
     Silent,
     /// The key is ignored. The text describes the consequence, if there is one.
     Unsupported(&'static str),
+    /// Only the value `false` is ignored. The text describes the consequence.
+    AlwaysTrue(&'static str),
     /// The key is a legacy name for the given key.
     Renamed(&'static str),
     /// Like `Renamed`, but with Consul's deprecation message.

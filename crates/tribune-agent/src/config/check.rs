@@ -161,6 +161,9 @@ impl KeyEffect {
                 let meaning = if meaning.is_empty() { String::new() } else { format!(": {meaning}") };
                 Some(format!("{path} is recognized but ignored by this version{meaning}"))
             }
+            Self::AlwaysTrue(meaning) if matches!(value, ConfigValue::Bool(false)) => {
+                Some(format!("{path} = false is recognized but ignored by this version: {meaning}"))
+            }
             Self::Renamed(key) => Some(format!("{path} is a legacy name; use {key}")),
             Self::Deprecated(key) => Some(format!("The '{path}' field is deprecated. Use the '{key}' field instead.")),
             _ => None,

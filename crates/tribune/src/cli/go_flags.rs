@@ -259,15 +259,17 @@ mod tests {
     /// The flags that `consul COMMAND -h` lists, except the connection flags in [`HTTP`] and [`SCOPE`].
     const FLAGS_OF_CONSUL: &[(&str, &str)] = &[
         (
+            // Includes the flags that were added up to 1.22.7.
             "agent",
-            "datacenter advertise advertise-wan allow-write-http-from alt-domain bind bootstrap bootstrap-expect \
-             check_output_max_size client config-dir config-file config-format data-dir default-query-time dev \
-             disable-host-node-id disable-keyring-file dns-port domain enable-local-script-checks enable-script-checks \
-             encrypt grpc-port hcl http-port https-port join join-wan log-file log-json log-level log-rotate-bytes \
-             log-rotate-duration log-rotate-max-files max-query-time node node-id node-meta non-voting-server pid-file \
-             primary-gateway protocol raft-protocol recursor rejoin retry-interval retry-interval-wan retry-join \
-             retry-join-wan retry-max retry-max-wan segment serf-lan-allowed-cidrs serf-lan-bind serf-lan-port \
-             serf-wan-allowed-cidrs serf-wan-bind serf-wan-port server server-port syslog ui ui-content-path ui-dir",
+            "advertise advertise-wan allow-write-http-from alt-domain auto-reload-config bind bootstrap \
+             bootstrap-expect check_output_max_size client config-dir config-file config-format data-dir datacenter \
+             default-query-time dev disable-host-node-id disable-keyring-file dns-port domain \
+             enable-local-script-checks enable-script-checks encrypt grpc-port grpc-tls-port hcl http-port https-port \
+             join join-wan log-file log-json log-level log-rotate-bytes log-rotate-duration log-rotate-max-files \
+             max-query-time node node-id node-meta non-voting-server pid-file primary-gateway protocol raft-protocol \
+             read-replica recursor rejoin retry-interval retry-interval-wan retry-join retry-join-wan retry-max \
+             retry-max-wan segment serf-lan-allowed-cidrs serf-lan-bind serf-lan-port serf-wan-allowed-cidrs \
+             serf-wan-bind serf-wan-port server server-port syslog ui ui-content-path ui-dir",
         ),
         ("catalog datacenters", "SCOPE"),
         ("catalog nodes", "SCOPE detailed filter near node-meta service"),

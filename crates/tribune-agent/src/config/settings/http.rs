@@ -119,6 +119,11 @@ fn read_bytes_max(config: &mut Config, key: &str, bytes: &mut usize, description
 pub(super) fn resolve_connections(config: &mut Config) -> [AcceptorLimits; 2] {
     let mut for_clients = AcceptorLimits::new(TOO_MANY_CONNECTIONS);
     limit_headers(config, &mut for_clients);
+    let description = "how long a client may take to send the headers of a request";
+    read_timeout(config, "http_config.read_header_timeout", &mut for_clients.header_timeout, description);
+    let description = "time without a request after which a client's connection is closed";
+    read_timeout(config, "http_config.idle_timeout", &mut for_clients.idle_timeout, description);
+
     [
         (for_clients, "http_max_conns_per_client", "https_handshake_timeout"),
         (AcceptorLimits::for_nodes(), "rpc_max_conns_per_client", "rpc_handshake_timeout"),
@@ -138,12 +143,19 @@ pub(super) fn resolve_connections(config: &mut Config) -> [AcceptorLimits; 2] {
         // The default does not apply to loopback addresses, because local proxies and sidecars carry the requests of
         // many clients.
         limits.loopback_limited = config.is_written(&connections);
-        config.read(&handshake, &mut limits.handshake_timeout, "TLS handshake timeout");
-        if limits.handshake_timeout == Duration::ZERO {
-            config.refuse(&handshake, "must be greater than zero");
-        }
+        read_timeout(config, &handshake, &mut limits.handshake_timeout, "TLS handshake timeout");
         limits
     })
+}
+
+/// Reads a timeout that cannot be turned off, so zero keeps the default.
+fn read_timeout(config: &mut Config, key: &str, timeout: &mut Duration, description: &'static str) {
+    let written = config.get(key, *timeout, description);
+    if written.is_zero() {
+        config.warn(key, &format!("cannot be turned off; using {}", GoDuration::from(*timeout)));
+    } else {
+        *timeout = written;
+    }
 }
 
 fn limit_headers(config: &mut Config, limits: &mut AcceptorLimits) {

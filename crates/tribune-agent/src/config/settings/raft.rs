@@ -10,10 +10,10 @@ use crate::config::Config;
 pub(super) fn resolve_raft(config: &mut Config) -> RaftSettings {
     let mut raft = RaftSettings::default();
     let description = "number of log entries after which a snapshot is taken";
-    config.read_within("raft_snapshot_threshold", 1..=i64::MAX, &mut raft.snapshot_threshold, description);
+    read_entry_count(config, "raft_snapshot_threshold", &mut raft.snapshot_threshold, description);
     config.read("raft_snapshot_interval", &mut raft.snapshot_interval, "minimum time between snapshots");
     let description = "log entries retained after a snapshot";
-    config.read_within("raft_trailing_logs", 1..=i64::MAX, &mut raft.trailing_logs, description);
+    read_entry_count(config, "raft_trailing_logs", &mut raft.trailing_logs, description);
     let description = "multiplies the Raft timeouts, for slow machines";
     config.read_within("performance.raft_multiplier", 1..=10, &mut raft.multiplier, description);
     let description = "how long a request waits for a leader, or on a client agent for a server, before it fails";
@@ -22,6 +22,14 @@ pub(super) fn resolve_raft(config: &mut Config) -> RaftSettings {
     let description = "maximum size of each server's change history, in bytes; the oldest entries are dropped first";
     config.read("history_max_bytes", &mut raft.history_bytes_max, description);
     raft
+}
+
+/// Reads a number of log entries. As in Consul, zero keeps the default.
+fn read_entry_count(config: &mut Config, key: &str, count: &mut u64, description: &'static str) {
+    let written = config.get(key, *count, description);
+    if written > 0 {
+        *count = written;
+    }
 }
 
 /// Long enough to start the agents of a whole datacenter.
