@@ -37,8 +37,15 @@ pub struct ConfigEntryJson<'a> {
 #[derive(Debug, Serialize)]
 #[serde(untagged, rename_all_fields = "PascalCase")]
 enum ConfigContentJson<'a> {
-    SamenessGroup { default_for_failover: bool, include_local: bool, members: Vec<PeerReferenceJson<'a>> },
-    ExportedServices { services: Vec<ServiceExportJson<'a>> },
+    SamenessGroup {
+        default_for_failover: bool,
+        include_local: bool,
+        members: Vec<PeerReferenceJson<'a>>,
+    },
+    ExportedServices {
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        services: Vec<ServiceExportJson<'a>>,
+    },
 }
 
 #[derive(Debug, Serialize)]

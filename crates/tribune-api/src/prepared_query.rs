@@ -143,11 +143,11 @@ impl<'a> PreparedQueryJson<'a> {
 impl<'a> From<&'a PreparedQueryDefinition> for PreparedQueryJson<'a> {
     /// Includes every field, even the token, for sending to another server.
     fn from(query: &'a PreparedQueryDefinition) -> Self {
-        let template = query.template.as_ref().map(|template| QueryTemplateJson {
-            r#type: NAME_PREFIX_MATCH,
-            regexp: &template.regexp,
-            remove_empty_tags: template.remove_empty_tags,
-        });
+        let template = QueryTemplateJson {
+            r#type: if query.template.is_some() { NAME_PREFIX_MATCH } else { "" },
+            regexp: &query.template_settings().regexp,
+            remove_empty_tags: query.template_settings().remove_empty_tags,
+        };
 
         let service = &query.service;
         let list = |list: &'a [String]| (!list.is_empty()).then_some(list);
@@ -158,7 +158,7 @@ impl<'a> From<&'a PreparedQueryDefinition> for PreparedQueryJson<'a> {
             name: &query.name,
             session: &query.session,
             token: &query.token,
-            template: template.unwrap_or_default(),
+            template,
             service: ServiceQueryJson {
                 service: &service.service,
                 sameness_group: &service.sameness_group,

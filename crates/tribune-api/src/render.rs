@@ -225,8 +225,23 @@ impl<'a> From<CheckView<'a>> for CheckJson<'a> {
 
 impl Serialize for CheckJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.serialize_with_tags(serializer, self.service.map_or(&[][..], |service| &service.tags))
+    }
+}
+
+/// A check in the results of a transaction, where Consul writes `null` if there are no tags.
+pub(crate) struct TxnCheckJson<'a>(pub(crate) CheckJson<'a>);
+
+impl Serialize for TxnCheckJson<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let tags = self.0.service.map(|service| &service.tags).filter(|tags| !tags.is_empty());
+        self.0.serialize_with_tags(serializer, tags)
+    }
+}
+
+impl CheckJson<'_> {
+    fn serialize_with_tags<S: Serializer>(&self, serializer: S, tags: impl Serialize) -> Result<S::Ok, S::Error> {
         let check = self.check;
-        let tags = self.service.map_or(&[][..], |service| &service.tags);
         let mut out = serializer.serialize_struct("HealthCheck", 13)?;
         out.serialize_field("Node", self.node)?;
         out.serialize_field("CheckID", check.id.as_str())?;
@@ -236,7 +251,7 @@ impl Serialize for CheckJson<'_> {
         out.serialize_field("Output", &*check.output)?;
         out.serialize_field("ServiceID", check.service_id.as_ref().map_or("", |id| id.as_str()))?;
         out.serialize_field("ServiceName", self.service.map_or("", |service| service.name.as_str()))?;
-        out.serialize_field("ServiceTags", tags)?;
+        out.serialize_field("ServiceTags", &tags)?;
         out.serialize_field("Type", &check.kind)?;
         if !check.interval.is_empty() {
             out.serialize_field("Interval", &check.interval)?;

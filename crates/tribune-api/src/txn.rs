@@ -9,7 +9,7 @@ use crate::address_translation::AddressTranslation;
 use crate::error::ApiError;
 use crate::kv::KvEntryJson;
 use crate::prepared_query::QueryMeta;
-use crate::render::{CheckJson, NodeJson, SecretVisibility, ServiceJson};
+use crate::render::{CheckJson, NodeJson, SecretVisibility, ServiceJson, TxnCheckJson};
 
 /// Maximum number of operations per transaction.
 pub const OPERATIONS_MAX: usize = 128;
@@ -84,7 +84,7 @@ impl Serialize for TxnResultJson<'_> {
                 let check = &check.value;
                 let service = service.as_deref();
                 let secrets = SecretVisibility::Masked;
-                out.serialize_entry("Check", &CheckJson { node, check, service, indexes, secrets })?;
+                out.serialize_entry("Check", &TxnCheckJson(CheckJson { node, check, service, indexes, secrets }))?;
             }
             TxnResult::LeftOut => out.serialize_entry("LeftOut", &results_too_large_text())?,
         }

@@ -46,6 +46,8 @@ pub struct PreparedQueryDefinition {
     pub token: SmolStr,
     /// The template settings, if this is a template.
     pub template: Option<QueryTemplateSpec>,
+    /// Template settings that were given without a template type. They have no effect, but clients read them back.
+    pub inactive_template: QueryTemplateSpec,
     /// The instance selection criteria.
     pub service: ServiceQuery,
     /// TTL of DNS answers, as it was written; empty when there is none.
@@ -175,10 +177,15 @@ impl PreparedQueryDefinition {
         let targets = service.targets.iter().flat_map(|target| [&target.peer, &target.datacenter]);
         let lists = lists.chain(targets).chain([&service.sameness_group]);
         let pairs = [&service.node_meta, &service.service_meta].into_iter().flat_map(SmallMap::iter);
-        let expression = self.template.as_ref().map_or(0, |template| template.regexp.len());
+        let expression = self.template_settings().regexp.len();
         let single = self.name.len() + service.service.len() + service.near.len() + expression;
         let listed = lists.map(String::len).chain(pairs.map(|(key, value)| key.len() + value.len()));
         single + listed.sum::<usize>()
+    }
+
+    /// Returns the template settings as they were given, even if this is not a template.
+    pub fn template_settings(&self) -> &QueryTemplateSpec {
+        self.template.as_ref().unwrap_or(&self.inactive_template)
     }
 
     /// Checks the size limit and the template before the query is proposed.

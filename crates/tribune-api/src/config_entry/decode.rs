@@ -219,6 +219,9 @@ mod tests {
         let expected = r#"{"Kind":"exported-services","Name":"default","Services":[{"Name":"billing",
             "Consumers":[{"Peer":"shop-*"},{"Peer":"lab"}]}],"CreateIndex":3,"ModifyIndex":5}"#;
         check(EXPORTS, &spellings, expected);
+
+        let empty = r#"{"Kind":"exported-services","Name":"default","CreateIndex":3,"ModifyIndex":5}"#;
+        check(EXPORTS, &["", "Services = []"], empty);
     }
 
     #[test]

@@ -49,7 +49,7 @@ pub fn decode_prepared_query(body: &[u8]) -> Result<PreparedQueryDefinition, Api
 
     query.dns_ttl_span = ttl.to_positive_duration().unwrap_or_default();
     match template_type.as_str() {
-        "" => query.template = None,
+        "" => query.inactive_template = query.template.take().unwrap_or_default(),
         NAME_PREFIX_MATCH => {}
         kind => return Err(ApiError::server_error(format!("failed compiling template: Bad Template.Type '{kind}'"))),
     }

@@ -18,13 +18,15 @@ pub(super) fn read_query(fields: RecordFields<'_>) -> Result<PreparedQueryDefini
 
     let spec =
         QueryTemplateSpec { regexp: template.string("Regexp")?, remove_empty_tags: template.flag("RemoveEmptyTags")? };
+    let is_template = !template.text("Type")?.is_empty();
     let ttl = dns.parsed("TTL", |text| if text.is_empty() { Ok(GoDuration(0)) } else { text.parse() })?;
     let query = PreparedQueryDefinition {
         id: fields.text("ID")?.to_ascii_lowercase().into(),
         name: fields.string("Name")?,
         session: fields.string("Session")?,
         token: fields.string("Token")?,
-        template: (!template.text("Type")?.is_empty()).then_some(spec),
+        template: is_template.then(|| spec.clone()),
+        inactive_template: if is_template { QueryTemplateSpec::default() } else { spec },
         service: read_service_query(service.require_default_tenancy()?)?,
         dns_ttl: dns.string("TTL")?,
         dns_ttl_span: ttl.to_positive_duration().unwrap_or_default(),
@@ -61,11 +63,11 @@ pub(super) fn write_query(query: &PreparedQueryDefinition) -> ConsulValue<'_> {
         "Name": &query.name,
         "Session": &query.session,
         "Token": &query.token,
-        "Template": query.template.as_ref().map(|template| record! {
-            "Type": "name_prefix_match",
-            "Regexp": &template.regexp,
-            "RemoveEmptyTags": template.remove_empty_tags,
-        }),
+        "Template": record! {
+            "Type": if query.template.is_some() { "name_prefix_match" } else { "" },
+            "Regexp": &query.template_settings().regexp,
+            "RemoveEmptyTags": query.template_settings().remove_empty_tags,
+        },
         "Service": record! {
             "Service": &service.service,
             "Failover": record! {
