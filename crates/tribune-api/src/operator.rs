@@ -2,6 +2,7 @@
 
 mod acl_replication;
 mod autopilot;
+mod usage;
 
 use std::collections::BTreeMap;
 
@@ -15,6 +16,7 @@ pub use autopilot::{
     AutopilotConfiguration, AutopilotHealth, AutopilotServer, AutopilotState, ServerHealthBody,
     decode_autopilot_configuration,
 };
+pub use usage::CatalogUsageBody;
 
 /// Body of `/v1/operator/raft/configuration`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

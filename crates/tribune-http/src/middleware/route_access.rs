@@ -132,6 +132,7 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("PUT", "/v1/operator/autopilot/configuration", OPERATOR_WRITE),
     ("*", "/v1/operator/autopilot/health", OPERATOR_READ),
     ("*", "/v1/operator/autopilot/state", OPERATOR_READ),
+    ("*", "/v1/operator/usage", OPERATOR_READ),
     ("GET", "/v1/operator/keyring", Needs(Keyring, Read)),
     ("*", "/v1/operator/keyring", Needs(Keyring, Write)),
     ("*", "/v1/operator/{*rest}", OPERATOR_WRITE),

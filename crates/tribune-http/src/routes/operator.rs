@@ -1,8 +1,9 @@
-//! `/v1/operator/…`: Raft membership, autopilot and gossip keyrings.
+//! `/v1/operator/…`: Raft membership, autopilot, gossip keyrings and usage.
 
 mod autopilot;
 mod keyring;
 mod raft;
+mod usage;
 
 use axum::Router;
 
@@ -10,5 +11,5 @@ use crate::extract::Guarded;
 use crate::server_context::ServerContext;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
-    raft::routes().merge(autopilot::routes()).merge(keyring::routes())
+    raft::routes().merge(autopilot::routes()).merge(keyring::routes()).merge(usage::routes())
 }

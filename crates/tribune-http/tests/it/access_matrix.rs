@@ -184,6 +184,7 @@ const OPERATORS: &[Row] = &[
     ("PUT /v1/tribune/datacenters/dc9/admit", "", "operator: w", Refused),
     ("DELETE /v1/tribune/datacenters/dc9", "", "operator: w", Refused),
     ("PUT /v1/tribune/datacenters/dc1/primary", "", "operator: w, acl: w", Refused),
+    ("GET /v1/operator/usage", "", "operator: r", Refused),
     ("GET /v1/operator/keyring", "", "keyring: r", Refused),
     ("PUT /v1/operator/keyring", r#"{"Key":"x"}"#, "keyring: w", Refused),
     ("POST /v1/operator/keyring", r#"{"Key":"x"}"#, "keyring: w", Refused),
