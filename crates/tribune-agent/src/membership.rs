@@ -8,7 +8,7 @@ use smol_str::SmolStr;
 use tribune_api::agent::MemberBody as Listed;
 use tribune_api::servers::ServerBody;
 use tribune_api::timestamp::format_rfc3339;
-use tribune_core::membership::{AGENT_META_KEY, Liveness, Member, ServerRegistration};
+use tribune_core::membership::{AGENT_META_KEY, Liveness, Member, ServerRegistration, VERSION_META_KEY};
 use tribune_core::state::ProvisionalStatus;
 use tribune_core::{FeatureLevel, InvalidName, Node, NodeName, SmallMap, Timestamp};
 use tribune_gossip::{CLUSTER_TAG, GossipMember as Gossiped, GossipPool, MemberStatus};
@@ -66,6 +66,7 @@ pub(crate) fn own_node_record(settings: &Settings, id: &str) -> Node {
     let mut meta = settings.identity.meta.clone();
     // Clients filter by it; the whole datacenter is one segment.
     meta.insert(AGENT_META_KEY.to_owned(), String::new());
+    meta.insert(VERSION_META_KEY.to_owned(), version::CONSUL.to_owned());
     Node {
         name: settings.identity.name.clone(),
         id: id.into(),
@@ -222,6 +223,7 @@ fn server_registration(member: &Gossiped) -> ServerRegistration {
     let meta = [
         ("non_voter", replica),
         ("raft_version", "3"),
+        ("read_replica", replica),
         ("serf_protocol_current", "2"),
         ("serf_protocol_max", "5"),
         ("serf_protocol_min", "1"),

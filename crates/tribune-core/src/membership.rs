@@ -20,8 +20,8 @@ use crate::state::{LIVENESS_CHECK, NodeView, View};
 
 pub(crate) use mass_failure::UNREACHABLE_PREFIX;
 pub use mass_failure::{KEPT_OUTPUT, MassFailure};
-pub use ownership::AGENT_META_KEY;
 pub(crate) use ownership::is_agent_record;
+pub use ownership::{AGENT_META_KEY, VERSION_META_KEY};
 use ownership::{has_liveness_check, is_node_of_agent};
 pub use reachability::REACHABLE_PREFIX;
 

@@ -95,6 +95,7 @@ fn telemetry_fields(telemetry: &TelemetrySettings) -> Value {
         "DogstatsdTags": [],
         "FilterDefault": telemetry.filter_default,
         "MetricsPrefix": telemetry.prefix,
+        "PrometheusOpts": {"Expiration": go_duration(telemetry.prometheus_retention.unwrap_or_default())},
         "PrometheusRetentionTime": go_duration(telemetry.prometheus_retention.unwrap_or_default()),
         "StatsdAddr": "",
         "StatsiteAddr": "",
@@ -130,6 +131,8 @@ fn address_fields(node: &RunningNode, settings: &Settings) -> DebugFields {
         ("DNSPort", json!(first_port(&served.dns))),
         ("GRPCAddrs", json!([])),
         ("GRPCPort", json!(-1)),
+        // Nomad reads this instead of `GRPCPort` if it uses HTTPS and the version is at least 1.14.
+        ("GRPCTLSPort", json!(-1)),
         ("HTTPAddrs", json!(http_urls(&served.http, &network.http_sockets))),
         ("HTTPPort", json!(first_port(&served.http))),
         ("HTTPSAddrs", json!(http_urls(&served.https, &network.https_sockets))),

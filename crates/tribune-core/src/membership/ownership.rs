@@ -13,6 +13,9 @@ use crate::state::{LIVENESS_CHECK, NodeView, View};
 /// The metadata key that every agent sets in its own record, and the leader in no other node's.
 pub const AGENT_META_KEY: &str = "consul-network-segment";
 
+/// The metadata key for the Consul version that an agent reports.
+pub const VERSION_META_KEY: &str = "consul-version";
+
 /// Whether an agent has written this record about itself.
 pub(crate) fn is_agent_record(node: &Node) -> bool {
     node.meta.get(AGENT_META_KEY).is_some()

@@ -1,6 +1,7 @@
 //! `tribune version`: prints the version.
 
 use serde_json::json;
+use tribune_agent::version::{CONSUL, TRIBUNE};
 
 use super::output::{CommandResult, OutputFormat, succeed_with};
 
@@ -12,9 +13,9 @@ pub(super) struct VersionArguments {
 }
 
 pub(super) fn run(arguments: &VersionArguments) -> CommandResult {
-    let version = env!("CARGO_PKG_VERSION");
     if arguments.format.is_json() {
-        return succeed_with(format!("{:#}\n", json!({ "Version": version })));
+        // Programs use `Version` to detect features, and expect the same one as from the API.
+        return succeed_with(format!("{:#}\n", json!({ "Version": CONSUL, "Tribune": TRIBUNE })));
     }
-    succeed_with(format!("Tribune v{version}\n"))
+    succeed_with(format!("Tribune v{TRIBUNE}\n"))
 }
