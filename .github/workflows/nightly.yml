@@ -24,8 +24,8 @@ jobs:
       fail-fast: false
       matrix:
         script:
-          [cloud, consul, deny, docs, entry-points, faults, federation, fuzz, kubernetes, nacos, packages, simulations,
-           upgrades]
+          [cloud, consul, deny, docs, entry-points, faults, federation, fuzz, go-client, kubernetes, nacos, packages,
+           simulations, upgrades]
         include:
           # These need namespaces and mounts. The volumes are there because an overlay file system cannot keep its
           # upper layer on the container's own overlay.
@@ -43,7 +43,7 @@ jobs:
         with:
           # .ci/upgrades builds older commits.
           fetch-depth: 0
-      - if: matrix.script == 'nacos' || matrix.script == 'cloud'
+      - if: matrix.script == 'nacos' || matrix.script == 'cloud' || matrix.script == 'go-client'
         uses: actions/setup-go@v5
         with:
           go-version: stable
