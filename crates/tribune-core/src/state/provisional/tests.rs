@@ -1,6 +1,7 @@
 //! Tests of the provisional catalog and of the index shift that ends it.
 
 use super::*;
+use crate::dns::DraftDependencies;
 use crate::membership::{Liveness, UnknownNodes, reconcile_members};
 use crate::{
     CheckId, Deregistration, DeregistrationTarget, HealthStatus, InstanceId, Node, NodeName, Registration,
@@ -97,6 +98,13 @@ fn one_index_with_several_meanings_has_several_cache_versions() {
         let versions: BTreeSet<u64> = states.iter().map(|it| it.cache_version(it.index_of(&service(name)))).collect();
         assert_eq!(versions.len(), expected, "{name}");
     }
+}
+
+#[test]
+fn a_dns_draft_of_the_log_does_not_hold_in_a_provisional_catalog() {
+    let states = diverged_states();
+    let draft = DraftDependencies::Topics(vec![(service("web"), states[0].cache_version(states[0].index()))]);
+    assert_eq!(states.map(|state| draft.holds_in(&state)), [true, false, false]);
 }
 
 #[test]
