@@ -86,6 +86,14 @@ impl WatchedTopics {
         self.visible_topics(view).fold(Index(0), |latest, topic| latest.max(view.state().index_of(topic)))
     }
 
+    /// Like [`WatchedTopics::data_index`], but without the coordinates that only sort the response, and without the
+    /// topics that stand in for hidden names. Those change for reasons that are unrelated to the request.
+    pub fn subject_index(&self, view: View<'_>) -> Index {
+        let others = self.others.iter().filter(|topic| **topic != Topic::Coordinates);
+        let topics = std::iter::once(&self.subject).chain(others).filter(|topic| visible_topic(topic, view) == *topic);
+        topics.fold(Index(0), |latest, topic| latest.max(view.state().index_of(topic)))
+    }
+
     /// Returns when the caller's rights last changed, or zero for a single key. A key is returned whole or denied,
     /// so its index stays its `ModifyIndex`.
     pub fn rights_index(&self, view: View<'_>) -> Index {

@@ -3,12 +3,12 @@
 //! A [`StateChange`] applies one command: it edits the tables and records the touched topics. A registration is fully
 //! validated before the first edit, so a rejected one changes nothing. Unchanged records keep their indexes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::State;
 use super::change_recorder::ChangeRecorder;
-use super::tables::{InstanceRow, NodeRow, ServiceListing, ServiceRow};
+use super::tables::{InstanceRow, NodeRow, ServiceRow};
 use super::topic::Topic;
 use crate::authority::Authority;
 use crate::change::{Change, RecordChange};
@@ -28,8 +28,6 @@ pub(super) struct StateChange<'a> {
     /// applying the log.
     pub(super) reader: &'a Authority,
     pub(super) touched: BTreeSet<Topic>,
-    /// The listings of services before the first edit that may have changed them.
-    listings: BTreeMap<FoldedName, Option<ServiceListing>>,
     /// Keys that did not exist before.
     pub(super) new_keys: Vec<KvKey>,
     /// Sessions that have ended and whose session checks have yet to fail.
@@ -44,7 +42,6 @@ impl<'a> StateChange<'a> {
             index,
             reader: &Authority::Unrestricted,
             touched: BTreeSet::new(),
-            listings: BTreeMap::new(),
             new_keys: Vec::new(),
             ended_sessions: Vec::new(),
             recorder,
@@ -55,10 +52,7 @@ impl<'a> StateChange<'a> {
     pub(super) fn finish(mut self) -> (Vec<Topic>, Vec<Change>) {
         self.end_invalidated_sessions();
         self.forget_transient_keys();
-        let Self { state, index, mut touched, listings: labels, recorder, .. } = self;
-        if labels.iter().any(|(key, before)| *before != state.service_listing(key)) {
-            touched.insert(Topic::Services);
-        }
+        let Self { state, index, mut touched, recorder, .. } = self;
         if touched.iter().any(Topic::is_of_catalog) {
             touched.insert(Topic::Catalog);
         }
@@ -193,7 +187,7 @@ impl<'a> StateChange<'a> {
             self.recorder.record_put_check(node, None, check);
             self.touched.insert(Topic::Checks);
         }
-        self.touched.insert(Topic::Node(node_key.clone()));
+        self.touched.extend([Topic::Services, Topic::Node(node_key.clone())]);
     }
 
     fn put_instance(&mut self, node_key: &FoldedName, service: &ServiceInstance) {
@@ -205,7 +199,9 @@ impl<'a> StateChange<'a> {
         }
 
         if let Some(old) = &old {
-            self.note_relabelled_checks(old, service);
+            if !old.checks.is_empty() {
+                self.touched.insert(Topic::Checks);
+            }
             if old.service.value.name.folded() != service.name.folded() {
                 self.remove_from_service(node_key, old);
             }
@@ -215,18 +211,10 @@ impl<'a> StateChange<'a> {
         let created = old.as_ref().map_or(self.index, |old| old.service.created);
         let stored = Versioned { value: service.clone(), created, modified: self.index };
         let checks = old.as_ref().map(|old| old.checks.clone()).unwrap_or_default();
-        self.touched.insert(Topic::Node(node_key.clone()));
+        self.touched.extend([Topic::Services, Topic::Node(node_key.clone())]);
         self.store_instance(node_key, InstanceRow { service: stored, checks });
         if let Some(node) = self.state.nodes.get(node_key) {
             self.recorder.record_put_instance(node, old.as_deref(), service);
-        }
-    }
-
-    /// Checks show the name and tags of their instance, so they change with them.
-    fn note_relabelled_checks(&mut self, old: &InstanceRow, new: &ServiceInstance) {
-        let was = &old.service.value;
-        if !old.checks.is_empty() && (was.name != new.name || was.tags != new.tags) {
-            self.touched.insert(Topic::Checks);
         }
     }
 
@@ -309,10 +297,7 @@ impl<'a> StateChange<'a> {
             }
         });
 
-        if !instance.checks.is_empty() {
-            self.touched.insert(Topic::Checks);
-        }
-        self.touched.insert(Topic::Node(node_key.clone()));
+        self.touched.extend([Topic::Checks, Topic::Node(node_key.clone())]);
     }
 
     fn remove_node(&mut self, node_key: &FoldedName) {
@@ -327,7 +312,7 @@ impl<'a> StateChange<'a> {
         self.state.addresses.remove_node(&node.node.value);
         self.forget_coordinate(node_key);
         self.remember_departure(node_key, &node);
-        if !node.checks.is_empty() {
+        if !node.checks.is_empty() || !node.instances.is_empty() {
             self.touched.insert(Topic::Checks);
         }
         self.touched.extend([Topic::Nodes, Topic::Node(node_key.clone())]);
@@ -336,20 +321,13 @@ impl<'a> StateChange<'a> {
     /// Removes an instance from its service, and the service from the catalog with its last instance.
     fn remove_from_service(&mut self, node_key: &FoldedName, instance: &InstanceRow) {
         let service_key = instance.service.value.name.folded();
-        self.remember_listing(&service_key);
         let Some(service) = self.state.services.get_mut(&service_key) else { return };
         let entry = Arc::make_mut(service);
         entry.remove_instance(&(node_key.clone(), instance.service.value.id.folded()));
         if entry.instances.is_empty() {
             self.state.services.remove(&service_key);
         }
-        self.touched.insert(Topic::Service(service_key));
-    }
-
-    fn remember_listing(&mut self, service: &FoldedName) {
-        if !self.listings.contains_key(service) {
-            self.listings.insert(service.clone(), self.state.service_listing(service));
-        }
+        self.touched.extend([Topic::Services, Topic::Service(service_key)]);
     }
 
     fn edit_node(&mut self, key: &FoldedName, edit: impl FnOnce(&mut NodeRow)) {
@@ -383,13 +361,7 @@ impl<'a> StateChange<'a> {
         let key = (node_key.clone(), instance.service.value.id.folded());
         let service_key = instance.service.value.name.folded();
         let instance = Arc::new(instance);
-        let service: &mut Arc<ServiceRow> = match self.state.services.get_mut(&service_key) {
-            Some(service) if service.keeps_listing(&key, &instance.service.value) => service,
-            _ => {
-                self.remember_listing(&service_key);
-                self.state.services.entry(service_key.clone()).or_default()
-            }
-        };
+        let service: &mut Arc<ServiceRow> = self.state.services.entry(service_key.clone()).or_default();
         Arc::make_mut(service).insert_instance(key, instance.clone());
         self.touched.insert(Topic::Service(service_key));
         instance
@@ -415,10 +387,6 @@ fn last_of_each_id(checks: &[Check]) -> Vec<&Check> {
 }
 
 impl State {
-    fn service_listing(&self, key: &FoldedName) -> Option<ServiceListing> {
-        self.services.get(key).map(|service| service.listing())
-    }
-
     /// Whether the node has neither this instance nor any of these checks, and they are all the instance's.
     fn is_new_instance(&self, node: &FoldedName, service: &ServiceInstance, checks: &[&Check]) -> bool {
         let Some(node) = self.nodes.get(node) else { return false };

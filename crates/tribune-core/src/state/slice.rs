@@ -33,6 +33,9 @@ impl View<'_> {
             // Also hide the nodes that a hidden service runs on.
             records.retain(|it| !matches!(it, SnapshotRecord::Node(_) | SnapshotRecord::Check(_)));
         }
+        if *topic == Topic::Services {
+            records = abridge_to_listing(records);
+        }
         if matches!(topic, Topic::Node(key) if self.node(key.as_str()).is_none()) {
             // Which node a prefix of an id refers to changes with the nodes.
             records.push(self.index_record(Topic::Nodes));
@@ -161,6 +164,30 @@ impl State {
             candidates.take_while(|(id, _)| id.as_str().starts_with(prefix.as_str())).take(PREFIX_MATCHES_MAX);
         candidates.filter_map(|(_, name)| self.nodes.get(name)).map(|entry| &**entry)
     }
+}
+
+/// Keeps only the instances that add a name or a tag to the list of services, and their nodes. The slice is sent again
+/// whenever any instance changes, so it must not grow with their number.
+fn abridge_to_listing(records: Vec<SnapshotRecord>) -> Vec<SnapshotRecord> {
+    let mut kept = Vec::new();
+    let mut listed = BTreeSet::new();
+    let mut pending_node = None;
+    for record in records {
+        if let SnapshotRecord::Instance(instance) = &record {
+            let count = listed.len();
+            let tags = instance.value.tags.iter().cloned().map(Some).chain([None]);
+            listed.extend(tags.map(|tag| (instance.value.name.clone(), tag)));
+            if listed.len() > count {
+                kept.extend(pending_node.take());
+                kept.push(record);
+            }
+        } else if matches!(record, SnapshotRecord::Node(_)) {
+            pending_node = Some(record);
+        } else {
+            kept.push(record);
+        }
+    }
+    kept
 }
 
 /// Returns the records of a node that has only the address and the coordinate of a client's node.

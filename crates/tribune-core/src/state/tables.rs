@@ -109,20 +109,6 @@ impl ServiceRow {
         self.tag_counts.keys()
     }
 
-    /// The entry of this service in the list of services.
-    pub(super) fn listing(&self) -> ServiceListing {
-        ServiceListing { name: self.name().cloned(), tags: self.tag_counts.clone() }
-    }
-
-    /// Whether the listing certainly stays as it is when this instance is inserted.
-    pub(super) fn keeps_listing(&self, key: &(FoldedName, FoldedName), instance: &ServiceInstance) -> bool {
-        let keeps_tags = || match self.instances.get(key) {
-            Some(old) => old.service.value.tags == instance.tags,
-            None => instance.tags.iter().all(|tag| self.tag_counts.contains_key(tag)),
-        };
-        self.name() == Some(&instance.name) && keeps_tags()
-    }
-
     pub(super) fn insert_instance(&mut self, key: (FoldedName, FoldedName), instance: Arc<InstanceRow>) {
         let old = self.instances.insert(key, instance.clone());
         let before = old.as_ref().map(|old| &*old.service.value.tags);
@@ -163,20 +149,6 @@ fn distinct_tags(tags: &[SmolStr]) -> Vec<&SmolStr> {
     distinct.sort_unstable();
     distinct.dedup();
     distinct
-}
-
-/// The name and tags of a service, as the list of services shows them.
-#[derive(Debug, Clone)]
-pub(super) struct ServiceListing {
-    name: Option<ServiceName>,
-    tags: PersistentMap<SmolStr, u32>,
-}
-
-impl PartialEq for ServiceListing {
-    fn eq(&self, other: &Self) -> bool {
-        let same_tags = || self.tags.ptr_eq(&other.tags) || self.tags.keys().eq(other.tags.keys());
-        self.name == other.name && same_tags()
-    }
 }
 
 #[cfg(test)]

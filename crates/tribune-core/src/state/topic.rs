@@ -28,9 +28,9 @@ pub enum Topic {
     Catalog,
     /// All node records.
     Nodes,
-    /// The names of all services with their tags.
+    /// All instances. The list of services shows only their names and tags, but gateways watch it for any change.
     Services,
-    /// All checks, with the records of their nodes and the names and tags of their instances.
+    /// All checks, with their nodes and instances. As in Consul, removing any instance also counts as a change.
     Checks,
     /// One node: its record, instances and checks.
     Node(FoldedName),

@@ -92,8 +92,7 @@ fn topic_results(state: &State) -> BTreeMap<Topic, String> {
     let services: Vec<_> = view.services().map(|held| (held.name(), held.tags().collect::<Vec<_>>())).collect();
     topic_results.insert(Topic::Services, format!("{services:?}"));
 
-    let label = |service: Option<&ServiceInstance>| service.map(|held| (held.name.clone(), held.tags.clone()));
-    let checks: Vec<_> = view.checks().map(|seen| (seen.node, seen.check, label(seen.service))).collect();
+    let checks: Vec<_> = view.checks().map(|seen| (seen.node, seen.check, seen.service)).collect();
     topic_results.insert(Topic::Checks, format!("{checks:?}"));
 
     for name in NODES {
@@ -116,6 +115,28 @@ fn topic_results(state: &State) -> BTreeMap<Topic, String> {
     let everything = format!("{topic_results:?}");
     topic_results.insert(Topic::Catalog, everything);
     topic_results
+}
+
+/// Returns every instance as text, by node and ID.
+fn all_instances(state: &State) -> BTreeMap<(FoldedName, FoldedName), String> {
+    let authority = Authority::unrestricted();
+    let instances = state.view(&authority).nodes().flat_map(|node| node.instances());
+    instances
+        .map(|it| ((it.node.value.name.folded(), it.service.value.id.folded()), format!("{:?}", it.service)))
+        .collect()
+}
+
+#[test]
+fn slice_of_the_service_list_does_not_grow_with_instances() {
+    let mut state = State::default();
+    let mut lengths = BTreeSet::new();
+    for number in 1..10 {
+        let node = Node::new(NodeName::new(format!("n{number}")).unwrap(), "1.1.1.1");
+        let service = ServiceInstance::new(InstanceId::new("web").unwrap(), ServiceName::new("web").unwrap());
+        state.apply(Index(number), &Registration { service: Some(service), ..Registration::new(node) }.into());
+        lengths.insert(state.view(&Authority::Unrestricted).slice(&Topic::Services).len());
+    }
+    assert_eq!(lengths.len(), 1);
 }
 
 proptest! {
@@ -222,8 +243,12 @@ proptest! {
             let old = state.clone();
             let effect = state.apply(Index(at as u64 + 1), command);
             let after = topic_results(&state);
+            let old_instances = all_instances(&old);
+            let instances = all_instances(&state);
             for (topic, response) in &after {
-                let changed = *response != before[topic];
+                let changed = *response != before[topic]
+                    || (*topic == Topic::Services && instances != old_instances)
+                    || (*topic == Topic::Checks && old_instances.keys().any(|key| !instances.contains_key(key)));
                 let was = old.index_of(topic);
                 let is = state.index_of(topic);
                 prop_assert_eq!(is, if changed { state.index() } else { was }, "{:?} after {:?}", topic, command);
