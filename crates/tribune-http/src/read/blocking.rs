@@ -198,7 +198,7 @@ impl DatacenterContext {
         }
     }
 
-    /// Executes a query, either immediately or, for a blocking query, once its response changes. Only callers with the
+    /// Executes a query, either immediately or, for a blocking query, once its subject changes. Only callers with the
     /// same authority share a response, and permissions are reevaluated after each wait.
     pub(crate) async fn execute_query(
         &self,
@@ -234,7 +234,12 @@ impl DatacenterContext {
         }
 
         let has_new_data = shared.rendered.index > known && !shared.rendered.was_current_at(known);
-        if known == Index(0) || has_new_data || shared.is_renumbered || shared.rights_index > known {
+        if known == Index(0)
+            || has_new_data
+            || shared.is_signaled
+            || shared.is_renumbered
+            || shared.rights_index > known
+        {
             return Ok(shared);
         }
         // A client whose index is ahead of this server's state has not seen this response.
@@ -263,8 +268,8 @@ impl DatacenterContext {
         WaitingQuery(self.waiting.clone())
     }
 
-    /// Returns the first response after `last` whose JSON differs from what the client has `seen`, or the latest one at
-    /// the timeout.
+    /// Returns the first response after `last` that signals a change or whose JSON differs from what the client has
+    /// `seen`, or the latest one at the timeout.
     async fn wait_for_change(
         &self,
         mut last: CachedRendering,
@@ -283,9 +288,8 @@ impl DatacenterContext {
             let has_changed = query.topics.visible_index(state.view(&authority)) > after || authority != caller;
             caller = authority;
             last = self.find_or_render(last.entry, query, read_options, state, &mut caller, render).await?;
-            // The index may advance without changing this response, in which case the client keeps waiting.
             let is_new = seen.as_ref().is_none_or(|seen| !seen.same_as(&last.rendered.json));
-            if !has_changed || is_new || last.is_renumbered || Instant::now() >= until {
+            if !has_changed || is_new || last.is_signaled || last.is_renumbered || Instant::now() >= until {
                 return Ok(CachedRendering { is_cache_hit, ..last });
             }
         }
@@ -345,7 +349,18 @@ impl DatacenterContext {
         let index = rendered.index.max(rights_index);
         let is_behind = index < read_options.index && !state.has_reached(read_options.index);
         let is_renumbered = read_options.index < index.min(state.renumbered_at());
-        Ok(CachedRendering { index, rights_index, entry, rendered, is_cache_hit, is_behind, is_renumbered })
+        let is_signaled = (Index(1)..rendered.index).contains(&read_options.index)
+            && query.signal_index(state.view(caller), &rendered.json.plain) > read_options.index;
+        Ok(CachedRendering {
+            index,
+            rights_index,
+            is_signaled,
+            entry,
+            rendered,
+            is_cache_hit,
+            is_behind,
+            is_renumbered,
+        })
     }
 
     /// Returns the response for a version of data that the local indexes do not describe. The caller must set its
@@ -382,6 +397,7 @@ impl DatacenterContext {
             rights_index: Index(0),
             is_cache_hit,
             is_behind: false,
+            is_signaled: false,
             is_renumbered: false,
         })
     }
@@ -473,6 +489,8 @@ pub(crate) struct CachedRendering {
     rights_index: Index,
     is_cache_hit: bool,
     is_behind: bool,
+    /// Whether a change since the client's index ends its wait, even if the body is the same.
+    is_signaled: bool,
     /// Whether the client's index predates a shift or a restore, so that it does not tell what the client has.
     is_renumbered: bool,
 }

@@ -6,7 +6,8 @@ use std::fmt::Write;
 use std::sync::Arc;
 
 use tribune_core::acl::{Access, Permission, PermissionDenied, Resource};
-use tribune_core::{Authority, FoldedName, State, Topic, WatchedTopics};
+use tribune_core::state::View;
+use tribune_core::{Authority, FoldedName, Index, State, Topic, WatchedTopics};
 
 use crate::limits::RENDERED_INLINE_BYTES_MAX;
 use crate::read::lookup_counters::LookupCounters;
@@ -16,6 +17,7 @@ use crate::read::lookup_counters::LookupCounters;
 pub(crate) struct CacheableQuery {
     pub(crate) key: String,
     pub(crate) topics: WatchedTopics,
+    pub(crate) wakes_on: WakeCondition,
     /// The topic that covers all data read for the response, if that is not the first topic.
     pub(crate) covered_by: Option<Topic>,
     /// A permission required for any response. If `None`, the response is only filtered by the caller's permissions.
@@ -26,6 +28,27 @@ pub(crate) struct CacheableQuery {
     pub(crate) counters: Option<Arc<LookupCounters>>,
 }
 
+/// The changes of its topics that end a blocking query.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WakeCondition {
+    /// Every change, even if the body stays the same. Clients use a list as the signal to read something else.
+    SubjectChange,
+    /// Only those that change the body, because the topics cover more than the request is about.
+    BodyChange,
+}
+
+impl WakeCondition {
+    fn of(topic: &Topic) -> Self {
+        match topic {
+            // Several routes share each of these.
+            Topic::Catalog | Topic::Acl | Topic::Config | Topic::Queries | Topic::Coordinates | Topic::Autopilot => {
+                Self::BodyChange
+            }
+            _ => Self::SubjectChange,
+        }
+    }
+}
+
 impl CacheableQuery {
     /// Creates a query for `route` about `subject`, which is empty for unscoped lists.
     pub(crate) fn new(route: &str, subject: &str, topic: Topic) -> Self {
@@ -33,6 +56,7 @@ impl CacheableQuery {
         key.push_str(route);
         let mut query = Self {
             key,
+            wakes_on: WakeCondition::of(&topic),
             topics: WatchedTopics::new(topic),
             covered_by: None,
             needed: None,
@@ -53,6 +77,19 @@ impl CacheableQuery {
     pub(crate) fn check_caller(&self, caller: &Authority) -> Result<(), PermissionDenied> {
         let needed = self.needed.as_ref();
         needed.map_or(Ok(()), |needed| caller.require(needed.resource, &needed.name, needed.access))
+    }
+
+    /// Returns the index of the last change that ends a blocking query whether or not it changed the `body`.
+    pub(crate) fn signal_index(&self, view: View<'_>, body: &[u8]) -> Index {
+        let changed = match (self.wakes_on, self.topics.subject()) {
+            (WakeCondition::BodyChange, _) => Index(0),
+            // A prefix is not hidden from a caller that can read some of its keys.
+            (WakeCondition::SubjectChange, prefix @ Topic::Prefix(_)) if has_entries(body) => {
+                view.state().index_of(prefix)
+            }
+            (WakeCondition::SubjectChange, _) => self.topics.subject_index(view),
+        };
+        changed.max(view.state().restored().at)
     }
 
     /// Returns whether the response at `state` is large enough to be rendered in the pool.
@@ -92,6 +129,11 @@ impl CacheableQuery {
 /// Returns whether a response with all data under `topic` is large enough to be rendered in the pool.
 pub(crate) fn is_large(state: &State, topic: &Topic) -> bool {
     state.estimated_bytes(topic, RENDERED_INLINE_BYTES_MAX) >= RENDERED_INLINE_BYTES_MAX
+}
+
+/// Returns whether a body is a JSON list that is not empty.
+fn has_entries(body: &[u8]) -> bool {
+    body.starts_with(b"[") && !body.starts_with(b"[]")
 }
 
 #[cfg(test)]

@@ -42,6 +42,8 @@ pub(crate) struct FederatedResponse {
     pub(crate) unreachable: Vec<DatacenterName>,
     /// The age of the oldest data that could not be confirmed.
     pub(crate) age: Option<Duration>,
+    /// A number whose change ends a blocking query even if the body stays the same. Equal on every server.
+    pub(crate) signal: u64,
 }
 
 /// Selects the addresses that a client gets for each datacenter.
@@ -115,14 +117,14 @@ impl FederatedResponse {
             (is_large, move |omission: &AtomicBool| render(&parts, omission))
         };
         let shared = read.dc.render_version(key, version, &read.options.client, prepare).await?;
-        Ok(Self { shared, unreachable, age })
+        Ok(Self { shared, unreachable, age, signal: 0 })
     }
 
-    /// Returns a hash of the body and the unreachable datacenters, which is the same on every server.
+    /// Returns a hash of the body, the signal and the unreachable datacenters, which is the same on every server.
     pub(crate) fn content_hash(&self) -> u64 {
         let mut unreachable: Vec<&str> = self.unreachable.iter().map(DatacenterName::as_str).collect();
         unreachable.sort_unstable();
-        stable_hash((self.shared.rendered.json.digest, unreachable))
+        stable_hash((self.shared.rendered.json.digest, self.signal, unreachable))
     }
 
     /// Builds the response with the rendered body.

@@ -44,8 +44,8 @@ pub(crate) struct LocalDependency {
 struct RemoteCacheWait {
     /// The client's index.
     known: Index,
-    /// The response that the client has, once the cache has been at its index.
-    seen: Option<Arc<RenderedJson>>,
+    /// The body and the signal that the client has, once the cache has been at its index.
+    seen: Option<(Arc<RenderedJson>, u64)>,
     started: Instant,
     wait: Duration,
     _counted: WaitingQuery,
@@ -63,11 +63,14 @@ impl RemoteCacheWait {
     }
 
     /// Returns whether the response at `index` is new to the client. The index may advance without changing it.
-    fn is_new(&mut self, json: &Arc<RenderedJson>, index: Index) -> bool {
+    fn is_new(&mut self, response: &FederatedResponse, index: Index) -> bool {
+        let json = &response.shared.rendered.json;
         if self.seen.is_none() && index == self.known {
-            self.seen = Some(Arc::clone(json));
+            self.seen = Some((Arc::clone(json), response.signal));
         }
-        self.seen.as_ref().map_or(index > self.known, |seen| !seen.same_as(json))
+        self.seen
+            .as_ref()
+            .map_or(index > self.known, |(seen, signal)| *signal != response.signal || !seen.same_as(json))
     }
 }
 
@@ -181,7 +184,7 @@ where
 
         let wait = waiting.get_or_insert_with(|| RemoteCacheWait::new(read));
         let until = wait.deadline(index);
-        if wait.is_new(&federated.shared.rendered.json, index) || Instant::now() >= until {
+        if wait.is_new(&federated, index) || Instant::now() >= until {
             return Ok(cached_response(read, federated, index).await);
         }
         drop(federated);

@@ -8,7 +8,7 @@ use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::state::{InstanceView, View};
 use tribune_core::{FoldedName, HealthStatus, Node, NodeName, Topic};
 
-use crate::read::cacheable_query::CacheableQuery;
+use crate::read::cacheable_query::{CacheableQuery, WakeCondition};
 use crate::read::datacenter_read::DatacenterRead;
 
 /// The entries of a list that a request selects, and their order.
@@ -119,6 +119,13 @@ impl ListSelection {
             query.is_slow = has_regex(filter);
         }
         query
+    }
+
+    /// Returns the wake condition of a list of instances without their checks, whose topic also changes with those. If
+    /// the list is complete, its body shows every other change.
+    pub(crate) fn wake_condition_without_checks(&self) -> WakeCondition {
+        let is_partial = self.selects_instances() || !self.tags.is_empty();
+        if is_partial && !self.in_mesh { WakeCondition::SubjectChange } else { WakeCondition::BodyChange }
     }
 
     /// Returns whether a node is selected.

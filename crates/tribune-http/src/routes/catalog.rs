@@ -18,6 +18,7 @@ use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::read::blocking::{CACHE, CACHE_MISS};
+use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::FederatedScope;
 use crate::read::selection::{CompiledFilter, ListSelection};
@@ -143,6 +144,7 @@ async fn list_instances(name: PathTail, read: DatacenterRead, in_mesh: bool) -> 
     let addresses = read.query.addresses();
     let route = if in_mesh { "/v1/catalog/connect/" } else { "/v1/catalog/service/" };
     let mut query = selection.to_query(route, name.as_str(), selection.topic_of(&name));
+    query.wakes_on = selection.wake_condition_without_checks();
     if !in_mesh && let Some(scope) = FederatedScope::of(&read)? {
         return list_federated_instances(&read, scope, InstanceForm::Catalog, name, selection, query).await;
     }
@@ -175,16 +177,24 @@ async fn node_with_services(
     route: &str,
     write: impl Fn(Option<NodeServicesJson<'_>>, Layout) -> Result<Vec<u8>, ApiError> + Send + Sync + 'static,
 ) -> Result<Response, Error> {
-    let name_or_id = name.require("Missing node name")?;
+    let name_or_id = FoldedName::new(name.require("Missing node name")?);
     let selection = ListSelection::new(&read);
     let state = read.read_state().await?;
-    let name = resolve_node_name(state.view(&read.context.authority), name_or_id);
+    let view = state.view(&read.context.authority);
+    let by_id = view.node(name_or_id.as_str()).is_none() && may_be_id_prefix(view, name_or_id.as_str());
     let addresses = read.query.addresses();
-    let query = selection.to_query(route, name.as_str(), Topic::Node(name.clone()));
+    let query = match by_id {
+        true => node_id_query(view, &selection, route, &name_or_id),
+        false => CacheableQuery {
+            wakes_on: selection.wake_condition_without_checks(),
+            ..selection.to_query(route, name_or_id.as_str(), Topic::Node(name_or_id.clone()))
+        },
+    };
     let datacenter = read.dc.config.name.clone();
     read.respond_from(state, query, move |view, layout| {
         let filter = selection.compile_filter::<ServiceJson<'_>>()?;
-        match view.node(name.as_str()) {
+        let with_id = || if by_id { view.node_by_id_prefix(name_or_id.as_str()) } else { None };
+        match view.node(name_or_id.as_str()).or_else(with_id) {
             Some(node) => {
                 let services = services_on(&node, &filter, addresses);
                 let node = NodeJson::new(&node, datacenter.as_str(), addresses);
@@ -205,9 +215,15 @@ fn services_on<'a>(
     services.filter(|service| filter.matches(service)).collect()
 }
 
-/// Resolves a node given by name or ID prefix to its name.
-fn resolve_node_name(view: View<'_>, name_or_id: &str) -> FoldedName {
-    let by_id = || view.node_by_id_prefix(name_or_id).filter(|_| name_or_id.len() >= ID_PREFIX_MIN);
-    let found = view.node(name_or_id).or_else(by_id);
-    found.map_or_else(|| FoldedName::new(name_or_id), |node| node.name().folded())
+fn may_be_id_prefix(view: View<'_>, text: &str) -> bool {
+    let fits_uuid = text.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+    text.len() >= ID_PREFIX_MIN && (fits_uuid || view.node_by_id_prefix(text).is_some())
+}
+
+/// Builds the query for the node with an ID prefix. It watches the whole catalog, because any node can get that ID.
+fn node_id_query(view: View<'_>, selection: &ListSelection, route: &str, prefix: &FoldedName) -> CacheableQuery {
+    let mut query = selection.to_query(route, prefix.as_str(), Topic::Catalog);
+    query.add_parameter("id", "");
+    query.covered_by = view.node_by_id_prefix(prefix.as_str()).map(|node| Topic::Node(node.name().folded()));
+    query
 }

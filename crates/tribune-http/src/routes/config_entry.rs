@@ -17,7 +17,7 @@ use tribune_core::{Command, CommandOutcome, CommandRefusal, FoldedName, Index, T
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
-use crate::read::cacheable_query::CacheableQuery;
+use crate::read::cacheable_query::{CacheableQuery, WakeCondition};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
 use crate::routes::mesh::list_nothing;
@@ -104,6 +104,7 @@ async fn list_exports(read: DatacenterRead) -> Result<Response, Error> {
     let query = CacheableQuery::new("/v1/exported-services", "", Topic::Services);
     let mut query = query.needing(Resource::Mesh, "", Access::Read);
     query.topics.add_topic(Topic::Config);
+    query.wakes_on = WakeCondition::BodyChange;
     let list = |view: View<'_>, layout| json::list_to_vec(list_effective_exports(view), layout);
     read.respond_without_consistency(query, list).await
 }

@@ -16,7 +16,7 @@ use tribune_core::state::InstanceView;
 use tribune_core::{Authority, DatacenterName, FoldedName, FoundRecords, HealthStatus, Index, State, Topic};
 
 use crate::error::Error;
-use crate::read::cacheable_query::CacheableQuery;
+use crate::read::cacheable_query::{CacheableQuery, WakeCondition};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::federated::{
     AddressPolicy, FederatedResponse, FederatedScope, records_of, remote_read_error, unknown_group_error,
@@ -91,7 +91,11 @@ impl InstanceListing {
     ) -> Result<(FederatedResponse, Index), Error> {
         let found = remote.read_service(datacenter, &self.service, &caller).await.map_err(remote_read_error)?;
         let index = found.state.index_of(self.query.topics.subject());
-        Ok((self.render_records(read, records_of(found)).await?, index))
+        // The index of an absent service changes with other services, and a hidden one must look absent.
+        let is_visible = found.state.view(&found.authority).service(self.service.as_str()).is_some();
+        let signal = if is_visible && self.query.wakes_on == WakeCondition::SubjectChange { index.0 } else { 0 };
+        let response = self.render_records(read, records_of(found)).await?;
+        Ok((FederatedResponse { signal, ..response }, index))
     }
 
     /// Responds for a sameness group, or else for all datacenters.

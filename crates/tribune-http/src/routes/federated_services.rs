@@ -105,12 +105,14 @@ impl ServiceLists {
         // The index of a remote list does not cover the caller's permissions there, so its content is the version.
         let own_version = self.own.as_ref().and_then(|own| own.version).unwrap_or_default();
         let version = self.remote.iter().fold(own_version, |before, list| stable_hash((before, &list.services)));
+        // A sum, because servers order the datacenters differently.
+        let signal = self.remote.iter().fold(own_version, |sum, list| sum.wrapping_add(list.index.0));
         let is_provisional = self.own.as_ref().is_some_and(|own| own.state.is_provisional());
         let key = ResponseKey { authority, query: query.key.clone(), is_provisional };
         let layout = read.query.layout;
         let prepare = move || (self.is_large(), move |omission: &AtomicBool| self.render(omission, layout));
         let shared = read.dc.render_version(key, version, &read.options.client, prepare).await?;
-        Ok(FederatedResponse { shared, unreachable, age })
+        Ok(FederatedResponse { shared, unreachable, age, signal })
     }
 
     fn is_large(&self) -> bool {

@@ -90,11 +90,7 @@ async fn list_node_checks(name: PathTail, read: DatacenterRead) -> Result<Respon
 async fn list_checks_by_status(status: PathTail, read: DatacenterRead) -> Result<Response, Error> {
     let status = status.require("Missing check state")?.to_owned();
     let selection = ListSelection::new(&read).with_near(&read);
-    let mut query = selection.to_query("/v1/health/state/", &status, Topic::Checks);
-    if !selection.node_meta.is_empty() {
-        query.topics.add_topic(Topic::Nodes);
-    }
-
+    let query = selection.to_query("/v1/health/state/", &status, Topic::Checks);
     read.respond_with_plan(query, move |view, layout| {
         let filter = selection.compile_filter::<CheckJson<'_>>()?;
         let is_selected = |check: &CheckView<'_>| {

@@ -17,7 +17,7 @@ use tribune_core::{Command, CommandOutcome, CommandRefusal, KvChange, KvKey, KvR
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::read::blocking::EFFECTIVE_CONSISTENCY;
-use crate::read::cacheable_query::CacheableQuery;
+use crate::read::cacheable_query::{CacheableQuery, WakeCondition};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
@@ -98,7 +98,7 @@ fn tree_query(read: &DatacenterRead, route: &str, prefix: &str) -> CacheableQuer
 
 /// Responds with the names of the locked keys and their sessions, without reading any values.
 async fn list_locks(read: DatacenterRead) -> Result<Response, Error> {
-    let query = tree_query(&read, "/v1/tribune/locks", "");
+    let query = CacheableQuery { wakes_on: WakeCondition::BodyChange, ..tree_query(&read, "/v1/tribune/locks", "") };
     read.respond(query, |view, layout| {
         let locks =
             view.locks().map(|(session, key)| LockSummary { key: key.to_string(), session: session.to_string() });

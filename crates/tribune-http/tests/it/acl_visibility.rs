@@ -154,6 +154,20 @@ async fn blocking_query_follows_permission_changes() {
     assert!(response.index() > index, "a client ignores a response with the index that it knows");
 }
 
+#[tokio::test]
+async fn list_of_a_partly_readable_prefix_wakes_for_a_new_value() {
+    let node = start().await;
+    let manager = bootstrap(&node).await;
+    let reader = manager.with_rules("r", r#"key_prefix "app/web/" { policy = "read" }"#).await;
+    assert_eq!(manager.put("kv/app/web/a", json!(1)).await.status, 200);
+    let before = reader.get("kv/app/?keys").await;
+
+    let waiting = format!("kv/app/?keys&index={}&wait=10m", before.index());
+    let watcher = tokio::time::timeout(std::time::Duration::from_secs(60), reader.get(&waiting));
+    let (woken, _) = tokio::join!(watcher, manager.put("kv/app/web/a", json!(2)));
+    assert_eq!(woken.unwrap().text(), before.text());
+}
+
 /// Hidden objects are indistinguishable from absent ones in responses, errors, headers and indexes.
 #[tokio::test]
 async fn hidden_objects_are_indistinguishable_from_absent_ones() {

@@ -12,6 +12,7 @@ use tribune_core::{
 use tribune_raft::{Config, ReplicaStorage, ServerInfo};
 
 use super::*;
+use crate::read::cacheable_query::WakeCondition;
 use crate::read::rendering_pool::RenderingClient;
 
 const SERVICE: &str = "web";
@@ -53,7 +54,8 @@ async fn put(dc: &DatacenterContext, service: &str, port: u16, output: &str) {
 }
 
 fn query() -> CacheableQuery {
-    CacheableQuery::new("/test/", SERVICE, Topic::Service(FoldedName::new(SERVICE)))
+    let query = CacheableQuery::new("/test/", SERVICE, Topic::Service(FoldedName::new(SERVICE)));
+    CacheableQuery { wakes_on: WakeCondition::BodyChange, ..query }
 }
 
 /// Renders only the ports of the service's instances, a subset of its topic.
