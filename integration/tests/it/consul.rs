@@ -1,5 +1,5 @@
-//! Migration from Consul, with real processes of both products. They are too slow for the gate, which runs only one;
-//! `.ci/consul` runs all.
+//! Migration from Consul and comparisons with it, with real processes of both products. They are too slow for the gate,
+//! which runs only one; `.ci/consul` runs all.
 //!
 //! Times are printed but never asserted.
 
@@ -9,4 +9,5 @@ mod datacenters;
 mod faults;
 mod lab;
 mod live;
+mod wakeups;
 mod workload;
