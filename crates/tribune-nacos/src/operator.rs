@@ -37,7 +37,7 @@ pub(crate) struct OperatorValues {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct OperatorRank {
     revision: u64,
-    is_in_maintenance: bool,
+    pub(crate) is_in_maintenance: bool,
 }
 
 /// What the metadata of an update does to the operator's earlier metadata.

@@ -6,13 +6,14 @@ mod changes;
 mod inheritance;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tribune_core::acl::{Access, Resource};
 use tribune_core::ephemeral::{EPHEMERAL_KEY, InstanceCopy, has_departed, is_ephemeral};
-use tribune_core::{Authority, HealthStatus, InstanceId, ServiceInstance, ServiceName};
+use tribune_core::{Authority, FoldedName, HealthStatus, InstanceId, ServiceInstance, ServiceName};
 use tribune_local::{LocalAgent, RegistrationOrigin};
 
 use crate::agent_api::{AgentApi, NacosCaller};
@@ -44,11 +45,13 @@ pub(crate) struct InstanceRegistry {
     agent: LocalAgent,
     /// Also held while ephemeral instances are changed in the agent, so that the two always agree.
     claims: Mutex<ClaimTable>,
+    /// A lock for each persistent instance that is being changed, because saving it is not atomic with reading it.
+    persistent_locks: Mutex<HashMap<FoldedName, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 impl InstanceRegistry {
     pub(crate) fn new(api: AgentApi, agent: LocalAgent) -> Self {
-        Self { api, agent, claims: Mutex::default() }
+        Self { api, agent, claims: Mutex::default(), persistent_locks: Mutex::default() }
     }
 
     pub(crate) fn ephemeral_count(&self) -> usize {
@@ -221,6 +224,12 @@ impl InstanceRegistry {
             ))),
             None => Ok(()),
         }
+    }
+
+    fn persistent_lock(&self, id: &InstanceId) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.persistent_locks.lock();
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        Arc::clone(locks.entry(id.folded()).or_default())
     }
 
     async fn wait_for_catalog(&self) {

@@ -87,12 +87,12 @@ impl NacosServer {
         }
     }
 
-    /// Expires instances and idle watches, and completes deferred registrations, until the server is stopped. Then waits
-    /// for its tasks.
+    /// Expires instances and idle watches, and completes deferred registrations, until the server is stopped. Then
+    /// waits for its tasks.
     pub fn run(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let expire = async {
-                // Steps are counted instead of measured, so that a pause of this process does not count against clients.
+                // Steps are counted, not measured, so that a pause of this process does not count against clients.
                 while self.stop.run_until_cancelled(sleep(TICK)).await.is_some() {
                     self.registry.expire_heartbeats(TICK);
                     self.services.release_idle();

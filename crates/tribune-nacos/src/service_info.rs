@@ -210,7 +210,8 @@ impl<'a> HostCandidate<'a> {
 
     /// After a failover, the entry that the previous agent left behind ranks lower.
     fn rank(&self) -> impl Ord {
-        (self.has_live_agent, self.operator_rank(), self.is_healthy, self.entry.service.modify_index)
+        let operator = self.operator_rank();
+        (self.has_live_agent, self.is_healthy || operator.is_in_maintenance, operator, self.entry.service.modify_index)
     }
 
     fn operator_rank(&self) -> OperatorRank {

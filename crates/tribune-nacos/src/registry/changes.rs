@@ -157,6 +157,8 @@ impl InstanceRegistry {
     }
 
     async fn apply_held(&self, change: &ForwardedChange, id: &InstanceId) -> Result<(), Error> {
+        let is_persistent = self.agent.snapshot().service(id.as_str()).is_some_and(|it| !is_ephemeral(&it.instance));
+        let _lock = if is_persistent { Some(self.persistent_lock(id).lock_owned().await) } else { None };
         let authority = self.api.authorize(change.token.as_ref()).await?;
         let held = self.held_instance(&authority, &change.service, id)?;
         if let Some(held) = held.as_ref().filter(|_| change.scope != ChangeScope::AnyCluster) {

@@ -6,6 +6,7 @@ use super::grpc_client::instance_request;
 use super::*;
 
 const INSTANCE: &str = "ns/instance?serviceName=web&ip=10.0.0.9&port=80";
+const BATCH: &str = "ns/instance/metadata/batch?serviceName=web";
 
 /// Waits until `GET target` returns this value at a JSON pointer.
 #[track_caller]
@@ -24,21 +25,33 @@ fn call(node: &TestNode, method: &str, target: &str) -> Response {
 #[test]
 fn an_operators_metadata_is_merged_with_the_applications() {
     let node = start_node(json!({}));
-    let batch = "ns/instance/metadata/batch?serviceName=web";
     for ephemeral in ["true", "false"] {
         for (method, target, metadata, expected) in [
             ("POST", INSTANCE, "a=1,b=1", json!({"a": "1", "b": "1"})),
             ("PUT", INSTANCE, r#"{"b": 2, "c": "2"}"#, json!({"a": "1", "b": "2", "c": "2"})),
             ("POST", INSTANCE, "b=3,d=3", json!({"b": "2", "c": "2", "d": "3"})),
             ("PATCH", INSTANCE, "c=4", json!({"b": "3", "c": "4", "d": "3"})),
-            ("PUT", batch, "d=5", json!({"b": "3", "c": "4", "d": "5"})),
-            ("DELETE", batch, "b=,c=,d=", json!({"b": "3", "d": "3"})),
+            ("PUT", BATCH, "d=5", json!({"b": "3", "c": "4", "d": "5"})),
+            ("DELETE", BATCH, "b=,c=,d=", json!({"b": "3", "d": "3"})),
         ] {
             assert_response(&send(&node, method, target, &[("metadata", metadata), ("ephemeral", ephemeral)]), 200, "");
             wait_for_field(&node, &format!("v1/{INSTANCE}"), "/metadata", expected);
         }
         assert_response(&send(&node, "DELETE", INSTANCE, &[]), 200, "ok");
     }
+}
+
+#[test]
+fn concurrent_updates_of_a_persistent_instance_all_take_effect() {
+    let node = &start_node(json!({}));
+    assert_response(&send(node, "POST", INSTANCE, &[("ephemeral", "false")]), 200, "ok");
+    wait_for_catalog(node, "web", 1);
+    std::thread::scope(|scope| {
+        for key in 0..16 {
+            scope.spawn(move || call(node, "PUT", &format!("v1/{BATCH}&metadata={key}%3Dx")));
+        }
+    });
+    wait_for_field(node, &format!("v1/{INSTANCE}"), "/metadata", (0..16).map(|key| (key.to_string(), "x")).collect());
 }
 
 #[test]
