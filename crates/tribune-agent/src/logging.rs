@@ -142,13 +142,14 @@ impl LogHandle {
     }
 
     /// Filters out other crates' events below warning level. For openraft only errors pass, because it warns on every
-    /// election and our own crate logs the relevant ones.
+    /// election and our own crate logs the relevant ones. The same goes for hickory, which warns about malformed
+    /// packets that anyone can send.
     fn is_enabled(&self, metadata: &Metadata<'_>) -> bool {
         let level = *metadata.level();
         let target = metadata.target();
         let worst_wanted = match target {
             _ if target.starts_with("tribune") => Level::TRACE,
-            _ if target.starts_with("openraft") => Level::ERROR,
+            _ if target.starts_with("openraft") || target.starts_with("hickory_proto") => Level::ERROR,
             _ => Level::WARN,
         };
         level <= worst_wanted && level <= self.level_max()

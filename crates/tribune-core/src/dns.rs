@@ -1,36 +1,37 @@
-//! Sans-IO DNS resolution, from a question to the encoded answer, without a DNS library.
+//! Sans-IO DNS resolution, from a question to the records of its answer. Parsing and encoding are up to the caller.
 //!
 //! [`resolve_question`] turns a question into an [`AnswerDraft`]: all candidate records, identical for all clients and
-//! therefore cacheable. [`EncodedDraft`] is a draft in wire format. [`EncodedDraft::render`] shuffles it and selects as
-//! many records as one client accepts.
+//! therefore cacheable. [`AnswerLayout::select`] shuffles them and selects as many as one client accepts.
 //!
 //! ```text
-//!  DnsQuestion ── resolve_question ──► AnswerDraft ── encode ──► EncodedDraft ── render ──► DnsAnswer ──► bytes
+//!  DnsQuestion ── resolve_question ──► AnswerDraft ──► AnswerLayout ── select ──► SelectedRecords
 //! ```
 
-mod answer;
 mod answer_draft;
+mod client_limits;
 mod domain_name;
-mod encoded_draft;
 mod extended_error;
 mod failover;
 mod lookup;
 mod node_metadata;
 mod record;
 mod remote_draft;
+mod selection;
 mod subject;
 mod zone;
 
 use std::net::IpAddr;
 
-pub use answer::{DnsAnswer, DnsRequest, DnsTransport, Edns, UDP_BYTES_MAX};
-pub use answer_draft::{AnswerDraft, COPIED_RECORDS_MAX, DraftDependencies, MessageSection, RecordBundle};
+pub use answer_draft::{
+    AnswerDraft, COPIED_RECORDS_MAX, DraftDependencies, MessageSection, RecordBundle, UnusableRegistration,
+};
+pub use client_limits::{DnsClientLimits, DnsTransport, PUBLIC_UDP_BYTES_MAX};
 pub use domain_name::{DomainName, NAME_WIRE_BYTES_MAX};
-pub use encoded_draft::EncodedDraft;
 pub use extended_error::ExtendedDnsError;
 pub use lookup::ALIAS_DEPTH_MAX;
 pub use record::{DnsRecord, RecordData, RecordOwner, RecordType, ResponseCode, SoaData};
 pub use remote_draft::draft_from_records;
+pub use selection::{AnswerLayout, SelectedRecords};
 pub use subject::DnsSubject;
 pub use zone::{ServiceTtls, SoaTimes, Zone};
 
@@ -143,7 +144,7 @@ pub fn resolve_prepared_query(question: &DnsQuestion, zone: &Zone) -> Option<Dns
     let nothing = State::default();
     let unrestricted = Authority::unrestricted();
     let lookup = DnsLookup { question, domain, zone, view: nothing.view(&unrestricted), depth: 0, budget: None };
-    let unknown = lookup.nx_domain(DraftDependencies::Topics(Vec::new()));
+    let unknown = lookup.not_found(DraftDependencies::Topics(Vec::new()));
     let target = RemoteDnsTarget::Datacenter { datacenter, subject: target.subject };
     Some(DnsResolution::AskRemote { target, unknown })
 }
@@ -184,12 +185,15 @@ fn resolve_at_depth(
 
     let lookup = DnsLookup { question, domain, zone, view, depth, budget };
     match question.record_type {
+        RecordType::SOA | RecordType::NS if !labels.is_empty() && zone.has_names_below(&question.name) => {
+            return DnsResolution::Answer(lookup.empty_non_terminal(DraftDependencies::Topics(Vec::new())));
+        }
         RecordType::SOA => return DnsResolution::Answer(lookup.answer_soa()),
         RecordType::NS => return DnsResolution::Answer(lookup.answer_ns()),
         _ => {}
     }
 
-    let unknown = || lookup.nx_domain(DraftDependencies::Topics(Vec::new()));
+    let unknown = || lookup.not_found(DraftDependencies::Topics(Vec::new()));
     let Some(target) = parse_subject(&labels, question.record_type) else {
         return DnsResolution::Answer(unknown());
     };
@@ -211,14 +215,17 @@ fn resolve_at_depth(
 /// Answers reverse lookups, always in the primary domain.
 fn resolve_reverse(question: &DnsQuestion, view: View<'_>, zone: &Zone) -> DnsResolution {
     let arpa = DomainName::from_labels([&b"arpa"[..]]);
-    if arpa.is_none_or(|arpa| question.name.labels_within(&arpa).is_none()) {
+    let Some(labels) = arpa.and_then(|arpa| question.name.labels_within(&arpa)) else {
         return DnsResolution::OutsideZone;
-    }
+    };
     let lookup = DnsLookup { question, domain: &zone.domain, zone, view, depth: 0, budget: None };
-    match reverse_address(question).and_then(|ip| lookup.answer_ptr(ip)) {
-        Some(draft) => DnsResolution::Answer(draft),
-        None => {
-            DnsResolution::UnknownAddress(AnswerDraft::empty(ResponseCode::NxDomain, DraftDependencies::Everything))
-        }
+    let address = reverse_address(question);
+    if let Some(draft) = address.and_then(|ip| lookup.answer_ptr(ip)) {
+        return DnsResolution::Answer(draft);
     }
+
+    // The catalog is not consulted for a network or for another record type, so such a name may exist.
+    let may_exist = address.is_none() && subject::is_reverse_prefix(&labels);
+    let code = if may_exist { ResponseCode::NoError } else { ResponseCode::NxDomain };
+    DnsResolution::UnknownAddress(AnswerDraft::empty(code, DraftDependencies::Everything))
 }

@@ -60,28 +60,21 @@ impl DatagramInbox {
 impl DatagramOutbox {
     pub(crate) fn new() -> Self {
         Self {
-            buffers: (0..BATCH).map(|_| Vec::with_capacity(1232)).collect(),
+            buffers: Vec::with_capacity(BATCH),
             addresses: Vec::with_capacity(BATCH),
             headers: MultiHeaders::preallocate(BATCH, None),
         }
     }
 
-    /// An empty buffer for the next datagram; it is sent only if [`DatagramOutbox::commit`] follows.
-    pub(crate) fn next_buffer(&mut self) -> &mut Vec<u8> {
-        let buffer = &mut self.buffers[self.addresses.len()];
-        buffer.clear();
-        buffer
-    }
-
-    /// Sets the destination of the last written datagram.
-    pub(crate) fn commit(&mut self, address: SockaddrStorage) {
+    /// Adds a datagram. At most [`BATCH`] may be added before they are sent.
+    pub(crate) fn push(&mut self, datagram: Vec<u8>, address: SockaddrStorage) {
+        self.buffers.push(datagram);
         self.addresses.push(Some(address));
     }
 
     /// Sends all datagrams. Those that fail are dropped; the client will retry.
     pub(crate) fn send(&mut self, socket: &UdpSocket) {
-        let slices: Vec<[IoSlice<'_>; 1]> =
-            self.buffers[..self.addresses.len()].iter().map(|buffer| [IoSlice::new(buffer)]).collect();
+        let slices: Vec<[IoSlice<'_>; 1]> = self.buffers.iter().map(|buffer| [IoSlice::new(buffer)]).collect();
         let none: [ControlMessage<'_>; 0] = [];
         let mut done = 0;
         while done < slices.len() {
@@ -91,6 +84,7 @@ impl DatagramOutbox {
             // An error belongs to the first datagram that was not sent.
             done += sent.map_or(1, |sent| sent.count().max(1));
         }
+        self.buffers.clear();
         self.addresses.clear();
     }
 }

@@ -1,4 +1,4 @@
-//! A cache of encoded drafts, keyed by question. Each worker and each TCP connection has its own, so queries never
+//! A cache of prepared answers, keyed by question. Each worker and each TCP connection has its own, so queries never
 //! contend.
 //!
 //! An entry stays valid until one of the topics that it depends on changes or, if it was built from remote records,
@@ -12,17 +12,18 @@ use std::collections::{HashMap, hash_map};
 use std::sync::Arc;
 
 use foldhash::fast::RandomState;
-use tribune_core::dns::{DraftDependencies, EncodedDraft, NAME_WIRE_BYTES_MAX, RecordType};
+use tribune_core::dns::{DraftDependencies, NAME_WIRE_BYTES_MAX, RecordType};
 use tribune_core::federation::FederatedRecords;
 use tribune_core::{DatacenterName, FoldedName, FoundRecords, State};
 
 use crate::config::Config;
+use crate::prepared_answer::PreparedAnswer;
 
 /// Approximate total size limit of all workers' caches, in bytes. Enough for two workers to each cache a large
 /// datacenter.
 const WORKERS_BYTES_MAX: usize = 64 << 20;
 /// Minimum size per worker. A machine with many CPUs also has more memory.
-const WORKER_BYTES_MIN: usize = 4 << 20;
+const WORKER_BYTES_MIN: usize = 8 << 20;
 /// Maximum size of one generation of a TCP connection's cache. With a few hundred connections that all query unique
 /// names, both generations total 32 MiB.
 pub(crate) const CONNECTION_BYTES_MAX: usize = 64 << 10;
@@ -50,7 +51,7 @@ pub(crate) struct DnsAnswerCache {
 
 #[derive(Debug)]
 pub(crate) struct DnsCacheEntry {
-    pub(crate) prepared: Arc<EncodedDraft>,
+    pub(crate) prepared: Arc<PreparedAnswer>,
     validity: DraftValidity,
     /// The number of hits since the last report, and the time of that report in seconds.
     uncounted: u32,
@@ -89,7 +90,7 @@ impl RemotePartVersion {
 }
 
 impl DnsCacheEntry {
-    fn new(prepared: Arc<EncodedDraft>, validity: DraftValidity) -> Self {
+    fn new(prepared: Arc<PreparedAnswer>, validity: DraftValidity) -> Self {
         Self { prepared, validity, uncounted: 0, counted_at: 0 }
     }
 
@@ -191,20 +192,20 @@ impl DnsAnswerCache {
     }
 
     /// The prepared answer, if it was built from records that are equivalent to `records`.
-    pub(crate) fn get_remote(&mut self, key: &DnsCacheKey, records: &FederatedRecords) -> Option<&EncodedDraft> {
+    pub(crate) fn get_remote(&mut self, key: &DnsCacheKey, records: &FederatedRecords) -> Option<Arc<PreparedAnswer>> {
         let entry = &*self.promote(key)?;
         let DraftValidity::Remote { parts, has_unreachable } = &entry.validity else { return None };
         let is_valid = *has_unreachable != records.unreachable.is_empty()
             && parts.len() == records.parts.len()
             && parts.iter().zip(&records.parts).all(|(held, part)| held.identifies(part));
-        is_valid.then_some(&*entry.prepared)
+        is_valid.then(|| entry.prepared.clone())
     }
 
     /// Caches a prepared answer that was built from `state`.
     pub(crate) fn insert(
         &mut self,
         key: &DnsCacheKey,
-        prepared: Arc<EncodedDraft>,
+        prepared: Arc<PreparedAnswer>,
         depends: DraftDependencies,
         state: &State,
     ) {
@@ -213,7 +214,12 @@ impl DnsAnswerCache {
     }
 
     /// Caches a prepared answer that was built from `records`, unless one of their parts has no version.
-    pub(crate) fn insert_remote(&mut self, key: &DnsCacheKey, prepared: Arc<EncodedDraft>, records: &FederatedRecords) {
+    pub(crate) fn insert_remote(
+        &mut self,
+        key: &DnsCacheKey,
+        prepared: Arc<PreparedAnswer>,
+        records: &FederatedRecords,
+    ) {
         let Some(parts) = records.parts.iter().map(RemotePartVersion::of).collect::<Option<Vec<_>>>() else { return };
         let validity = DraftValidity::Remote { parts, has_unreachable: !records.unreachable.is_empty() };
         self.store_entry(key.as_slice().into(), DnsCacheEntry::new(prepared, validity));
@@ -253,7 +259,7 @@ mod tests {
     #[test]
     fn cache_is_bounded_to_two_generations() {
         let mut cache = DnsAnswerCache::new(10 * ENTRY_BYTES);
-        let prepared = Arc::new(EncodedDraft::from_code(ResponseCode::NxDomain));
+        let prepared = PreparedAnswer::from_code(ResponseCode::NxDomain);
         for number in 0..1000_u16 {
             let key = DnsCacheKey::new(&number.to_be_bytes(), RecordType::A);
             cache.insert(&key, prepared.clone(), DraftDependencies::Topics(Vec::new()), &State::default());
@@ -267,7 +273,7 @@ mod tests {
         let zone = Zone::new(DomainName::parse("consul").unwrap(), DatacenterName::new("dc1").unwrap());
         let mut cache = DnsAnswerCache::new(1 << 20);
         let key = DnsCacheKey::new(b"\x03web", RecordType::A);
-        let prepared = Arc::new(EncodedDraft::from_code(ResponseCode::NxDomain));
+        let prepared = PreparedAnswer::from_code(ResponseCode::NxDomain);
         for authority in [Authority::anonymous(), Authority::unrestricted(), Authority::anonymous()] {
             cache.use_config(&Arc::new(Config::new(zone.clone(), authority)));
             assert!(cache.get(&key, &State::default()).is_none());

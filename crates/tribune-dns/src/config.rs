@@ -5,9 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use hickory_server::server::Request;
 use ipnet::IpNet;
 use tribune_core::Authority;
-use tribune_core::dns::Zone;
+use tribune_core::dns::{DnsClientLimits, Zone};
+
+use crate::query::transport_of;
 
 /// Settings of the DNS server.
 #[derive(Debug, Clone)]
@@ -68,7 +71,8 @@ pub struct DnsRateLimit {
     /// Prefix length for grouping IPv6 clients (default 56).
     pub ipv6_prefix: u8,
     /// Networks exempt from the limit. Default: loopback, private and link-local networks, where the operator can
-    /// prevent spoofing and a single resolver may serve thousands of clients.
+    /// prevent spoofing and a single resolver may serve thousands of clients. They also get datagrams of any size
+    /// that they offer.
     pub exempt: Vec<IpNet>,
 }
 
@@ -98,6 +102,15 @@ impl Config {
         }
     }
 
+    /// Returns the size limits of the response to `request`.
+    pub(crate) fn client_limits(&self, request: &Request) -> DnsClientLimits {
+        DnsClientLimits {
+            transport: transport_of(request),
+            offered_bytes: request.max_payload(),
+            is_trusted: any_contains(&self.rate_limit.exempt, request.src().ip()),
+        }
+    }
+
     /// Returns whether recursion is available to `client`.
     pub(crate) fn allows_recursion_for(&self, client: IpAddr) -> bool {
         !self.recursors.is_empty() && any_contains(&self.recursion_allowed, client)
@@ -110,7 +123,7 @@ pub(crate) fn any_contains(networks: &[IpNet], address: IpAddr) -> bool {
     networks.iter().any(|network| network.contains(&address))
 }
 
-/// Loopback, private (RFC 1918, RFC 4193) and link-local networks.
+/// Loopback, private (RFC 1918, RFC 4193), shared (RFC 6598, common for pods and VPNs) and link-local networks.
 fn private_networks() -> Vec<IpNet> {
     let v4 = |a, b, length| IpNet::new_assert(IpAddr::from([a, b, 0, 0]), length);
     let v6 = |first: u16, last: u16, length| IpNet::new_assert(IpAddr::from([first, 0, 0, 0, 0, 0, 0, last]), length);
@@ -119,6 +132,7 @@ fn private_networks() -> Vec<IpNet> {
         v4(10, 0, 8),
         v4(172, 16, 12),
         v4(192, 168, 16),
+        v4(100, 64, 10),
         v4(169, 254, 16),
         v6(0, 1, 128),
         v6(0xfc00, 0, 7),

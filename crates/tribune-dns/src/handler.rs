@@ -1,552 +1,191 @@
-//! Turns a packet into an answer. Queries that local data can serve are answered immediately; the rest are returned as
-//! a [`DeferredQuery`] for the caller to run outside its read loop.
+//! The hickory-server [`RequestHandler`] behind every transport.
+//!
+//! If local data can answer a query, the handler's future is ready on its first poll. Otherwise that poll only takes a
+//! permit, so that a UDP thread can move the future to a task before any lookup starts.
 
-mod aliases;
-mod remote;
-
+use std::any::Any;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use metrics::Histogram;
-use tokio::time::{Instant, timeout, timeout_at};
-use tribune_core::dns::{
-    AnswerDraft, DnsAnswer, DnsQuestion, DnsResolution, DnsTransport, DomainName, DraftDependencies, EncodedDraft,
-    ExtendedDnsError, RecordType, ResponseCode, Zone, needed_topic, resolve_from_slice, resolve_prepared_query,
-    resolve_question, reverse_address,
-};
-use tribune_core::{FoldedName, ReadConsistency, State, Timestamp, Topic};
+use hickory_proto::ProtoError;
+use hickory_proto::op::{Header, HeaderCounts, Message, MessageType, Metadata, OpCode};
+use hickory_proto::serialize::binary::{BinDecodable, BinEncodable};
+use hickory_server::net::NetError;
+use hickory_server::net::runtime::{Time, TokioTime};
+use hickory_server::net::xfer::Protocol;
+use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
+use hickory_server::zone_handler::MessageResponseBuilder;
+use parking_lot::Mutex;
+use tracing::debug;
+use tribune_core::dns::{PUBLIC_UDP_BYTES_MAX, ResponseCode, SelectedRecords};
 
-use self::aliases::{is_required, resolvable_names};
-use self::remote::RemoteDnsQuestion;
-use crate::cache::{DnsAnswerCache, DnsCacheKey, DnsCacheSlot};
-use crate::config::{Config, LiveDnsConfig};
-use crate::convert::{DnsQuery, UnreadableQuery, unreadable_request};
-use crate::permits::{DnsPermit, DnsPermits};
-use crate::rate_limit::{RateVerdict, ResponseRateLimiter};
-use crate::recursors::RecursorClient;
-use crate::source::DnsSources;
+use crate::cache::DnsAnswerCache;
+use crate::convert::to_hickory_code;
+use crate::prepared_answer::PreparedAnswer;
+use crate::query::{DnsQuery, has_plain_question};
+use crate::rate_limit::RateVerdict;
+use crate::resolver::{DnsAnswer, DnsContext, DnsResolver};
+use crate::response::DnsResponse;
+use crate::response_buffer::DnsResponseBuffer;
 
-/// Maximum number of concurrent lookups on local or remote servers.
-const LOOKUPS_MAX: usize = 1024;
-/// Maximum number of concurrent recursor lookups. Each uses a socket, so this is a quarter of the usual file descriptor
-/// limit.
-const RECURSIONS_MAX: usize = 256;
-/// The time after which a client retries, making a later answer useless.
-const DEFERRED_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of host names resolved for one answer: about as many as fit in a datagram.
-const RESOLVED_NAMES_MAX: usize = 16;
-/// The dependencies of an answer built from a slice. A slice is also replaced when the token's rights change, which its
-/// topic's index does not reflect.
-const SLICE_DEPENDENCIES: DraftDependencies = DraftDependencies::Everything;
-/// Timeout for a client agent's reverse lookup on a server. Leaves time for the recursors.
-const ADDRESS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of additional records in a query: an EDNS record and a signature.
+const ADDITIONAL_RECORDS_MAX: u16 = 2;
 
-/// The query handler, shared by all workers.
+/// Answers the requests of one UDP socket or one connection.
 pub(crate) struct DnsHandler {
-    sources: DnsSources,
-    /// An empty state, for questions that need no records.
-    empty_state: Arc<State>,
-    pub(crate) config: LiveDnsConfig,
-    rate_limiter: ResponseRateLimiter,
-    pub(crate) connections: Arc<DnsPermits>,
-    lookups: Arc<DnsPermits>,
-    recursions: Arc<DnsPermits>,
-    recursors: RecursorClient,
-    /// The latency of reverse lookups.
-    reverse_time: Histogram,
+    resolver: Arc<DnsResolver>,
+    /// Never contended, because a socket or connection starts its requests one at a time.
+    cache: Mutex<DnsAnswerCache>,
 }
 
-/// The context in which a batch of questions is answered.
-pub(crate) struct DnsContext {
-    pub(crate) config: Arc<Config>,
-    /// The local datacenter's state, on a server.
-    state: Option<Arc<State>>,
-    /// Seconds since 1970.
-    now: u32,
-}
-
-/// The outcome of a packet.
-pub(crate) enum DnsPacketOutcome {
-    /// The answer has been written.
-    Reply,
-    /// No answer is sent.
-    Ignored,
-    /// The answer requires a network lookup.
-    Deferred(Box<DeferredQuery>),
-}
-
-/// A query that requires a lookup on recursors, servers or another datacenter. It holds a permit, so a flood is bounded
-/// here instead of in a task queue. If the permit is revoked, it gets the fallback answer.
-pub(crate) struct DeferredQuery {
-    packet: Vec<u8>,
-    peer: SocketAddr,
-    transport: DnsTransport,
-    config: Arc<Config>,
-    /// Whether recursion is allowed.
-    recurses: bool,
-    /// The address that prepared queries sort by.
-    source: IpAddr,
-    lookup: DeferredLookup,
-    permit: DnsPermit,
-}
-
-enum DeferredLookup {
-    /// Forward the packet as it is to a recursor.
-    Forward,
-    /// Pass the packet to the server that is being migrated from.
-    Proxy(SocketAddr),
-    /// Query the local datacenter's servers.
-    AskServers { question: DnsQuestion, topic: Topic },
-    /// Query other datacenters, or execute a prepared query.
-    AskRemote(RemoteDnsQuestion),
-    /// Resolve the host names in a draft: through recursors, or from other slices if they are in the zone.
-    ResolveNames { draft: AnswerDraft, names: Vec<DomainName>, kind: RecordType },
+#[async_trait::async_trait]
+impl RequestHandler for DnsHandler {
+    async fn handle_request<R: ResponseHandler, T: Time>(&self, request: &Request, mut sender: R) -> ResponseInfo {
+        let unanswered = || ResponseInfo::from(error_header(&request.metadata, ResponseCode::ServFail));
+        let mut context = self.resolver.context();
+        let answer = match self.limit_rate(&context, request.src().ip(), request.protocol()) {
+            RateVerdict::Send => self.find_answer(request, &mut context).await,
+            RateVerdict::Slip => DnsAnswer::UseTcp,
+            RateVerdict::Drop => return unanswered(),
+        };
+        let sent = send_answer(request, &context, answer, &mut sender).await;
+        sent.unwrap_or_else(|error| {
+            debug!(peer = %request.src(), %error, "failed to send DNS response");
+            unanswered()
+        })
+    }
 }
 
 impl DnsHandler {
-    pub(crate) fn new(sources: DnsSources, config: LiveDnsConfig, addresses: Vec<SocketAddr>) -> Self {
-        Self {
-            sources,
-            empty_state: Arc::default(),
-            rate_limiter: ResponseRateLimiter::default(),
-            connections: DnsPermits::new(config.load().tcp_connections_max, "dns.tcp_refused"),
-            lookups: DnsPermits::new(LOOKUPS_MAX, "dns.overloaded"),
-            recursions: DnsPermits::new(RECURSIONS_MAX, "dns.overloaded"),
-            recursors: RecursorClient::new(addresses),
-            config,
-            reverse_time: metrics::histogram!("dns.ptr_query"),
+    /// Creates a handler whose cache has generations of about `cache_bytes_max`.
+    pub(crate) fn new(resolver: Arc<DnsResolver>, cache_bytes_max: usize) -> Self {
+        Self { resolver, cache: Mutex::new(DnsAnswerCache::new(cache_bytes_max)) }
+    }
+
+    /// Parses and handles a packet. Returns the response, if it gets one.
+    pub(crate) async fn answer_packet(&self, packet: Vec<u8>, peer: SocketAddr, protocol: Protocol) -> Option<Vec<u8>> {
+        // Answering a response could start an endless loop.
+        let header = Header::from_bytes(&packet).ok().filter(|header| header.message_type == MessageType::Query)?;
+        let Some(request) = parse_request(packet, header.counts, peer, protocol) else {
+            return self.reject_packet(&header, peer.ip(), protocol);
+        };
+        let buffer = DnsResponseBuffer::default();
+        self.handle_request::<_, TokioTime>(&request, buffer.clone()).await;
+        buffer.take()
+    }
+
+    fn reject_packet(&self, header: &Header, client: IpAddr, protocol: Protocol) -> Option<Vec<u8>> {
+        if self.limit_rate(&self.resolver.context(), client, protocol) == RateVerdict::Drop {
+            return None;
         }
+        let code = if header.op_code == OpCode::Query { ResponseCode::FormErr } else { ResponseCode::NotImp };
+        error_header(&header.metadata, code).to_bytes().ok()
     }
 
-    /// Captures the current configuration, state and time.
-    pub(crate) fn context(&self) -> DnsContext {
-        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let config = self.config.load();
-        let state = match self.sources.has_whole_catalog && config.is_authorized {
-            true => self.sources.catalog.cached(&Topic::Catalog, &config.authority),
-            false => None,
-        };
-        DnsContext { config, state, now: since_1970.as_secs() as u32 }
-    }
-
-    /// Answers one packet into `out`, which must be empty.
-    pub(crate) fn answer_packet(
-        &self,
-        context: &DnsContext,
-        cache: &mut DnsAnswerCache,
-        packet: &[u8],
-        peer: SocketAddr,
-        transport: DnsTransport,
-        out: &mut Vec<u8>,
-    ) -> DnsPacketOutcome {
-        let verdict = match transport {
-            DnsTransport::Udp => self.rate_limiter.count_answer(&context.config.rate_limit, peer.ip(), context.now),
-            DnsTransport::Tcp => RateVerdict::Send,
-        };
+    fn limit_rate(&self, context: &DnsContext, client: IpAddr, protocol: Protocol) -> RateVerdict {
+        if protocol != Protocol::Udp {
+            return RateVerdict::Send;
+        }
+        let verdict = self.resolver.rate_limiter.count_answer(&context.config.rate_limit, client, context.now);
         if verdict != RateVerdict::Send {
             metrics::counter!("dns.rate_limited").increment(1);
         }
-        if verdict == RateVerdict::Drop {
-            return DnsPacketOutcome::Ignored;
-        }
+        verdict
+    }
 
-        let query = match DnsQuery::read(packet, peer, transport) {
+    async fn find_answer(&self, request: &Request, context: &mut DnsContext) -> DnsAnswer {
+        let query = match DnsQuery::new(request) {
             Ok(query) => query,
-            Err(UnreadableQuery::Ignore) => return DnsPacketOutcome::Ignored,
-            Err(UnreadableQuery::Error(code)) => {
-                let prepared = EncodedDraft::from_code(code);
-                let request = unreadable_request(packet, transport);
-                prepared.render(request, &context.config.zone, 0).write(context.now, out);
-                return DnsPacketOutcome::Reply;
-            }
+            Err(code) => return DnsAnswer::Prepared(PreparedAnswer::from_code(code)),
         };
-
-        let reply = DnsReply { context, query: &query, transport, client: peer.ip() };
-        if verdict == RateVerdict::Slip {
-            let prepared = EncodedDraft::from_code(ResponseCode::NoError);
-            reply.render(&prepared).advise_tcp().write(context.now, out);
-            return DnsPacketOutcome::Reply;
-        }
-        if query.edns.as_ref().is_some_and(|edns| edns.version != 0) {
-            return reply.write_code(ResponseCode::BadVers, out);
-        }
-
-        if query.kind != RecordType::PTR {
-            return self.answer_query(&reply, cache, packet, peer, out);
-        }
-        let started = Instant::now();
-        let outcome = self.answer_query(&reply, cache, packet, peer, out);
-        self.reverse_time.record(started.elapsed().as_secs_f64() * 1e3);
-        outcome
-    }
-
-    fn answer_query(
-        &self,
-        reply: &DnsReply<'_>,
-        cache: &mut DnsAnswerCache,
-        packet: &[u8],
-        peer: SocketAddr,
-        out: &mut Vec<u8>,
-    ) -> DnsPacketOutcome {
-        let DnsReply { context, query, .. } = *reply;
-        if let Some(target) = context.config.proxy_target {
-            return self.defer(reply, packet, peer, DeferredLookup::Proxy(target));
-        }
-
-        cache.use_config(&context.config);
-        let key = DnsCacheKey::new(query.wire_name(), query.kind);
-        if let Some(state) = &context.state
-            && let Some(cached) = cache.get(&key, state)
-        {
-            if let Some(questions) = cached.count_question(context.now)
-                && let Some(service) = cached.service()
-            {
-                self.note_questions(service, reply, questions);
+        let resolved = self.resolver.resolve(context, &mut self.cache.lock(), query);
+        match resolved {
+            Ok(prepared) => DnsAnswer::Prepared(prepared),
+            Err(deferred) => {
+                // A waiting query must not keep an old state in memory.
+                context.state = None;
+                tokio::task::yield_now().await;
+                self.resolver.run_deferred(deferred, query).await
             }
-            return reply.write_prepared(&cached.prepared, out);
-        }
-
-        let Some(question) = query.to_question() else { return reply.write_code(ResponseCode::FormErr, out) };
-        let slot = DnsCacheSlot { cache, key: &key };
-        let lookup = match &context.state {
-            Some(state) => self.answer_from_state(reply, slot, question, state, out),
-            None => self.answer_without_catalog(reply, slot, question, out),
-        };
-        lookup.unwrap_or_else(|lookup| self.defer(reply, packet, peer, *lookup))
-    }
-
-    fn defer(&self, reply: &DnsReply<'_>, packet: &[u8], peer: SocketAddr, lookup: DeferredLookup) -> DnsPacketOutcome {
-        let permits = if lookup.needs_recursion() { &self.recursions } else { &self.lookups };
-        DnsPacketOutcome::Deferred(Box::new(DeferredQuery {
-            packet: packet.to_vec(),
-            peer,
-            transport: reply.transport,
-            config: reply.context.config.clone(),
-            recurses: reply.recurses(),
-            source: reply.source(),
-            lookup,
-            permit: permits.acquire(peer.ip()),
-        }))
-    }
-
-    /// Records the client's queries for a service.
-    fn note_questions(&self, service: &FoldedName, reply: &DnsReply<'_>, count: u32) {
-        if let Some(observe) = &self.sources.on_service_query {
-            observe(service, reply.client, count, Timestamp(u64::from(reply.context.now) * 1000));
-        }
-    }
-
-    /// Answers from a cached state on a node without a catalog, or returns the required lookup.
-    fn answer_without_catalog(
-        &self,
-        reply: &DnsReply<'_>,
-        slot: DnsCacheSlot<'_>,
-        question: DnsQuestion,
-        out: &mut Vec<u8>,
-    ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
-        let Config { zone, authority, is_authorized, .. } = &*reply.context.config;
-        let lookup = resolve_prepared_query(&question, zone);
-        let topic = needed_topic(&question, zone);
-        let note_questions = |count| {
-            if let Some(Topic::Service(service)) = &topic {
-                self.note_questions(service, reply, count);
-            }
-        };
-
-        let state = match (lookup, &topic) {
-            (None, None) => self.empty_state.clone(),
-            // The catalog may contain the name, but it is not loaded yet or the DNS token is not authorized.
-            _ if self.sources.has_whole_catalog || !is_authorized => {
-                return Ok(reply.write_code(ResponseCode::ServFail, out));
-            }
-            (Some(lookup), _) => {
-                return self.execute_plan(lookup, reply, slot, question, &self.empty_state, out);
-            }
-            (None, Some(topic)) => match self.sources.catalog.cached(topic, authority) {
-                Some(state) => state,
-                None => {
-                    note_questions(1);
-                    return Err(Box::new(DeferredLookup::AskServers { question, topic: topic.clone() }));
-                }
-            },
-        };
-
-        if let Some(cached) = slot.cache.get(slot.key, &state) {
-            if let Some(questions) = cached.count_question(reply.context.now) {
-                note_questions(questions);
-            }
-            return Ok(reply.write_prepared(&cached.prepared, out));
-        }
-        self.answer_from_state(reply, slot, question, &state, out)
-    }
-
-    /// Answers from `state`, or returns the required lookup.
-    fn answer_from_state(
-        &self,
-        reply: &DnsReply<'_>,
-        slot: DnsCacheSlot<'_>,
-        question: DnsQuestion,
-        state: &State,
-        out: &mut Vec<u8>,
-    ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
-        let Config { zone, authority, .. } = &*reply.context.config;
-        let plan = match self.sources.has_whole_catalog {
-            true => resolve_question(&question, state.view(authority), zone),
-            false => resolve_from_slice(&question, state.view(authority), zone),
-        };
-        self.execute_plan(plan, reply, slot, question, state, out)
-    }
-
-    /// Executes a resolution against `state`, or returns the required lookup.
-    fn execute_plan(
-        &self,
-        plan: DnsResolution,
-        reply: &DnsReply<'_>,
-        slot: DnsCacheSlot<'_>,
-        question: DnsQuestion,
-        state: &State,
-        out: &mut Vec<u8>,
-    ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
-        let recurses = reply.recurses();
-        match plan {
-            DnsResolution::Answer(mut draft) => {
-                if let Some(service) = draft.dependencies.service() {
-                    self.note_questions(service, reply, 1);
-                }
-                if !self.sources.has_whole_catalog {
-                    draft.dependencies = SLICE_DEPENDENCIES;
-                }
-                reply.write_draft(draft, question.record_type, out, |prepared, depends| {
-                    slot.cache.insert(slot.key, prepared, depends, state);
-                })
-            }
-            DnsResolution::AskRemote { target, unknown } => {
-                self.answer_from_remote(reply, slot, RemoteDnsQuestion { question, target, unknown }, out)
-            }
-            DnsResolution::UnknownAddress(_)
-                if !self.sources.has_whole_catalog && reverse_address(&question).is_some() =>
-            {
-                Err(Box::new(DeferredLookup::AskServers { question, topic: Topic::Nodes }))
-            }
-            DnsResolution::UnknownAddress(_) | DnsResolution::OutsideZone if recurses => {
-                Err(Box::new(DeferredLookup::Forward))
-            }
-            DnsResolution::UnknownAddress(draft) => Ok(reply.write_prepared(&EncodedDraft::from(&draft), out)),
-            DnsResolution::OutsideZone => {
-                metrics::counter!("dns.refused").increment(1);
-                Ok(reply.write_code(ResponseCode::Refused, out))
-            }
-            DnsResolution::NotImplemented => Ok(reply.write_code(ResponseCode::NotImp, out)),
-        }
-    }
-
-    /// Runs a deferred query to completion. Returns `None` if the packet cannot be answered.
-    pub(crate) async fn run_deferred(&self, mut deferred: Box<DeferredQuery>) -> Option<Vec<u8>> {
-        let until = Instant::now() + DEFERRED_QUERY_TIMEOUT;
-        loop {
-            let outcome = tokio::select! {
-                outcome = timeout_at(until, self.run_lookup(&deferred)) => outcome.unwrap_or(DeferredOutcome::Failed),
-                () = deferred.permit.revoked() => DeferredOutcome::Failed,
-            };
-            match outcome {
-                DeferredOutcome::Packet(packet) => return Some(packet),
-                DeferredOutcome::Draft(draft) => {
-                    return self.render_reply(&deferred, &EncodedDraft::from(&draft));
-                }
-                DeferredOutcome::Failed => {
-                    return self.render_reply(&deferred, &deferred.lookup.fallback_answer(&deferred.config.zone));
-                }
-                DeferredOutcome::Recurse(lookup) => {
-                    deferred.lookup = *lookup;
-                    deferred.permit = self.recursions.acquire(deferred.peer.ip());
-                }
-            }
-        }
-    }
-
-    async fn run_lookup(&self, deferred: &DeferredQuery) -> DeferredOutcome {
-        match &deferred.lookup {
-            DeferredLookup::Forward => self.forward_packet(deferred).await,
-            DeferredLookup::Proxy(target) => {
-                let answer = crate::proxy::exchange(*target, &deferred.packet, deferred.transport).await;
-                answer.map_or(DeferredOutcome::Failed, DeferredOutcome::Packet)
-            }
-            DeferredLookup::AskServers { question, topic } => self.query_servers(deferred, question, topic).await,
-            DeferredLookup::AskRemote(lookup) => {
-                finish_or_resolve(deferred, self.query_remote(deferred, lookup).await, lookup.question.record_type)
-            }
-            DeferredLookup::ResolveNames { draft, names, kind } => {
-                self.resolve_names(deferred, draft.clone(), names, *kind).await
-            }
-        }
-    }
-
-    async fn forward_packet(&self, deferred: &DeferredQuery) -> DeferredOutcome {
-        metrics::counter!("dns.recursion").increment(1);
-        match self
-            .recursors
-            .forward_packet(&deferred.config, deferred.peer.ip(), &deferred.packet, deferred.transport)
-            .await
-        {
-            Some(packet) => DeferredOutcome::Packet(packet),
-            None => {
-                metrics::counter!("dns.recursion_failed").increment(1);
-                DeferredOutcome::Failed
-            }
-        }
-    }
-
-    /// Answers from a slice fetched from a server in the local datacenter.
-    async fn query_servers(&self, deferred: &DeferredQuery, question: &DnsQuestion, topic: &Topic) -> DeferredOutcome {
-        let Config { zone, authority, .. } = &*deferred.config;
-        let fetched = self.sources.catalog.read(topic, ReadConsistency::Stale, authority).await;
-        let Ok(state) = fetched else { return DeferredOutcome::Failed };
-        let mut plan = resolve_from_slice(question, state.view(authority), zone);
-        if let (DnsResolution::UnknownAddress(_), Some(address)) = (&plan, reverse_address(question)) {
-            // The slice has all nodes, but the address may be that of an instance.
-            let limit = if deferred.recurses { ADDRESS_LOOKUP_TIMEOUT } else { DEFERRED_QUERY_TIMEOUT };
-            match timeout(limit, self.sources.catalog.read_address(address, authority)).await {
-                Ok(Ok(state)) => plan = resolve_from_slice(question, state.view(authority), zone),
-                // Reverse lookups of foreign addresses must keep working without servers.
-                _ if deferred.recurses => {}
-                _ => return DeferredOutcome::Failed,
-            }
-        }
-
-        match plan {
-            DnsResolution::Answer(draft) => finish_or_resolve(deferred, draft, question.record_type),
-            DnsResolution::UnknownAddress(_) if deferred.recurses => {
-                DeferredOutcome::Recurse(Box::new(DeferredLookup::Forward))
-            }
-            DnsResolution::UnknownAddress(draft) => DeferredOutcome::Draft(draft),
-            // The service fails over.
-            DnsResolution::AskRemote { target, unknown } => {
-                let lookup = RemoteDnsQuestion { question: question.clone(), target, unknown };
-                finish_or_resolve(deferred, self.query_remote(deferred, &lookup).await, question.record_type)
-            }
-            DnsResolution::OutsideZone | DnsResolution::NotImplemented => DeferredOutcome::Failed,
-        }
-    }
-
-    fn render_reply(&self, deferred: &DeferredQuery, prepared: &EncodedDraft) -> Option<Vec<u8>> {
-        let query = DnsQuery::read(&deferred.packet, deferred.peer, deferred.transport).ok()?;
-        let context = DnsContext { config: deferred.config.clone(), ..self.context() };
-        let transport = deferred.transport;
-        let client = deferred.peer.ip();
-        let mut out = Vec::with_capacity(512);
-        DnsReply { context: &context, query: &query, transport, client }.write_prepared(prepared, &mut out);
-        Some(out)
-    }
-}
-
-/// The outcome of a deferred query.
-enum DeferredOutcome {
-    Packet(Vec<u8>),
-    Draft(AnswerDraft),
-    /// The query must continue with a recursor lookup.
-    Recurse(Box<DeferredLookup>),
-    Failed,
-}
-
-impl DeferredLookup {
-    /// Resolves only the names that the client receives, so that one query does not fan out into hundreds.
-    fn resolve_names(mut draft: AnswerDraft, kind: RecordType, zone: &Zone, recurses: bool) -> Self {
-        draft.choose_set(rand::random_range(0..usize::MAX));
-        let mut names = resolvable_names(&draft, zone, recurses);
-        names.truncate(RESOLVED_NAMES_MAX);
-        Self::ResolveNames { draft, names, kind }
-    }
-
-    fn needs_recursion(&self) -> bool {
-        matches!(self, Self::Forward | Self::ResolveNames { .. })
-    }
-
-    /// Returns the answer to use when the lookup fails.
-    fn fallback_answer(&self, zone: &Zone) -> EncodedDraft {
-        match self {
-            Self::ResolveNames { draft, names, kind } if !names.iter().any(|name| is_required(name, *kind, zone)) => {
-                let mut draft = draft.clone();
-                if names.iter().any(|name| zone.contains(name)) {
-                    draft.mark(ExtendedDnsError::NoReachableAuthority);
-                }
-                EncodedDraft::from(&draft)
-            }
-            Self::ResolveNames { .. } | Self::AskRemote(_) => EncodedDraft::from(&AnswerDraft::unreachable()),
-            Self::Forward | Self::Proxy(_) | Self::AskServers { .. } => EncodedDraft::from_code(ResponseCode::ServFail),
         }
     }
 }
 
-/// The answer, unless it contains names that have to be resolved first.
-fn finish_or_resolve(deferred: &DeferredQuery, draft: AnswerDraft, kind: RecordType) -> DeferredOutcome {
-    let zone = &deferred.config.zone;
-    let recurses = deferred.recurses;
-    if resolvable_names(&draft, zone, recurses).is_empty() {
-        return DeferredOutcome::Draft(draft);
-    }
-    DeferredOutcome::Recurse(Box::new(DeferredLookup::resolve_names(draft, kind, zone, recurses)))
+/// Parses a packet with one question. The section counts are checked first because they determine how much hickory
+/// allocates.
+fn parse_request(packet: Vec<u8>, counts: HeaderCounts, peer: SocketAddr, protocol: Protocol) -> Option<Request> {
+    let HeaderCounts { queries: 1, answers: 0, authorities: 0..=1, additionals: 0..=ADDITIONAL_RECORDS_MAX } = counts
+    else {
+        return None;
+    };
+    Request::from_bytes(packet, peer, protocol).ok().filter(has_plain_question)
 }
 
-/// One question and the context in which its answer is written.
-#[derive(Clone, Copy)]
-struct DnsReply<'a> {
-    context: &'a DnsContext,
-    query: &'a DnsQuery<'a>,
-    transport: DnsTransport,
-    client: IpAddr,
+fn error_header(request: &Metadata, code: ResponseCode) -> Header {
+    let mut metadata = Metadata::response_from_request(request);
+    metadata.response_code = to_hickory_code(code);
+    Header { metadata, counts: HeaderCounts::default() }
 }
 
-impl DnsReply<'_> {
-    /// Returns whether the client both requested recursion and is allowed to use it.
-    fn recurses(&self) -> bool {
-        self.query.recursion_desired && self.context.config.allows_recursion_for(self.client)
-    }
-
-    /// The address that prepared queries sort by: that in the client subnet option, else that of the sender.
-    fn source(&self) -> IpAddr {
-        self.query.subnet_address().unwrap_or(self.client).to_canonical()
-    }
-
-    /// Writes the answer for a draft, or returns the lookup needed for its names. Calls `store` to cache the draft if
-    /// no client would need such a lookup.
-    fn write_draft(
-        &self,
-        draft: AnswerDraft,
-        kind: RecordType,
-        out: &mut Vec<u8>,
-        store: impl FnOnce(Arc<EncodedDraft>, DraftDependencies),
-    ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
-        let Config { zone, recursors, .. } = &*self.context.config;
-        let is_complete = resolvable_names(&draft, zone, !recursors.is_empty()).is_empty();
-        if !is_complete && !resolvable_names(&draft, zone, self.recurses()).is_empty() {
-            return Err(Box::new(DeferredLookup::resolve_names(draft, kind, zone, self.recurses())));
+async fn send_answer<R: ResponseHandler>(
+    request: &Request,
+    context: &DnsContext,
+    answer: DnsAnswer,
+    sender: &mut R,
+) -> Result<ResponseInfo, NetError> {
+    let is_truncated = !matches!(answer, DnsAnswer::Prepared(_));
+    let prepared = match answer {
+        DnsAnswer::Prepared(prepared) => prepared,
+        DnsAnswer::Relayed(packet) if may_relay(request, context, &packet) => {
+            return Box::pin(relay_packet(request, packet, sender)).await;
         }
-        let prepared = Arc::new(EncodedDraft::from(&draft));
-        if is_complete {
-            store(prepared.clone(), draft.dependencies);
-        }
-        Ok(self.write_prepared(&prepared, out))
+        DnsAnswer::Relayed(_) | DnsAnswer::UseTcp => PreparedAnswer::from_code(ResponseCode::NoError),
+    };
+    if let Some(buffer) = as_own_buffer(sender) {
+        buffer.disable_compression = context.config.zone.disable_compression;
     }
 
-    fn render<'p>(&'p self, prepared: &'p EncodedDraft) -> DnsAnswer<'p> {
-        let config = &self.context.config;
-        let request = self.query.to_request(self.transport, config.allows_recursion_for(self.client));
-        prepared.render(request, &config.zone, rand::random())
+    let response = DnsResponse::new(request, context, prepared);
+    let selected = if is_truncated { SelectedRecords::truncated() } else { response.select_records() };
+    let adapted = response.adapt_records(&selected);
+    let sending = sender.send_response(response.message(&selected, adapted.as_deref()));
+    sending.await
+}
+
+/// Returns whether another server's response may be sent. That server has applied the client's own size limit.
+fn may_relay(request: &Request, context: &DnsContext, packet: &[u8]) -> bool {
+    request.protocol() != Protocol::Udp
+        || packet.len() <= usize::from(PUBLIC_UDP_BYTES_MAX)
+        || context.config.client_limits(request).is_trusted
+}
+
+/// Sends another server's response, unchanged if the sender allows it: encoding it again can exceed the client's size
+/// limit, and invalidates a TSIG signature.
+async fn relay_packet<R: ResponseHandler>(
+    request: &Request,
+    packet: Vec<u8>,
+    sender: &mut R,
+) -> Result<ResponseInfo, NetError> {
+    if let Some(buffer) = as_own_buffer(sender) {
+        let header = Header::from_bytes(&packet).map_err(ProtoError::from)?;
+        buffer.put(packet);
+        return Ok(header.into());
     }
 
-    fn write_prepared(&self, prepared: &EncodedDraft, out: &mut Vec<u8>) -> DnsPacketOutcome {
-        let answer = self.render(prepared);
-        if answer.dropped_records() > 0 {
-            metrics::counter!("dns.truncated").increment(1);
-        }
-        answer.write(self.context.now, out);
-        DnsPacketOutcome::Reply
-    }
+    let message = Message::from_vec(&packet).map_err(ProtoError::from)?;
+    let sending = sender.send_response(MessageResponseBuilder::new(&request.queries, message.edns.as_ref()).build(
+        message.metadata,
+        &message.answers,
+        &message.authorities,
+        std::iter::empty(),
+        &message.additionals,
+    ));
+    sending.await
+}
 
-    fn write_code(&self, code: ResponseCode, out: &mut Vec<u8>) -> DnsPacketOutcome {
-        self.write_prepared(&EncodedDraft::from_code(code), out)
-    }
+/// Returns the sender as that of our transports. hickory's trait can neither send bytes nor disable compression.
+fn as_own_buffer<R: ResponseHandler>(sender: &mut R) -> Option<&mut DnsResponseBuffer> {
+    (sender as &mut dyn Any).downcast_mut()
 }
 
 #[cfg(test)]

@@ -1,15 +1,14 @@
-//! The DNS server: socket I/O around the resolution logic in `tribune_core::dns`.
+//! The DNS server: a hickory-server request handler around the resolution logic in `tribune_core::dns`.
 //!
 //! UDP uses one thread per socket, which reads, answers and sends in batches (one by one on wildcard sockets); TCP uses
-//! one task per connection. All share one handler. Local answers never block: they are built from the newest cached
-//! state and stored in encoded form until that state changes. Only lookups on recursors, other datacenters and, on
-//! client agents, the servers have to wait, and they run off the reader threads.
+//! one task per connection. Local answers never block: their records are built from the newest cached state and kept
+//! until that state changes. Only lookups on recursors, other datacenters and, on client agents, the servers have to
+//! wait, and they run off the reader threads.
 //!
 //! For TLS and HTTPS, the caller accepts, limits and decrypts the connections and passes the queries to the same
 //! handler.
 //!
-//! Unusual packets and upstream answers are parsed by hickory. Its server loop and encoder are not used: the loop
-//! bounds neither tasks nor connections, and the encoder cannot report how much will fit.
+//! hickory parses every query and encodes every answer. Only responses of other servers are relayed as they are.
 //!
 //! Metrics: `dns.queries` (by transport), `dns.domain_query` (milliseconds per query, averaged over a batch),
 //! `dns.ptr_query` (milliseconds per reverse lookup), `dns.truncated` (answers with dropped records),
@@ -23,8 +22,15 @@ mod source;
 mod sockets;
 
 mod convert;
+mod query;
 
 mod handler;
+mod resolver;
+mod unusable_log;
+
+mod prepared_answer;
+mod response;
+mod response_buffer;
 
 mod cache;
 

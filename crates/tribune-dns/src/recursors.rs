@@ -11,22 +11,22 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use hickory_proto::op::{Message, Query};
+use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 use parking_lot::Mutex;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
-use tribune_core::dns::{DnsRecord, DnsTransport, DomainName, RecordType, UDP_BYTES_MAX};
+use tribune_core::dns::{DnsRecord, DnsTransport, DomainName, RecordType};
 
 use crate::config::{Config, RecursorStrategy};
-use crate::convert::{HEADER_BYTES, address_records, name_length};
+use crate::convert::{HEADER_BYTES, address_records, to_hickory_name};
 use crate::tcp::{read_message, write_message};
 use single_flight::{RecursorFlight, RecursorFlights};
 
 /// Largest message.
 const MESSAGE_BYTES_MAX: usize = 65_535;
-/// The TC bit, in the third byte of a header.
-const TRUNCATED: u8 = 0x02;
 
 /// How long a recursor is skipped after a timeout before one query probes it again.
 const TIMEOUT_PAUSE: Duration = Duration::from_secs(5);
@@ -90,11 +90,7 @@ impl RecursorClient {
     ) -> Option<Vec<u8>> {
         let (mut recursors, silent) = self.recursor_order(config);
         recursors.extend(silent);
-        let mut answer = self.query_once(config, client, recursors, packet, transport).await?;
-        if transport == DnsTransport::Udp && answer.len() > UDP_BYTES_MAX {
-            truncate_answer(&mut answer);
-        }
-        Some(answer)
+        self.query_once(config, client, recursors, packet, transport).await
     }
 
     /// Resolves a host name to the address records relevant to a query of type `record_type`, or none on failure. They
@@ -114,10 +110,7 @@ impl RecursorClient {
         };
 
         for kind in kinds {
-            let mut packet = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-            packet.extend_from_slice(name.as_wire());
-            packet.extend_from_slice(&kind.0.to_be_bytes());
-            packet.extend_from_slice(&[0, 1]);
+            let Some(packet) = recursive_query(name, *kind) else { continue };
             let (recursors, _) = self.recursor_order(config);
             let answer = self.query_once(config, client, recursors, &packet, DnsTransport::Udp).await;
             for record in answer.map(|answer| address_records(&answer)).unwrap_or_default() {
@@ -219,11 +212,12 @@ impl RecursorClient {
     }
 }
 
-/// Truncates an answer to its header and question and sets the TC bit, so that the client retries over TCP.
-fn truncate_answer(answer: &mut Vec<u8>) {
-    answer.truncate(HEADER_BYTES + question_length(&answer[HEADER_BYTES..]));
-    answer[2] |= TRUNCATED;
-    answer[6..HEADER_BYTES].fill(0);
+/// Encodes a query that requests recursion.
+fn recursive_query(name: &DomainName, record_type: RecordType) -> Option<Vec<u8>> {
+    let mut message = Message::query();
+    message.metadata.recursion_desired = true;
+    message.add_query(Query::query(to_hickory_name(name).ok()?, record_type.0.into()));
+    message.to_vec().ok()
 }
 
 /// Returns the recursors except the server's own addresses, which would cause an endless loop.
@@ -297,7 +291,8 @@ fn is_answer_to(answer: &[u8], question: &[u8]) -> bool {
 
 /// Length of the question at the beginning of `bytes`, or 0 when it is not well-formed.
 fn question_length(bytes: &[u8]) -> usize {
-    name_length(bytes).map(|name| name + 4).filter(|length| *length <= bytes.len()).unwrap_or(0)
+    let mut decoder = BinDecoder::new(bytes);
+    Query::read(&mut decoder).map_or(0, |_| decoder.index())
 }
 
 /// Returns whether the code is NOERROR or NXDOMAIN. After any other code, the next recursor is tried.

@@ -1,6 +1,7 @@
 //! The DNS server, which serves its own sockets and TLS connections accepted by the caller.
 //!
-//! hickory-server's socket loop is not used, because it limits neither tasks nor connections.
+//! hickory-server's socket loop is not used, because it limits neither tasks nor connections, does not reply from the
+//! queried address of a wildcard socket, and does not serve DNS over HTTPS by GET.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -9,16 +10,18 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use hickory_server::net::xfer::Protocol;
 use http::{Request, Response, StatusCode};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::cache::{CONNECTION_BYTES_MAX, DnsAnswerCache, worker_bytes_max};
+use crate::cache::{CONNECTION_BYTES_MAX, worker_bytes_max};
 use crate::config::LiveDnsConfig;
 use crate::handler::DnsHandler;
 use crate::query_metrics::QueryMetrics;
+use crate::resolver::DnsResolver;
 use crate::sockets::DnsSockets;
 use crate::source::DnsSources;
 use crate::{https, recursors, tcp, udp};
@@ -26,7 +29,7 @@ use crate::{https, recursors, tcp, udp};
 /// A DNS server for all transports. Cheap to clone.
 #[derive(Clone)]
 pub struct DnsServer {
-    handler: Arc<DnsHandler>,
+    resolver: Arc<DnsResolver>,
     own_addresses: Vec<SocketAddr>,
 }
 
@@ -38,8 +41,8 @@ impl DnsServer {
         if recursors::usable_recursors(&settings, &own_addresses).count() < settings.recursors.len() {
             warn!("ignoring recursor that is this agent's own DNS address; remove it from recursors");
         }
-        let handler = Arc::new(DnsHandler::new(sources, config, own_addresses.clone()));
-        Ok(Self { handler, own_addresses })
+        let resolver = Arc::new(DnsResolver::new(sources, config, own_addresses.clone()));
+        Ok(Self { resolver, own_addresses })
     }
 
     /// Serves `sockets` until `shutdown` and returns once all threads and connections have stopped. Must be called on a
@@ -53,22 +56,21 @@ impl DnsServer {
             // Threads cannot be aborted: if this future is dropped, the guard stops them.
             let shutdown = shutdown.child_token();
             let _ended = shutdown.clone().drop_guard();
-            let handler = self.handler;
+            let resolver = self.resolver;
             let runtime = tokio::runtime::Handle::current();
             let cache_bytes_max = worker_bytes_max(sockets.iter().map(|sockets| sockets.udp.len()).sum());
             let mut tasks = JoinSet::new();
             for sockets in sockets {
                 for socket in sockets.udp {
-                    let handler = handler.clone();
+                    let handler = Arc::new(DnsHandler::new(resolver.clone(), cache_bytes_max));
                     let runtime = runtime.clone();
                     let shutdown = shutdown.clone();
-                    let cache = DnsAnswerCache::new(cache_bytes_max);
-                    let worker = udp::UdpWorker::new(socket, handler, runtime, cache)?;
+                    let worker = udp::UdpWorker::new(socket, handler, runtime)?;
                     tasks.spawn_blocking(move || worker.run(&shutdown));
                 }
                 sockets.tcp.set_nonblocking(true)?;
                 let listener = tokio::net::TcpListener::from_std(sockets.tcp)?;
-                tasks.spawn(tcp::serve_tcp(listener, handler.clone(), shutdown.clone()));
+                tasks.spawn(tcp::serve_tcp(listener, resolver.clone(), shutdown.clone()));
             }
             info!(addresses = ?self.own_addresses, "listening for DNS queries");
             while let Some(ended) = tasks.join_next().await {
@@ -83,8 +85,8 @@ impl DnsServer {
 
     /// Serves a DNS-over-TLS connection (RFC 7858) until it closes. It counts toward the TCP connection limit.
     pub async fn serve_secured(&self, stream: impl AsyncRead + AsyncWrite + Unpin, client: IpAddr) {
-        let permit = self.handler.connections.acquire(client);
-        tcp::serve_connection(stream, SocketAddr::new(client, 0), "tls", &self.handler, permit).await;
+        let permit = self.resolver.connections.acquire(client);
+        tcp::serve_connection(stream, SocketAddr::new(client, 0), "tls", &self.resolver, permit).await;
     }
 
     /// Answers a DNS-over-HTTPS request (RFC 8484).
@@ -93,10 +95,10 @@ impl DnsServer {
             Ok(packet) => packet,
             Err(refused) => return https::refusal_response(refused),
         };
-        let mut cache = DnsAnswerCache::new(CONNECTION_BYTES_MAX);
+        let handler = DnsHandler::new(self.resolver.clone(), CONNECTION_BYTES_MAX);
         let peer = SocketAddr::new(client, 0);
         let started = Instant::now();
-        let answer = tcp::answer_packet(&self.handler, &mut cache, &packet, peer).await;
+        let answer = handler.answer_packet(packet.to_vec(), peer, Protocol::Tcp).await;
         QueryMetrics::new("https").record_questions(1, started);
         match answer {
             Some(answer) => https::answer_response(answer),

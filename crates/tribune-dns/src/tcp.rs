@@ -5,23 +5,24 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hickory_server::net::xfer::Protocol;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
-use tribune_core::dns::DnsTransport;
 
-use crate::cache::{CONNECTION_BYTES_MAX, DnsAnswerCache};
-use crate::handler::{DnsHandler, DnsPacketOutcome};
+use crate::cache::CONNECTION_BYTES_MAX;
+use crate::handler::DnsHandler;
 use crate::permits::DnsPermit;
 use crate::query_metrics::QueryMetrics;
+use crate::resolver::DnsResolver;
 
 /// Backoff after a failed accept, for example when out of file descriptors.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 
 /// Accepts connections until `shutdown`, then closes them all.
-pub(crate) async fn serve_tcp(listener: TcpListener, handler: Arc<DnsHandler>, shutdown: CancellationToken) {
+pub(crate) async fn serve_tcp(listener: TcpListener, resolver: Arc<DnsResolver>, shutdown: CancellationToken) {
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -38,12 +39,12 @@ pub(crate) async fn serve_tcp(listener: TcpListener, handler: Arc<DnsHandler>, s
             }
         };
 
-        let permit = handler.connections.acquire(peer.ip());
-        let handler = handler.clone();
+        let permit = resolver.connections.acquire(peer.ip());
+        let resolver = resolver.clone();
         connections.spawn(async move {
             // A failure only adds latency.
             let _ = stream.set_nodelay(true);
-            serve_connection(stream, peer, "tcp", &handler, permit).await;
+            serve_connection(stream, peer, "tcp", &resolver, permit).await;
         });
     }
     connections.shutdown().await;
@@ -54,11 +55,11 @@ pub(crate) async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     peer: SocketAddr,
     transport: &'static str,
-    handler: &DnsHandler,
+    resolver: &Arc<DnsResolver>,
     permit: DnsPermit,
 ) {
     let ended = tokio::select! {
-        ended = answer_questions(stream, peer, transport, handler, &permit) => ended,
+        ended = answer_questions(stream, peer, transport, resolver, &permit) => ended,
         () = permit.revoked() => Ok(()),
     };
     if let Err(error) = ended {
@@ -71,37 +72,22 @@ async fn answer_questions(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     peer: SocketAddr,
     transport: &'static str,
-    handler: &DnsHandler,
+    resolver: &Arc<DnsResolver>,
     permit: &DnsPermit,
 ) -> io::Result<()> {
-    let mut cache = DnsAnswerCache::new(CONNECTION_BYTES_MAX);
+    let handler = DnsHandler::new(resolver.clone(), CONNECTION_BYTES_MAX);
     let metrics = QueryMetrics::new(transport);
     loop {
-        let idle = handler.config.load().tcp_idle;
+        let idle = resolver.config.load().tcp_idle;
         let Some(packet) = tokio::time::timeout(idle, read_message(&mut stream)).await?? else {
             return Ok(());
         };
         permit.mark_used();
         let started = Instant::now();
-        let answer = answer_packet(handler, &mut cache, &packet, peer).await;
+        let answer = handler.answer_packet(packet, peer, Protocol::Tcp).await;
         metrics.record_questions(1, started);
         let Some(answer) = answer else { return Ok(()) };
         tokio::time::timeout(idle, write_message(&mut stream, &answer)).await??;
-    }
-}
-
-/// Returns the answer, if any, to a message received over a stream transport.
-pub(crate) async fn answer_packet(
-    handler: &DnsHandler,
-    cache: &mut DnsAnswerCache,
-    packet: &[u8],
-    peer: SocketAddr,
-) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(512);
-    match handler.answer_packet(&handler.context(), cache, packet, peer, DnsTransport::Tcp, &mut out) {
-        DnsPacketOutcome::Reply => Some(out),
-        DnsPacketOutcome::Ignored => None,
-        DnsPacketOutcome::Deferred(deferred) => handler.run_deferred(deferred).await,
     }
 }
 

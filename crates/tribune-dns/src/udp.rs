@@ -5,15 +5,15 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt as _;
+use hickory_server::net::xfer::Protocol;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
-use tribune_core::dns::DnsTransport;
 
 use crate::batch::{DatagramInbox, DatagramOutbox, socket_addr};
-use crate::cache::DnsAnswerCache;
-use crate::handler::{DnsContext, DnsHandler, DnsPacketOutcome};
+use crate::handler::DnsHandler;
 use crate::query_metrics::QueryMetrics;
 
 /// How often an idle thread checks for shutdown.
@@ -24,8 +24,7 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 /// A worker that serves one UDP socket.
 pub(crate) struct UdpWorker {
     pub(crate) socket: Arc<UdpSocket>,
-    pub(crate) handler: Arc<DnsHandler>,
-    cache: DnsAnswerCache,
+    handler: Arc<DnsHandler>,
     /// Deferred queries, which end with the worker.
     deferred_queries: JoinSet<()>,
     runtime: Handle,
@@ -33,19 +32,14 @@ pub(crate) struct UdpWorker {
 }
 
 impl UdpWorker {
-    pub(crate) fn new(
-        socket: UdpSocket,
-        handler: Arc<DnsHandler>,
-        runtime: Handle,
-        cache: DnsAnswerCache,
-    ) -> io::Result<Self> {
+    pub(crate) fn new(socket: UdpSocket, handler: Arc<DnsHandler>, runtime: Handle) -> io::Result<Self> {
         // Reads block, but not for so long that a shutdown goes unnoticed.
         socket.set_nonblocking(false)?;
         socket.set_read_timeout(Some(STOP_CHECK_INTERVAL))?;
         let socket = Arc::new(socket);
         let deferred_queries = JoinSet::new();
         let metrics = QueryMetrics::new("udp");
-        Ok(Self { socket, handler, cache, deferred_queries, runtime, metrics })
+        Ok(Self { socket, handler, deferred_queries, runtime, metrics })
     }
 
     /// Runs until `shutdown`; needs a thread of its own. Deferred queries that are still waiting then are dropped.
@@ -76,15 +70,14 @@ impl UdpWorker {
         }
 
         let started = Instant::now();
-        let context = self.handler.context();
         for (packet, sender) in inbox.packets() {
             let Some((address, peer)) = sender.and_then(|address| Some((address, socket_addr(&address)?))) else {
                 continue;
             };
             // Send errors are ignored; the client will retry.
             let reply_later = move |socket: &UdpSocket, answer: &[u8]| _ = socket.send_to(answer, peer);
-            if self.answer_packet(&context, packet, peer, outbox.next_buffer(), reply_later) {
-                outbox.commit(address);
+            if let Some(answer) = self.answer_packet(packet, peer, reply_later) {
+                outbox.push(answer, address);
             }
         }
 
@@ -93,31 +86,29 @@ impl UdpWorker {
         Ok(())
     }
 
-    /// Answers one packet into `out`, which must be empty. Returns `false` if there is no immediate answer. A deferred
-    /// query runs as a separate task and passes its answer to `reply_later`.
+    /// Returns the answer to a packet if it is ready at once. Otherwise the query continues as a task, which passes its
+    /// answer to `reply_later`.
     pub(crate) fn answer_packet(
         &mut self,
-        context: &DnsContext,
         packet: &[u8],
         peer: SocketAddr,
-        out: &mut Vec<u8>,
         reply_later: impl FnOnce(&UdpSocket, &[u8]) + Send + 'static,
-    ) -> bool {
-        match self.handler.answer_packet(context, &mut self.cache, packet, peer, DnsTransport::Udp, out) {
-            DnsPacketOutcome::Reply => true,
-            DnsPacketOutcome::Ignored => false,
-            DnsPacketOutcome::Deferred(deferred) => {
-                while self.deferred_queries.try_join_next().is_some() {}
-                let handler = self.handler.clone();
-                let socket = self.socket.clone();
-                let task = async move {
-                    if let Some(answer) = handler.run_deferred(deferred).await {
-                        reply_later(&socket, &answer);
-                    }
-                };
-                self.deferred_queries.spawn_on(task, &self.runtime);
-                false
-            }
+    ) -> Option<Vec<u8>> {
+        let handler = self.handler.clone();
+        let packet = packet.to_vec();
+        let mut answering = async move { handler.answer_packet(packet, peer, Protocol::Udp).await }.boxed();
+        if let Some(answer) = answering.as_mut().now_or_never() {
+            return answer;
         }
+
+        while self.deferred_queries.try_join_next().is_some() {}
+        let socket = self.socket.clone();
+        let task = async move {
+            if let Some(answer) = answering.await {
+                reply_later(&socket, &answer);
+            }
+        };
+        self.deferred_queries.spawn_on(task, &self.runtime);
+        None
     }
 }

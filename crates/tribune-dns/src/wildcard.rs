@@ -51,17 +51,14 @@ impl UdpWorker {
     pub(crate) fn run_on_all_addresses(self, shutdown: &CancellationToken) {
         let mut packet = vec![0; DATAGRAM_BYTES_MAX];
         let mut control = cmsg_space!(in6_pktinfo);
-        let mut answer = Vec::new();
         self.repeat(shutdown, |worker| {
             let Some((length, path)) = receive_datagram(&worker.socket, &mut packet, &mut control)? else {
                 return Ok(());
             };
             let Some(peer) = socket_addr(&path.peer) else { return Ok(()) };
             let started = Instant::now();
-            answer.clear();
-            let context = worker.handler.context();
             let reply_later = move |socket: &UdpSocket, answer: &[u8]| path.send_reply(socket, answer);
-            if worker.answer_packet(&context, &packet[..length], peer, &mut answer, reply_later) {
+            if let Some(answer) = worker.answer_packet(&packet[..length], peer, reply_later) {
                 path.send_reply(&worker.socket, &answer);
             }
             worker.metrics.record_questions(1, started);

@@ -1,10 +1,12 @@
-//! Answer drafts: all candidate records for a question, identical for all clients. Selection and ordering happen when
-//! the answer is rendered.
+//! Answer drafts: all candidate records for a question, identical for all clients. Selection and ordering happen for
+//! each client.
+
+use smol_str::SmolStr;
 
 use super::domain_name::DomainName;
 use super::extended_error::ExtendedDnsError;
 use super::record::{DnsRecord, RecordData, RecordType, ResponseCode};
-use crate::ids::FoldedName;
+use crate::ids::{DatacenterName, FoldedName, InstanceId, NodeName};
 use crate::state::{State, Topic};
 
 /// Maximum number of a host name's records copied into one answer.
@@ -43,6 +45,23 @@ pub struct AnswerDraft {
     pub keeps_external_ttls: bool,
     /// The inputs that determine how long the draft is valid.
     pub dependencies: DraftDependencies,
+    /// Whether the name exists only because there are names below it.
+    pub is_empty_non_terminal: bool,
+    /// The registrations that were omitted or renamed, for reporting to the operator.
+    pub unusable: Vec<UnusableRegistration>,
+}
+
+/// A node or instance with a value that resolvers would reject, often together with the whole answer.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UnusableRegistration {
+    /// The datacenter of the node.
+    pub datacenter: DatacenterName,
+    /// The node.
+    pub node: NodeName,
+    /// The instance, in a lookup of a service.
+    pub instance: Option<InstanceId>,
+    /// The invalid address, for which the record was omitted. `None` if an `.addr` name replaced the node's name.
+    pub address: Option<SmolStr>,
 }
 
 /// A record with the additional records that belong to it.
@@ -144,6 +163,8 @@ impl AnswerDraft {
             is_client_specific: false,
             keeps_external_ttls: false,
             dependencies: depends,
+            is_empty_non_terminal: false,
+            unusable: Vec::new(),
         }
     }
 

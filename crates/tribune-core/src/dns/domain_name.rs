@@ -35,20 +35,10 @@ impl DomainName {
         Self::from_labels(text.split('.').map(str::as_bytes))
     }
 
-    /// Parses a name in wire format. Returns `None` unless `wire` is exactly one well-formed, uncompressed name.
-    pub fn from_wire(wire: &[u8]) -> Option<Self> {
-        let mut at = 0;
-        while let Some(length) = wire.get(at).copied().map(usize::from) {
-            if length == 0 {
-                let whole = at + 1 == wire.len() && wire.len() <= NAME_WIRE_BYTES_MAX;
-                return whole.then(|| Self(wire.into()));
-            }
-            if length > LABEL_BYTES_MAX {
-                return None;
-            }
-            at += 1 + length;
-        }
-        None
+    /// Parses a name that resolvers accept as that of a host. A name of digits alone is a malformed IP address.
+    pub(super) fn parse_host(text: &str) -> Option<Self> {
+        let is_numeric = text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+        Self::parse(text).filter(|name| !is_numeric && name.labels().all(is_host_label))
     }
 
     /// The name in wire form.
@@ -119,6 +109,12 @@ impl fmt::Display for DomainName {
     }
 }
 
+/// Returns whether a label consists of letters, digits, underscores and inner hyphens.
+pub(super) fn is_host_label(label: &[u8]) -> bool {
+    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    label.iter().all(is_allowed) && !label.starts_with(b"-") && !label.ends_with(b"-")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -127,7 +123,6 @@ mod tests {
     fn names_round_trip() {
         let name = DomainName::parse("Web.service.consul").unwrap();
         assert_eq!(name.to_string(), "Web.service.consul.");
-        assert_eq!(DomainName::from_wire(name.as_wire()), Some(name.clone()));
         assert!(name.eq_ignore_case(&DomainName::parse("wEB.SERVICE.consul.").unwrap()));
         assert_eq!(DomainName::parse(".").unwrap().to_string(), ".");
     }
@@ -137,9 +132,6 @@ mod tests {
         assert_eq!(DomainName::parse("a..b"), None);
         assert_eq!(DomainName::parse(&"x".repeat(64)), None);
         assert_eq!(DomainName::parse(&vec!["x".repeat(60); 5].join(".")), None);
-        for wire in [&b""[..], b"\x03ab", b"\x01a", b"\x00\x00", b"\xc0\x0c"] {
-            assert_eq!(DomainName::from_wire(wire), None);
-        }
     }
 
     #[test]

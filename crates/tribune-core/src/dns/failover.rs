@@ -30,7 +30,7 @@ impl DnsLookup<'_> {
             // If the group is deleted before the search, the local instances apply, and they have not been read.
             Some(_) | None => AnswerDraft::empty(ResponseCode::ServFail, DraftDependencies::Everything),
         };
-        if unknown.code == ResponseCode::NoError {
+        if unknown.code == ResponseCode::NoError && !unknown.is_empty_non_terminal {
             return DnsResolution::Answer(unknown);
         }
         self.resolve_by_search(subject, SearchScope::Group(FoldedName::new(&entry.value.name)), unknown)
@@ -53,7 +53,8 @@ impl DnsLookup<'_> {
     /// Resolves a subject in the local datacenter. Only a prepared query may still need a remote lookup.
     pub(super) fn resolve_locally(self, subject: DnsSubject) -> DnsResolution {
         let draft = self.answer_subject(&subject);
-        if draft.code == ResponseCode::NxDomain && self.needs_execution(&subject) {
+        let is_absent = draft.code == ResponseCode::NxDomain || draft.is_empty_non_terminal;
+        if is_absent && self.needs_execution(&subject) {
             let target = RemoteDnsTarget::Datacenter { datacenter: self.zone.datacenter.clone(), subject };
             return DnsResolution::AskRemote { target, unknown: draft };
         }

@@ -1,14 +1,17 @@
 //! Catalog lookups that produce answer drafts.
 
+mod address;
+
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use smol_str::SmolStr;
 
+use self::address::{RegisteredAddress, parse_ip};
 use super::answer_draft::{AnswerDraft, DraftDependencies, MessageSection, RecordBundle};
 use super::domain_name::DomainName;
-use super::node_metadata::txt_records;
+use super::node_metadata::{txt_records, unrequested_txt_records};
 use super::record::{DnsRecord, RecordData, RecordOwner, RecordType, ResponseCode};
 use super::subject::DnsSubject;
 use super::zone::Zone;
@@ -16,10 +19,9 @@ use super::{DnsQuestion, DnsResolution};
 use crate::authority::Authority;
 use crate::config_entry::SERVER_SERVICE;
 use crate::ids::FoldedName;
-use crate::model::{HealthStatus, Node, ServiceInstance};
+use crate::model::{HealthStatus, Node};
 use crate::prepared_query::{NEAR_CLIENT, NearNode, PreparedQueryDefinition, QueryOrigin, select_instances};
 use crate::state::{InstanceView, Topic, View};
-use crate::wan_address::WanAddressUse;
 
 /// Maximum number of aliases followed inside the zone.
 pub const ALIAS_DEPTH_MAX: usize = 3;
@@ -65,16 +67,21 @@ impl AliasBudget {
     }
 }
 
-/// The address of a node or instance: an IP address or a host name.
-enum IpOrHost {
-    Ip(IpAddr),
-    Host(DomainName),
+/// The target of an SRV record, with its address records.
+struct SrvTarget {
+    name: DomainName,
+    records: Vec<DnsRecord>,
+    /// The name at which this view can no longer follow aliases.
+    external_name: Option<DomainName>,
+    depends: DraftDependencies,
+    /// Whether the name replaces that of a node, which is not a valid host name.
+    is_renamed: bool,
 }
 
 impl<'a> DnsLookup<'a> {
     pub(super) fn answer_subject(self, subject: &DnsSubject) -> AnswerDraft {
         match subject {
-            DnsSubject::Apex | DnsSubject::Unsupported => self.nx_domain(DraftDependencies::Topics(Vec::new())),
+            DnsSubject::Apex | DnsSubject::Unsupported => self.not_found(DraftDependencies::Topics(Vec::new())),
             DnsSubject::Service { name, tag, connect, port } => {
                 self.answer_service(name, tag.as_ref(), *connect, port.as_deref())
             }
@@ -89,9 +96,17 @@ impl<'a> DnsLookup<'a> {
         self.depth == 0 || self.budget.is_some_and(|budget| budget.try_spend(records))
     }
 
-    /// NXDOMAIN: there is no such name.
-    pub(super) fn nx_domain(self, depends: DraftDependencies) -> AnswerDraft {
-        self.negative_answer(ResponseCode::NxDomain, depends)
+    /// Answers for a name without records: NXDOMAIN, unless its form allows names below it.
+    pub(super) fn not_found(self, depends: DraftDependencies) -> AnswerDraft {
+        match self.zone.has_names_below(&self.question.name) {
+            true => self.empty_non_terminal(depends),
+            false => self.negative_answer(ResponseCode::NxDomain, depends),
+        }
+    }
+
+    /// Answers for a name that only has names below it. NXDOMAIN would deny those too (RFC 8020).
+    pub(super) fn empty_non_terminal(self, depends: DraftDependencies) -> AnswerDraft {
+        AnswerDraft { is_empty_non_terminal: true, ..self.no_data(depends) }
     }
 
     /// NODATA: the name exists, but has no records of this type.
@@ -114,7 +129,9 @@ impl<'a> DnsLookup<'a> {
             .filter(|instance| port.is_none_or(|port| instance.service.value.named_port(port).is_some()))
             .collect();
         if healthy.is_empty() {
-            return self.nx_domain(depends);
+            let has_names_below =
+                tag.is_some_and(|tag| self.healthy_instances(name).any(|it| has_tag_below(&it, &tag)));
+            return if has_names_below { self.empty_non_terminal(depends) } else { self.not_found(depends) };
         }
         self.answer_instances(&healthy, port, self.zone.service_ttl.ttl_of(name), depends)
     }
@@ -123,13 +140,13 @@ impl<'a> DnsLookup<'a> {
     fn answer_prepared_query(self, name: &str) -> AnswerDraft {
         let state = self.view.state();
         if !self.may_read(ALIAS_QUERY_RECORDS) {
-            return self.nx_domain(DraftDependencies::on_topics(state, [Topic::Queries]));
+            return self.not_found(DraftDependencies::on_topics(state, [Topic::Queries]));
         }
         match state.find_prepared_query(name) {
             Ok(Some(found)) if !self.is_always_executed(&found.value) => self.answer_selected(&found.value, None),
-            Ok(Some(_)) => self.nx_domain(DraftDependencies::on_topics(state, [Topic::Queries])),
+            Ok(Some(_)) => self.not_found(DraftDependencies::on_topics(state, [Topic::Queries])),
             // A template whose rendered strings are too long also matches no service.
-            Ok(None) | Err(_) => self.nx_domain(DraftDependencies::on_topics(state, [Topic::Queries])),
+            Ok(None) | Err(_) => self.not_found(DraftDependencies::on_topics(state, [Topic::Queries])),
         }
     }
 
@@ -160,7 +177,7 @@ impl<'a> DnsLookup<'a> {
         // Without a reference node, the order is shuffled per client when the answer is rendered.
         let instances = select_instances(self.view, &query.service, near.as_ref(), 0);
         if instances.is_empty() {
-            return self.nx_domain(depends);
+            return self.not_found(depends);
         }
 
         let ttl = match query.dns_ttl.as_str() {
@@ -186,7 +203,10 @@ impl<'a> DnsLookup<'a> {
             RecordType::A | RecordType::AAAA | RecordType::ANY => self.answer_addresses(instances, ttl, depends),
             _ => return self.no_data(depends),
         };
-        if draft.sets.iter().all(Vec::is_empty) { self.no_data(draft.dependencies) } else { draft }
+        if draft.sets.iter().all(Vec::is_empty) {
+            return AnswerDraft { unusable: draft.unusable, ..self.no_data(draft.dependencies) };
+        }
+        draft
     }
 
     /// The instances that may be returned: never critical ones, those with warnings unless `only_passing` is set.
@@ -201,22 +221,30 @@ impl<'a> DnsLookup<'a> {
     fn answer_addresses(self, instances: &[InstanceView<'a>], ttl: u32, mut depends: DraftDependencies) -> AnswerDraft {
         let mut units = Vec::new();
         let mut aliases = Vec::new();
+        let mut unusable = Vec::new();
+        let mut has_ipv4 = false;
         let mut seen = BTreeSet::new();
         for instance in instances {
             match self.instance_address(instance) {
-                Some(IpOrHost::Ip(ip)) if self.wants_family(ip) && seen.insert(ip) => {
+                Some(RegisteredAddress::Ip(ip)) if self.wants_family(ip) && seen.insert(ip) => {
                     units.push(RecordBundle::from_record(address_record(RecordOwner::Question, ttl, ip)));
                 }
-                Some(IpOrHost::Host(host)) => aliases.push(host),
-                Some(IpOrHost::Ip(_)) | None => {}
+                Some(RegisteredAddress::Host(host)) => aliases.push(host),
+                Some(RegisteredAddress::Ip(ip)) => has_ipv4 |= ip.is_ipv4(),
+                Some(RegisteredAddress::Invalid(text)) => unusable.push(self.unusable_instance(instance, Some(text))),
+                None => {}
             }
         }
 
         if !units.is_empty() {
             let records_max = if self.zone.a_record_limit > 0 { self.zone.a_record_limit } else { usize::MAX };
-            return AnswerDraft { records_max, ..AnswerDraft::shuffled(units, depends) };
+            return AnswerDraft { records_max, unusable, ..AnswerDraft::shuffled(units, depends) };
         }
 
+        // A resolver applies an alias to all record types, so one in an AAAA answer would hide the IPv4 instances.
+        if has_ipv4 {
+            aliases.clear();
+        }
         aliases.sort();
         aliases.dedup();
         let mut sets = Vec::new();
@@ -225,7 +253,7 @@ impl<'a> DnsLookup<'a> {
             depends = depends.merge(more);
             sets.push(set);
         }
-        AnswerDraft { sets, ..AnswerDraft::empty(ResponseCode::NoError, depends) }
+        AnswerDraft { sets, unusable, ..AnswerDraft::empty(ResponseCode::NoError, depends) }
     }
 
     /// SRV records, each combination of node, address and port once.
@@ -237,6 +265,7 @@ impl<'a> DnsLookup<'a> {
         mut depends: DraftDependencies,
     ) -> AnswerDraft {
         let mut units = Vec::new();
+        let mut unusable = Vec::new();
         let mut seen = BTreeSet::new();
         for instance in instances {
             let node = &instance.node.value;
@@ -245,58 +274,65 @@ impl<'a> DnsLookup<'a> {
             if !seen.insert((&node.name, service.address.as_str(), named.unwrap_or(service.port))) {
                 continue;
             }
-            let Some((target, mut extras, outside, more)) = self.srv_target(instance, ttl) else { continue };
-            depends = depends.merge(more);
-            extras.extend(self.additional_txt_records(node, ttl));
+            let mut target = match self.srv_target(instance, ttl) {
+                Ok(target) => target,
+                Err(address) => {
+                    unusable.push(self.unusable_instance(instance, Some(address)));
+                    continue;
+                }
+            };
+            unusable.extend(target.is_renamed.then(|| self.unusable_instance(instance, None)));
+            depends = depends.merge(target.depends);
+            target.records.extend(self.additional_txt_records(node, ttl));
             let port = named.unwrap_or_else(|| self.service_address_for_client(service).1);
-            let data = RecordData::Srv { priority: 1, weight: srv_weight(instance), port, target };
+            let data = RecordData::Srv { priority: 1, weight: srv_weight(instance), port, target: target.name };
             let answer = DnsRecord { owner: RecordOwner::Question, ttl, data };
-            units.push(RecordBundle { answer, additional: extras, external_name: outside });
+            units.push(RecordBundle { answer, additional: target.records, external_name: target.external_name });
         }
-        AnswerDraft::shuffled(units, depends)
+        AnswerDraft { unusable, ..AnswerDraft::shuffled(units, depends) }
     }
 
-    /// Returns the target of an SRV record and its address records.
+    /// Returns the target of an SRV record, or the address for which there is none.
     ///
     /// An instance with its own address gets a target name that encodes the address, so that targets do not depend on
     /// the node. Otherwise the target is the node's name.
-    fn srv_target(
-        self,
-        instance: &InstanceView<'a>,
-        ttl: u32,
-    ) -> Option<(DomainName, Vec<DnsRecord>, Option<DomainName>, DraftDependencies)> {
+    fn srv_target(self, instance: &InstanceView<'a>, ttl: u32) -> Result<SrvTarget, SmolStr> {
         let node = &instance.node.value;
         let own = self.parse_address(self.service_address_for_client(&instance.service.value).0);
         let (node_address, is_translated) = self.node_address_for_client(node);
         // A node's name resolves to its own address, so another address of it needs a name of its own.
-        let named_by_itself = |address: &IpOrHost| is_translated || matches!(address, IpOrHost::Host(_));
-        let (name, ip) = match own.or_else(|| self.parse_address(node_address).filter(named_by_itself)) {
-            Some(IpOrHost::Ip(ip)) => (self.address_name(ip)?, ip),
-            Some(IpOrHost::Host(host)) => {
-                let (records, external_name, depends) = self.resolve_alias(&host, ttl);
-                return Some((host, records, external_name, depends));
+        let is_named_by_node = own.is_none() && !is_translated;
+        let ip = match own.or_else(|| self.parse_address(node_address)) {
+            Some(RegisteredAddress::Ip(ip)) => ip,
+            Some(RegisteredAddress::Host(name)) => {
+                let (records, external_name, depends) = self.resolve_alias(&name, ttl);
+                return Ok(SrvTarget { name, records, external_name, depends, is_renamed: false });
             }
-            None => {
-                let ip = parse_ip(&node.address)?;
-                (self.node_name(node).or_else(|| self.address_name(ip))?, ip)
-            }
+            Some(RegisteredAddress::Invalid(text)) => return Err(text),
+            None => return Err(node_address.into()),
         };
-        let record = address_record(RecordOwner::Name(name.clone()), ttl, ip);
-        Some((name, vec![record], None, DraftDependencies::Topics(Vec::new())))
+
+        let node_name = is_named_by_node.then(|| self.node_name(node)).flatten();
+        let is_renamed = is_named_by_node && node_name.is_none();
+        let name = node_name.or_else(|| self.address_name(ip)).ok_or_else(|| SmolStr::new(ip.to_string()))?;
+        let records = vec![address_record(RecordOwner::Name(name.clone()), ttl, ip)];
+        Ok(SrvTarget { name, records, external_name: None, depends: DraftDependencies::Topics(Vec::new()), is_renamed })
     }
 
     fn answer_node(self, name: &str) -> AnswerDraft {
         let by_id = || (name.len() >= NODE_ID_PREFIX_BYTES_MIN).then(|| self.view.node_by_id_prefix(name)).flatten();
         let Some(node) = self.view.node(name).or_else(by_id) else {
             let topics = [Topic::Node(FoldedName::new(name)), Topic::Nodes];
-            return self.nx_domain(DraftDependencies::on_topics(self.view.state(), topics));
+            let depends = DraftDependencies::on_topics(self.view.state(), topics);
+            let has_names_below = self.depth == 0 && self.view.node_below(name).is_some();
+            return if has_names_below { self.empty_non_terminal(depends) } else { self.not_found(depends) };
         };
 
         let topics = [Topic::Node(node.name().folded()), Topic::Node(FoldedName::new(name)), Topic::Nodes];
         let depends = DraftDependencies::on_topics(self.view.state(), topics);
         let node = &node.node().value;
         let ttl = self.zone.node_ttl;
-        let meta = || txt_records(node, RecordOwner::Question, ttl);
+        let meta = || txt_records(node, ttl);
         let mut draft = AnswerDraft::empty(ResponseCode::NoError, depends);
         match self.question.record_type {
             RecordType::TXT => draft.sets.push(meta().map(RecordBundle::from_record).collect()),
@@ -316,7 +352,7 @@ impl<'a> DnsLookup<'a> {
                 draft.sets[0].extend(meta().map(RecordBundle::from_record));
             }
             RecordType::A | RecordType::AAAA if self.zone.additional_node_meta_txt => {
-                draft.additional.extend(meta());
+                draft.additional.extend(unrequested_txt_records(node, RecordOwner::Question, ttl));
             }
             _ => {}
         }
@@ -327,16 +363,19 @@ impl<'a> DnsLookup<'a> {
         let ttl = self.zone.node_ttl;
         let text = self.preferred_address(&node.address, |tag| node.tagged_addresses.get(tag).map(SmolStr::as_str));
         match self.parse_address(text) {
-            Some(IpOrHost::Ip(ip)) if self.wants_family(ip) => {
+            Some(RegisteredAddress::Ip(ip)) if self.wants_family(ip) => {
                 let unit = RecordBundle::from_record(address_record(RecordOwner::Question, ttl, ip));
                 AnswerDraft { sets: vec![vec![unit]], ..draft }
             }
-            Some(IpOrHost::Host(host)) => {
+            Some(RegisteredAddress::Host(host)) => {
                 let (set, more) = self.alias_set(host, ttl);
                 let depends = draft.dependencies.clone().merge(more);
                 AnswerDraft { sets: vec![set], keeps_external_ttls: true, dependencies: depends, ..draft }
             }
-            Some(IpOrHost::Ip(_)) | None => draft,
+            Some(RegisteredAddress::Invalid(text)) => {
+                AnswerDraft { unusable: vec![self.unusable_node(node, Some(text))], ..draft }
+            }
+            Some(RegisteredAddress::Ip(_)) | None => draft,
         }
     }
 
@@ -386,58 +425,6 @@ impl<'a> DnsLookup<'a> {
         }
     }
 
-    /// Returns the instance's address, falling back to the node's if it has none or if its address is the queried name
-    /// itself.
-    fn instance_address(self, instance: &InstanceView<'a>) -> Option<IpOrHost> {
-        let node = &instance.node.value;
-        let service = &instance.service.value;
-        let tagged = |tag: &str| service.tagged_addresses.get(tag).map(|address| address.address.as_str());
-        let own = self.preferred_address(&service.address, tagged);
-        let of_node =
-            || self.preferred_address(&node.address, |tag| node.tagged_addresses.get(tag).map(SmolStr::as_str));
-        self.parse_address(own).or_else(|| self.parse_address(of_node()))
-    }
-
-    /// The address tagged for the address family of the question, else the plain one.
-    fn preferred_address<'t>(self, plain: &'t str, tagged: impl Fn(&str) -> Option<&'t str>) -> &'t str {
-        let (lan_tag, wan_use) = match self.question.record_type {
-            RecordType::A => (Some("lan_ipv4"), WanAddressUse::Ipv4Record),
-            RecordType::AAAA => (Some("lan_ipv6"), WanAddressUse::Ipv6Record),
-            _ => (None, WanAddressUse::AnyRecord),
-        };
-        if self.zone.prefers_wan {
-            return wan_use.select(plain, tagged);
-        }
-        lan_tag.and_then(tagged).filter(|address| !address.is_empty()).unwrap_or(plain)
-    }
-
-    /// The address of a node for clients of this zone, and whether it differs from the plain one.
-    fn node_address_for_client(self, node: &Node) -> (&str, bool) {
-        let wan = |tag: &str| node.tagged_addresses.get(tag).map(SmolStr::as_str);
-        let chosen = if self.zone.prefers_wan { self.preferred_address(&node.address, wan) } else { &node.address };
-        (chosen, chosen != node.address)
-    }
-
-    /// Address and port of an instance for clients of this zone; the address is empty when it is its node's.
-    fn service_address_for_client(self, service: &ServiceInstance) -> (&str, u16) {
-        if !self.zone.prefers_wan {
-            return (&service.address, service.port);
-        }
-        let tagged = |tag: &str| service.tagged_addresses.get(tag).map(|address| address.address.as_str());
-        (self.preferred_address(&service.address, tagged), service.wan_port())
-    }
-
-    fn parse_address(self, address: &str) -> Option<IpOrHost> {
-        if address.is_empty() {
-            return None;
-        }
-        if let Some(ip) = parse_ip(address) {
-            return Some(IpOrHost::Ip(ip));
-        }
-        let host = DomainName::parse(address).filter(|host| !host.eq_ignore_case(&self.question.name))?;
-        Some(IpOrHost::Host(host))
-    }
-
     fn wants_family(self, ip: IpAddr) -> bool {
         match self.question.record_type {
             RecordType::A => ip.is_ipv4(),
@@ -446,28 +433,12 @@ impl<'a> DnsLookup<'a> {
         }
     }
 
-    /// `0a010105.addr.dc1.consul.`
-    fn address_name(self, ip: IpAddr) -> Option<DomainName> {
-        let hex = match ip {
-            IpAddr::V4(ip) => format!("{:08x}", ip.to_bits()),
-            IpAddr::V6(ip) => format!("{:032x}", ip.to_bits()),
-        };
-        let dc = self.zone.datacenter.as_str();
-        self.domain.subdomain([hex.as_bytes(), b"addr", dc.as_bytes()])
-    }
-
-    /// `db1.node.dc1.consul.`; none when the node's name does not fit into a domain name.
-    fn node_name(self, node: &Node) -> Option<DomainName> {
-        let labels = node.name.as_str().split('.').chain(["node", self.zone.datacenter.as_str()]);
-        self.domain.subdomain(labels.map(str::as_bytes))
-    }
-
     fn additional_txt_records(self, node: &Node, ttl: u32) -> Vec<DnsRecord> {
         if !self.zone.additional_node_meta_txt || node.meta.is_empty() {
             return Vec::new();
         }
         let Some(name) = self.node_name(node) else { return Vec::new() };
-        txt_records(node, RecordOwner::Name(name), ttl).collect()
+        unrequested_txt_records(node, RecordOwner::Name(name), ttl).collect()
     }
 
     pub(super) fn answer_soa(self) -> AnswerDraft {
@@ -500,21 +471,13 @@ impl<'a> DnsLookup<'a> {
     /// Answers a reverse lookup with the first node that has the address, or else the first service.
     pub(super) fn answer_ptr(self, ip: IpAddr) -> Option<AnswerDraft> {
         let name = match self.view.node_at(ip) {
-            Some(node) => self.node_name(&node.node().value)?,
-            None => {
-                let service = self.view.service_at(ip)?.name();
-                let labels = [service.as_str(), "service", self.zone.datacenter.as_str()];
-                self.domain.subdomain(labels.map(str::as_bytes))?
-            }
+            Some(node) => self.node_name(&node.node().value),
+            None => self.host_name([self.view.service_at(ip)?.name().as_str(), "service"]),
         };
+        let name = name.or_else(|| self.address_name(ip))?;
         let answer = vec![DnsRecord { owner: RecordOwner::Question, ttl: 0, data: RecordData::Ptr(name) }];
         Some(AnswerDraft { answer, ..AnswerDraft::empty(ResponseCode::NoError, DraftDependencies::Everything) })
     }
-}
-
-/// Parses an IP address. An IPv4-mapped one is served in A records, as in Consul.
-fn parse_ip(address: &str) -> Option<IpAddr> {
-    address.parse().ok().map(|ip: IpAddr| ip.to_canonical())
 }
 
 fn address_record(owner: RecordOwner, ttl: u32, ip: IpAddr) -> DnsRecord {
@@ -527,6 +490,12 @@ fn address_record(owner: RecordOwner, ttl: u32, ip: IpAddr) -> DnsRecord {
 
 fn has_tag(instance: &InstanceView<'_>, folded: &str) -> bool {
     instance.service.value.tags.iter().any(|tag| tag.to_lowercase() == folded)
+}
+
+/// Returns whether an instance has a tag such as `v1.2`, whose name is below that of the tag `2`.
+fn has_tag_below(instance: &InstanceView<'_>, folded: &str) -> bool {
+    let mut dotted = instance.service.value.tags.iter().filter(|tag| tag.contains('.'));
+    dotted.any(|tag| tag.to_lowercase().strip_suffix(folded).is_some_and(|start| start.ends_with('.')))
 }
 
 fn srv_weight(instance: &InstanceView<'_>) -> u16 {

@@ -1,14 +1,23 @@
 //! TXT records for the metadata of a node.
 
 use super::record::{DnsRecord, RecordData, RecordOwner};
+use crate::membership::AGENT_META_KEY;
 use crate::model::Node;
 
-/// One TXT record per entry of the node's metadata.
-pub(super) fn txt_records(node: &Node, owner: RecordOwner, ttl: u32) -> impl Iterator<Item = DnsRecord> {
-    node.meta.iter().map(move |(key, value)| {
-        let data = RecordData::Txt(metadata_text(key, value).into_boxed_str());
-        DnsRecord { owner: owner.clone(), ttl, data }
-    })
+/// Returns the records for a TXT question: one per entry, except for the empty one that every agent adds.
+pub(super) fn txt_records(node: &Node, ttl: u32) -> impl Iterator<Item = DnsRecord> {
+    let entries = node.meta.iter().filter(|(key, value)| key.as_str() != AGENT_META_KEY || !value.is_empty());
+    entries.map(move |(key, value)| txt_record(RecordOwner::Question, ttl, key, value))
+}
+
+/// Returns the records for the additional section. Entries without a value are omitted: some parsers reject them.
+pub(super) fn unrequested_txt_records(node: &Node, owner: RecordOwner, ttl: u32) -> impl Iterator<Item = DnsRecord> {
+    let entries = node.meta.iter().filter(|(_, value)| !value.is_empty());
+    entries.map(move |(key, value)| txt_record(owner.clone(), ttl, key, value))
+}
+
+fn txt_record(owner: RecordOwner, ttl: u32, key: &str, value: &str) -> DnsRecord {
+    DnsRecord { owner, ttl, data: RecordData::Txt(metadata_text(key, value).into_boxed_str()) }
 }
 
 /// Formats `key=value` with RFC 1464 quoting. Keys that start with `rfc1035-` yield only the value.
@@ -45,7 +54,7 @@ mod tests {
             ("a`b", "c`d", "a``b=c``d"),
             (" k\t", "v", "` k`\t=v"),
             ("RFC1035-any", "raw=`", "raw=`"),
-            ("consul-network-segment", "", "consul-network-segment="),
+            ("empty", "", "empty="),
             ("  ", "v", "` ` =v"),
         ] {
             assert_eq!(metadata_text(key, value), text);

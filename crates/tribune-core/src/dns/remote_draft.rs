@@ -42,6 +42,7 @@ pub fn draft_from_records(
         draft_from_slice(question, query, view, &zone, client)
     };
     let mut drafts: Vec<AnswerDraft> = records.parts.iter().map(draft_part).collect::<Option<_>>()?;
+    let unusable = drafts.iter_mut().flat_map(|draft| std::mem::take(&mut draft.unusable)).collect();
     let found = match location {
         SubjectLocation::Search(SearchScope::All) => {
             let is_local = records.parts.iter().map(|part| part.datacenter == zone.datacenter);
@@ -52,9 +53,10 @@ pub fn draft_from_records(
         }
     };
 
+    let absent = if zone.has_names_below(&question.name) { ResponseCode::NoError } else { ResponseCode::NxDomain };
     let mut draft = found.unwrap_or_else(|| AnswerDraft {
         authority: vec![zone.soa_record(domain)],
-        ..AnswerDraft::empty(ResponseCode::NxDomain, DraftDependencies::Everything)
+        ..AnswerDraft::empty(absent, DraftDependencies::Everything)
     });
 
     // Resolvers cache a negative answer whatever its extended error, so only current data may give one.
@@ -68,7 +70,7 @@ pub fn draft_from_records(
     if records.age().is_some() {
         draft.mark(ExtendedDnsError::StaleAnswer);
     }
-    Some(AnswerDraft { dependencies: DraftDependencies::Everything, ..draft })
+    Some(AnswerDraft { dependencies: DraftDependencies::Everything, unusable, ..draft })
 }
 
 /// Combines the drafts of several datacenters, each paired with whether it is the local one. Their records keep this

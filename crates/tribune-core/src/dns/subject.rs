@@ -86,13 +86,15 @@ impl SubjectLocation {
 
 /// Parses the labels to the left of the zone; `None` when they have no known form.
 ///
-/// The rightmost keyword decides. An SRV question may leave the keyword out when a label begins with `_`.
+/// The rightmost keyword decides. An RFC 2782 name may leave it out, as may any SRV question with a label that begins
+/// with `_`.
 pub(crate) fn parse_subject(labels: &[&[u8]], kind: RecordType) -> Option<LocatedSubject> {
     let labels: Vec<&str> = labels.iter().map(|label| std::str::from_utf8(label)).collect::<Result<_, _>>().ok()?;
     if labels.is_empty() {
         return Some(LocatedSubject { subject: DnsSubject::Apex, location: SubjectLocation::Default });
     }
 
+    let is_rfc_2782 = labels.iter().take_while(|label| label.starts_with('_')).count() == 2;
     for (at, label) in labels.iter().enumerate().rev() {
         let keyword = label.to_ascii_lowercase();
         if is_port_name(&labels, at) {
@@ -103,11 +105,46 @@ pub(crate) fn parse_subject(labels: &[&[u8]], kind: RecordType) -> Option<Locate
         }
         // As the second label, `_all` is the tag of an RFC 2782 name.
         let is_location = at > 1 && keyword == ALL_DATACENTERS;
-        if kind == RecordType::SRV && label.starts_with('_') && !is_location {
+        let may_omit_keyword = kind == RecordType::SRV || (is_rfc_2782 && at == 1);
+        if may_omit_keyword && label.starts_with('_') && !is_location {
             return locate_subject(parse_service(&labels[..=at], false)?, &labels[at + 1..]);
         }
     }
     None
+}
+
+/// Returns whether the labels are the end of a name that lacks only its subject, or more: `_tcp.service`,
+/// `service.dc2`, `dc2`. Any datacenter qualifies, because `.addr` names resolve in all of them.
+pub(super) fn is_non_terminal(labels: &[&[u8]]) -> bool {
+    let folded: Vec<String> = labels.iter().map(|label| String::from_utf8_lossy(label).to_ascii_lowercase()).collect();
+    let labels: Vec<&str> = folded.iter().map(String::as_str).collect();
+    let after_keyword = match labels.as_slice() {
+        ["_tcp" | "_udp", "query", after @ ..] => after,
+        [tag, "service" | "connect", after @ ..] if tag.starts_with('_') => after,
+        [tag, after @ ..] if tag.starts_with('_') => after,
+        ["service" | "connect" | "node" | "query" | "addr", after @ ..] => after,
+        all => all,
+    };
+    // The labels may start in the middle of a pair. Every key accepts this value.
+    let completed: Vec<&str> = std::iter::once("default").chain(labels.iter().copied()).collect();
+    may_follow_keyword(after_keyword) || may_follow_keyword(&labels) || may_follow_keyword(&completed)
+}
+
+/// Returns whether lowercase labels are an optional named port and a location.
+fn may_follow_keyword(labels: &[&str]) -> bool {
+    let location = match labels {
+        [_, "port", location @ ..] => location,
+        location => location,
+    };
+    match location {
+        [label] => *label == ALL_DATACENTERS || !(is_keyword(label) || label.starts_with('_')),
+        pairs => parse_location(pairs).is_some(),
+    }
+}
+
+/// Returns whether a lowercase label selects the kind of subject, so that it cannot be read as a datacenter.
+pub(super) fn is_keyword(label: &str) -> bool {
+    parse_keyword(label, &[]).is_some()
 }
 
 /// Returns whether a label is the `<port>` of `<name>.service.<port>.port`, where it may be spelled like a keyword.
@@ -129,7 +166,10 @@ fn locate_subject(mut subject: DnsSubject, mut after: &[&str]) -> Option<Located
 
 /// Returns `None` if `keyword` is not a keyword, and `Some(None)` if the preceding labels are invalid for it.
 fn parse_keyword(keyword: &str, before: &[&str]) -> Option<Option<DnsSubject>> {
+    let is_protocol = matches!(before, [label] if ["_tcp", "_udp"].iter().any(|it| it.eq_ignore_ascii_case(label)));
     Some(match keyword {
+        // The parent of RFC 2782 names must not depend on a lookup, which can fail while theirs are cached.
+        "service" | "connect" | "query" if is_protocol => None,
         "service" => parse_service(before, false),
         "connect" => parse_service(before, true),
         "node" => (!before.is_empty()).then(|| DnsSubject::Node(before.join(".").into())),
@@ -183,7 +223,7 @@ fn u128_from_hex(hex: &str) -> Option<u128> {
 }
 
 /// Parses an empty suffix, `<dc>`, or pairs such as `<dc>.dc` and `<group>.sg`. The only partition and namespace is
-/// `default`, and peers are not supported.
+/// `default`, and a peer is a datacenter.
 fn parse_location(after: &[&str]) -> Option<SubjectLocation> {
     match after {
         [dc] => return Some(SubjectLocation::from_datacenter_label(dc)),
@@ -197,7 +237,7 @@ fn parse_location(after: &[&str]) -> Option<SubjectLocation> {
         let key = pair[1].to_ascii_lowercase();
         let is_first = location == SubjectLocation::Default;
         match key.as_str() {
-            "dc" if is_first => location = SubjectLocation::from_datacenter_label(value),
+            "dc" | "peer" if is_first => location = SubjectLocation::from_datacenter_label(value),
             "sg" if is_first => location = SubjectLocation::Search(SearchScope::Group(FoldedName::new(value))),
             "ap" | "ns" if value.eq_ignore_ascii_case("default") => {}
             _ => return None,
@@ -227,6 +267,15 @@ pub(super) fn parse_reverse_labels(labels: &[&[u8]]) -> Option<IpAddr> {
         }
         _ => None,
     }
+}
+
+/// Returns whether the labels under `arpa.` are those of an address or of a network.
+pub(super) fn is_reverse_prefix(labels: &[&[u8]]) -> bool {
+    let Some((family, digits)) = labels.split_last() else { return true };
+    let length: usize = if family.eq_ignore_ascii_case(b"ip6") { 32 } else { 4 };
+    let mut padded: Vec<&[u8]> = vec![b"0".as_slice(); length.saturating_sub(digits.len())];
+    padded.extend_from_slice(labels);
+    parse_reverse_labels(&padded).is_some()
 }
 
 #[cfg(test)]
@@ -291,20 +340,26 @@ mod tests {
 
     #[test]
     fn the_datacenter_follows_the_keyword() {
-        for text in ["web.service.DC2", "web.service.dc2.dc", "web.service.default.ns.dc2.dc.default.ap"] {
+        for text in [
+            "web.service.DC2",
+            "web.service.dc2.dc",
+            "web.service.dc2.peer",
+            "web.service.default.ns.DC2.Peer.default.ap",
+            "web.service.default.ns.dc2.dc.default.ap",
+        ] {
             let expected = LocatedSubject { subject: service("web", None), location: dc2() };
             assert_eq!(read_text(text, RecordType::A), Some(expected), "{text}");
         }
-        for text in ["web.service.a.b", "web.service.p1.peer", "web.service.other.ns", "web.service.a.b.c"] {
+        for text in ["web.service.a.b", "web.service.p1.peer.dc2.dc", "web.service.other.ns", "web.service.a.b.c"] {
             assert_eq!(read_text(text, RecordType::A), None, "{text}");
         }
     }
 
     #[test]
-    fn srv_questions_may_omit_the_keyword() {
+    fn rfc_2782_names_may_omit_the_keyword() {
         assert_eq!(read_text("_web._tcp", RecordType::SRV).unwrap().subject, service("web", None));
         assert_eq!(read_text("_web._tcp.dc2", RecordType::SRV).unwrap().location, dc2());
-        assert_eq!(read_text("_web._tcp", RecordType::A), None);
+        assert_eq!(read_text("_web._tcp", RecordType::A), read_text("_web._tcp", RecordType::SRV));
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::domain_name::DomainName;
 use super::record::{DnsRecord, RecordData, RecordOwner, SoaData};
+use super::subject::is_non_terminal;
 use crate::ids::{DatacenterName, FoldedName};
 
 /// The zone and its answer settings. TTLs are in seconds.
@@ -25,8 +26,7 @@ pub struct Zone {
     pub service_ttl: ServiceTtls,
     /// SOA timers (`soa`).
     pub soa: SoaTimes,
-    /// Whether the TC bit is set when records were left out (`enable_truncate`; default no: HAProxy discards answers
-    /// that carry it).
+    /// Whether the TC bit is set when records were left out (`enable_truncate`; default no, as in Consul).
     pub enable_truncate: bool,
     /// Maximum number of answers over UDP without EDNS (`udp_answer_limit`; default 3, capped at 8).
     pub udp_answer_limit: usize,
@@ -124,6 +124,13 @@ impl Zone {
     pub(crate) fn split_name<'a>(&'a self, name: &'a DomainName) -> Option<(&'a DomainName, Vec<&'a [u8]>)> {
         let domains = std::iter::once(&self.domain).chain(&self.alt_domain);
         domains.filter_map(|domain| Some((domain, name.labels_within(domain)?))).min_by_key(|(_, left)| left.len())
+    }
+
+    /// Returns whether the form of `name` alone shows that there can be names below it, as for `service.consul`.
+    pub(super) fn has_names_below(&self, name: &DomainName) -> bool {
+        let mut domains = std::iter::once(&self.domain).chain(&self.alt_domain);
+        domains.any(|domain| domain.labels_within(name).is_some())
+            || self.split_name(name).is_some_and(|(_, labels)| is_non_terminal(&labels))
     }
 
     /// The start of authority of `domain`.

@@ -36,7 +36,14 @@ impl View<'_> {
         if *topic == Topic::Services {
             records = abridge_to_listing(records);
         }
-        if matches!(topic, Topic::Node(key) if self.node(key.as_str()).is_none()) {
+        if let Topic::Node(key) = topic
+            && self.node(key.as_str()).is_none()
+        {
+            // DNS must not deny a name that has the name of a node below it.
+            if !records.iter().any(|it| matches!(it, SnapshotRecord::Node(_))) {
+                let below = self.node_below(key.as_str());
+                records.extend(below.map(|node| SnapshotRecord::Node(Box::new(node.node().clone()))));
+            }
             // Which node a prefix of an id refers to changes with the nodes.
             records.push(self.index_record(Topic::Nodes));
         }

@@ -133,6 +133,13 @@ impl<'a> View<'a> {
         self.node(only.node.value.name.as_str())
     }
 
+    /// Returns a node whose name is a subdomain of `domain`, as `db1.example.com` is of `example.com`.
+    pub(crate) fn node_below(self, domain: &str) -> Option<NodeView<'a>> {
+        let suffix = format!(".{}", FoldedName::new(domain));
+        let names = self.state.nodes.keys().map(|key| key.as_str());
+        names.filter(|name| name.ends_with(&suffix)).find_map(|name| self.node(name))
+    }
+
     /// The first node, by name, that has this address.
     pub fn node_at(self, ip: IpAddr) -> Option<NodeView<'a>> {
         self.state.addresses.nodes_at(ip).find_map(|node| self.node(node.as_str()))

@@ -1,29 +1,37 @@
 //! Handler tests with valid and malformed packets, without sockets.
 
 mod federation;
+mod sizes;
+mod stock_server;
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use hickory_proto::op::Message;
-use proptest::prelude::*;
-use tribune_core::dns::{DnsSubject, DomainName, UDP_BYTES_MAX};
+use hickory_proto::op::{Edns, Query};
+use hickory_proto::rr::{Name, RecordType};
+use tribune_core::dns::{DnsSubject, DomainName, Zone};
 use tribune_core::federation::{FederatedRecords, ServiceSearch};
 use tribune_core::prepared_query::QueryOrigin;
 use tribune_core::{
-    AgentCommand, Authority, CallError, Catalog, CommandOutcome, DatacenterName, FoundRecords, Index, RemoteLookup,
+    AgentCommand, Authority, CallError, Catalog, CommandOutcome, DatacenterName, FoundRecords, Index, ReadConsistency,
+    RemoteLookup, State, Topic,
 };
 
 use super::*;
-use crate::source::NoOtherDatacenters;
+use crate::cache::CONNECTION_BYTES_MAX;
+use crate::config::{Config, LiveDnsConfig};
+use crate::fuzzer::fuzz_target;
+use crate::resolver::RECURSIONS_MAX;
+use crate::source::{DnsSources, NoOtherDatacenters, ServiceQueryObserver};
 
 /// A server that has this state.
 fn server(state: Option<Arc<State>>, remote: Arc<dyn RemoteLookup>, config: LiveDnsConfig) -> DnsHandler {
     let cached = state.is_some();
     let catalog = Servers { state: state.unwrap_or_default(), is_whole: true, cached, are_reachable: false };
     let sources = DnsSources { catalog: Arc::new(catalog), has_whole_catalog: true, remote, on_service_query: None };
-    DnsHandler::new(sources, config, Vec::new())
+    handler_for(sources, config)
 }
 
 fn config() -> Config {
@@ -31,99 +39,68 @@ fn config() -> Config {
     Config::new(zone, Authority::anonymous())
 }
 
-fn handler() -> DnsHandler {
-    server(Some(Arc::default()), Arc::new(NoOtherDatacenters), LiveDnsConfig::new(config()))
-}
-
-fn cache() -> DnsAnswerCache {
-    DnsAnswerCache::new(crate::cache::CONNECTION_BYTES_MAX)
+fn handler_for(sources: DnsSources, config: LiveDnsConfig) -> DnsHandler {
+    DnsHandler::new(Arc::new(DnsResolver::new(sources, config, Vec::new())), CONNECTION_BYTES_MAX)
 }
 
 const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 5353);
 
-fn answered(handler: &DnsHandler, packet: &[u8], transport: DnsTransport) -> Option<Vec<u8>> {
-    let mut out = Vec::new();
-    match handler.answer_packet(&handler.context(), &mut cache(), packet, PEER, transport, &mut out) {
-        DnsPacketOutcome::Reply => Some(out),
-        DnsPacketOutcome::Ignored | DnsPacketOutcome::Deferred(_) => None,
-    }
+/// Returns the response to a datagram if it is ready at once.
+fn answered(handler: &DnsHandler, packet: &[u8]) -> Option<Vec<u8>> {
+    handler.answer_packet(packet.to_vec(), PEER, Protocol::Udp).now_or_never()?
 }
 
-/// A question with an EDNS record that holds a client subnet.
-fn ordinary() -> Vec<u8> {
-    let mut packet = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x01".to_vec();
-    packet.extend_from_slice(b"\x04node\x06consul\x00\x00\x01\x00\x01");
-    packet
-        .extend_from_slice(b"\x00\x00\x29\x04\xd0\x00\x00\x00\x00\x00\x0b\x00\x08\x00\x07\x00\x01\x18\x00\x0a\x01\x01");
-    packet
-}
-
-fn packets() -> impl Strategy<Value = Vec<u8>> {
-    let edits = proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6);
-    let edited = (edits, any::<prop::sample::Index>(), any::<bool>()).prop_map(|(edits, cut, whole)| {
-        let mut packet = ordinary();
-        for (at, byte) in edits {
-            let at = at.index(packet.len());
-            packet[at] = byte;
-        }
-        let length = if whole { packet.len() } else { cut.index(packet.len()) };
-        packet.truncate(length);
-        packet
-    });
-    prop_oneof![edited, proptest::collection::vec(any::<u8>(), 0..600)]
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2000))]
-
-    /// No input causes a panic, and every answer is well-formed and within the size limit.
-    #[test]
-    fn arbitrary_packet_does_not_panic(packet in packets(), tcp in any::<bool>()) {
-        static HANDLER: std::sync::LazyLock<DnsHandler> = std::sync::LazyLock::new(handler);
-        let handler = &*HANDLER;
-        let transport = if tcp { DnsTransport::Tcp } else { DnsTransport::Udp };
-        if let Some(answer) = answered(handler, &packet, transport) {
-            prop_assert_eq!(&answer[..2], &packet[..2]);
-            prop_assert!(answer[2] & 0x80 != 0);
-            if let Ok(query) = DnsQuery::read(&packet, PEER, transport) {
-                let offered = query.edns.as_ref().map_or(0, |edns| usize::from(edns.payload_bytes));
-                let bytes_max = offered.clamp(512, UDP_BYTES_MAX);
-                prop_assert!(tcp || answer.len() <= bytes_max);
-            }
-            prop_assert!(Message::from_vec(&answer).is_ok());
-        }
-    }
-
-    /// The in-place parser agrees with hickory.
-    #[test]
-    fn fast_and_full_parsers_agree(packet in packets()) {
-        let Some(header) = packet.first_chunk() else { return Ok(()) };
-        let Some(quick) = DnsQuery::read_ordinary(&packet, header) else { return Ok(()) };
-        if let Some(thorough) = DnsQuery::read_any(&packet, header, PEER, DnsTransport::Udp) {
-            prop_assert_eq!(quick.to_question(), thorough.to_question());
-            prop_assert_eq!(&quick.question, &thorough.question);
-            let versions = |query: &DnsQuery<'_>| query.edns.as_ref().map(|edns| (edns.version, edns.payload_bytes.max(512)));
-            prop_assert_eq!(versions(&quick), versions(&thorough));
-        }
-    }
-}
-
-#[test]
-fn fast_parser_reads_ordinary_query() {
-    let packet = ordinary();
-    let query = DnsQuery::read_ordinary(&packet, packet.first_chunk().unwrap()).unwrap();
-    let edns = query.edns.as_ref().unwrap();
-    assert_eq!((edns.version, edns.payload_bytes), (0, 1232));
-    assert_eq!(edns.subnet.as_deref(), Some(&[0, 1, 24, 0, 10, 1, 1][..]));
-    assert!(query.recursion_desired && !query.checking_disabled);
+/// Encodes a query, with EDNS if it offers a size.
+fn query_packet(name: &str, record_type: RecordType, offered: Option<u16>) -> Vec<u8> {
+    let mut message = Message::query();
+    message.metadata.recursion_desired = true;
+    message.add_query(Query::query(Name::from_ascii(name).unwrap(), record_type));
+    message.edns = offered.map(|bytes| Edns::new().set_max_payload(bytes).clone());
+    message.to_vec().unwrap()
 }
 
 /// A question about `name`, of type A.
 fn foreign(name: &str) -> Vec<u8> {
-    let mut packet = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00".to_vec();
-    packet.extend_from_slice(DomainName::parse(name).unwrap().as_wire());
-    packet.extend_from_slice(&[0, 1, 0, 1]);
-    packet
+    query_packet(name, RecordType::A, None)
+}
+
+/// No packet causes a panic, and every response is well-formed and within the size limit.
+#[test]
+fn fuzz_dns_query() {
+    let query = |additional: u8, records: &[u8]| {
+        let header = [0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, additional];
+        [header.as_slice(), b"\x03web\x07service\x06consul\0\0\x21\0\x01", records].concat()
+    };
+    let seeds = [
+        query(0, b""),
+        query(1, b"\0\0\x29\x04\xd0\0\0\0\0\0\0"),
+        query(1, b"\0\0\x29\x04\xd0\0\0\0\0\0\x0b\0\x08\0\x07\0\x01\x18\0\x0a\x01\x01"),
+        query(1, b"\0\0\x29\x10\0\0\0\x80\0\0\x16\0\x0a\0\x08cookie12\0\x08\0\x06\0\x02\x10\0\x20\x01"),
+    ];
+    let handler = sizes::with_addresses(30, config());
+    let check = |packet: &[u8]| {
+        let Some(response) = answered(&handler, packet) else { return false };
+        let message = Message::from_vec(&response).unwrap();
+        assert_eq!(response[..2], packet[..2]);
+        assert_eq!(message.metadata.message_type, MessageType::Response);
+        assert!(response.len() <= usize::from(Message::from_vec(packet).map_or(512, |query| query.max_payload())));
+        !message.queries.is_empty()
+    };
+    fuzz_target!(seeds, &format!("\x01a \x03dc1 \x3f{}", "x".repeat(63)), check);
+}
+
+#[test]
+fn a_question_that_points_into_the_header_is_malformed() {
+    let response = answered(&agent(true, true), b"\x01a\0\0\0\x01\0\0\0\0\0\0\xc0\0\0\x01\0\x01").unwrap();
+    assert_eq!(response, b"\x01a\x80\x01\0\0\0\0\0\0\0\0");
+}
+
+#[test]
+fn the_serial_number_is_the_current_time() {
+    let handler = agent(true, true);
+    let before = handler.resolver.context().now;
+    let message = Message::from_vec(&answered(&handler, &foreign("consul")).unwrap()).unwrap();
+    assert!(matches!(&message.authorities[0].data, hickory_proto::rr::RData::SOA(soa) if soa.serial >= before));
 }
 
 /// With an unknown token the name may still exist, so the answer is not NXDOMAIN.
@@ -134,10 +111,8 @@ fn unauthorized_catalog_lookup_returns_servfail() {
     let servers = Servers::new(true, true);
     let sources =
         DnsSources { catalog: servers.clone(), has_whole_catalog: false, remote: servers, on_service_query: None };
-    let by_topic = DnsHandler::new(sources, config.clone(), Vec::new());
-    let code = |handler: &DnsHandler, name: &str| {
-        answered(handler, &foreign(name), DnsTransport::Udp).map(|answer| answer[3] & 0x0f)
-    };
+    let by_topic = handler_for(sources, config.clone());
+    let code = |handler: &DnsHandler, name: &str| answered(handler, &foreign(name)).map(|answer| answer[3] & 0x0f);
     for (is_known, expected) in [(true, 3), (false, 2), (true, 3)] {
         config.authorize(is_known.then_some(&Authority::anonymous()));
         for handler in [&whole, &by_topic] {
@@ -184,17 +159,13 @@ async fn recursion_flood_evicts_only_its_own_queries() {
     let silent = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let handler = server(Some(Arc::default()), Arc::new(Silent), LiveDnsConfig::new(config()));
     let recursors = vec![silent.local_addr().unwrap()];
-    handler.config.replace(Config { recursors, ..Config::clone(&handler.config.load()) });
+    handler.resolver.config.replace(Config { recursors, ..Config::clone(&handler.resolver.config.load()) });
 
-    let context = handler.context();
-    let mut cache = cache();
-    let mut lookup = |client: u8, name: &str| {
+    let lookup = |client: u8, name: &str| {
         let from = SocketAddr::from(([127, 0, 0, client], 5353));
-        let packet = foreign(name);
-        match handler.answer_packet(&context, &mut cache, &packet, from, DnsTransport::Udp, &mut Vec::new()) {
-            DnsPacketOutcome::Deferred(deferred) => deferred,
-            DnsPacketOutcome::Reply | DnsPacketOutcome::Ignored => panic!("expected a deferred query"),
-        }
+        let mut answering = handler.answer_packet(foreign(name), from, Protocol::Udp).boxed();
+        assert!(answering.as_mut().now_or_never().is_none(), "expected a deferred query");
+        answering
     };
 
     let elsewhere = lookup(1, "web.service.dc2.consul");
@@ -202,9 +173,20 @@ async fn recursion_flood_evicts_only_its_own_queries() {
     let other = lookup(2, "example.org");
     // The oldest questions of the flood are answered at once, without the recursor.
     let evicted = flood.remove(1500 - RECURSIONS_MAX);
-    assert_eq!(handler.run_deferred(evicted).await.unwrap()[3] & 0x0f, 2, "SERVFAIL");
-    let waits = |deferred: Box<DeferredQuery>| handler.run_deferred(deferred).now_or_never().is_none();
+    assert_eq!(evicted.await.unwrap()[3] & 0x0f, 2, "SERVFAIL");
+    let waits = |answering: BoxFuture<'_, Option<Vec<u8>>>| answering.now_or_never().is_none();
     assert!(waits(flood.pop().unwrap()) && waits(other) && waits(elsewhere));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_slow_host_name_does_not_hold_up_an_srv_answer() {
+    let silent = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let settings = Config { recursors: vec![silent.local_addr().unwrap()], ..config() };
+    let instances = ["10.1.0.1", "slow.example"].map(|address| (address.to_owned(), address.to_owned()));
+    let handler = sizes::with_instances(instances.into_iter(), settings);
+    let packet = query_packet("web.service.consul", RecordType::SRV, None);
+    let response = tokio::time::timeout(Duration::from_secs(1), handler.answer_packet(packet, PEER, Protocol::Udp));
+    assert_eq!(Message::from_vec(&response.await.unwrap().unwrap()).unwrap().answers.len(), 2);
 }
 
 /// Servers that know one instance of `web` and record whether it was requested.
@@ -347,14 +329,13 @@ impl Servers {
 
 /// Returns the response code, the addresses, and whether a remote lookup was needed.
 async fn resolve(handler: &DnsHandler, name: &str) -> (u8, Vec<String>, bool) {
-    let packet = foreign(name);
-    let context = handler.context();
-    let mut out = Vec::new();
-    let next = handler.answer_packet(&context, &mut cache(), &packet, PEER, DnsTransport::Udp, &mut out);
-    let is_deferred = matches!(next, DnsPacketOutcome::Deferred(_));
-    if let DnsPacketOutcome::Deferred(deferred) = next {
-        out = handler.run_deferred(deferred).await.unwrap();
-    }
+    let mut answering = handler.answer_packet(foreign(name), PEER, Protocol::Udp).boxed();
+    let immediate = answering.as_mut().now_or_never();
+    let is_deferred = immediate.is_none();
+    let out = match immediate {
+        Some(response) => response.unwrap(),
+        None => answering.await.unwrap(),
+    };
     let message = Message::from_vec(&out).unwrap();
     let addresses = message.answers.iter().map(|record| record.data.to_string()).collect();
     (out[3] & 0x0f, addresses, is_deferred)
@@ -365,7 +346,7 @@ fn agent(cached: bool, are_reachable: bool) -> DnsHandler {
     let servers = Servers::new(cached, are_reachable);
     let sources =
         DnsSources { catalog: servers.clone(), has_whole_catalog: false, remote: servers, on_service_query: None };
-    DnsHandler::new(sources, LiveDnsConfig::new(config), Vec::new())
+    handler_for(sources, LiveDnsConfig::new(config))
 }
 
 #[tokio::test]
@@ -378,7 +359,7 @@ async fn client_agent_queries_servers_on_cache_miss() {
         }
         assert_eq!(resolve(&agent, "db.service.consul").await, (3, Vec::new(), is_deferred));
         assert_eq!(resolve(&agent, "7f000001.addr.consul").await, (0, vec!["127.0.0.1".to_owned()], false));
-        assert_eq!(resolve(&agent, "nonsense.consul").await, (3, Vec::new(), false));
+        assert_eq!(resolve(&agent, "non.sense.consul").await, (3, Vec::new(), false));
         assert_eq!(resolve(&agent, "example.org").await, (5, Vec::new(), false));
     }
     let isolated = agent(false, false);
@@ -399,11 +380,8 @@ async fn remote_answers_are_cached_and_use_wan_addresses() {
 
     // The shared cache keeps datacenters separate.
     let agent = agent(true, true);
-    let mut cache = cache();
-    let mut lookup = |name: &str| {
-        let mut out = Vec::new();
-        let context = agent.context();
-        agent.answer_packet(&context, &mut cache, &foreign(name), PEER, DnsTransport::Udp, &mut out);
+    let lookup = |name: &str| {
+        let out = answered(&agent, &foreign(name)).unwrap();
         Message::from_vec(&out).unwrap().answers[0].data.to_string()
     };
 
@@ -434,10 +412,8 @@ async fn client_agent_executes_prepared_queries_on_servers() {
 #[tokio::test]
 async fn prepared_query_results_do_not_leak_between_questions() {
     let agent = agent(true, true);
-    let mut cache = cache();
-    let mut lookup = |name: &str| {
-        let mut out = Vec::new();
-        agent.answer_packet(&agent.context(), &mut cache, &foreign(name), PEER, DnsTransport::Udp, &mut out);
+    let lookup = |name: &str| {
+        let out = answered(&agent, &foreign(name)).unwrap();
         Message::from_vec(&out).unwrap().answers[0].data.to_string()
     };
     for _ in 0..2 {
@@ -489,10 +465,14 @@ async fn server_without_catalog_returns_servfail_not_nxdomain() {
 #[tokio::test]
 async fn a_client_agent_counts_each_way_of_answering_for_a_local_service() {
     for is_cached in [false, true] {
-        let mut handler = agent(is_cached, true);
         let (counted, counts) = std::sync::mpsc::channel();
-        handler.sources.on_service_query =
-            Some(Arc::new(move |service, _, count, _| counted.send(format!("{service} {count}")).unwrap()));
+        let observer: ServiceQueryObserver =
+            Arc::new(move |service, _, count, _| counted.send(format!("{service} {count}")).unwrap());
+        let servers = Servers::new(is_cached, true);
+        let on_service_query = Some(observer);
+        let sources =
+            DnsSources { catalog: servers.clone(), has_whole_catalog: false, remote: servers, on_service_query };
+        let handler = handler_for(sources.clone(), LiveDnsConfig::new(config()));
         for name in ["web.service.consul", "here.query.consul", "web.service.dc2.consul", "here.query.dc2.consul"] {
             resolve(&handler, name).await;
             assert_eq!(
@@ -502,11 +482,9 @@ async fn a_client_agent_counts_each_way_of_answering_for_a_local_service() {
             );
         }
 
-        let context = handler.context();
-        let mut cache = cache();
-        let packet = foreign("web.service.consul");
+        let uncached = handler_for(sources, LiveDnsConfig::new(config()));
         for _ in 0..2 {
-            handler.answer_packet(&context, &mut cache, &packet, PEER, DnsTransport::Udp, &mut Vec::new());
+            resolve(&uncached, "web.service.consul").await;
         }
         assert_eq!(counts.try_iter().collect::<Vec<_>>(), ["web 1"; 2]);
     }

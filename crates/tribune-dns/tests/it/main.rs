@@ -38,7 +38,7 @@ async fn srv_answers_include_addresses_over_udp_and_tcp() {
 
             let query = with_edns(question("web.service.consul.", RecordType::SRV), 1232);
             for answer in [client.udp(&query), client.tcp(&query)] {
-                assert_eq!((answer.answers.len(), answer.additionals.len()), (10, 20));
+                assert_eq!((answer.answers.len(), answer.additionals.len()), (10, 10));
                 assert_eq!(answer.edns.as_ref().unwrap().max_payload(), 1232);
                 let addresses: BTreeSet<_> = answer.additionals.iter().map(|record| &record.name).collect();
                 for record in &answer.answers {
@@ -53,24 +53,14 @@ async fn srv_answers_include_addresses_over_udp_and_tcp() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn udp_answers_are_capped_regardless_of_edns_size() {
+async fn a_loopback_client_gets_the_datagram_size_that_it_offers() {
     let server = Server::start(config());
     for number in 11..=200 {
         server.catalog.register("web", number, &format!("10.1.0.{number}"));
     }
-    server
-        .client(|client| {
-            for offered in [1232, 4096, 65_535] {
-                let query = with_edns(question("web.service.consul.", RecordType::A), offered).to_vec().unwrap();
-                let answer = client.exchange(&query);
-                assert!((1000..=1232).contains(&answer.len()), "{} bytes for {offered}", answer.len());
-                // A client that offered a larger size gets the TC flag, so that it retries over TCP.
-                let message = Message::from_vec(&answer).unwrap();
-                assert_eq!(message.metadata.truncation, offered > 1232);
-            }
-            assert_eq!(client.tcp(&question("web.service.consul.", RecordType::A)).answers.len(), 200);
-        })
-        .await;
+    let query = with_edns(question("web.service.consul.", RecordType::SRV), 65_535);
+    let answer = server.client(move |client| client.udp(&query)).await;
+    assert_eq!((answer.answers.len(), answer.additionals.len(), answer.metadata.truncation), (200, 200, false));
     server.stop().await;
 }
 

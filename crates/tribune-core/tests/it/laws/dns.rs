@@ -1,32 +1,14 @@
-//! Property tests of DNS answers over random catalogs and clients.
+//! Property tests of DNS answers over random catalogs.
 
 use proptest::prelude::*;
 use tribune_core::dns::{
-    DnsQuestion, DnsRequest, DnsResolution, DnsTransport, DomainName, DraftDependencies, Edns, EncodedDraft,
-    RecordType, UDP_BYTES_MAX, Zone, needed_topic, resolve_question,
+    AnswerLayout, DnsQuestion, DnsResolution, DomainName, DraftDependencies, RecordData, RecordOwner, RecordType, Zone,
+    needed_topic, resolve_question,
 };
 use tribune_core::{
     Authority, Command, DatacenterName, Index, InstanceId, Node, NodeName, Registration, ServiceInstance, ServiceName,
     State,
 };
-
-#[derive(Debug, Clone)]
-struct Client {
-    payload: Option<u16>,
-    subnet: bool,
-    tcp: bool,
-    salt: u64,
-}
-
-fn clients() -> impl Strategy<Value = Client> {
-    let payload = proptest::option::of(prop_oneof![Just(0u16), Just(512), Just(1232), Just(65_535), any::<u16>()]);
-    (payload, any::<bool>(), any::<bool>(), any::<u64>()).prop_map(|(payload, subnet, tcp, salt)| Client {
-        payload,
-        subnet,
-        tcp,
-        salt,
-    })
-}
 
 fn states() -> impl Strategy<Value = State> {
     let address = prop_oneof![
@@ -37,6 +19,7 @@ fn states() -> impl Strategy<Value = State> {
         Just("db.service.consul".to_owned()),
         Just("www.example.com".to_owned()),
         "[a-z.=`é ]{1,300}",
+        "[a1.:/_-]{1,5}",
     ];
     let row = ("[a-zA-Z0-9_.-]{1,70}", address.clone(), address, "(web|db|consul)", "[ -~]{0,400}", any::<u16>());
     proptest::collection::vec(row, 0..40).prop_map(|instances| {
@@ -136,41 +119,33 @@ fn zones() -> impl Strategy<Value = Zone> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// An answer fits the client's size limit, its counts are correct, and it never denies records that exist.
+    /// Whatever is registered, every name in an answer is a host name, and a valid instance is listed.
     #[test]
-    fn answers_fit_the_clients_size_limit(state in states(), question in questions(), zone in zones(), client in clients()) {
+    fn no_registration_spoils_an_answer(mut state in states(), question in questions(), zone in zones()) {
+        for service in ["web", "db"] {
+            register(&mut state, node("valid"), instance(service, service));
+        }
         let authority = Authority::unrestricted();
         let DnsResolution::Answer(draft) = resolve_question(&question, state.view(&authority), &zone) else { return Ok(()) };
-        let prepared = EncodedDraft::from(&draft);
-        let mut wire_question = question.name.as_wire().to_vec();
-        wire_question.extend_from_slice(&question.record_type.0.to_be_bytes());
-        wire_question.extend_from_slice(&[0, 1]);
-        let subnet = client.subnet.then_some(&[0, 1, 32, 0, 10, 1, 1, 1][..]);
-        let request = DnsRequest {
-            id: 1,
-            opcode: 0,
-            recursion_desired: false,
-            checking_disabled: false,
-            question: &wire_question,
-            transport: if client.tcp { DnsTransport::Tcp } else { DnsTransport::Udp },
-            edns: client.payload.map(|payload_bytes| Edns { payload_bytes, subnet }),
-            recursion_available: false,
-        };
-        let answer = prepared.render(request, &zone, client.salt);
-        let mut message = Vec::new();
-        answer.write(0, &mut message);
-
-        let offered = usize::from(client.payload.unwrap_or(0)).max(512);
-        let most = if client.tcp { 65_535 } else { offered.min(UDP_BYTES_MAX) };
-        prop_assert!(message.len() <= most, "{} bytes for {most}", message.len());
-        let truncated = message[2] & 2 != 0;
-        if answer.dropped_records() > 0 {
-            let empty = message[6..8] == [0, 0] && message[8..10] == [0, 0];
-            let takes_more = !client.tcp && offered > UDP_BYTES_MAX;
-            prop_assert_eq!(truncated, zone.enable_truncate || takes_more || empty);
+        let mut names = Vec::new();
+        for record in AnswerLayout::of(&draft).1 {
+            names.extend(record.data.target().map(DomainName::to_string));
+            if let RecordData::Ptr(name) = &record.data {
+                names.push(name.to_string());
+            }
+            if let RecordOwner::Name(name) = &record.owner {
+                names.push(name.to_string());
+            }
         }
-        let counted: usize = (0..4).map(|at| usize::from(message[4 + 2 * at]) << 8 | usize::from(message[5 + 2 * at])).sum();
-        prop_assert_eq!(records_in(&message), Some(counted));
+
+        let host = regex_lite::Regex::new(r"^(\w([\w-]*\w)?\.)+$").unwrap();
+        for name in &names {
+            let is_numeric = name.chars().all(|it| it == '.' || it.is_ascii_digit());
+            prop_assert!(host.is_match(name) && !is_numeric, "{}", name);
+        }
+        if question.record_type == RecordType::SRV && question.name.to_string().contains("web") {
+            prop_assert!(names.iter().any(|name| name == "valid.node.dc1.consul."));
+        }
     }
 }
 

@@ -5,11 +5,9 @@
 //! wan_of_service=… wan_port=… wan_ipv6_of_service=…] [check=status]`, `zone key=value…`, `query name=q
 //! [template=regexp] service=s [ttl=seconds] [near=node] [tags=a,!b] [passing] [elsewhere=dc,…] [nearest=n]`, `place
 //! node=n at=seconds`, `found dc name type [query=q]` (the answer from what the slice of `dc`, which is this state,
-//! holds for the question), `ask name type [edns=bytes] [subnet] [tcp] [salt=n] [sizes]`, and `supply host [=alias…]
-//! address…` before an `ask` whose answer leads outside. Answers are printed from their wire form, as a client reads
-//! them.
-
-mod wire;
+//! holds for the question), `ask name type [edns=bytes] [tcp] [salt=n] [fit=records] [counts]`, and `supply host
+//! [=alias…] address…` before an `ask` whose answer leads outside. `fit` stands in for the encoder: it is the number of
+//! records that a message holds. `parents name type` lists the response codes for a name and all names above it.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -17,8 +15,8 @@ use std::time::Duration;
 
 use tribune_core::coordinate::{Coordinate, NodeCoordinate};
 use tribune_core::dns::{
-    DnsQuestion, DnsRecord, DnsRequest, DnsResolution, DnsTransport, DomainName, Edns, EncodedDraft, RecordData,
-    RecordOwner, RecordType, RemoteDnsTarget, Zone, draft_from_slice, needed_topic, resolve_question,
+    AnswerDraft, AnswerLayout, DnsClientLimits, DnsQuestion, DnsRecord, DnsResolution, DnsTransport, DomainName,
+    RecordData, RecordOwner, RecordType, RemoteDnsTarget, Zone, draft_from_slice, needed_topic, resolve_question,
 };
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryTemplateSpec, ServiceQuery};
 use tribune_core::{
@@ -27,9 +25,6 @@ use tribune_core::{
 };
 
 use crate::transcripts::transcript::{Script, WELL_FORMED, status, word};
-
-/// The time at which every answer is written.
-const NOW: u32 = 1_700_000_000;
 
 pub(crate) struct DnsScript {
     state: State,
@@ -74,6 +69,7 @@ impl Script for DnsScript {
                 String::new()
             }
             "ask" => self.ask(rest),
+            "parents" => self.parents(rest),
             "found" => self.found(rest),
             other => panic!("no such step: {other}"),
         }
@@ -95,7 +91,6 @@ impl DnsScript {
             "udp_answer_limit" => zone.udp_answer_limit = number(value),
             "a_record_limit" => zone.a_record_limit = number(value),
             "meta" => zone.additional_node_meta_txt = value == "true",
-            "disable_compression" => zone.disable_compression = value == "true",
             "wan" => zone.prefers_wan = value == "true",
             "min_ttl" => zone.soa.min_ttl = number(value),
             "alt_domain" => zone.alt_domain = DomainName::parse(value),
@@ -107,7 +102,7 @@ impl DnsScript {
     fn ask(&self, words: &str) -> String {
         let mut parts = words.split(' ');
         let name = DomainName::parse(parts.next().expect(WELL_FORMED)).expect(WELL_FORMED);
-        let kind = wire::kind(parts.next().expect(WELL_FORMED));
+        let kind = record_type(parts.next().expect(WELL_FORMED));
         let question = DnsQuestion { name, record_type: kind };
         let authority = Authority::unrestricted();
         match resolve_question(&question, self.state.view(&authority), &self.zone) {
@@ -117,10 +112,10 @@ impl DnsScript {
                         draft.add_external_records(&host, &self.outside);
                     }
                 }
-                self.render(&question, &EncodedDraft::from(&draft), words)
+                self.render(&question, &draft, words)
             }
             DnsResolution::UnknownAddress(draft) => {
-                format!("recursors, else {}", self.render(&question, &EncodedDraft::from(&draft), words))
+                format!("recursors, else {}", self.render(&question, &draft, words))
             }
             DnsResolution::OutsideZone => "recursors, else REFUSED".to_owned(),
             DnsResolution::NotImplemented => "NOTIMP".to_owned(),
@@ -136,7 +131,7 @@ impl DnsScript {
         let mut parts = words.split(' ');
         let datacenter = DatacenterName::new(parts.next().expect(WELL_FORMED)).expect(WELL_FORMED);
         let name = DomainName::parse(parts.next().expect(WELL_FORMED)).expect(WELL_FORMED);
-        let question = DnsQuestion { name, record_type: wire::kind(parts.next().expect(WELL_FORMED)) };
+        let question = DnsQuestion { name, record_type: record_type(parts.next().expect(WELL_FORMED)) };
         let zone = Zone { datacenter, ..self.zone.clone() };
         let find = |name| self.state.find_prepared_query(name).expect(WELL_FORMED).expect(WELL_FORMED).value;
         let query = word(words, "query").map(find);
@@ -151,41 +146,72 @@ impl DnsScript {
         let slice = State::from_records(records).expect(WELL_FORMED);
         let authority = Authority::unrestricted();
         let draft = draft_from_slice(&question, query.as_ref(), slice.view(&authority), &zone, [127, 0, 0, 1].into());
-        self.render(&question, &EncodedDraft::from(&draft.expect(WELL_FORMED)), words)
+        self.render(&question, &draft.expect(WELL_FORMED), words)
     }
 
-    fn render(&self, question: &DnsQuestion, prepared: &EncodedDraft, words: &str) -> String {
+    /// Asks like a resolver that minimizes its queries (RFC 9156), and merges equal outcomes in a row.
+    fn parents(&self, words: &str) -> String {
+        let starts = std::iter::once(0).chain(words.match_indices('.').map(|(at, _)| at + 1));
+        let first_line = |start: usize| self.ask(&words[start..]).lines().next().expect(WELL_FORMED).to_owned();
+        let mut outcomes: Vec<String> = starts.map(first_line).collect();
+        outcomes.dedup();
+        outcomes.join("\n")
+    }
+
+    fn render(&self, question: &DnsQuestion, draft: &AnswerDraft, words: &str) -> String {
         let flag = |name: &str| words.split(' ').any(|word| word == name);
-        let mut wire_question = question.name.as_wire().to_vec();
-        wire_question.extend_from_slice(&question.record_type.0.to_be_bytes());
-        wire_question.extend_from_slice(&1u16.to_be_bytes());
-
-        let subnet = flag("subnet").then_some(&[0, 1, 24, 24, 10, 1, 1][..]);
-        let edns = word(words, "edns").map(|size| Edns { payload_bytes: number(size), subnet });
-        let request = DnsRequest {
-            id: 7,
-            opcode: 0,
-            recursion_desired: true,
-            checking_disabled: false,
-            question: &wire_question,
+        let client = DnsClientLimits {
             transport: if flag("tcp") { DnsTransport::Tcp } else { DnsTransport::Udp },
-            edns,
-            recursion_available: false,
+            offered_bytes: word(words, "edns").map_or(0, number),
+            is_trusted: true,
         };
-        let answer = prepared.render(request, &self.zone, word(words, "salt").map_or(0, number));
-        let mut out = Vec::new();
-        answer.write(NOW, &mut out);
+        let fitting = word(words, "fit").map_or(usize::MAX, number);
+        let (layout, records) = AnswerLayout::of(draft);
+        let selected = layout.select(client, &self.zone, word(words, "salt").map_or(0, number), &|_| fitting);
 
-        let mut text = String::new();
-        if flag("sizes") {
-            let dropped = answer.dropped_records();
-            writeln!(text, "{} bytes, {dropped} left out", out.len()).expect(WELL_FORMED);
-            text.push_str(&wire::summary(&out));
-        } else {
-            text.push_str(&wire::print(&out));
+        let mut text = format!("{:?}", draft.code).to_uppercase();
+        if selected.is_truncated {
+            text.push_str(" tc");
+        }
+        let (answer, rest) = selected.positions.split_at(selected.answer_end);
+        let (authority, additional) = rest.split_at(selected.authority_end - selected.answer_end);
+        if flag("counts") {
+            let dropped = selected.dropped;
+            return format!("{text}, {} answers, {} additional, {dropped} left out", answer.len(), additional.len());
+        }
+
+        for (section, positions) in [("answer", answer), ("authority", authority), ("additional", additional)] {
+            for position in positions {
+                write!(text, "\n{section:10} {}", format_record(records[*position], question)).expect(WELL_FORMED);
+            }
+        }
+        for unusable in &draft.unusable {
+            let instance = unusable.instance.as_ref().map_or("", InstanceId::as_str);
+            let value = unusable.address.as_deref().unwrap_or("its node's name");
+            write!(text, "\nunusable   {}/{instance}: {value}", unusable.node).expect(WELL_FORMED);
         }
         text
     }
+}
+
+fn format_record(record: &DnsRecord, question: &DnsQuestion) -> String {
+    let owner = match &record.owner {
+        RecordOwner::Question => &question.name,
+        RecordOwner::Name(name) => name,
+    };
+    let data = match &record.data {
+        RecordData::A(ip) => format!("A {ip}"),
+        RecordData::Aaaa(ip) => format!("AAAA {ip}"),
+        RecordData::Cname(name) => format!("CNAME {name}"),
+        RecordData::Ns(name) => format!("NS {name}"),
+        RecordData::Ptr(name) => format!("PTR {name}"),
+        RecordData::Srv { priority, weight, port, target } => format!("SRV {priority} {weight} {port} {target}"),
+        RecordData::Txt(text) => format!("TXT {text:?}"),
+        RecordData::Soa(soa) => {
+            format!("SOA {} {} {} {} {} {}", soa.primary, soa.mailbox, soa.refresh, soa.retry, soa.expire, soa.minimum)
+        }
+    };
+    format!("{owner} {} {data}", record.ttl)
 }
 
 fn number<N: std::str::FromStr>(text: &str) -> N {
@@ -308,17 +334,17 @@ fn service(words: &str, name: &str) -> ServiceInstance {
     }
 }
 
-/// The type with this name, for `ask`.
-pub(crate) fn kinds() -> [(&'static str, RecordType); 9] {
-    [
-        ("A", RecordType::A),
-        ("AAAA", RecordType::AAAA),
-        ("ANY", RecordType::ANY),
-        ("SRV", RecordType::SRV),
-        ("TXT", RecordType::TXT),
-        ("SOA", RecordType::SOA),
-        ("NS", RecordType::NS),
-        ("PTR", RecordType::PTR),
-        ("AXFR", RecordType::AXFR),
-    ]
+fn record_type(name: &str) -> RecordType {
+    match name {
+        "A" => RecordType::A,
+        "AAAA" => RecordType::AAAA,
+        "ANY" => RecordType::ANY,
+        "SRV" => RecordType::SRV,
+        "TXT" => RecordType::TXT,
+        "SOA" => RecordType::SOA,
+        "NS" => RecordType::NS,
+        "PTR" => RecordType::PTR,
+        "AXFR" => RecordType::AXFR,
+        other => RecordType(number(other.trim_start_matches("TYPE"))),
+    }
 }

@@ -6,7 +6,8 @@ use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, Confi
 use tribune_core::federation::SearchScope;
 use tribune_core::prepared_query::{PreparedQueryDefinition, ServiceQuery};
 use tribune_core::{
-    Command, InstanceId, Node, NodeName, Registration, ServiceAddress, ServiceInstance, ServiceName, SmallMap,
+    Command, FoldedName, InstanceId, Node, NodeName, Registration, ServiceAddress, ServiceInstance, ServiceName,
+    SmallMap,
 };
 
 use super::*;
@@ -76,7 +77,12 @@ impl FederatedServer {
             let mut config = Config { translate_wan_addrs: true, max_stale, ..config() };
             config.zone.service_ttl = [("*", 300)].into_iter().collect();
             let remote = Arc::new(ScriptedRemote { is_cached, ..ScriptedRemote::default() });
-            Self { state: State::default(), remote, config: LiveDnsConfig::new(config), cache: cache() }
+            Self {
+                state: State::default(),
+                remote,
+                config: LiveDnsConfig::new(config),
+                cache: DnsAnswerCache::new(CONNECTION_BYTES_MAX),
+            }
         })
     }
 
@@ -100,17 +106,12 @@ impl FederatedServer {
 
         let sources =
             DnsSources { catalog, has_whole_catalog: true, remote: self.remote.clone(), on_service_query: None };
-        let handler = DnsHandler::new(sources, self.config.clone(), Vec::new());
-        let mut packet = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x01".to_vec();
-        packet.extend_from_slice(DomainName::parse(&format!("{name}.consul")).unwrap().as_wire());
-        packet.extend_from_slice(&kind.0.to_be_bytes());
-        packet.extend_from_slice(b"\x00\x01\x00\x00\x29\x04\xd0\x00\x00\x00\x00\x00\x00");
-
-        let mut out = Vec::new();
-        match handler.answer_packet(&handler.context(), &mut self.cache, &packet, PEER, DnsTransport::Udp, &mut out) {
-            DnsPacketOutcome::Deferred(deferred) => handler.run_deferred(deferred).await.unwrap(),
-            DnsPacketOutcome::Reply | DnsPacketOutcome::Ignored => out,
-        }
+        let mut handler = handler_for(sources, self.config.clone());
+        let packet = query_packet(&format!("{name}.consul"), kind, Some(1232));
+        std::mem::swap(handler.cache.get_mut(), &mut self.cache);
+        let response = handler.answer_packet(packet, PEER, Protocol::Udp).await;
+        self.cache = handler.cache.into_inner();
+        response.unwrap()
     }
 
     /// Checks the response code, the answer section and the Extended DNS Error for a question of type A.
@@ -246,7 +247,7 @@ async fn a_trimmed_answer_keeps_the_local_instances_and_its_mark() {
     for name in ["web.service._all", "web.service._all.dc", "_web._tcp.service._all", "_web._tcp.service._all.dc"] {
         let response = server.send(name, RecordType::A).await;
         let addresses = answers(&response);
-        assert!(response.len() <= UDP_BYTES_MAX && addresses.len() < 102, "{name}");
+        assert!(response.len() <= 1232 && addresses.len() < 102, "{name}");
         assert!(addresses[..2].iter().all(|address| address.starts_with("10.1.")), "{addresses:?}");
         assert_eq!(extended_error(&response), STALE);
     }
@@ -286,7 +287,7 @@ async fn a_client_agent_fails_over_when_its_slice_has_the_default_group() {
         let [FederatedServer { remote, config, .. }, _] = FederatedServer::both();
         let catalog = Arc::new(Servers { state: Arc::new(state.clone()), is_whole: true, cached, are_reachable: true });
         let sources = DnsSources { catalog, has_whole_catalog: false, remote: remote.clone(), on_service_query: None };
-        let agent = DnsHandler::new(sources, config, Vec::new());
+        let agent = handler_for(sources, config);
         assert_eq!(resolve(&agent, "web.service.consul").await.0, SERVFAIL);
         let parts = vec![part("fra", &["10.2.0.1"])];
         *remote.records.lock() = Some(FederatedRecords { parts, unreachable: Vec::new() });
@@ -304,5 +305,24 @@ async fn a_query_with_a_sameness_group_is_executed_despite_local_instances() {
         server.apply(&Command::PutQuery { query: Box::new(query.clone()), is_new: true });
         server.script(vec![FoundRecords { query: Some(Arc::new(query.clone())), ..part("fra", &["10.2.0.1"]) }], &[]);
         server.check("q.query", 0, &["10.2.0.1"], None).await;
+    }
+}
+
+#[tokio::test]
+async fn a_name_with_local_names_below_it_exists_and_still_fails_over() {
+    let tagged = |tag: &str| ServiceInstance {
+        tags: [tag].into_iter().map(Into::into).collect(),
+        ..instance("web", "10.2.0.1")
+    };
+    for mut server in FederatedServer::both() {
+        server.apply(&default_group(true));
+        server.script(Vec::new(), &[]);
+        server.check("2.web.service", NXDOMAIN, &[], None).await;
+        server.apply(&register(tagged("v1.2")));
+        for name in ["2.web.service", "_v1.service", "_v1.service.europe.sg"] {
+            server.check(name, 0, &[], None).await;
+        }
+        server.script(vec![part_with("fra", [tagged("2")])], &[]);
+        server.check("2.web.service", 0, &["10.2.0.1"], None).await;
     }
 }

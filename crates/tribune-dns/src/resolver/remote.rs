@@ -11,9 +11,10 @@ use tribune_core::federation::FederatedRecords;
 use tribune_core::prepared_query::QueryOrigin;
 use tribune_core::{CallError, DatacenterName, FoldedName, FoundRecords};
 
-use super::{DeferredLookup, DeferredQuery, DnsHandler, DnsPacketOutcome, DnsReply};
+use super::{AnswerOrLookup, DeferredLookup, DeferredQuery, DnsQueryScope, DnsResolver};
 use crate::cache::DnsCacheSlot;
 use crate::config::Config;
+use crate::prepared_answer::PreparedAnswer;
 
 /// A question that the local state cannot answer.
 pub(super) struct RemoteDnsQuestion {
@@ -29,31 +30,30 @@ impl RemoteDnsQuestion {
     }
 }
 
-impl DnsHandler {
+impl DnsResolver {
     /// Answers from cached remote records, or returns the required lookup.
     pub(super) fn answer_from_remote(
         &self,
-        reply: &DnsReply<'_>,
+        scope: &DnsQueryScope<'_>,
         slot: DnsCacheSlot<'_>,
         lookup: RemoteDnsQuestion,
-        out: &mut Vec<u8>,
-    ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
-        let config = &*reply.context.config;
+    ) -> AnswerOrLookup {
+        let config = &*scope.context.config;
         let remote = &self.sources.remote;
         let cached = match &lookup.target {
             RemoteDnsTarget::Datacenter { datacenter, subject } => {
-                let origin = query_origin(&config.zone, datacenter, reply.source());
+                let origin = query_origin(&config.zone, datacenter, scope.source());
                 remote.cached(datacenter, subject, &origin, &config.authority).map(single_part)
             }
             // A search also reads the local catalog, which is not loaded yet or for which the token is not authorized.
             RemoteDnsTarget::Search(_)
-                if !config.is_authorized || (self.sources.has_whole_catalog && reply.context.state.is_none()) =>
+                if !config.is_authorized || (self.sources.has_whole_catalog && scope.context.state.is_none()) =>
             {
-                return Ok(reply.write_code(ResponseCode::ServFail, out));
+                return Ok(PreparedAnswer::from_code(ResponseCode::ServFail));
             }
             RemoteDnsTarget::Search(search) => {
                 if let Some(service) = lookup.unknown.dependencies.service() {
-                    self.note_questions(service, reply, 1);
+                    self.note_questions(service, scope, 1);
                 }
                 remote.cached_search(search, &config.authority)
             }
@@ -61,17 +61,18 @@ impl DnsHandler {
 
         let Some(records) = cached else { return Err(Box::new(DeferredLookup::AskRemote(lookup))) };
         let records = without_expired(records, config);
-        self.note_prepared_query(&lookup, &records, &config.zone, reply.client);
+        self.note_prepared_query(&lookup, &records, &config.zone, scope.query.client());
         // A prepared query's result also depends on its definition and on the client, which no version covers.
-        let is_kept = !lookup.is_prepared_query();
+        // Nor does one cover the local names below the queried one.
+        let is_kept = !lookup.is_prepared_query() && !lookup.unknown.is_empty_non_terminal;
         let cache = slot.cache;
         let key = slot.key.for_other_datacenter();
         if is_kept && let Some(prepared) = cache.get_remote(&key, &records) {
-            return Ok(reply.write_prepared(prepared, out));
+            return Ok(prepared);
         }
 
-        let draft = draft_remote(config, &lookup.question, &records, reply.source());
-        reply.write_draft(draft, lookup.question.record_type, out, |prepared, _| {
+        let draft = draft_remote(config, &lookup, &records, scope.source());
+        self.finish_draft(scope, draft, |prepared, _| {
             if is_kept {
                 cache.insert_remote(&key, prepared, &records);
             }
@@ -93,7 +94,7 @@ impl DnsHandler {
         match fetched {
             Ok(records) => {
                 self.note_prepared_query(lookup, &records, &config.zone, deferred.peer.ip());
-                draft_remote(config, &lookup.question, &without_expired(records, config), deferred.source)
+                draft_remote(config, lookup, &without_expired(records, config), deferred.source)
             }
             Err(CallError::Refused(_) | CallError::Denied(_)) => lookup.unknown.clone(),
             Err(CallError::NotSent(_) | CallError::Unknown(_)) => {
@@ -136,7 +137,17 @@ fn without_expired(mut records: FederatedRecords, config: &Config) -> FederatedR
     records
 }
 
-fn draft_remote(config: &Config, question: &DnsQuestion, records: &FederatedRecords, client: IpAddr) -> AnswerDraft {
-    draft_from_records(question, records, &config.zone, config.translate_wan_addrs, client)
-        .unwrap_or_else(|| AnswerDraft::empty(ResponseCode::ServFail, DraftDependencies::Everything))
+fn draft_remote(
+    config: &Config,
+    lookup: &RemoteDnsQuestion,
+    records: &FederatedRecords,
+    client: IpAddr,
+) -> AnswerDraft {
+    match draft_from_records(&lookup.question, records, &config.zone, config.translate_wan_addrs, client) {
+        Some(draft) if draft.code == ResponseCode::NxDomain && lookup.unknown.is_empty_non_terminal => {
+            lookup.unknown.clone()
+        }
+        Some(draft) => draft,
+        None => AnswerDraft::empty(ResponseCode::ServFail, DraftDependencies::Everything),
+    }
 }

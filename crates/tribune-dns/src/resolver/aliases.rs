@@ -10,11 +10,14 @@ use tribune_core::dns::{
 };
 
 use super::remote::RemoteDnsQuestion;
-use super::{DeferredOutcome, DeferredQuery, DnsHandler};
+use super::{DeferredOutcome, DeferredQuery, DnsResolver};
 use crate::config::Config;
 
 /// Timeout for resolving a draft's names, short enough that the answer can still be sent in time without them.
 const RESOLVE_NAMES_TIMEOUT: Duration = Duration::from_secs(4);
+/// The same timeout for SRV answers, in which addresses are optional. One instance's host name must not delay the
+/// others until a client retries, which HAProxy does after a second.
+const RESOLVE_TARGETS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns a draft's unresolved names that are in the zone, plus the others if recursion is allowed.
 pub(super) fn resolvable_names(draft: &AnswerDraft, zone: &Zone, recurses: bool) -> Vec<DomainName> {
@@ -38,7 +41,7 @@ struct FollowedAlias {
     outside: Option<DomainName>,
 }
 
-impl DnsHandler {
+impl DnsResolver {
     /// Resolves as many of `names` as time permits.
     pub(super) async fn resolve_names(
         &self,
@@ -47,7 +50,8 @@ impl DnsHandler {
         names: &[DomainName],
         kind: RecordType,
     ) -> DeferredOutcome {
-        let until = Instant::now() + RESOLVE_NAMES_TIMEOUT;
+        let limit = if kind == RecordType::SRV { RESOLVE_TARGETS_TIMEOUT } else { RESOLVE_NAMES_TIMEOUT };
+        let until = Instant::now() + limit;
         for name in names {
             if !deferred.config.zone.contains(name) {
                 draft.add_external_records(name, &self.query_recursors(deferred, name, kind, until).await);
@@ -68,7 +72,7 @@ impl DnsHandler {
                 draft.mark(mark);
             }
         }
-        DeferredOutcome::Draft(draft)
+        DeferredOutcome::Draft(Box::new(draft))
     }
 
     /// Returns the records of a name outside the zone, or none if they do not arrive in time.

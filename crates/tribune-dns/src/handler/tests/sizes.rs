@@ -1,0 +1,146 @@
+//! Tests of what fits into an encoded message.
+
+use std::collections::BTreeSet;
+
+use proptest::prelude::{ProptestConfig, any, prop_assert, prop_assert_eq, proptest};
+use tribune_core::{Command, InstanceId, Node, NodeName, Registration, ServiceInstance, ServiceName};
+
+use super::*;
+
+const WEB: &str = "_web._tcp.service.consul";
+/// No address, an IP address or a host name.
+const ADDRESSES: &str = "(|10\\.0\\.0\\.[1-9]|fd00::[1-9]|([a-z]{9,60}\\.){1,3})";
+
+/// Returns a server with an instance of `web` for each node name and address. Every node has metadata.
+pub(super) fn with_instances(instances: impl Iterator<Item = (String, String)>, config: Config) -> DnsHandler {
+    let mut state = State::default();
+    for (name, address) in instances {
+        let mut node = Node::new(NodeName::new(name).unwrap(), "10.0.0.1");
+        node.meta = [("rack".into(), "r1".into())].into_iter().collect();
+        let mut web = ServiceInstance::new(InstanceId::new("web").unwrap(), ServiceName::new("web").unwrap());
+        web.address = address.into();
+        let registration = Registration { service: Some(web), ..Registration::new(node) };
+        state.apply(Index(state.index().0 + 1), &Command::from(registration));
+    }
+    server(Some(Arc::new(state)), Arc::new(NoOtherDatacenters), LiveDnsConfig::new(config))
+}
+
+pub(super) fn with_addresses(count: usize, config: Config) -> DnsHandler {
+    with_instances((0..count).map(|it| (format!("n{it}"), format!("10.1.{}.{}", it / 256, it % 256))), config)
+}
+
+/// Returns the response and its size.
+fn exchange(handler: &DnsHandler, packet: Vec<u8>, client: &str, protocol: Protocol) -> (Message, usize) {
+    let peer = SocketAddr::new(client.parse().unwrap(), 5353);
+    let response = handler.answer_packet(packet, peer, protocol).now_or_never().unwrap().unwrap();
+    (Message::from_vec(&response).unwrap(), response.len())
+}
+
+fn srv_datagram(handler: &DnsHandler, client: &str, offered: u16) -> (Message, usize) {
+    exchange(handler, query_packet(WEB, RecordType::SRV, Some(offered)), client, Protocol::Udp)
+}
+
+#[test]
+fn only_private_clients_get_large_datagrams() {
+    let handler = with_addresses(100, config());
+    for client in ["127.0.0.1", "10.0.0.9", "100.64.0.1", "169.254.0.1", "::1", "fd00::1", "fe80::1", "::ffff:10.0.0.9"]
+    {
+        let (message, _) = srv_datagram(&handler, client, 8192);
+        assert_eq!((message.answers.len(), message.additionals.len()), (100, 100), "{client}");
+        assert!(!message.metadata.truncation, "{client}");
+    }
+    for client in ["192.0.2.1", "100.128.0.1", "2001:db8::1", "::ffff:192.0.2.1"] {
+        let (message, bytes) = srv_datagram(&handler, client, 8192);
+        assert!(message.metadata.truncation && (1100..=1232).contains(&bytes), "{bytes} bytes for {client}");
+    }
+}
+
+#[test]
+fn the_documented_numbers_of_instances_fit_into_8192_bytes() {
+    for (count, handler) in [
+        (160, with_addresses(160, config())),
+        (100, with_instances((0..100).map(|it| (format!("n{it}"), format!("fd00::{it}"))), config())),
+        (100, with_instances((0..100).map(|it| (format!("n{it:044}"), String::new())), config())),
+    ] {
+        let (message, bytes) = srv_datagram(&handler, "::1", 8192);
+        assert_eq!(message.answers.len(), count);
+        assert!(bytes <= 8192 && !message.metadata.truncation);
+    }
+}
+
+#[test]
+fn a_thousand_instances_fit_into_the_largest_message() {
+    let handler = with_addresses(1000, config());
+    for record_type in [RecordType::A, RecordType::SRV] {
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            let (message, _) = exchange(&handler, query_packet(WEB, record_type, Some(65_535)), "::1", protocol);
+            assert_eq!((message.answers.len(), message.metadata.truncation), (1000, false));
+        }
+    }
+}
+
+#[test]
+fn samples_are_random_and_have_all_their_addresses() {
+    let handler = with_addresses(40, config());
+    let mut firsts = BTreeSet::new();
+    for _ in 0..50 {
+        let (message, _) = srv_datagram(&handler, "::1", 1232);
+        assert!(message.answers.len() >= 16 && !message.metadata.truncation);
+        assert_eq!(message.answers.len(), message.additionals.len());
+        firsts.insert(message.answers[0].data.to_string());
+    }
+    assert!(firsts.len() > 10, "{firsts:?}");
+}
+
+#[test]
+fn compression_can_be_disabled() {
+    for (is_disabled, expected) in [(false, 2), (true, 4)] {
+        let mut settings = config();
+        settings.zone.disable_compression = is_disabled;
+        let response = answered(&with_addresses(3, settings), &foreign(WEB)).unwrap();
+        assert_eq!(response.windows(4).filter(|bytes| *bytes == b"_web").count(), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_large_response_is_relayed_unchanged_and_only_to_private_clients() {
+    let upstream = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let handler = with_addresses(0, Config { proxy_target: upstream.local_addr().ok(), ..config() });
+    for (client, is_relayed) in [("10.0.0.9:53", true), ("192.0.2.1:53", false)] {
+        let respond = async {
+            let mut padded = vec![0; 2000];
+            let (_, peer) = upstream.recv_from(&mut padded).await.unwrap();
+            padded[2] |= 0x80;
+            upstream.send_to(&padded, peer).await.unwrap();
+            padded
+        };
+        let packet = query_packet(WEB, RecordType::SRV, Some(4096));
+        let (sent, received) =
+            tokio::join!(respond, handler.answer_packet(packet, client.parse().unwrap(), Protocol::Udp));
+        let received = received.unwrap();
+        assert_eq!(received == sent, is_relayed);
+        assert_eq!(Message::from_vec(&received).unwrap().metadata.truncation, !is_relayed);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn an_answer_fits_the_offered_size(
+        instances in proptest::collection::btree_map("[a-z]{1,60}", ADDRESSES, 1..80),
+        name in "[wW]eb\\.service\\.[cC]onsul",
+        offered in proptest::option::of(0..6000_u16),
+        disable_compression in any::<bool>(),
+    ) {
+        let count = instances.len();
+        let mut settings = config();
+        settings.zone.disable_compression = disable_compression;
+        let handler = with_instances(instances.into_iter(), settings);
+        let (message, bytes) = exchange(&handler, query_packet(&name, RecordType::SRV, offered), "::1", Protocol::Udp);
+        prop_assert!(bytes <= usize::from(offered.unwrap_or(0).max(512)));
+        prop_assert!(!message.answers.is_empty());
+        prop_assert_eq!(message.edns.is_some(), offered.is_some());
+        prop_assert_eq!(message.metadata.truncation, message.answers.len() < count && offered > Some(1232));
+    }
+}
