@@ -295,6 +295,8 @@ impl Serialize for HealthEntryJson<'_> {
 pub struct AgentServiceJson<'a> {
     /// The instance.
     pub service: &'a ServiceInstance,
+    /// The agent's datacenter.
+    pub datacenter: &'a str,
     /// Content hash; set only when a single service is requested.
     pub content_hash: Option<&'a str>,
 }
@@ -318,6 +320,7 @@ impl Serialize for AgentServiceJson<'_> {
         }
 
         out.serialize_field("Address", &service.address)?;
+        out.serialize_field("Datacenter", self.datacenter)?;
         if !service.socket_path.is_empty() {
             out.serialize_field("SocketPath", &service.socket_path)?;
         }
@@ -359,7 +362,7 @@ pub struct ServiceHealthJson<'a> {
 
 /// Returns a hash (16 hex digits) of all service fields that `/v1/agent/service/:id` returns.
 pub fn content_hash(service: &ServiceInstance) -> Result<String, ApiError> {
-    let shown = to_vec(&AgentServiceJson { service, content_hash: None }, Layout::Compact)?;
+    let shown = to_vec(&AgentServiceJson { service, datacenter: "", content_hash: None }, Layout::Compact)?;
     // FNV-1a suffices: the hash only detects changes and need not resist attacks.
     let fold = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     Ok(format!("{:016x}", shown.iter().fold(0xcbf2_9ce4_8422_2325, fold)))

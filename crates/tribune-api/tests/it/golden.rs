@@ -55,7 +55,7 @@ fn local_services() -> BTreeMap<String, ServiceSpec> {
 }
 
 /// Check fields that were added after the reference Consul version.
-const YOUNGER_FIELDS: [&str; 2] = ["\"Interval\": ", "\"Timeout\": "];
+const YOUNGER_FIELDS: [&str; 3] = ["\"Datacenter\"", "\"Interval\": ", "\"Timeout\": "];
 
 #[track_caller]
 fn assert_golden(name: &str, actual: Vec<u8>) {
@@ -179,12 +179,13 @@ fn check_secrets_are_visible_only_to_external_check_runners() {
 #[test]
 fn agent_services() {
     let services = local_services();
-    let shown =
-        services.iter().map(|(id, service)| (id, AgentServiceJson { service: &service.instance, content_hash: None }));
+    let shown = services.iter().map(|(id, service)| {
+        (id, AgentServiceJson { service: &service.instance, datacenter: "dc1", content_hash: None })
+    });
     assert_golden("agent-services.json", json::object_to_vec(shown, Layout::Pretty).expect("JSON"));
     let one = golden("agent-service-api-1.json");
     let hash = one.split('"').rev().nth(1).expect("a hash");
-    let shown = AgentServiceJson { service: &services["api-1"].instance, content_hash: Some(hash) };
+    let shown = AgentServiceJson { service: &services["api-1"].instance, datacenter: "dc1", content_hash: Some(hash) };
     assert_golden("agent-service-api-1.json", json::to_vec(&shown, Layout::Pretty).expect("JSON"));
 }
 

@@ -48,8 +48,8 @@ impl<'a> AgentServiceHealth<'a> {
         self.checks.iter().map(|shown| shown.to_json(context)).collect()
     }
 
-    fn to_json<'b>(&'b self, checks: &'b [CheckJson<'b>]) -> ServiceHealthJson<'b> {
-        let service = AgentServiceJson { service: &self.service.instance, content_hash: None };
+    fn to_json<'b>(&'b self, checks: &'b [CheckJson<'b>], datacenter: &'b str) -> ServiceHealthJson<'b> {
+        let service = AgentServiceJson { service: &self.service.instance, datacenter, content_hash: None };
         ServiceHealthJson { status: self.status, service: Some(service), checks: Some(checks) }
     }
 }
@@ -70,7 +70,8 @@ async fn get_health_by_id(
     };
     context.authority.require(Resource::Service, service.instance.name.as_str(), Access::Read)?;
     let health = AgentServiceHealth::new(&snapshot, service);
-    let body = json::to_vec(&health.to_json(&health.checks_json(&context)), query.layout)?;
+    let body =
+        json::to_vec(&health.to_json(&health.checks_json(&context), context.origin.datacenter.as_str()), query.layout)?;
     Ok(health_response(wants_text(&query, &headers), health.code, health.status, body))
 }
 
@@ -95,7 +96,8 @@ async fn get_health_by_name(
     };
 
     let checks: Vec<_> = all.iter().map(|health| health.checks_json(&context)).collect();
-    let entries = all.iter().zip(&checks).map(|(health, checks)| health.to_json(checks));
+    let entries =
+        all.iter().zip(&checks).map(|(health, checks)| health.to_json(checks, context.origin.datacenter.as_str()));
     let body = json::list_to_vec(entries, query.layout)?;
     Ok(health_response(wants_text(&query, &headers), worst.code, worst.status, body))
 }

@@ -35,8 +35,12 @@ async fn list_services(context: Authorized<AgentContext>, query: Query) -> Resul
     let layout = query.layout;
     respond_filtered(context.client.clone(), &query, move |filter| {
         let filter = CompiledFilter::new::<AgentServiceJson<'_>>(filter)?;
-        let entries =
-            access.services().map(|service| AgentServiceJson { service: &service.instance, content_hash: None });
+        let datacenter = context.origin.datacenter.as_str();
+        let entries = access.services().map(|service| AgentServiceJson {
+            service: &service.instance,
+            datacenter,
+            content_hash: None,
+        });
         let mut kept: Vec<_> = entries.filter(|entry| filter.matches(entry)).collect();
         kept.sort_by(|a, b| a.service.id.cmp(&b.service.id));
         json::object_to_vec(kept.into_iter().map(|entry| (entry.service.id.as_str(), entry)), layout)
@@ -67,7 +71,8 @@ async fn get_service(
     }
 
     let hash = content_hash(&found.instance)?;
-    let shown = AgentServiceJson { service: &found.instance, content_hash: Some(&hash) };
+    let datacenter = context.origin.datacenter.as_str();
+    let shown = AgentServiceJson { service: &found.instance, datacenter, content_hash: Some(&hash) };
     let value = HeaderValue::from_str(&hash).unwrap_or(HeaderValue::from_static(""));
     Ok(([(CONTENT_HASH, value)], JsonBody::from(json::to_vec(&shown, query.layout)?)).into_response())
 }
