@@ -1,7 +1,7 @@
 //! TXT records for the metadata of a node.
 
 use super::record::{DnsRecord, RecordData, RecordOwner};
-use crate::membership::AGENT_META_KEY;
+use crate::membership::{AGENT_META_KEY, VERSION_META_KEY};
 use crate::model::Node;
 
 /// Returns the records for a TXT question: one per entry, except for the empty one that every agent adds.
@@ -10,9 +10,10 @@ pub(super) fn txt_records(node: &Node, ttl: u32) -> impl Iterator<Item = DnsReco
     entries.map(move |(key, value)| txt_record(RecordOwner::Question, ttl, key, value))
 }
 
-/// Returns the records for the additional section. Entries without a value are omitted: some parsers reject them.
+/// Returns the records for the additional section. Entries without a value are omitted, because some parsers reject
+/// them, and so is the version that every agent adds.
 pub(super) fn unrequested_txt_records(node: &Node, owner: RecordOwner, ttl: u32) -> impl Iterator<Item = DnsRecord> {
-    let entries = node.meta.iter().filter(|(_, value)| !value.is_empty());
+    let entries = node.meta.iter().filter(|(key, value)| !value.is_empty() && key.as_str() != VERSION_META_KEY);
     entries.map(move |(key, value)| txt_record(owner.clone(), ttl, key, value))
 }
 
@@ -45,6 +46,15 @@ fn metadata_text(key: &str, value: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn default_metadata_of_an_agent_adds_no_records() {
+        let meta = [(AGENT_META_KEY.into(), "".into()), (VERSION_META_KEY.into(), "2.0.0".into())];
+        let node =
+            Node { meta: meta.into_iter().collect(), ..Node::new(crate::NodeName::new("one").unwrap(), "10.0.0.1") };
+        assert_eq!(unrequested_txt_records(&node, RecordOwner::Question, 0).count(), 0);
+        assert_eq!(txt_records(&node, 0).count(), 1);
+    }
 
     #[test]
     fn metadata_is_quoted_per_rfc_1464() {
