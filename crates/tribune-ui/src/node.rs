@@ -58,7 +58,9 @@ async fn content(request: &PageRequest) -> Result<Content, ApiFailure> {
     let name = request.name();
     let DecodedResponse { value, index, age } = NodeDetails::load(request, name, request.known.as_deref()).await?;
     let request = &request.after_wait();
-    let NodeDetails { node, checks, instances } = value;
+    let NodeDetails { mut node, checks, instances } = value;
+    // This is for feature detection by programs. A reader would mistake it for the agent's version.
+    node.meta.remove("consul-version");
     let since = FailingSince::load(&request.api).await;
     let own: Vec<_> = checks.iter().filter(|check| check.service_id.is_empty()).cloned().collect();
     let mut services: Vec<_> = instances.iter().map(|instance| instance.service.service.as_str()).collect();
