@@ -88,12 +88,7 @@ async fn create_query(context: Authorized<ServerContext>, query: Query, body: By
     Ok(json::object_to_vec([("ID", id)], query.layout)?.into())
 }
 
-async fn update_query(
-    context: Authorized<ServerContext>,
-    PathTail(id): PathTail,
-    query: Query,
-    body: Bytes,
-) -> Result<(), Error> {
+async fn update_query(context: Authorized<ServerContext>, PathTail(id): PathTail, body: Bytes) -> Result<(), Error> {
     let changed = decode_prepared_query(&body)?;
     put_query(&context, PreparedQueryDefinition { id: id.to_lowercase().into(), ..changed }, false).await
 }
