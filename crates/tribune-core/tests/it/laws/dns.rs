@@ -170,31 +170,3 @@ proptest! {
         }
     }
 }
-
-/// Returns the number of questions and records if they fill the message exactly.
-fn records_in(message: &[u8]) -> Option<usize> {
-    let mut at = 12;
-    let mut count = 0;
-    while at < message.len() {
-        at = after_name(message, at)?;
-        at += 4;
-        if count > 0 {
-            at += 6 + usize::from(u16::from_be_bytes([*message.get(at + 4)?, *message.get(at + 5)?]));
-        }
-        count += 1;
-    }
-    (at == message.len()).then_some(count)
-}
-
-fn after_name(message: &[u8], mut at: usize) -> Option<usize> {
-    loop {
-        match *message.get(at)? {
-            0 => return Some(at + 1),
-            label @ 1..=63 => at += 1 + usize::from(label),
-            _ => {
-                let target = usize::from(message[at] & 0x3f) << 8 | usize::from(*message.get(at + 1)?);
-                return if target < at { after_name(message, target).map(|_| at + 2) } else { None };
-            }
-        }
-    }
-}
