@@ -284,8 +284,8 @@ impl Balancer {
             order.insert(0, responsive.clone());
         }
 
-        if routed.request.is_stale_discovery {
-            self.transport.affinity.lock().reorder(&mut order, Instant::now());
+        if let Some(position) = order.iter().position(|endpoint| self.has_affinity(endpoint, routed)) {
+            order[..=position].rotate_right(1);
         }
         let (from, response) = self.send_one_by_one(&order, routed).await?;
         if unreached_index(&response).is_none() || !routed.request.kind.blocks() {
@@ -318,7 +318,7 @@ impl Balancer {
                 if !self.is_responsive(endpoint, routed, ping_until).await {
                     continue;
                 }
-                if self.transport.health.lock().is_leaderless(endpoint) {
+                if !self.has_affinity(endpoint, routed) && self.transport.health.lock().is_leaderless(endpoint) {
                     resort.get_or_insert(endpoint);
                     continue;
                 }
@@ -396,6 +396,11 @@ impl Balancer {
     ) -> SendAttempt<'a> {
         let Some(rule) = &routed.silence else { return self.transport.attempt(to, request, deadline) };
         Box::pin(rule.guard(to.clone(), routed.request, self.transport.attempt(to, request, deadline)))
+    }
+
+    /// Returns whether the request stays with this server because of an outage.
+    fn has_affinity(&self, endpoint: &NodeEndpoint, routed: &RoutedRequest<'_>) -> bool {
+        routed.request.is_stale_discovery && self.transport.affinity.lock().prefers(endpoint, Instant::now())
     }
 
     /// Returns whether a request that must not be lost can be sent to the node without a ping.

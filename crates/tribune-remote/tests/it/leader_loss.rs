@@ -13,7 +13,7 @@ use tribune_api::query_parameters::WaitLimits;
 use tribune_core::{Authority, Catalog, FoldedName, NoAccessControl, NodeName, ReadConsistency, Topic};
 use tribune_remote::{ForwardingConfig, RpcService, Uplink};
 
-use crate::world::{FakeStore, Link, World, dc, get, no_leader, ok_response, read, registration};
+use crate::world::{FakeStore, Link, World, dc, get, no_leader, ok_response, read};
 
 /// Two servers, each with its own state. API requests wait for their `wait` and return the name of the server.
 struct Servers {

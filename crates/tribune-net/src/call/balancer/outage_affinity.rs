@@ -37,10 +37,8 @@ impl OutageAffinity {
         self.server.take_if(|server| *server == *endpoint);
     }
 
-    /// Moves the preferred server, if there is one, to the front.
-    pub(super) fn reorder(&self, order: &mut [NodeEndpoint], now: Instant) {
-        if self.outage_seen_at.is_some_and(|seen| now < seen + HANDOVER_MAX) {
-            order.sort_by_key(|endpoint| Some(endpoint) != self.server.as_ref());
-        }
+    /// Returns whether stale watchers go to this server even if another one has a leader.
+    pub(super) fn prefers(&self, endpoint: &NodeEndpoint, now: Instant) -> bool {
+        self.server.as_ref() == Some(endpoint) && self.outage_seen_at.is_some_and(|seen| now < seen + HANDOVER_MAX)
     }
 }
