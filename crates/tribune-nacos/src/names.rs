@@ -165,7 +165,7 @@ fn catalog_prefix(part: &str, default: &str, end: &str) -> Option<String> {
     let mark = &end[..1];
     let mut escaped = part.replace('%', "%25");
     if part.contains(end) || part.ends_with(mark) {
-        escaped = escaped.replace(mark, &format!("%{:02X}", mark.as_bytes()[0]));
+        escaped = escaped.replace(mark, percent_encoding::percent_encode_byte(mark.as_bytes()[0]));
     }
     Some(escaped + end)
 }

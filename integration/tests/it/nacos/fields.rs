@@ -112,7 +112,7 @@ fn a_deregistration_without_a_cluster_removes_the_instance() {
 }
 
 #[test]
-fn clusters_tell_instances_at_one_address_apart() {
+fn clusters_distinguish_instances_at_one_address() {
     let node = start_node(json!({}));
     assert_response(&send(&node, "POST", INSTANCE, &[("cluster", "east")]), 200, "ok");
     assert_response(&send(&node, "POST", INSTANCE, &[("cluster", "East")]), 400, "another address or cluster");
