@@ -13,6 +13,7 @@
 mod consul_api;
 mod data_dir;
 mod datacenters;
+mod newer_fields;
 
 mod gate;
 mod messages;

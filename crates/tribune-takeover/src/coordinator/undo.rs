@@ -117,8 +117,7 @@ impl TakeoverAttempt<'_> {
     }
 
     async fn put(&self, target: &str, body: &Value) -> Result<Value, String> {
-        let response =
-            self.config.consul.call(Method::PUT, target, Some(&self.request.token), body.to_string()).await?;
+        let response = self.config.consul.put_known_fields(target, Some(&self.request.token), body.clone()).await?;
         serde_json::from_slice(response.body()).map_err(|error| error.to_string())
     }
 }

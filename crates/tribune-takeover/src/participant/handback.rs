@@ -4,9 +4,8 @@
 use std::collections::{BTreeMap, HashSet};
 
 use futures::{StreamExt as _, stream};
-use http::Method;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::snapshot::consul::{check_definition, service_definition};
 use tribune_core::acl::TokenSecret;
@@ -26,12 +25,12 @@ const WARNINGS_MAX: usize = 10;
 struct AgentWrite {
     target: String,
     token: Option<TokenSecret>,
-    body: Vec<u8>,
+    body: Value,
 }
 
 impl AgentWrite {
     fn new(path: &str, token: Option<TokenSecret>, body: &impl Serialize) -> Self {
-        Self { target: format!("/v1/agent/{path}"), token, body: serde_json::to_vec(body).unwrap_or_default() }
+        Self { target: format!("/v1/agent/{path}"), token, body: serde_json::to_value(body).unwrap_or_default() }
     }
 
     fn maintenance(spec: &CheckSpec, enable: bool, token: Option<TokenSecret>) -> Self {
@@ -62,7 +61,7 @@ impl TakeoverParticipant {
         for mut writes in stages {
             writes.retain(|write| write.token.as_ref().is_none_or(is_known));
             let calls = writes.into_iter().map(|AgentWrite { target, token, body }| async move {
-                self.config.consul.call(Method::PUT, &target, token.as_ref(), body).await
+                self.config.consul.put_known_fields(&target, token.as_ref(), body).await
             });
             let mut results = stream::iter(calls.collect::<Vec<_>>()).buffer_unordered(REQUESTS_MAX);
             while let Some(result) = results.next().await {
