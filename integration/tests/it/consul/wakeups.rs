@@ -165,7 +165,7 @@ impl WakeupComparison<'_> {
 
         self.tribune.write(write);
         self.wakeups += waking.len();
-        self.failures.extend(waking.into_iter().filter_map(|watcher| watcher.expect_wakeup().err()));
+        self.failures.extend(waking.into_iter().find_map(|watcher| watcher.expect_wakeup().err()));
         self.failures.extend(quiet.into_iter().filter_map(|watcher| watcher.expect_silence().err()));
     }
 }

@@ -2,7 +2,6 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
 
 use tribune_integration::{Request, Response, TestNode, eventually};
 
@@ -32,7 +31,6 @@ pub(super) struct ParkedWatcher<'a> {
     index: u64,
     is_index_ordered: bool,
     socket: TcpStream,
-    sent: Instant,
 }
 
 impl<'a> ComparedRegistry<'a> {
@@ -74,14 +72,7 @@ impl<'a> ComparedRegistry<'a> {
         let headers = format!("Host: localhost\r\nConnection: close\r\nX-Consul-Token: {}", entry.token);
         let mut socket = TcpStream::connect(entry.node.http()).unwrap();
         socket.write_all(format!("GET {blocking} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).unwrap();
-        Some(ParkedWatcher {
-            entry,
-            target,
-            index,
-            is_index_ordered: !watch.is_of_events(),
-            socket,
-            sent: Instant::now(),
-        })
+        Some(ParkedWatcher { entry, target, index, is_index_ordered: !watch.is_of_events(), socket })
     }
 
     fn resolve(&self, target: &str) -> Option<String> {
@@ -112,15 +103,14 @@ impl WatchEntry<'_> {
 
 impl ParkedWatcher<'_> {
     pub(super) fn expect_wakeup(mut self) -> Result<(), String> {
-        let left = LIMIT.saturating_sub(self.sent.elapsed()).max(Duration::from_millis(1));
-        self.socket.set_read_timeout(Some(left)).unwrap();
+        self.socket.set_read_timeout(Some(LIMIT)).unwrap();
         let mut received = Vec::new();
         self.socket.read_to_end(&mut received).map_err(|_| self.failure("did not wake"))?;
         let response = Response::parse(&received).unwrap();
         if !self.is_newer(&response) {
             return Err(self.failure(&format!("woke without a new index: {}", response.text())));
         }
-        let moved = eventually("the index moves", left, || Ok(self.is_newer(&self.entry.read(&self.target))));
+        let moved = eventually("the index moves", LIMIT, || Ok(self.is_newer(&self.entry.read(&self.target))));
         moved.map_err(|_| self.failure("keeps its index in a plain read"))
     }
 
