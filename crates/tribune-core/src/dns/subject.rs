@@ -94,7 +94,8 @@ pub(crate) fn parse_subject(labels: &[&[u8]], kind: RecordType) -> Option<Locate
         return Some(LocatedSubject { subject: DnsSubject::Apex, location: SubjectLocation::Default });
     }
 
-    let is_rfc_2782 = labels.iter().take_while(|label| label.starts_with('_')).count() == 2;
+    let prefixed = labels.iter().take_while(|label| label.starts_with('_')).count();
+    let is_rfc_2782 = prefixed == 2 || (prefixed == 3 && labels[2].eq_ignore_ascii_case(ALL_DATACENTERS));
     for (at, label) in labels.iter().enumerate().rev() {
         let keyword = label.to_ascii_lowercase();
         if is_port_name(&labels, at) {
@@ -359,7 +360,9 @@ mod tests {
     fn rfc_2782_names_may_omit_the_keyword() {
         assert_eq!(read_text("_web._tcp", RecordType::SRV).unwrap().subject, service("web", None));
         assert_eq!(read_text("_web._tcp.dc2", RecordType::SRV).unwrap().location, dc2());
-        assert_eq!(read_text("_web._tcp", RecordType::A), read_text("_web._tcp", RecordType::SRV));
+        for text in ["_web._tcp", "_web._tcp._all"] {
+            assert_eq!(read_text(text, RecordType::A), read_text(text, RecordType::SRV), "{text}");
+        }
     }
 
     #[test]
