@@ -11,12 +11,14 @@ use std::ops::Range;
 
 use super::answer_draft::{AnswerDraft, MessageSection, RecordBundle};
 use super::client_limits::{DnsClientLimits, DnsTransport};
-use super::record::{DnsRecord, RecordOwner, RecordType};
+use super::record::{DnsRecord, RecordData, RecordOwner, RecordType};
 use super::zone::Zone;
 use crate::split_mix::SplitMix64;
 
 /// The number of addresses for which dropping one SRV record usually makes room.
 const ADDRESSES_PER_RECORD: usize = 3;
+/// Maximum length of the text of a TXT record next to an SRV record. A higher length byte looks like a name pointer.
+const BUNDLED_TEXT_BYTES_MAX: usize = 191;
 
 /// The structure of a draft. It refers to records by their positions in a table, which the caller keeps in the form
 /// that its encoder needs.
@@ -65,8 +67,7 @@ struct BundleLayout {
 #[derive(Debug, Clone)]
 struct BundledRecord {
     position: usize,
-    /// Whether the client needs it to use the answer: the first record of the target, or of the name that the target is
-    /// an alias for.
+    /// Whether the client needs it to use the answer: the first address of the target.
     is_essential: bool,
 }
 
@@ -226,15 +227,10 @@ impl<'d> DnsRecordTable<'d> {
         self.records.push(&bundle.answer);
 
         let start = self.bundled.len();
-        let mut target = bundle.answer.data.target();
-        for record in &bundle.additional {
-            let is_essential = match &record.owner {
-                RecordOwner::Name(owner) => target.is_some_and(|target| target.eq_ignore_case(owner)),
-                RecordOwner::Question => false,
-            };
-            if is_essential {
-                target = record.data.target();
-            }
+        let mut has_address = false;
+        for record in bundle.additional.iter().filter(|record| may_accompany(record, &bundle.answer)) {
+            let is_essential = !has_address && record.data.record_type() != RecordType::TXT;
+            has_address |= is_essential;
             let position = *self.shared.entry(record).or_insert(self.records.len());
             if position == self.records.len() {
                 self.records.push(record);
@@ -245,4 +241,17 @@ impl<'d> DnsRecordTable<'d> {
         let is_alias = bundle.answer.data.record_type() == RecordType::CNAME;
         BundleLayout { answer, is_alias, additional: start..self.bundled.len() }
     }
+}
+
+/// Returns whether an additional record of `answer` is sent: only the target's own addresses and short texts are.
+///
+/// HAProxy reads the data of an additional record that is not an address as the start of the next record's name. It
+/// recovers from a short text, but after a long one or an alias it may reject the whole message.
+fn may_accompany(record: &DnsRecord, answer: &DnsRecord) -> bool {
+    if let RecordData::Txt(text) = &record.data {
+        return text.len() <= BUNDLED_TEXT_BYTES_MAX;
+    }
+    let RecordOwner::Name(owner) = &record.owner else { return false };
+    let is_of_target = answer.data.target().is_some_and(|target| target.eq_ignore_case(owner));
+    is_of_target && record.data.record_type() != RecordType::CNAME
 }

@@ -153,7 +153,9 @@ fn start_federation(dns_config: &Value) -> Federation {
     let tokens = json!({"initial_management": secret, "default": secret, "agent": secret, "replication": secret});
     let acl = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
     let mut settings = FederationSettings::linked(vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 1)]);
-    let configuration = json!({"primary_datacenter": "dc1", "acl": acl, "dns_config": dns_config});
+    // HAProxy would reject an answer with the TXT records of the long values.
+    let meta = json!({"k0": "v".repeat(195), "k1": "v".repeat(195), "rack": "r1"});
+    let configuration = json!({"primary_datacenter": "dc1", "acl": acl, "dns_config": dns_config, "node_meta": meta});
     merge_json(&mut settings.configuration, &configuration);
     Federation::start_with(settings).unwrap()
 }
