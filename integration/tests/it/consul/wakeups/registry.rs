@@ -60,11 +60,11 @@ impl<'a> ComparedRegistry<'a> {
         self.ids.push((format!("${{{}}}", write.name), id));
     }
 
-    /// Starts a blocking query at the current index. Returns `None` if its ID or its token does not exist.
+    /// Starts a blocking query at the current index. Returns `None` if there is none yet.
     pub(super) fn park(&self, watch: &WatchCase, entry: WatchEntry<'a>) -> Option<ParkedWatcher<'a>> {
         let target = with_parameters(&self.resolve(&watch.target)?, entry.parameters);
         let current = entry.read(&target);
-        if current.status == 403 && target.contains("token=") {
+        if may_lack_index(&target, &current) {
             return None;
         }
         let index = index_of(&current).unwrap_or_else(|| panic!("{target} has no index: {}", current.text()));
@@ -124,10 +124,9 @@ impl ParkedWatcher<'_> {
         }
     }
 
-    /// A request with a deleted token is denied without an index.
     fn is_newer(&self, response: &Response) -> bool {
         let is_new = |index: u64| if self.is_index_ordered { index > self.index } else { index != self.index };
-        index_of(response).map_or(response.status == 403 && self.target.contains("token="), is_new)
+        index_of(response).map_or(may_lack_index(&self.target, response), is_new)
     }
 
     fn failure(&self, problem: &str) -> String {
@@ -137,6 +136,11 @@ impl ParkedWatcher<'_> {
 
 pub(super) fn index_of(response: &Response) -> Option<u64> {
     response.header("X-Consul-Index")?.parse().ok()
+}
+
+/// Returns whether the response is for an unknown token or a node without a coordinate, which have no index.
+fn may_lack_index(target: &str, response: &Response) -> bool {
+    (response.status == 403 && target.contains("token=")) || (response.status == 404 && target.contains("/coordinate/"))
 }
 
 fn with_parameters(target: &str, parameters: &str) -> String {
