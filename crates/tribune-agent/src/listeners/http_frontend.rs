@@ -284,8 +284,8 @@ impl HttpFrontend {
             // Nodes forward their clients' tokens.
             accept_origin(request);
             let mut response = active.backend.handle(request).await;
-            if let Some(BehindResponse(index)) = response.extensions().get().copied() {
-                mark_behind(&mut response, index);
+            if response.extensions().get::<BehindResponse>().is_some() {
+                mark_behind(&mut response);
             }
             let is_leaderless = response.extensions().get::<LeaderlessResponse>().is_some();
             return if is_leaderless { mark_leaderless(response) } else { response };

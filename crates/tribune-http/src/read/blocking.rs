@@ -413,7 +413,7 @@ impl DatacenterContext {
         let body = self.response_cache.to_body(&shared.entry, json, &read_options.client, takes_gzip).await;
         let mut response = body.into_response();
         if shared.is_behind && self.required_consistency(read_options) == ReadConsistency::Stale {
-            response.extensions_mut().insert(BehindResponse(read_options.index));
+            response.extensions_mut().insert(BehindResponse);
         }
         let headers = response.headers_mut();
         self.insert_read_headers(headers, shared.index, read_options);
@@ -460,9 +460,9 @@ impl DatacenterContext {
     }
 }
 
-/// A response extension with the index of a stale blocking query that this server has not reached. Another one may have.
+/// A response extension for a stale blocking query whose index this server has not reached. Another one may have.
 #[derive(Debug, Clone, Copy)]
-pub struct BehindResponse(pub Index);
+pub struct BehindResponse;
 
 /// Marks a response that comes from a provisional catalog.
 pub(crate) fn mark_provisional(headers: &mut HeaderMap, is_provisional: bool) {

@@ -40,7 +40,7 @@ use tribune_core::{CallError, DatacenterName};
 use super::discovery::{DiscoveredEndpoint, NodeEndpoint};
 use super::endpoint_health::EndpointStatus;
 use super::remote_body::RemoteBody;
-use super::response_markers::{has_no_leader_hint, is_leaderless, unreached_index};
+use super::response_markers::{has_no_leader_hint, is_behind, is_leaderless};
 use super::transport::NodeTransport;
 
 use hedged_read::HedgedRead;
@@ -288,7 +288,7 @@ impl Balancer {
             order[..=position].rotate_right(1);
         }
         let (from, response) = self.send_one_by_one(&order, routed).await?;
-        if unreached_index(&response).is_none() || !routed.request.kind.blocks() {
+        if !is_behind(&response) || !routed.request.kind.blocks() {
             if routed.request.is_stale_discovery && has_no_leader_hint(&response) && !is_leaderless(&response) {
                 self.transport.affinity.lock().note_response(from);
             }

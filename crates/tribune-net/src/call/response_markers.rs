@@ -1,7 +1,6 @@
 //! Response headers with which a node signals that it did not process a request and that another node may succeed.
 
 use http::{HeaderName, HeaderValue, Response};
-use tribune_core::Index;
 
 /// Marks a response as a forwarding failure rather than the real response. Never exposed to clients.
 pub const FAILURE_HEADER: HeaderName = HeaderName::from_static("x-tribune-failure");
@@ -14,7 +13,7 @@ const LEADERLESS_HEADER: HeaderName = HeaderName::from_static("x-tribune-leaderl
 /// Marks any response of a server that has no leader. Unlike with [`LEADERLESS_HEADER`], the response is valid and the
 /// request may have been processed.
 const NO_LEADER_HINT: HeaderName = HeaderName::from_static("x-tribune-no-leader-hint");
-/// The index of a stale blocking query, if the server has not reached it. The response is valid, but older than what
+/// Set if the server has not reached the index of a stale blocking query. The response is valid, but older than what
 /// the caller has.
 const BEHIND_HEADER: HeaderName = HeaderName::from_static("x-tribune-behind");
 
@@ -45,13 +44,13 @@ pub(crate) fn has_no_leader_hint<B>(response: &Response<B>) -> bool {
 }
 
 /// Advises the calling node to repeat a blocking query at a server that has reached its index.
-pub fn mark_behind<B>(response: &mut Response<B>, index: Index) {
-    response.headers_mut().insert(BEHIND_HEADER, index.0.into());
+pub fn mark_behind<B>(response: &mut Response<B>) {
+    response.headers_mut().insert(BEHIND_HEADER, HeaderValue::from_static("1"));
 }
 
-/// Returns the index that [`mark_behind`] has set.
-pub(crate) fn unreached_index<B>(response: &Response<B>) -> Option<Index> {
-    response.headers().get(BEHIND_HEADER)?.to_str().ok()?.parse().ok().map(Index)
+/// Returns whether [`mark_behind`] has marked the response.
+pub(crate) fn is_behind<B>(response: &Response<B>) -> bool {
+    response.headers().contains_key(BEHIND_HEADER)
 }
 
 /// Removes the marks and the hint from a forwarded response, because they describe another server.

@@ -245,7 +245,7 @@ impl RpcService {
                 let is_behind = is_unknown && result.mark.index < known;
                 let mut response = result_response(Ok(result))?;
                 if is_behind {
-                    mark_behind(&mut response, known);
+                    mark_behind(&mut response);
                 }
                 Ok(response)
             }

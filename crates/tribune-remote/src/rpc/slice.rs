@@ -68,7 +68,7 @@ impl RpcService {
                     && slice_topics(&request, view).visible_index(view) < known;
                 let mut response = Box::pin(self.encode_slice(request, read)).await?;
                 if is_behind {
-                    mark_behind(&mut response, known);
+                    mark_behind(&mut response);
                 }
                 Ok(response)
             }

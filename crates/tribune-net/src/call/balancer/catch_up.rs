@@ -7,7 +7,7 @@ use tribune_core::CallError;
 use super::{ATTEMPTS_MAX, Balancer, RequestKind, RoutedRequest};
 use crate::call::discovery::NodeEndpoint;
 use crate::call::remote_body::RemoteBody;
-use crate::call::response_markers::{has_no_leader_hint, is_leaderless, unreached_index};
+use crate::call::response_markers::{has_no_leader_hint, is_behind, is_leaderless};
 
 impl Balancer {
     /// Returns the response of another server that has reached the query's index, or `older` if none has.
@@ -32,7 +32,7 @@ impl Balancer {
         let is_over = || matches!(request.kind, RequestKind::Wait(wait) if request.started.elapsed() >= wait);
         for endpoint in order.into_iter().take(ATTEMPTS_MAX) {
             match self.send_one_by_one(&[endpoint], routed).await {
-                Ok((_, response)) if unreached_index(&response).is_some() || is_unavailable(&response) => {}
+                Ok((_, response)) if is_behind(&response) || is_unavailable(&response) => {}
                 Err(CallError::NotSent(_)) => {}
                 Err(_) if is_over() => break,
                 sent => return sent.map(|(_, response)| response),
