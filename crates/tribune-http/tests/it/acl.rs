@@ -102,6 +102,17 @@ async fn acl_endpoints_return_401_when_disabled() {
 }
 
 #[tokio::test]
+async fn early_bootstrap_creates_the_built_in_objects() {
+    let node = TestNode::with_default_policy("dc1", DefaultPolicy::Deny).await;
+    let mut roles = node.replica.watch_leadership();
+    while roles.next_role().await.unwrap() == RaftRole::Other {}
+
+    let root = bootstrap(&node).await;
+    assert_eq!(root.get(&format!("acl/token/{ANONYMOUS}")).await.status, 200);
+    assert_eq!(root.get("acl/policies").await.json().as_array().map(Vec::len), Some(2));
+}
+
+#[tokio::test]
 async fn bootstrap_succeeds_once_unless_reset() {
     let node = start().await;
     let early = Caller { node: &node, token: UNKNOWN.to_owned() };

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::{get, put};
-use tribune_api::acl::{BootstrapJson, BootstrapRequest, TokenJson, bootstrap_token, builtin_policies};
+use tribune_api::acl::{
+    BootstrapJson, BootstrapRequest, TokenJson, anonymous_token, bootstrap_token, builtin_policies,
+};
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_api::operator::AclReplicationBody;
 use tribune_api::{ApiError, json};
-use tribune_core::acl::{AclChange, AclKey, AclObject, AclRefusal, GLOBAL_MANAGEMENT};
+use tribune_core::acl::{AclChange, AclKey, AclObject, AclRefusal};
 use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal};
 
 use super::now;
@@ -50,9 +52,12 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
         return Err(ApiError::from(CommandRefusal::Acl(AclRefusal::Bootstrapped(done))).into());
     }
 
-    if state.acl().policy(&GLOBAL_MANAGEMENT).is_none() {
-        // The first leader is about to create this policy. If it already has, this write is rejected.
-        let [object, _] = builtin_policies().map(AclObject::Policy);
+    // The first leader is about to create these. If it already has, the write is rejected.
+    let policies = builtin_policies().map(AclObject::Policy);
+    for object in policies.into_iter().chain([AclObject::Token(anonymous_token(now()))]) {
+        if state.acl().object(&object.key()).is_some() {
+            continue;
+        }
         let change = Command::Acl(Box::new(AclChange::Put { object, is_new: true }));
         context.dc.replica.propose(&Authority::Unrestricted, change).await?;
     }
