@@ -176,7 +176,7 @@ fn a_search_selects_by_name_and_attributes() {
 }
 
 #[test]
-fn requests_for_something_else_leave_the_configuration_alone() {
+fn unsupported_parameters_are_rejected_without_effect() {
     let node = start_node(json!({}));
     let config = "cs/configs?dataId=app";
     send(&node, "POST", config, &[("content", "a=1")]);

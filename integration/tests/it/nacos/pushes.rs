@@ -50,7 +50,7 @@ fn only_an_unacknowledged_change_is_repeated() {
 
 #[test]
 #[ignore = "waits for timeouts; run .ci/nacos"]
-fn an_agent_that_is_not_ready_says_so_and_keeps_a_subscription() {
+fn an_agent_without_servers_is_not_ready_but_keeps_a_subscription() {
     let mut federation = start_datacenters(vec![Member::new("dc1", 1, 1)]);
     let cluster = federation.dc_mut(0);
     cluster.node(0).put("/v1/agent/service/register", &json!({"Name": "web", "Port": 80})).unwrap();
