@@ -357,7 +357,7 @@ fn definition_files_number_check_field_last_and_default_weights() {
 }
 
 #[test]
-fn sidecar_inherits_what_it_does_not_set() {
+fn sidecar_inherits_unset_fields() {
     let sidecar_of = |sidecar: serde_json::Value| {
         let written = json!({
             "name": "w", "address": "h", "token": "t", "socket_path": "/s", "locality": {"zone": "a"},
