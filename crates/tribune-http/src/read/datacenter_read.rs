@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::header::CACHE_CONTROL;
@@ -23,7 +23,7 @@ use crate::read::cacheable_query::CacheableQuery;
 use crate::read::options::EffectiveReadOptions;
 use crate::read::plan::ReadPlan;
 use crate::read::reading_client::ReadingClient;
-use crate::response::takes_gzip;
+use crate::response::{JsonBody, takes_gzip};
 use crate::server_context::ServerContext;
 use crate::service_clients::{ServiceClient, WaitingServiceClient};
 
@@ -187,6 +187,21 @@ impl DatacenterRead {
         let mut response = respond(shared.rendered.json.plain.clone());
         self.insert_read_headers(&mut response, shared.index);
         Ok(response)
+    }
+
+    /// Responds with `missing` if `render` returns no bytes. That error has an index too, so that a blocking query can
+    /// wait for the object to appear.
+    pub(crate) async fn respond_or_missing(
+        &self,
+        query: CacheableQuery,
+        render: impl RenderJson,
+        missing: Error,
+    ) -> Result<Response, Error> {
+        let respond = |found: Bytes| match found.is_empty() {
+            true => missing.into_response(),
+            false => JsonBody::from(found).into_response(),
+        };
+        self.respond_with(query, render, respond).await
     }
 
     /// Adds the request's layout and address translation, which affect every response, to the query and its renderer.

@@ -2,7 +2,7 @@
 //! without a service mesh, and fail with 501 when written.
 
 use axum::Router;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::routing::{get, put};
 use bytes::Bytes;
 use serde_json::json;
@@ -81,7 +81,6 @@ async fn list_entries(read: &DatacenterRead, kind: ConfigKind) -> Result<Respons
     read.respond_without_consistency(query, list).await
 }
 
-/// Responds with one entry. A 404 carries an index too, so that a blocking query can wait for the entry to appear.
 async fn get_entry(read: &DatacenterRead, kind: ConfigKind, name: &str) -> Result<Response, Error> {
     let mut query = CacheableQuery::new("/v1/config/", kind_name(kind), Topic::Config);
     let folded = FoldedName::new(name);
@@ -93,11 +92,7 @@ async fn get_entry(read: &DatacenterRead, kind: ConfigKind, name: &str) -> Resul
     let render = move |view: View<'_>, layout| {
         json::found_to_vec(view.state().config_entry(kind, folded.as_str()).map(ConfigEntryJson::from), layout)
     };
-    let respond = |found: Bytes| match found.is_empty() {
-        true => not_found(kind_name(kind), name).into_response(),
-        false => JsonBody::from(found).into_response(),
-    };
-    read.respond_with(query, render, respond).await
+    read.respond_or_missing(query, render, not_found(kind_name(kind), name)).await
 }
 
 async fn list_exports(read: DatacenterRead) -> Result<Response, Error> {

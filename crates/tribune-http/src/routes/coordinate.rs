@@ -62,23 +62,18 @@ async fn list_node_coordinates(read: DatacenterRead) -> Result<Response, Error> 
 async fn get_node_coordinate(name: PathTail, read: DatacenterRead) -> Result<Response, Error> {
     let name = name.require("")?;
     read.context.authority.require(Resource::Node, name, Access::Read)?;
-    let state = read.read_state().await?;
-    let is_known = {
-        let view = state.view(&read.context.authority);
-        read.query.get_non_empty("segment").is_none()
-            && view.node(name).and_then(|node| coordinate_entry(view, &node)).is_some()
-    };
-    if !is_known {
+    if read.query.get_non_empty("segment").is_some() {
         return Err(ApiError::not_found("").into());
     }
 
     let name = FoldedName::new(name);
     let mut query = CacheableQuery::new("/v1/coordinate/node/", name.as_str(), Topic::Coordinates);
     query.covered_by = Some(Topic::Node(name.clone()));
-    read.respond_from(state, query, move |view, layout| {
-        json::list_to_vec(view.node(name.as_str()).and_then(|node| coordinate_entry(view, &node)), layout)
-    })
-    .await
+    let render = move |view: View<'_>, layout| {
+        let entry = view.node(name.as_str()).and_then(|node| coordinate_entry(view, &node));
+        json::found_to_vec(entry.map(|entry| [entry]), layout)
+    };
+    read.respond_or_missing(query, render, ApiError::not_found("").into()).await
 }
 
 fn coordinate_entry(view: View<'_>, node: &NodeView<'_>) -> Option<CoordinateEntry> {

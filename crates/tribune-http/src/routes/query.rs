@@ -162,21 +162,21 @@ async fn get_query(read: &DatacenterRead, id: String) -> Result<Response, Error>
         return Err(ApiError::server_error(text).into());
     }
 
-    let state = read.read_state().await?;
-    let Some(found) = state.prepared_query(&id) else { return Err(query_not_found()) };
-    require_read(&read.context.authority, &found.value)?;
+    if let Some(found) = read.read_state().await?.prepared_query(&id) {
+        require_read(&read.context.authority, &found.value)?;
+    }
 
     let mut query = CacheableQuery::new("/v1/query/", &id, Topic::Queries);
     let tokens = shown_tokens(read, &mut query);
     let list = move |view: View<'_>, layout| {
         let caller = view.authority();
         let found = view.state().prepared_query(&id).filter(|found| require_read(caller, &found.value).is_ok());
-        json::list_to_vec(
-            found.map(|query| PreparedQueryJson::from_stored(query, tokens && shows_tokens(caller))),
+        json::found_to_vec(
+            found.map(|query| [PreparedQueryJson::from_stored(query, tokens && shows_tokens(caller))]),
             layout,
         )
     };
-    read.respond_from(state, query, list).await
+    read.respond_or_missing(query, list, query_not_found()).await
 }
 
 async fn explain_query(read: &DatacenterRead, name: &str) -> Result<Response, Error> {

@@ -138,9 +138,9 @@ pub(super) fn index_of(response: &Response) -> Option<u64> {
     response.header("X-Consul-Index")?.parse().ok()
 }
 
-/// Returns whether the response is for an unknown token or a node without a coordinate, which have no index.
+/// Returns whether the response is for an unknown token, which has no index.
 fn may_lack_index(target: &str, response: &Response) -> bool {
-    (response.status == 403 && target.contains("token=")) || (response.status == 404 && target.contains("/coordinate/"))
+    response.status == 403 && target.contains("token=")
 }
 
 fn with_parameters(target: &str, parameters: &str) -> String {
