@@ -236,14 +236,14 @@ fn instances_outlast_their_agent_but_not_their_application() {
     let mut applications = site.launch_peers(&ALL_CLIENTS, &[3]);
     let subscriber = GrpcClient::connect(site.cluster().node(0), "");
     let all = Vec::from_iter(1..=ALL_CLIENTS.len() as u64);
-    subscriber.subscribe(SERVICE);
+    subscriber.succeed("SubscribeServiceRequest", json!({"namespace": "dev", "serviceName": "web", "subscribe": true}));
     site.cluster().node(3).signal(Signal::SIGTERM).unwrap();
     site.cluster().node_mut(3).wait_end().unwrap();
     site.cluster().restart(3).unwrap();
     site.wait_until_moved(all.len());
     exchange_configurations(&mut applications);
     assert_none_was_missing(&applications);
-    assert!(subscriber.lists(SERVICE).iter().all(|list| *list == all), "{:?}", subscriber.lists(SERVICE));
+    assert!(subscriber.lists("web").iter().all(|list| *list == all), "{:?}", subscriber.lists("web"));
 
     let spring_log = applications.last().unwrap().dir.path().join("log");
     let reconnections = || fs::read_to_string(&spring_log).unwrap().matches("mark to redo completed").count();
@@ -251,7 +251,7 @@ fn instances_outlast_their_agent_but_not_their_application() {
     applications.iter().for_each(|it| it.signal(Signal::SIGSTOP));
     wait_for_catalog(site.cluster().node(0), SERVICE, 0);
     applications.iter().for_each(|it| it.signal(Signal::SIGCONT));
-    subscriber.wait_for_push(SERVICE, &all);
+    subscriber.wait_for_push("web", &all);
     drop(applications.drain(..all.len() - 1));
     applications[0].wait_for("instances", "instances", instances(all.len()..=all.len()));
     assert_eq!(reconnections() - earlier, 1, "a second reconnection can lose the subscription");

@@ -46,7 +46,7 @@ impl GrpcClient {
     }
 
     #[track_caller]
-    pub(super) fn succeed(&self, kind: &str, fields: Value) -> Value {
+    pub(crate) fn succeed(&self, kind: &str, fields: Value) -> Value {
         let response = self.call(kind, fields);
         assert_eq!((&response["resultCode"], &response["success"]), (&json!(200), &json!(true)), "{response}");
         response

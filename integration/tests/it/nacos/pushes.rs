@@ -51,7 +51,9 @@ fn only_an_unacknowledged_change_is_repeated() {
 #[test]
 #[ignore = "waits for timeouts; run .ci/nacos"]
 fn an_agent_without_servers_is_not_ready_but_keeps_a_subscription() {
-    let mut federation = start_datacenters(vec![Member::new("dc1", 1, 1)]);
+    // The default policy denies a token that the agent has never resolved.
+    let member = Member::new("dc1", 1, 1).configured(&json!({"acl": {"down_policy": "allow"}}));
+    let mut federation = start_datacenters(vec![member]);
     let cluster = federation.dc_mut(0);
     cluster.node(0).put("/v1/agent/service/register", &json!({"Name": "web", "Port": 80})).unwrap();
     cluster.kill(1).unwrap();
