@@ -75,7 +75,9 @@ fn the_registry_in_charge_stays_when_tribune_fails_in_the_pause() {
             workload.wait_for_progress();
         }
     });
-    assert_eq!(failures, [""; 0]);
+    // Each of the three writers may still have a request at Tribune's leader when that is killed.
+    let was_in_flight = |failure: &String| failure.contains("the outcome is unknown");
+    assert!(failures.len() <= 3 && failures.iter().all(was_in_flight), "{failures:?}");
     wait_until_all_use(&tribune, "Consul");
 }
 
