@@ -41,6 +41,7 @@ mod reference;
 mod rejoin;
 mod remote_commands;
 mod remote_operations;
+mod resilience;
 mod rollout;
 mod scenarios;
 mod security;

@@ -1,0 +1,1 @@
+//! Slow or full disks, slow links and restarts, with real processes. `.ci/resilience` runs these tests.
