@@ -1,6 +1,6 @@
 //! A datacenter of servers and client agents, run as real processes on separate addresses.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -56,6 +56,8 @@ pub struct TestCluster {
     settings: ClusterSettings,
     nodes: Vec<TestNode>,
     locations: Vec<NodeLocation>,
+    /// The addresses that the servers advertise, if they are behind links.
+    pub(crate) advertised: Vec<Ipv4Addr>,
 }
 
 /// The host and ports on which an agent listens.
@@ -136,7 +138,7 @@ impl TestCluster {
                 ..NodeSettings::default()
             })?);
         }
-        Ok(Self { settings, nodes, locations })
+        Ok(Self { settings, nodes, locations, advertised: Vec::new() })
     }
 
     /// Returns the datacenter's name.
@@ -423,7 +425,7 @@ impl TestCluster {
     /// Returns a server's address for server-to-server traffic.
     pub fn peer_address(&self, server: usize) -> String {
         let NodeLocation { host, ports } = &self.locations[server];
-        format!("{}:{}", host.address, ports.server)
+        format!("{}:{}", self.advertised.get(server).unwrap_or(&host.address), ports.server)
     }
 
     fn is_named(&self, server: usize, response: &Response) -> bool {

@@ -22,6 +22,8 @@ mod node;
 mod pki;
 mod program;
 mod scenario;
+mod slow_cluster;
+mod slow_disk;
 mod wait;
 
 pub use backend::Backend;
@@ -40,4 +42,6 @@ pub use node::{NodeSettings, Ready, TestNode, merge_json};
 pub use pki::{CertificateAuthority, CertificateFiles};
 pub use program::{Program, end_program};
 pub use scenario::{EntryPointMatrix, Scenario};
+pub use slow_cluster::SlowCluster;
+pub use slow_disk::SlowDisk;
 pub use wait::{SetOnDrop, eventually};

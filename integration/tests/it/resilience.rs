@@ -1,1 +1,3 @@
 //! Slow or full disks, slow links and restarts, with real processes. `.ci/resilience` runs these tests.
+
+mod slow_servers;
