@@ -1,6 +1,7 @@
 //! Several federated datacenters with certificates from one CA, connected by links that can inject faults.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -30,6 +31,8 @@ pub struct Member {
     pub clients: usize,
     /// The hosts of the datacenter's agents, as in [`ClusterSettings`].
     pub hosts: Vec<Host>,
+    /// Their data directories, likewise.
+    pub data_dirs: Vec<PathBuf>,
     /// Merged into the configuration of each of its agents, after all other settings.
     pub configuration: Value,
     /// The numbers of the datacenters in its servers' `retry_join_wan`. `None` means all.
@@ -63,7 +66,16 @@ impl Member {
     /// A datacenter on loopback addresses.
     pub fn new(datacenter: &str, servers: usize, clients: usize) -> Self {
         let [datacenter, label] = [datacenter; 2].map(str::to_owned);
-        Self { datacenter, label, servers, clients, hosts: Vec::new(), configuration: json!({}), joins: None }
+        Self {
+            datacenter,
+            label,
+            servers,
+            clients,
+            hosts: Vec::new(),
+            data_dirs: Vec::new(),
+            configuration: json!({}),
+            joins: None,
+        }
     }
 
     /// Merges `overrides` into the datacenter's configuration.
@@ -265,6 +277,7 @@ impl FederationSettings {
             clients: member.clients,
             configuration: self.configuration.clone(),
             hosts: member.hosts.clone(),
+            data_dirs: member.data_dirs.clone(),
             federated: true,
             ..ClusterSettings::default()
         }

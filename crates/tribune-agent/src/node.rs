@@ -187,7 +187,6 @@ impl RunningNode {
     pub(crate) fn query_executor(&self, federation: Option<&Federation>) -> PreparedQueryExecutor {
         let alone = || PreparedQueryExecutor::new(self.settings.load().datacenter.clone(), self.parts.role.catalog());
         let executor = federation.map_or_else(alone, |federation| federation.query_executor.clone());
-        let executor = executor.with_catch_up(self.parts.frontend.readiness.caught_up.clone());
         match self.parts.takeover.datacenters.clone() {
             Some(on_consul) => executor.with_foreign(on_consul),
             None => executor,

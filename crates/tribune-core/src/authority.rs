@@ -59,8 +59,10 @@ pub enum TokenSource {
     },
     /// The response of a server to this client agent.
     Server,
-    /// The configuration of this agent: its recovery token, or `acl.down_policy`.
+    /// The configuration of this agent, such as its recovery token.
     Configuration,
+    /// `acl.down_policy`, because no server could resolve the token.
+    DownPolicy,
 }
 
 /// Observes the access decisions for one token. Called on every request path, so it must be fast.
@@ -109,7 +111,7 @@ impl Authority {
     pub fn rights_index(&self, state: &State) -> Index {
         match self.source() {
             Some(TokenSource::State { changed_at, .. }) => state.index().min(*changed_at),
-            Some(TokenSource::Server | TokenSource::Configuration) | None => Index(0),
+            Some(TokenSource::Server | TokenSource::Configuration | TokenSource::DownPolicy) | None => Index(0),
         }
     }
 

@@ -106,6 +106,8 @@ pub struct AutopilotPeer {
     pub last_contact: Option<Duration>,
     /// Whether the server has lost log entries that it had acknowledged.
     pub lost_log: bool,
+    /// Whether it has reported that its state is too far behind, however few entries it lacks.
+    pub is_stale: bool,
 }
 
 /// The Raft cluster as its leader sees it.

@@ -27,9 +27,14 @@ pub trait Catalog: Send + Sync + 'static {
     /// query.
     fn cached(&self, topic: &Topic, authority: &Authority) -> Option<Arc<State>>;
 
-    /// Returns whether the cached state is believed to be up to date: there is a leader, or the remote side is
+    /// Returns whether the cached state is believed to be up to date: it keeps up with a leader, or the remote side is
     /// responding.
     fn is_current(&self, topic: &Topic, authority: &Authority) -> bool;
+
+    /// Returns how far the cached state may be behind the leader's. Zero while it keeps up.
+    fn staleness(&self, topic: &Topic, authority: &Authority) -> Duration {
+        if self.is_current(topic, authority) { Duration::ZERO } else { Duration::MAX }
+    }
 
     /// Returns a state that satisfies `consistency`.
     fn read<'a>(

@@ -37,7 +37,7 @@ pub struct Config {
     pub rate_limit: DnsRateLimit,
     /// Whether answers about other datacenters give addresses tagged `wan` (`translate_wan_addrs`; default no).
     pub translate_wan_addrs: bool,
-    /// Maximum age of the cached records of an unreachable datacenter. Older ones are not served (`max_stale`; default
+    /// Maximum staleness of the records of a lagging server or a cache. Older ones are not served (`max_stale`; default
     /// none, which serves whatever is cached).
     pub max_stale: Option<Duration>,
     /// Maximum number of concurrent TCP connections (default 256, a quarter of the usual file descriptor limit). At the

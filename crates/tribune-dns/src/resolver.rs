@@ -132,10 +132,28 @@ impl DnsResolver {
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let config = self.config.load();
         let state = match self.sources.has_whole_catalog && config.is_authorized {
-            true => self.sources.catalog.cached(&Topic::Catalog, &config.authority),
+            true => self.cached_state(&Topic::Catalog, &config),
             false => None,
         };
         DnsContext { config, state, now: since_1970.as_secs() as u32 }
+    }
+
+    /// Returns the cached state of a topic, unless it exceeds [`Config::max_stale`].
+    fn cached_state(&self, topic: &Topic, config: &Config) -> Option<Arc<State>> {
+        self.sources.catalog.cached(topic, &config.authority).filter(|_| !self.is_too_stale(topic, config))
+    }
+
+    /// Reads a topic. As in Consul, a read that exceeds [`Config::max_stale`] is repeated with the leader.
+    async fn read_state(&self, topic: &Topic, config: &Config) -> Option<Arc<State>> {
+        let state = self.sources.catalog.read(topic, ReadConsistency::Stale, &config.authority).await.ok()?;
+        if self.is_too_stale(topic, config) {
+            return self.sources.catalog.read(topic, ReadConsistency::Default, &config.authority).await.ok();
+        }
+        Some(state)
+    }
+
+    fn is_too_stale(&self, topic: &Topic, config: &Config) -> bool {
+        config.max_stale.is_some_and(|bound| self.sources.catalog.staleness(topic, &config.authority) > bound)
     }
 
     /// Answers a query from local data, or defers it.
@@ -211,7 +229,7 @@ impl DnsResolver {
         slot: DnsCacheSlot<'_>,
         question: DnsQuestion,
     ) -> AnswerOrLookup {
-        let Config { zone, authority, is_authorized, .. } = &*scope.context.config;
+        let Config { zone, is_authorized, .. } = &*scope.context.config;
         let lookup = resolve_prepared_query(&question, zone);
         let topic = needed_topic(&question, zone);
         let note_questions = |count| {
@@ -222,14 +240,14 @@ impl DnsResolver {
 
         let state = match (lookup, &topic) {
             (None, None) => self.empty_state.clone(),
-            // The catalog may contain the name, but it is not loaded yet or the DNS token is not authorized.
+            // The catalog may contain the name, but it is not loaded or too stale, or the DNS token is not authorized.
             _ if self.sources.has_whole_catalog || !is_authorized => {
                 return Ok(PreparedAnswer::from_code(ResponseCode::ServFail));
             }
             (Some(lookup), _) => {
                 return self.execute_plan(lookup, scope, slot, question, &self.empty_state);
             }
-            (None, Some(topic)) => match self.sources.catalog.cached(topic, authority) {
+            (None, Some(topic)) => match self.cached_state(topic, &scope.context.config) {
                 Some(state) => state,
                 None => {
                     note_questions(1);
@@ -400,8 +418,7 @@ impl DnsResolver {
     /// Answers from a slice fetched from a server in the local datacenter.
     async fn query_servers(&self, deferred: &DeferredQuery, question: &DnsQuestion, topic: &Topic) -> DeferredOutcome {
         let Config { zone, authority, .. } = &*deferred.config;
-        let fetched = self.sources.catalog.read(topic, ReadConsistency::Stale, authority).await;
-        let Ok(state) = fetched else { return DeferredOutcome::Failed };
+        let Some(state) = self.read_state(topic, &deferred.config).await else { return DeferredOutcome::Failed };
         let mut plan = resolve_from_slice(question, state.view(authority), zone);
         if let (DnsResolution::UnknownAddress(_), Some(address)) = (&plan, reverse_address(question)) {
             // The slice has all nodes, but the address may be that of an instance.

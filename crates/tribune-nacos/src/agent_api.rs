@@ -8,11 +8,11 @@ use bytes::Bytes;
 use http::header::USER_AGENT;
 use http::{Method, Request, StatusCode};
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{sleep, timeout};
 use tribune_api::in_process::{ApiResponse, InProcessAgent};
 use tribune_api::request_token::token_header_value;
-use tribune_core::acl::TokenSecret;
-use tribune_core::{Authority, Authorizer};
+use tribune_core::acl::{Access, Resource, TokenSecret};
+use tribune_core::{Authority, Authorizer, TokenSource};
 use tribune_net::{ClientAddress, ClientConnection};
 
 use crate::error::Error;
@@ -20,10 +20,6 @@ use crate::host::NacosHost;
 
 /// How long a read waits for a leader before it accepts stale data. Clients time out after three seconds.
 const LEADER_WAIT: Duration = Duration::from_secs(1);
-
-/// How long after startup reads accept no stale data. A restarted server has the catalog from before its downtime until
-/// it has caught up, or, without a quorum, until the agents have synced with its provisional catalog.
-const STARTUP_WAIT: Duration = Duration::from_secs(10);
 
 /// Pause between attempts to read from the leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -46,12 +42,11 @@ pub(crate) struct AgentApi {
     pub(crate) host: Arc<dyn NacosHost>,
     agent: InProcessAgent,
     authorizer: Arc<dyn Authorizer>,
-    started: Instant,
 }
 
 impl AgentApi {
     pub(crate) fn new(host: Arc<dyn NacosHost>, agent: InProcessAgent, authorizer: Arc<dyn Authorizer>) -> Self {
-        Self { host, agent, authorizer, started: Instant::now() }
+        Self { host, agent, authorizer }
     }
 
     pub(crate) fn has_access_control(&self) -> bool {
@@ -71,10 +66,17 @@ impl AgentApi {
 
     pub(crate) async fn authorize(&self, token: Option<&TokenSecret>) -> Result<Authority, Error> {
         let secret = token.cloned().or_else(|| self.host.default_token()).unwrap_or(TokenSecret::ANONYMOUS);
-        match self.authorizer.cached(&secret) {
-            Some(authority) => Ok(authority),
-            None => Ok(self.authorizer.authorize(&secret).await?),
+        if let Some(authority) = self.authorizer.cached(&secret) {
+            return Ok(authority);
         }
+        let authority = self.authorizer.authorize(&secret).await?;
+        // The down policy allows everything or nothing. Clients would take a denial as final.
+        if authority.source() == Some(&TokenSource::DownPolicy)
+            && !authority.allows(Resource::Service, "", Access::Read)
+        {
+            return Err(Error::Failed("no server could resolve the token; try again".to_owned()));
+        }
+        Ok(authority)
     }
 
     pub(crate) async fn get(&self, target: &str, token: Option<&TokenSecret>) -> Result<ApiResponse, Error> {
@@ -113,7 +115,7 @@ impl AgentApi {
                 }
             }
         };
-        match timeout_at((Instant::now() + LEADER_WAIT).max(self.started + STARTUP_WAIT), from_leader).await {
+        match timeout(LEADER_WAIT, from_leader).await {
             Ok(settled) => settled,
             Err(_) => read(true).await,
         }

@@ -99,6 +99,8 @@ pub struct ReplicationProgress {
     pub last_term: u64,
     /// Whether it has lost entries that it had acknowledged. If so, it must be removed and added again.
     pub lost_log: bool,
+    /// Whether it has reported that its state is too far behind, however few entries it lacks.
+    pub is_stale: bool,
 }
 
 /// A handle for changing the membership and for saving and restoring the state. Cheap to clone.

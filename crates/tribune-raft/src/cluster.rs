@@ -5,6 +5,7 @@ use std::time::Duration;
 use tribune_core::Index;
 
 use crate::config::ServerInfo;
+use crate::staleness::STALENESS_MAX;
 
 /// The servers, the leader and this replica's progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,8 +30,8 @@ pub struct ClusterView {
     pub applied: Index,
     /// The last entry covered by a snapshot.
     pub snapshot: Index,
-    /// Time since this server last heard from the leader. Zero on the leader itself; `None` if there was never any
-    /// contact.
+    /// Age of the last commit index of a leader that this server has applied. Zero on a leader with a quorum; `None`
+    /// if it has not caught up since it started.
     pub last_contact: Option<Duration>,
     /// The servers whose state differed from the others' at the same index in the last comparison. Empty unless this
     /// server is the leader.
@@ -55,13 +56,13 @@ pub struct ClusterServer {
     pub last_log: Option<Index>,
 }
 
-/// Whether a server knows its leader and when it last heard from it. Reported in every read response.
+/// Whether a server knows its leader and how far it is behind. Reported in every read response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderStatus {
     /// Whether the server knows the current leader.
     pub known_leader: bool,
-    /// Time since the server last heard from the leader. Zero on the leader itself; `None` if there was never any
-    /// contact.
+    /// Age of the last commit index of a leader that this server has applied. Zero on a leader with a quorum; `None`
+    /// if it has not caught up since it started.
     pub last_contact: Option<Duration>,
 }
 
@@ -69,6 +70,11 @@ impl LeaderStatus {
     /// Returns the staleness of this server's state, as reported to readers.
     pub fn staleness(&self) -> Duration {
         self.last_contact.unwrap_or(NEVER)
+    }
+
+    /// Returns whether the server has a leader and keeps up with it. Other nodes prefer such a server.
+    pub fn is_current(&self) -> bool {
+        self.known_leader && self.staleness() <= STALENESS_MAX
     }
 }
 

@@ -20,7 +20,12 @@ impl LeaderContact {
 
     /// Records a message from a leader that has a quorum.
     pub(crate) fn record_contact(&self) {
-        let micros = u64::try_from(self.since.elapsed().as_micros()).unwrap_or(u64::MAX - 1);
+        self.record_contact_at(Instant::now());
+    }
+
+    /// Records a contact in the past, unless a later one is known.
+    pub(crate) fn record_contact_at(&self, at: Instant) {
+        let micros = u64::try_from(at.saturating_duration_since(self.since).as_micros()).unwrap_or(u64::MAX - 1);
         self.micros.fetch_max(micros + 1, Ordering::Relaxed);
     }
 

@@ -19,6 +19,7 @@ mod leader_contact;
 mod quorum_check;
 mod read_index_batcher;
 mod restore;
+mod staleness;
 mod state_hashes;
 mod visible_index;
 mod wire;

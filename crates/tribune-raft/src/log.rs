@@ -178,6 +178,16 @@ impl LogStore {
         }
     }
 
+    /// Saves the commit index if it has waited for another write since the last call, which left it in `seen`. A busy
+    /// log thus needs no extra fsync.
+    pub(crate) fn save_idle_hint(&self, seen: &mut Option<LogId>) {
+        let hint = *self.0.unqueued_hint.lock();
+        if std::mem::replace(seen, hint) == hint && hint.is_some() {
+            // A closed log has saved it.
+            let _ = self.queue_job(LogWriteJob::Flush);
+        }
+    }
+
     /// Queues a compaction of the database file without waiting for it.
     pub(crate) fn queue_compaction(&self) {
         // A closed log needs no compaction.

@@ -30,6 +30,7 @@ use crate::quorum_check::{AppendPermit, QuorumCheck};
 use crate::recovery::lost_logs::LostLogs;
 use crate::snapshot::outgoing::OutgoingSnapshot;
 use crate::snapshot::{SnapshotLocation, SnapshotStore};
+use crate::staleness::StaleServers;
 use crate::telemetry::raft_calls::ReplicationMetrics;
 use crate::transport::{BODY_BYTES_MAX, RaftMethod, RaftTransport};
 use crate::types::{ServerNode, Snapshot, TypeConfig};
@@ -139,6 +140,7 @@ pub(crate) struct NetworkClientFactory {
     pub(crate) append_timeout_min: Duration,
     pub(crate) quorum_check: Arc<QuorumCheck>,
     pub(crate) lost_logs: Arc<LostLogs>,
+    pub(crate) stale_servers: Arc<StaleServers>,
     pub(crate) visible_index: VisibleIndex,
     pub(crate) offload: BlockingPool,
     /// The location of this server's snapshots.
@@ -158,6 +160,7 @@ impl NetworkClientFactory {
             append_timeout_min: config.election_timeout_min,
             quorum_check: Arc::new(QuorumCheck::new(config)),
             lost_logs: Arc::default(),
+            stale_servers: Arc::default(),
             visible_index,
             offload,
             snapshot_location: snapshots.location().clone(),
@@ -411,7 +414,8 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
         let (sent, appended) = self.send_entries(request, timeout).await?;
         self.metrics.record_append(sent, started.elapsed());
         Ok(match appended {
-            AppendEntriesReply::All => {
+            AppendEntriesReply::All { is_stale } => {
+                self.factory.stale_servers.record(self.target, is_stale);
                 let last = sent.checked_sub(1).and_then(|last| rpc.entries.get(last)).map(|entry| entry.log_id);
                 self.confirmed_index = self.confirmed_index.max(last.map(|id| id.index)).max(previous);
                 match sent == rpc.entries.len() {

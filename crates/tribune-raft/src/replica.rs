@@ -12,6 +12,7 @@ mod read;
 mod secret_erasure;
 mod serve;
 mod start;
+mod startup_gate;
 mod wait;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -46,6 +47,7 @@ use crate::read_index_batcher::ReadIndexBatcher;
 use crate::recovery::log_recovery::LogRecovery;
 use crate::snapshot::SnapshotStore;
 use crate::snapshot::incoming::IncomingSnapshot;
+use crate::staleness::StalenessClock;
 use crate::state_hashes::StateHashes;
 use crate::telemetry::raft_calls::ServedCallMetrics;
 use crate::telemetry::writes::WriteMetrics;
@@ -54,8 +56,10 @@ use crate::watches::TopicWatches;
 
 use background_tasks::RaftBackgroundTasks;
 use features::CommonFeatures;
+use leader_confirmation::leads_in_own_term;
 use provisional::ProvisionalSlot;
 use read::ReadIndexOutcome;
+use startup_gate::StartupGate;
 
 pub(crate) use propose::unknown_outcome_reason;
 pub(crate) use start::{ENTRIES_PER_PAYLOAD, SNAPSHOT_TRANSFER_TIMEOUT};
@@ -93,6 +97,8 @@ pub(crate) struct ReplicaInner {
     quorum_reads: ReadIndexBatcher<ReadIndexOutcome>,
     quorum_reads_for_others: ReadIndexBatcher<ReadIndexOutcome>,
     leader_contact: LeaderContact,
+    staleness: Arc<StalenessClock>,
+    gate: StartupGate,
     pub(crate) network: NetworkClientFactory,
     pub(crate) recovery: LogRecovery,
     incoming: IncomingSnapshot,
@@ -227,7 +233,7 @@ impl Replica {
         self.0.identity.wait_joined().await
     }
 
-    /// Returns whether this server knows a leader and when it last heard from it. Cheap enough to call on every read.
+    /// Returns whether this server knows a leader and how far it is behind. Cheap enough to call on every read.
     pub fn leader_status(&self) -> LeaderStatus {
         let metrics = self.0.metrics.borrow_watched();
         LeaderStatus { known_leader: self.known_leader(&metrics).is_some(), last_contact: self.last_contact(&metrics) }
@@ -389,10 +395,10 @@ impl Replica {
                 || quorum_ack_age(metrics).is_none_or(|silence| silence <= self.0.config.contact_timeout()))
     }
 
-    /// Returns the time since this server last heard from the leader. Zero on a leader in contact with a quorum.
+    /// Returns the staleness of this server's state. Zero on a leader in contact with a quorum.
     fn last_contact(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<Duration> {
-        if metrics.state != ServerState::Leader {
-            return self.0.leader_contact.elapsed();
+        if !leads_in_own_term(metrics) {
+            return self.0.staleness.elapsed();
         }
         if self.is_sole_voter(metrics) {
             return Some(Duration::ZERO);

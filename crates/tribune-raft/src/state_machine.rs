@@ -23,6 +23,7 @@ use crate::history_feed::HistoryFeed;
 use crate::restore::{RestoreStaging, StagingOutcome};
 use crate::snapshot::file::SnapshotReadError;
 use crate::snapshot::{SnapshotBuilder, SnapshotStore};
+use crate::staleness::StalenessClock;
 use crate::state_hashes::StateHashes;
 use crate::telemetry::applying::ApplyMetrics;
 use crate::types::{
@@ -45,6 +46,7 @@ pub(crate) struct StateMachine {
     /// Publishes the index of the last entry in the published state.
     pub(crate) applied_index: watch::Sender<u64>,
     pub(crate) visible_index: VisibleIndex,
+    pub(crate) staleness: Arc<StalenessClock>,
     snapshots: Arc<SnapshotStore>,
     staging: RestoreStaging,
     hashes: Arc<StateHashes>,
@@ -71,6 +73,7 @@ impl StateMachine {
             applied_term: watch::Sender::default(),
             applied_index: watch::Sender::default(),
             visible_index: VisibleIndex::default(),
+            staleness: Arc::new(StalenessClock::new()),
             snapshots,
             staging: RestoreStaging::default(),
             hashes,
@@ -161,6 +164,7 @@ impl StateMachine {
         let index = self.applied.map_or(0, |id| id.index);
         self.visible_index.raise(index);
         self.published.store(Arc::new(self.state.clone()));
+        self.staleness.record_applied(index);
         let term = self.applied.map_or(0, |id| id.committed_leader_id().term);
         self.applied_term.send_if_modified(|current| std::mem::replace(current, term) != term);
         self.applied_index.send_replace(index);

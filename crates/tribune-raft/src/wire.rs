@@ -77,7 +77,10 @@ pub(crate) struct RefillMark {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum AppendEntriesReply {
-    All,
+    All {
+        /// Whether the receiver is too far behind in applying the log.
+        is_stale: bool,
+    },
     UpTo(Option<LogIdRecord>),
     Conflict,
     HigherVote(VoteRecord),

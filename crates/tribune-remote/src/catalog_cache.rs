@@ -72,6 +72,8 @@ pub(crate) struct CatalogSlice {
     /// For a prepared query, the result version for the next blocking query.
     version: Option<QueryResultVersion>,
     bytes: usize,
+    /// For a topic, the staleness of the server when it responded.
+    staleness: Duration,
 }
 
 impl CatalogSlice {
@@ -264,6 +266,15 @@ impl CatalogCache {
         self.0.table.lock().peek(key, Instant::now())
     }
 
+    /// Returns how far a cached slice may be behind the leader's state: zero while a current server refreshes it.
+    pub(crate) fn staleness(&self, key: &SliceKey) -> Duration {
+        let table = self.0.table.lock();
+        let Some(entry) = table.entries.get(key) else { return Duration::MAX };
+        let age = entry.confirmed_at.elapsed();
+        let is_current = !entry.is_lost && age <= UNCONFIRMED_MAX && entry.slice.staleness.is_zero();
+        if is_current { Duration::ZERO } else { entry.slice.staleness.saturating_add(age) }
+    }
+
     /// Returns the records, fetching them on a miss. Concurrent callers share one fetch.
     pub(crate) async fn get(&self, key: SliceKey) -> Result<FoundRecords, CallError> {
         if let Some(cached) = self.peek(&key) {
@@ -446,10 +457,11 @@ pub(crate) async fn request_slice(
     Ok(response.map_err(CallError::from).and_then(|response| {
         let datacenter = datacenter.clone();
         let index = response.index;
+        let staleness = Duration::from_secs(response.staleness_secs);
         let state = response.into_state()?;
         let records =
             FoundRecords { version: Some(rand::random()), ..FoundRecords::new(datacenter, state, authority.clone()) };
-        Ok(CatalogSlice { index, records, version: None, bytes })
+        Ok(CatalogSlice { index, records, version: None, bytes, staleness })
     }))
 }
 
@@ -473,7 +485,7 @@ async fn request_query(
         let authority = authority.clone();
         let records =
             FoundRecords { query: query.map(Arc::new), age, ..FoundRecords::new(datacenter, state, authority) };
-        Ok(CatalogSlice { index: mark.index, records, version: Some(mark), bytes })
+        Ok(CatalogSlice { index: mark.index, records, version: Some(mark), bytes, staleness: Duration::ZERO })
     }))
 }
 
@@ -501,7 +513,13 @@ mod tests {
         let records = FoundRecords::new(datacenter, Arc::default(), authority);
         let mut now = Instant::now();
         for key in [shared.clone()].into_iter().chain((0..10).map(of_client)) {
-            let slice = CatalogSlice { index: Index(1), records: records.clone(), version: None, bytes: 0 };
+            let slice = CatalogSlice {
+                index: Index(1),
+                records: records.clone(),
+                version: None,
+                bytes: 0,
+                staleness: Duration::ZERO,
+            };
             now += Duration::from_millis(1);
             table.insert(key, slice, tokio::spawn(async {}).abort_handle(), now);
         }

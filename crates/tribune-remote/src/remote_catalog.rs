@@ -41,6 +41,10 @@ impl Catalog for RemoteCatalog {
         self.cache.peek(&self.key(topic, authority)).is_some_and(|cached| cached.age.is_none())
     }
 
+    fn staleness(&self, topic: &Topic, authority: &Authority) -> Duration {
+        self.cache.staleness(&self.key(topic, authority))
+    }
+
     fn read<'a>(
         &'a self,
         topic: &'a Topic,

@@ -1,3 +1,4 @@
 //! Slow or full disks, slow links and restarts, with real processes. `.ci/resilience` runs these tests.
 
 mod slow_servers;
+mod staleness;

@@ -161,6 +161,7 @@ fn autopilot_peer(progress: &ReplicationProgress) -> AutopilotPeer {
         matched: progress.last_index,
         last_contact: progress.last_contact,
         lost_log: progress.lost_log,
+        is_stale: progress.is_stale,
     }
 }
 

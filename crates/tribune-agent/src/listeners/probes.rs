@@ -9,7 +9,6 @@
 //! its endpoints at once.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
@@ -24,13 +23,11 @@ const STOPPING: &str = "shutting down";
 pub(crate) struct NodeReadiness {
     /// The reason if it should not.
     state: Arc<Mutex<Result<(), &'static str>>>,
-    /// Set once a server has caught up with a leader, or has waited for one in vain.
-    pub(crate) caught_up: Arc<AtomicBool>,
 }
 
 impl Default for NodeReadiness {
     fn default() -> Self {
-        Self { state: Arc::new(Mutex::new(Err("starting"))), caught_up: Arc::default() }
+        Self { state: Arc::new(Mutex::new(Err("starting"))) }
     }
 }
 

@@ -93,8 +93,7 @@ impl RunningNode {
 
     /// Whether no server responds and `acl.down_policy` forbids answering from the cache.
     fn is_denied_by_down_policy(&self, authority: &Authority) -> bool {
-        authority.source() == Some(&TokenSource::Configuration)
-            && self.settings.load().acl.down_policy == DownPolicy::Deny
+        authority.source() == Some(&TokenSource::DownPolicy) && self.settings.load().acl.down_policy == DownPolicy::Deny
     }
 
     fn acl_index(&self) -> Index {

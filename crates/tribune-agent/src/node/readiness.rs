@@ -1,9 +1,8 @@
 //! Decides when a starting node is ready. [`crate::listeners::probes`] reports the result.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, Catalog as _, Index, ReadConsistency, Topic};
 use tribune_raft::LogRecoveryStage;
@@ -14,16 +13,13 @@ use crate::server::ServerAgent;
 
 /// Interval between checks while the node is starting.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a starting server waits for a leader before it serves xDS from the state that it has.
-const LEADER_WAIT: Duration = Duration::from_secs(5);
 
 impl RunningNode {
     /// Updates the readiness until the node is ready.
     pub(crate) async fn become_ready(&self) {
-        let started = Instant::now();
         loop {
             let readiness = match &self.parts.role {
-                RunningRole::Server(server, _) => self.check_server(server, started).await,
+                RunningRole::Server(server, _) => self.check_server(server).await,
                 RunningRole::Client(_) if self.parts.tokens.awaits_login() => Err("has not logged in yet"),
                 RunningRole::Client(uplink) if uplink.servers().is_empty() => Err("knows no server yet"),
                 RunningRole::Client(uplink) => {
@@ -43,11 +39,9 @@ impl RunningNode {
         }
     }
 
-    async fn check_server(&self, server: &ServerAgent, started: Instant) -> Result<(), &'static str> {
+    async fn check_server(&self, server: &ServerAgent) -> Result<(), &'static str> {
         let replica = &server.replica;
-        let caught_up = &self.parts.frontend.readiness.caught_up;
         if !replica.leader_status().known_leader {
-            caught_up.fetch_or(started.elapsed() >= LEADER_WAIT, Ordering::Release);
             return Err("has no leader yet");
         }
         if *replica.watch_log_recovery().borrow() != LogRecoveryStage::Complete {
@@ -55,7 +49,9 @@ impl RunningNode {
         }
 
         replica.read(ReadConsistency::Default).await.or(Err("has not caught up with the leader yet"))?;
-        caught_up.store(true, Ordering::Release);
+        if replica.discovery().read_state(ReadConsistency::Stale).await.is_err() {
+            return Err("does not serve discovery yet");
+        }
         let should_vote = matches!(self.settings.load().cluster.role, NodeRole::Server { votes: true, .. });
         let cluster = replica.cluster();
         match cluster.servers.iter().find(|it| it.server.id == self.record.id.as_str()) {

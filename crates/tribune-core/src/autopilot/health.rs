@@ -64,7 +64,8 @@ pub struct ServerHealth {
 pub(super) fn is_healthy(peer: &AutopilotPeer, input: AutopilotInput<'_>) -> bool {
     let alive = input.find_member(&peer.id).is_some_and(|member| member.liveness == Liveness::Alive);
     let behind = input.cluster.last_index.0.saturating_sub(peer.matched.0);
-    alive && responds_to_leader(peer, input) && !peer.lost_log && behind <= input.config.max_trailing_logs
+    let keeps_up = !peer.is_stale && behind <= input.config.max_trailing_logs;
+    alive && responds_to_leader(peer, input) && !peer.lost_log && keeps_up
 }
 
 /// Returns whether a server has responded to the leader recently.

@@ -102,6 +102,7 @@ fn peer(id: &str, voter: bool) -> AutopilotPeer {
         voter,
         matched: Index(1000),
         last_contact,
+        is_stale: false,
         lost_log: false,
     }
 }
@@ -155,6 +156,14 @@ fn lag_or_lost_contact_restarts_stabilization() {
     dc.peer("s4").last_contact = Some(Duration::from_millis(200));
     assert_eq!(dc.after(2), None);
     assert_eq!(dc.after(10), Some(AutopilotStep::Promote("s4".into())));
+}
+
+#[test]
+fn stale_server_is_unhealthy_although_it_responds() {
+    let mut dc = Dc::of(3);
+    assert_eq!(dc.run_round().report.failure_tolerance, 1);
+    dc.peer("s2").is_stale = true;
+    assert_eq!(dc.run_round().report.failure_tolerance, 0);
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use tribune_core::ReadConsistency;
 use tribune_core::dns::{
     ALIAS_DEPTH_MAX, AnswerDraft, COPIED_RECORDS_MAX, DnsQuestion, DnsRecord, DnsResolution, DomainName,
     ExtendedDnsError, RecordType, ResponseCode, Zone, needed_topic, resolve_from_slice, resolve_prepared_query,
@@ -114,7 +113,7 @@ impl DnsResolver {
     async fn draft_in_zone(&self, deferred: &DeferredQuery, question: &DnsQuestion) -> Option<AnswerDraft> {
         let Config { zone, authority, .. } = &*deferred.config;
         let state = match needed_topic(question, zone) {
-            Some(topic) => self.sources.catalog.read(&topic, ReadConsistency::Stale, authority).await.ok()?,
+            Some(topic) => self.read_state(&topic, &deferred.config).await?,
             None => self.empty_state.clone(),
         };
         let from_state = || resolve_from_slice(question, state.view(authority), zone);

@@ -40,6 +40,9 @@ const PROVISIONAL: HeaderName = HeaderName::from_static(headers::PROVISIONAL);
 const RESULTS_FILTERED: HeaderName = HeaderName::from_static(headers::RESULTS_FILTERED);
 pub(crate) const AGE: HeaderName = HeaderName::from_static(headers::AGE);
 
+/// Minimum interval at which a blocking query checks its `max_stale`.
+const STALENESS_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
 /// Renders a response as JSON. Type-erased so that the query path is compiled once instead of once per handler.
 pub(crate) type Renderer = Arc<dyn Fn(View<'_>) -> Result<Vec<u8>, ApiError> + Send + Sync>;
 
@@ -174,7 +177,11 @@ impl DatacenterContext {
         let consistency = self.required_consistency(read_options);
         let catalog: &dyn Catalog = if read_options.is_discovery { &self.discovery } else { &self.replica };
         let watch = Watch { catalog, authorizer: &*self.authorizer, topics, consistency };
-        let outcome = watch.wait(caller, after, until.saturating_duration_since(Instant::now())).await?;
+        let outcome = tokio::select! {
+            biased;
+            outcome = watch.wait(caller, after, until.saturating_duration_since(Instant::now())) => outcome?,
+            Err(error) = self.enforce_max_stale(read_options), if consistency == ReadConsistency::Stale => return Err(error),
+        };
         // `max_stale` may have been exceeded during the wait.
         let required = self.required_consistency(read_options);
         if consistency == ReadConsistency::Stale && required != consistency {
@@ -182,6 +189,17 @@ impl DatacenterContext {
             return Ok(WatchOutcome { authority: self.current_authority(&state, &outcome.authority).await?, state });
         }
         Ok(outcome)
+    }
+
+    /// Fails once a new read with the same `max_stale` would fail. Succeeds at once without such a limit.
+    async fn enforce_max_stale(&self, read_options: &EffectiveReadOptions) -> Result<(), Error> {
+        let Some(bound) = read_options.max_stale else { return Ok(()) };
+        // The futures are boxed, so that other blocking queries hold no memory for them.
+        loop {
+            let left = bound.saturating_sub(self.leader_status(read_options).staleness());
+            Box::pin(tokio::time::sleep(left.max(STALENESS_CHECK_INTERVAL_MIN))).await;
+            Box::pin(self.replica.read(self.required_consistency(read_options))).await?;
+        }
     }
 
     /// Returns the leader status of the catalog that serves this read if it is stale.

@@ -13,7 +13,7 @@ use tribune_api::federation::{FederationBody, FederationDisclosure};
 use tribune_api::{headers, json};
 use tribune_core::acl::{Access, Resource};
 use tribune_core::state::InstanceCounts;
-use tribune_core::{Authority, CallError, FoldedName, State};
+use tribune_core::{Authority, CallError, FoldedName, ReadConsistency, State};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
@@ -68,11 +68,12 @@ async fn list_service_datacenters(
         None => Vec::new(),
     };
 
+    let state = context.dc.discovery.read_state(ReadConsistency::Stale).await?;
+
     // The token may have changed during the wait for other datacenters.
     let caller = context.dc.authorizer.renew(caller).await?;
     caller.require(Resource::Service, &name, Access::Read)?;
 
-    let state = context.dc.discovery.state();
     let here = ServicePresence::count(context.dc.name(), &state, &caller, &service);
     let there = results.iter().flatten().filter_map(|found| {
         let presence = ServicePresence::count(found.datacenter.as_str(), &found.state, &found.authority, &service)?;

@@ -313,6 +313,7 @@ impl ReplicationStatus {
                     last_contact: self.contact.get(id).copied().flatten(),
                     last_index: Index(last_index),
                     last_term,
+                    is_stale: *id != self.own && replica.0.network.stale_servers.contains(*id),
                     lost_log: replica.0.network.lost_logs.to_replace.lock().contains(id),
                 })
             })

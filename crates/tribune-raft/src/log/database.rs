@@ -325,6 +325,7 @@ fn store_jobs(
             LogWriteJob::Vote(..)
             | LogWriteJob::Purge(..)
             | LogWriteJob::Committed(_)
+            | LogWriteJob::Flush
             | LogWriteJob::Compact
             | LogWriteJob::Rewrite(..)
             | LogWriteJob::Close => {}

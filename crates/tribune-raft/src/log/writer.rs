@@ -38,6 +38,8 @@ pub(super) enum LogWriteJob {
     Purge(LogId, JobOutcomeSender),
     /// Store the last committed log id. This is only a startup hint, so it is deferred to the next commit.
     Committed(LogId),
+    /// Write the last hint.
+    Flush,
     /// Compact the database file.
     Compact,
     /// Rewrite the files, which are purged up to this index, so that nothing remains of removed entries.
@@ -215,6 +217,7 @@ impl LogWriterLoop {
                 LogWriteJob::Vote(..)
                 | LogWriteJob::Status(..)
                 | LogWriteJob::Committed(_)
+                | LogWriteJob::Flush
                 | LogWriteJob::Compact
                 | LogWriteJob::Rewrite(..)
                 | LogWriteJob::Close => {}
@@ -232,7 +235,7 @@ impl LogWriterLoop {
 impl LogWriteJob {
     /// Returns whether the job can be written without a commit of the tables.
     pub(super) fn fits_journal(&self) -> bool {
-        matches!(self, Self::Append(..) | Self::Vote(..) | Self::Committed(_))
+        matches!(self, Self::Append(..) | Self::Vote(..) | Self::Committed(_) | Self::Flush)
     }
 
     fn entry_count(&self) -> usize {
@@ -257,7 +260,7 @@ impl LogWriteJob {
                 // The caller may have dropped the receiver.
                 let _ = done.send(outcome);
             }
-            Self::Committed(_) | Self::Compact | Self::Close => {}
+            Self::Committed(_) | Self::Flush | Self::Compact | Self::Close => {}
         }
     }
 }

@@ -94,7 +94,7 @@ impl Replica {
             };
 
             let sent = client.send_entries(call, self.0.config.contact_timeout()).await.map_err(failed)?;
-            let (count, AppendEntriesReply::All) = sent else { return Err(RefillError::Rejected) };
+            let (count, AppendEntriesReply::All { .. }) = sent else { return Err(RefillError::Rejected) };
             previous = entries[..count].last().map(|entry| entry.log_id).or(previous);
             if previous >= Some(end) {
                 return Ok(());

@@ -1,9 +1,8 @@
 //! A replica's background tasks: purging the log, taking snapshots as the log grows, dropping stalled incoming
-//! snapshots, and detecting when an empty server has caught up. The leader also compares the servers' states, refills
+//! snapshots, and detecting when a new process has caught up. The leader also compares the servers' states, refills
 //! lost logs, and transfers leadership when its disk is full.
 
 use std::cmp::Reverse;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -12,9 +11,9 @@ use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
-use tribune_core::ReadConsistency;
 
 use super::secret_erasure::run_secret_erasure;
+use super::startup_gate::open_startup_gate;
 use super::wait::fail_waits_without_leader;
 use super::{Replica, ReplicaInner};
 use crate::cluster::ClusterServer;
@@ -40,9 +39,6 @@ const LAG_BUDGET_FACTOR: u64 = 4;
 const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Rounds between two attempts to compact the log's file while the disk is nearly full.
 const ROUNDS_PER_COMPACTION: u32 = 10;
-/// Time between an empty server's attempts to catch up with the leader. Each attempt waits for a leader as long as any
-/// read does.
-const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of one call to another server.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -60,7 +56,7 @@ impl RaftBackgroundTasks {
         let recovery = run_log_recovery(inner.clone(), replica.watch_log_recovery());
         let refills = serve_refill_requests(inner.clone(), replica.0.network.lost_logs.clone());
         *self.0.lock() = Some(tokio::spawn(async move {
-            let readable = wait_until_readable(inner.clone());
+            let readable = open_startup_gate(inner.clone());
             let waits = fail_waits_without_leader(inner.clone());
             let maintenance = run_maintenance(inner.clone());
             let erasure = run_secret_erasure(inner.clone());
@@ -80,21 +76,6 @@ impl RaftBackgroundTasks {
             // The task was either aborted or panicked, and a panic has already been logged.
             let _ = task.await;
         }
-    }
-}
-
-/// Waits until this server can serve reads, which requires its state to have caught up with a leader once.
-async fn wait_until_readable(inner: Weak<ReplicaInner>) {
-    while let Some(inner) = inner.upgrade() {
-        let replica = Replica(inner);
-        if replica.0.is_readable.load(Ordering::Relaxed) || replica.has_stopped() {
-            return;
-        }
-        if replica.read(ReadConsistency::Default).await.is_ok() {
-            replica.0.is_readable.store(true, Ordering::Release);
-        }
-        drop(replica);
-        tokio::time::sleep(CATCH_UP_INTERVAL).await;
     }
 }
 
@@ -118,12 +99,15 @@ async fn run_maintenance(inner: Weak<ReplicaInner>) {
     let mut round: u32 = 0;
     // The last purged entry when the log's file was last compacted.
     let mut compacted = None;
+    let mut commit_hint = None;
     loop {
         rounds.tick().await;
         let Some(inner) = inner.upgrade() else { return };
         let replica = Replica(inner);
         replica.0.incoming.drop_stalled();
         replica.record_last_contact();
+        replica.record_own_commit();
+        replica.0.log.save_idle_hint(&mut commit_hint);
         replica.purge_log().await;
         replica.compact_log(&mut compacted, round.is_multiple_of(ROUNDS_PER_COMPACTION));
         replica.transfer_when_disk_full().await;
@@ -179,6 +163,14 @@ impl Replica {
         let responses = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != self.0.id);
         for result in responses.filter_map(|(_, result)| result.as_ref()) {
             metrics::histogram!("raft.leader.lastContact").record(result.elapsed().as_secs_f64() * 1e3);
+        }
+    }
+
+    /// Records that a leader's state is current, so that its staleness counts from here once it is deposed.
+    fn record_own_commit(&self) {
+        if self.is_leader_now() && self.leader_status().staleness().is_zero() {
+            let applied = *self.0.applied.borrow();
+            self.0.staleness.record_commit(applied, Instant::now());
         }
     }
 

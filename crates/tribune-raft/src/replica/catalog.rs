@@ -22,7 +22,7 @@ impl Catalog for Replica {
     }
 
     fn is_current(&self, _: &Topic, _: &Authority) -> bool {
-        self.stale_state().is_some() && self.leader_status().known_leader
+        self.0.gate.discovery.initialized() && self.leader_status().is_current()
     }
 
     fn read<'a>(

@@ -46,21 +46,27 @@ impl DiscoveryCatalog {
 
     /// Returns a state that satisfies `consistency`.
     pub async fn read_state(&self, consistency: ReadConsistency) -> Result<Arc<State>, Error> {
-        match self.0.provisional_state() {
-            Some(state) if consistency == ReadConsistency::Stale => Ok(state),
-            _ => self.0.read(consistency).await,
+        if consistency != ReadConsistency::Stale {
+            return self.0.read(consistency).await;
         }
+        self.0.pass_gate(&self.0.0.gate.discovery).await?;
+        Ok(self.state())
     }
 }
 
 impl Catalog for DiscoveryCatalog {
     fn cached(&self, _: &Topic, authority: &Authority) -> Option<Arc<State>> {
         is_known(authority).ok()?;
-        self.0.provisional_state().or_else(|| self.0.stale_state())
+        self.0.0.gate.discovery.initialized().then(|| self.state())
     }
 
     fn is_current(&self, topic: &Topic, authority: &Authority) -> bool {
         self.0.provisional_state().is_none() && self.0.is_current(topic, authority)
+    }
+
+    fn staleness(&self, _: &Topic, _: &Authority) -> Duration {
+        let status = self.leader_status();
+        if status.is_current() { Duration::ZERO } else { status.staleness() }
     }
 
     fn read<'a>(

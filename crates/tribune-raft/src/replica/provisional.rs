@@ -71,6 +71,7 @@ impl Replica {
             if self.provisional_state().is_none() {
                 self.wait_for_outage().await;
                 self.start_provisional().await;
+                self.seed_provisional().await;
             }
             tokio::select! {
                 () = self.follow_members(&gossip) => {}

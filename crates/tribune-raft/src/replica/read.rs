@@ -35,7 +35,8 @@ pub(crate) enum ReadIndexOutcome {
 }
 
 impl Replica {
-    /// Returns this server's latest state for serving stale reads.
+    /// Returns this server's latest state for its own decisions, such as resolving tokens. Clients get
+    /// [`Replica::read`], which also waits for a server that has just started.
     ///
     /// Returns `None` if the server started with an empty disk and has not caught up with a leader yet, because it
     /// would wrongly report everything as not found.
@@ -45,10 +46,9 @@ impl Replica {
 
     /// Returns a state that satisfies `consistency`. Waits for a leader up to the hold timeout.
     pub async fn read(&self, consistency: ReadConsistency) -> Result<Arc<State>, Error> {
-        if consistency == ReadConsistency::Stale
-            && let Some(state) = self.stale_state()
-        {
-            return Ok(state);
+        if consistency == ReadConsistency::Stale {
+            self.pass_gate(&self.0.gate.log).await?;
+            return Ok(self.state());
         }
         if consistency == ReadConsistency::Consistent {
             return Box::pin(self.read_consistent()).await;
@@ -80,7 +80,7 @@ impl Replica {
         state
     }
 
-    fn read_with_read_index(&self, confirmed: bool) -> BoxFuture<'_, Result<Arc<State>, Error>> {
+    pub(super) fn read_with_read_index(&self, confirmed: bool) -> BoxFuture<'_, Result<Arc<State>, Error>> {
         Box::pin(async move {
             let batcher = if confirmed { &self.0.quorum_reads } else { &self.0.lease_reads };
             let deadline = Instant::now() + self.0.config.rpc_hold_timeout;
@@ -91,6 +91,7 @@ impl Replica {
                         if !Fault::ReadBeforeApplied.is_planted() {
                             self.wait_applied(index, deadline).await?;
                         }
+                        self.mark_caught_up();
                         return Ok(self.state());
                     }
                     Ok(ReadIndexOutcome::Stopped) => return self.state_after_stop(),

@@ -22,6 +22,7 @@ use crate::error::Error;
 use crate::snapshot::ReceivedSnapshot;
 use crate::snapshot::incoming::ChunkOutcome;
 use crate::snapshot::reception::SnapshotReception;
+use crate::staleness::STALENESS_MAX;
 use crate::state_hashes::HASH_FORMAT;
 use crate::transport::{BODY_BYTES_MAX, RaftMethod};
 use crate::types::{Entry, TypeConfig, Vote};
@@ -139,6 +140,7 @@ impl Replica {
     }
 
     async fn serve_append(&self, body: &[u8]) -> Result<AppendEntriesReply, ServeError> {
+        let received = tokio::time::Instant::now();
         let call = self.open_from_leader::<AppendEntriesCall>(body).await?.payload;
         let AppendEntriesCall { vote, to_voter, was_acknowledged, lacks_quorum, refill, .. } = call;
         if let Some(request) = self.request_refill(to_voter).filter(|_| refill.is_none()) {
@@ -159,6 +161,10 @@ impl Replica {
         let response = self.0.raft.append_entries(request).await.map_err(|error| self.stopped_serve_error(&error))?;
         if !lacks_quorum && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.0.leader_contact.record_contact();
+            // A leader knows the commit index only once it has committed an entry of its own term.
+            if let Some(commit) = call.commit.filter(|commit| commit.term == vote.term && refill.is_none()) {
+                self.0.staleness.record_commit(commit.index, received);
+            }
         }
 
         Ok(match response {
@@ -166,7 +172,7 @@ impl Replica {
                 if let Some(refill) = refill {
                     self.advance_refill(vote, refill, last).await?;
                 }
-                AppendEntriesReply::All
+                AppendEntriesReply::All { is_stale: self.0.staleness.elapsed().is_none_or(|it| it > STALENESS_MAX) }
             }
             AppendEntriesResponse::PartialSuccess(last) => AppendEntriesReply::UpTo(last.as_ref().map(Into::into)),
             AppendEntriesResponse::Conflict if to_voter && was_acknowledged => {

@@ -22,6 +22,7 @@ use super::background_tasks::RaftBackgroundTasks;
 use super::features::CommonFeatures;
 use super::propose::PROPOSALS_MAX;
 use super::provisional::ProvisionalSlot;
+use super::startup_gate::StartupGate;
 use super::{Replica, ReplicaInner};
 use crate::blocking_pool::BlockingPool;
 use crate::cluster_identity::{ClusterIdStore, ClusterIdentity, cluster_id};
@@ -86,6 +87,7 @@ impl Replica {
 
         let published = machine.published.clone();
         let watches = machine.watches.clone();
+        let staleness = machine.staleness.clone();
         let lapse = machine.lapse.clone();
         let applied_term = machine.applied_term.subscribe();
         let applied = machine.applied_index.subscribe();
@@ -122,6 +124,8 @@ impl Replica {
             quorum_reads: ReadIndexBatcher::new(),
             quorum_reads_for_others: ReadIndexBatcher::new(),
             leader_contact: LeaderContact::new(),
+            staleness,
+            gate: StartupGate::default(),
             network,
             recovery,
             incoming: IncomingSnapshot::default(),
@@ -179,9 +183,10 @@ impl Replica {
             raft.trigger().elect(false).await.map_err(consensus_error)?;
         }
         if alone || creates {
-            raft.wait_for_recovery(Some(self.0.config.rpc_hold_timeout)).await.map_err(consensus_error)?;
+            // No timeout: this depends only on the local disk, and a restart would not make that faster.
+            raft.wait_for_recovery(None).await.map_err(consensus_error)?;
             self.0.has_recovered.store(true, Ordering::Release);
-            self.0.is_readable.store(true, Ordering::Release);
+            self.mark_caught_up();
         }
         Ok(())
     }

@@ -37,7 +37,7 @@ impl Replica {
             wait.await;
             // A change has just come from the leader, so waking many watchers needs no further round trip. A timeout
             // proves nothing.
-            let is_current = Instant::now() < until && self.leader_status().known_leader;
+            let is_current = Instant::now() < until && self.leader_status().is_current();
             if consistency == ReadConsistency::Default && (is_current || self.0.watches.is_closed()) {
                 return Ok(self.state());
             }

@@ -19,5 +19,6 @@ mod recovery;
 mod replica;
 mod revocation;
 mod sim;
+mod staleness;
 mod storage;
 mod waits;

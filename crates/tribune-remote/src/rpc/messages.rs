@@ -78,6 +78,8 @@ pub(crate) struct SliceResponse {
     pub(crate) records: Vec<SnapshotRecord>,
     /// The provisional catalog that the records come from, whose indexes caches must not take for those of the log.
     pub(crate) provisional: Option<ProvisionalOrigin>,
+    /// The staleness of the server, in whole seconds rounded up.
+    pub(crate) staleness_secs: u64,
 }
 
 impl SliceResponse {

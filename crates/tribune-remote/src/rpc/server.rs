@@ -103,7 +103,7 @@ impl RpcService {
         self.authorizer.default_policy().is_some()
     }
 
-    /// Adds a hint to a response for another node if this server has no leader.
+    /// Adds a hint to a response for another node if this server has no leader or lags behind it.
     pub fn add_leader_hint<B>(&self, response: &mut Response<B>) {
         if !self.has_leader() {
             add_no_leader_hint(response);
@@ -194,11 +194,6 @@ impl RpcService {
             if call == NodeCall::Ping {
                 let response = text_response(StatusCode::OK, String::new());
                 return Ok(if self.has_leader() { response } else { mark_leaderless(response) });
-            }
-            if call == NodeCall::Endpoints
-                && let Err(error) = self.query_executor.check_caught_up()
-            {
-                return refuse_caller(error.into());
             }
             let authorized = self.authorizer.authorize(&forwarded.token()).await;
             if call == NodeCall::Authorize {

@@ -34,6 +34,7 @@ struct SharedSliceKey {
     with_failover_group: bool,
     state_version: u64,
     rights_index: Index,
+    staleness_secs: u64,
 }
 
 impl RpcService {
@@ -58,6 +59,7 @@ impl RpcService {
                     index: Index(0),
                     records,
                     provisional: read.state.provisional_origin(),
+                    staleness_secs: self.staleness_secs(),
                 }))
             }
             None => {
@@ -93,12 +95,18 @@ impl RpcService {
         Watch { catalog, authorizer, topics, consistency }.wait(&authority, request.index, wait).await
     }
 
+    /// Rounded, so that callers can still share an encoded slice.
+    fn staleness_secs(&self) -> u64 {
+        self.discovery.staleness(&Topic::Catalog, &Authority::Unrestricted).as_secs_f64().ceil() as u64
+    }
+
     async fn encode_slice(
         &self,
         request: SliceRequest,
         read: WatchOutcome,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let WatchOutcome { state, authority } = read;
+        let staleness_secs = self.staleness_secs();
         let is_long = state.estimated_bytes(&request.topic, SHARED_SLICE_BYTES_MIN) >= SHARED_SLICE_BYTES_MIN;
         let shared = is_long.then(|| {
             let state_version = state.cache_version(state.index());
@@ -112,6 +120,7 @@ impl RpcService {
                 with_failover_group,
                 state_version,
                 rights_index,
+                staleness_secs,
             })
         });
 
@@ -124,6 +133,7 @@ impl RpcService {
                 index: slice_topics(&request, view).visible_index(view),
                 records,
                 provisional: state.provisional_origin(),
+                staleness_secs,
             }
         };
 

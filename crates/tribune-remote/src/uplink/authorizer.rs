@@ -22,7 +22,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 use tribune_core::acl::{DefaultPolicy, Rights, TokenSecret};
-use tribune_core::{Authority, AuthorizeError, Authorizer, CallError, LogThrottle, Timestamp, TokenAuthority};
+use tribune_core::{
+    Authority, AuthorizeError, Authorizer, CallError, LogThrottle, Timestamp, TokenAuthority, TokenSource,
+};
 
 use crate::forward::request::{ForwardedRequest, HoldPolicy, RequestKind};
 use crate::forward::target::NodeCall;
@@ -261,7 +263,8 @@ impl UplinkAuthorizer {
             },
         };
         let rights = Arc::new(Rights::new(policy, []));
-        Ok(Authority::Token(Arc::new(TokenAuthority::configured(secret.clone(), rights))))
+        let token = TokenAuthority::configured(secret.clone(), rights);
+        Ok(Authority::Token(Arc::new(TokenAuthority { source: TokenSource::DownPolicy, ..token })))
     }
 }
 

@@ -8,7 +8,6 @@ mod endpoints;
 
 use std::future::pending;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -64,8 +63,6 @@ struct QueryExecutorInner {
     catalog: Arc<dyn Catalog>,
     mirror: Option<CatalogMirror>,
     foreign: Option<Arc<dyn ForeignCatalogs>>,
-    /// Whether the catalog has caught up since the server started. `None` if it does not need to.
-    caught_up: Option<Arc<AtomicBool>>,
 }
 
 /// A search for the first datacenter that has a matching instance.
@@ -123,12 +120,12 @@ impl FailoverPlan {
 impl PreparedQueryExecutor {
     /// Creates an executor without failover, for datacenter `own`.
     pub fn new(own: DatacenterName, catalog: Arc<dyn Catalog>) -> Self {
-        Self(Arc::new(QueryExecutorInner { own, catalog, mirror: None, foreign: None, caught_up: None }))
+        Self(Arc::new(QueryExecutorInner { own, catalog, mirror: None, foreign: None }))
     }
 
     /// Creates an executor that fails over to other datacenters.
     pub fn with_failover(own: DatacenterName, catalog: Arc<dyn Catalog>, mirror: CatalogMirror) -> Self {
-        Self(Arc::new(QueryExecutorInner { own, catalog, mirror: Some(mirror), foreign: None, caught_up: None }))
+        Self(Arc::new(QueryExecutorInner { own, catalog, mirror: Some(mirror), foreign: None }))
     }
 
     /// Returns an executor that looks up the services and nodes of `foreign` datacenters there.

@@ -133,3 +133,25 @@ fn one_client_cannot_use_up_the_watches_of_a_client_agent() {
     assert_eq!((0..300).position(is_refused), Some(256));
     assert_eq!(subscribe("web")["success"], true);
 }
+
+#[test]
+fn an_agent_without_servers_reports_a_retryable_error_instead_of_a_denial() {
+    let agent = TestNode::start_with(NodeSettings {
+        host: Host::loopback(),
+        arguments: Vec::new(),
+        ready: tribune_integration::Ready::Responding,
+        configuration: json!({"ports": {"nacos": PORT}, "acl": {"enabled": true, "default_policy": "deny"}}),
+        ..NodeSettings::default()
+    })
+    .unwrap();
+    let client = retry(|| GrpcClient::connect_to(address(&agent), "secret"));
+    for (kind, fields) in [
+        ("SubscribeServiceRequest", json!({"serviceName": "web", "subscribe": true})),
+        ("InstanceRequest", instance_request("registerInstance", "web", 80)),
+        ("ConfigBatchListenRequest", json!({"configListenContexts": [{"dataId": "a"}]})),
+    ] {
+        let response = client.call(kind, fields);
+        assert!(response["errorCode"] == 500 && response["kind"] == "ErrorResponse", "{kind}: {response}");
+    }
+    assert!(send(&agent, "GET", "ns/instance/list?serviceName=web&accessToken=secret", &[]).status >= 500);
+}

@@ -24,7 +24,7 @@ pub(super) fn resolve_dns(
     let mut dns = tribune_dns::Config::new(resolve_zone(config, datacenter), Authority::anonymous());
     dns.translate_wan_addrs = translate_wan_addrs;
     config.read("dns_config.recursor_timeout", &mut dns.recursor_timeout, "timeout for a query to one recursor");
-    let description = "maximum age of cached records of an unreachable datacenter; by default, only \
+    let description = "maximum staleness of answers from a lagging server or from a cache; by default, only \
                        `federation.max_stale` applies";
     config.read("dns_config.max_stale", &mut dns.max_stale, description);
 

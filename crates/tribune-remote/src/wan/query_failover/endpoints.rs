@@ -23,7 +23,6 @@ use tribune_core::{
 
 use super::{PreparedQueryExecutor, QueryExecutorInner};
 use crate::forward::cache_refresher::QUERY_WAIT;
-use crate::rpc::leaderless_error;
 
 /// Minimum time between two evaluations of one lookup, because most changes do not affect its result.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
@@ -59,7 +58,6 @@ impl EndpointSource for LocalEndpoints {
         token: &'a TokenSecret,
     ) -> BoxFuture<'a, Result<Option<EndpointSet>, AuthorizeError>> {
         Box::pin(async move {
-            self.executor.check_caught_up()?;
             let caller = self.authorizer.authorize(token).await?;
             self.executor.endpoints_when_changed(request, known, QUERY_WAIT, &*self.authorizer, caller).await
         })
@@ -70,21 +68,6 @@ impl PreparedQueryExecutor {
     /// Creates the source of endpoints for xDS.
     pub fn endpoint_source(self, authorizer: Arc<dyn Authorizer>) -> Arc<dyn EndpointSource> {
         Arc::new(LocalEndpoints { executor: self, authorizer })
-    }
-
-    /// Returns an executor that serves no endpoints until `caught_up` is set.
-    ///
-    /// After a crash, a server applies the end of its log only when a leader confirms it. Until then it lacks instances
-    /// and tokens that it has served before, and xDS clients would drop them.
-    #[must_use]
-    pub fn with_catch_up(&self, caught_up: Arc<AtomicBool>) -> Self {
-        Self(Arc::new(QueryExecutorInner { caught_up: Some(caught_up), ..QueryExecutorInner::clone(&self.0) }))
-    }
-
-    /// Must succeed before the caller's token is resolved.
-    pub(crate) fn check_caught_up(&self) -> Result<(), CallError> {
-        let is_behind = self.0.caught_up.as_ref().is_some_and(|it| !it.load(Ordering::Acquire));
-        if is_behind { Err(leaderless_error()) } else { Ok(()) }
     }
 
     /// Implements [`EndpointSource::wait_for_endpoints`] for an authorized caller.
