@@ -20,7 +20,7 @@ use crate::config::{Config, FileDefinitions};
 use crate::error::Error;
 use crate::import::FIRST_RESULT_WAIT;
 use crate::probe::Prober;
-use crate::registry::{ExistingChecks, PutResult, RegistryKey};
+use crate::registry::{ExistingChecks, PutResult, RegistryKey, TtlRenewal};
 use crate::snapshot::{AgentSnapshot, RegisteredService, Registrar, RegistrationOrigin};
 use crate::store::{RegistrationStore, StoreWriter};
 use crate::sync::ProvisionalTargets;
@@ -190,10 +190,10 @@ impl LocalAgent {
         self.state.save_and_sync(RegistryKey::Check(key), true, saving).await
     }
 
-    /// Renews a TTL check. A status change is on disk when this returns; a plain renewal is persisted lazily.
+    /// Renews a TTL check. The renewal survives a crash once this returns, which rarely requires a write.
     pub async fn update_ttl(&self, id: &CheckId, status: HealthStatus, output: &str) -> Result<(), Error> {
         let key = id.folded();
-        let changed = self.state.update_registry(|registry, now| {
+        let renewal = self.state.update_registry(|registry, now| {
             let Some(check) = registry.view().check(id.as_str()) else {
                 return Err(Error::UnknownCheck(id.clone()));
             };
@@ -204,12 +204,14 @@ impl LocalAgent {
             Ok(registry.renew_ttl(&key, status, Arc::from(&*truncate_output(output, bytes_max)), now))
         })?;
 
-        if !changed {
+        if renewal == TtlRenewal::Covered {
             return Ok(());
         }
         let permit = self.state.store.reserve().await?;
-        let saving = self.state.update_registry(|registry, _| permit.submit(registry.take_unsaved_states(Some(&key))));
-        saving.wait().await
+        let saving = self.state.update_registry(|registry, now| permit.submit(Vec::from_iter(registry.operation_to_save_state(&key, now))));
+        let saved = saving.wait().await;
+        // A full disk must not fail the heartbeats of a healthy service.
+        if renewal == TtlRenewal::StatusChanged { saved } else { Ok(()) }
     }
 
     /// Probes a check immediately, regardless of its interval. Returns `false` if no probed check has this ID.
@@ -370,10 +372,25 @@ impl LocalAgentTasks {
         ended.map(|ended| ended.err().map_or_else(|| "an agent task exited unexpectedly".into(), |e| e.to_string()))
     }
 
-    /// Stops probing and syncing, flushes pending writes, and closes the database.
-    pub async fn stop(mut self) {
+    /// Stops probing and syncing. Registrations and renewals are still accepted.
+    pub async fn stop_checks(&mut self) {
         self.stop.cancel();
         while self.tasks.join_next().await.is_some() {}
+    }
+
+    /// Stops probing and syncing, flushes pending writes, and closes the database.
+    pub async fn stop(self) {
+        self.close(false).await;
+    }
+
+    /// Like `stop`, for a node that has left the catalog. Its probed checks do not resume their status.
+    pub async fn stop_after_leave(self) {
+        self.close(true).await;
+    }
+
+    async fn close(mut self, has_left: bool) {
+        self.stop_checks().await;
+        self.state.save_states(|registry, now| registry.final_states(has_left, now)).await;
         if let Some(writer) = self.writer.take() {
             self.state.store.close(writer).await;
         }

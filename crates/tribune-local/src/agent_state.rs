@@ -193,13 +193,14 @@ impl AgentState {
         definitions: FileDefinitions,
     ) -> Result<(), Error> {
         self.update_registry(|registry, now| {
+registry.states_to_resume = list.states.into_iter().collect();
             for (service, token) in list.services {
                 registry.put_service(&service, &[], &Registrar::client(token), ExistingChecks::Keep, now);
             }
         });
         self.load_definitions(definitions, list.checks).await?;
-        self.update_registry(|registry, now| {
-            registry.restore_ttl_states(list.states, now);
+        self.save_states(LocalRegistry::finish_restore).await;
+        self.update_registry(|registry, _| {
             // The first full sync finds all differences.
             registry.take_dirty();
         });
@@ -229,7 +230,7 @@ impl AgentState {
             for (instance, checks) in &mut services {
                 registry.assign_sidecar_port(instance, checks);
                 let registrar = Registrar::file(service_tokens.get(&instance.id).cloned());
-                let more = registry.put_service(instance, checks, &registrar, ExistingChecks::RemoveFromFiles, now);
+                let more = registry.put_service(instance, checks, &registrar, ExistingChecks::Keep, now);
                 put.ops.extend(more.ops);
                 registry.mark_dirty([RegistryKey::Service(instance.id.folded())]);
             }
@@ -377,6 +378,18 @@ impl AgentState {
                 _ = outage.changed() => {}
             }
         }
+    }
+
+    /// Queues the writes of check states without waiting for the disk. The writer logs errors.
+    pub(crate) async fn save_states(&self, take: impl FnOnce(&mut LocalRegistry, Timestamp) -> Vec<StoreOperation>) {
+        let Ok(permit) = self.store.reserve().await else { return };
+        // Submit under the lock, so that an older state never replaces a newer one.
+        self.update_registry(|registry, now| {
+            let ops = take(registry, now);
+            if !ops.is_empty() {
+                drop(permit.submit(ops));
+            }
+        });
     }
 
     /// Retries failed disk writes.

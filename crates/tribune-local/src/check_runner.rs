@@ -13,10 +13,9 @@ use tribune_core::{FoldedName, HealthStatus, InstanceId};
 
 use crate::agent_state::AgentState;
 use crate::probe::Prober;
-use crate::registry::DueAction;
+use crate::registry::{DueAction, LocalRegistry, STATUS_REFRESH_INTERVAL};
 
-/// Interval between saves of TTL renewals. They matter only after a restart: a crash loses at most one second of
-/// renewals, and the saved ones remain valid for at least half a TTL.
+/// Interval between saves of TTL renewals.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between updates of the check count gauges.
@@ -35,11 +34,16 @@ pub(crate) async fn run_checks(state: Arc<AgentState>, prober: Arc<Prober>, stop
     saving.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut reporting = interval(REPORT_INTERVAL);
     reporting.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut refreshing = interval(STATUS_REFRESH_INTERVAL);
+    refreshing.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let (due, next) =
             state.update_registry(|registry, now| (registry.take_due_actions(now), registry.next_deadline()));
         for due in due {
             start_action(&state, &prober, &mut work, due);
+        }
+        if state.update_registry(|registry, _| registry.has_unsaved_status) {
+            state.save_states(LocalRegistry::take_unsaved_states).await;
         }
 
         let next = next.map_or_else(|| Instant::now() + IDLE_SLEEP, |next| state.clock.instant_of(next));
@@ -55,7 +59,8 @@ pub(crate) async fn run_checks(state: Arc<AgentState>, prober: Arc<Prober>, stop
                 Err(ended) if ended.is_cancelled() => {}
                 Err(ended) => error!(%ended, "probe task panicked"),
             },
-            _ = saving.tick() => save_renewals(&state).await,
+            _ = saving.tick() => state.save_states(LocalRegistry::take_unsaved_states).await,
+            _ = refreshing.tick() => state.update_registry(|registry, _| registry.refresh_saved_states()),
             _ = reporting.tick() => {
                 report_gauges(&state);
                 state.retry_unsaved().await;
@@ -63,7 +68,6 @@ pub(crate) async fn run_checks(state: Arc<AgentState>, prober: Arc<Prober>, stop
         }
     }
     work.shutdown().await;
-    save_renewals(&state).await;
 }
 
 fn start_action(state: &Arc<AgentState>, prober: &Arc<Prober>, work: &mut JoinSet<FinishedWork>, due: DueAction) {
@@ -90,16 +94,6 @@ async fn deregister_critical_service(state: &AgentState, service: &FoldedName, c
         Ok(()) => info!(%service, %check, "Deregistered service that was critical for too long"),
         Err(error) => warn!(%service, %check, %error, "failed to deregister critical service"),
     }
-}
-
-async fn save_renewals(state: &AgentState) {
-    let ops = state.update_registry(|registry, _| registry.take_unsaved_states(None));
-    if ops.is_empty() {
-        return;
-    }
-    let Ok(permit) = state.store.reserve().await else { return };
-    // Not awaited: the writer logs errors.
-    drop(permit.submit(ops));
 }
 
 fn report_gauges(state: &AgentState) {

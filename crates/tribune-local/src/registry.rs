@@ -8,6 +8,7 @@ mod aliases;
 mod checks;
 mod ephemeral;
 mod import;
+mod saved_states;
 mod sidecars;
 mod timers;
 
@@ -21,9 +22,11 @@ use tribune_core::{Check, CheckKind, CheckMachine, CheckSpec, FoldedName, Health
 use crate::config::CheckSettings;
 use crate::jitter::NodeJitter;
 use crate::snapshot::{AgentSnapshot, RegisteredCheck, RegisteredService, Registrar, RegistrationOrigin};
-use crate::store::StoreOperation;
+use crate::store::{SavedCheckState, StoreOperation};
 use crate::sync_authorizer::SyncToken;
 
+pub(crate) use checks::TtlRenewal;
+pub(crate) use saved_states::STATUS_REFRESH_INTERVAL;
 pub(crate) use timers::DueAction;
 
 pub(crate) use timers::STALE_ENTRIES_MAX;
@@ -52,8 +55,12 @@ pub(crate) struct LocalRegistry {
     departed: BTreeMap<RegistryKey, SyncToken>,
     /// Checks with a deferred output sync, ordered by due time.
     deferred_outputs: BTreeSet<(Timestamp, FoldedName)>,
-    /// TTL checks whose renewal has to be saved.
+    /// Checks whose state has to be saved.
     unsaved_states: BTreeSet<FoldedName>,
+    /// Whether the status of one of them has changed, which is saved without delay.
+    pub(crate) has_unsaved_status: bool,
+    /// The saved states of the checks that have not been restored yet. Empty after startup.
+    pub(crate) states_to_resume: BTreeMap<FoldedName, SavedCheckState>,
     /// Registrations whose disk write failed.
     pub(crate) unsaved: BTreeSet<RegistryKey>,
     generations: u64,
@@ -101,8 +108,6 @@ pub(crate) enum ExistingChecks {
     Keep,
     /// Removes all but the maintenance check.
     Remove,
-    /// Removes checks defined in configuration files.
-    RemoveFromFiles,
 }
 
 impl LocalRegistry {
@@ -118,7 +123,9 @@ impl LocalRegistry {
             departed: BTreeMap::new(),
             deferred_outputs: BTreeSet::new(),
             unsaved_states: BTreeSet::new(),
-            unsaved: BTreeSet::new(),
+has_unsaved_status: false,
+states_to_resume: BTreeMap::new(),
+unsaved: BTreeSet::new(),
             generations: 0,
             pending: RegistryEffects::default(),
         }
@@ -192,7 +199,6 @@ impl LocalRegistry {
             _ if check.registrar.origin == RegistrationOrigin::Ephemeral => true,
             ExistingChecks::Keep => false,
             ExistingChecks::Remove => check.kind != CheckKind::Maintenance,
-            ExistingChecks::RemoveFromFiles => check.registrar.origin == RegistrationOrigin::File,
         };
 
         let owned = self.view.check_keys_of(service.clone()).filter(|key| !keep.contains(*key));

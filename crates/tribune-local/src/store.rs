@@ -30,15 +30,15 @@ pub(crate) struct SavedRegistrations {
     /// Services, each with its registration token.
     pub(crate) services: Vec<(ServiceInstance, Option<TokenSecret>)>,
     pub(crate) checks: Vec<(CheckSpec, Option<TokenSecret>)>,
-    pub(crate) states: Vec<(FoldedName, SavedTtlState)>,
+    pub(crate) states: Vec<(FoldedName, SavedCheckState)>,
 }
 
-/// The last status of a TTL check, persisted across restarts.
+/// The last status of a TTL check or probed check, persisted across restarts.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct SavedTtlState {
+pub(crate) struct SavedCheckState {
     pub(crate) status: HealthStatus,
     pub(crate) output: String,
-    /// Wall-clock expiry time.
+    /// The wall-clock time until which the status is valid.
     pub(crate) expires: Timestamp,
 }
 
@@ -49,7 +49,7 @@ pub(crate) enum StoreOperation {
     RemoveService(FoldedName),
     PutCheck(Box<CheckSpec>, Option<TokenSecret>),
     RemoveCheck(FoldedName),
-    PutState(FoldedName, SavedTtlState),
+    PutState(FoldedName, SavedCheckState),
 }
 
 /// A handle to the database. Without a queue, nothing is persisted.

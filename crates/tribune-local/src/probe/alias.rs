@@ -5,14 +5,17 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tribune_core::check::{OUTPUT_BYTES_DEFAULT, truncate_output};
 use tribune_core::state::View;
-use tribune_core::{AuthorizeError, Catalog, FoldedName, HealthStatus, ReadConsistency, Topic};
+use tribune_core::{Authority, AuthorizeError, Catalog, FoldedName, HealthStatus, ReadConsistency, Topic};
 
 use super::ProbeResult;
 use crate::snapshot::RegisteredCheck;
-use crate::sync_authorizer::SyncAuthorizer;
+use crate::sync_authorizer::{SyncAuthorizer, SyncToken};
 
 /// Maximum time to watch another node before reporting the result, even if unchanged.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long the alias keeps its status while no server responds, as during a restart.
+const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
 /// Delay before retrying a failed catalog read.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -46,18 +49,19 @@ pub(super) async fn watch_alias(
     alias: &RegisteredCheck,
 ) -> Result<ProbeResult, AuthorizeError> {
     let token = alias.registrar.sync_token();
-    let mut authority = authorizer.writer(&token).await?;
+    let mut authority = resolve_token(authorizer, &token).await?;
     let definition = &alias.spec.definition;
     let topic = Topic::Node(FoldedName::new(&definition.alias_node));
     let until = Instant::now() + WATCH_TIMEOUT;
     let mut known = None;
+    let mut failing_since = None;
     loop {
         let wait = until.saturating_duration_since(Instant::now());
         let response = match known {
             None => catalog.read(&topic, ReadConsistency::Default, &authority).await,
             Some(index) => catalog.wait_for_change(&topic, index, wait, &authority).await,
         };
-        authority = authorizer.writer(&token).await?;
+        authority = resolve_token(authorizer, &token).await?;
 
         let is_over = Instant::now() >= until;
         match response {
@@ -67,12 +71,27 @@ pub(super) async fn watch_alias(
                 if !same || is_over {
                     return Ok(result);
                 }
+failing_since = None;
                 known = Some(state.index_of(&topic));
             }
-            Err(error) if is_over => {
+            Err(error) if failing_since.is_some_and(|since: Instant| since.elapsed() >= OUTAGE_MAX) => {
                 return Ok(ProbeResult::critical(format!("failed to read the catalog: {}", error.reason())));
             }
-            Err(_) => sleep(RETRY_PAUSE).await,
+            Err(_) => {
+failing_since.get_or_insert_with(Instant::now);
+known = None;
+sleep(RETRY_PAUSE).await;
+}
+        }
+    }
+}
+
+async fn resolve_token(authorizer: &dyn SyncAuthorizer, token: &SyncToken) -> Result<Authority, AuthorizeError> {
+    let until = Instant::now() + OUTAGE_MAX;
+    loop {
+        match authorizer.writer(token).await {
+            Err(AuthorizeError::Call(error)) if !error.is_denied() && Instant::now() < until => sleep(RETRY_PAUSE).await,
+            resolved => return resolved,
         }
     }
 }

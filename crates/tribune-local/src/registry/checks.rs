@@ -1,6 +1,5 @@
 //! Check registration, removal, and result handling.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,13 +7,24 @@ use tracing::warn;
 use tribune_core::check::{CheckChange, ProbeObservation};
 use tribune_core::{CheckKind, CheckMachine, CheckSpec, FoldedName, HealthStatus, Timestamp};
 
+use super::saved_states::has_saved_state;
 use super::{LocalRegistry, PutResult, RegistryKey, ScheduledMachine};
 use crate::probe::docker;
 use crate::snapshot::{NODE_OWNER, RegisteredCheck, Registrar, RegistrationOrigin};
-use crate::store::{SavedTtlState, StoreOperation};
+use crate::store::{SavedCheckState, StoreOperation};
 
-/// A renewal is saved when the saved one would expire within the TTL divided by this.
+/// A renewal is saved when the saved expiry exceeds it by less than the TTL divided by this.
 const RENEWAL_SAVE_DIVISOR: u32 = 2;
+
+/// How a renewal differs from the check's saved state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TtlRenewal {
+    /// The saved state has the same status and lasts at least as long.
+    Covered,
+    /// The saved state would expire earlier.
+    Extended,
+    StatusChanged,
+}
 
 impl LocalRegistry {
     /// Inserts or replaces a check. An identical definition is a no-op; a changed one keeps the current status.
@@ -67,6 +77,12 @@ impl LocalRegistry {
             self.stop_check(&key, old);
         }
 
+        let saved = self.states_to_resume.remove(&key);
+        let saved_until = saved.as_ref().map(|saved| saved.expires);
+        if let Some(saved) = saved {
+            self.resume_check(&mut machine, saved, now);
+        }
+
         let fault = spec.fault.as_ref().map(ToString::to_string);
         let obstacle = fault.or(refusal.map(|refusal| refusal.to_string())).or_else(|| docker::find_obstacle(kind));
         if let Some(reason) = obstacle {
@@ -89,13 +105,16 @@ impl LocalRegistry {
             output_due: None,
             alerted,
             logged,
-            saved_until: Timestamp::default(),
+            saved_until: saved_until.unwrap_or_default(),
         };
 
         self.machines.insert(key.clone(), machine);
         let owner = check.spec.service_id.as_ref().map(|id| id.folded());
         self.view.checks.insert(key.clone(), Arc::new(check));
         self.pending.publish = true;
+        if saved_until.is_none() && (old.is_some() || status != HealthStatus::Critical) {
+            put.ops.extend(self.operation_to_save_state(&key, now));
+        }
         self.schedule_check(&key);
         self.add_alias(&key, now);
         self.refresh_aliases(owner.as_ref(), now);
@@ -112,8 +131,8 @@ impl LocalRegistry {
 
     pub(super) fn remove_check_entry(&mut self, key: &FoldedName, ops: &mut Vec<StoreOperation>) {
         let Some(check) = self.view.checks.remove(key) else { return };
-        // TTL renewals are also persisted for checks from files.
-        if check.registrar.origin == RegistrationOrigin::Api || check.spec.definition.ttl.is_some() {
+        // States are also persisted for checks from files.
+        if check.registrar.origin == RegistrationOrigin::Api || has_saved_state(&check) {
             ops.push(StoreOperation::RemoveCheck(key.clone()));
         }
         self.departed.insert(RegistryKey::Check(key.clone()), self.view.check_token(&check));
@@ -167,44 +186,25 @@ impl LocalRegistry {
         is_probed
     }
 
-    /// Renews a TTL check with the status that a client reports. Returns `true` if the status changed.
-    pub(crate) fn renew_ttl(
-        &mut self,
-        key: &FoldedName,
-        status: HealthStatus,
-        output: Arc<str>,
-        now: Timestamp,
-    ) -> bool {
-        let Some(machine) = self.machines.get_mut(key) else { return false };
+    /// Renews a TTL check with the status that a client reports.
+    pub(crate) fn renew_ttl(&mut self, key: &FoldedName, status: HealthStatus, output: Arc<str>, now: Timestamp) -> TtlRenewal {
+        let Some(machine) = self.machines.get_mut(key) else { return TtlRenewal::Covered };
         let change = machine.machine.report(now, status, output);
         let expires = machine.machine.expires_at().unwrap_or_default();
-        let changed = matches!(change, Some(CheckChange::Status { .. }));
-        let half = expires.duration_since(now) / RENEWAL_SAVE_DIVISOR;
-        if changed || machine.saved_until <= now.saturating_add(half) {
+        let renewal = match change {
+            Some(CheckChange::Status { .. }) => TtlRenewal::StatusChanged,
+            _ if machine.saved_until < expires => TtlRenewal::Extended,
+            _ => TtlRenewal::Covered,
+        };
+        if machine.saved_until <= expires.saturating_add(expires.duration_since(now) / RENEWAL_SAVE_DIVISOR) {
             self.unsaved_states.insert(key.clone());
         }
         self.schedule_check(key);
         self.apply_check_change(key, change, now);
-        changed
+        renewal
     }
 
-    /// Restores the status of TTL checks after a restart. A check becomes critical immediately if it has expired, or if
-    /// it was registered through the API and never renewed, because its service may be gone.
-    pub(crate) fn restore_ttl_states(&mut self, saved: Vec<(FoldedName, SavedTtlState)>, now: Timestamp) {
-        let mut saved: BTreeMap<_, _> = saved.into_iter().collect();
-        let checks = self.view.checks.iter().filter(|(_, check)| check.kind == CheckKind::Ttl);
-        let states = checks.filter_map(|(key, check)| {
-            let never_renewed = || SavedTtlState { status: check.status, output: String::new(), expires: now };
-            let state =
-                saved.remove(key).or_else(|| (check.registrar.origin == RegistrationOrigin::Api).then(never_renewed));
-            state.map(|state| (key.clone(), state))
-        });
-        for (key, state) in states.collect::<Vec<_>>() {
-            self.restore_ttl_state(&key, state, now);
-        }
-    }
-
-    pub(super) fn restore_ttl_state(&mut self, key: &FoldedName, saved: SavedTtlState, now: Timestamp) {
+    pub(super) fn restore_ttl_state(&mut self, key: &FoldedName, saved: SavedCheckState, now: Timestamp) {
         let Some(machine) = self.machines.get_mut(key) else { return };
         machine.saved_until = saved.expires;
         let before = machine.machine.status();
@@ -215,24 +215,6 @@ impl LocalRegistry {
         let to = machine.machine.status();
         self.schedule_check(key);
         self.apply_check_change(key, Some(CheckChange::Status { from: before, to }), now);
-    }
-
-    /// Returns the operations that persist unsaved renewals, for all TTL checks or `only` one.
-    pub(crate) fn take_unsaved_states(&mut self, only: Option<&FoldedName>) -> Vec<StoreOperation> {
-        let keys = match only {
-            Some(key) => self.unsaved_states.take(key).into_iter().collect(),
-            None => std::mem::take(&mut self.unsaved_states),
-        };
-        keys.into_iter().filter_map(|key| self.operation_to_save_state(key)).collect()
-    }
-
-    fn operation_to_save_state(&mut self, key: FoldedName) -> Option<StoreOperation> {
-        let machine = self.machines.get_mut(&key)?;
-        let expires = machine.machine.expires_at()?;
-        machine.saved_until = expires;
-        let status = machine.machine.status();
-        let output = machine.machine.output().to_string();
-        Some(StoreOperation::PutState(key, SavedTtlState { status, output, expires }))
     }
 
     /// Applies a state machine change: publishes it, marks the check dirty, and updates aliases.
@@ -257,6 +239,8 @@ impl LocalRegistry {
         self.pending.publish = true;
         match change {
             CheckChange::Status { from, .. } => {
+self.unsaved_states.insert(key.clone());
+self.has_unsaved_status = true;
                 self.mark_dirty([RegistryKey::Check(key.clone())]);
                 self.record_transition(key, check, from);
                 self.refresh_aliases(owner.as_ref(), now);

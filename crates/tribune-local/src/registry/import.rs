@@ -8,7 +8,7 @@ use tribune_core::{FoldedName, Timestamp};
 use super::{ExistingChecks, LocalRegistry, PutResult};
 use crate::import::{ImportedRegistrations, ImportedTtlResult};
 use crate::snapshot::{Registrar, RegistrationOrigin};
-use crate::store::{SavedTtlState, StoreOperation};
+use crate::store::{SavedCheckState, StoreOperation};
 
 impl LocalRegistry {
     /// Applies an import and returns the operations that persist it.
@@ -35,7 +35,7 @@ impl LocalRegistry {
 
         for ImportedTtlResult { id, status, output, expires } in imported.ttl_results {
             if self.view.check(id.as_str()).is_some_and(|check| check.spec.definition.ttl.is_some()) {
-                let state = SavedTtlState { status, output, expires };
+                let state = SavedCheckState { status, output, expires };
                 self.restore_ttl_state(&id.folded(), state.clone(), now);
                 put.ops.push(StoreOperation::PutState(id.folded(), state));
             }

@@ -8,6 +8,7 @@ mod ephemeral;
 mod maintenance;
 mod probes;
 mod registrations;
+mod restarts;
 mod sync;
 mod tokens;
 

@@ -12,7 +12,7 @@ use tribune_local::{CheckSettings, Config, Error, FileDefinitions, LocalAgent, S
 use crate::datacenter::{Datacenter, node};
 use crate::{check, instance, memory, service, start, ttl};
 
-fn on_disk(directory: &tempfile::TempDir) -> Config {
+pub(crate) fn on_disk(directory: &tempfile::TempDir) -> Config {
     Config::new(node(), StoreLocation::Directory(directory.path().to_owned()))
 }
 
@@ -223,7 +223,7 @@ async fn ttl_expired_during_downtime_is_critical_at_startup() {
     let expired = "TTL expired (last output before timeout follows): fine".to_owned();
     assert_eq!(state("short"), (HealthStatus::Critical, expired));
     assert_eq!(state("long"), (HealthStatus::Warning, "so so".to_owned()));
-    assert_eq!(state("never").0, HealthStatus::Critical);
+    assert_eq!(state("never").0, HealthStatus::Passing);
     running.stop().await;
 }
 

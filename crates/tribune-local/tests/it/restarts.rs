@@ -1,0 +1,108 @@
+//! Tests for the status of checks across restarts, crashes and reloads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tempfile::TempDir;
+use tokio::net::TcpListener;
+use tribune_core::HealthStatus::{Critical, Passing};
+use tribune_core::{CheckDefinition, CheckId, CheckSpec};
+use tribune_local::{FileDefinitions, LocalAgent, LocalAgentTasks};
+
+use crate::datacenter::{Datacenter, NODE};
+use crate::registrations::on_disk;
+use crate::{check, eventually, instance, memory, service, start, ttl};
+
+const CHECKS: [&str; 3] = ["tcp", "local-alias", "remote-alias"];
+
+/// Starts an agent with a probed service and two aliases of it, all from files.
+async fn start_probing(directory: &TempDir, catalog: &Arc<Datacenter>, target: &str) -> (LocalAgent, LocalAgentTasks) {
+    let tcp = CheckDefinition { tcp: target.into(), interval: Some(Duration::from_secs(1)), ..Default::default() };
+    let tcp = CheckSpec { success_before_passing: 2, ..check("tcp", tcp) };
+    let local = CheckDefinition { alias_service: "web".into(), ..Default::default() };
+    let remote = CheckDefinition { alias_node: NODE.into(), ..local.clone() };
+    let aliases = vec![check("local-alias", local), check("remote-alias", remote)];
+    let services = vec![(service("proxy"), aliases), (service("web"), vec![tcp])];
+    let files = FileDefinitions { services, ..Default::default() };
+    LocalAgent::start(on_disk(directory), catalog.clone(), || 1, files).await.unwrap()
+}
+
+/// Returns the directory as a crash would leave it once the queued writes are done.
+async fn crashed_copy(agent: &LocalAgent, directory: &TempDir) -> TempDir {
+    agent.register_service(service("barrier"), vec![], false).await.unwrap();
+    let copy = tempfile::tempdir().unwrap();
+    std::fs::copy(directory.path().join("local.redb"), copy.path().join("local.redb")).unwrap();
+    copy
+}
+
+#[tokio::test]
+async fn probed_checks_resume_their_status_unless_the_node_left() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let target = listener.local_addr().unwrap().to_string();
+    let stopped = tempfile::tempdir().unwrap();
+    let catalog = Datacenter::new();
+    let (agent, running) = start_probing(&stopped, &catalog, &target).await;
+    catalog.eventually("all pass", |catalog| CHECKS.iter().all(|id| catalog.status(id) == Some(Passing))).await;
+    let crashed = crashed_copy(&agent, &stopped).await;
+    running.stop().await;
+
+    for directory in [&stopped, &crashed] {
+        let (agent, running) = start_probing(directory, &catalog, &target).await;
+        agent.sync_now().await.unwrap();
+        assert_eq!(CHECKS.map(|id| catalog.status(id)), [Some(Passing); 3]);
+        running.stop().await;
+    }
+
+    start_probing(&stopped, &catalog, &target).await.1.stop_after_leave().await;
+    let (agent, running) = start_probing(&stopped, &catalog, &target).await;
+    assert_eq!(agent.snapshot().check("tcp").unwrap().status, Critical);
+    running.stop().await;
+
+    drop(listener);
+    let (agent, running) = start_probing(&crashed, &catalog, &target).await;
+    eventually(&agent, "tcp", |status, _| status == Critical).await;
+    running.stop().await;
+}
+
+/// Lets time pass for the running agent. The next one starts at the wall-clock time again.
+async fn skip_seconds(seconds: u64) {
+    tokio::time::pause();
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
+    tokio::time::resume();
+}
+
+#[tokio::test]
+async fn ttl_does_not_expire_early_after_a_restart() {
+    let stopped = tempfile::tempdir().unwrap();
+    let catalog = Datacenter::new();
+    let id = CheckId::new("c").unwrap();
+    // A longer TTL after the restart reveals the saved expiry, which is otherwise capped at one TTL from the start.
+    let files = |seconds| FileDefinitions { checks: vec![ttl("c", seconds)], ..Default::default() };
+    let (agent, running) = LocalAgent::start(on_disk(&stopped), catalog.clone(), || 1, files(1000)).await.unwrap();
+    agent.update_ttl(&id, Passing, "").await.unwrap();
+    skip_seconds(400).await;
+    agent.update_ttl(&id, Passing, "").await.unwrap();
+    let crashed = crashed_copy(&agent, &stopped).await;
+    running.stop().await;
+
+    for (directory, latest) in [(&stopped, 1500), (&crashed, 2400)] {
+        let (agent, running) = LocalAgent::start(on_disk(directory), catalog.clone(), || 1, files(9000)).await.unwrap();
+        skip_seconds(1300).await;
+        assert_eq!(agent.snapshot().check("c").unwrap().status, Passing);
+        skip_seconds(latest - 1300).await;
+        assert_eq!(agent.snapshot().check("c").unwrap().status, Critical);
+        running.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn reload_keeps_the_status_of_a_check_defined_apart_from_its_service() {
+    let (agent, running) = start(memory(), &Datacenter::new()).await;
+    let checks = vec![CheckSpec { service_id: Some(instance("web")), ..ttl("c", 600) }];
+    let files = FileDefinitions { services: vec![(service("web"), vec![])], checks, ..Default::default() };
+    agent.reload(files.clone()).await.unwrap();
+    agent.update_ttl(&CheckId::new("c").unwrap(), Passing, "").await.unwrap();
+    agent.reload(files).await.unwrap();
+    assert_eq!(agent.snapshot().check("c").unwrap().status, Passing);
+    running.stop().await;
+}
