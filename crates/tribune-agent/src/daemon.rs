@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   data directory ─▶ sockets ─▶ LAN pool ─▶ replica, cache │ uplink ─▶ local agent ─▶ ports, DNS, HTTP   (start)
-//!   HTTP and DNS listeners ─▶ local agent ─▶ links, tasks, replica ─▶ LAN pool ─▶ data directory          (stop)
+//!   leadership ─▶ HTTP, DNS ─▶ writes in flight ─▶ local agent ─▶ RPC, links, replica ─▶ LAN pool         (stop)
 //! ```
 //!
 //! A server holds a replica of the catalog and may be a gateway to other datacenters. A client agent has an uplink to
@@ -53,6 +53,10 @@ use crate::{config, membership};
 /// How long shutdown waits before logging that it is waiting.
 const SILENT_WAIT: Duration = Duration::from_secs(1);
 
+/// How long clients have to receive their responses after the last write. Blocking queries and streams that are still
+/// open then are disconnected.
+const RESPONSE_GRACE: Duration = Duration::from_millis(400);
+
 /// The reason a node stops on its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DaemonExit {
@@ -70,6 +74,7 @@ pub struct Daemon {
     tasks: TaskSet,
     stop_serving: CancellationToken,
     stop_leading: CancellationToken,
+    disconnect_clients: CancellationToken,
     join_tasks: JoinSet<Result<(), String>>,
     /// Bound HTTP addresses.
     pub http_addresses: Vec<SocketAddr>,
@@ -158,6 +163,7 @@ impl Daemon {
                 tasks: TaskSet::default(),
                 stop_serving,
                 stop_leading: CancellationToken::new(),
+disconnect_clients: CancellationToken::new(),
                 join_tasks: JoinSet::new(),
                 http_addresses: served.http,
                 https_addresses: served.https,
@@ -208,35 +214,50 @@ impl Daemon {
         }
     }
 
-    /// Shuts the node down gracefully, first leaving the datacenter if `leaves` is set. In-flight requests complete,
-    /// and blocking queries are ended.
-    pub fn stop(mut self, leaves: bool) -> BoxFuture<'static, ()> {
+    /// Shuts the node down gracefully, first leaving the datacenter if `leaves` is set. Writes in flight complete, and
+    /// blocking queries are ended. Returns whether the node has left.
+    pub fn stop(mut self, leaves: bool) -> BoxFuture<'static, bool> {
         Box::pin(async move {
             self.node.parts.frontend.readiness.begin_shutdown();
             self.join_tasks.shutdown().await;
-            if leaves {
-                self.leave_datacenter().await;
+            let left = match leaves {
+                true => self.leave_datacenter().await.inspect_err(|reason| warn!(%reason, "failed to leave the datacenter")),
+                false => Err("it was already stopping".to_owned()),
+            };
+            let has_left = left.is_ok();
+            if let RunningRole::Server(server, _) = &self.node.parts.role {
+                server.replica.transfer_before_shutdown().await;
             }
 
+            // Checks stop before the listeners, which they may probe.
+            self.running_agent.stop_checks().await;
             self.stop_serving.cancel();
             self.node.parts.log.end_monitors();
             self.node.received_events().close();
-            self.running_agent.stop().await;
+            self.node.parts.frontend.drain.run().await;
+            match has_left {
+                true => self.running_agent.stop_after_leave().await,
+                false => self.running_agent.stop().await,
+            }
 
-            // The leader's tasks stop only now, together with the replica.
+            // The leader's tasks and the ports between nodes stop only now, together with the replica.
             self.stop_leading.cancel();
             self.node.parts.role.shutdown().await;
-            self.node.has_left.send_replace(Some(leaves));
-            wait_for_tasks(self.tasks).await;
+            self.node.has_left.send_replace(Some(left));
+            wait_for_tasks(self.tasks, &self.disconnect_clients).await;
             self.lan_tasks.stop().await;
             drop(self.data_dir);
             info!("agent shutdown complete");
+            has_left
         })
     }
 
     /// Leaves the federation, while this node can still serve it, and then the datacenter. A server stops serving
-    /// once it is out of the Raft configuration, because most requests would only block.
-    async fn leave_datacenter(&self) {
+    /// before it is out of the Raft configuration, because most requests would then only block.
+    async fn leave_datacenter(&self) -> Result<(), String> {
+        if let RunningRole::Server(server, _) = &self.node.parts.role {
+            server.prepare_leave().await?;
+        }
         if let Some(nacos) = &self.node.parts.nacos {
             nacos.hand_over().await;
         }
@@ -246,14 +267,15 @@ impl Daemon {
                 if let Some(federation) = federation {
                     federation.leave().await;
                 }
-                let retire = async {
-                    server.leave_consensus().await;
-                    self.stop_serving.cancel();
-                };
+                self.stop_serving.cancel();
+                self.node.parts.frontend.drain.run().await;
                 // Leave gossip concurrently, because the leader re-adds servers that are members and not leaving.
-                tokio::join!(retire, lan.leave());
+                tokio::join!(server.leave_consensus(), lan.leave()).0
             }
-            RunningRole::Client(_) => lan.leave().await,
+            RunningRole::Client(_) => {
+                lan.leave().await;
+                Ok(())
+            }
         }
     }
 
@@ -262,8 +284,9 @@ impl Daemon {
         let security = self.node.parts.security.clone();
         let limits = share_open_files(&settings.client_limits, CLIENT_SIXTEENTHS);
         let admission = ConnectionLimiter::new(&limits);
+        let disconnect = self.disconnect_clients.clone();
         let acceptor = |listener: Listener| {
-            Acceptor::new(listener, limits.clone()).with_limiter(&admission).with_long_polls(is_likely_blocking)
+            Acceptor::new(listener, limits.clone()).with_limiter(&admission).with_long_polls(is_likely_blocking).with_grace_end(disconnect.clone())
         };
         let frontend = self.node.parts.frontend.clone();
         let plain = bound.http.into_iter().map(|listener| {
@@ -353,7 +376,7 @@ impl Daemon {
         }
 
         let frontend = self.node.parts.frontend.clone();
-        let stop = self.stop_serving.clone();
+        let stop = self.stop_leading.clone();
         let nacos = self.node.parts.nacos.as_ref().map(|nacos| nacos.server.clone());
         let context = NodeListenerContext {
             settings,
@@ -439,8 +462,12 @@ fn initial_dns_config(settings: &Settings) -> LiveDnsConfig {
 }
 
 /// Waits for the listeners to drain in-flight requests, and logs if that takes long.
-async fn wait_for_tasks(mut tasks: TaskSet) {
+async fn wait_for_tasks(mut tasks: TaskSet, disconnect_clients: &CancellationToken) {
     let mut all_ended = std::pin::pin!(async { while tasks.join_next().await.is_some() {} });
+    if timeout(RESPONSE_GRACE, &mut all_ended).await.is_ok() {
+        return;
+    }
+    disconnect_clients.cancel();
     if timeout(SILENT_WAIT, &mut all_ended).await.is_err() {
         info!("waiting a few seconds for in-flight requests to finish");
         all_ended.await;

@@ -120,8 +120,8 @@ pub(crate) struct RunningNode {
     dns_changed: Notify,
     /// Canceled when a leave is requested.
     pub(crate) leave_requested: CancellationToken,
-    /// Set once this node has stopped and saved its data. The value is whether it left the datacenter first.
-    pub(crate) has_left: watch::Sender<Option<bool>>,
+    /// Set once this node has stopped and saved its data. The error is why it did not leave the datacenter first.
+    pub(crate) has_left: watch::Sender<Option<Result<(), String>>>,
     /// User events that have arrived and concern this node.
     received_events: ReceivedEvents,
     /// Ids of the pool's events that were already checked, whether they concern this node or not.
@@ -428,11 +428,16 @@ impl AgentOperations for RunningNode {
 
     fn leave_pool(&self) -> BoxFuture<'_, Result<(), OperationError>> {
         Box::pin(async move {
+            if let RunningRole::Server(server, _) = &self.parts.role {
+                let prepared = server.prepare_leave().await;
+                prepared.map_err(|reason| host_error(format!("the agent keeps running, because {reason}")))?;
+            }
             let mut left = self.has_left.subscribe();
             self.leave_requested.cancel();
             // The caller may power off the host as soon as it gets a response, so wait for shutdown, which is bounded.
             match left.wait_for(Option::is_some).await.as_deref() {
-                Ok(Some(true)) => Ok(()),
+                Ok(Some(Ok(()))) => Ok(()),
+Ok(Some(Err(reason))) => Err(host_error(format!("the agent stopped before it left the datacenter: {reason}"))),
                 _ => Err(host_error("the agent stopped before it left the datacenter")),
             }
         })

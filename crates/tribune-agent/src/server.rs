@@ -20,7 +20,7 @@ use tracing::{info, warn};
 use tribune_auth::CatalogAuthorizer;
 use tribune_core::state::AccessScope;
 use tribune_core::{Authorizer, DatacenterName, NoAccessControl};
-use tribune_gossip::{CLUSTER_TAG, GossipPool};
+use tribune_gossip::{CLUSTER_TAG, GossipPool, MemberStatus};
 use tribune_http::ServiceClients;
 use tribune_net::{Acceptor, NodeClient, NodeEndpoint};
 use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage, ServerInfo};
@@ -43,6 +43,9 @@ use certificate_issuer::CertificateIssuer;
 use raft_transport::HttpRaftTransport;
 use rpc_server::RpcServer;
 use server_addresses::ServerAddresses;
+
+/// How long a server that leaves waits for others to take over. Autopilot promotes a new server after ten seconds.
+const SUCCESSOR_WAIT: Duration = Duration::from_secs(15);
 
 /// How long a server that leaves waits to be removed from the Raft configuration.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -185,6 +188,7 @@ impl ServerAgent {
             id: self.own_info.id.clone(),
             replica: self.replica.clone(),
             bootstrap_voter: self.bootstrap_voter.clone(),
+drain: frontend.drain.clone(),
             api: frontend.for_nodes().into_router(),
             rpc_service,
             uses_tls: security.uses_tls(),
@@ -309,21 +313,45 @@ impl ServerAgent {
         NodeEndpoint { address: self.addresses.next_address(server), datacenter: self.datacenter.clone() }
     }
 
+    /// Waits until another server leads and the other voters have a quorum without this one.
+    pub(crate) async fn prepare_leave(&self) -> Result<(), String> {
+        let admin = self.replica.admin();
+        let deadline = Instant::now() + SUCCESSOR_WAIT;
+        let mut reason = "there is no leader".to_owned();
+        while self.is_needed_by_others() {
+            if Instant::now() >= deadline {
+                return Err(format!("the other servers cannot take over from this one: {reason}"));
+            }
+            match tokio::time::timeout(LEAVE_ATTEMPT_TIMEOUT, admin.prepare_removal(&self.own_info.id)).await {
+                Ok(Ok(())) => break,
+                Ok(Err(error)) => reason = error.to_string(),
+                Err(_) => {}
+            }
+            tokio::time::sleep(LEAVE_RETRY_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Returns whether this server is in a Raft configuration that has other servers, or is about to get one.
+    fn is_needed_by_others(&self) -> bool {
+        let servers = self.replica.cluster().servers;
+        let members = self.pool.members();
+        let mut others = members.iter().filter(|it| it.status == MemberStatus::Alive && it.id != self.own_info.id);
+        servers.iter().any(|it| it.server.id == self.own_info.id) && (servers.len() > 1 || others.any(membership::is_server))
+    }
+
     /// Removes this server from the Raft configuration, unless it is the only server.
-    pub(crate) async fn leave_consensus(&self) {
+    pub(crate) async fn leave_consensus(&self) -> Result<(), String> {
         let others = self.replica.cluster().servers.iter().any(|it| it.server.id != self.own_info.id);
         if !others {
-            return info!("this is the only server of its datacenter; keeping its Raft membership and data");
+            info!("this is the only server of its datacenter; keeping its Raft membership and data");
+            return Ok(());
         }
-        match tokio::time::timeout(LEAVE_TIMEOUT, Box::pin(self.remove_own_vote())).await {
-            Ok(Ok(())) => info!("removed this server from the Raft configuration"),
-            Ok(Err(error)) => {
-                warn!(%error, "failed to remove this server from the Raft configuration; it keeps its vote")
-            }
-            Err(_) => {
-                warn!("timed out removing this server from the Raft configuration; it keeps its vote")
-            }
-        }
+        let removed = tokio::time::timeout(LEAVE_TIMEOUT, Box::pin(self.remove_own_vote())).await;
+        let removed = removed.map_err(|_| "timed out removing this server from the Raft configuration")?;
+        removed.map_err(|error| format!("failed to remove this server from the Raft configuration: {error}"))?;
+        info!("removed this server from the Raft configuration");
+        Ok(())
     }
 
     /// Requests removal until it succeeds or is rejected, because an election aborts a removal in progress.

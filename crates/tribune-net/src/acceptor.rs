@@ -58,6 +58,7 @@ pub struct Acceptor {
     is_long_poll: LongPollPredicate,
     stream_handler: Option<StreamHandler>,
     admits_client: Box<dyn Fn(IpAddr) -> bool + Send + Sync>,
+    grace_ended: Option<CancellationToken>,
 }
 
 impl Acceptor {
@@ -75,6 +76,7 @@ impl Acceptor {
             is_long_poll: |_| false,
             stream_handler: None,
             admits_client: Box::new(|_| true),
+grace_ended: None,
         }
     }
 
@@ -88,6 +90,12 @@ impl Acceptor {
     #[must_use]
     pub fn with_client_filter(self, admits: impl Fn(IpAddr) -> bool + Send + Sync + 'static) -> Self {
         Self { admits_client: Box::new(admits), ..self }
+    }
+
+    /// Ends the grace period of a stop when `grace_ended` is cancelled, instead of after a fixed time.
+    #[must_use]
+    pub fn with_grace_end(self, grace_ended: CancellationToken) -> Self {
+        Self { grace_ended: Some(grace_ended), ..self }
     }
 
     /// Counts accepted connections.
@@ -201,9 +209,11 @@ impl Acceptor {
         drop(arrivals);
         stopping.send_replace(true);
         let all_done = async { while tasks.join_next().await.is_some() {} };
-        if tokio::time::timeout(self.limits.stop_grace, all_done).await.is_err() {
-            tasks.shutdown().await;
-        }
+        match &self.grace_ended {
+            Some(ended) => ended.run_until_cancelled(all_done).await,
+            None => tokio::time::timeout(self.limits.stop_grace, all_done).await.ok(),
+        };
+        tasks.shutdown().await;
     }
 }
 

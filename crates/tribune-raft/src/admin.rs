@@ -157,6 +157,11 @@ impl ClusterAdmin {
         self.run_on_leader(AdminCall::Demote(id.to_owned())).await.map(drop)
     }
 
+    /// Checks that the other voters have a quorum without a server, and transfers leadership if that server has it.
+    pub async fn prepare_removal(&self, id: &str) -> Result<(), ClusterAdminError> {
+        self.run_on_leader(AdminCall::PrepareRemoval(id.to_owned())).await.map(drop)
+    }
+
     /// Removes a server, whether it is still running or not.
     pub async fn remove_server(&self, id: &str) -> Result<(), ClusterAdminError> {
         self.run_on_leader(AdminCall::Remove(id.to_owned())).await.map(drop)

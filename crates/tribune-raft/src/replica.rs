@@ -263,7 +263,7 @@ impl Replica {
     /// of the handle still return the last state and reject all other operations.
     pub async fn shutdown(&self) {
         self.end_waits();
-        self.transfer_before_shutdown(self.0.config.contact_timeout()).await;
+        self.transfer_before_shutdown().await;
         self.stop_all().await;
     }
 

@@ -219,6 +219,7 @@ pub(crate) enum AdminCall {
     Promote(String),
     Demote(String),
     Remove(String),
+    PrepareRemoval(String),
     Transfer(Option<String>),
     Progress,
 }

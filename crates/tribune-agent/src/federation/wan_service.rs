@@ -1,9 +1,12 @@
 //! The service on the port between datacenters, which runs the gateway on the request runtime.
 
+use std::pin::pin;
+
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
+use futures::FutureExt;
 use http::StatusCode;
 use tokio::runtime::Handle;
 use tower::ServiceExt;
@@ -12,11 +15,13 @@ use tribune_remote::{Gateway, RpcService};
 
 use super::Federation;
 use crate::listeners::http_frontend::HttpFrontend;
+use crate::listeners::request_drain::RequestDrain;
 use crate::runtimes::run_on;
 use crate::server::rpc_server::RpcRefusal;
 
 #[derive(Clone)]
 struct WanService {
+    drain: RequestDrain,
     gateway: Router,
     request_runtime: Handle,
 }
@@ -26,6 +31,7 @@ pub(crate) fn wan_router(frontend: HttpFrontend, rpc_service: RpcService, federa
     let own = federation.own_datacenter.clone();
     let forwarder = federation.forwarder.clone();
     let service = WanService {
+drain: frontend.drain.clone(),
         gateway: Gateway::router(own, frontend.for_datacenters().into_router(), rpc_service, forwarder),
         request_runtime: federation.request_runtime.clone(),
     };
@@ -41,6 +47,7 @@ async fn refuse_health_checks(request: Request, next: Next) -> Result<Response, 
 }
 
 async fn handle_on_request_runtime(State(service): State<WanService>, request: Request) -> Response {
-    let Ok(response) = run_on(&service.request_runtime, service.gateway.oneshot(request)).await;
-    response
+    let write = service.drain.track(&request);
+    let response = run_on(&service.request_runtime, service.gateway.oneshot(request));
+    service.drain.serve_node(write, pin!(response.map(IntoResponse::into_response))).await
 }

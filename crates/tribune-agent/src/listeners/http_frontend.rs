@@ -35,6 +35,7 @@ use tribune_takeover::{ConsulDatacenters, TakeoverParticipant};
 use tribune_ui::ReaderAddress;
 
 use super::probes::NodeReadiness;
+use super::request_drain::RequestDrain;
 use super::web_ui::WebInterface;
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::{AgentTokenPurpose, Settings};
@@ -74,6 +75,7 @@ pub(crate) struct HttpFrontend {
     /// Provides the default token for requests without one.
     tokens: Arc<AgentTokenStore>,
     pub(crate) readiness: NodeReadiness,
+    pub(crate) drain: RequestDrain,
     listener: ListenerKind,
 }
 
@@ -117,6 +119,7 @@ impl HttpFrontend {
             active: Arc::new(ArcSwapOption::empty()),
             tokens,
             readiness: NodeReadiness::default(),
+drain: RequestDrain::default(),
             listener: ListenerKind::Http,
         }
     }
@@ -249,6 +252,7 @@ impl HttpFrontend {
             return response;
         }
 
+        let _write = self.drain.track(request);
         record_client_address(request);
         if let Some(takeover) = &active.takeover {
             // A node has passed its own gate.

@@ -23,6 +23,7 @@
 //!
 //! Applications and web pages are never served on this port.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use bytes::Bytes;
+use futures::FutureExt;
 use http::header::ORIGIN;
 use http::{Method, StatusCode, Version};
 use metrics::Counter;
@@ -53,6 +55,7 @@ use super::agent_ca_store::AGENT_CA_PATH;
 use super::bootstrap::{BOOTSTRAP_VOTE_PATH, BootstrapVoteRequest, BootstrapVoter};
 use super::certificate_issuer::CertificateIssuer;
 use crate::gossip::keyring_servers::KEYRING_PATH;
+use crate::listeners::request_drain::RequestDrain;
 use crate::runtimes::run_on;
 use crate::tls::certificate_calls::ISSUER_PATHS;
 use crate::tls::identity::IDENTITY_PATH;
@@ -72,6 +75,7 @@ pub(crate) struct RpcServer {
     pub(crate) id: String,
     pub(crate) replica: Replica,
     pub(crate) bootstrap_voter: Arc<BootstrapVoter>,
+    pub(crate) drain: RequestDrain,
     /// Handles forwarded HTTP API requests.
     pub(crate) api: Router,
     /// Handles all calls that are neither Raft RPCs nor about this server.
@@ -231,6 +235,7 @@ async fn call_raft(
         return Err((StatusCode::NOT_FOUND, format!("this version does not support /raft/{method}")));
     };
     let body = read_body(request, BODY_BYTES_MAX, BODY_TIMEOUT).await?;
+    let _write = matches!(method, RaftMethod::Propose).then(|| server.drain.start_write());
     let response = server.replica.serve(method, body).await;
     response.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
@@ -262,17 +267,17 @@ async fn apply_nacos_change(State(server): State<Arc<RpcServer>>, request: Reque
 }
 
 /// Handles everything except consensus calls.
-async fn handle_on_request_runtime(
-    State(server): State<Arc<RpcServer>>,
-    request: Request,
-) -> Result<Response, RpcRefusal> {
-    let request_runtime = server.request_runtime.clone();
+async fn handle_on_request_runtime(State(server): State<Arc<RpcServer>>, request: Request) -> Response {
+    let write = server.drain.track(&request);
+    let serving = Arc::clone(&server);
     let reply = async move {
-        let mut response = server.handle_request(request).await?;
-        server.rpc_service.add_leader_hint(&mut response);
-        Ok(response)
+        let mut response = serving.handle_request(request).await?;
+        serving.rpc_service.add_leader_hint(&mut response);
+        Ok::<_, RpcRefusal>(response)
     };
-    run_on(&request_runtime, reply).await
+    // Boxed, because each future around it would reserve its size again for the whole of a blocking query.
+    let response = run_on(&server.request_runtime, Box::pin(reply));
+    server.drain.serve_node(write, pin!(response.map(IntoResponse::into_response))).await
 }
 
 /// Reads a request body, subject to a size limit and a timeout.

@@ -24,6 +24,7 @@ use super::connection_tasks::ConnectionTasks;
 use super::connector::IoStream;
 use super::protocol_sniffer::{PeerProtocol, ProtocolSniffer};
 use super::remote_body::{RemoteBody, received_body};
+use super::response_markers::STOPPING_HEADER;
 use crate::request_counter::{CountedRequest, RequestCounter};
 
 /// Flow-control windows per stream and per connection, in bytes. The connection window is many times larger, so that
@@ -129,6 +130,9 @@ impl RequestPermit {
 
         match result {
             Err(_) => Err(SendError::Failed(CallError::Unknown("timed out waiting for a response".to_owned()))),
+            Ok(Ok(response)) if response.headers().contains_key(STOPPING_HEADER) => {
+                Err(SendError::Failed(CallError::NotSent("the node is stopping".to_owned())))
+            }
             Ok(Ok(response)) => Ok(response.map(|body| received_body(body, deadline, in_flight))),
             Ok(Err(error)) if error.message().is_some() => Err(unprocessed(true)),
             Ok(Err(error)) => Err(match refused_by_peer(error.error()) {

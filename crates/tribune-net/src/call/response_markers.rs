@@ -4,6 +4,8 @@ use http::{HeaderName, HeaderValue, Response};
 
 /// Marks a response as a forwarding failure rather than the real response. Never exposed to clients.
 pub const FAILURE_HEADER: HeaderName = HeaderName::from_static("x-tribune-failure");
+/// Marks the response of a node that is stopping. The caller treats it like a refused connection.
+pub const STOPPING_HEADER: HeaderName = HeaderName::from_static("x-tribune-stopping");
 /// The failure code of a gateway that does not know the caller's datacenter. The gateway may have just started, so
 /// other servers in its datacenter may succeed.
 pub const NOT_FEDERATED: &str = "stranger";

@@ -40,6 +40,7 @@ impl Replica {
             AdminCall::Promote(id) => self.promote_learner(id).await,
             AdminCall::Demote(id) => self.remove_vote(id, true).await,
             AdminCall::Remove(id) => self.remove_vote(id, false).await,
+AdminCall::PrepareRemoval(id) => self.prepare_removal(id).await,
             AdminCall::Transfer(to) => self.transfer_leadership(to.as_deref()).await,
         };
         done.map_or_else(AdminReply::Failed, |()| AdminReply::Done)
@@ -98,6 +99,15 @@ impl Replica {
             }
             tokio::time::sleep(self.0.config.heartbeat_interval).await;
         }
+    }
+
+    async fn prepare_removal(&self, id: &str) -> Result<(), ClusterAdminError> {
+        let status = self.replication_status()?;
+        let number = consensus_id(id);
+        let mut voters = status.voters.clone();
+        voters.remove(&number);
+        status.check_quorum(&voters)?;
+        if number == self.0.id { self.transfer_leadership(None).await } else { Ok(()) }
     }
 
     /// Demotes a voter to learner if `retain` is set, and otherwise removes the server.
@@ -207,10 +217,10 @@ impl Replica {
     }
 
     /// Transfers leadership to the most up-to-date voter, if this server is the leader and another voter is reachable.
-    pub(crate) async fn transfer_before_shutdown(&self, timeout: Duration) {
+    pub async fn transfer_before_shutdown(&self) {
         let Ok(status) = self.replication_status() else { return };
         let Ok(to) = status.most_advanced_voter(self.0.id) else { return };
-        if let Err(error) = self.trigger_transfer(to, timeout).await {
+        if let Err(error) = self.trigger_transfer(to, self.0.config.contact_timeout()).await {
             tracing::info!(%error, "failed to transfer leadership before shutdown");
         }
     }

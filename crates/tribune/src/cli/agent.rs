@@ -27,8 +27,8 @@ pub(super) use flags::AgentArguments;
 
 use notify::notify_systemd;
 
-/// Timeout for a graceful shutdown, after which the process exits anyway. Matches Consul's graceful leave timeout.
-const STOP_WAIT: Duration = Duration::from_secs(15);
+/// Timeout for a graceful shutdown, after which the process exits anyway. systemd and Kubernetes allow 30 s.
+const STOP_WAIT: Duration = Duration::from_secs(28);
 
 /// Open file limit that a busy server needs: one file per watcher or client connection.
 const OPEN_FILES_TARGET: u64 = 65_536;
@@ -176,18 +176,16 @@ async fn stop_daemon(daemon: Daemon, reason: &str, leaves: bool, signals: &mut H
         info!(reason, "Graceful shutdown disabled. Exiting: the node stays in the catalog");
     }
     tokio::select! {
-        stopped = tokio::time::timeout(STOP_WAIT, daemon.stop(leaves)) => {
-            if stopped.is_err() {
-                warn!(waited = ?STOP_WAIT, "shutdown timed out; acknowledged writes are on disk");
-                return ExitCode::FAILURE;
-            }
-        }
+        stopped = tokio::time::timeout(STOP_WAIT, daemon.stop(leaves)) => match stopped {
+            Ok(true) => return ExitCode::SUCCESS,
+            Ok(false) => {}
+            Err(_) => warn!(waited = ?STOP_WAIT, "shutdown timed out; acknowledged writes are on disk"),
+        },
         signal = next_stop_signal(signals) => {
             warn!(%signal, "caught a second signal, exiting immediately; acknowledged writes are on disk");
-            return ExitCode::FAILURE;
         }
     }
-    if leaves { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    ExitCode::FAILURE
 }
 
 /// Raises the open file limit to the hard limit and returns the resulting limit.

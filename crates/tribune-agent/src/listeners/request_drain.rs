@@ -1,0 +1,67 @@
+//! Drains a stopping node while Raft still runs: writes in flight complete, and other nodes take everything else to
+//! another server. Closing the RPC port would not do, because those writes need the Raft calls that arrive on it.
+
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::response::{IntoResponse, Response};
+use http::StatusCode;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+use tracing::warn;
+use tribune_net::STOPPING_HEADER;
+use tribune_remote::{NodeCall, is_api_path};
+
+/// How long a stop waits for writes in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// This request waits for the stop, so the stop must not wait for it.
+const LEAVE_PATH: &str = "/v1/agent/leave";
+
+/// The writes in flight on all listeners of a node. Clones share the state.
+#[derive(Clone, Default)]
+pub(crate) struct RequestDrain {
+    writes: TaskTracker,
+    started: CancellationToken,
+}
+
+impl RequestDrain {
+    /// Returns a guard that delays the stop.
+    pub(crate) fn start_write(&self) -> TaskTrackerToken {
+        self.writes.token()
+    }
+
+    /// Returns a guard that delays the stop, if the request must not be interrupted and repeated.
+    pub(crate) fn track(&self, request: &Request) -> Option<TaskTrackerToken> {
+        if request.method().is_safe() {
+            return None;
+        }
+        let path = request.uri().path();
+        let is_write = is_api_path(path) || [NodeCall::Propose.path(), NodeCall::Provisional.path()].contains(&path);
+        (is_write && path != LEAVE_PATH).then(|| self.start_write())
+    }
+
+    /// Serves another node's request, or tells that node to send it elsewhere. `write` is from [`Self::track`].
+    pub(crate) async fn serve_node(&self, write: Option<TaskTrackerToken>, response: impl Future<Output = Response> + Unpin) -> Response {
+        if write.is_some() && !self.started.is_cancelled() {
+            return response.await;
+        }
+        tokio::select! {
+            biased;
+            () = self.started.cancelled() => {
+                (StatusCode::SERVICE_UNAVAILABLE, [(STOPPING_HEADER, "1")], "this server is stopping").into_response()
+            }
+            response = response => response,
+        }
+    }
+
+    /// Starts turning other nodes away, and waits for the writes in flight.
+    pub(crate) async fn run(&self) {
+        self.started.cancel();
+        self.writes.close();
+        if tokio::time::timeout(DRAIN_TIMEOUT, self.writes.wait()).await.is_err() {
+            warn!(writes = self.writes.len(), "timed out waiting for writes in flight; their outcome is unknown");
+        }
+    }
+}
