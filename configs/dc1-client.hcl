@@ -10,6 +10,9 @@ data_dir   = "/var/lib/tribune"
 
 client_addr = "127.0.0.1" # HTTP and DNS for applications on this host
 
+# A restart keeps this host's services and locks. Run `tribune leave` before you retire the host.
+leave_on_terminate = false
+
 dns_config {
   enable_truncate = true # without it, many resolvers see only three instances of a service
 }

@@ -163,7 +163,7 @@ impl Daemon {
                 tasks: TaskSet::default(),
                 stop_serving,
                 stop_leading: CancellationToken::new(),
-disconnect_clients: CancellationToken::new(),
+                disconnect_clients: CancellationToken::new(),
                 join_tasks: JoinSet::new(),
                 http_addresses: served.http,
                 https_addresses: served.https,
@@ -221,7 +221,9 @@ disconnect_clients: CancellationToken::new(),
             self.node.parts.frontend.readiness.begin_shutdown();
             self.join_tasks.shutdown().await;
             let left = match leaves {
-                true => self.leave_datacenter().await.inspect_err(|reason| warn!(%reason, "failed to leave the datacenter")),
+                true => {
+                    self.leave_datacenter().await.inspect_err(|reason| warn!(%reason, "failed to leave the datacenter"))
+                }
                 false => Err("it was already stopping".to_owned()),
             };
             let has_left = left.is_ok();
@@ -286,7 +288,10 @@ disconnect_clients: CancellationToken::new(),
         let admission = ConnectionLimiter::new(&limits);
         let disconnect = self.disconnect_clients.clone();
         let acceptor = |listener: Listener| {
-            Acceptor::new(listener, limits.clone()).with_limiter(&admission).with_long_polls(is_likely_blocking).with_grace_end(disconnect.clone())
+            Acceptor::new(listener, limits.clone())
+                .with_limiter(&admission)
+                .with_long_polls(is_likely_blocking)
+                .with_grace_end(disconnect.clone())
         };
         let frontend = self.node.parts.frontend.clone();
         let plain = bound.http.into_iter().map(|listener| {

@@ -437,7 +437,9 @@ impl AgentOperations for RunningNode {
             // The caller may power off the host as soon as it gets a response, so wait for shutdown, which is bounded.
             match left.wait_for(Option::is_some).await.as_deref() {
                 Ok(Some(Ok(()))) => Ok(()),
-Ok(Some(Err(reason))) => Err(host_error(format!("the agent stopped before it left the datacenter: {reason}"))),
+                Ok(Some(Err(reason))) => {
+                    Err(host_error(format!("the agent stopped before it left the datacenter: {reason}")))
+                }
                 _ => Err(host_error("the agent stopped before it left the datacenter")),
             }
         })

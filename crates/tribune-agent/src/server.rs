@@ -188,7 +188,7 @@ impl ServerAgent {
             id: self.own_info.id.clone(),
             replica: self.replica.clone(),
             bootstrap_voter: self.bootstrap_voter.clone(),
-drain: frontend.drain.clone(),
+            drain: frontend.drain.clone(),
             api: frontend.for_nodes().into_router(),
             rpc_service,
             uses_tls: security.uses_tls(),
@@ -337,7 +337,8 @@ drain: frontend.drain.clone(),
         let servers = self.replica.cluster().servers;
         let members = self.pool.members();
         let mut others = members.iter().filter(|it| it.status == MemberStatus::Alive && it.id != self.own_info.id);
-        servers.iter().any(|it| it.server.id == self.own_info.id) && (servers.len() > 1 || others.any(membership::is_server))
+        servers.iter().any(|it| it.server.id == self.own_info.id)
+            && (servers.len() > 1 || others.any(membership::is_server))
     }
 
     /// Removes this server from the Raft configuration, unless it is the only server.

@@ -208,7 +208,9 @@ impl LocalAgent {
             return Ok(());
         }
         let permit = self.state.store.reserve().await?;
-        let saving = self.state.update_registry(|registry, now| permit.submit(Vec::from_iter(registry.operation_to_save_state(&key, now))));
+        let saving = self.state.update_registry(|registry, now| {
+            permit.submit(Vec::from_iter(registry.operation_to_save_state(&key, now)))
+        });
         let saved = saving.wait().await;
         // A full disk must not fail the heartbeats of a healthy service.
         if renewal == TtlRenewal::StatusChanged { saved } else { Ok(()) }

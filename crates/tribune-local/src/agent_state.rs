@@ -193,7 +193,7 @@ impl AgentState {
         definitions: FileDefinitions,
     ) -> Result<(), Error> {
         self.update_registry(|registry, now| {
-registry.states_to_resume = list.states.into_iter().collect();
+            registry.states_to_resume = list.states.into_iter().collect();
             for (service, token) in list.services {
                 registry.put_service(&service, &[], &Registrar::client(token), ExistingChecks::Keep, now);
             }

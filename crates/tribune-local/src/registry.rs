@@ -123,9 +123,9 @@ impl LocalRegistry {
             departed: BTreeMap::new(),
             deferred_outputs: BTreeSet::new(),
             unsaved_states: BTreeSet::new(),
-has_unsaved_status: false,
-states_to_resume: BTreeMap::new(),
-unsaved: BTreeSet::new(),
+            has_unsaved_status: false,
+            states_to_resume: BTreeMap::new(),
+            unsaved: BTreeSet::new(),
             generations: 0,
             pending: RegistryEffects::default(),
         }

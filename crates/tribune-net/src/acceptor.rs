@@ -76,7 +76,7 @@ impl Acceptor {
             is_long_poll: |_| false,
             stream_handler: None,
             admits_client: Box::new(|_| true),
-grace_ended: None,
+            grace_ended: None,
         }
     }
 

@@ -31,7 +31,7 @@ pub(crate) fn wan_router(frontend: HttpFrontend, rpc_service: RpcService, federa
     let own = federation.own_datacenter.clone();
     let forwarder = federation.forwarder.clone();
     let service = WanService {
-drain: frontend.drain.clone(),
+        drain: frontend.drain.clone(),
         gateway: Gateway::router(own, frontend.for_datacenters().into_router(), rpc_service, forwarder),
         request_runtime: federation.request_runtime.clone(),
     };

@@ -119,7 +119,7 @@ impl HttpFrontend {
             active: Arc::new(ArcSwapOption::empty()),
             tokens,
             readiness: NodeReadiness::default(),
-drain: RequestDrain::default(),
+            drain: RequestDrain::default(),
             listener: ListenerKind::Http,
         }
     }

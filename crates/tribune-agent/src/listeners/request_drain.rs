@@ -43,7 +43,11 @@ impl RequestDrain {
     }
 
     /// Serves another node's request, or tells that node to send it elsewhere. `write` is from [`Self::track`].
-    pub(crate) async fn serve_node(&self, write: Option<TaskTrackerToken>, response: impl Future<Output = Response> + Unpin) -> Response {
+    pub(crate) async fn serve_node(
+        &self,
+        write: Option<TaskTrackerToken>,
+        response: impl Future<Output = Response> + Unpin,
+    ) -> Response {
         if write.is_some() && !self.started.is_cancelled() {
             return response.await;
         }

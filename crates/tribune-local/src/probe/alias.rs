@@ -71,17 +71,17 @@ pub(super) async fn watch_alias(
                 if !same || is_over {
                     return Ok(result);
                 }
-failing_since = None;
+                failing_since = None;
                 known = Some(state.index_of(&topic));
             }
             Err(error) if failing_since.is_some_and(|since: Instant| since.elapsed() >= OUTAGE_MAX) => {
                 return Ok(ProbeResult::critical(format!("failed to read the catalog: {}", error.reason())));
             }
             Err(_) => {
-failing_since.get_or_insert_with(Instant::now);
-known = None;
-sleep(RETRY_PAUSE).await;
-}
+                failing_since.get_or_insert_with(Instant::now);
+                known = None;
+                sleep(RETRY_PAUSE).await;
+            }
         }
     }
 }
@@ -90,7 +90,9 @@ async fn resolve_token(authorizer: &dyn SyncAuthorizer, token: &SyncToken) -> Re
     let until = Instant::now() + OUTAGE_MAX;
     loop {
         match authorizer.writer(token).await {
-            Err(AuthorizeError::Call(error)) if !error.is_denied() && Instant::now() < until => sleep(RETRY_PAUSE).await,
+            Err(AuthorizeError::Call(error)) if !error.is_denied() && Instant::now() < until => {
+                sleep(RETRY_PAUSE).await
+            }
             resolved => return resolved,
         }
     }

@@ -187,7 +187,13 @@ impl LocalRegistry {
     }
 
     /// Renews a TTL check with the status that a client reports.
-    pub(crate) fn renew_ttl(&mut self, key: &FoldedName, status: HealthStatus, output: Arc<str>, now: Timestamp) -> TtlRenewal {
+    pub(crate) fn renew_ttl(
+        &mut self,
+        key: &FoldedName,
+        status: HealthStatus,
+        output: Arc<str>,
+        now: Timestamp,
+    ) -> TtlRenewal {
         let Some(machine) = self.machines.get_mut(key) else { return TtlRenewal::Covered };
         let change = machine.machine.report(now, status, output);
         let expires = machine.machine.expires_at().unwrap_or_default();
@@ -239,8 +245,8 @@ impl LocalRegistry {
         self.pending.publish = true;
         match change {
             CheckChange::Status { from, .. } => {
-self.unsaved_states.insert(key.clone());
-self.has_unsaved_status = true;
+                self.unsaved_states.insert(key.clone());
+                self.has_unsaved_status = true;
                 self.mark_dirty([RegistryKey::Check(key.clone())]);
                 self.record_transition(key, check, from);
                 self.refresh_aliases(owner.as_ref(), now);

@@ -63,7 +63,8 @@ impl LocalRegistry {
     pub(crate) fn operation_to_save_state(&mut self, key: &FoldedName, now: Timestamp) -> Option<StoreOperation> {
         self.unsaved_states.remove(key);
         let mut state = self.exact_state(key, now)?;
-        state.expires = state.expires.saturating_add(self.view.checks.get(key)?.spec.definition.ttl.unwrap_or_default());
+        state.expires =
+            state.expires.saturating_add(self.view.checks.get(key)?.spec.definition.ttl.unwrap_or_default());
         self.machines.get_mut(key)?.saved_until = state.expires;
         Some(StoreOperation::PutState(key.clone(), state))
     }

@@ -40,7 +40,7 @@ impl Replica {
             AdminCall::Promote(id) => self.promote_learner(id).await,
             AdminCall::Demote(id) => self.remove_vote(id, true).await,
             AdminCall::Remove(id) => self.remove_vote(id, false).await,
-AdminCall::PrepareRemoval(id) => self.prepare_removal(id).await,
+            AdminCall::PrepareRemoval(id) => self.prepare_removal(id).await,
             AdminCall::Transfer(to) => self.transfer_leadership(to.as_deref()).await,
         };
         done.map_or_else(AdminReply::Failed, |()| AdminReply::Done)
