@@ -357,19 +357,21 @@ paths:
                 type: object
                 properties:
                   Registry: {type: string, enum: [Consul, Tribune]}
-                  Paused: {type: boolean}
+                  Paused: {type: boolean, description: Whether new requests are held.}
+                  Draining: {type: integer, description: The writes that a pause still waits for. Omitted if none.}
+                  Finished: {type: boolean, description: Whether the migration is over. Omitted if not.}
         default: {$ref: "#/components/responses/Error"}
 
   /v1/tribune/takeover/{action}:
     put:
       tags: [Operations]
       operationId: startTakeoverJob
-      summary: Start a check, a switch to Tribune, or a switch back
+      summary: Start a check, a switch to Tribune or back, or the end of the migration
       description: |
         Needs a management token. Returns before the job has ended. Responds with 409 if another job is running, or if
-        the target is already in charge.
+        the wrong registry is in charge, or if the migration is finished.
       parameters:
-        - {name: action, in: path, required: true, schema: {type: string, enum: [check, run, undo]}}
+        - {name: action, in: path, required: true, schema: {type: string, enum: [check, run, undo, finish]}}
         - {name: force, in: query, description: Proceed despite warnings., schema: {type: boolean}}
       responses:
         "200":

@@ -388,7 +388,13 @@ impl Daemon {
             frontend,
             rpc_service,
             nacos,
-            takeover: self.node.parts.takeover.coordinator.clone(),
+            takeover: self
+                .node
+                .parts
+                .takeover
+                .coordinator
+                .clone()
+                .ok_or_else(|| anyhow::anyhow!("no takeover coordinator"))?,
         };
         if let Some(listener) = rpc {
             let issuer = self.node.certificate_issuer();

@@ -265,7 +265,11 @@ impl RunningNode {
         let api = self.parts.frontend.clone().into_page_api();
         let sessions = self.ui_sessions.clone();
         let ui = settings.ui_path.clone().map(|path| WebInterface::new(api, sessions, &settings, path));
-        self.parts.frontend.set_backend(rules, backend, ui, self.parts.takeover.participant.clone());
+        let idle_guard = match &self.parts.role {
+            RunningRole::Server(server, _) => Some(tribune_takeover::IdleCopyGuard(server.replica.clone())),
+            RunningRole::Client(_) => None,
+        };
+        self.parts.frontend.set_backend(rules, backend, ui, self.parts.takeover.participant.clone(), idle_guard);
     }
 
     /// Updates the gauges, which are read from the state rather than counted.

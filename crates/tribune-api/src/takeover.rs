@@ -13,6 +13,16 @@ pub struct TakeoverRoute {
     pub registry: ActiveRegistry,
     /// Whether they are being held.
     pub paused: bool,
+    /// Whether the migration is over, so that the agent ignores Consul.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub finished: bool,
+}
+
+impl TakeoverRoute {
+    /// Returns the route on which `registry` serves requests during a migration.
+    pub fn open(registry: ActiveRegistry) -> Self {
+        Self { registry, paused: false, finished: false }
+    }
 }
 
 /// What an operator can have the leader do.
@@ -24,11 +34,21 @@ pub enum TakeoverAction {
     Run,
     /// Switch from Tribune to Consul.
     Undo,
+    /// End the migration with Tribune in charge.
+    Finish,
 }
 
 impl TakeoverAction {
     /// All actions.
-    pub const ALL: [Self; 3] = [Self::Check, Self::Run, Self::Undo];
+    pub const ALL: [Self; 4] = [Self::Check, Self::Run, Self::Undo, Self::Finish];
+
+    /// Returns the registry that must be in charge.
+    pub fn starts_from(self) -> ActiveRegistry {
+        match self {
+            Self::Check | Self::Run => ActiveRegistry::Consul,
+            Self::Undo | Self::Finish => ActiveRegistry::Tribune,
+        }
+    }
 
     /// Returns the last segment of the action's path.
     pub fn as_str(self) -> &'static str {
@@ -36,6 +56,7 @@ impl TakeoverAction {
             Self::Check => "check",
             Self::Run => "run",
             Self::Undo => "undo",
+            Self::Finish => "finish",
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The replicated record of a live migration from Consul: which registry serves the datacenter's requests.
 //!
 //! ```text
-//!   Consul ◀──▶ Consul, paused ──run──▶ Tribune
+//!   Consul ◀──▶ Consul, paused ──run──▶ Tribune ──finish──▶ Tribune, finished
 //!      ▲                                  ▲ │
 //!      ╰────undo──── Tribune, paused ◀────╯─╯
 //! ```
@@ -11,6 +11,13 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+
+/// The name of the prepared query in Consul that marks a switch. It is never imported.
+pub const MARKER_QUERY: &str = "tribune-takeover-marker";
+
+/// The error of a server whose data is only a copy of Consul's.
+pub const TRIBUNE_IS_IDLE: &str = "Consul is in charge of this datacenter, and Tribune's copy is outdated: this agent \
+    needs a takeover block and a running Consul agent until tribune takeover run has succeeded";
 
 /// One of the two registries that run side by side during a migration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +29,7 @@ pub enum ActiveRegistry {
     Tribune,
 }
 
-/// The state of the migration. Only agents with a `takeover` block follow it.
+/// The state of the migration. Every server obeys it, with or without a `takeover` block.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeoverState {
     /// The number of changes so far. At 0, nothing has been recorded.
@@ -31,19 +38,40 @@ pub struct TakeoverState {
     pub registry: ActiveRegistry,
     /// Whether agents hold requests, because the state is being copied to the other registry.
     pub is_paused: bool,
+    /// Whether Consul has been in charge long enough for all agents to know. Until then, Tribune still answers DNS.
+    pub is_idle: bool,
+    /// Whether Tribune is in charge for good.
+    pub is_finished: bool,
 }
 
 impl TakeoverState {
+    /// Returns whether a migration has begun, and Consul is the source of truth.
+    pub fn is_consul_in_charge(self) -> bool {
+        self.version > 0 && self.registry == ActiveRegistry::Consul
+    }
+
     /// Returns the successor in which requests are held.
     #[must_use]
     pub fn paused(self) -> Self {
-        Self { version: self.version + 1, is_paused: true, ..self }
+        Self { version: self.version + 1, is_paused: true, is_idle: false, ..self }
     }
 
     /// Returns the successor in which `registry` serves requests.
     #[must_use]
     pub fn resumed_on(self, registry: ActiveRegistry) -> Self {
-        Self { version: self.version + 1, registry, is_paused: false }
+        Self { version: self.version + 1, registry, ..Self::default() }
+    }
+
+    /// Returns the successor in which Consul is in charge, and Tribune serves nothing.
+    #[must_use]
+    pub fn idle(self) -> Self {
+        Self { is_idle: true, ..self.resumed_on(ActiveRegistry::Consul) }
+    }
+
+    /// Returns the successor in which the migration is over.
+    #[must_use]
+    pub fn finished(self) -> Self {
+        Self { is_finished: true, ..self.resumed_on(ActiveRegistry::Tribune) }
     }
 }
 

@@ -23,6 +23,8 @@ pub struct Config {
     pub is_authorized: bool,
     /// The server that answers all queries instead of this one, during a migration.
     pub proxy_target: Option<SocketAddr>,
+    /// Whether queries that depend on the catalog fail, because it is unknown whether that server should answer them.
+    pub is_suspended: bool,
     /// The upstream servers for names outside the zone, in order (`recursors`; default none, which answers such queries
     /// with REFUSED). The server's own addresses are ignored.
     pub recursors: Vec<SocketAddr>,
@@ -90,6 +92,7 @@ impl Config {
             authority,
             is_authorized: true,
             proxy_target: None,
+            is_suspended: false,
             recursors: Vec::new(),
             recursor_strategy: RecursorStrategy::default(),
             recursor_timeout: Duration::from_secs(2),
@@ -100,6 +103,10 @@ impl Config {
             tcp_connections_max: 256,
             tcp_idle: Duration::from_secs(10),
         }
+    }
+
+    pub(crate) fn may_read_catalog(&self) -> bool {
+        self.is_authorized && !self.is_suspended
     }
 
     /// Returns the size limits of the response to `request`.
@@ -157,6 +164,7 @@ impl LiveDnsConfig {
             authority: old.authority.clone(),
             is_authorized: old.is_authorized,
             proxy_target: old.proxy_target,
+            is_suspended: old.is_suspended,
             ..config.clone()
         });
     }
@@ -181,7 +189,12 @@ impl LiveDnsConfig {
 
     /// Passes subsequent queries to `target`, or with `None` answers them here.
     pub fn set_proxy_target(&self, target: Option<SocketAddr>) {
-        self.0.rcu(|old| Config { proxy_target: target, ..Config::clone(old) });
+        self.0.rcu(|old| Config { proxy_target: target, is_suspended: false, ..Config::clone(old) });
+    }
+
+    /// Fails the queries that depend on the catalog until [`Self::set_proxy_target`] is called.
+    pub fn suspend(&self) {
+        self.0.rcu(|old| Config { proxy_target: None, is_suspended: true, ..Config::clone(old) });
     }
 
     /// Invalidates all cached answers, so that subsequent queries are authorized again.

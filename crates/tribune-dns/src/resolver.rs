@@ -131,7 +131,7 @@ impl DnsResolver {
     pub(crate) fn context(&self) -> DnsContext {
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let config = self.config.load();
-        let state = match self.sources.has_whole_catalog && config.is_authorized {
+        let state = match self.sources.has_whole_catalog && config.may_read_catalog() {
             true => self.cached_state(&Topic::Catalog, &config),
             false => None,
         };
@@ -229,7 +229,7 @@ impl DnsResolver {
         slot: DnsCacheSlot<'_>,
         question: DnsQuestion,
     ) -> AnswerOrLookup {
-        let Config { zone, is_authorized, .. } = &*scope.context.config;
+        let zone = &scope.context.config.zone;
         let lookup = resolve_prepared_query(&question, zone);
         let topic = needed_topic(&question, zone);
         let note_questions = |count| {
@@ -241,7 +241,7 @@ impl DnsResolver {
         let state = match (lookup, &topic) {
             (None, None) => self.empty_state.clone(),
             // The catalog may contain the name, but it is not loaded or too stale, or the DNS token is not authorized.
-            _ if self.sources.has_whole_catalog || !is_authorized => {
+            _ if self.sources.has_whole_catalog || !scope.context.config.may_read_catalog() => {
                 return Ok(PreparedAnswer::from_code(ResponseCode::ServFail));
             }
             (Some(lookup), _) => {

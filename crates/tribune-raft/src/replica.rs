@@ -139,6 +139,11 @@ impl Replica {
         self.0.published.load_full()
     }
 
+    /// Returns the state of the migration from Consul. Cheaper than [`Self::state`], because every request asks.
+    pub fn takeover(&self) -> tribune_core::takeover::TakeoverState {
+        self.0.published.load().takeover()
+    }
+
     /// Waits until `topic` changes after index `after`, or until the deadline `until` or shutdown. Always returns the
     /// latest state. A waiter is a parked future that is woken only when its own topic changes.
     ///

@@ -16,15 +16,16 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, warn};
 use tribune_api::takeover::{TakeoverAction, TakeoverJob};
 use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_core::takeover::{ActiveRegistry, TakeoverState};
-use tribune_core::{Authority, Authorizer, Command, CommandOutcome, DatacenterName};
+use tribune_core::{Authority, Authorizer, CheckId, Command, CommandOutcome, DatacenterName, ServiceInstance, State};
 use tribune_raft::{RaftRole, Replica};
 
 use crate::consul_api::ConsulApi;
+use crate::marker::TakeoverMarker;
 use crate::messages::{AgentInstruction, AgentReport, LeaderCall, LeaderReply, TakeoverMember, TakeoverRequest};
 use attempt::TakeoverAttempt;
 
@@ -34,10 +35,13 @@ const JOBS_MAX: usize = 8;
 /// Interval at which an idle leader looks for a pause that nobody will end.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How long Tribune still answers DNS queries after Consul has resumed. They are not held, and agents need a moment.
+const DNS_GRACE: Duration = Duration::from_secs(1);
+
 /// Timeout for checking an operator's token with Consul.
 const AUTHORIZE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The inputs of a coordinator.
+/// What a coordinator needs to run jobs.
 pub struct CoordinatorConfig {
     /// The name of this datacenter.
     pub datacenter: DatacenterName,
@@ -45,8 +49,6 @@ pub struct CoordinatorConfig {
     pub primary: DatacenterName,
     /// The other datacenters that are reached through Consul's API.
     pub consul_datacenters: Vec<DatacenterName>,
-    /// This server's replica.
-    pub replica: Replica,
     /// Resolves Tribune's tokens.
     pub authorizer: Arc<dyn Authorizer>,
     /// The Consul agent on this host.
@@ -57,7 +59,9 @@ pub struct CoordinatorConfig {
 
 /// Coordinates the migration while this server is the leader.
 pub struct TakeoverCoordinator {
-    config: CoordinatorConfig,
+    replica: Replica,
+    /// `None` without a `takeover` block.
+    config: Option<CoordinatorConfig>,
     /// The running survey. Also notified after each change of the recorded state.
     survey: watch::Sender<Option<u64>>,
     /// The last report of each agent that the running job waits for.
@@ -83,26 +87,27 @@ struct JobRequest {
     token: TokenSecret,
 }
 
-/// Returns how long the leader holds a poll. It is short in a pause, so that agents notice a silent leader.
+/// Returns how long the leader holds a poll. It is short in a pause, so that agents notice a silent leader, and
+/// without a record, which a restore can bring.
 pub(crate) fn poll_wait(followed: Option<AgentInstruction>) -> Duration {
     match followed {
         None => Duration::ZERO,
-        Some(instruction) if instruction.state.is_paused => Duration::from_secs(1),
+        Some(instruction) if instruction.state.is_paused || instruction.state.version == 0 => Duration::from_secs(1),
         Some(_) => Duration::from_secs(10),
     }
 }
 
 impl TakeoverCoordinator {
     /// Creates a coordinator, which does nothing until [`Self::run`].
-    pub fn new(config: CoordinatorConfig) -> Self {
+    pub fn new(replica: Replica, config: Option<CoordinatorConfig>) -> Self {
         let (survey, reports, jobs, job_added) = Default::default();
-        Self { config, survey, reports, jobs, job_added }
+        Self { replica, config, survey, reports, jobs, job_added }
     }
 
     /// Runs jobs whenever this server is the leader. Returns when the replica has stopped.
     pub fn run(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let mut leadership = self.config.replica.watch_leadership();
+            let mut leadership = self.replica.watch_leadership();
             let mut role = leadership.next_role().await;
             while let Some(current) = role {
                 let lead = async {
@@ -121,22 +126,54 @@ impl TakeoverCoordinator {
     }
 
     async fn lead(&self, term: u64) {
+        let mut is_recovered = false;
         loop {
+            is_recovered = is_recovered || self.recover_state(term).await;
             self.end_pause(term).await;
+            self.retire_copy(term).await;
             let waiting = self.jobs.lock().waiting.take();
-            let Some(request) = waiting else {
+            let Some((request, config)) = waiting.zip(self.config.as_ref()) else {
                 let _ = timeout(IDLE_INTERVAL, self.job_added.notified()).await;
                 continue;
             };
-            let result = Box::pin(TakeoverAttempt::new(self, term, request).execute()).await;
-            self.end_pause(term).await;
+            let result = Box::pin(TakeoverAttempt::new(self, config, term, request).execute()).await;
+            self.retire_copy(term).await;
             self.finish_job(result);
+        }
+    }
+
+    /// Records a switch that only Consul's marker knows of, because the servers have lost their log. Returns
+    /// `false` if the marker must be read again.
+    async fn recover_state(&self, term: u64) -> bool {
+        let Some(config) = &self.config else { return true };
+        let Ok(state) = self.replica.confirmed_state().await.map(|state| state.takeover()) else { return false };
+        if state.version > 0 {
+            return true;
+        }
+        match config.consul.read_marker().await {
+            Ok(TakeoverMarker::Absent) => true,
+            Ok(TakeoverMarker::Switching) | Err(_) => false,
+            Ok(TakeoverMarker::Switched) => {
+                warn!("Tribune has taken over from Consul, but its servers have lost their data: restore a backup");
+                self.commit(term, state.resumed_on(ActiveRegistry::Tribune)).await.is_ok()
+            }
+        }
+    }
+
+    /// Stops discovery from Tribune's copy, if Consul has resumed.
+    async fn retire_copy(&self, term: u64) {
+        let state = self.replica.takeover();
+        if state.is_consul_in_charge() && !state.is_paused && !state.is_idle {
+            sleep(DNS_GRACE).await;
+            if let Err(error) = self.commit(term, state.idle()).await {
+                warn!(error, "failed to record that Tribune's copy is idle; retrying");
+            }
         }
     }
 
     /// Lets agents resume on the registry in charge, if they are paused.
     async fn end_pause(&self, term: u64) {
-        let state = self.config.replica.state().takeover();
+        let state = self.replica.state().takeover();
         if state.is_paused
             && let Err(error) = self.commit(term, state.resumed_on(state.registry)).await
         {
@@ -147,7 +184,7 @@ impl TakeoverCoordinator {
     /// Records the successor of the current state, and wakes the agents' polls.
     async fn commit(&self, term: u64, next: TakeoverState) -> Result<(), String> {
         let everything = Authority::unrestricted();
-        let outcome = self.config.replica.propose_as_leader(term, &everything, Command::SetTakeover(next)).await;
+        let outcome = self.replica.propose_as_leader(term, &everything, Command::SetTakeover(next)).await;
         self.survey.send_replace(None);
         match outcome.map_err(|error| error.to_string())? {
             CommandOutcome::Applied => Ok(()),
@@ -188,6 +225,10 @@ impl TakeoverCoordinator {
                         Err((status, text)) => LeaderReply::Refused(status.as_u16(), text),
                     }
                 }
+                LeaderCall::FindOutdated { node, instances, checks } => match self.replica.confirmed_state().await {
+                    Ok(state) => find_outdated(&state, &node, instances, checks),
+                    Err(_) => LeaderReply::NotLeader,
+                },
                 LeaderCall::ReadJob { id } => {
                     let job = self.jobs.lock().recent.iter().find(|job| job.id == id).cloned();
                     job.map_or_else(|| LeaderReply::Refused(404, "the leader has changed".to_owned()), LeaderReply::Job)
@@ -197,7 +238,7 @@ impl TakeoverCoordinator {
     }
 
     fn is_leader(&self) -> bool {
-        self.config.replica.watch_leadership().current_role() != RaftRole::Other
+        self.replica.watch_leadership().current_role() != RaftRole::Other
     }
 
     /// Returns the instruction once it differs from `followed`, or when the poll's time is up.
@@ -206,7 +247,7 @@ impl TakeoverCoordinator {
         let mut surveys = self.survey.subscribe();
         loop {
             let survey = *surveys.borrow_and_update();
-            let state = self.config.replica.confirmed_state().await.ok().filter(|_| self.is_leader())?.takeover();
+            let state = self.replica.confirmed_state().await.ok().filter(|_| self.is_leader())?.takeover();
             let instruction = AgentInstruction { state, survey: survey.filter(|_| !state.is_paused) };
             if Some(instruction) != followed || timeout_at(deadline, surveys.changed()).await.is_err() {
                 return Some(instruction);
@@ -215,13 +256,14 @@ impl TakeoverCoordinator {
     }
 
     async fn start_job(&self, request: JobRequest) -> Result<TakeoverJob, (StatusCode, String)> {
-        let registry = self.config.replica.state().takeover().registry;
-        match (request.action, registry) {
-            (TakeoverAction::Undo, ActiveRegistry::Tribune) => self.authorize_in_tribune(&request.token).await?,
-            (TakeoverAction::Check | TakeoverAction::Run, ActiveRegistry::Consul) => {
-                self.authorize_in_consul(&request.token).await?;
-            }
-            _ => return Err((StatusCode::CONFLICT, format!("{registry} is already in charge"))),
+        let Some(config) = &self.config else {
+            return Err((StatusCode::CONFLICT, "the leader has no takeover block".to_owned()));
+        };
+        let state = self.replica.takeover();
+        require_possible(request.action, state).map_err(|reason| (StatusCode::CONFLICT, reason))?;
+        match state.registry {
+            ActiveRegistry::Tribune => config.authorize_in_tribune(&request.token).await?,
+            ActiveRegistry::Consul => config.authorize_in_consul(&request.token).await?,
         }
 
         let mut jobs = self.jobs.lock();
@@ -237,9 +279,11 @@ impl TakeoverCoordinator {
         self.job_added.notify_one();
         Ok(job)
     }
+}
 
+impl CoordinatorConfig {
     async fn authorize_in_tribune(&self, token: &TokenSecret) -> Result<(), (StatusCode, String)> {
-        let authority = self.config.authorizer.authorize(token).await.map_err(|error| error.to_string());
+        let authority = self.authorizer.authorize(token).await.map_err(|error| error.to_string());
         let allowed =
             authority.and_then(|it| it.require(Resource::Acl, "", Access::Write).map_err(|reason| reason.to_string()));
         allowed.map_err(|reason| (StatusCode::FORBIDDEN, reason))
@@ -248,7 +292,7 @@ impl TakeoverCoordinator {
     /// Rejects most callers before they occupy the leader. Consul checks the token fully when it is asked for a
     /// snapshot, which every job starts with.
     async fn authorize_in_consul(&self, token: &TokenSecret) -> Result<(), (StatusCode, String)> {
-        let Ok(response) = timeout(AUTHORIZE_TIMEOUT, self.config.consul.get("/v1/acl/policies", token)).await else {
+        let Ok(response) = timeout(AUTHORIZE_TIMEOUT, self.consul.get("/v1/acl/policies", token)).await else {
             return Err((StatusCode::INTERNAL_SERVER_ERROR, "Consul did not respond in time".to_owned()));
         };
         match response {
@@ -264,4 +308,35 @@ impl TakeoverCoordinator {
             },
         }
     }
+}
+
+/// Fails if `action` cannot start from `state`.
+fn require_possible(action: TakeoverAction, state: TakeoverState) -> Result<(), String> {
+    let is_applicable = action.starts_from() == state.registry;
+    match action {
+        TakeoverAction::Finish if is_applicable => Ok(()),
+        TakeoverAction::Finish => Err("Consul is in charge and has the current data: run tribune takeover run".into()),
+        _ if state.is_finished => Err("the takeover is finished; the way back is a snapshot".into()),
+        _ if is_applicable => Ok(()),
+        _ => Err(format!("{} is already in charge", state.registry)),
+    }
+}
+
+fn find_outdated(
+    state: &State,
+    node: &str,
+    mut instances: Vec<ServiceInstance>,
+    mut checks: Vec<CheckId>,
+) -> LeaderReply {
+    let everything = Authority::unrestricted();
+    if let Some(node) = state.view(&everything).node(node) {
+        // Consul's agent fills in other fields without saving them.
+        let is_same = |old: &ServiceInstance, new: &ServiceInstance| {
+            (&old.name, &old.address, old.port, &old.meta) == (&new.name, &new.address, new.port, &new.meta)
+                && (old.enable_tag_override || old.tags == new.tags)
+        };
+        instances.retain(|old| !node.instance(old.id.as_str()).is_some_and(|new| is_same(old, &new.service.value)));
+        checks.retain(|id| node.check(id.as_str()).is_none());
+    }
+    LeaderReply::Outdated(instances.into_iter().map(|instance| instance.id).collect(), checks)
 }

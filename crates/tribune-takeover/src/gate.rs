@@ -29,6 +29,10 @@ impl RequestGate {
         *self.route.borrow()
     }
 
+    pub(crate) fn writes_in_flight(&self) -> usize {
+        *self.writes.borrow()
+    }
+
     pub(crate) fn set_route(&self, route: TakeoverRoute) {
         self.route.send_if_modified(|current| std::mem::replace(current, route) != route);
     }
@@ -89,7 +93,7 @@ mod tests {
         assert!(poll!(&mut pause).is_pending() && poll!(&mut later).is_pending());
         drop(earlier);
         assert!(poll!(&mut pause).is_ready() && poll!(&mut later).is_pending());
-        gate.set_route(TakeoverRoute { registry: ActiveRegistry::Tribune, paused: false });
+        gate.set_route(TakeoverRoute::open(ActiveRegistry::Tribune));
         assert_eq!(later.await.0, ActiveRegistry::Tribune);
     }
 }

@@ -1,4 +1,4 @@
-//! Migration from a running Consul. Nothing here runs unless the agent is configured for it.
+//! Migration from a running Consul. A server that is not configured for it only obeys and reports the recorded state.
 //!
 //! ```text
 //!   request ─▶ proxy ─▶ gate ─┬─▶ the Consul agent on this host
@@ -13,9 +13,11 @@
 mod consul_api;
 mod data_dir;
 mod datacenters;
+mod marker;
 mod newer_fields;
 
 mod gate;
+mod idle_copy;
 mod messages;
 
 mod participant;
@@ -27,5 +29,6 @@ pub use consul_api::{ConsulApi, ConsulEndpoint};
 pub use coordinator::{CoordinatorConfig, TakeoverCoordinator};
 pub use data_dir::read_registrations;
 pub use datacenters::ConsulDatacenters;
+pub use idle_copy::IdleCopyGuard;
 pub use messages::{TAKEOVER_PATH, TAKEOVER_REQUEST_BYTES_MAX, TakeoverMember, TakeoverRequest};
 pub use participant::{ParticipantConfig, TakeoverHost, TakeoverParticipant};

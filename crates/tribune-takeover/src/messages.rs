@@ -36,12 +36,19 @@ pub(crate) enum LeaderCall {
     ReadJob {
         id: String,
     },
+    /// Asks which of these registrations of a node the catalog lacks, or has in another form.
+    FindOutdated {
+        node: String,
+        instances: Vec<tribune_core::ServiceInstance>,
+        checks: Vec<CheckId>,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum LeaderReply {
     Instruction(AgentInstruction),
     Job(TakeoverJob),
+    Outdated(Vec<InstanceId>, Vec<CheckId>),
     /// The HTTP status and message for the operator.
     Refused(u16, String),
     NotLeader,

@@ -4,19 +4,21 @@
 //! is in charge, and guessing would split the writes.
 
 mod handback;
+mod unguided;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{debug, info, warn};
 use tribune_api::takeover::TakeoverRoute;
 use tribune_core::acl::TokenSecret;
 use tribune_core::takeover::ActiveRegistry;
-use tribune_local::{FIRST_RESULT_WAIT, ImportedRegistrations, LocalAgent, SyncToken};
+use tribune_local::{FIRST_RESULT_WAIT, ImportedRegistrations, LocalAgent, RegistrationOrigin, SyncToken};
 use tribune_net::{NodeClient, NodeEndpoint};
 
 use crate::consul_api::ConsulApi;
@@ -49,8 +51,8 @@ pub trait TakeoverHost: Send + Sync + 'static {
     /// Returns why other nodes will reject this agent's certificate, with the remedy.
     fn certificate_problem(&self) -> Option<String>;
 
-    /// Sends DNS queries to `registry`.
-    fn route_dns(&self, registry: ActiveRegistry);
+    /// Sends DNS queries to `registry`. With `None`, those that depend on the catalog fail.
+    fn route_dns(&self, registry: Option<ActiveRegistry>);
 
     /// Stores the route durably, for [`ParticipantConfig::saved_route`].
     fn save_route(&self, route: TakeoverRoute) -> BoxFuture<'_, Result<(), String>>;
@@ -81,8 +83,8 @@ pub struct ParticipantConfig {
     pub body_bytes_max: usize,
     /// Whether this agent has watches in its configuration.
     pub has_watches: bool,
-    /// The last route that this agent saved.
-    pub saved_route: TakeoverRoute,
+    /// The last route that this agent saved, or `None` if it is new or has lost its disk.
+    pub saved_route: Option<TakeoverRoute>,
     /// This node's registrations. Their sync must be suspended.
     pub local_agent: LocalAgent,
     /// The client for Tribune's servers.
@@ -97,6 +99,10 @@ pub struct TakeoverParticipant {
     pub(crate) gate: RequestGate,
     /// The position among the servers of the one to call first.
     leader: AtomicUsize,
+    /// Whether a leader responded to the last poll.
+    has_leader: AtomicBool,
+    /// Whether nobody knows which registry is in charge. A backup records that, so its restore is not held.
+    pub(crate) awaits_backup: watch::Sender<bool>,
 }
 
 /// How far the participant has followed the leader.
@@ -104,14 +110,20 @@ struct FollowerState {
     saved_route: TakeoverRoute,
     /// The version of the pause in which the registrations were copied.
     copied_in: Option<u64>,
+    /// Whether the agent has never saved a route.
+    is_new: bool,
+    /// Until when only a leader can end the hold at startup.
+    hold_end: Instant,
 }
 
 impl TakeoverParticipant {
     /// Creates a participant that holds requests until [`Self::run`] has started.
     pub fn new(config: ParticipantConfig) -> Self {
-        config.host.route_dns(config.saved_route.registry);
-        let gate = RequestGate::new(TakeoverRoute { paused: true, ..config.saved_route });
-        Self { config, gate, leader: AtomicUsize::new(0) }
+        let saved = config.saved_route.unwrap_or_default();
+        config.host.route_dns(Some(saved.registry).filter(|registry| *registry == ActiveRegistry::Tribune));
+        let gate = RequestGate::new(TakeoverRoute { paused: true, ..saved });
+        let (leader, has_leader, awaits_backup) = Default::default();
+        Self { config, gate, leader, has_leader, awaits_backup }
     }
 
     /// Returns where requests go.
@@ -119,23 +131,35 @@ impl TakeoverParticipant {
         self.gate.route()
     }
 
-    /// Follows the leader. Never returns.
+    /// Follows the leader until the migration is finished.
     pub fn run(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let mut state = FollowerState { saved_route: self.config.saved_route, copied_in: None };
-            let mut instruction = match timeout(STARTUP_HOLD, self.next_instruction(None, None)).await {
-                Ok(instruction) => instruction,
-                Err(_) => {
-                    if !state.saved_route.paused {
-                        self.open(state.saved_route.registry);
-                    }
-                    self.next_instruction(None, None).await
-                }
+            let mut state = FollowerState {
+                saved_route: self.config.saved_route.unwrap_or_default(),
+                copied_in: None,
+                is_new: self.config.saved_route.is_none(),
+                hold_end: Instant::now() + STARTUP_HOLD,
             };
-            loop {
-                let report = self.follow(instruction, &mut state).await;
-                instruction = self.next_instruction(Some(instruction), report).await;
+            let mut followed = None;
+            let mut report = None;
+            while !state.saved_route.finished {
+                tokio::select! {
+                    biased;
+                    instruction = self.next_instruction(followed, report.take()) => {
+                        self.awaits_backup.send_replace(false);
+                        followed = Some(instruction);
+                        report = Box::pin(self.follow(instruction, &mut state)).await;
+                    }
+                    registry = self.decide_alone(&state) => {
+                        self.awaits_backup.send_replace(false);
+                        followed = None;
+                        if let Some(registry) = registry {
+                            self.resume(TakeoverRoute::open(registry), &mut state).await;
+                        }
+                    }
+                }
             }
+            self.resume(state.saved_route, &mut state).await;
         })
     }
 
@@ -146,7 +170,9 @@ impl TakeoverParticipant {
     ) -> AgentInstruction {
         loop {
             let call = LeaderCall::Poll { node: self.config.node.clone(), followed, report: report.clone() };
-            match self.call_leader(call, poll_wait(followed) + POLL_GRACE).await {
+            let reply = self.call_leader(call, poll_wait(followed) + POLL_GRACE).await;
+            self.has_leader.store(reply.is_ok(), Ordering::Relaxed);
+            match reply {
                 Ok(LeaderReply::Instruction(next)) if Some(next) != followed => return next,
                 Ok(LeaderReply::Instruction(_)) => report = None,
                 failure => {
@@ -174,24 +200,30 @@ impl TakeoverParticipant {
             }
         }
         failure.extend(self.config.host.certificate_problem().map(|problem| format!("; {problem}")));
-        Err(format!("none of the {} known Tribune servers is a leader with a takeover block{failure}", servers.len()))
+        Err(format!("none of the {} known Tribune servers is a leader{failure}", servers.len()))
     }
 
     async fn follow(&self, instruction: AgentInstruction, state: &mut FollowerState) -> Option<AgentReport> {
         let AgentInstruction { state: recorded, survey } = instruction;
-        // Servers that have lost their data do not know of an earlier switch.
-        let registry = if recorded.version == 0 { state.saved_route.registry } else { recorded.registry };
+        // Servers that have lost their data do not know of an earlier switch, and will never end an earlier pause.
+        if recorded.version == 0 && survey.is_none() {
+            state.saved_route.paused = false;
+            state.hold_end = Instant::now();
+            return None;
+        }
+        let has_switched = recorded.version > 1 || recorded.registry == ActiveRegistry::Tribune;
+        let registry = if has_switched { recorded.registry } else { state.saved_route.registry };
         if registry != state.saved_route.registry {
             self.switch_to(registry, state, recorded.version).await;
         }
         if recorded.is_paused {
+            self.config.host.route_dns(Some(registry));
             let copied = self.pause(state).await;
             state.copied_in = copied.is_ok().then_some(recorded.version);
             return Some(self.build_report(copied, true));
         }
 
-        self.save_or_warn(TakeoverRoute { registry, paused: false }, state).await;
-        self.open(registry);
+        self.resume(TakeoverRoute { registry, paused: false, finished: recorded.is_finished }, state).await;
         survey?;
         if registry != recorded.registry {
             let reason = format!(
@@ -230,6 +262,7 @@ impl TakeoverParticipant {
         // After a restart, the agent must still hold requests.
         let (drained, saved) = tokio::join!(drained, self.config.host.save_route(route));
         state.saved_route = route;
+        state.is_new = false;
         drained.map_err(|_| format!("a write had no response after {} s", DRAIN_TIMEOUT.as_secs()))?;
         saved?;
         self.copy_registrations(route.registry, PAUSE_PROBE_WAIT).await
@@ -237,11 +270,12 @@ impl TakeoverParticipant {
 
     /// Completes a switch. An agent that was down during the pause copies its registrations now.
     async fn switch_to(&self, registry: ActiveRegistry, state: &mut FollowerState, version: u64) {
+        self.config.host.route_dns(Some(registry));
         // A host that was set up after the switch has nothing to copy.
         let has_consul = self.config.consul_data_dir.try_exists().unwrap_or(true);
         if has_consul && state.copied_in.map(|paused| paused + 1) != Some(version) {
             let _ = timeout(DRAIN_TIMEOUT, self.gate.pause()).await;
-            while let Err(error) = self.copy_registrations(state.saved_route.registry, FIRST_RESULT_WAIT).await {
+            while let Err(error) = self.catch_up(state).await {
                 warn!(error, "failed to copy this agent's registrations after a takeover that it has missed");
                 // Without them, Tribune's agent would deregister its services.
                 if registry == ActiveRegistry::Consul {
@@ -251,23 +285,61 @@ impl TakeoverParticipant {
             }
             self.config.host.refresh_permissions().await;
         }
-        self.save_or_warn(TakeoverRoute { registry, paused: false }, state).await;
+        self.save_or_warn(TakeoverRoute::open(registry), state).await;
         info!("{registry} now serves this agent's requests");
     }
 
+    /// Copies the registrations after a missed switch. If this agent has lost its disk, Consul's files are as old as the
+    /// switch, so one without a saved route takes only what the catalog still has.
+    async fn catch_up(&self, state: &FollowerState) -> Result<(), String> {
+        if !state.is_new {
+            return self.copy_registrations(state.saved_route.registry, FIRST_RESULT_WAIT).await.map(drop);
+        }
+
+        // An agent that has run without a takeover block has newer registrations of its own.
+        let agent = &self.config.local_agent;
+        let own = agent.snapshot();
+        if own.services().any(|service| service.origin() == RegistrationOrigin::Api)
+            || own.checks().any(|check| check.origin() == RegistrationOrigin::Api)
+        {
+            return Ok(());
+        }
+
+        let mut found = self.read_consul_files().await?;
+        let call = LeaderCall::FindOutdated {
+            node: self.config.node.clone(),
+            instances: found.services.iter().map(|(instance, _)| instance.clone()).collect(),
+            checks: found.checks.iter().map(|(spec, _)| spec.id.clone()).collect(),
+        };
+        let LeaderReply::Outdated(instances, checks) = self.call_leader(call, FIRST_RESULT_WAIT).await? else {
+            return Err("the leader did not compare the registrations with the catalog".to_owned());
+        };
+        if !instances.is_empty() || !checks.is_empty() {
+            warn!(?instances, ?checks, "skipped registrations of Consul's agent that the catalog no longer has");
+        }
+        found.services.retain(|(instance, _)| !instances.contains(&instance.id));
+        found.checks.retain(|(spec, _)| {
+            !checks.contains(&spec.id) && spec.service_id.as_ref().is_none_or(|id| !instances.contains(id))
+        });
+        agent.import_registrations(found).await.map_err(|error| error.to_string())?;
+        agent.wait_for_first_results(FIRST_RESULT_WAIT).await;
+        Ok(())
+    }
+
     async fn save_or_warn(&self, route: TakeoverRoute, state: &mut FollowerState) {
-        if std::mem::replace(&mut state.saved_route, route) != route
+        let is_first = std::mem::take(&mut state.is_new);
+        if (std::mem::replace(&mut state.saved_route, route) != route || is_first)
             && let Err(error) = self.config.host.save_route(route).await
         {
             warn!(error, "failed to save the state of the takeover");
         }
     }
 
-    fn open(&self, registry: ActiveRegistry) {
-        let route = TakeoverRoute { registry, paused: false };
+    async fn resume(&self, route: TakeoverRoute, state: &mut FollowerState) {
+        self.save_or_warn(route, state).await;
         if self.gate.route() != route {
-            self.config.local_agent.set_sync_suspended(registry == ActiveRegistry::Consul);
-            self.config.host.route_dns(registry);
+            self.config.local_agent.set_sync_suspended(route.registry == ActiveRegistry::Consul);
+            self.config.host.route_dns(Some(route.registry));
             self.gate.set_route(route);
         }
     }

@@ -17,18 +17,16 @@ use tribune_net::collect_body;
 
 use crate::consul_api::{request_token, set_token};
 use crate::gate::is_read;
+use crate::idle_copy::idle_refusal;
 use crate::messages::{LeaderCall, LeaderReply};
 use crate::participant::TakeoverParticipant;
 
 const API_PATH: &str = "/v1/tribune/takeover";
 const SNAPSHOT_PATH: &str = "/v1/snapshot";
 
-const TRIBUNE_IS_IDLE: &str =
-    "Consul is in charge of this datacenter: add a takeover block to this agent, or retry if it has one";
-
 /// Consul's leader exits if it is given one of Tribune's archives, and the proxy cannot tell without reading it all.
 const NO_RESTORE: &str = "Consul is in charge, and a snapshot in Tribune's format would crash it. Restore one in \
-    Consul's format through Consul's own HTTP port";
+    Consul's format through Consul's own HTTP port. If both have lost their data, remove the takeover block";
 
 /// Maximum time for which a request is held: three times the longest pause that a leader allows.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,6 +37,17 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for an operator's call to the leader.
 const OPERATOR_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The body of `GET /v1/tribune/takeover`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct TakeoverRouteBody {
+    #[serde(flatten)]
+    route: TakeoverRoute,
+    /// The number of writes that must end before the agent confirms its pause.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    draining: Option<usize>,
+}
 
 impl TakeoverParticipant {
     /// Handles a request of a client of this agent. `serve` is Tribune's API.
@@ -65,18 +74,20 @@ impl TakeoverParticipant {
         self.route_request(request, serve).await
     }
 
-    /// Returns the response to a request that another node has forwarded, unless Tribune may serve it. Its idle copy
-    /// would accept tokens that Consul has revoked, and writes that the next switch discards.
+    /// Returns the refusal of a request that another node has forwarded, if this server proxies to Consul. The log
+    /// does not say so before the first survey.
     pub fn refusal_for_node(&self, path: &str) -> Option<Response> {
-        let is_idle = self.route() == TakeoverRoute { registry: ActiveRegistry::Consul, paused: false };
-        (is_idle && !routed_path(path).starts_with("/v1/status/"))
-            .then(|| (StatusCode::SERVICE_UNAVAILABLE, TRIBUNE_IS_IDLE).into_response())
+        if self.route() == TakeoverRoute::open(ActiveRegistry::Consul) { idle_refusal(path) } else { None }
     }
 
     async fn route_request<F>(&self, request: Request, serve: impl Fn(Request) -> F) -> Response
     where
         F: Future<Output = Response>,
     {
+        if self.route().finished {
+            return serve(request).await;
+        }
+
         let send = |registry, request| {
             let serve = &serve;
             async move {
@@ -95,8 +106,13 @@ impl TakeoverParticipant {
                     Err(error) => return (error.status(), error.to_string()).into_response(),
                 };
             }
-            let Ok((registry, _admitted)) = timeout(HOLD_TIMEOUT, self.gate.admit_write()).await else {
-                return held_too_long();
+            let (registry, _admitted) = tokio::select! {
+                biased;
+                admitted = timeout(HOLD_TIMEOUT, self.gate.admit_write()) => match admitted {
+                    Ok((registry, admitted)) => (registry, Some(admitted)),
+                    Err(_) => return held_too_long(),
+                },
+                () = self.until_backup_is_awaited(), if is_restore => (ActiveRegistry::Tribune, None),
             };
             if is_restore && registry == ActiveRegistry::Consul {
                 return (StatusCode::CONFLICT, NO_RESTORE).into_response();
@@ -117,6 +133,10 @@ impl TakeoverParticipant {
         }
     }
 
+    async fn until_backup_is_awaited(&self) {
+        let _ = self.awaits_backup.subscribe().wait_for(|awaits| *awaits).await;
+    }
+
     async fn proxy(&self, request: Request) -> Response {
         metrics::counter!("tribune.takeover.proxied").increment(1);
         self.config.consul.forward(request).await.unwrap_or_else(|failure| {
@@ -130,7 +150,11 @@ impl TakeoverParticipant {
         let method = request.method().clone();
         let query = QueryParameters::parse(request.uri().query().unwrap_or_default());
         let call = match (method, action, path.strip_prefix("/jobs/")) {
-            (Method::GET, ..) if path.is_empty() => return json_response(&self.gate.route()),
+            (Method::GET, ..) if path.is_empty() => {
+                let route = self.route();
+                let draining = Some(self.gate.writes_in_flight()).filter(|writes| route.paused && *writes > 0);
+                return json_response(&TakeoverRouteBody { route, draining });
+            }
             (Method::GET, _, Some(id)) => LeaderCall::ReadJob { id: id.to_owned() },
             (Method::PUT, Some(action), _) => {
                 let force = query.is_ok_and(|query| query.has_flag("force"));

@@ -7,6 +7,7 @@ mod archives;
 mod data_dir;
 mod datacenters;
 mod faults;
+mod in_charge;
 mod lab;
 mod live;
 mod wakeups;

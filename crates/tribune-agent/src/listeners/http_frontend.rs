@@ -31,7 +31,7 @@ use tribune_http::{
 };
 use tribune_net::{ClientAddress, RequestBody, mark_behind, mark_leaderless};
 use tribune_remote::{DcLayer, Uplink, accept_origin, is_api_path, remote_datacenter};
-use tribune_takeover::{ConsulDatacenters, TakeoverParticipant};
+use tribune_takeover::{ConsulDatacenters, IdleCopyGuard, TakeoverParticipant};
 use tribune_ui::ReaderAddress;
 
 use super::probes::NodeReadiness;
@@ -101,6 +101,8 @@ struct ActiveBackend {
     ui: Option<WebInterface>,
     /// Routes requests during a migration from Consul.
     takeover: Option<Arc<TakeoverParticipant>>,
+    /// Only on servers.
+    idle_guard: Option<IdleCopyGuard>,
 }
 
 /// The handler for a node's requests.
@@ -234,8 +236,9 @@ impl HttpFrontend {
         backend: Backend,
         ui: Option<WebInterface>,
         takeover: Option<Arc<TakeoverParticipant>>,
+        idle_guard: Option<IdleCopyGuard>,
     ) {
-        self.active.store(Some(Arc::new(ActiveBackend { rules, backend, ui, takeover })));
+        self.active.store(Some(Arc::new(ActiveBackend { rules, backend, ui, takeover, idle_guard })));
     }
 
     /// The request is passed down by reference. Each future that owned it would reserve space for it twice, for the
@@ -284,6 +287,18 @@ impl HttpFrontend {
     }
 
     async fn serve(&self, active: &ActiveBackend, request: &mut Request) -> Response {
+        let mut guard = active.idle_guard.as_ref();
+        if let Some(guard) = guard.take_if(|guard| guard.suspects_idle()) {
+            let refusal = guard.refusal(request.uri().path());
+            if let Some(refusal) = refusal.await {
+                return refusal;
+            }
+        }
+        let response = self.dispatch(active, request).await;
+        guard.and_then(IdleCopyGuard::late_refusal).unwrap_or(response)
+    }
+
+    async fn dispatch(&self, active: &ActiveBackend, request: &mut Request) -> Response {
         if self.is_for_nodes() {
             // Nodes forward their clients' tokens.
             accept_origin(request);

@@ -19,5 +19,5 @@ pub(crate) struct NodeListenerContext<'a> {
     /// Applies the Nacos requests that this datacenter's servers forward.
     pub(crate) nacos: Option<Arc<NacosServer>>,
     /// Coordinates a migration from Consul.
-    pub(crate) takeover: Option<Arc<TakeoverCoordinator>>,
+    pub(crate) takeover: Arc<TakeoverCoordinator>,
 }

@@ -22,6 +22,7 @@ impl RunningNode {
                 RunningRole::Server(server, _) => self.check_server(server).await,
                 RunningRole::Client(_) if self.parts.tokens.awaits_login() => Err("has not logged in yet"),
                 RunningRole::Client(uplink) if uplink.servers().is_empty() => Err("knows no server yet"),
+                RunningRole::Client(_) if self.parts.takeover.is_proxying() => Ok(()),
                 RunningRole::Client(uplink) => {
                     let topic = Topic::Node(self.record.name.folded());
                     let nobody = TokenSecret::ANONYMOUS;

@@ -29,7 +29,7 @@ use crate::data_dir::{TAKEOVER_FILE, write_atomically};
 use crate::membership::TAKEOVER_TAG;
 use crate::tls::security::NodeSecurity;
 
-/// The parts of a migration that this node has. All are `None` without a `takeover` block.
+/// The parts of a migration that this node has. Only the coordinator exists without a `takeover` block.
 #[derive(Clone, Default)]
 pub(crate) struct TakeoverParts {
     pub(crate) participant: Option<Arc<TakeoverParticipant>>,
@@ -53,7 +53,12 @@ impl TakeoverParts {
             takeover.datacenters = Some(Arc::new(ConsulDatacenters::new(datacenters?)));
         }
 
-        let Some(agent) = &settings.takeover.agent else { return Ok(takeover) };
+        let Some(agent) = &settings.takeover.agent else {
+            if let RunningRole::Server(server, _) = &parts.role {
+                takeover.coordinator = Some(Arc::new(TakeoverCoordinator::new(server.replica.clone(), None)));
+            }
+            return Ok(takeover);
+        };
         let consul = create_clients(&agent.api).context("takeover")?.pop().context("takeover.http is not set")?;
         let host = AgentTakeoverHost {
             consul: agent.clone(),
@@ -70,22 +75,22 @@ impl TakeoverParts {
             consul_data_dir: agent.data_dir.clone(),
             body_bytes_max: settings.entry.txn_bytes_max.clamp(REQUEST_BYTES_MAX, CONFIGURED_BYTES_MAX),
             has_watches: !settings.watches.is_empty(),
-            saved_route: host.file.as_deref().map(read_route).transpose()?.unwrap_or_default(),
+            saved_route: host.file.as_deref().map(read_route).transpose()?.flatten(),
             local_agent: parts.local_agent.clone(),
             rpc_client: parts.security.lan_client(),
             host: Arc::new(host),
         })));
         if let RunningRole::Server(server, _) = &parts.role {
             let pool = parts.lan_pool.clone();
-            takeover.coordinator = Some(Arc::new(TakeoverCoordinator::new(CoordinatorConfig {
+            let config = CoordinatorConfig {
                 datacenter: settings.datacenter.clone(),
                 primary: settings.primary_datacenter.clone(),
                 consul_datacenters: settings.takeover.datacenters.keys().cloned().collect(),
-                replica: server.replica.clone(),
                 authorizer: parts.authorizer.clone(),
                 consul,
                 members: Box::new(move || list_members(&pool)),
-            })));
+            };
+            takeover.coordinator = Some(Arc::new(TakeoverCoordinator::new(server.replica.clone(), Some(config))));
         }
         Ok(takeover)
     }
@@ -97,8 +102,13 @@ impl TakeoverParts {
         tokio::join!(Box::pin(following), Box::pin(leading));
     }
 
+    /// Returns whether Consul serves this agent's requests.
+    pub(super) fn is_proxying(&self) -> bool {
+        self.participant.as_ref().is_some_and(|it| it.route() == TakeoverRoute::open(ActiveRegistry::Consul))
+    }
+
     pub(super) fn record_gauges(&self) {
-        if let Some(TakeoverRoute { registry, paused }) = self.participant.as_ref().map(|it| it.route()) {
+        if let Some(TakeoverRoute { registry, paused, .. }) = self.participant.as_ref().map(|it| it.route()) {
             metrics::gauge!("tribune.takeover.proxying").set(f64::from(u8::from(registry == ActiveRegistry::Consul)));
             metrics::gauge!("tribune.takeover.paused").set(f64::from(u8::from(paused)));
         }
@@ -124,9 +134,9 @@ fn create_clients(api: &ConsulApiSettings) -> anyhow::Result<Vec<ConsulApi>> {
     api.urls.iter().map(create).collect()
 }
 
-fn read_route(file: &Path) -> anyhow::Result<TakeoverRoute> {
+fn read_route(file: &Path) -> anyhow::Result<Option<TakeoverRoute>> {
     match fs::read(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(TakeoverRoute::default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         read => read.and_then(|json| Ok(serde_json::from_slice(&json)?)).with_context(|| {
             format!(
                 "cannot read {}; if Tribune is in charge, remove the takeover block, and else the file",
@@ -169,7 +179,8 @@ impl TakeoverHost for AgentTakeoverHost {
         self.security.certificate_problem()
     }
 
-    fn route_dns(&self, registry: ActiveRegistry) {
+    fn route_dns(&self, registry: Option<ActiveRegistry>) {
+        let Some(registry) = registry else { return self.dns_config.suspend() };
         self.dns_config.set_proxy_target(self.consul.dns.filter(|_| registry == ActiveRegistry::Consul));
     }
 

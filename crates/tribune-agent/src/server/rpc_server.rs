@@ -88,8 +88,8 @@ pub(crate) struct RpcServer {
     pub(crate) issuer: Option<CertificateIssuer>,
     /// The Nacos server, if its ports are enabled.
     pub(crate) nacos: Option<Arc<NacosServer>>,
-    /// Coordinates a migration from Consul, if one is configured.
-    pub(crate) takeover: Option<Arc<TakeoverCoordinator>>,
+    /// Coordinates a migration from Consul.
+    pub(crate) takeover: Arc<TakeoverCoordinator>,
     /// Confirms keyring operations.
     pub(crate) pool: GossipPool,
     /// The runtime that serves everything except consensus calls.
@@ -162,10 +162,8 @@ impl RpcServer {
             return Ok(self.handle_sealed_keyring_request(request).await?.into_response());
         }
         if request.uri().path() == TAKEOVER_PATH {
-            let missing = || (StatusCode::NOT_FOUND, "this server has no takeover.http".to_owned());
-            let coordinator = self.takeover.as_ref().ok_or_else(missing)?;
             let call = read_message(request, TAKEOVER_REQUEST_BYTES_MAX).await?;
-            return Ok(encode_message(&Box::pin(coordinator.handle(call)).await)?.into_response());
+            return Ok(encode_message(&Box::pin(self.takeover.handle(call)).await)?.into_response());
         }
         Ok(self.rpc_service.handle_call(request).await.into_response())
     }

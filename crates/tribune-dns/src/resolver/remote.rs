@@ -47,7 +47,7 @@ impl DnsResolver {
             }
             // A search also reads the local catalog, which is not loaded yet or for which the token is not authorized.
             RemoteDnsTarget::Search(_)
-                if !config.is_authorized || (self.sources.has_whole_catalog && scope.context.state.is_none()) =>
+                if !config.may_read_catalog() || (self.sources.has_whole_catalog && scope.context.state.is_none()) =>
             {
                 return Ok(PreparedAnswer::from_code(ResponseCode::ServFail));
             }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tribune_core::state::ProvisionalCatalog;
+use tribune_core::takeover::TRIBUNE_IS_IDLE;
 use tribune_core::{
     AgentCommand, Authority, CallError, Catalog, Command, CommandOutcome, FoldedName, Index, ReadConsistency, State,
     SyncTarget, Topic,
@@ -57,7 +58,7 @@ impl DiscoveryCatalog {
 impl Catalog for DiscoveryCatalog {
     fn cached(&self, _: &Topic, authority: &Authority) -> Option<Arc<State>> {
         is_known(authority).ok()?;
-        self.0.0.gate.discovery.initialized().then(|| self.state())
+        self.0.0.gate.discovery.initialized().then(|| self.state()).filter(|state| !state.takeover().is_idle)
     }
 
     fn is_current(&self, topic: &Topic, authority: &Authority) -> bool {
@@ -77,7 +78,7 @@ impl Catalog for DiscoveryCatalog {
     ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
         Box::pin(async move {
             is_known(authority)?;
-            Ok(self.read_state(consistency).await?)
+            refuse_if_idle(self.read_state(consistency).await?)
         })
     }
 
@@ -90,7 +91,9 @@ impl Catalog for DiscoveryCatalog {
     ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
         Box::pin(async move {
             is_known(authority)?;
-            Ok(self.0.changed_in(|| self.state(), topic, after, Instant::now() + wait).await)
+            let state = self.0.changed_in(|| self.state(), topic, after, Instant::now() + wait).await;
+            // An agent's cache keeps following an idle copy, so that it is current at the next switch.
+            if after == Index(0) { refuse_if_idle(state) } else { Ok(state) }
         })
     }
 
@@ -111,6 +114,10 @@ impl Catalog for DiscoveryCatalog {
     ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
         Box::pin(async move { Catalog::propose(&self.0, command, authority).await })
     }
+}
+
+fn refuse_if_idle(state: Arc<State>) -> Result<Arc<State>, CallError> {
+    if state.takeover().is_idle { Err(CallError::Refused(TRIBUNE_IS_IDLE.to_owned())) } else { Ok(state) }
 }
 
 impl SyncTarget for DiscoveryCatalog {

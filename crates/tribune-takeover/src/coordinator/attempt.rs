@@ -9,10 +9,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::info;
 use tribune_api::takeover::{FindingSeverity, TakeoverAction, TakeoverFinding};
 use tribune_core::State;
-use tribune_core::takeover::ActiveRegistry;
+use tribune_core::takeover::{ActiveRegistry, MARKER_QUERY, TakeoverState};
 
 use super::findings::{self, list_names};
-use super::{CoordinatorConfig, JobRequest, TakeoverCoordinator};
+use super::{CoordinatorConfig, JobRequest, TakeoverCoordinator, require_possible};
+use crate::marker::TakeoverMarker;
 use crate::messages::{AgentInstruction, AgentReport};
 
 /// Maximum duration of a pause. A session with the shortest TTL survives it.
@@ -36,27 +37,72 @@ pub(super) struct TakeoverAttempt<'a> {
 }
 
 impl<'a> TakeoverAttempt<'a> {
-    pub(super) fn new(coordinator: &'a TakeoverCoordinator, term: u64, request: JobRequest) -> Self {
-        Self { coordinator, config: &coordinator.config, term, request }
+    pub(super) fn new(
+        coordinator: &'a TakeoverCoordinator,
+        config: &'a CoordinatorConfig,
+        term: u64,
+        request: JobRequest,
+    ) -> Self {
+        Self { coordinator, config, term, request }
     }
 
     pub(super) async fn execute(self) -> Result<(), String> {
         let state = self.confirmed_state().await?.takeover();
-        if state.is_paused
-            || (state.registry == ActiveRegistry::Tribune) != (self.request.action == TakeoverAction::Undo)
-        {
+        require_possible(self.request.action, state)?;
+        if state.is_paused {
             return Err("the state of the takeover has changed in the meantime".to_owned());
         }
-        self.note(findings::of_members(&(self.config.members)()));
-        match self.request.action {
-            TakeoverAction::Check => self.check().await,
+        if state.version == 0 && self.config.consul.read_marker().await? != TakeoverMarker::Absent {
+            return Err(format!(
+                "the servers have no record of a switch that Consul knows of: restore a backup of Tribune, or delete \
+                 the prepared query {MARKER_QUERY} in Consul if that was in charge"
+            ));
+        }
+        if self.request.action != TakeoverAction::Finish {
+            self.note(findings::of_members(&(self.config.members)()));
+        }
+
+        let result = match self.request.action {
+            TakeoverAction::Check => return self.check().await,
+            TakeoverAction::Finish => return self.finish(state).await,
             TakeoverAction::Run => self.run().await,
             TakeoverAction::Undo => self.undo().await,
+        };
+        self.coordinator.end_pause(self.term).await;
+        if let Err(reason) = self.mark_outcome().await {
+            let text = format!("An agent that starts may hold requests until it reaches Tribune's leader: {reason}");
+            self.note([findings::finding(FindingSeverity::Note, text)]);
         }
+        result
+    }
+
+    /// Ends the migration. Consul may already have been stopped.
+    async fn finish(&self, state: TakeoverState) -> Result<(), String> {
+        let failed = (self.config.members)().into_iter().filter(|member| member.is_proxy && !member.is_alive);
+        let failed: Vec<_> = failed.map(|member| member.name).collect();
+        let advice = "One that has missed the switch needs Consul's data directory when it returns.";
+        self.note(findings::about(FindingSeverity::Note, "Tribune agents that have failed", &failed, advice));
+        self.coordinator.commit(self.term, state.finished()).await
+    }
+
+    /// Keeps agents that start from trusting Consul's view of the registry in charge.
+    pub(super) async fn mark_switching(&self) -> Result<(), String> {
+        self.config.consul.write_marker(TakeoverMarker::Switching, &self.request.token).await
+    }
+
+    /// Tells Consul which registry is in charge. The log decides that, because a failed commit may have taken effect.
+    async fn mark_outcome(&self) -> Result<(), String> {
+        let state = self.confirmed_state().await?.takeover();
+        let marker = match state.registry {
+            _ if state.is_paused => return Err("the pause has not ended".to_owned()),
+            ActiveRegistry::Consul => TakeoverMarker::Absent,
+            ActiveRegistry::Tribune => TakeoverMarker::Switched,
+        };
+        self.config.consul.write_marker(marker, &self.request.token).await
     }
 
     pub(super) async fn confirmed_state(&self) -> Result<Arc<State>, String> {
-        self.config.replica.confirmed_state().await.map_err(|error| error.to_string())
+        self.coordinator.replica.confirmed_state().await.map_err(|error| error.to_string())
     }
 
     pub(super) fn begin_step(&self, step: &str) {
@@ -109,7 +155,15 @@ impl<'a> TakeoverAttempt<'a> {
         let survey = Some(rand::random());
         self.expect_reports();
         self.coordinator.survey.send_replace(survey);
-        Ok(self.collect_reports(AgentInstruction { state, survey }, SURVEY_TIMEOUT).await)
+        let (reports, missing) = self.collect_reports(AgentInstruction { state, survey }, SURVEY_TIMEOUT).await;
+
+        // The first record makes the servers' data a mere copy, so no agent may be using it or know of a switch.
+        let is_unused = reports.values().all(|report| report.error.is_none())
+            && (self.config.members)().iter().all(|member| member.is_proxy);
+        if state.version == 0 && is_unused {
+            self.coordinator.commit(self.term, state.idle()).await?;
+        }
+        Ok((reports, missing))
     }
 
     /// Names the agents whose reports are stored.

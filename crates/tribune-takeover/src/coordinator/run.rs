@@ -61,6 +61,7 @@ impl TakeoverAttempt<'_> {
         copy.records.retain(|record| !matches!(record, SnapshotRecord::Session(_)));
         self.restore(copy.records).await?;
         self.wait_until_ready().await?;
+        self.mark_switching().await?;
         let index = self.switch(ActiveRegistry::Tribune, |reports| self.copy_in_pause(reports)).await?;
         self.begin_step("Looking for writes that bypassed the proxy");
         if let Err(reason) = self.report_later_writes(index).await {
@@ -129,7 +130,12 @@ impl TakeoverAttempt<'_> {
         if *state.federation().primary(&self.config.primary) != self.config.datacenter {
             hash_global_secrets(&mut records);
         }
-        self.config.replica.admin().restore_state_as_leader(self.term, records).await.map_err(|error| error.to_string())
+        self.coordinator
+            .replica
+            .admin()
+            .restore_state_as_leader(self.term, records)
+            .await
+            .map_err(|error| error.to_string())
     }
 
     async fn wait_until_ready(&self) -> Result<(), String> {
@@ -181,7 +187,7 @@ impl TakeoverAttempt<'_> {
             _ => None,
         });
         let in_consul = in_consul.collect::<BTreeMap<_, _>>();
-        let state = self.config.replica.state();
+        let state = self.coordinator.replica.state();
         let everything = Authority::unrestricted();
         let written = in_consul.iter().filter(|(_, modified)| **modified > index).map(|(key, _)| key.to_string());
         let copied = state.view(&everything).keys_under("").filter(|entry| entry.created.0 <= index);

@@ -33,6 +33,11 @@ struct RestoredCopy {
 impl TakeoverAttempt<'_> {
     pub(super) async fn undo(&self) -> Result<(), String> {
         self.require_no_obstacle()?;
+        if self.confirmed_state().await?.restored().at.0 == 0 {
+            return Err("Tribune has lost its data and would erase Consul's: restore a snapshot first".to_owned());
+        }
+        // The marker is among the records that only Consul has, so the restores below keep it.
+        self.mark_switching().await?;
         self.begin_step("Reading what only Consul has, such as intentions");
         let archive = self.fetch_snapshot().await?;
         let read = compute(move || {

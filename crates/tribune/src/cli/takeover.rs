@@ -38,6 +38,17 @@ pub(super) enum TakeoverCommand {
     /// Copies Tribune's state to Consul and resumes all requests there. After any failure, Tribune stays in charge.
     /// Needs a token that is a management token in both.
     Undo(TakeoverArguments),
+    /// Ends the migration, so that Consul can be stopped and `undo` is no longer possible. Refused unless Tribune is in
+    /// charge. No agent has to restart. Needs a management token.
+    Finish(TakeoverFinishArguments),
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct TakeoverFinishArguments {
+    #[command(flatten)]
+    format: OutputFormat,
+    #[command(flatten)]
+    connection: ConnectionArguments,
 }
 
 #[derive(Debug, clap::Args)]
@@ -56,6 +67,7 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
         TakeoverCommand::Check(arguments) => (TakeoverAction::Check, arguments),
         TakeoverCommand::Run(arguments) => (TakeoverAction::Run, arguments),
         TakeoverCommand::Undo(arguments) => (TakeoverAction::Undo, arguments),
+        TakeoverCommand::Finish(arguments) => return finish(arguments),
     };
     let client = arguments.connection.build_client()?;
     let (job, registry) = block_on(async {
@@ -83,6 +95,21 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
     if !arguments.format.is_json() {
         print(format!("{verdict}\n"))?;
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn finish(arguments: &TakeoverFinishArguments) -> CommandResult {
+    let client = arguments.connection.build_client()?;
+    let action = TakeoverAction::Finish;
+    let job = block_on(async { Ok(follow_job(&client, start_job(&client, action, false).await?).await) })?;
+    if let Some(reason) = &job.error {
+        bail!("Error: {}. It is safe to repeat the command.", replace_controls(reason));
+    }
+    if arguments.format.is_json() {
+        return succeed_with_json(&job);
+    }
+    let findings = describe_job(&job, action);
+    print(format!("{findings}The takeover is finished. You can stop Consul and remove the takeover blocks.\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -11,7 +11,11 @@ use crate::consul::workload::Workload;
 
 /// Runs a takeover command, and calls `fault` during its pause. A request to join a peer that never responds keeps the
 /// client agent from confirming the pause until `fault` closes the peer's connection, or for two seconds.
-fn with_fault_in_pause(tribune: &TestCluster, command: &str, fault: impl FnOnce(TcpStream)) -> Result<String, String> {
+pub(super) fn with_fault_in_pause(
+    tribune: &TestCluster,
+    command: &str,
+    fault: impl FnOnce(TcpStream),
+) -> Result<String, String> {
     let client = tribune.clients().start;
     let peer = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut caller = TcpStream::connect(tribune.http(client)).unwrap();
@@ -22,6 +26,8 @@ fn with_fault_in_pause(tribune: &TestCluster, command: &str, fault: impl FnOnce(
     std::thread::scope(|scope| {
         let run = scope.spawn(|| Api(tribune.http(client), ROOT).cli(&["takeover", command]));
         eventually("all agents hold requests", LIMIT, || Ok((0..=client).all(|host| route(tribune, host).1))).unwrap();
+        // The join is then the only write in flight.
+        Api(tribune.http(client), "").wait_for("/v1/tribune/takeover", |route| route["Draining"] == 1);
         fault(write);
         run.join().unwrap()
     })
@@ -75,9 +81,7 @@ fn the_registry_in_charge_stays_when_tribune_fails_in_the_pause() {
             workload.wait_for_progress();
         }
     });
-    // Each of the three writers may still have a request at Tribune's leader when that is killed.
-    let was_in_flight = |failure: &String| failure.contains("the outcome is unknown");
-    assert!(failures.len() <= 3 && failures.iter().all(was_in_flight), "{failures:?}");
+    assert_eq!(failures, [""; 0]);
     wait_until_all_use(&tribune, "Consul");
 }
 

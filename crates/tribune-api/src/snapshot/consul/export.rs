@@ -9,6 +9,7 @@ use std::io::Read;
 use flate2::Compression;
 use tribune_core::acl::{AclId, AclObject, AclToken, TokenSecret};
 use tribune_core::state::{AclTable, SnapshotRecord};
+use tribune_core::takeover::MARKER_QUERY;
 use tribune_core::{Authority, Index, State, Timestamp, Topic, Versioned};
 
 use super::ConversionOutcome::{Converted, Skipped};
@@ -91,7 +92,7 @@ fn is_foreign(record: &ConsulRecord<'_>, imported: &AclTable) -> Result<bool, Re
     Ok(match record.record_type {
         REGISTRATION => !fields()?.text("PeerName")?.is_empty(),
         KEY => keys::read_key(fields()?).is_err(),
-        QUERY => settings::read_query(fields()?).is_err(),
+        QUERY => !settings::read_query(fields()?).is_ok_and(|query| query.name != MARKER_QUERY),
         TOKEN | POLICY | ROLE | BINDING_RULE | AUTH_METHOD => !acl::read_object(record.record_type, fields()?)
             .is_ok_and(|object| imported.object(&object.key()).is_some()),
         // Without an index of its own, a service has that of the table.

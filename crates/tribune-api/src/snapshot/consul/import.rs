@@ -11,6 +11,7 @@ use tribune_core::coordinate::NodeCoordinate;
 use tribune_core::prepared_query::PreparedQueryDefinition;
 use tribune_core::reconcile::SERVER_INSTANCE;
 use tribune_core::state::{LIVENESS_CHECK, SnapshotRecord};
+use tribune_core::takeover::MARKER_QUERY;
 use tribune_core::{
     Check, FoldedName, Index, KvEntry, KvKey, Node, NodeName, ServiceInstance, Session, SessionId, State, Topic,
     Versioned, autopilot,
@@ -203,6 +204,7 @@ impl ConsulImport {
                 let session = self.accept("Sessions", "Name", fields, keys::read_session(fields))?;
                 self.sessions.extend(session.map(|it| (it.value.id.clone(), it)));
             }
+            record_type::QUERY if fields.text("Name").is_ok_and(|name| name == MARKER_QUERY) => {}
             record_type::QUERY => {
                 let query = self.accept("Prepared queries", "Name", fields, settings::read_query(fields))?;
                 self.queries.extend(query.map(|it| (FoldedName::new(&it.value.id), it)));

@@ -22,7 +22,7 @@ use tribune_client::takeover::{self, TakeoverRoute};
 use tribune_client::{ApiQuery, Client, Error, status};
 use tribune_core::membership::KEPT_OUTPUT;
 use tribune_core::state::LIVENESS_CHECK;
-use tribune_core::takeover::ActiveRegistry;
+use tribune_core::takeover::{ActiveRegistry, TRIBUNE_IS_IDLE};
 use tribune_gossip::MemberStatus;
 
 use crate::cli::connection::in_datacenter;
@@ -171,9 +171,14 @@ impl ClusterStatus {
     /// Queries the agent about `datacenter`, or about its own. Fails only if the agent or that datacenter does not
     /// respond. Later failures are recorded in the status.
     pub(super) async fn query(client: &Client, datacenter: Option<&str>) -> anyhow::Result<Self> {
-        let takeover = fetch(client, takeover::route(), None).await.ok();
-        let route_only = Self { takeover, ..Self::default() };
+        let takeover = match fetch(client, takeover::route(), None).await {
+            Err(reason) if reason.contains(TRIBUNE_IS_IDLE) => anyhow::bail!("Error: {TRIBUNE_IS_IDLE}."),
+            route => route.ok().filter(|route| !route.finished),
+        };
+        let mut route_only = Self { takeover, ..Self::default() };
         if route_only.is_proxied() {
+            route_only.has_leader = takeover.is_some_and(|route| !route.paused)
+                && fetch(client, status::leader(), None).await.is_ok_and(|address| !address.is_empty());
             return Ok(route_only);
         }
 

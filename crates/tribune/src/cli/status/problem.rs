@@ -34,7 +34,9 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     if let Some(route) = status.takeover.filter(|_| status.is_proxied()) {
         let next = "If this lasts, restore the quorum of Tribune's servers and this agent's connection to them.";
         let held = route.paused.then(|| problem("This agent holds all requests for a takeover.".into(), next.into()));
-        return held.into_iter().collect();
+        let what = "Consul is in charge, but its agent on this host does not respond or has no leader.";
+        let next = "Start Consul's agent here, and restore the quorum of Consul's servers.";
+        return held.or_else(|| (!status.has_leader).then(|| problem(what.into(), next.into()))).into_iter().collect();
     }
 
     let mut problems: Vec<Problem> = lost_leader(status).into_iter().collect();

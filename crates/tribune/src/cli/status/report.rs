@@ -100,7 +100,7 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
 
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
     if status.takeover.is_some() {
-        text.push_str("\n  Takeover: Tribune is in charge. To go back: tribune takeover undo\n");
+        text.push_str("\n  Takeover: Tribune is in charge. Next: tribune takeover finish (or undo)\n");
     }
     if let Some(XdsStatus { port, streams }) = status.xds {
         text.push_str(&format!("\n  xDS on port {port}: streams {streams}\n"));

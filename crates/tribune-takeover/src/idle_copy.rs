@@ -1,0 +1,50 @@
+//! Keeps a server's HTTP API from serving while its log says that Consul is in charge, whatever its configuration.
+//!
+//! The idle copy would accept tokens that Consul has revoked, and writes that the next switch discards.
+
+use axum::response::{IntoResponse, Response};
+use futures::future::BoxFuture;
+use http::StatusCode;
+use tribune_api::query_parameters::routed_path;
+use tribune_core::ReadConsistency;
+use tribune_core::takeover::TRIBUNE_IS_IDLE;
+use tribune_raft::Replica;
+
+/// The prefixes of the endpoints that describe Tribune's processes, not the registry.
+const PROCESS_PATHS: [&str; 3] = ["/v1/status/", "/v1/agent/self", "/v1/agent/metrics"];
+
+/// The check that a server applies before and after it serves a request.
+pub struct IdleCopyGuard(pub Replica);
+
+impl IdleCopyGuard {
+    /// Returns whether Consul is in charge, as far as this server has applied the log.
+    pub fn suspects_idle(&self) -> bool {
+        self.0.takeover().is_consul_in_charge()
+    }
+
+    /// Returns the refusal of a request for `path`, unless this server was merely behind the leader.
+    pub fn refusal(&self, path: &str) -> BoxFuture<'_, Option<Response>> {
+        let refusal = idle_refusal(path);
+        Box::pin(async move {
+            if refusal.is_some() && self.0.leader_status().known_leader {
+                let _ = self.0.read(ReadConsistency::Default).await;
+            }
+            refusal.filter(|_| self.suspects_idle())
+        })
+    }
+
+    /// Returns the refusal for a request during which the copy has become idle.
+    pub fn late_refusal(&self) -> Option<Response> {
+        self.0.takeover().is_idle.then(idle_response)
+    }
+}
+
+/// Returns the response of an idle copy, or `None` if it may serve `path`.
+pub(crate) fn idle_refusal(path: &str) -> Option<Response> {
+    let path = routed_path(path);
+    (!PROCESS_PATHS.iter().any(|prefix| path.starts_with(prefix))).then(idle_response)
+}
+
+fn idle_response() -> Response {
+    (StatusCode::SERVICE_UNAVAILABLE, TRIBUNE_IS_IDLE).into_response()
+}

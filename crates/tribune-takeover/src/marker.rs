@@ -1,0 +1,102 @@
+//! The marker that a switch leaves in Consul, for agents that cannot ask a leader and servers that have lost their log.
+//!
+//! ```text
+//!   absent ◀──▶ switching ◀──▶ switched
+//! ```
+//!
+//! It is a prepared query, because anyone may execute one and see its service's name, but only a privileged token may
+//! change it. It says "switching" from before a pause until the log has the outcome, so a crash can leave it
+//! inconclusive, but not wrong.
+
+use std::time::Duration;
+
+use http::Method;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+use tribune_core::acl::TokenSecret;
+use tribune_core::takeover::MARKER_QUERY;
+
+use crate::consul_api::ConsulApi;
+
+/// Timeout for reading or writing the marker. Consul holds a request for 7 s during an election.
+const MARKER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Delay between attempts to write it.
+const WRITE_RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// The services that the query names. Neither exists.
+const SWITCHING: &str = "tribune-is-switching";
+const SWITCHED: &str = "tribune-is-in-charge";
+
+const NO_RESPONSE: &str = "Consul did not respond in time";
+
+/// What Consul knows about the registry in charge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TakeoverMarker {
+    /// Consul is in charge.
+    Absent,
+    /// Only Tribune's log knows.
+    Switching,
+    /// Tribune is in charge.
+    Switched,
+}
+
+impl ConsulApi {
+    /// Returns the current marker.
+    pub(crate) async fn read_marker(&self) -> Result<TakeoverMarker, String> {
+        self.execute_marker("consistent").await
+    }
+
+    /// Returns the marker that any of Consul's servers has, even without a leader.
+    pub(crate) async fn read_stale_marker(&self) -> Result<TakeoverMarker, String> {
+        self.execute_marker("stale").await
+    }
+
+    async fn execute_marker(&self, consistency: &str) -> Result<TakeoverMarker, String> {
+        let target = format!("/v1/query/{MARKER_QUERY}/execute?{consistency}");
+        let response = match timeout(MARKER_TIMEOUT, self.get(&target, &TokenSecret::ANONYMOUS)).await {
+            Ok(Err(failure)) if failure.text.contains("Query not found") => return Ok(TakeoverMarker::Absent),
+            response => response.or(Err(NO_RESPONSE))??,
+        };
+        let result: Value = serde_json::from_slice(response.body()).map_err(|error| error.to_string())?;
+        Ok(match result["Service"].as_str() {
+            Some(SWITCHING) => TakeoverMarker::Switching,
+            Some(SWITCHED) => TakeoverMarker::Switched,
+            // A template has matched the name.
+            _ => TakeoverMarker::Absent,
+        })
+    }
+
+    /// Sets the marker. Retries, because Consul may just have restored a snapshot.
+    pub(crate) async fn write_marker(&self, marker: TakeoverMarker, token: &TokenSecret) -> Result<(), String> {
+        let mut reason = NO_RESPONSE.to_owned();
+        let attempts = async {
+            while let Err(error) = self.try_write_marker(marker, token).await {
+                reason = error;
+                sleep(WRITE_RETRY_PAUSE).await;
+            }
+        };
+        let written = timeout(MARKER_TIMEOUT, attempts).await;
+        written.map_err(|_| format!("cannot update the prepared query {MARKER_QUERY} in Consul: {reason}"))
+    }
+
+    async fn try_write_marker(&self, marker: TakeoverMarker, token: &TokenSecret) -> Result<(), String> {
+        let response = self.get("/v1/query?consistent", token).await?;
+        let queries: Vec<Value> = serde_json::from_slice(response.body()).map_err(|error| error.to_string())?;
+        let id = queries.iter().find(|query| query["Name"] == MARKER_QUERY).and_then(|query| query["ID"].as_str());
+        let definition = |service: &str| json!({"Name": MARKER_QUERY, "Service": {"Service": service}}).to_string();
+        let body = match marker {
+            TakeoverMarker::Absent => None,
+            TakeoverMarker::Switching => Some(definition(SWITCHING)),
+            TakeoverMarker::Switched => Some(definition(SWITCHED)),
+        };
+        let (method, target) = match (id, &body) {
+            (None, None) => return Ok(()),
+            (None, Some(_)) => (Method::POST, "/v1/query".to_owned()),
+            (Some(id), Some(_)) => (Method::PUT, format!("/v1/query/{id}")),
+            (Some(id), None) => (Method::DELETE, format!("/v1/query/{id}")),
+        };
+        self.call(method, &target, Some(token), body.unwrap_or_default()).await?;
+        Ok(())
+    }
+}
