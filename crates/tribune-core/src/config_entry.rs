@@ -6,6 +6,7 @@ use smol_str::SmolStr;
 use crate::federation::matches_pattern;
 use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::model::SmallMap;
+use crate::state::State;
 
 /// The member of a sameness group that stands for all other datacenters, and the service name that exports all
 /// services.
@@ -128,17 +129,16 @@ impl SamenessGroup {
     }
 
     /// Returns the datacenters in failover order, without duplicates. `others` lists the known remote datacenters,
-    /// nearest first; unknown members are omitted.
-    pub fn failover_order(&self, own: &DatacenterName, others: &[DatacenterName]) -> Vec<DatacenterName> {
+    /// nearest first; members that were removed from the federation are omitted.
+    pub fn failover_order(&self, state: &State, own: &DatacenterName, others: &[DatacenterName]) -> Vec<DatacenterName> {
         let is_listed = |name: &DatacenterName| self.members.iter().any(|member| member == name.as_str());
         let mut order: Vec<DatacenterName> = self.includes_local.then(|| own.clone()).into_iter().collect();
         for member in &self.members {
-            let is_selected = |name: &&DatacenterName| match member.as_str() {
-                WILDCARD => *name != own && !is_listed(name),
-                member => member == name.as_str() && !order.contains(name),
-            };
-            let selected: Vec<_> = std::iter::once(own).chain(others).filter(is_selected).cloned().collect();
-            order.extend(selected);
+            if member == WILDCARD {
+                order.extend(others.iter().filter(|name| !is_listed(name)).cloned());
+            } else if let Some(name) = state.federation().failover_target(member).filter(|name| !order.contains(name)) {
+                order.push(name);
+            }
         }
         order
     }
@@ -167,10 +167,10 @@ mod tests {
 
     #[test]
     fn wildcard_expands_to_unlisted_datacenters_by_distance() {
-        let members = ["fra", "gone", "*", "home", "nyc"].map(SmolStr::new).to_vec();
+        let members = ["fra", "unknown", "*", "home", "nyc"].map(SmolStr::new).to_vec();
         let group = SamenessGroup { includes_local: true, members, ..SamenessGroup::default() };
-        let order = group.failover_order(&dc("home"), &["nyc", "lon", "fra", "ams"].map(dc));
-        assert_eq!(order, ["home", "fra", "lon", "ams", "nyc"].map(dc));
+        let order = group.failover_order(&State::default(), &dc("home"), &["nyc", "lon", "fra", "ams"].map(dc));
+        assert_eq!(order, ["home", "fra", "unknown", "lon", "ams", "nyc"].map(dc));
     }
 
     #[test]

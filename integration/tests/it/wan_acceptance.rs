@@ -14,5 +14,6 @@ mod links;
 mod matrix;
 mod membership;
 mod responses;
+mod restarts;
 mod step;
 mod topology;

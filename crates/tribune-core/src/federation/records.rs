@@ -42,7 +42,7 @@ pub trait RemoteCatalogs: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<RemoteServiceList, CallError>>;
 
     /// Returns the records of the first datacenter in `order` for which `matches` holds. A reachable datacenter takes
-    /// precedence over the cached records of an unreachable one. Unknown datacenters are skipped.
+    /// precedence over the cached records of an unreachable one. An unknown datacenter is unreachable.
     ///
     /// `local` holds the records of this datacenter, which `order` may contain, and the caller's authority.
     fn first_match<'a>(
@@ -113,6 +113,16 @@ pub enum SearchScope {
 }
 
 impl FederatedRecords {
+    /// Returns the result of a failover on a server that cannot reach other datacenters.
+    pub fn without_federation(local: &FoundRecords, order: &[DatacenterName], is_match: bool) -> Self {
+        let is_found = is_match && order.contains(&local.datacenter);
+        let tried = order.iter().take_while(|name| !is_found || **name != local.datacenter);
+        Self {
+            parts: is_found.then(|| local.clone()).into_iter().collect(),
+            unreachable: tried.filter(|name| **name != local.datacenter).cloned().collect(),
+        }
+    }
+
     /// Returns the age of the oldest part that could not be confirmed.
     pub fn age(&self) -> Option<Duration> {
         self.parts.iter().filter_map(|part| part.age).max()

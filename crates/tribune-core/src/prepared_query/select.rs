@@ -94,7 +94,7 @@ pub(crate) fn matching_instances<'a>(view: View<'a>, query: &ServiceQuery) -> im
 
 /// Returns the datacenters that a query tries, in order and without duplicates: the members of its sameness group, or
 /// else the local datacenter, the nearest ones, and the named ones. `others` lists the known remote datacenters, nearest
-/// first; unknown ones are omitted. Returns `None` if the sameness group does not exist in `state`.
+/// first; removed ones are omitted. Returns `None` if the sameness group does not exist in `state`.
 pub fn failover_datacenters(
     query: &ServiceQuery,
     state: &State,
@@ -102,17 +102,17 @@ pub fn failover_datacenters(
     others: &[DatacenterName],
 ) -> Option<Vec<DatacenterName>> {
     if !query.sameness_group.is_empty() {
-        return Some(state.sameness_group(&query.sameness_group)?.failover_order(own, others));
+        return Some(state.sameness_group(&query.sameness_group)?.failover_order(state, own, others));
     }
 
     let nearest = others.iter().take(usize::try_from(query.nearest_n).unwrap_or(usize::MAX));
     let targets = query.targets.iter().flat_map(|target| [&target.peer, &target.datacenter]);
     let named = query.datacenters.iter().chain(targets);
-    let named = named.filter_map(|named| others.iter().find(|name| name.as_str().eq_ignore_ascii_case(named)));
+    let named = named.filter_map(|named| state.federation().failover_target(named));
     let mut order = vec![own.clone()];
-    for name in nearest.chain(named) {
-        if !order.contains(name) {
-            order.push(name.clone());
+    for name in nearest.cloned().chain(named) {
+        if !order.contains(&name) {
+            order.push(name);
         }
     }
     Some(order)
@@ -196,7 +196,7 @@ mod tests {
         assert_eq!(order(0, &[]), "");
         assert_eq!(order(1, &[]), "near");
         assert_eq!(order(9, &[]), "near far unmeasured");
-        assert_eq!(order(0, &["far", "unknown", "dc1", "NEAR"]), "far near");
+        assert_eq!(order(0, &["far", "unknown", "dc1", "NEAR"]), "far unknown near");
         assert_eq!(order(1, &["unmeasured", "near", "far"]), "near unmeasured far");
     }
 

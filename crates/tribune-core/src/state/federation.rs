@@ -1,5 +1,7 @@
 //! The federation as part of the state: this datacenter's identity, the directory, and the primary.
 
+use smol_str::StrExt as _;
+
 use super::State;
 use super::catalog::StateChange;
 use super::snapshot::SnapshotRecord;
@@ -32,6 +34,13 @@ impl FederationTable {
     /// Returns one entry of the directory.
     pub fn datacenter(&self, name: &DatacenterName) -> Option<&DatacenterEntry> {
         self.datacenters.get(name)
+    }
+
+    /// Returns the datacenter that a failover names, unless an operator has removed it. One that is unknown may not
+    /// have joined yet, and so may have instances.
+    pub(crate) fn failover_target(&self, name: &str) -> Option<DatacenterName> {
+        let name = DatacenterName::new(name.to_ascii_lowercase_smolstr()).ok()?;
+        self.datacenter(&name).is_none_or(|entry| !entry.is_removed).then_some(name)
     }
 
     /// Returns the latest promotion.
@@ -143,6 +152,14 @@ impl StateChange<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failover_skips_a_removed_datacenter_but_not_an_unknown_one() {
+        let mut table = FederationTable::default();
+        table.edit_entry(&DatacenterName::new("removed").unwrap(), DatacenterEntry::remove);
+        assert_eq!(table.failover_target("Removed"), None);
+        assert_eq!(table.failover_target("Unknown"), DatacenterName::new("unknown").ok());
+    }
 
     #[test]
     fn a_restore_keeps_only_the_bans_of_other_datacenters_from_the_snapshot() {

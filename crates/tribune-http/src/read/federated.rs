@@ -201,8 +201,7 @@ impl ServerContext {
     ) -> FederatedRecords {
         match self.server.remote_catalogs() {
             Some(remote) => remote.first_match(local, order, service, matches).await,
-            None if order.contains(&local.datacenter) && matches(local) => records_of(local.clone()),
-            None => FederatedRecords::default(),
+            None => FederatedRecords::without_federation(local, order, matches(local)),
         }
     }
 

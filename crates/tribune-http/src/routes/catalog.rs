@@ -64,9 +64,10 @@ async fn deregister_entity(
 
 /// Lists this datacenter and then the others, nearest first.
 async fn list_datacenters(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
+    let lacks_state = context.dc.replica.stale_state().is_none();
     let others = context.other_datacenters();
     // The known datacenters are in the log, so a server without state cannot tell that there are none.
-    if others.is_empty() && context.server.remote_catalogs().is_some() && context.dc.replica.stale_state().is_none() {
+    if others.is_empty() && context.server.remote_catalogs().is_some() && lacks_state {
         return Err(ApiError::server_error(NO_CLUSTER_LEADER).into());
     }
     let on_consul = context.dc.config.consul_datacenters.iter().filter(|name| !others.contains(name));

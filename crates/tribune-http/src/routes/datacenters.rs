@@ -57,6 +57,8 @@ async fn list_service_datacenters(
     let caller = &context.authority;
     caller.require(Resource::Service, &name, Access::Read)?;
     let service = FoldedName::new(&name);
+    // A server knows the datacenters only once it has a state.
+    let state = context.dc.discovery.read_state(ReadConsistency::Stale).await?;
     let mut others = context.other_datacenters();
     others.sort();
 
@@ -67,8 +69,6 @@ async fn list_service_datacenters(
         }
         None => Vec::new(),
     };
-
-    let state = context.dc.discovery.read_state(ReadConsistency::Stale).await?;
 
     // The token may have changed during the wait for other datacenters.
     let caller = context.dc.authorizer.renew(caller).await?;

@@ -276,14 +276,14 @@ async fn a_prepared_query_fails_over_to_cached_instances() {
     };
     catalogs.store("dc2", &far, Some(30));
     let response = node.get(uri).await;
-    assert_eq!((outcome(&response), marks(&response)), (json!(["far@dc2", "dc2", 2]), ["", "30", "dc3,dc2"]));
+    assert_eq!((outcome(&response), marks(&response)), (json!(["far@dc2", "dc2", 2]), ["", "30", "dc9,dc3,dc2"]));
 
     let change = async {
         register(&far, "far", "critical").await;
         catalogs.store("dc2", &far, None);
     };
     let response = after_change(&node, uri, change).await;
-    assert_eq!((outcome(&response), marks(&response)), (json!(["", "dc1", 2]), ["", "", "dc3"]));
+    assert_eq!((outcome(&response), marks(&response)), (json!(["", "dc1", 2]), ["", "", "dc9,dc3"]));
     let response = after_change(&node, uri, register(&node, "a", "passing")).await;
     assert_eq!(outcome(&response), json!(["a@dc1", "dc1", 0]));
 

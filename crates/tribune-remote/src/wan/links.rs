@@ -292,7 +292,7 @@ impl EndpointDiscovery for Links {
     }
 
     fn datacenters(&self) -> Vec<DatacenterName> {
-        std::iter::once(&self.0.config.datacenter).chain(self.0.table.read().links.keys()).cloned().collect()
+        std::iter::once(&self.0.config.datacenter).chain(self.current_table().links.keys()).cloned().collect()
     }
 }
 
@@ -310,11 +310,12 @@ impl WanTopology for Links {
     }
 
     fn route(&self, datacenter: &DatacenterName) -> Result<WanRoute, ForwardError> {
-        self.0.table.read().route(datacenter)
+        let route = self.0.table.read().route(datacenter);
+        route.or_else(|_| self.current_table().route(datacenter))
     }
 
     fn nearest(&self) -> Vec<DatacenterName> {
-        let table = self.0.table.read();
+        let table = self.current_table();
         let mut links: Vec<_> = table.links.iter().collect();
         links.sort_by_cached_key(|(name, link)| table.distance(name, link).unwrap_or(Duration::MAX));
         links.into_iter().map(|(name, _)| name.clone()).collect()

@@ -87,9 +87,7 @@ impl FailoverPlan {
     /// Returns the result without a remote call, if possible.
     fn peek(&self, mirror: Option<&CatalogMirror>) -> Option<FederatedRecords> {
         let Some(mirror) = mirror else {
-            let is_found = self.order.contains(&self.local.datacenter) && self.matches(&self.local);
-            let parts = is_found.then(|| self.local.clone()).into_iter().collect();
-            return Some(FederatedRecords { parts, unreachable: Vec::new() });
+            return Some(FederatedRecords::without_federation(&self.local, &self.order, self.matches(&self.local)));
         };
         mirror.peek_first_match(&self.local, &self.order, &self.service, &|found| self.matches(found))
     }
@@ -370,7 +368,7 @@ impl QueryExecutorInner {
             let group = local.state.sameness_group(name.as_str());
             let group = group.ok_or_else(|| CallError::Refused("the sameness group does not exist".to_owned()))?;
             if search.service.as_str() != SERVER_SERVICE {
-                order = group.failover_order(&self.own, &self.other_datacenters());
+                order = group.failover_order(&local.state, &self.own, &self.other_datacenters());
             }
         }
 

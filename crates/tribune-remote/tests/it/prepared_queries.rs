@@ -63,7 +63,7 @@ impl Federation {
         world.put_echo("dc1", "home", Duration::ZERO);
         let local_store = stores[0].clone();
         let forwarder = world.forwarder("dc1");
-        local_store.apply(&put(query("q", &["dc2", "dc9", "dc3"]), true));
+        local_store.apply(&put(query("q", &["dc2", "dc3"]), true));
 
         let running = RunningMirror::start(MirrorConfig::new(dc("dc1")), local_store.clone(), forwarder);
         let executor = PreparedQueryExecutor::with_failover(dc("dc1"), local_store, running.mirror.clone());
@@ -282,4 +282,18 @@ async fn remote_query_executes_in_its_datacenter() {
     let records = execute(&it.executor, "dc2", "theirs").await.unwrap();
     assert_eq!(summarize(&records), (dc("dc2"), 1));
     assert!(matches!(execute(&it.executor, "dc9", "theirs").await, Err(CallError::Refused(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unknown_datacenter_in_a_failover_is_unreachable() {
+    let it = Federation::new();
+    it.stores[0].apply(&put(query("early", &["dc9", "dc3"]), true));
+    let alone = PreparedQueryExecutor::new(dc("dc1"), it.stores[0].clone());
+    assert!(is_unsure(find(&alone, "early").await));
+    assert!(is_unsure(find(&it.executor, "early").await));
+    assert!(is_unsure(lookup_query(&it.agent(), "early").await));
+
+    it.stores[2].register("web", "c1");
+    tokio::time::sleep(SOON).await;
+    assert_eq!(find(&it.executor, "early").await, Ok((dc("dc3"), 1)));
 }

@@ -78,7 +78,9 @@ async fn fail_over(
     let found = records.parts.first();
     let position = found.and_then(|found| order.iter().position(|name| *name == found.datacenter));
     let tried = &order[..position.map_or(order.len(), |position| position + 1)];
-    let failovers = tried.iter().filter(|name| **name != own.datacenter).count();
+    // As in Consul, an unknown datacenter does not count.
+    let others = read.other_datacenters();
+    let failovers = tried.iter().filter(|name| others.contains(name)).count();
     // A sameness group may exclude the local instances, so they cannot stand in for an empty result.
     let shown = found.cloned().unwrap_or(FoundRecords { state: Arc::default(), ..own });
     let policy = AddressPolicy::of(read);

@@ -4,11 +4,13 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::RwLockReadGuard;
 use tokio::time::sleep;
 use tribune_core::federation::{ClusterId, DatacenterIdentity, FederationChange};
 use tribune_core::{Authority, CallError, State, Topic};
 
 use super::Links;
+use super::table::LinkTable;
 
 /// Interval between checks for the first state of a server that has just started.
 const STATE_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -54,12 +56,27 @@ impl Links {
         }
     }
 
+    /// Returns the table with every datacenter of the latest state. A request can see that state before
+    /// [`Links::follow_log`] does, above all at startup, and must not conclude that there are no other datacenters.
+    pub(super) fn current_table(&self) -> RwLockReadGuard<'_, LinkTable> {
+        let loaded = self.0.table.read().loaded;
+        if let Some(state) = self.state().filter(|state| Some(state.index_of(&Topic::Federation)) > loaded) {
+            self.load(&state);
+        }
+        self.0.table.read()
+    }
+
     /// Returns `false` if the datacenter has no identity yet.
     fn load(&self, state: &State) -> bool {
         let recorded = state.federation();
         let identity = recorded.identity(&self.0.config.datacenter).cloned().or_else(|| self.0.log.cluster_id());
         let Some(identity) = identity else { return false };
+        let index = Some(state.index_of(&Topic::Federation));
         self.update(|table| {
+            if index < table.loaded {
+                return;
+            }
+            table.loaded = index;
             table.directory.load(recorded, &identity);
             if table.promotion.as_ref() != recorded.promotion() {
                 table.promotion = recorded.promotion().cloned();

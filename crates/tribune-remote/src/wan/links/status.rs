@@ -35,7 +35,7 @@ impl Links {
 
     /// Returns the status as it is known now, without the ages of cached services.
     pub fn status(&self) -> FederationStatus {
-        let table = self.0.table.read();
+        let table = self.current_table();
         let own = table.directory.own_entry();
         let others = table.directory.entries_after(0).filter(|entry| entry.name != table.directory.own);
         let entries = own.into_iter().chain(others.filter(|entry| entry.is_member() || entry.is_removed));

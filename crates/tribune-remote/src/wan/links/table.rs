@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tribune_core::federation::{DATACENTERS_MAX, DatacenterEntry, LinkState, NameConflict, Promotion};
-use tribune_core::{DatacenterName, NAME_BYTES_MAX};
+use tribune_core::{DatacenterName, Index, NAME_BYTES_MAX};
 use tribune_net::NodeEndpoint;
 
 use super::WanAddressFilter;
@@ -30,6 +30,8 @@ use crate::wan::topology::{FeedHeartbeat, WanRoute};
 pub(super) struct LinkTable {
     pub(super) directory: DatacenterDirectory,
     pub(super) links: BTreeMap<DatacenterName, DatacenterLink>,
+    /// The index of the last change of the federation that was loaded from the log.
+    pub(super) loaded: Option<Index>,
     /// The promotion in the local log.
     pub(super) promotion: Option<Promotion>,
     /// The latest promotion that a peer has sent and that the log has yet to record.
@@ -139,6 +141,7 @@ impl LinkTable {
         Self {
             directory,
             links: BTreeMap::new(),
+            loaded: None,
             promotion: None,
             offered_promotion: None,
             refreshed: 0,

@@ -163,11 +163,7 @@ fn unite(
     }
 }
 
-/// Returns whether a datacenter may have other instances than the result shows. One that is unknown has none.
+/// Returns whether a datacenter may have other instances than the result shows.
 fn is_unconfirmed(result: &Result<FoundRecords, CallError>) -> bool {
-    match result {
-        Ok(found) => found.age.is_some(),
-        Err(CallError::Refused(_)) => false,
-        Err(CallError::NotSent(_) | CallError::Unknown(_) | CallError::Denied(_)) => true,
-    }
+    !result.as_ref().is_ok_and(|found| found.age.is_none())
 }

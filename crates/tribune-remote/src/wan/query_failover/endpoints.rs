@@ -140,14 +140,16 @@ impl PreparedQueryExecutor {
             false => self.fetch(datacenter, &plan.remote_subject, &origin, &plan.authority).await,
         };
 
+        let names_datacenter = matches!(plan.remote_subject, DnsSubject::Query(_))
+            || matches!(request.subject, EndpointSubject::Service { scope: EndpointScope::Datacenter(_), .. });
         let mut parts = Vec::new();
         let mut failure = None;
         for result in join_all(plan.order.iter().map(read)).await {
             match result {
                 Ok(found) if found.age.zip(request.max_stale).is_none_or(|(age, max)| age <= max) => parts.push(found),
                 Ok(_) => failure = Some("the cached instances are too old".to_owned()),
-                // The datacenter does not exist.
-                Err(CallError::Refused(_)) => {}
+                // As in DNS, the name does not exist. In a failover, an unknown datacenter is unreachable.
+                Err(CallError::Refused(_)) if names_datacenter => {}
                 Err(error) => failure = Some(error.reason().to_owned()),
             }
         }
@@ -234,7 +236,7 @@ impl QueryExecutorInner {
                 None => return own(),
             },
         };
-        group.map(|group| group.failover_order(&self.own, &self.other_datacenters())).unwrap_or_default()
+        group.map(|group| group.failover_order(state, &self.own, &self.other_datacenters())).unwrap_or_default()
     }
 }
 

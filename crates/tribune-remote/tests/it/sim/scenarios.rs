@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tribune_core::Timestamp;
-use tribune_core::federation::{FederationChange, LinkState};
+use tribune_core::federation::{FederationChange, LinkState, RemoteCatalogs as _};
 
 use crate::sim::chaos::{cut_all, isolate, repair_all};
 use crate::sim::client::{NO_PATH, UNREACHABLE};
@@ -330,5 +330,16 @@ fn check_star(sets_via: bool) {
         world.within(5 * SECOND, "failure", async || all_report(world, &all[2..], 1, &LinkState::Unreachable)).await;
         world.start_sites(&[1]);
         world.within(5 * SECOND, "return", async || world.all_reach_all(&all)).await;
+    });
+}
+
+#[test]
+fn a_restarted_server_knows_the_datacenters_before_any_task_has_run() {
+    let build = |world: &mut World| add_all(world, &[1, 1]);
+    check(build, async |world| {
+        world.federate(&[0, 1]).await;
+        world.kill_site(1);
+        world.start_sites(&[1]);
+        assert_eq!(world.gateways(&[1])[0].mirror.nearest(), std::slice::from_ref(&world.sites[0].name));
     });
 }
