@@ -47,7 +47,7 @@ pub(crate) async fn start_lan_pool(
 
     config.state_file = state_file_path(data_dir, "local.snapshot")?;
     config.rejoin_after_leave = settings.cluster.lan.rejoin_after_leave;
-    config.reconnect_timeout = settings.cluster.lan.reconnect_timeout;
+    config.reconnect_timeout = settings.cluster.reconnect_timeout;
     if settings.is_dev {
         config.timing = GossipTiming::local();
     }

@@ -2,7 +2,7 @@
 //!
 //! Every server holds a directory with one [`DatacenterEntry`] per name. Entries are exchanged over the links and merged
 //! in any order with the same result. Each datacenter also records them in its log, so that a datacenter is known until
-//! it leaves or an operator removes it.
+//! an operator removes it.
 
 mod entry;
 mod promotion;

@@ -42,6 +42,7 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
         check_number,
         "limits.http_max_request_body_size",
     ),
+    (Unsupported("only `tribune federation remove` forgets a datacenter"), DURATION, "reconnect_timeout_wan"),
     (Unsupported(""), SECRET, "telemetry.circonus_api_token"),
     (
         Unsupported(""),

@@ -382,7 +382,7 @@ mod tests {
     #[test]
     fn short_reconnect_timeout_is_accepted_with_a_warning() {
         let (settings, warnings) = resolve("reconnect_timeout = \"15m\" retry_max = -1", true).unwrap();
-        assert_eq!(settings.cluster.lan.reconnect_timeout, Duration::from_secs(900));
+        assert_eq!(settings.cluster.reconnect_timeout, Duration::from_secs(900));
         assert_eq!(settings.cluster.lan.retry_max, None);
         let [warning] = &warnings[..] else { panic!("{warnings:?}") };
         assert!(warning.text.contains("reconnect_timeout is less than 8h"), "{warning}");

@@ -61,7 +61,6 @@ impl Federation {
             return true;
         }
 
-        // A datacenter whose servers have all left is not listed, but keeps its entry.
         let found = name.rsplit_once('.').and_then(|(node, datacenter)| {
             let entry = self.links.entry(&DatacenterName::new(datacenter.to_lowercase()).ok()?)?;
             let is_named = |(name, server): &(SmolStr, _)| name.eq_ignore_ascii_case(node) && !is_pruned(server);

@@ -15,7 +15,7 @@ use super::ClusterId;
 use crate::ids::DatacenterName;
 use crate::time::Timestamp;
 
-/// Maximum number of names in a directory, including those of datacenters that have left or were removed.
+/// Maximum number of names in a directory, including those of datacenters that were removed.
 pub const DATACENTERS_MAX: usize = 4096;
 /// Maximum number of servers in an entry: several times the size of a real datacenter, to leave room for those that
 /// have left.
@@ -85,9 +85,10 @@ impl DatacenterEntry {
         Self { name, epoch: 0, cluster: None, is_removed: false, open_until: None, servers: BTreeMap::new() }
     }
 
-    /// Returns whether the datacenter belongs to the federation, reachable or not.
+    /// Returns whether the datacenter belongs to the federation, reachable or not. It does even if all its servers have
+    /// left, because they may be restarting, or a datacenter that was cut off may have forced them to.
     pub fn is_member(&self) -> bool {
-        self.current_servers().next().is_some()
+        !self.servers.is_empty()
     }
 
     /// Returns the servers that have not left.
@@ -95,14 +96,20 @@ impl DatacenterEntry {
         self.servers.iter().filter(|(_, server)| server.status != WanServerStatus::Left)
     }
 
-    /// Returns the addresses of the servers that have not left.
+    /// Returns the servers to connect to: those that have not left, or else all.
+    pub fn gateways(&self) -> impl Iterator<Item = (&SmolStr, &WanServer)> {
+        let have_all_left = self.current_servers().next().is_none();
+        self.servers.iter().filter(move |(_, server)| have_all_left || server.status != WanServerStatus::Left)
+    }
+
+    /// Returns the addresses of the servers to connect to.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.current_servers().map(|(_, server)| server.address).collect()
+        self.gateways().map(|(_, server)| server.address).collect()
     }
 
     /// Returns whether the datacenter accepts direct links with `other`, according to `federation.via`.
     pub fn links_with(&self, other: &DatacenterName) -> bool {
-        let mut lists = self.current_servers().map(|(_, server)| &server.via).filter(|via| !via.is_empty()).peekable();
+        let mut lists = self.gateways().map(|(_, server)| &server.via).filter(|via| !via.is_empty()).peekable();
         lists.peek().is_none() || lists.any(|via| via.contains(other))
     }
 
@@ -153,7 +160,7 @@ impl DatacenterEntry {
     ///
     /// # Errors
     ///
-    /// Fails if the name is banned, or owned by another cluster that has not left and no takeover is allowed at `now`.
+    /// Fails if the name is banned, or owned by another cluster and no takeover is allowed at `now`.
     pub fn claim(&mut self, claimed: &Self, now: Timestamp) -> Result<(), ClaimRejection> {
         if self.is_removed {
             return Err(ClaimRejection::Removed);
@@ -281,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_name_is_banned_and_a_name_that_was_left_is_free() {
+    fn a_removed_name_is_banned_and_a_name_that_was_left_stays_taken() {
         let mut removed = alive("a");
         removed.remove();
         assert_eq!(merged(&removed, &alive("a")), merged(&alive("a"), &removed));
@@ -289,7 +296,7 @@ mod tests {
         assert_eq!(removed.claim(&alive("a"), NOW), Err(ClaimRejection::Removed));
         removed.admit(Timestamp(0));
         assert_eq!(removed.claim(&alive("a"), NOW), Ok(()));
-        assert_eq!(entry("a", &[("a", 2, WanServerStatus::Left)]).claim(&alive("b"), NOW), Ok(()));
+        assert!(entry("a", &[("a", 2, WanServerStatus::Left)]).claim(&alive("b"), NOW).is_err());
     }
 
     #[test]
@@ -297,6 +304,8 @@ mod tests {
         let one = entry("a", &[("1", 2, WanServerStatus::Left), ("2", 1, WanServerStatus::Alive)]);
         let two = entry("a", &[("1", 1, WanServerStatus::Alive), ("2", 2, WanServerStatus::Left)]);
         assert_eq!(merged(&one, &two), merged(&two, &one));
-        assert!(one.is_member() && !merged(&one, &two).is_member());
+        let left = merged(&one, &two);
+        assert_eq!((one.addresses().len(), left.current_servers().count()), (1, 0));
+        assert!(left.is_member() && left.addresses().len() == 2, "any of them may return");
     }
 }

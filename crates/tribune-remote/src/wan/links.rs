@@ -24,6 +24,7 @@ mod responder;
 mod status;
 mod table;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::{IpAddr, SocketAddr};
@@ -196,7 +197,7 @@ impl Links {
 
     /// Returns the directory entry of a datacenter.
     pub fn entry(&self, datacenter: &DatacenterName) -> Option<DatacenterEntry> {
-        self.0.table.read().directory.get(datacenter).cloned()
+        self.0.table.read().entry(datacenter).map(Cow::into_owned)
     }
 
     /// Returns the reason an address is not allowed, or `None` if it is.
@@ -274,7 +275,7 @@ impl Links {
 }
 
 fn endpoints_of(table: &LinkTable, datacenter: &DatacenterName) -> Vec<NodeEndpoint> {
-    let addresses = table.directory.get(datacenter).map(DatacenterEntry::addresses).unwrap_or_default();
+    let addresses = table.entry(datacenter).map(|entry| entry.addresses()).unwrap_or_default();
     addresses.into_iter().map(|address| NodeEndpoint { address, datacenter: datacenter.clone() }).collect()
 }
 
@@ -282,13 +283,13 @@ impl EndpointDiscovery for Links {
     fn gateways(&self, datacenter: &DatacenterName) -> Vec<DiscoveredEndpoint> {
         let table = self.0.table.read();
         let round_trip = table.links.get(datacenter).and_then(|link| link.distance.round_trip);
-        let servers = table.directory.get(datacenter).into_iter().flat_map(DatacenterEntry::current_servers);
+        let Some(entry) = table.entry(datacenter) else { return Vec::new() };
         let to_gateway = |(name, server): (&SmolStr, &WanServer)| DiscoveredEndpoint {
             name: name.to_string(),
             endpoint: NodeEndpoint { address: server.address, datacenter: datacenter.clone() },
             round_trip,
         };
-        servers.map(to_gateway).collect()
+        entry.gateways().map(to_gateway).collect()
     }
 
     fn datacenters(&self) -> Vec<DatacenterName> {

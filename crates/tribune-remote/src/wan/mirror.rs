@@ -208,7 +208,7 @@ impl CatalogMirror {
         });
     }
 
-    /// Drops a datacenter that has left the federation.
+    /// Drops a datacenter that was removed from the federation.
     fn forget(&self, datacenter: &DatacenterName) {
         self.0.datacenters.lock().remove(datacenter);
         self.note_change();

@@ -37,6 +37,8 @@ pub(super) fn run(arguments: &ForceLeaveArguments) -> CommandResult {
     if was_alive {
         let alternative = if wan { ", or use tribune federation remove for its whole datacenter" } else { "" };
         eprintln!("{node} is alive, so force-leave has no effect. Run tribune leave on it{alternative}.");
+    } else if let Some((_, datacenter)) = node.rsplit_once('.').filter(|_| wan) {
+        eprintln!("If all of {datacenter} is gone for good, also run: tribune federation remove {datacenter}");
     }
     Ok(ExitCode::SUCCESS)
 }

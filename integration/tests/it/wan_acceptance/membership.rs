@@ -1,7 +1,8 @@
-//! A datacenter is known until it leaves or an operator removes it.
+//! A datacenter is known until an operator removes it.
 
 use anyhow::ensure;
-use serde_json::{Value, json};
+use nix::sys::signal::Signal;
+use serde_json::json;
 use tribune_integration::{LinkCondition, Member, long_election_timeout};
 
 use crate::wan_acceptance::agent::{Agent, NO_SERVER, UNREACHABLE, contains, has_header};
@@ -57,20 +58,20 @@ fn an_unreachable_datacenter_is_remembered_across_a_restart_and_a_long_partition
 
 #[test]
 #[ignore = "slow; run .ci/federation"]
-fn a_removed_datacenter_is_banned_and_one_that_left_is_not() {
-    const ALL: &[&str] = &["hub", "leaver", "shop", "witness"];
+fn a_removed_datacenter_is_banned_and_one_that_was_forced_to_leave_stays() {
+    const ALL: &[&str] = &["hub", "shop", "witness"];
     let mut lab =
-        Lab::start([single("hub"), single("witness"), single("shop"), Member::new("leaver", 3, 0)], &defaults());
+        Lab::start([single("hub"), single("witness"), single("shop")], &defaults());
     let [hub, witness, shop] = lab.servers();
     let both_list = |names: &[&str]| hub.lists(names).and_then(|()| witness.lists(names));
 
     step("remove a live datacenter", || hub.run("federation remove shop"));
-    wait("it is removed everywhere", || both_list(&["hub", "leaver", "witness"]));
+    wait("it is removed everywhere", || both_list(&["hub", "witness"]));
     wait("its name is unknown", || witness.denies_name("consul.service.shop"));
     wait("it learns that it is rejected", || shop.shows("hub", "State", "rejected"));
     hold("it stays out", 5, || {
         ensure!(shop.reaches("hub").is_err() && shop.reaches("witness").is_err(), "its requests are served");
-        both_list(&["hub", "leaver", "witness"])
+        both_list(&["hub", "witness"])
     });
     step("admit it in another datacenter", || witness.run("federation admit shop"));
     wait("it returns", || both_list(ALL).and_then(|()| shop.reaches("hub")).and_then(|()| witness.reaches("shop")));
@@ -80,22 +81,36 @@ fn a_removed_datacenter_is_banned_and_one_that_left_is_not() {
     hold("the live member stays", 2, || both_list(ALL));
     lab.kill(2);
     wait("the dead datacenter is unreachable", || hub.shows("shop", "State", "unreachable"));
-    wait("force-leave removes it everywhere", || {
-        // The member is refused while another datacenter still believes that it is alive.
-        hub.try_run(force_leave)?;
-        both_list(&["hub", "leaver", "witness"])
-    });
+    step("force-leave names the remedy", || contains(&hub.run(force_leave)?, &["federation remove shop"]));
+    wait("the server has left everywhere", || contains(&witness.run("members -wan")?, &["left"]));
+    hold("its datacenter stays", 2, || both_list(ALL));
+}
 
-    for (server, agent) in lab.agents(3).iter().enumerate() {
-        step("a server leaves", || agent.ok("PUT", "/v1/agent/leave", &Value::Null));
-        step("it exits", || lab.dc_mut(3).node_mut(server).wait_end());
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn servers_that_leave_on_terminate_are_treated_as_after_a_crash() {
+    let leaver = Member::new("leaver", 3, 0).configured(&json!({"leave_on_terminate": true}));
+    let mut lab = Lab::start([single("hub"), leaver], &defaults());
+    let [hub, leaver] = lab.servers();
+    step("register a service", || leaver.register("web", "10.1.0.1"));
+    wait("the hub caches it", || hub.resolves("web.service.leaver", &["10.1.0.1"]));
+
+    for server in lab.dc(1).servers() {
+        let node = lab.dc_mut(1).node_mut(server);
+        step("a server leaves", || node.signal(Signal::SIGTERM).and_then(|()| node.wait_end()));
     }
-    wait("a datacenter whose servers all left is removed", || both_list(&["hub", "witness"]));
-    for number in [2, 3] {
-        step("start a new cluster under the name", || lab.dc_mut(number).rebuild());
-    }
-    wait("both names are free without an admission", || both_list(ALL));
-    step("all reach each other", || lab.wait_joined());
+    step("the datacenter is listed", || hub.lists(&["hub", "leaver"]));
+    wait("it is unreachable", || hub.shows("leaver", "State", "unreachable"));
+    wait("its cached service is served", || hub.resolves_stale("web.service.leaver", &["10.1.0.1"]));
+    step("other names are unknown, not absent", || hub.cannot_resolve("db.service.leaver"));
+
+    lab.restart(1, &defaults());
+    wait("it returns", || hub.resolves("web.service.leaver", &["10.1.0.1"]));
+    wait("with all its servers", || {
+        let row = hub.row("leaver")?;
+        ensure!(row["ServersAlive"] == 3, "{row}");
+        Ok(())
+    });
 }
 
 #[test]

@@ -25,6 +25,8 @@ pub struct ClusterSettings {
     pub lan: JoinSettings,
     /// Join settings for other datacenters.
     pub wan: JoinSettings,
+    /// How long failed members are retained.
+    pub reconnect_timeout: Duration,
     /// Encryption keys for LAN gossip. `None` means plaintext.
     pub gossip_key: Option<Keyring>,
     /// Whether plaintext is still sent or accepted despite the keys.
@@ -75,8 +77,6 @@ pub struct JoinSettings {
     pub retry_max: Option<u64>,
     /// Whether to rejoin previously known nodes even after leaving.
     pub rejoin_after_leave: bool,
-    /// How long failed members are retained.
-    pub reconnect_timeout: Duration,
 }
 
 impl ClusterSettings {
@@ -108,6 +108,7 @@ pub(super) fn resolve_cluster(config: &mut Config) -> ClusterSettings {
     ClusterSettings {
         role: resolve_role(config),
         lan: resolve_joining(config, "", rejoin),
+        reconnect_timeout: resolve_reconnect_timeout(config),
         wan: resolve_joining(config, "_wan", rejoin),
         gossip_key: parse_gossip_key(config),
         encryption_stage: resolve_encryption_stage(config),
@@ -179,21 +180,14 @@ fn resolve_role(config: &mut Config) -> NodeRole {
 
 /// `suffix` is `_wan` for the federation's keys and empty for the LAN pool's.
 fn resolve_joining(config: &mut Config, suffix: &str, rejoin_after_leave: bool) -> JoinSettings {
-    let [start_join, retry_join, retry_interval, retry_max, reconnect_timeout] =
-        ["start_join", "retry_join", "retry_interval", "retry_max", "reconnect_timeout"]
+    let [start_join, retry_join, retry_interval, retry_max] =
+        ["start_join", "retry_join", "retry_interval", "retry_max"]
             .map(|key| format!("{key}{suffix}"));
     let description = "maximum number of join attempts before the agent exits; 0 means no limit";
     let mut retries = 0;
     config.read_within(&retry_max, -1..=i64::MAX, &mut retries, description);
 
-    let is_lan = suffix.is_empty();
-    let about_failed = match is_lan {
-        true => {
-            "how long a failed member is retained and retried; below 8h, hosts that are down overnight are forgotten"
-        }
-        false => "accepted for compatibility with Consul, and has no effect: datacenters are never forgotten",
-    };
-    let mut joining = JoinSettings {
+    let joining = JoinSettings {
         start_join: read_join_list(config, &start_join, "nodes to join once at startup: `host` or `host:port`"),
         retry_join: read_join_list(
             config,
@@ -203,18 +197,25 @@ fn resolve_joining(config: &mut Config, suffix: &str, rejoin_after_leave: bool) 
         retry_interval: config.get(&retry_interval, RETRY_INTERVAL, "maximum delay between join attempts"),
         retry_max: u64::try_from(retries).ok().filter(|max| *max > 0),
         rejoin_after_leave,
-        reconnect_timeout: config.get(&reconnect_timeout, tribune_gossip::RECONNECT_TIMEOUT, about_failed),
     };
     if joining.retry_interval.is_zero() {
         config.refuse(&retry_interval, "must be greater than zero, such as 30s");
     }
-    if joining.reconnect_timeout.is_zero() {
-        joining.reconnect_timeout = tribune_gossip::RECONNECT_TIMEOUT;
-    } else if is_lan && joining.reconnect_timeout < RECONNECT_TIMEOUT_USUAL {
-        let reason = "is less than 8h: hosts that are down overnight are forgotten and must join again";
-        config.warn(&reconnect_timeout, reason);
-    }
     joining
+}
+
+fn resolve_reconnect_timeout(config: &mut Config) -> Duration {
+    let description =
+        "how long a failed member is retained and retried; below 8h, hosts that are down overnight are forgotten";
+    let timeout: Duration = config.get("reconnect_timeout", tribune_gossip::RECONNECT_TIMEOUT, description);
+    if timeout.is_zero() {
+        return tribune_gossip::RECONNECT_TIMEOUT;
+    }
+    if timeout < RECONNECT_TIMEOUT_USUAL {
+        let reason = "is less than 8h: hosts that are down overnight are forgotten and must join again";
+        config.warn("reconnect_timeout", reason);
+    }
+    timeout
 }
 
 fn read_join_list(config: &mut Config, key: &str, description: &'static str) -> Vec<String> {

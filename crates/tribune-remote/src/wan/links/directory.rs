@@ -130,7 +130,7 @@ impl DatacenterDirectory {
         let was_member = entry.is_member();
         entry.servers.retain(|_, server| self.address_rejection(server.address).is_none());
         if was_member && !entry.is_member() && *name != self.own {
-            // The result would describe a datacenter that has left, whose name is free.
+            // The result would describe a datacenter without servers, whose name is free.
             return;
         }
         if let Some((name, server)) = self.own_server.as_ref().filter(|_| *name == self.own) {

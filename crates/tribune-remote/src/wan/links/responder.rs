@@ -37,7 +37,6 @@ impl Links {
             }
         }
 
-        // A datacenter whose servers were all forced to leave must learn of that, so that it can refute it.
         let owns_name =
             || self.entry(from).is_some_and(|entry: DatacenterEntry| entry.cluster.as_ref() == Some(&request.cluster));
         if !owns_name() {

@@ -40,7 +40,7 @@ impl Links {
         let others = table.directory.entries_after(0).filter(|entry| entry.name != table.directory.own);
         let entries = own.into_iter().chain(others.filter(|entry| entry.is_member() || entry.is_removed));
         FederationStatus {
-            datacenters: entries.map(|entry| self.status_of(&table, entry)).collect(),
+            datacenters: entries.filter_map(|it| table.entry(&it.name)).map(|it| self.status_of(&table, &it)).collect(),
             conflicts: table.directory.conflicts(Instant::now()),
             join_failure: None,
         }

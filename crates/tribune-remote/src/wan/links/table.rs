@@ -7,13 +7,15 @@
 //!       ╰──────────────────────▶ Down ───╯
 //! ```
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use smol_str::SmolStr;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use tribune_core::federation::{DATACENTERS_MAX, DatacenterEntry, LinkState, NameConflict, Promotion};
+use tribune_core::federation::{DATACENTERS_MAX, DatacenterEntry, LinkState, NameConflict, Promotion, WanServerStatus};
 use tribune_core::{DatacenterName, Index, NAME_BYTES_MAX};
 use tribune_net::NodeEndpoint;
 
@@ -55,6 +57,8 @@ pub(super) struct DatacenterLink {
     pub(super) heartbeat: Option<FeedHeartbeat>,
     /// The start of the first probe that failed since the link was last up.
     pub(super) failing_since: Option<Instant>,
+    /// The servers that the peer itself last listed as alive.
+    live_servers: Vec<SmolStr>,
     /// The peer's working links to third datacenters.
     reports: BTreeMap<DatacenterName, LinkReport>,
     /// The datacenters to which the peer has reported a link, working or not.
@@ -111,6 +115,7 @@ impl DatacenterLink {
             last_contact: None,
             heartbeat: None,
             failing_since: None,
+            live_servers: Vec::new(),
             reports: BTreeMap::new(),
             reported_names: BTreeSet::new(),
             cursor: None,
@@ -147,6 +152,19 @@ impl LinkTable {
             refreshed: 0,
             has_local_change: false,
         }
+    }
+
+    /// Returns the entry of a datacenter. What it says over a working link outranks a report that its servers have left.
+    /// The directory keeps the report, so that they learn of it and refute it everywhere.
+    pub(super) fn entry(&self, name: &DatacenterName) -> Option<Cow<'_, DatacenterEntry>> {
+        let mut entry = Cow::Borrowed(self.directory.get(name)?);
+        let link = self.links.get(name).filter(|link| link.endpoint().is_some());
+        for live in link.into_iter().flat_map(|link| &link.live_servers) {
+            if entry.servers.get(live).is_some_and(|server| server.status == WanServerStatus::Left) {
+                entry.to_mut().servers.get_mut(live)?.status = WanServerStatus::Alive;
+            }
+        }
+        Some(entry)
     }
 
     /// Updates the links after a change, and returns whether anything differs for callers. `via` is this server's own
@@ -251,6 +269,13 @@ impl LinkTable {
         }
 
         link.cursor = update.cursor;
+        if let Some(own) = update.entries.iter().find(|it| it.name == from.datacenter && it.is_within_limits()) {
+            let live = own.servers.iter().filter(|(_, server)| server.status == WanServerStatus::Alive);
+            link.live_servers = live.map(|(name, _)| name.clone()).collect();
+            if link.endpoint().is_some() && !own.addresses().contains(&from.address) {
+                link.wake.notify_one();
+            }
+        }
         if let Some(owes) = update.needs_tunnel.filter(|owes| *owes != link.owes_tunnel) {
             link.owes_tunnel = owes;
             self.has_local_change = true;
@@ -376,7 +401,7 @@ impl LinkTable {
 
 /// Returns whether a datacenter names `other` in its `federation.via`.
 fn lists(entry: &DatacenterEntry, other: &DatacenterName) -> bool {
-    entry.current_servers().any(|(_, server)| server.via.contains(other))
+    entry.gateways().any(|(_, server)| server.via.contains(other))
 }
 
 #[cfg(test)]

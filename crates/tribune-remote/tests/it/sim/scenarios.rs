@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tribune_core::Timestamp;
-use tribune_core::federation::{FederationChange, LinkState, RemoteCatalogs as _};
+use tribune_core::federation::{FederationChange, LinkState, RemoteCatalogs as _, WanServer, WanServerStatus};
 
 use crate::sim::chaos::{cut_all, isolate, repair_all};
 use crate::sim::client::{NO_PATH, UNREACHABLE};
@@ -341,5 +341,36 @@ fn a_restarted_server_knows_the_datacenters_before_any_task_has_run() {
         world.kill_site(1);
         world.start_sites(&[1]);
         assert_eq!(world.gateways(&[1])[0].mirror.nearest(), std::slice::from_ref(&world.sites[0].name));
+    });
+}
+
+#[test]
+fn a_working_link_outranks_a_report_that_its_peer_has_left() {
+    let build = |world: &mut World| add_all(world, &[1, 1, 1]);
+    check(build, async |world| {
+        world.federate(&[0, 1, 2]).await;
+        let [hub, site] = [0, 2].map(|site| world.gateways(&[site]).remove(0));
+        let live = &world.sites[1].name;
+        let is_listed = |gateway: &Alive| gateway.links.entry(live).unwrap().current_servers().count() == 1;
+        isolate(world, 2);
+        sleep(MINUTE).await;
+        site.links.edit_servers(live, |entry| {
+            for (name, server) in entry.servers.clone() {
+                entry.update_server(&name, WanServer { status: WanServerStatus::Left, ..server });
+            }
+        });
+        assert!(!is_listed(&site));
+        assert_eq!(world.fetch(&site, 1).await, (500, UNREACHABLE.to_owned()));
+
+        // The report and its refutation must both pass through the hub.
+        repair_all(world);
+        cut_all(world, &world.addresses(1), &world.addresses(2), true);
+        cut_all(world, &world.addresses(2), &world.addresses(1), true);
+        let deadline = Instant::now() + MINUTE;
+        while !is_listed(&site) {
+            assert!(is_listed(&hub) && hub.states()[live] == LinkState::Direct);
+            assert!(Instant::now() < deadline, "the report was not refuted");
+            sleep(SECOND / 100).await;
+        }
     });
 }
