@@ -15,7 +15,7 @@ use smol_str::SmolStr;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 use tribune_core::DatacenterName;
-use tribune_core::federation::{DatacenterEntry, WanServer, WanServerStatus};
+use tribune_core::federation::{ClusterId, DatacenterEntry, WanServer, WanServerStatus};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_raft::Replica;
 use tribune_remote::Links;
@@ -68,6 +68,7 @@ impl ServerDescriber {
             via: settings.federation.via.clone(),
             primary: None,
             is_primary_by_default: false,
+log_id: None,
         };
         Self {
             links,
@@ -99,6 +100,7 @@ impl ServerDescriber {
             tags: member.map_or(&own.tags, |member| &member.tags).clone(),
             primary: self.primary.as_ref().map(|configured| state.federation().primary(configured).clone()),
             is_primary_by_default: self.primary.is_some() && is_default,
+            log_id: self.replica.cluster_id().map(|id| ClusterId(id.into())),
             ..own.clone()
         };
         if current != *own {
@@ -246,6 +248,7 @@ pub(super) fn observe_server(member: &GossipMember, address: SocketAddr) -> WanS
         via: Vec::new(),
         primary: None,
         is_primary_by_default: false,
+log_id: None,
     }
 }
 
@@ -289,6 +292,7 @@ mod tests {
             via: Vec::new(),
             primary: None,
             is_primary_by_default: false,
+log_id: None,
         }
     }
 

@@ -57,6 +57,8 @@ pub struct WanServer {
     pub primary: Option<DatacenterName>,
     /// Whether it is the primary only because `primary_datacenter` is not set.
     pub is_primary_by_default: bool,
+    /// The ID of its Raft cluster, which a rebuilt datacenter presents until a snapshot restores its identity.
+    pub log_id: Option<ClusterId>,
 }
 
 /// The status of a server within its own datacenter.
@@ -118,7 +120,8 @@ impl DatacenterEntry {
         let fits = |(name, server): (&SmolStr, &WanServer)| {
             let tags = server.tags.iter().map(|(key, value)| key.len() + value.len() + 1);
             let via = server.via.iter().map(|name| name.as_str().len());
-            name.len() + tags.chain(via).sum::<usize>() <= SERVER_BYTES_MAX
+            let log_id = server.log_id.iter().map(|id| id.0.len());
+            name.len() + tags.chain(via).chain(log_id).sum::<usize>() <= SERVER_BYTES_MAX
         };
         self.servers.len() <= SERVERS_MAX
             && self.servers.iter().all(fits)
@@ -128,6 +131,11 @@ impl DatacenterEntry {
     /// Returns the owner named by `other` if it is another cluster in the same epoch. Only an operator can resolve that.
     pub fn conflicting_owner<'a>(&self, other: &'a Self) -> Option<&'a ClusterId> {
         other.cluster.as_ref().filter(|_| self.epoch == other.epoch && !self.may_be_same_cluster(other))
+    }
+
+    /// Returns whether the owner has this ID, or had it before a restore.
+    pub fn is_known_as(&self, id: &ClusterId) -> bool {
+        self.cluster.as_ref() == Some(id) || self.servers.values().any(|server| server.log_id.as_ref() == Some(id))
     }
 
     fn may_be_same_cluster(&self, other: &Self) -> bool {
@@ -246,6 +254,7 @@ mod tests {
                 via: Vec::new(),
                 primary: None,
                 is_primary_by_default: false,
+log_id: None,
             };
             (name.into(), server)
         };

@@ -8,7 +8,7 @@ use axum::Router;
 use axum::routing::{delete, put};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, AclChange, AclKey, Resource};
-use tribune_core::federation::{ALL_DATACENTERS, ClusterId, FederationChange, Promotion};
+use tribune_core::federation::{ALL_DATACENTERS, ClusterId, FederationChange, FederationStatus, Promotion};
 use tribune_core::{Command, DatacenterName, State, Timestamp};
 
 use crate::error::Error;
@@ -55,6 +55,7 @@ async fn admit_datacenter(
     mut call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
     let datacenter = context.parse_other_datacenter(&name)?;
+    context.check_displaces_no_owner(&datacenter).await?;
     let is_forced = query.has_flag(REPLACE_ACLS);
     let state = context.dc.replica.confirmed_state().await?;
     let replaces_acls = context.admission_replaces_acls(&state, &datacenter, is_forced);
@@ -135,6 +136,25 @@ impl Authorized<ServerContext> {
 
     async fn change_federation(&self, change: FederationChange) -> Result<(), Error> {
         self.apply(Command::Federation(Box::new(change))).await
+    }
+
+    /// Refuses to hand the name of a running datacenter to another cluster that is waiting for it.
+    async fn check_displaces_no_owner(&self, name: &DatacenterName) -> Result<(), ApiError> {
+        let displaces_owner = |status: FederationStatus| {
+            status.conflicts.iter().any(|conflict| conflict.datacenter == *name)
+                && status.datacenters.iter().any(|it| it.entry.name == *name && it.state.is_reachable())
+        };
+        // The second call probes the link, because the owner may have just stopped.
+        if displaces_owner(self.server.federation_status(false).await)
+            && displaces_owner(self.server.federation_status(true).await)
+        {
+            let text = format!(
+                "{name} is still running, and another cluster would take its name: stop its servers first, or rename \
+                 the other cluster"
+            );
+            return Err(ApiError::new(409, text));
+        }
+        Ok(())
     }
 
     fn replicates_from(&self, state: &State, other: &DatacenterName) -> bool {

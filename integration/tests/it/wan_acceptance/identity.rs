@@ -2,11 +2,11 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use tribune_integration::{Member, Request};
+use tribune_integration::{Member, Request, eventually};
 
 use crate::wan_acceptance::agent::{Agent, contains};
 use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
-use crate::wan_acceptance::step::{hold, step, wait};
+use crate::wan_acceptance::step::{LIMIT, hold, step, wait};
 
 const WEB: &str = "/v1/health/service/web?dc=twin";
 
@@ -39,6 +39,7 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
         wait("status shows both IDs and addresses", || agent.reports(&both));
         wait("the log shows them", || contains(&lab.dc(number).node(0).log(), &both));
     }
+    step("an admission would cut the owner off", || hub.fails("PUT", "/v1/tribune/datacenters/twin/admit", 409, "running"));
     hold("only the owner serves the name", 5, || {
         ensure!(claimant.reaches("hub").is_err(), "the hub serves the rejected cluster");
         hub.finds(WEB, &["10.1.0.1"]).map(drop)
@@ -100,4 +101,34 @@ fn a_datacenter_is_renamed_through_its_snapshot() {
     }
     let token = step("create a token", || hub.create_token("late", ""));
     wait("ACL replication continues", || new.accepts(&token));
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn no_conflict_is_reported_after_a_restore_or_an_admission() {
+    let mut lab = Lab::start([single("hub"), Member::new("twin", 3, 0)], &defaults());
+    let [hub, twin] = lab.servers();
+    let agents = [lab.agents(0), lab.agents(1)].concat();
+    hold("the datacenter records its identity", 2, || twin.reaches("hub"));
+    let snapshot = step("save a snapshot", || twin.get("/v1/snapshot")).body;
+    for snapshot in [Some(snapshot), None] {
+        step("rebuild the datacenter", || lab.dc_mut(1).rebuild());
+        wait("it is rejected", || hub.shows("twin", "State", "rejected"));
+        wait("it reports the conflict", || twin.reports(&["two datacenters are called"]));
+        match snapshot {
+            Some(snapshot) => step("restore the snapshot", || restore(&twin, snapshot)),
+            None => step("admit it", || hub.run("federation admit twin").map(drop)),
+        }
+        // A conflict expires by itself after 90 s, so the usual limit is too long.
+        let settled = eventually("no problem is reported", LIMIT / 3, || {
+            for agent in &agents {
+                let status = agent.get("/v1/tribune/datacenters")?.json()?;
+                if status["Problems"] != json!([]) {
+return Ok(false);
+}
+            }
+            Ok(true)
+        });
+        settled.unwrap();
+    }
 }

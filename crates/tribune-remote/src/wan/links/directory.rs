@@ -288,8 +288,10 @@ impl DatacenterDirectory {
     /// Returns the recent conflicts, except those that a removal, a takeover or a restore has settled.
     pub(super) fn conflicts(&self, now: Instant) -> Vec<NameConflict> {
         let is_open = |conflict: &&NameConflict| {
-            let owner = self.get(&conflict.datacenter).and_then(|entry| entry.cluster.as_ref());
-            owner == Some(&conflict.owner) || Some(&conflict.claimant) == self.identity()
+            let entry = self.get(&conflict.datacenter);
+            let owner = entry.and_then(|entry| entry.cluster.as_ref());
+            let is_restored = entry.is_some_and(|it| it.is_known_as(&conflict.owner) && it.is_known_as(&conflict.claimant));
+            !is_restored && (owner == Some(&conflict.owner) || Some(&conflict.claimant) == self.identity())
         };
         let recent = self.conflicts.values().filter(|(_, seen)| now - *seen < CONFLICT_TIME);
         recent.map(|(conflict, _)| conflict).filter(is_open).cloned().collect()
@@ -327,6 +329,28 @@ mod tests {
             via: Vec::new(),
             primary: None,
             is_primary_by_default: false,
+log_id: None,
+        }
+    }
+
+    #[test]
+    fn a_restore_settles_only_the_conflict_with_the_restored_cluster() {
+        let id = |text: &str| ClusterId(text.into());
+        let mut directory = DatacenterDirectory::new(DatacenterName::new("hub").unwrap(), None);
+        directory.load(&FederationTable::default(), &id("hub"));
+        let now = Instant::now();
+        for (cluster, log, version, expected) in
+            [("a", "a", 1, ""), ("b", "b", 1, "b"), ("c", "c", 1, "bc"), ("a", "a", 2, "bc"), ("a", "b", 3, "c")]
+        {
+            let server = WanServer { log_id: Some(id(log)), ..server(version, WanServerStatus::Alive) };
+            let claimed = DatacenterEntry {
+                cluster: Some(id(cluster)),
+                servers: [("s1".into(), server)].into(),
+                ..DatacenterEntry::new(DatacenterName::new("twin").unwrap())
+            };
+            assert_eq!(directory.claim(&claimed, now, Timestamp(0)).is_ok(), cluster == "a");
+            let claimants: String = directory.conflicts(now).iter().map(|it| it.claimant.0.as_str()).collect();
+            assert_eq!(claimants, expected);
         }
     }
 
