@@ -566,6 +566,7 @@ paths:
       description: >-
         Lifts a ban, and lets another cluster take the name over for one hour. Requires `operator:write`. If it names
         the primary and the local ACL data is this datacenter's own, that data is replaced, which requires `acl:write`.
+        Returns 409 while the owner of the name is reachable and another cluster claims it.
       parameters:
         - name: replace-acls
           in: query
@@ -587,7 +588,13 @@ paths:
       summary: Promote the local datacenter to primary
       description: >-
         Must be sent to the named datacenter, and overrides `primary_datacenter` everywhere. Requires a global token
-        with `operator:write` and `acl:write`.
+        with `operator:write` and `acl:write`. Returns 409 while a reachable datacenter has newer ACL data.
+      parameters:
+        - name: force
+          in: query
+          description: Discard the newer ACL data of other datacenters.
+          allowEmptyValue: true
+          schema: {type: string}
       responses:
         "200": {$ref: "#/components/responses/Done"}
         "400": {$ref: "#/components/responses/BadRequest"}

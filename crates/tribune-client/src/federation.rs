@@ -26,8 +26,10 @@ impl Client {
         self.send_change(&request.with_optional("replace-acls", replaces_acls.then_some(""))).await
     }
 
-    /// Promotes the datacenter `name`, which must be the agent's, to primary.
-    pub async fn promote_to_primary(&self, name: &str) -> Result<(), Error> {
-        self.send_change(&ApiRequest::put(&["tribune", "datacenters", name, "primary"])).await
+    /// Promotes the datacenter `name`, which must be the agent's, to primary. Unless `is_forced`, that is refused while
+    /// a reachable datacenter has newer ACLs.
+    pub async fn promote_to_primary(&self, name: &str, is_forced: bool) -> Result<(), Error> {
+        let request = ApiRequest::put(&["tribune", "datacenters", name, "primary"]);
+        self.send_change(&request.with_optional("force", is_forced.then_some(""))).await
     }
 }

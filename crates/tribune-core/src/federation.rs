@@ -18,7 +18,7 @@ use crate::ids::DatacenterName;
 use crate::time::Timestamp;
 
 pub use entry::{ClaimRejection, DATACENTERS_MAX, DatacenterEntry, WanServer, WanServerStatus};
-pub use promotion::Promotion;
+pub use promotion::{AclVersion, Promotion};
 pub use records::{FederatedRecords, RemoteCatalogs, RemoteServiceList, SearchScope, ServiceSearch};
 pub use status::{DatacenterStatus, FederationStatus, LinkState, NameConflict};
 
@@ -72,6 +72,8 @@ pub enum FederationChange {
     Promote(Promotion),
     /// Sets the ACL origin, and discards a promotion that has another one.
     SetAclOrigin(ClusterId),
+    /// Records the version that ACL replication has reached.
+    SetAclVersion(AclVersion),
 }
 
 impl fmt::Display for ClusterId {

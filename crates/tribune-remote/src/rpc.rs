@@ -8,6 +8,7 @@ mod messages;
 mod server;
 
 mod acl_replication;
+mod acl_version;
 mod admission;
 mod call_kind;
 mod client_report;

@@ -160,7 +160,7 @@ impl ReplicationRun<'_> {
         loop {
             sleep(UPDATE_INTERVAL_MIN).await;
             let wait = self.replicator.topology.heartbeat_interval().max(QUERY_WAIT_MIN);
-            if self.fetch_from_primary(&AclCopyRequest::index_only(known, wait)).await?.index != known {
+            if self.fetch_from_primary(&AclCopyRequest::index_only(known, wait)).await?.version.index != known {
                 return Ok(());
             }
             self.note_success(known);
@@ -192,7 +192,7 @@ impl ReplicationRun<'_> {
         let mut request = AclCopyRequest { known, first: 0, digests, wait_ms: 0 };
         let mut update = self.fetch_from_primary(&request).await?;
         // Any change made while the remaining pages are fetched has a higher index.
-        let index = update.index;
+        let version = update.version.clone();
         loop {
             let changes = update.changes(self.replica.state().acl(), current_timestamp());
             for change in changes {
@@ -204,6 +204,10 @@ impl ReplicationRun<'_> {
             update = self.fetch_from_primary(&request).await?;
         }
 
+        let index = version.index;
+        if self.replica.state().federation().acl_version() != Some(&version) {
+            self.propose(FederationChange::SetAclVersion(version).into()).await?;
+        }
         if is_former_primary(self.replica.state().acl()) {
             self.propose(Command::Acl(Box::new(AclChange::HashGlobalSecrets))).await?;
         }

@@ -194,6 +194,14 @@ impl ServerOperations for RunningNode {
         })
     }
 
+    fn find_newer_acls(&self) -> BoxFuture<'_, Result<Vec<String>, OperationError>> {
+        Box::pin(async move {
+            let Some(federation) = self.federation() else { return Ok(Vec::new()) };
+            let replica = &self.require_server()?.replica;
+            federation.forwarder.find_newer_acls(&federation.own_datacenter, replica).await.map_err(host_error)
+        })
+    }
+
     fn raft_membership(&self) -> RaftConfigurationBody {
         let Ok(server) = self.require_server() else { return RaftConfigurationBody::default() };
         let cluster = server.replica.cluster();

@@ -125,7 +125,8 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         SnapshotRecord::Identity(_)
         | SnapshotRecord::Datacenter(_)
         | SnapshotRecord::Promotion(_)
-        | SnapshotRecord::AclOrigin(_) => "Federation",
+        | SnapshotRecord::AclVersion(_)
+| SnapshotRecord::AclOrigin(_) => "Federation",
         SnapshotRecord::ConfigEntry(_) => "ConfigEntry",
         SnapshotRecord::DepartedNode(..) => "DepartedNode",
     }

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::ClusterId;
-use crate::ids::DatacenterName;
+use crate::ids::{DatacenterName, Index};
 
 /// The decision that a datacenter is the primary. It overrides `primary_datacenter`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,9 +20,45 @@ pub struct Promotion {
     pub origin: ClusterId,
 }
 
+/// The state of a primary datacenter that policies, roles and global tokens correspond to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AclVersion {
+    /// The generation of the primary's promotion, or 0 if it is the configured one.
+    pub generation: u64,
+    /// The primary.
+    pub primary: DatacenterName,
+    /// The index of the primary's ACLs.
+    pub index: Index,
+}
+
+impl AclVersion {
+    /// Returns whether this version is known to be at least as new as `other`. The indexes of different primaries
+    /// cannot be compared.
+    pub fn covers(&self, other: &Self) -> bool {
+        self.generation > other.generation
+            || (self.generation == other.generation && self.primary == other.primary && self.index >= other.index)
+    }
+}
+
 impl Promotion {
     /// Returns whether this promotion replaces `other`. The name decides between concurrent promotions.
     pub fn supersedes(&self, other: &Self) -> bool {
         (self.generation, &self.datacenter) > (other.generation, &other.datacenter)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_are_ordered_by_generation_and_within_one_primary_by_index() {
+        let version = |generation, primary: &str, index| AclVersion {
+            generation,
+            primary: DatacenterName::new(primary).unwrap(),
+            index: Index(index),
+        };
+        let others = [version(1, "a", 5), version(0, "b", 9), version(1, "a", 6), version(1, "b", 1), version(2, "a", 1)];
+        assert_eq!(others.map(|other| version(1, "a", 5).covers(&other)), [true, true, false, false, false]);
     }
 }

@@ -7,7 +7,7 @@ use super::catalog::StateChange;
 use super::snapshot::SnapshotRecord;
 use super::tables::PersistentMap;
 use super::topic::Topic;
-use crate::federation::{ClusterId, DATACENTERS_MAX, DatacenterEntry, DatacenterIdentity, FederationChange, Promotion};
+use crate::federation::{AclVersion, ClusterId, DATACENTERS_MAX, DatacenterEntry, DatacenterIdentity, FederationChange, Promotion};
 use crate::ids::{DatacenterName, Index};
 
 /// What a datacenter has recorded about the federation. Empty until it first meets another datacenter.
@@ -17,6 +17,7 @@ pub struct FederationTable {
     pub(super) datacenters: PersistentMap<DatacenterName, DatacenterEntry>,
     pub(super) promotion: Option<Promotion>,
     pub(super) acl_origin: Option<ClusterId>,
+    pub(super) acl_version: Option<AclVersion>,
     pub(super) index: Index,
 }
 
@@ -53,6 +54,11 @@ impl FederationTable {
         self.acl_origin.as_ref()
     }
 
+    /// Returns the version that ACL replication last reached.
+    pub fn acl_version(&self) -> Option<&AclVersion> {
+        self.acl_version.as_ref()
+    }
+
     /// Returns the primary datacenter: the promoted one, or else the configured one.
     pub fn primary<'a>(&'a self, configured: &'a DatacenterName) -> &'a DatacenterName {
         self.promotion.as_ref().map_or(configured, |promotion| &promotion.datacenter)
@@ -87,6 +93,7 @@ impl FederationTable {
             .chain(self.identity.iter().map(|identity| SnapshotRecord::Identity(Box::new(identity.clone()))))
             .chain(self.promotion.iter().map(|promotion| SnapshotRecord::Promotion(Box::new(promotion.clone()))))
             .chain(self.acl_origin.iter().cloned().map(SnapshotRecord::AclOrigin))
+            .chain(self.acl_version.iter().map(|version| SnapshotRecord::AclVersion(Box::new(version.clone()))))
     }
 
     fn promote(&mut self, promotion: &Promotion) {
@@ -107,6 +114,12 @@ impl State {
     /// Returns what this datacenter has recorded about the federation.
     pub fn federation(&self) -> &FederationTable {
         &self.federation
+    }
+
+    /// Returns the version of the ACLs in this state, which must be that of the primary.
+    pub fn acl_version_as_primary(&self, own: &DatacenterName) -> AclVersion {
+        let generation = self.federation.promotion().map_or(0, |promotion| promotion.generation);
+        AclVersion { generation, primary: own.clone(), index: self.index_of(&Topic::Acl) }
     }
 
     /// Returns whether the datacenter `own` follows a promotion that it learns from another one: the promotion must be
@@ -141,6 +154,10 @@ impl StateChange<'_> {
                 table.promotion.take_if(|promotion| promotion.origin != *origin);
                 table.acl_origin = Some(origin.clone());
             }
+            FederationChange::SetAclVersion(version) => table.acl_version = Some(version.clone()),
+        }
+        if table.acl_origin != old.acl_origin {
+            table.acl_version = None;
         }
 
         if *table != old {

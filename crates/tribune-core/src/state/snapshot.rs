@@ -16,7 +16,7 @@ use crate::autopilot;
 use crate::config_entry::ConfigEntry;
 use crate::coordinate::NodeCoordinate;
 use crate::feature_level::FeatureLevel;
-use crate::federation::{ClusterId, DatacenterEntry, DatacenterIdentity, Promotion};
+use crate::federation::{AclVersion, ClusterId, DatacenterEntry, DatacenterIdentity, Promotion};
 use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::kv::{KvEntry, KvKey};
 use crate::lease::{Lease, LeaseSpan};
@@ -94,6 +94,8 @@ pub enum SnapshotRecord {
     ConfigEntry(Box<Versioned<ConfigEntry>>),
     /// The state of a migration from Consul. Omitted if there was none.
     Takeover(TakeoverState),
+    /// The version that ACL replication has reached.
+    AclVersion(Box<AclVersion>),
 }
 
 /// The record of a restore, which lets clients and agents of the restored datacenter resynchronize.
@@ -155,6 +157,7 @@ impl SnapshotRecord {
             | Self::Datacenter(_)
             | Self::Promotion(_)
             | Self::AclOrigin(_)
+| Self::AclVersion(_)
             | Self::Coordinate(_)
             | Self::Leasing { .. }
             | Self::LockDelay(..) => self,
@@ -398,6 +401,7 @@ impl State {
                 }
                 SnapshotRecord::Promotion(promotion) => state.federation.promotion = Some(*promotion),
                 SnapshotRecord::AclOrigin(origin) => state.federation.acl_origin = Some(origin),
+SnapshotRecord::AclVersion(version) => state.federation.acl_version = Some(*version),
                 SnapshotRecord::ConfigEntry(entry) => state.config.insert_entry(*entry),
                 SnapshotRecord::LockDelay(key, span) => {
                     state.sessions.leases.insert(Lease::LockDelay(key), span);

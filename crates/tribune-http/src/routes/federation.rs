@@ -2,6 +2,7 @@
 //!
 //! Each one writes only to this datacenter's log. The links spread the decision to the other datacenters.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::Router;
@@ -9,7 +10,7 @@ use axum::routing::{delete, put};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, AclChange, AclKey, Resource};
 use tribune_core::federation::{ALL_DATACENTERS, ClusterId, FederationChange, FederationStatus, Promotion};
-use tribune_core::{Command, DatacenterName, State, Timestamp};
+use tribune_core::{Command, DatacenterName, State, Timestamp, parse_bool};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
@@ -56,7 +57,7 @@ async fn admit_datacenter(
 ) -> Result<JsonBody, Error> {
     let datacenter = context.parse_other_datacenter(&name)?;
     context.check_displaces_no_owner(&datacenter).await?;
-    let is_forced = query.has_flag(REPLACE_ACLS);
+    let is_forced = is_confirmed(&query, REPLACE_ACLS);
     let state = context.dc.replica.confirmed_state().await?;
     let replaces_acls = context.admission_replaces_acls(&state, &datacenter, is_forced);
     drop(state);
@@ -109,12 +110,24 @@ async fn promote_datacenter(
     name: PathTail,
     query: Query,
 ) -> Result<JsonBody, Error> {
-    let state = context.dc.replica.confirmed_state().await?;
-    context.dc.current_authority(&state, &context.authority).await?.require(Resource::Acl, "", Access::Write)?;
     let datacenter = parse_datacenter(&name)?;
-    context.check_promotable(&state, &datacenter)?;
+    let is_promoted = |state: &State| state.federation().promotion().is_some_and(|it| it.datacenter == datacenter);
+    let mut state = context.promotable_state(&datacenter).await?;
+    if !is_promoted(&state) && !is_confirmed(&query, "force") {
+        let newer = context.server.find_newer_acls().await?;
+        if !newer.is_empty() {
+            let text = format!(
+                "{}; promoting {datacenter} would undo those changes and could revive deleted tokens: promote the \
+                 newest datacenter instead, or use -force (?force)",
+                newer.join(", ")
+            );
+            return Err(ApiError::new(409, text).into());
+        }
+        state = context.promotable_state(&datacenter).await?;
+    }
+
     let federation = state.federation();
-    if federation.promotion().is_none_or(|known| known.datacenter != datacenter) {
+    if !is_promoted(&state) {
         let generation = federation.promotion().map_or(1, |known| known.generation.saturating_add(1));
         let recorded = federation.acl_origin().or(federation.identity(&datacenter)).cloned();
         let origin = recorded.or_else(|| context.dc.replica.cluster_id().map(|id| ClusterId(id.into())));
@@ -210,7 +223,10 @@ impl Authorized<ServerContext> {
         })
     }
 
-    fn check_promotable(&self, state: &State, datacenter: &DatacenterName) -> Result<(), Error> {
+    /// Returns the confirmed state if it lets the caller promote `datacenter`.
+    async fn promotable_state(&self, datacenter: &DatacenterName) -> Result<Arc<State>, Error> {
+        let state = self.dc.replica.confirmed_state().await?;
+        self.dc.current_authority(&state, &self.authority).await?.require(Resource::Acl, "", Access::Write)?;
         if *datacenter != self.dc.config.name {
             return Err(bad_request(format!("a datacenter can only promote itself: run this in {datacenter}")));
         }
@@ -228,8 +244,13 @@ impl Authorized<ServerContext> {
                 "{datacenter} has no global management token: promote a datacenter that has replicated the ACLs"
             )));
         }
-        Ok(())
+        Ok(state)
     }
+}
+
+/// Returns whether a flag that discards data is set. Unlike with other flags, `false` does not set it.
+fn is_confirmed(query: &Query, flag: &str) -> bool {
+    query.has_flag(flag) && query.get_non_empty(flag).is_none_or(|value| parse_bool(value) == Some(true))
 }
 
 fn bad_request(text: String) -> Error {

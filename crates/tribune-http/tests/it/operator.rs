@@ -34,6 +34,7 @@ pub(crate) struct Others {
     pub(crate) catalogs: Mutex<Option<Arc<dyn RemoteCatalogs>>>,
     /// The bootstrap reset index on disk.
     pub(crate) bootstrap_reset: Mutex<Option<Index>>,
+    pub(crate) newer_acls: Mutex<Vec<String>>,
     pub(crate) sync_requested: tokio::sync::Notify,
 }
 
@@ -153,6 +154,10 @@ impl ServerOperations for Others {
 
     fn sync_acl_replica(&self) -> BoxFuture<'_, bool> {
         Box::pin(async move { true })
+    }
+
+    fn find_newer_acls(&self) -> BoxFuture<'_, Result<Vec<String>, OperationError>> {
+        Box::pin(async move { Ok(self.newer_acls.lock().unwrap().clone()) })
     }
 
     fn raft_membership(&self) -> RaftConfigurationBody {

@@ -73,3 +73,14 @@ async fn secondary_of_consul_primary_keeps_its_own_admissions() {
         assert_eq!(node.replica.state().acl().admissions().any(|it| it.datacenter.as_str() == "dc3"), is_admitted);
     }
 }
+
+#[tokio::test]
+async fn an_outdated_replica_is_promoted_only_by_force() {
+    let node = start_secondary().await;
+    let manager = put_manager(&node, false).await;
+    node.others.newer_acls.lock().unwrap().push("dc3 has newer ACLs".to_owned());
+    for (query, status) in [("", 409), ("?force=false", 409), ("?force", 200), ("", 200)] {
+        assert_eq!(manager.request("PUT", &format!("tribune/datacenters/dc2/primary{query}"), "").await.status, status);
+        assert_eq!(node.replica.state().federation().promotion().is_some(), status == 200);
+    }
+}

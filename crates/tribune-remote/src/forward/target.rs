@@ -51,6 +51,8 @@ pub enum NodeCall {
     /// Fetches the differences between the primary datacenter's ACL objects and a replica, with hashed secrets. Only
     /// the inter-datacenter gateway serves it.
     AclCopy,
+    /// Reads the version of another datacenter's ACL objects, before a promotion.
+    AclVersion,
 }
 
 impl RequestTarget {
@@ -97,7 +99,7 @@ impl ApiPath {
 
 impl NodeCall {
     /// All calls.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Ping,
         Self::Slice,
         Self::Query,
@@ -112,6 +114,7 @@ impl NodeCall {
         Self::Provisional,
         Self::Authorize,
         Self::AclCopy,
+        Self::AclVersion,
     ];
 
     /// Returns the call's request path.
@@ -131,6 +134,7 @@ impl NodeCall {
             Self::Provisional => "/rpc/provisional",
             Self::Authorize => "/rpc/authorize",
             Self::AclCopy => "/rpc/acl-copy",
+            Self::AclVersion => "/rpc/acl-version",
         }
     }
 
@@ -144,14 +148,14 @@ impl NodeCall {
             }
             Self::InstanceCopies => Some("instances are registered only in the agent's own datacenter"),
             Self::ReportClients => Some("agents report lookups only to their own datacenter"),
-            Self::Ping | Self::Slice | Self::Query | Self::Link | Self::Feed | Self::AclCopy => None,
+            Self::Ping | Self::Slice | Self::Query | Self::Link | Self::Feed | Self::AclCopy | Self::AclVersion => None,
         }
     }
 
     /// Returns whether the call is restricted to servers of other datacenters, which are trusted to keep the data
     /// confidential.
     pub(crate) fn is_between_datacenters(self) -> bool {
-        matches!(self, Self::Link | Self::Feed | Self::Prefetch | Self::AclCopy)
+        matches!(self, Self::Link | Self::Feed | Self::Prefetch | Self::AclCopy | Self::AclVersion)
     }
 }
 

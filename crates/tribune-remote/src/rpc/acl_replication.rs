@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use http::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
 use tribune_core::acl::{AclChange, GLOBAL_MANAGEMENT};
-use tribune_core::federation::ClusterId;
+use tribune_core::federation::{AclVersion, ClusterId};
 use tribune_core::state::AclTable;
 use tribune_core::{Authority, CallError, DatacenterName, Index, ReadConsistency, State, Timestamp, Topic};
 
@@ -65,8 +65,8 @@ impl AclCopyRequest {
 /// The differences between the primary datacenter and a replica.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AclUpdate {
-    /// The index of the primary datacenter's objects.
-    pub index: Index,
+    /// The version of the primary datacenter's objects.
+    pub version: AclVersion,
     /// The bucket to continue from, if the update is incomplete.
     pub next: Option<u16>,
     /// The cluster that first created the objects.
@@ -125,7 +125,8 @@ impl RpcService {
         });
         match read? {
             Ok((state, origin)) => {
-                let comparing = tokio::task::spawn_blocking(move || compare(&request, &state, origin));
+                let version = state.acl_version_as_primary(own);
+                let comparing = tokio::task::spawn_blocking(move || compare(&request, state.acl(), origin, version));
                 result_response(Ok(comparing.await.map_err(|_| ForwardError::Unreachable)?))
             }
             Err(error) => result_response(Err::<(), _>(error)),
@@ -184,13 +185,11 @@ impl RpcService {
     }
 }
 
-fn compare(request: &AclCopyRequest, state: &State, origin: ClusterId) -> AclUpdate {
-    let index = state.index_of(&Topic::Acl);
-    let acl = state.acl();
-    if index == request.known || request.first == NO_BUCKET {
-        return AclUpdate { index, next: None, origin, differing: Vec::new() };
+fn compare(request: &AclCopyRequest, acl: &AclTable, origin: ClusterId, version: AclVersion) -> AclUpdate {
+    if version.index == request.known || request.first == NO_BUCKET {
+        return AclUpdate { version, next: None, origin, differing: Vec::new() };
     }
     let (differing, next) =
         AclDigests::new(acl).differing_buckets(&request.digests, request.first, acl, OBJECT_BYTES_MAX);
-    AclUpdate { index, next, origin, differing }
+    AclUpdate { version, next, origin, differing }
 }

@@ -32,6 +32,7 @@ pub(crate) fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
         | NodeCall::Authorize
         | NodeCall::Lookup
         | NodeCall::InstanceCopies
+        | NodeCall::AclVersion
         | NodeCall::Link
         | NodeCall::Prefetch => None,
         NodeCall::Propose | NodeCall::Provisional | NodeCall::ReportClients => return RequestKind::Write,

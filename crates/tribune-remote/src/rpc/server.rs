@@ -162,6 +162,7 @@ impl RpcService {
     ) -> Result<Response<RemoteBody>, ForwardError> {
         match call {
             NodeCall::AclCopy => self.handle_acl_copy(forwarded, &caller.via).await,
+            NodeCall::AclVersion => self.handle_acl_version().await,
             NodeCall::Feed => self.handle_feed(&forwarded.body, caller, peer).await,
             NodeCall::Slice => {
                 // Sameness groups apply only within their datacenter.
@@ -219,7 +220,7 @@ impl RpcService {
                     result_response(query.run(&*self.discovery, &caller).await)
                 }
                 NodeCall::ReportClients => self.handle_client_report(body, &caller),
-                NodeCall::Link | NodeCall::Feed | NodeCall::Prefetch | NodeCall::AclCopy => Err(agent_refusal()),
+                NodeCall::Link | NodeCall::Feed | NodeCall::Prefetch | NodeCall::AclCopy | NodeCall::AclVersion => Err(agent_refusal()),
             }
         })
     }
@@ -270,7 +271,7 @@ pub(super) fn result_response<T: Serialize>(reply: Result<T, CallError>) -> Resu
     Ok(if is_leaderless { mark_leaderless(response) } else { response })
 }
 
-fn encoded_response<T: Serialize>(response: T) -> Result<Response<RemoteBody>, ForwardError> {
+pub(super) fn encoded_response<T: Serialize>(response: T) -> Result<Response<RemoteBody>, ForwardError> {
     bounded_response(encode_message(&response)?)
 }
 

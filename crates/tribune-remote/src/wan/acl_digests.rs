@@ -45,6 +45,11 @@ impl AclDigests {
         Self(digests)
     }
 
+    /// Returns one digest of all objects.
+    pub(crate) fn total(&self) -> u64 {
+        self.0.iter().fold(0, |total, digest| total ^ digest)
+    }
+
     /// Returns the buckets from `first` on whose digests differ from `known`, up to about `bytes_max` encoded bytes,
     /// and the bucket to continue from if more remain. Policies come first, because a token must never exist without a
     /// policy that restricts it.

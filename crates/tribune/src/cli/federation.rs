@@ -34,7 +34,7 @@ enum FederationCommand {
     Admit(FederationAdmitArguments),
     /// Promotes a datacenter to primary, using its replica of the ACL data. Run it against an agent of that datacenter.
     /// The promotion overrides primary_datacenter, and needs no restart.
-    Primary(FederationMemberArguments),
+    Primary(FederationPrimaryArguments),
     /// Removes a datacenter from all others, whether it is running or not. Its certificates are rejected until it is
     /// admitted again.
     Remove(FederationMemberArguments),
@@ -54,6 +54,15 @@ struct FederationAdmitArguments {
     /// Also replaces this datacenter's replicated ACL data with that of NAME, a primary that was rebuilt without it.
     #[arg(long)]
     replace_acls: bool,
+    #[command(flatten)]
+    member: FederationMemberArguments,
+}
+
+#[derive(Debug, clap::Args)]
+struct FederationPrimaryArguments {
+    /// Promotes NAME even if another datacenter has newer ACL data. Tokens that were deleted since then work again.
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     member: FederationMemberArguments,
 }
@@ -117,9 +126,10 @@ fn admit(arguments: &FederationAdmitArguments) -> CommandResult {
     ))
 }
 
-fn promote(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
+fn promote(arguments: &FederationPrimaryArguments) -> CommandResult {
+    let FederationMemberArguments { name, connection } = &arguments.member;
     let failure = format!("Failed to promote datacenter {name}");
-    connection.send(&failure, async |client| client.promote_to_primary(name).await)?;
+    connection.send(&failure, async |client| client.promote_to_primary(name, arguments.force).await)?;
     succeed_with(format!(
         "Datacenter {name} is now the primary. The others follow as soon as they hear of it; check with tribune \
          federation.\nSet primary_datacenter = \"{name}\" in the configuration files when convenient.\n"

@@ -83,3 +83,28 @@ fn neither_a_first_join_nor_an_empty_primary_erases_tokens() {
     step("replace the replica", || dc2.run("federation admit -replace-acls dc1"));
     wait("dc2 replicates the new primary", || dc2.accepts(&fresh).and_then(|()| dc2.rejects(&global)));
 }
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn an_outdated_secondary_is_not_promoted() {
+    let mut lab = Lab::start([single("dc1"), single("dc2"), single("dc3")], &acls(Some("dc1")));
+    let [dc1, dc2, dc3] = lab.servers();
+    let revoked = step("create a token", || dc1.create_token("revoked", READ_ALL));
+    wait("it is replicated", || dc2.accepts(&revoked).and_then(|()| dc3.accepts(&revoked)));
+    step("cut dc2 off from the primary", || lab.cut(0, 1));
+    wait("dc3 relays", || dc2.shows("dc1", "State", "relayed via dc3"));
+    step("revoke the token", || dc3.ok("DELETE", &revoked.path, &Value::Null));
+    let is_refused = |text| dc2.fails("PUT", "/v1/tribune/datacenters/dc2/primary", 409, text);
+    step("the primary is asked through the relay", || is_refused("dc1 has newer ACLs"));
+
+    step("lose the primary", || lab.isolate(0));
+    lab.restart(2, &defaults());
+    wait("dc3 is back", || dc2.reaches("dc3"));
+    step("its version has survived the restart", || is_refused("dc3 has newer ACLs"));
+    step("promote dc3", || dc3.run("federation primary dc3"));
+    wait("dc2 catches up", || dc2.rejects(&revoked));
+
+    let late = step("create a token", || dc3.create_token("late", READ_ALL));
+    step("promote dc2 at once", || dc2.run("federation primary dc2"));
+    step("it has waited for that token", || dc2.accepts(&late));
+}
