@@ -130,7 +130,12 @@ impl SamenessGroup {
 
     /// Returns the datacenters in failover order, without duplicates. `others` lists the known remote datacenters,
     /// nearest first; members that were removed from the federation are omitted.
-    pub fn failover_order(&self, state: &State, own: &DatacenterName, others: &[DatacenterName]) -> Vec<DatacenterName> {
+    pub fn failover_order(
+        &self,
+        state: &State,
+        own: &DatacenterName,
+        others: &[DatacenterName],
+    ) -> Vec<DatacenterName> {
         let is_listed = |name: &DatacenterName| self.members.iter().any(|member| member == name.as_str());
         let mut order: Vec<DatacenterName> = self.includes_local.then(|| own.clone()).into_iter().collect();
         for member in &self.members {

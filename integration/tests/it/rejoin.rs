@@ -362,14 +362,7 @@ fn client_agents_follow_a_recovered_server() {
     })
     .unwrap();
 
-    let data_dir = cluster.node(0).data_dir();
-    let id = std::fs::read_to_string(data_dir.join("node-id")).unwrap();
-    let recovered = Command::new(Program::under_test().path().unwrap())
-        .args(["operator", "raft", "recover"])
-        .arg(format!("-data-dir={}", data_dir.display()))
-        .arg(format!("-server={}={}", id.trim(), cluster.peer_address(0)))
-        .output()
-        .unwrap();
+    let recovered = recover_first_server(&cluster, &[]);
     assert!(recovered.status.success(), "{recovered:?}");
 
     cluster.restart(0).unwrap();
@@ -379,4 +372,32 @@ fn client_agents_follow_a_recovered_server() {
         .unwrap();
     let before = cluster.send_until_ok(client, &Request::new("GET", "/v1/kv/before?raw")).unwrap();
     assert_eq!(before.text(), "kept");
+}
+
+#[test]
+#[ignore = "slow; run .ci/run"]
+fn recovery_is_refused_with_a_running_quorum_or_an_unknown_server() {
+    if Program::under_test().is_consul() {
+        return skip("Consul is recovered by a file");
+    }
+    let mut cluster = TestCluster::start(3, 0).unwrap();
+    cluster.kill(0).unwrap();
+    let typo = "-server=6d4a2f3c-0b1e-4c5d-8f7a-9e0b1c2d3e4f=127.0.0.1:1";
+    for (flags, text) in [(vec![], "still running"), (vec![typo], "not one of the known servers")] {
+        let output = recover_first_server(&cluster, &flags);
+        assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(text), "{output:?}");
+    }
+    assert!(recover_first_server(&cluster, &["-force"]).status.success());
+}
+
+fn recover_first_server(cluster: &TestCluster, flags: &[&str]) -> std::process::Output {
+    let data_dir = cluster.node(0).data_dir();
+    let id = std::fs::read_to_string(data_dir.join("node-id")).unwrap();
+    Command::new(Program::under_test().path().unwrap())
+        .args(["operator", "raft", "recover"])
+        .arg(format!("-data-dir={}", data_dir.display()))
+        .arg(format!("-server={}={}", id.trim(), cluster.peer_address(0)))
+        .args(flags)
+        .output()
+        .unwrap()
 }

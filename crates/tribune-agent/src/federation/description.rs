@@ -68,7 +68,7 @@ impl ServerDescriber {
             via: settings.federation.via.clone(),
             primary: None,
             is_primary_by_default: false,
-log_id: None,
+            log_id: None,
         };
         Self {
             links,
@@ -248,7 +248,7 @@ pub(super) fn observe_server(member: &GossipMember, address: SocketAddr) -> WanS
         via: Vec::new(),
         primary: None,
         is_primary_by_default: false,
-log_id: None,
+        log_id: None,
     }
 }
 
@@ -292,7 +292,7 @@ mod tests {
             via: Vec::new(),
             primary: None,
             is_primary_by_default: false,
-log_id: None,
+            log_id: None,
         }
     }
 

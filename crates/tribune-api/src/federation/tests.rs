@@ -26,7 +26,7 @@ fn datacenter(text: &str, state: LinkState, reason: &str) -> DatacenterStatus {
         via: Vec::new(),
         primary: Some(name("dc1")),
         is_primary_by_default: false,
-log_id: None,
+        log_id: None,
     };
 
     let mut entry = DatacenterEntry::new(name(text));

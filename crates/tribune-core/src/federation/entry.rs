@@ -254,7 +254,7 @@ mod tests {
                 via: Vec::new(),
                 primary: None,
                 is_primary_by_default: false,
-log_id: None,
+                log_id: None,
             };
             (name.into(), server)
         };

@@ -58,7 +58,8 @@ mod tests {
             primary: DatacenterName::new(primary).unwrap(),
             index: Index(index),
         };
-        let others = [version(1, "a", 5), version(0, "b", 9), version(1, "a", 6), version(1, "b", 1), version(2, "a", 1)];
+        let others =
+            [version(1, "a", 5), version(0, "b", 9), version(1, "a", 6), version(1, "b", 1), version(2, "a", 1)];
         assert_eq!(others.map(|other| version(1, "a", 5).covers(&other)), [true, true, false, false, false]);
     }
 }

@@ -7,7 +7,9 @@ use super::catalog::StateChange;
 use super::snapshot::SnapshotRecord;
 use super::tables::PersistentMap;
 use super::topic::Topic;
-use crate::federation::{AclVersion, ClusterId, DATACENTERS_MAX, DatacenterEntry, DatacenterIdentity, FederationChange, Promotion};
+use crate::federation::{
+    AclVersion, ClusterId, DATACENTERS_MAX, DatacenterEntry, DatacenterIdentity, FederationChange, Promotion,
+};
 use crate::ids::{DatacenterName, Index};
 
 /// What a datacenter has recorded about the federation. Empty until it first meets another datacenter.

@@ -157,7 +157,7 @@ impl SnapshotRecord {
             | Self::Datacenter(_)
             | Self::Promotion(_)
             | Self::AclOrigin(_)
-| Self::AclVersion(_)
+            | Self::AclVersion(_)
             | Self::Coordinate(_)
             | Self::Leasing { .. }
             | Self::LockDelay(..) => self,
@@ -401,7 +401,7 @@ impl State {
                 }
                 SnapshotRecord::Promotion(promotion) => state.federation.promotion = Some(*promotion),
                 SnapshotRecord::AclOrigin(origin) => state.federation.acl_origin = Some(origin),
-SnapshotRecord::AclVersion(version) => state.federation.acl_version = Some(*version),
+                SnapshotRecord::AclVersion(version) => state.federation.acl_version = Some(*version),
                 SnapshotRecord::ConfigEntry(entry) => state.config.insert_entry(*entry),
                 SnapshotRecord::LockDelay(key, span) => {
                     state.sessions.leases.insert(Lease::LockDelay(key), span);

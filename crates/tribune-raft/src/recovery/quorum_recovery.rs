@@ -97,6 +97,25 @@ pub fn recover_membership(
     Ok(RecoveryReport { last: Index(last.index), term, note })
 }
 
+/// Returns the servers of the last membership in `directory`, each with whether it is a voter. Server `own` must be
+/// stopped. Blocks the thread.
+pub fn recorded_servers(directory: &Path, own: &str) -> Result<Vec<(ServerInfo, bool)>, ReplicaStartError> {
+    let opened = RaftDataDirectory::open(directory, LogOptions::new(own))?;
+    let entries = opened.disk.read_entries(0..u64::MAX);
+    let entries = entries.map_err(|error| io_error("read", directory, std::io::Error::other(error)))?;
+    let meta = opened.snapshot.as_ref().map(|snapshot| &snapshot.meta);
+    let mut membership = meta.map(|meta| meta.last_membership.membership());
+    for entry in entries.iter().filter(|entry| Some(entry.log_id) > meta.and_then(|meta| meta.last_log_id)) {
+        if let EntryPayload::Membership(newer) = &entry.payload {
+            membership = Some(newer);
+        }
+    }
+
+    let Some(membership) = membership else { return Ok(Vec::new()) };
+    let is_voter = |id: u64| membership.voter_ids().any(|voter| voter == id);
+    Ok(membership.nodes().filter_map(|(id, node)| Some((node.server_info()?, is_voter(*id)))).collect())
+}
+
 fn build_membership(servers: &[ServerInfo]) -> Result<Membership, ReplicaStartError> {
     let nodes: std::collections::BTreeMap<u64, ServerNode> =
         servers.iter().map(|server| (consensus_id(&server.id), server.into())).collect();

@@ -59,8 +59,10 @@ impl RpcService {
     /// Responds with the fingerprint, or with `None` if this server has no state.
     pub(super) async fn handle_acl_version(&self) -> Result<Response<RemoteBody>, ForwardError> {
         let everything = Authority::Unrestricted;
-        let read = timeout(LEADER_WAIT_MAX, self.catalog.read(&Topic::Acl, ReadConsistency::Default, &everything)).await;
-        let fingerprint = match read.ok().and_then(Result::ok).or_else(|| self.catalog.cached(&Topic::Acl, &everything)) {
+        let read =
+            timeout(LEADER_WAIT_MAX, self.catalog.read(&Topic::Acl, ReadConsistency::Default, &everything)).await;
+        let fingerprint = match read.ok().and_then(Result::ok).or_else(|| self.catalog.cached(&Topic::Acl, &everything))
+        {
             Some(state) => Some(AclFingerprint::of(state, &self.own, &self.configured_primary).await?),
             None => None,
         };

@@ -220,7 +220,9 @@ impl RpcService {
                     result_response(query.run(&*self.discovery, &caller).await)
                 }
                 NodeCall::ReportClients => self.handle_client_report(body, &caller),
-                NodeCall::Link | NodeCall::Feed | NodeCall::Prefetch | NodeCall::AclCopy | NodeCall::AclVersion => Err(agent_refusal()),
+                NodeCall::Link | NodeCall::Feed | NodeCall::Prefetch | NodeCall::AclCopy | NodeCall::AclVersion => {
+                    Err(agent_refusal())
+                }
             }
         })
     }

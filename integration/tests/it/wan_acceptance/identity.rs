@@ -39,7 +39,9 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
         wait("status shows both IDs and addresses", || agent.reports(&both));
         wait("the log shows them", || contains(&lab.dc(number).node(0).log(), &both));
     }
-    step("an admission would cut the owner off", || hub.fails("PUT", "/v1/tribune/datacenters/twin/admit", 409, "running"));
+    step("an admission would cut the owner off", || {
+        hub.fails("PUT", "/v1/tribune/datacenters/twin/admit", 409, "running")
+    });
     hold("only the owner serves the name", 5, || {
         ensure!(claimant.reaches("hub").is_err(), "the hub serves the rejected cluster");
         hub.finds(WEB, &["10.1.0.1"]).map(drop)
@@ -124,8 +126,8 @@ fn no_conflict_is_reported_after_a_restore_or_an_admission() {
             for agent in &agents {
                 let status = agent.get("/v1/tribune/datacenters")?.json()?;
                 if status["Problems"] != json!([]) {
-return Ok(false);
-}
+                    return Ok(false);
+                }
             }
             Ok(true)
         });

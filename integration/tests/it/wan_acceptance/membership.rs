@@ -60,8 +60,7 @@ fn an_unreachable_datacenter_is_remembered_across_a_restart_and_a_long_partition
 #[ignore = "slow; run .ci/federation"]
 fn a_removed_datacenter_is_banned_and_one_that_was_forced_to_leave_stays() {
     const ALL: &[&str] = &["hub", "shop", "witness"];
-    let mut lab =
-        Lab::start([single("hub"), single("witness"), single("shop")], &defaults());
+    let mut lab = Lab::start([single("hub"), single("witness"), single("shop")], &defaults());
     let [hub, witness, shop] = lab.servers();
     let both_list = |names: &[&str]| hub.lists(names).and_then(|()| witness.lists(names));
 

@@ -181,8 +181,7 @@ fn resolve_role(config: &mut Config) -> NodeRole {
 /// `suffix` is `_wan` for the federation's keys and empty for the LAN pool's.
 fn resolve_joining(config: &mut Config, suffix: &str, rejoin_after_leave: bool) -> JoinSettings {
     let [start_join, retry_join, retry_interval, retry_max] =
-        ["start_join", "retry_join", "retry_interval", "retry_max"]
-            .map(|key| format!("{key}{suffix}"));
+        ["start_join", "retry_join", "retry_interval", "retry_max"].map(|key| format!("{key}{suffix}"));
     let description = "maximum number of join attempts before the agent exits; 0 means no limit";
     let mut retries = 0;
     config.read_within(&retry_max, -1..=i64::MAX, &mut retries, description);

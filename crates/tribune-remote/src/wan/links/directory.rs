@@ -290,7 +290,8 @@ impl DatacenterDirectory {
         let is_open = |conflict: &&NameConflict| {
             let entry = self.get(&conflict.datacenter);
             let owner = entry.and_then(|entry| entry.cluster.as_ref());
-            let is_restored = entry.is_some_and(|it| it.is_known_as(&conflict.owner) && it.is_known_as(&conflict.claimant));
+            let is_restored =
+                entry.is_some_and(|it| it.is_known_as(&conflict.owner) && it.is_known_as(&conflict.claimant));
             !is_restored && (owner == Some(&conflict.owner) || Some(&conflict.claimant) == self.identity())
         };
         let recent = self.conflicts.values().filter(|(_, seen)| now - *seen < CONFLICT_TIME);
@@ -329,7 +330,7 @@ mod tests {
             via: Vec::new(),
             primary: None,
             is_primary_by_default: false,
-log_id: None,
+            log_id: None,
         }
     }
 

@@ -125,7 +125,7 @@ impl Plan {
             via: self.via.clone(),
             primary: None,
             is_primary_by_default: false,
-log_id: None,
+            log_id: None,
         }
     }
 }

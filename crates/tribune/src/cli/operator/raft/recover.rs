@@ -1,8 +1,9 @@
 //! `tribune operator raft recover`: recovers a datacenter after permanent loss of quorum. Operates on a stopped
 //! server's data directory, and prints instructions if no servers are specified.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use tribune_agent::data_dir::{DataDir, RAFT_DIR};
@@ -10,6 +11,9 @@ use tribune_core::NodeName;
 use tribune_raft::ServerInfo;
 
 use crate::cli::output::{CommandResult, succeed_with};
+
+/// Time after which a server that does not accept a connection counts as lost. It allows for one retransmission.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Rebuilds a datacenter from its surviving servers after permanent loss of quorum. Stop the survivors, run this on
 /// each with the same server list, and restart them.
@@ -25,6 +29,9 @@ pub(in crate::cli) struct RaftRecoverArguments {
     /// other server has the data.
     #[arg(long)]
     salvage_journal: bool,
+    /// Recovers even if a majority of the servers seems to be running, or if this server does not know a listed ID.
+    #[arg(long)]
+    force: bool,
 }
 
 pub(in crate::cli) fn run(arguments: &RaftRecoverArguments) -> CommandResult {
@@ -44,6 +51,12 @@ pub(in crate::cli) fn run(arguments: &RaftRecoverArguments) -> CommandResult {
 
     let servers = arguments.servers.iter().map(|text| parse_server(text)).collect::<anyhow::Result<Vec<_>>>()?;
     let dir = data_dir.create_subdir(RAFT_DIR)?;
+    // The recovery itself reports, or salvages, a log that cannot be read.
+    if !arguments.force
+        && let Ok(recorded) = tribune_raft::recorded_servers(&dir, own)
+    {
+        check_survivors(&recorded, &servers)?;
+    }
     let done = tribune_raft::recover_membership(&dir, &datacenter, own, &servers, arguments.salvage_journal)?;
     succeed_with(format!(
         "Recovered: kept the log up to entry {}. Datacenter {datacenter} now has {} server(s).\n\
@@ -53,6 +66,30 @@ pub(in crate::cli) fn run(arguments: &RaftRecoverArguments) -> CommandResult {
         servers.len(),
         done.note.display()
     ))
+}
+
+/// Refuses a list that would split a working cluster in two, or wait for a server that does not exist.
+fn check_survivors(recorded: &[(ServerInfo, bool)], survivors: &[ServerInfo]) -> anyhow::Result<()> {
+    let known: Vec<&str> = recorded.iter().map(|(server, _)| server.id.as_str()).collect();
+    if let Some(unknown) = survivors.iter().find(|it| !known.is_empty() && !known.contains(&it.id.as_str())) {
+        bail!(
+            "{} is not one of the known servers ({}). Nothing was changed. Correct the ID, or use -force.",
+            unknown.id,
+            known.join(", ")
+        );
+    }
+
+    let voters = || recorded.iter().filter(|(_, is_voter)| *is_voter).map(|(server, _)| server.address);
+    let running = voters().filter(|address| TcpStream::connect_timeout(address, PROBE_TIMEOUT).is_ok());
+    let running: Vec<String> = running.map(|address| address.to_string()).collect();
+    if running.len() > voters().count() / 2 {
+        bail!(
+            "A majority of the servers is still running ({}), so a recovery would create a second cluster. Nothing was \
+             changed. Stop them first, or use -force if these addresses now belong to something else.",
+            running.join(", ")
+        );
+    }
+    Ok(())
 }
 
 fn parse_server(text: &str) -> anyhow::Result<ServerInfo> {
