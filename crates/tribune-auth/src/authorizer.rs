@@ -25,7 +25,7 @@ const TOKENS_MAX: u64 = 65_536;
 /// Maximum number of distinct permission sets shared between tokens.
 const RIGHTS_MAX: u64 = 4096;
 
-/// Timeout for checking with the leader whether a locally unknown token exists.
+/// Time after which the check of a locally unknown token fails, unless a leader is known and merely slow.
 const DECISION_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Minimum time between permission checks for a blocked caller. Every login changes the ACLs, and thousands of requests
@@ -187,13 +187,73 @@ impl Authorizer for CatalogAuthorizer {
                 return Ok(authority);
             }
             let deadline = Instant::now() + DECISION_TIMEOUT;
-            let read = self.catalog.read(&Topic::Acl, ReadConsistency::Consistent, &Authority::Unrestricted);
-            let no_leader = |_| CallError::NotSent("No cluster leader".to_owned());
-            let mut state = timeout(DECISION_TIMEOUT, read).await.map_err(no_leader)??;
+            let mut read = self.catalog.read(&Topic::Acl, ReadConsistency::Consistent, &Authority::Unrestricted);
+            let mut state = loop {
+                match timeout(DECISION_TIMEOUT, &mut read).await {
+                    Ok(state) => break state?,
+                    // The read ends at the hold timeout.
+                    Err(_) if self.catalog.is_current(&Topic::Acl, &Authority::Unrestricted) => {}
+                    Err(_) => return Err(CallError::NotSent("No cluster leader".to_owned()).into()),
+                }
+            };
             if self.first_token.as_ref() == Some(secret) {
                 state = self.wait_for_first_token(state, deadline).await?;
             }
             self.look_up(&state, secret).ok_or(AuthorizeError::UnknownToken)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::{AgentCommand, CommandOutcome, DatacenterName};
+
+    use super::*;
+
+    type Pending<'a, T> = BoxFuture<'a, Result<T, CallError>>;
+
+    struct SlowCatalog {
+        has_leader: bool,
+    }
+
+    impl Catalog for SlowCatalog {
+        fn cached(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
+            None
+        }
+
+        fn is_current(&self, _: &Topic, _: &Authority) -> bool {
+            self.has_leader
+        }
+
+        fn read<'a>(&'a self, _: &'a Topic, _: ReadConsistency, _: &'a Authority) -> Pending<'a, Arc<State>> {
+            Box::pin(async {
+                sleep(3 * DECISION_TIMEOUT).await;
+                Ok(Arc::default())
+            })
+        }
+
+        fn wait_for_change<'a>(
+            &'a self,
+            _: &'a Topic,
+            _: Index,
+            _: Duration,
+            _: &'a Authority,
+        ) -> Pending<'a, Arc<State>> {
+            unreachable!()
+        }
+
+        fn propose<'a>(&'a self, _: AgentCommand, _: &'a Authority) -> Pending<'a, CommandOutcome> {
+            unreachable!()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_leader_decides_on_an_unknown_token() {
+        for has_leader in [true, false] {
+            let scope = AccessScope { datacenter: DatacenterName::new("dc1").unwrap(), default: DefaultPolicy::Deny };
+            let authorizer = CatalogAuthorizer::new(Arc::new(SlowCatalog { has_leader }), scope);
+            let result = authorizer.authorize(&TokenSecret::new("new")).await;
+            assert_eq!(result == Err(AuthorizeError::UnknownToken), has_leader);
+        }
     }
 }
