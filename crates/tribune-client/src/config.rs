@@ -33,8 +33,12 @@ pub struct Config {
     pub tls: ClientTls,
     /// Timeout for establishing a connection.
     pub connect_timeout: Duration,
-    /// Timeout for a request. For a blocking query, it is added to the wait time.
+    /// Timeout for the start of a response, and for each further part. For a blocking query, it is added to the wait
+    /// time.
     pub request_timeout: Duration,
+    /// Further time to wait for the start of a response while the agent responds to pings. Zero by default, which fails
+    /// over to the next agent instead.
+    pub slow_response_max: Duration,
     /// Wait time of each blocking query of a watch. Agents cap it at ten minutes. A shorter time detects a dead
     /// connection sooner.
     pub watch_wait: Duration,
@@ -65,6 +69,7 @@ impl Default for Config {
             tls: ClientTls::default(),
             connect_timeout: Duration::from_secs(2),
             request_timeout: Duration::from_secs(5),
+            slow_response_max: Duration::ZERO,
             watch_wait: Duration::from_secs(60),
             retry: retry::RetryPolicy::default(),
             breaker: circuit_breaker::BreakerThresholds::default(),

@@ -7,6 +7,7 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use reqwest::Url;
+use tokio::time::{sleep, timeout};
 use tribune_api::error::{
     NO_CLUSTER_LEADER, NO_KNOWN_SERVERS, NO_PATH_TO_DATACENTER, NOT_READY, REMOTE_DC_UNREACHABLE,
 };
@@ -39,6 +40,7 @@ pub(crate) struct AgentEndpoint {
     in_process: Option<InProcessAgent>,
     breaker: Mutex<CircuitBreaker>,
     request_timeout: Duration,
+    slow_response_max: Duration,
     response_bytes_max: usize,
 }
 
@@ -80,6 +82,7 @@ impl AgentEndpoint {
             in_process: None,
             breaker: Mutex::new(CircuitBreaker::new(config.breaker.clone())),
             request_timeout: config.request_timeout,
+            slow_response_max: config.slow_response_max,
             response_bytes_max: config.response_bytes_max,
         })
     }
@@ -105,6 +108,37 @@ impl AgentEndpoint {
 
     /// Sends `request` and returns once the response headers have arrived.
     async fn send_for_head(&self, request: &ApiRequest) -> Result<reqwest::Response, AttemptError> {
+        let started = current_instant();
+        let time_max =
+            self.request_timeout.saturating_add(request.extra_timeout).saturating_add(self.slow_response_max);
+        tokio::select! {
+            biased;
+            sent = self.send_untimed(request) => sent,
+            () = sleep(time_max) => Err(self.timeout_error(time_max)),
+            () = Box::pin(self.wait_for_silence(request.extra_timeout)), if !self.slow_response_max.is_zero() => {
+                Err(self.timeout_error(Duration::from_secs((current_instant() - started).as_secs())))
+            }
+        }
+    }
+
+    /// Pings the agent after `wait`, and completes once it has not responded for the request timeout.
+    async fn wait_for_silence(&self, wait: Duration) {
+        // Any status is a sign of life.
+        let ping = ApiRequest::get(&["agent", "version"]);
+        sleep(wait).await;
+        loop {
+            sleep(self.request_timeout / 2).await;
+            if !matches!(timeout(self.request_timeout / 2, self.send_untimed(&ping)).await, Ok(Ok(_))) {
+                return;
+            }
+        }
+    }
+
+    fn timeout_error(&self, after: Duration) -> AttemptError {
+        AttemptError::OutcomeUnknown(AttemptFailure::Timeout { address: self.address.clone(), after })
+    }
+
+    async fn send_untimed(&self, request: &ApiRequest) -> Result<reqwest::Response, AttemptError> {
         let url = request.to_url(&self.base).map_err(AttemptError::Final)?;
         let mut builder = self.http.request(request.method.clone(), url).headers(self.headers.lock().clone());
         if let Some(body) = &request.body {
@@ -154,7 +188,8 @@ impl AgentEndpoint {
     async fn read_body(&self, mut response: reqwest::Response, limit: usize) -> Result<(Bytes, bool), AttemptError> {
         let mut body = BytesMut::new();
         loop {
-            match response.chunk().await {
+            let chunk = timeout(self.request_timeout, response.chunk()).await;
+            match chunk.map_err(|_| self.timeout_error(self.request_timeout))? {
                 Ok(Some(chunk)) if body.len() + chunk.len() <= limit => body.extend_from_slice(&chunk),
                 Ok(Some(chunk)) => {
                     body.extend_from_slice(&chunk[..limit - body.len()]);
@@ -181,33 +216,23 @@ pub(crate) struct AgentPermit<'a> {
 impl AgentPermit<'_> {
     /// Sends `request`, waits for the whole response and reports the result to the circuit breaker.
     pub(crate) async fn send_request(self, request: &ApiRequest) -> Result<RawResponse, AttemptError> {
-        let after = self.endpoint.request_timeout + request.extra_timeout;
-        let outcome = match tokio::time::timeout(after, self.endpoint.send_for_response(request)).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(self.timeout_error(after)),
-        };
+        let outcome = self.endpoint.send_for_response(request).await;
         self.record_result(outcome.as_ref().err());
         outcome
     }
 
     /// Sends `request` and returns the response while its body still streams in.
     pub(crate) async fn open_stream(self, request: &ApiRequest) -> Result<reqwest::Response, AttemptError> {
-        let after = self.endpoint.request_timeout;
-        let outcome = match tokio::time::timeout(after, self.endpoint.send_for_head(request)).await {
-            Ok(Ok(response)) if !response.status().is_success() => {
+        let outcome = match self.endpoint.send_for_head(request).await {
+            Ok(response) if !response.status().is_success() => {
                 let status = response.status();
                 let body = self.endpoint.read_body(response, ERROR_TEXT_BYTES_MAX).await;
                 body.and_then(|(text, _)| Err(classify_error_response(status, &text)))
             }
-            Ok(outcome) => outcome,
-            Err(_) => Err(self.timeout_error(after)),
+            outcome => outcome,
         };
         self.record_result(outcome.as_ref().err());
         outcome
-    }
-
-    fn timeout_error(&self, after: Duration) -> AttemptError {
-        AttemptError::OutcomeUnknown(AttemptFailure::Timeout { address: self.endpoint.address.clone(), after })
     }
 
     /// Any response shows that the agent works; only lost connections, timeouts and "cannot serve" count as failures.

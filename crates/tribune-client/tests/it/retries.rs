@@ -98,3 +98,23 @@ async fn refused_connection_is_a_connect_error() {
     };
     assert!(reason.contains("refused"), "{reason}");
 }
+
+#[tokio::test]
+async fn a_slow_agent_is_awaited_while_it_responds_to_pings() {
+    let request_timeout = Duration::from_secs(2);
+    let succeeds = async |ping: fn() -> Reply| {
+        let reply = move |_: usize, path: &str| match path {
+            "/v1/agent/version" => ping(),
+            _ => Reply::Late(request_timeout * 3 / 2),
+        };
+        let server = FakeAgent::start(reply).await;
+        let config = Config {
+            request_timeout,
+            slow_response_max: Duration::from_secs(60),
+            retry: tribune_client::retry::RetryPolicy::without_retries(),
+            ..config(&[&server.address])
+        };
+        Client::new(config).unwrap().query(&catalog::services()).await.is_ok()
+    };
+    assert_eq!(tokio::join!(succeeds(|| Reply::Status(404, "")), succeeds(|| Reply::Silence)), (true, false));
+}

@@ -140,6 +140,7 @@ impl ConnectionArguments {
             retry: retry::RetryPolicy::without_retries(),
             breaker: BreakerThresholds::disabled(),
             request_timeout: REQUEST_TIMEOUT,
+            slow_response_max: SLOW_RESPONSE_MAX,
             fallback_responses_max: 0,
             ..Config::default()
         })
@@ -192,6 +193,9 @@ impl ConnectionArguments {
 
 /// Request timeout. It is generous because a busy server can be slow and the user can see that the command is running.
 const REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+
+/// How long a command waits for an agent that responds to pings: the largest snapshot at 1 Mbit/s.
+const SLOW_RESPONSE_MAX: std::time::Duration = std::time::Duration::from_secs(3600);
 
 /// Runs the asynchronous part of a command on this thread.
 pub(super) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
