@@ -220,6 +220,11 @@ impl Federation {
         self.links.iter().flatten().try_for_each(|link| link.delay(round_trip / 2))
     }
 
+    /// Limits the rate of each connection between the datacenters.
+    pub fn limit_rate(&self, bytes_per_second: u32) -> Result<()> {
+        self.links.iter().flatten().try_for_each(|link| link.limit_rate(bytes_per_second))
+    }
+
     /// Closes every connection between the datacenters once.
     pub fn lose_connections(&self) -> Result<()> {
         self.links.iter().flatten().try_for_each(Link::lose_connections)

@@ -81,6 +81,8 @@ struct LinkState {
     silenced: BTreeSet<IpAddr>,
     /// One-way delay.
     delay: Duration,
+    /// Time to transmit one byte of a stream.
+    byte_time: Duration,
     /// Incremented to close all open connections.
     epoch: u64,
     /// Incremented on every change.
@@ -105,7 +107,8 @@ impl Link {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let condition = LinkCondition::Open;
         let silenced = BTreeSet::new();
-        let open = LinkState { condition, silenced, delay: Duration::ZERO, epoch: 0, version: 0 };
+        let open =
+            LinkState { condition, silenced, delay: Duration::ZERO, byte_time: Duration::ZERO, epoch: 0, version: 0 };
         let (state, states) = watch::channel(open);
         let counters = Arc::new(LinkCounters::default());
         for forward in forwards {
@@ -151,6 +154,11 @@ impl Link {
     /// Sets the one-way delay. A round trip takes twice as long.
     pub fn delay(&self, one_way: Duration) -> Result<()> {
         self.change(|state| state.delay = one_way)
+    }
+
+    /// Limits the rate of each direction of each connection. Excess data is queued.
+    pub fn limit_rate(&self, bytes_per_second: u32) -> Result<()> {
+        self.change(|state| state.byte_time = Duration::from_secs(1) / bytes_per_second)
     }
 
     /// Closes all open connections; new ones pass as before.

@@ -3,7 +3,7 @@
 //! | runtime | workload |
 //! |---|---|
 //! | consensus | Raft, its log and its connections; gossip; the leader's tasks |
-//! | requests | HTTP, DNS, the local agent, session leases, and all other calls from other nodes |
+//! | requests | HTTP, DNS, the local agent, session leases, agents' connections, and all other calls from nodes |
 //!
 //! The web UI has an additional thread of its own (`node/web_ui.rs`).
 //!

@@ -86,7 +86,7 @@ impl ServerAgent {
         security: &NodeSecurity,
     ) -> anyhow::Result<Self> {
         let StartContext { settings, id, advertised, data_dir, request_runtime, .. } = *context;
-        let new_client = |runtime: &Handle| security.lan_client().with_runtime(runtime.clone());
+        let new_client = |runtime: &Handle| security.lan_client().for_consensus().with_runtime(runtime.clone());
         let consensus = Handle::current();
         let addresses = Arc::new(ServerAddresses::new(pool.clone()));
         let transport = HttpRaftTransport {
@@ -182,7 +182,7 @@ impl ServerAgent {
         let NodeListenerContext { settings, frontend, rpc_service, nacos, takeover } = context;
         let limits = share_open_files(&settings.node_limits, NODE_SIXTEENTHS);
         let acceptor = Acceptor::new(listener, limits).with_counter(metrics::counter!("rpc.accept_conn"));
-        let acceptor = security.rpc_acceptor(acceptor)?;
+        let acceptor = security.rpc_acceptor(acceptor.with_request_runtime(self.request_runtime.clone()))?;
         let service = RpcServer {
             datacenter: settings.datacenter.clone(),
             id: self.own_info.id.clone(),

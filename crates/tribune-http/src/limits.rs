@@ -10,7 +10,7 @@ pub const REQUEST_BYTES_MAX: usize = 1024 * 1024;
 /// command.
 pub const CONFIGURED_BYTES_MAX: usize = tribune_raft::BODY_BYTES_MAX / 2;
 
-/// Timeout for receiving a request body, so that slow senders cannot hold requests open.
+/// Time within which a request body must end or make progress, so that slow senders cannot hold requests open.
 pub const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Memory limit for rendered responses, plain and compressed. At 100,000 instances the largest list takes about 60 MB.

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use metrics::Counter;
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
@@ -17,7 +18,8 @@ use tracing::debug;
 
 use crate::call::{IoStream, TwoWayTransport, run_reverse_connection};
 use crate::client_stream::ClientStream;
-use crate::connection_activity::{ConnectionActivity, ConnectionTimeout};
+use crate::connection_activity::ConnectionActivity;
+use crate::connection_end::ConnectionEnd;
 use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
 use crate::connection_service::{ClearText, ClientAddress, ConnectionService, RequestHandler, SharedHandler};
 use crate::http_server::HttpServer;
@@ -29,6 +31,7 @@ use crate::outgoing_body::{wait_for_stall, with_stall_detection};
 use crate::refusal;
 use crate::refusal_log::RefusalLog;
 use crate::request_body::RequestBody;
+use crate::runtime_handoff::{serve_on, take_consensus_prefix};
 use crate::tls::certificates::{TlsCredentials, TlsError};
 use crate::tls::handshake::{self, AcceptorTls, HandshakeError};
 use crate::tls::identity::{PeerIdentity, PeerRole};
@@ -57,6 +60,7 @@ pub struct Acceptor {
     accepted: Counter,
     is_long_poll: LongPollPredicate,
     stream_handler: Option<StreamHandler>,
+    request_runtime: Option<Handle>,
     admits_client: Box<dyn Fn(IpAddr) -> bool + Send + Sync>,
     grace_ended: Option<CancellationToken>,
 }
@@ -75,6 +79,7 @@ impl Acceptor {
             accepted: Counter::noop(),
             is_long_poll: |_| false,
             stream_handler: None,
+            request_runtime: None,
             admits_client: Box::new(|_| true),
             grace_ended: None,
         }
@@ -131,6 +136,13 @@ impl Acceptor {
         Self { reverse_transport: Some(transport), ..self }
     }
 
+    /// Runs TCP connections and their handshakes on `runtime`, except those of
+    /// [`NodeClient::for_consensus`](crate::NodeClient::for_consensus).
+    #[must_use]
+    pub fn with_request_runtime(self, runtime: Handle) -> Self {
+        Self { request_runtime: Some(runtime), ..self }
+    }
+
     /// Returns the socket's local address. Fails for a Unix socket.
     pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.listener.local_addr()
@@ -178,6 +190,7 @@ impl Acceptor {
             is_tls_optional: self.is_tls_optional,
             reverse_transport: self.reverse_transport,
             stream_handler: self.stream_handler,
+            request_runtime: self.request_runtime,
             stopped,
             handshake_log: RefusalLog::default(),
         });
@@ -259,7 +272,7 @@ impl AcceptLoop {
     ) {
         let exceeded = match self.limiter.try_acquire(client) {
             Ok(permit) => {
-                tasks.spawn(Arc::clone(server).serve_client(stream, client, handler.clone(), permit));
+                tasks.spawn(Arc::clone(server).dispatch_client(stream, client, handler.clone(), permit));
                 return;
             }
             Err(exceeded) => exceeded,
@@ -289,6 +302,7 @@ struct ConnectionServer {
     is_tls_optional: bool,
     reverse_transport: Option<TwoWayTransport>,
     stream_handler: Option<StreamHandler>,
+    request_runtime: Option<Handle>,
     stopped: watch::Receiver<bool>,
     /// Log of rejected handshakes.
     handshake_log: RefusalLog,
@@ -335,38 +349,34 @@ impl ConnectedClient {
     }
 }
 
-/// The reason a connection closed.
-enum ConnectionEnd {
-    Finished(std::io::Result<()>),
-    TimedOut(ConnectionTimeout),
-    /// The connection was evicted to make room for another client.
-    Evicted,
-    /// The client did not read its response in time.
-    Stalled,
-}
-
-impl ConnectionEnd {
-    fn log(self, client: IpAddr) {
-        match self {
-            Self::Finished(Ok(())) | Self::TimedOut(ConnectionTimeout::Idle) => {}
-            Self::Finished(Err(error)) => debug!(%client, %error, "connection closed with an error"),
-            Self::TimedOut(ConnectionTimeout::SlowHeader) => {
-                metrics::counter!("tribune.http.slow_headers").increment(1);
-                debug!(%client, "closed connection: timed out reading request headers");
-            }
-            Self::Evicted => {
-                metrics::counter!("tribune.http.connections_given_up").increment(1);
-                debug!(%client, "evicted connection of the client with the most connections");
-            }
-            Self::Stalled => {
-                metrics::counter!("tribune.http.answers_not_taken").increment(1);
-                debug!(%client, "closed connection: client did not read the response in time");
-            }
-        }
-    }
-}
-
 impl ConnectionServer {
+    /// Serves an accepted connection on the runtime that it belongs to.
+    fn dispatch_client(
+        self: Arc<Self>,
+        stream: AcceptedStream,
+        client: IpAddr,
+        handler: SharedHandler,
+        permit: ConnectionPermit,
+    ) -> BoxFuture<'static, ()> {
+        let (runtime, mut stream) = match (self.request_runtime.clone(), stream) {
+            (Some(runtime), AcceptedStream::Left(stream)) => (runtime, stream),
+            (_, stream) => return self.serve_client(stream, client, handler, permit),
+        };
+        Box::pin(async move {
+            let is_consensus = tokio::select! {
+                is_consensus = take_consensus_prefix(&mut stream) => is_consensus,
+                () = tokio::time::sleep(self.limits.handshake_timeout) => return,
+                () = self.wait_until_over(None, None, &permit) => return,
+            };
+            let serve = move |stream| self.serve_client(AcceptedStream::Left(stream), client, handler, permit);
+            if is_consensus {
+                serve(stream).await;
+            } else if let Err(error) = serve_on(&runtime, stream, serve).await {
+                debug!(%client, %error, "failed to serve connection on the request runtime");
+            }
+        })
+    }
+
     /// Serves an accepted connection. Plaintext and TLS use separate futures, so that neither pays for the other's
     /// size.
     fn serve_client(

@@ -1,4 +1,4 @@
-//! Collects a body into contiguous memory, with a size limit and a timeout.
+//! Collects a body into contiguous memory, with a size limit, for as long as it makes progress.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -7,6 +7,9 @@ use bytes::{Bytes, BytesMut};
 use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper::body::Body;
+use tokio::time::{Instant, timeout_at};
+
+use crate::request_body::UPLOAD_BYTES_MIN;
 
 /// An error collecting a body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -14,7 +17,7 @@ pub enum CollectError<E> {
     /// The body exceeds the limit. Holds a lower bound of its size in bytes.
     #[error("the body is too long: {0} bytes")]
     TooLong(u64),
-    /// The body did not complete in time.
+    /// The body stopped making progress.
     #[error("the body did not arrive in time")]
     TimedOut,
     /// The body stream failed.
@@ -33,18 +36,14 @@ impl<E> CollectError<E> {
     }
 }
 
-/// Collects a body of at most `bytes_max` bytes within `time_max`.
-pub async fn collect_body<B>(body: B, bytes_max: usize, time_max: Duration) -> Result<Bytes, CollectError<B::Error>>
+/// Collects a body of at most `bytes_max` bytes. It must end or grow by [`UPLOAD_BYTES_MIN`] within each `stall_max`.
+pub async fn collect_body<B>(body: B, bytes_max: usize, stall_max: Duration) -> Result<Bytes, CollectError<B::Error>>
 where
     B: Body<Data = Bytes>,
 {
     if body.is_end_stream() {
         return Ok(Bytes::new());
     }
-    tokio::time::timeout(time_max, collect_untimed(body, bytes_max)).await.unwrap_or(Err(CollectError::TimedOut))
-}
-
-async fn collect_untimed<B: Body<Data = Bytes>>(body: B, bytes_max: usize) -> Result<Bytes, CollectError<B::Error>> {
     let within = |bytes: u64| match bytes > bytes_max as u64 {
         true => Err(CollectError::TooLong(bytes)),
         false => Ok(()),
@@ -54,9 +53,17 @@ async fn collect_untimed<B: Body<Data = Bytes>>(body: B, bytes_max: usize) -> Re
     let mut body = pin!(body);
     let mut first = Bytes::new();
     let mut all = BytesMut::new();
-    while let Some(frame) = body.frame().await {
+    let mut deadline = Instant::now() + stall_max;
+    let mut progress = 0;
+    while let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(|_| CollectError::TimedOut)? {
         let Ok(data) = frame.map_err(CollectError::Broken)?.into_data() else { continue };
         within((first.len() + all.len() + data.len()) as u64)?;
+        progress += data.len();
+        if progress >= UPLOAD_BYTES_MIN {
+            progress = 0;
+            deadline = Instant::now() + stall_max;
+        }
+
         // Most bodies arrive in a single frame, which needs no copy.
         if first.is_empty() && all.is_empty() {
             first = data;
@@ -74,7 +81,8 @@ mod tests {
     use std::pin::Pin;
     use std::task::{Context, Poll};
 
-    use http_body_util::Full;
+    use futures::StreamExt;
+    use http_body_util::{Full, StreamBody};
     use hyper::body::Frame;
 
     use super::*;
@@ -100,6 +108,18 @@ mod tests {
             };
             self.left = left;
             Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(chunk.as_bytes())))))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_body_is_collected_unless_it_trickles() {
+        for (chunk, expected) in [(UPLOAD_BYTES_MIN, Ok(10 * UPLOAD_BYTES_MIN)), (1, Err(CollectError::TimedOut))] {
+            let frames = futures::stream::iter(0..10).then(|_| async move {
+                tokio::time::sleep(TIME_MAX / 2).await;
+                Ok::<_, Infallible>(Frame::data(Bytes::from(vec![0; chunk])))
+            });
+            let collected = collect_body(StreamBody::new(frames), usize::MAX, TIME_MAX).await;
+            assert_eq!(collected.map(|body| body.len()), expected);
         }
     }
 

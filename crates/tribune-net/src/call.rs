@@ -43,6 +43,7 @@ pub(crate) use connect_error::ConnectError;
 pub(crate) use connector::{IoStream, NodeTls};
 pub use discovery::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
 pub use endpoint_health::EndpointStatus;
+pub(crate) use http_connection::KeepAlive;
 pub use remote_body::{BodyError, RemoteBody, remote_body};
 pub use response_markers::{
     FAILURE_HEADER, NOT_FEDERATED, STOPPING_HEADER, add_no_leader_hint, is_leaderless, mark_behind, mark_leaderless,
@@ -51,4 +52,5 @@ pub use response_markers::{
 pub use reverse_tunnel::ReverseTunnel;
 pub(crate) use reverse_tunnel::run_reverse_connection;
 pub use silence::{WAN_SILENCE_MAX, wait_for_silence};
+pub(crate) use timeout_grace::grace_after;
 pub use transport::{NodeTransport, RESPONSE_BYTES_MAX, TwoWayTransport};

@@ -7,10 +7,12 @@ use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio_util::sync::CancellationToken;
 
+use crate::call::{IoStream, KeepAlive};
 use crate::client_stream::ClientStream;
 use crate::connection_service::ConnectionService;
 use crate::limits::AcceptorLimits;
 use crate::long_poll::{LongPollPredicate, LongPollService};
+use crate::monitored_stream::{MonitoredStream, NO_PING_TIMEOUT};
 use crate::outgoing_body::StreamExecutor;
 
 /// Serves HTTP/1 and HTTP/2 on the connections of one acceptor.
@@ -18,6 +20,8 @@ pub(crate) struct HttpServer {
     http1: http1::Builder,
     http2: http2::Builder<StreamExecutor>,
     is_long_poll: LongPollPredicate,
+    /// Set if the clients are nodes.
+    keep_alive: Option<KeepAlive>,
 }
 
 impl HttpServer {
@@ -29,8 +33,13 @@ impl HttpServer {
             .max_headers(limits.header_fields_max)
             .max_buf_size(limits.header_bytes_max)
             .half_close(false);
-        let http2 = http2_builder(StreamExecutor { stall_max: limits.response_stall_max }, limits);
-        Self { http1, http2, is_long_poll }
+        let mut http2 = http2_builder(StreamExecutor { stall_max: limits.response_stall_max }, limits);
+        let keep_alive =
+            limits.node_silence_max.map(|timeout| KeepAlive { interval: limits.keep_alive_interval, timeout });
+        if keep_alive.is_some() {
+            http2.keep_alive_timeout(NO_PING_TIMEOUT);
+        }
+        Self { http1, http2, is_long_poll, keep_alive }
     }
 
     /// Serves until the client disconnects, or until `closing` is cancelled and in-flight requests have completed.
@@ -61,6 +70,10 @@ impl HttpServer {
         closing: &CancellationToken,
     ) -> hyper::Result<()> {
         service.activity.note_http2();
+        let stream: Box<dyn IoStream + '_> = match self.keep_alive {
+            Some(keep_alive) => Box::new(MonitoredStream::new(stream, keep_alive)),
+            None => Box::new(stream),
+        };
         let mut connection = pin!(self.http2.serve_connection(TokioIo::new(stream), service));
         tokio::select! {
             biased;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::progress::REQUEST_TIME_MAX;
+
 /// Idle time before the kernel sends a TCP keep-alive probe.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
 /// The same between datacenters. It exceeds the interval of the dialing side's pings, so only dead peers are probed.
@@ -65,6 +67,9 @@ pub struct AcceptorLimits {
     pub http2_window: u32,
     /// Idle time before an HTTP/2 keep-alive ping is sent.
     pub keep_alive_interval: Duration,
+    /// Time after that ping within which any byte must arrive from a node. `None` for other clients, which must respond
+    /// to the ping itself.
+    pub node_silence_max: Option<Duration>,
     /// Idle time before the kernel sends a TCP keep-alive probe.
     pub tcp_keep_alive: Duration,
     /// Timeout for the TLS handshake.
@@ -96,6 +101,7 @@ impl AcceptorLimits {
             http2_streams_max: HTTP2_STREAMS_MAX,
             http2_window: HTTP2_WINDOW,
             keep_alive_interval: TCP_KEEPALIVE,
+            node_silence_max: None,
             tcp_keep_alive: TCP_KEEPALIVE,
             handshake_timeout: Duration::from_secs(5),
             memory_per_client_bytes_max: MEMORY_PER_CLIENT_BYTES_MAX,
@@ -115,6 +121,9 @@ impl AcceptorLimits {
             http2_streams_max: NODE_STREAMS_MAX,
             http2_window: NODE_WINDOW,
             keep_alive_interval: Duration::from_secs(10),
+            node_silence_max: Some(Duration::from_secs(20)),
+            // A node opens its flow-control window in large steps, which are far apart on a slow link.
+            response_stall_max: REQUEST_TIME_MAX,
             // Bodies share a connection, and a large one may delay the others.
             upload_interval: Duration::from_secs(30),
             ..Self::new("too many connections from your address; multiplex requests over one connection")

@@ -141,6 +141,7 @@ impl From<ForwardError> for CallError {
     fn from(failure: ForwardError) -> Self {
         match failure {
             ForwardError::OutcomeUnknown(reason) => Self::Unknown(reason),
+            ForwardError::TimedOut => Self::Unknown(failure.to_string()),
             ForwardError::UnknownToken(reason) | ForwardError::Denied(reason) => Self::Denied(reason),
             ForwardError::Refused(..) | ForwardError::UnknownDatacenter => Self::Refused(failure.to_string()),
             ForwardError::Unreachable | ForwardError::NotFederated { .. } | ForwardError::NoServers => {

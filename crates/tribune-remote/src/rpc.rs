@@ -40,7 +40,5 @@ pub use server::RpcService;
 
 /// Maximum response size in bytes. A larger slice is rejected rather than truncated.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 32 << 20;
-/// Timeout for receiving a complete response body.
-pub(crate) const COLLECT_MAX: Duration = Duration::from_secs(30);
 /// Maximum wait of a blocking call.
 const WAIT_MAX: Duration = Duration::from_secs(60);

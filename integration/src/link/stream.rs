@@ -116,8 +116,10 @@ async fn copy_delayed(
     let delays = states.clone();
     let read = async move {
         let mut buffer = vec![0; PART_BYTES];
+        let mut sent = Instant::now();
         while let Ok(length) = reader.read(&mut buffer).await {
-            let due = Instant::now() + delays.borrow().delay;
+            sent = sent.max(Instant::now()) + delays.borrow().byte_time * length as u32;
+            let due = sent + delays.borrow().delay;
             // An empty chunk signals end of stream.
             if sender.send((due, buffer[..length].to_vec())).await.is_err() || length == 0 {
                 return;

@@ -2,4 +2,5 @@
 
 mod restarts;
 mod slow_servers;
+mod slow_transfers;
 mod staleness;

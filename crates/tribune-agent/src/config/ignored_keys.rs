@@ -27,11 +27,7 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
     (Silent, |written| whole_number(written, &(0..=3)).map(drop), "protocol raft_protocol"),
     // Consul overwrites these with the details of its build. Its Go test helper writes `version`.
     (Silent, TEXT, "build_date revision version version_metadata version_prerelease"),
-    (
-        Unsupported("a request body must arrive within 30s, and a snapshot within 10m"),
-        DURATION,
-        "http_config.read_timeout",
-    ),
+    (Unsupported("a request body must grow by 64 kB in 10s"), DURATION, "http_config.read_timeout"),
     (
         Unsupported("max_query_time limits waits, and a client that stops reading for 30s is disconnected"),
         DURATION,

@@ -21,7 +21,7 @@ use tribune_core::federation::{FederationStatus, RemoteCatalogs};
 use tribune_core::{Authority, DatacenterName, Index, NodeName, Timestamp};
 use tribune_gossip::{GossipPool, KeyringError, KeyringReport, MemberStatus};
 use tribune_http::{ForwardedCall, KeyringCommand, OperationError, ServerOperations};
-use tribune_net::{NodeTransport as _, RemoteBody, collect_body};
+use tribune_net::{BODY_STALL_MAX, NodeTransport as _, REQUEST_TIME_MAX, RemoteBody, collect_body};
 use tribune_remote::write_origin;
 
 use super::{NO_FEDERATION, RunningNode, RunningRole};
@@ -31,8 +31,6 @@ use crate::membership;
 use crate::server::ServerAgent;
 use crate::server::disk_usage::measure_disk_usage;
 
-/// Timeout for a call forwarded to the leader or another datacenter.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum response size of a forwarded call, in bytes.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
@@ -79,7 +77,7 @@ impl ServerOperations for RunningNode {
             let server = self.require_server()?;
             let leader = server.replica.cluster().leader.ok_or_else(|| host_error(NO_CLUSTER_LEADER))?;
             let request = build_request(call)?;
-            let deadline = Instant::now() + FORWARD_TIMEOUT;
+            let deadline = Instant::now() + REQUEST_TIME_MAX;
             let sent = server.rpc_client.send(&server.current_endpoint(&leader), request, deadline).await;
             collect_response(sent.map_err(host_error)?).await
         })
@@ -150,9 +148,7 @@ impl ServerOperations for RunningNode {
         Box::pin(async move {
             let federation = self.federation().ok_or_else(|| host_error(NO_PATH_TO_DATACENTER))?;
             let request = build_request(call)?.map(Full::new);
-            let forwarding = async { collect_response(federation.forwarder.handle(datacenter, request).await).await };
-            let result = tokio::time::timeout(FORWARD_TIMEOUT, forwarding).await;
-            result.map_err(|_| host_error("the remote datacenter did not respond in time"))?
+            collect_response(federation.forwarder.handle(datacenter, request).await).await
         })
     }
 
@@ -305,7 +301,7 @@ fn build_request(call: ForwardedCall) -> Result<Request<Bytes>, OperationError> 
 
 async fn collect_response(response: Response<RemoteBody>) -> Result<Response<Bytes>, OperationError> {
     let (head, body) = response.into_parts();
-    let body = collect_body(body, RESPONSE_BYTES_MAX, FORWARD_TIMEOUT).await.map_err(host_error)?;
+    let body = collect_body(body, RESPONSE_BYTES_MAX, BODY_STALL_MAX).await.map_err(host_error)?;
     let mut reply = Response::new(body);
     *reply.status_mut() = head.status;
     *reply.headers_mut() = head.headers;

@@ -63,7 +63,7 @@ use crate::tls::identity::IDENTITY_PATH;
 /// The RPC path on which servers forward changes of Nacos instances.
 pub(crate) const NACOS_PATH: &str = "/rpc/nacos";
 
-/// Timeout for receiving a request body.
+/// Time within which a request body must end or make progress.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum size of a keyring request, which holds all keys of a member, or its name and one key.

@@ -21,24 +21,20 @@ const TOO_LARGE: u16 = 413;
 /// Maximum size of a snapshot archive, in bytes. A state with a million instances compresses to less.
 const SNAPSHOT_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// Timeout for receiving a snapshot archive, which may arrive over a slow link.
-const SNAPSHOT_BODY_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// The maximum size and the receive timeout of a route's request bodies.
+/// The maximum size of a route's request bodies.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BodyLimit {
     bytes_max: usize,
-    timeout: Duration,
     /// The configuration key that sets the maximum size.
     setting: Option<&'static str>,
 }
 
 impl BodyLimit {
     /// The limit for routes without their own.
-    const STANDARD: Self = Self { bytes_max: REQUEST_BYTES_MAX, timeout: REQUEST_BODY_TIMEOUT, setting: None };
+    const STANDARD: Self = Self { bytes_max: REQUEST_BYTES_MAX, setting: None };
 
-    /// The limit for snapshot archives, which may arrive over a slow link.
-    const SNAPSHOT: Self = Self { bytes_max: SNAPSHOT_BYTES_MAX, timeout: SNAPSHOT_BODY_TIMEOUT, setting: None };
+    /// The limit for snapshot archives.
+    const SNAPSHOT: Self = Self { bytes_max: SNAPSHOT_BYTES_MAX, setting: None };
 
     /// Returns the limit for a request to `path` that entered at an agent with these settings.
     pub(crate) fn of(path: &str, settings: &EntrySettings) -> Self {
@@ -52,7 +48,7 @@ impl BodyLimit {
 
     /// Returns a limit whose size is set by a configuration key, possibly on another node.
     fn configured(bytes_max: usize, setting: &'static str) -> Self {
-        Self { bytes_max: bytes_max.min(CONFIGURED_BYTES_MAX), setting: Some(setting), ..Self::STANDARD }
+        Self { bytes_max: bytes_max.min(CONFIGURED_BYTES_MAX), setting: Some(setting) }
     }
 
     /// Rejects a body whose `Content-Length` exceeds the limit, without reading it.
@@ -83,17 +79,17 @@ pub(crate) async fn collect_request(mut request: Request, limit: BodyLimit) -> R
 
 /// Reads the whole body, or fails with the limit that it exceeds.
 async fn read_body(mut body: Body, limit: BodyLimit) -> Result<Bytes, ApiError> {
-    let read = collect_body(&mut body, limit.bytes_max, limit.timeout).await.map_err(|error| match error {
+    let read = collect_body(&mut body, limit.bytes_max, REQUEST_BODY_TIMEOUT).await.map_err(|error| match error {
         CollectError::TooLong(bytes) => limit.too_large_error(bytes),
         CollectError::TimedOut => {
-            let seconds = limit.timeout.as_secs();
-            let text = format!("Request body did not arrive within {seconds} seconds");
+            let seconds = REQUEST_BODY_TIMEOUT.as_secs();
+            let text = format!("Request body made too little progress in {seconds} seconds");
             ApiError::new(408, text)
         }
         CollectError::Broken(reason) => ApiError::body_not_received(&reason),
     });
     if read.as_ref().is_err_and(|error| error.status == TOO_LARGE) {
-        let _drained = tokio::time::timeout(DRAIN_TIMEOUT.min(limit.timeout), drain_body(&mut body)).await;
+        let _drained = tokio::time::timeout(DRAIN_TIMEOUT, drain_body(&mut body)).await;
     }
     read
 }

@@ -12,8 +12,8 @@
 //! A slow response does not imply a dead connection. The nodes of a slow read are pinged, and the read keeps waiting if
 //! any of them responds.
 //!
-//! Between datacenters, a late ping is no failure either: only a node that sends no bytes at all is dead. See
-//! `liveness`.
+//! A late ping is no failure either: only a node that sends no bytes at all is dead. See `crate::progress`, and
+//! `liveness` for other datacenters.
 
 mod catch_up;
 mod hedged_read;
@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 use rand::RngExt;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 use tribune_core::{CallError, DatacenterName};
 
 use super::discovery::{DiscoveredEndpoint, NodeEndpoint};
@@ -42,13 +42,14 @@ use super::endpoint_health::EndpointStatus;
 use super::remote_body::RemoteBody;
 use super::response_markers::{has_no_leader_hint, is_behind, is_leaderless};
 use super::transport::NodeTransport;
+use crate::progress::REQUEST_TIME_MAX;
 
 use hedged_read::HedgedRead;
 use liveness::{LivenessChecks, ServerLiveness, SilenceRule};
 use tracked_transport::{TrackedTransport, probe_until_healthy};
 use wait_monitor::WaitMonitors;
 
-/// Maximum time to wait for any response, including one to a ping, at typical latency.
+/// Maximum time to wait for any byte from a node that has been pinged, at typical latency.
 pub const CONTACT_TIMEOUT: Duration = Duration::from_millis(900);
 /// Maximum extension of the contact timeout for high-latency links.
 const LATENCY_ALLOWANCE_MAX: Duration = Duration::from_secs(2);
@@ -66,6 +67,8 @@ const HEDGES_MAX: usize = 256;
 const ATTEMPTS_MAX: usize = 3;
 /// A blocking query that is sent within this time of its start keeps its full wait.
 const WAIT_OVERRUN_MAX: Duration = Duration::from_secs(1);
+/// The slowest upload that a deadline allows for: half of a link with 1 Mbit/s.
+const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 62_500;
 
 /// The retry semantics of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +85,14 @@ pub enum RequestKind {
 }
 
 impl RequestKind {
+    /// Returns the time for which a server may hold the request. Servers add up to a sixteenth to a wait.
+    pub fn wait_max(self) -> Duration {
+        match self {
+            Self::Wait(wait) | Self::Watch(wait) => wait + wait / 16,
+            Self::Read | Self::Write => Duration::ZERO,
+        }
+    }
+
     fn blocks(self) -> bool {
         matches!(self, Self::Wait(_) | Self::Watch(_))
     }
@@ -96,8 +107,8 @@ pub struct BalancedRequest {
     pub kind: RequestKind,
     /// Whether it is a blocking query that a provisional catalog can serve.
     pub is_stale_discovery: bool,
-    /// Timeout for the response from a reachable node.
-    pub response_timeout: Duration,
+    /// Time that a read may spend at servers that wait for a leader in vain, one after another.
+    pub leader_search_max: Duration,
     /// When the caller made the request.
     pub started: Instant,
     /// Returns a copy of a blocking query that waits for the given time.
@@ -105,6 +116,12 @@ pub struct BalancedRequest {
 }
 
 impl BalancedRequest {
+    /// Returns the deadline of all attempts together. Only a snapshot is large enough to extend it much.
+    pub fn deadline(&self) -> Instant {
+        let upload = Duration::from_secs(self.request.body().len() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
+        self.started + upload + self.kind.wait_max() + REQUEST_TIME_MAX
+    }
+
     /// Returns the request to send now. A retried blocking query waits only for its remaining time.
     fn current(&self) -> Cow<'_, Request<Bytes>> {
         match (self.kind, self.started.elapsed()) {
@@ -196,15 +213,15 @@ impl Balancer {
 
     /// Sends the request to one of the candidates and returns the response. Fails if no node responds at all within the
     /// contact timeout. [`CallError::NotSent`] means that retrying is safe; [`CallError::Refused`] means that the
-    /// reachable nodes do not know the local datacenter.
+    /// reachable nodes do not know the local datacenter. At its deadline, a request fails with [`CallError::Unknown`].
     pub async fn send(
         &self,
         candidates: &[DiscoveredEndpoint],
         request: &BalancedRequest,
         contact_timeout: Duration,
     ) -> Result<Response<RemoteBody>, CallError> {
-        let delivered = self.try_send(candidates, request, contact_timeout).await;
-        match delivered {
+        let delivered = timeout_at(request.deadline(), self.try_send(candidates, request, contact_timeout)).await;
+        match delivered.unwrap_or_else(|_| Err(timed_out())) {
             Err(CallError::NotSent(_)) if self.transport.health.lock().any_not_federated(candidates) => {
                 Err(CallError::Refused("the remote servers do not know this datacenter".to_owned()))
             }
@@ -277,9 +294,7 @@ impl Balancer {
             && !order.first().is_some_and(|best| self.is_proven(best, routed))
         {
             // Pinging in turn would take one silence limit per dead server.
-            let limit = routed.request.response_timeout.max(routed.contact_timeout);
-            let found = timeout(limit, Box::pin(rule.first_responsive())).await;
-            let responsive = found.ok().flatten().ok_or_else(no_response)?;
+            let responsive = Box::pin(rule.first_responsive()).await.ok_or_else(no_response)?;
             order.retain(|endpoint| endpoint != responsive);
             order.insert(0, responsive.clone());
         }
@@ -304,7 +319,6 @@ impl Balancer {
         order: &'a [NodeEndpoint],
         routed: &RoutedRequest<'_>,
     ) -> Result<(&'a NodeEndpoint, Response<RemoteBody>), CallError> {
-        let request = routed.request;
         let contact_timeout = routed.contact_timeout;
         let mut ping_until = Instant::now() + contact_timeout;
         let mut refusal = None;
@@ -313,7 +327,7 @@ impl Balancer {
             if !routed.is_usable(endpoint) {
                 continue;
             }
-            // After a response that there is no leader, a write goes to another server with the time that is left.
+            // After a response that there is no leader, the request goes only to a server that has one.
             if refusal.is_some() || !self.is_proven(endpoint, routed) {
                 if !self.is_responsive(endpoint, routed, ping_until).await {
                     continue;
@@ -324,13 +338,8 @@ impl Balancer {
                 }
             }
 
-            let whole = Instant::now() + request.response_timeout;
-            let deadline = match (&refusal, request.kind) {
-                (Some((_, deadline)), RequestKind::Write) => *deadline,
-                _ => whole,
-            };
-            match self.send_to_endpoint(endpoint, routed, deadline).await {
-                Ok(response) if is_leaderless(&response) => refusal = Some(((endpoint, response), deadline)),
+            match self.send_to_endpoint(endpoint, routed).await {
+                Ok(response) if is_leaderless(&response) => refusal = Some((endpoint, response)),
                 Err(CallError::NotSent(_)) => {}
                 sent => return Ok((endpoint, sent?)),
             }
@@ -339,12 +348,9 @@ impl Balancer {
         }
 
         match (refusal, resort) {
-            (Some((refusal, _)), _) => Ok(refusal),
+            (Some(refusal), _) => Ok(refusal),
             // During an election, every server waits for the result.
-            (None, Some(endpoint)) => {
-                let sent = self.send_to_endpoint(endpoint, routed, Instant::now() + request.response_timeout).await;
-                Ok((endpoint, sent?))
-            }
+            (None, Some(endpoint)) => Ok((endpoint, self.send_to_endpoint(endpoint, routed).await?)),
             (None, None) => Err(no_response()),
         }
     }
@@ -355,14 +361,13 @@ impl Balancer {
         &self,
         endpoint: &NodeEndpoint,
         routed: &RoutedRequest<'_>,
-        deadline: Instant,
     ) -> Result<Response<RemoteBody>, CallError> {
         let request = routed.request;
         let current = request.current();
         let blocks = request.kind.blocks();
         let (_, sent, result) = tokio::select! {
             biased;
-            attempt = self.attempt(endpoint.clone(), &current, routed, deadline) => attempt,
+            attempt = self.attempt(endpoint.clone(), &current, routed) => attempt,
             () = self.wait_monitors.wait_for_move(&self.transport, endpoint, routed), if blocks => {
                 return Err(CallError::Unknown("the server has lost its leader or stopped responding".to_owned()));
             }
@@ -392,10 +397,12 @@ impl Balancer {
         to: NodeEndpoint,
         request: &'a Request<Bytes>,
         routed: &'a RoutedRequest<'a>,
-        deadline: Instant,
     ) -> SendAttempt<'a> {
-        let Some(rule) = &routed.silence else { return self.transport.attempt(to, request, deadline) };
-        Box::pin(rule.guard(to.clone(), routed.request, self.transport.attempt(to, request, deadline)))
+        let attempt = self.transport.attempt(to.clone(), request, routed.request.deadline());
+        match &routed.silence {
+            Some(rule) => Box::pin(rule.guard(to, routed.request, attempt)),
+            None => Box::pin(self.transport.guard(to, routed.request.kind, attempt)),
+        }
     }
 
     /// Returns whether the request stays with this server because of an outage.
@@ -409,10 +416,10 @@ impl Balancer {
         has_responded && !routed.silence.as_ref().is_some_and(|rule| rule.is_suspect(endpoint))
     }
 
-    /// Returns whether the node responds to a ping by `until`, or before it is silent if the request has such a rule.
+    /// Returns whether the node responds to a ping before it is silent. `until` applies within a datacenter.
     async fn is_responsive(&self, endpoint: &NodeEndpoint, routed: &RoutedRequest<'_>, until: Instant) -> bool {
         let Some(rule) = &routed.silence else { return self.ping(endpoint, until).await };
-        timeout(routed.request.response_timeout, rule.check(endpoint)).await == Ok(ServerLiveness::Responsive)
+        rule.check(endpoint).await == ServerLiveness::Responsive
     }
 
     /// Returns whether the node responds to a ping. If not, it is ejected and probed.
@@ -435,6 +442,10 @@ impl Balancer {
         while probes.try_join_next().is_some() {}
         probes.spawn(probe_until_healthy(self.transport.clone(), endpoint.clone()));
     }
+}
+
+fn timed_out() -> CallError {
+    CallError::Unknown("timed out waiting for a response".to_owned())
 }
 
 fn no_response() -> CallError {

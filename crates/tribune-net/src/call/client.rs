@@ -40,7 +40,7 @@ pub struct NodeClientConfig {
     pub connect_timeout: Duration,
     /// Idle time before a keep-alive ping is sent.
     pub keep_alive_interval: Duration,
-    /// Timeout for the response to a keep-alive ping.
+    /// Time after a keep-alive ping within which any byte must arrive.
     pub keep_alive_timeout: Duration,
     /// Idle time before the kernel sends a TCP keep-alive probe.
     pub tcp_keep_alive: Duration,
@@ -103,7 +103,12 @@ impl NodeClient {
     }
 
     fn with_tls(tls: Option<NodeTls>) -> Self {
-        let connector = NodeConnector { tls, config: NodeClientConfig::default(), refusals: PeerRefusals::default() };
+        let connector = NodeConnector {
+            tls,
+            config: NodeClientConfig::default(),
+            refusals: PeerRefusals::default(),
+            is_consensus: false,
+        };
         Self::new(connector, None)
     }
 
@@ -140,6 +145,13 @@ impl NodeClient {
     #[must_use]
     pub fn with_runtime(self, runtime: Handle) -> Self {
         Self::new(self.0.connector.clone(), Some(runtime))
+    }
+
+    /// Returns a client with a new pool whose connections stay on the peer's consensus runtime. The peer must use
+    /// [`Acceptor::with_request_runtime`](crate::Acceptor::with_request_runtime).
+    #[must_use]
+    pub fn for_consensus(self) -> Self {
+        Self::new(NodeConnector { is_consensus: true, ..self.0.connector.clone() }, self.0.runtime.clone())
     }
 
     fn new(connector: NodeConnector, runtime: Option<Handle>) -> Self {

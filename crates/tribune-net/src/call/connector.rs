@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use http::uri::{Authority, Scheme};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tribune_core::CallError;
 
@@ -13,6 +13,7 @@ use super::discovery::NodeEndpoint;
 use super::http_connection::{self, ConnectionDriver, HttpConnection, KeepAlive, RequestOrigin};
 use super::read_clock::{ClockedStream, ReadClock};
 use crate::peer_refusals::PeerRefusals;
+use crate::runtime_handoff::CONSENSUS_PREFIX;
 use crate::socket;
 use crate::tls::certificates::{CertificateMaterial, TlsCredentials};
 use crate::tls::handshake::{self, ALPN_H2, ALPN_HTTP1, ALPN_REVERSE};
@@ -29,6 +30,8 @@ pub(crate) struct NodeConnector {
     pub(crate) config: NodeClientConfig,
     /// Records rejections by peers.
     pub(crate) refusals: PeerRefusals,
+    /// Whether connections start with [`CONSENSUS_PREFIX`].
+    pub(crate) is_consensus: bool,
 }
 
 /// TLS settings for connections to other nodes.
@@ -137,8 +140,11 @@ impl NodeConnector {
 
     async fn open_tcp(&self, to: &NodeEndpoint, clock: &ReadClock) -> Result<ClockedStream<TcpStream>, CallError> {
         let unreachable = |error: std::io::Error| CallError::NotSent(error.to_string());
-        let stream = socket::connect(to.address, self.config.source_address).await.map_err(unreachable)?;
+        let mut stream = socket::connect(to.address, self.config.source_address).await.map_err(unreachable)?;
         socket::tune(&stream, self.config.tcp_keep_alive, UNACKNOWLEDGED_MAX).map_err(unreachable)?;
+        if self.is_consensus {
+            stream.write_u8(CONSENSUS_PREFIX).await.map_err(unreachable)?;
+        }
         Ok(clock.track(stream))
     }
 }

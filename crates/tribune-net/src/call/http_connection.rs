@@ -25,6 +25,7 @@ use super::connector::IoStream;
 use super::protocol_sniffer::{PeerProtocol, ProtocolSniffer};
 use super::remote_body::{RemoteBody, received_body};
 use super::response_markers::STOPPING_HEADER;
+use crate::monitored_stream::{MonitoredStream, NO_PING_TIMEOUT};
 use crate::request_counter::{CountedRequest, RequestCounter};
 
 /// Flow-control windows per stream and per connection, in bytes. The connection window is many times larger, so that
@@ -48,15 +49,14 @@ const GOAWAY_TIMEOUT: Duration = Duration::from_millis(250);
 pub(crate) struct KeepAlive {
     /// Idle time before a ping is sent.
     pub(crate) interval: Duration,
-    /// Timeout for the ping response.
+    /// Time after the ping within which any byte must arrive.
     pub(crate) timeout: Duration,
 }
 
 impl KeepAlive {
     /// Settings between nodes, which detect a dead connection within six seconds.
     pub(crate) const NODES: Self = Self { interval: Duration::from_secs(2), timeout: Duration::from_secs(4) };
-    /// Settings between datacenters. The pings only keep the state of NATs and firewalls alive, and their responses may
-    /// be queued behind bulk data.
+    /// Settings between datacenters. The pings only keep the state of NATs and firewalls alive.
     pub(crate) const DATACENTERS: Self = Self { interval: Duration::from_secs(120), timeout: Duration::from_secs(20) };
 }
 
@@ -221,10 +221,10 @@ pub(crate) async fn open_http2(
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_local_error_reset_streams(LATE_FRAMES_MAX)
         .keep_alive_interval(keep_alive.interval)
-        .keep_alive_timeout(keep_alive.timeout)
+        .keep_alive_timeout(NO_PING_TIMEOUT)
         .keep_alive_while_idle(true);
 
-    let started = builder.handshake(TokioIo::new(stream)).await;
+    let started = builder.handshake(TokioIo::new(MonitoredStream::new(stream, keep_alive))).await;
     let (http, connection) = started.map_err(|error| match &*protocol.borrow() {
         PeerProtocol::Refused(reason) => reason.clone(),
         _ => ConnectError::Other(CallError::NotSent(describe_error(&error))),

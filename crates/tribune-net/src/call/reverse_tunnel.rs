@@ -27,6 +27,7 @@ use crate::connection_service::{ClientAddress, ConnectionService, RequestHandler
 use crate::http_server::http2_builder;
 use crate::limits::AcceptorLimits;
 use crate::memory::MemoryShare;
+use crate::monitored_stream::{MonitoredStream, NO_PING_TIMEOUT};
 use crate::tls::identity::{self, PeerIdentity};
 
 /// A reverse tunnel has no idle timeout here: the side that opened it decides.
@@ -121,7 +122,8 @@ impl ReverseTunnel {
         let limits = AcceptorLimits::for_nodes().for_datacenters();
         let mut builder = http2_builder(tasks.executor(), &limits);
         let ping_interval = self.keep_alive.interval.min(PING_INTERVAL_MAX);
-        builder.keep_alive_interval(ping_interval).keep_alive_timeout(self.keep_alive.timeout);
+        builder.keep_alive_interval(ping_interval).keep_alive_timeout(NO_PING_TIMEOUT);
+        let stream = MonitoredStream::new(self.stream, KeepAlive { interval: ping_interval, ..self.keep_alive });
 
         let service = ConnectionService {
             handler: SharedHandler::new(service),
@@ -133,7 +135,7 @@ impl ReverseTunnel {
             upload_interval: limits.upload_interval,
         };
 
-        let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(self.stream), service));
+        let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
         tokio::select! {
             ended = connection.as_mut() => {
                 return ended.map_err(|error| CallError::Unknown(describe_error(&error)).with_peer(self.address));

@@ -1,4 +1,4 @@
-//! Failure detection between datacenters. A link is down when it delivers no bytes although a response is due. A late
+//! Failure detection between nodes. A link is down when it delivers no bytes although a response is due. A late
 //! response proves nothing, because it may be queued behind other data or retransmissions.
 
 use std::time::Duration;

@@ -13,7 +13,12 @@ const GRACE_TIME: Duration = Duration::from_millis(450);
 /// read only after timers fire, so peers would otherwise be wrongly considered dead.
 pub(crate) async fn sleep_with_grace(until: Instant) {
     tokio::time::sleep_until(until).await;
-    if until.elapsed() >= LATE_WAKE_MIN {
-        tokio::time::sleep(GRACE_TIME).await;
+    if let Some(grace) = grace_after(until) {
+        tokio::time::sleep(grace).await;
     }
+}
+
+/// Returns the grace period, if any, for a timer that was set for `until` and has just fired.
+pub(crate) fn grace_after(until: Instant) -> Option<Duration> {
+    (until.elapsed() >= LATE_WAKE_MIN).then_some(GRACE_TIME)
 }

@@ -18,4 +18,6 @@ mod quiet_connections;
 mod reload;
 mod resource_exhaustion;
 mod reverse;
+mod runtime_handoff;
+mod slow_link;
 mod wan_balancer;

@@ -107,12 +107,11 @@ impl RemoteServers {
     }
 
     fn send(&self, kind: RequestKind, path: &str) -> JoinHandle<Result<Response<RemoteBody>, CallError>> {
-        let is_blocking = matches!(kind, RequestKind::Wait(_) | RequestKind::Watch(_));
         let request = BalancedRequest {
             request: request(path),
             kind,
             is_stale_discovery: false,
-            response_timeout: if is_blocking { WAIT } else { ms(10_000) },
+            leader_search_max: ms(10_000),
             started: Instant::now(),
             with_wait: |request, _| request.clone(),
         };

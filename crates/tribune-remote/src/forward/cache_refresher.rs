@@ -6,11 +6,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::StatusCode;
+use http::{HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
+use tribune_api::headers;
 use tribune_core::{Backoff, DatacenterName};
 use tribune_net::{BodyError, CollectError};
 
@@ -150,6 +151,12 @@ impl EntryRefresher {
         forwarded.kind = RequestKind::Watch(QUERY_WAIT);
         forwarded.hold = HoldPolicy::Never;
         let sent = self.transport.send(&self.datacenter, forwarded).await;
-        collect_response(sent.map_err(|failure| CollectError::Broken(BodyError::new(failure)))?).await
+        let response = sent.map_err(|failure| CollectError::Broken(BodyError::new(failure)))?;
+        if response.headers().get(headers::INDEX) != Some(&HeaderValue::from(index)) {
+            // Heartbeats must not confirm the entry while its replacement is in transit.
+            let last_contact = self.transport.last_contact(&self.datacenter);
+            self.cache.lock().set_live(&self.key, false, last_contact);
+        }
+        collect_response(response).await
     }
 }

@@ -3,11 +3,12 @@
 use bytes::Bytes;
 use http::response::Parts;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
+use tokio::time::Instant;
 use tribune_api::ApiError;
 use tribune_api::error::{NO_KNOWN_SERVERS, NO_PATH_TO_DATACENTER, REMOTE_DC_UNREACHABLE};
 use tribune_core::{AuthorizeError, CallError, DatacenterName};
 pub(crate) use tribune_net::mark_leaderless;
-use tribune_net::{FAILURE_HEADER, NOT_FEDERATED, RemoteBody, RequestKind};
+use tribune_net::{BalancedRequest, FAILURE_HEADER, NOT_FEDERATED, RemoteBody, RequestKind};
 
 use crate::forward::response_body::full_body;
 
@@ -38,6 +39,9 @@ pub enum ForwardError {
     /// A client agent cannot reach any of its servers. The request was not processed.
     #[error("{NO_KNOWN_SERVERS}")]
     NoServers,
+    /// A read reached its deadline, which does not imply that the servers are unreachable.
+    #[error("rpc error making call: timed out waiting for a response")]
+    TimedOut,
     /// The response was lost, so a write may or may not have been applied.
     #[error(
         "rpc error making call: the response was lost and the outcome is unknown ({0}); check the current state \
@@ -71,7 +75,15 @@ impl ForwardError {
         }
     }
 
-    /// Maps a balancer error for a request of this kind.
+    /// Maps a balancer's error for this request.
+    pub(crate) fn from_balancer(error: CallError, request: &BalancedRequest) -> Self {
+        match Self::from_call(error, request.kind) {
+            Self::Unreachable if Instant::now() >= request.deadline() => Self::TimedOut,
+            failure => failure,
+        }
+    }
+
+    /// Maps a transport error for a request of this kind.
     pub(crate) fn from_call(error: CallError, kind: RequestKind) -> Self {
         match (error, kind) {
             (CallError::Unknown(reason), RequestKind::Write) => Self::OutcomeUnknown(reason),
@@ -109,7 +121,7 @@ impl ForwardError {
             Self::Unreachable | Self::NoServers | Self::NotFederated { .. } => Some((FAILURE_HEADER, "unreachable")),
             Self::UnknownToken(_) => Some((DENIAL_HEADER, UNKNOWN_TOKEN)),
             Self::Denied(_) => Some((DENIAL_HEADER, MISSING_PERMISSION)),
-            Self::OutcomeUnknown(_) | Self::Refused(..) => None,
+            Self::TimedOut | Self::OutcomeUnknown(_) | Self::Refused(..) => None,
         }
     }
 

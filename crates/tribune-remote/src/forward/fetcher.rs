@@ -17,7 +17,7 @@ use tribune_api::read_scope::is_served_from_remote_cache;
 use tribune_api::{ApiError, EntrySettings, OriginAgent};
 use tribune_core::DatacenterName;
 use tribune_core::acl::TokenSecret;
-use tribune_net::{BodyError, CollectError, RemoteBody, collect_body};
+use tribune_net::{BODY_STALL_MAX, BodyError, CollectError, RemoteBody, collect_body};
 
 use crate::forward::cache::{AgedResponse, DEFAULT_AGE_MAX, ForwardCache, ForwardedResponse};
 use crate::forward::cache_refresher::CacheRefresher;
@@ -27,15 +27,13 @@ use crate::forward::response_body;
 use crate::forward::single_flight::{JoinPolicy, SingleFlight};
 
 /// See [`ForwardingConfig::hold_timeout`].
-pub(crate) const HOLD_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
+const HOLD_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
 /// Maximum size of a shared or cached response, in bytes. Larger ones are streamed to each client.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Maximum total size of responses being buffered. Beyond it they are streamed, because clients could otherwise have
 /// any number of distinct requests in flight.
 const COLLECTING_BYTES_MAX: usize = 128 << 20;
 const MEMORY_UNIT_BYTES: usize = 16 << 10;
-/// Timeout for receiving a complete response body.
-const COLLECT_MAX: Duration = Duration::from_secs(30);
 /// Endpoints that may be served from the cache. `?cached` has no effect on others.
 const CACHEABLE_PATHS: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/query/", "/v1/tribune/"];
 /// Endpoints whose responses are never shared between clients.
@@ -213,7 +211,7 @@ impl ResponseFetcher {
         match self.fetch_shared(datacenter, &forwarded, &classified, join).await {
             Ok(response) => Ok(build_response(&response)),
             Err(SharedFetchError::TooLong) => self.stream_response(datacenter, forwarded).await,
-            Err(SharedFetchError::Failure(failure)) if classified.allows_stale => {
+            Err(SharedFetchError::Failure(failure)) if classified.allows_stale && failure != ForwardError::TimedOut => {
                 self.last_good_response(datacenter, &classified.key, &classified.stale_limits).ok_or(failure)
             }
             Err(SharedFetchError::Failure(failure)) => Err(failure),
@@ -486,7 +484,7 @@ pub(crate) async fn collect_response(
     response: Response<RemoteBody>,
 ) -> Result<ForwardedResponse, CollectError<BodyError>> {
     let (head, body) = response.into_parts();
-    let body = collect_body(body, RESPONSE_BYTES_MAX, COLLECT_MAX).await?;
+    let body = collect_body(body, RESPONSE_BYTES_MAX, BODY_STALL_MAX).await?;
     let body = Bytes::copy_from_slice(&body);
     let mut headers = request::strip_hop_headers(head.headers);
     headers.values_mut().for_each(|value| *value = copy_value(value));

@@ -17,7 +17,7 @@ use tribune_core::acl::TokenSecret;
 use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::{Authority, DatacenterName};
 pub(crate) use tribune_net::RequestKind;
-use tribune_net::{BalancedRequest, CollectError, collect_body};
+use tribune_net::{BODY_STALL_MAX, BalancedRequest, CollectError, collect_body};
 
 use crate::forward::error::ForwardError;
 use crate::forward::origin_header::write_origin;
@@ -43,8 +43,6 @@ const PUBLIC_HEADERS: [&str; 4] =
 
 /// Maximum size of a forwarded request body, in bytes. The destination enforces per-endpoint limits.
 const REQUEST_BYTES_MAX: usize = 8 << 20;
-/// Timeout for receiving a request body.
-const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Creates a session, by default for the node at which the request entered.
 const SESSION_CREATE_PATH: &str = "/v1/session/create";
 /// The snapshot endpoint, which transfers the full state in either direction.
@@ -53,14 +51,12 @@ const SNAPSHOT_PATH: &str = "/v1/snapshot";
 const HISTORY_PATH: &str = "/v1/tribune/history";
 /// Maximum size of a forwarded snapshot, in bytes. It matches the HTTP server's limit.
 const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
-/// Timeout for creating, transferring or restoring a snapshot.
+/// Time that a server may take to create a snapshot.
 const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(600);
-/// Timeout for a response from a reachable node.
-const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
-/// Timeout for a reachable server to resolve a token. Without a leader it gives up after 1.5 seconds.
-const AUTHORIZE_TIME_MAX: Duration = Duration::from_millis(1800);
-/// Extra time allowed beyond a blocking query's wait. Servers add up to a sixteenth themselves.
-const WAIT_GRACE: Duration = Duration::from_secs(10);
+/// Time that a read may spend at servers without a leader: a little more than one of them holds it by default.
+const LEADER_SEARCH_MAX: Duration = Duration::from_secs(10);
+/// The same for resolving a token, which a server without a leader gives up after 1.5 seconds.
+const AUTHORIZE_LEADER_SEARCH_MAX: Duration = Duration::from_millis(1800);
 /// Maximum number of header fields in a forwarded request.
 pub(crate) const HEADER_FIELDS_MAX: usize = 100;
 
@@ -177,16 +173,6 @@ impl ForwardedRequest {
         })
     }
 
-    /// Returns the timeout for a response from a reachable node.
-    fn response_timeout(&self) -> Duration {
-        match self.kind {
-            RequestKind::Wait(wait) | RequestKind::Watch(wait) => wait + wait / 16 + WAIT_GRACE,
-            RequestKind::Write if self.target.path() == SNAPSHOT_PATH => SNAPSHOT_TIME_MAX,
-            RequestKind::Read if self.target.node_call() == Some(NodeCall::Authorize) => AUTHORIZE_TIME_MAX,
-            RequestKind::Read | RequestKind::Write => RESPONSE_TIME_MAX,
-        }
-    }
-
     /// Appends `datacenter` to the via header.
     #[must_use]
     pub(crate) fn via(mut self, datacenter: &DatacenterName) -> Self {
@@ -284,12 +270,15 @@ impl ForwardedRequest {
     /// Builds the request for a balancer.
     pub(crate) fn to_balanced(&self) -> Result<BalancedRequest, ForwardError> {
         let request = self.to_request()?;
-        let response_timeout = self.response_timeout();
+        let leader_search_max = match self.target.node_call() {
+            Some(NodeCall::Authorize) => AUTHORIZE_LEADER_SEARCH_MAX,
+            _ => LEADER_SEARCH_MAX,
+        };
         Ok(BalancedRequest {
             request,
             kind: self.kind,
             is_stale_discovery: self.is_stale_discovery(),
-            response_timeout,
+            leader_search_max,
             started: Instant::now(),
             with_wait,
         })
@@ -352,11 +341,8 @@ pub(crate) async fn collect_request(
     request: Request<impl Body<Data = Bytes, Error: Error + 'static>>,
 ) -> Result<ForwardedRequest, ForwardError> {
     let (head, body) = request.into_parts();
-    let (bytes_max, time_max) = match head.uri.path() {
-        SNAPSHOT_PATH => (SNAPSHOT_BYTES_MAX, SNAPSHOT_TIME_MAX),
-        _ => (REQUEST_BYTES_MAX, REQUEST_BODY_TIMEOUT),
-    };
-    let body = collect_body(body, bytes_max, time_max).await.map_err(|error| match error {
+    let bytes_max = if head.uri.path() == SNAPSHOT_PATH { SNAPSHOT_BYTES_MAX } else { REQUEST_BYTES_MAX };
+    let body = collect_body(body, bytes_max, BODY_STALL_MAX).await.map_err(|error| match error {
         CollectError::TooLong(_) => {
             let text = format!("Request body too large, max size: {bytes_max} bytes");
             ForwardError::refused(StatusCode::PAYLOAD_TOO_LARGE, text)

@@ -2,19 +2,16 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt, Full};
-use tribune_net::BodyError;
+use tribune_net::{BODY_STALL_MAX, BodyError};
 pub(crate) use tribune_net::{RemoteBody, remote_body};
 
 /// Maximum size of a streamed response, in bytes: several times the largest list of a large datacenter.
 pub(crate) const STREAMED_BYTES_MAX: u64 = 1 << 30;
-/// Maximum time that a response body may stall before it is aborted.
-const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// Creates a body from bytes in memory.
 pub(crate) fn full_body(bytes: Bytes) -> RemoteBody {
@@ -33,7 +30,7 @@ struct LimitedBody {
 }
 
 fn stall_timer() -> BoxFuture<'static, ()> {
-    Box::pin(tokio::time::sleep(STALL_MAX))
+    Box::pin(tokio::time::sleep(BODY_STALL_MAX))
 }
 
 impl Body for LimitedBody {

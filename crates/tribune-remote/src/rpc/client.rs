@@ -7,10 +7,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use tribune_core::{Authority, DatacenterName};
-use tribune_net::{CollectError, collect_body};
+use tribune_net::{BODY_STALL_MAX, CollectError, collect_body};
 
+use super::RESPONSE_BYTES_MAX;
 use super::messages::{decode_message, encode_message};
-use super::{COLLECT_MAX, RESPONSE_BYTES_MAX};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::DatacenterTransport;
 use crate::forward::request::{ForwardedRequest, RequestKind};
@@ -49,7 +49,7 @@ pub(crate) async fn send_call<A: DeserializeOwned>(
     let kind = forwarded.kind;
     let response = transport.send(datacenter, forwarded).await?;
     let (head, body) = response.into_parts();
-    let body = collect_body(body, RESPONSE_BYTES_MAX, COLLECT_MAX).await;
+    let body = collect_body(body, RESPONSE_BYTES_MAX, BODY_STALL_MAX).await;
     if !head.status.is_success() {
         return Err(ForwardError::from_rejection(&head, &body.unwrap_or_default()));
     }

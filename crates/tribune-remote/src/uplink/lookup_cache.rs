@@ -119,7 +119,7 @@ impl LookupCache {
             if cached.as_ref().is_some_and(|it| it.to_stale().is_some()) { REFRESH_TIMEOUT } else { FETCH_TIMEOUT };
         let call =
             rpc::call_server(self.slices.transport(), &self.own, NodeCall::Lookup, &request, RequestKind::Read, &key.1);
-        let failure = match timeout(limit, call).await.unwrap_or(Err(ForwardError::NoServers)) {
+        let failure = match timeout(limit, call).await.unwrap_or(Err(ForwardError::TimedOut)) {
             Ok((response, bytes)) => {
                 let result = to_cached(response, bytes, cached.as_deref(), &key.1).map(Arc::new);
                 match &result {

@@ -13,7 +13,7 @@ use tribune_core::{CallError, DatacenterName};
 use tribune_net::{BalancedRequest, Balancer, CONTACT_TIMEOUT, EndpointDiscovery, NodeTransport, RequestKind};
 
 use crate::forward::error::ForwardError;
-use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, HOLD_TIMEOUT_DEFAULT, read_age};
+use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, read_age};
 use crate::forward::request::{self, ForwardedRequest, HoldPolicy};
 use crate::forward::response_body::RemoteBody;
 
@@ -111,9 +111,7 @@ impl DatacenterTransport for ServerTransport {
         Box::pin(async move {
             self.requests.increment(1);
             let forwarded = if *datacenter == self.own { forwarded } else { forwarded.with_datacenter(datacenter) };
-            let mut request = forwarded.to_balanced()?;
-            // The servers hold requests too, and the usual timeout covers only the default.
-            request.response_timeout += self.hold_timeout.saturating_sub(HOLD_TIMEOUT_DEFAULT);
+            let request = forwarded.to_balanced()?;
             match self.send_with_hold(datacenter, &request, forwarded.hold).await {
                 Ok(response) => match ForwardError::from_response(&response) {
                     Some(failure) => Err(failure),
@@ -126,7 +124,7 @@ impl DatacenterTransport for ServerTransport {
                         Ok(response)
                     }
                 },
-                Err(error @ CallError::Unknown(_)) => Err(ForwardError::from_call(error, request.kind)),
+                Err(error @ CallError::Unknown(_)) => Err(ForwardError::from_balancer(error, &request)),
                 Err(CallError::NotSent(_) | CallError::Refused(_) | CallError::Denied(_)) => {
                     Err(ForwardError::NoServers)
                 }

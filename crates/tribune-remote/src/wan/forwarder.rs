@@ -17,15 +17,14 @@ use tribune_api::headers;
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, CallError, Catalog, DatacenterName, Index};
 use tribune_net::{
-    BalancedRequest, Balancer, DiscoveredEndpoint, EndpointStatus, FAILURE_HEADER, NOT_FEDERATED, NodeEndpoint,
-    NodeTransport, RemoteBody, WAN_SILENCE_MAX, wait_for_silence, without_response_markers,
+    BODY_STALL_MAX, BalancedRequest, Balancer, DiscoveredEndpoint, EndpointStatus, FAILURE_HEADER, NOT_FEDERATED,
+    NodeEndpoint, NodeTransport, RemoteBody, WAN_SILENCE_MAX, wait_for_silence, without_response_markers,
 };
 
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
 use crate::forward::request::{self, CLUSTER_HEADER, ForwardedRequest, RequestKind, TO_CLUSTER_HEADER};
 use crate::forward::target::NodeCall;
-use crate::rpc::COLLECT_MAX;
 use crate::wan::outbound_tokens::OutboundTokens;
 use crate::wan::topology::{WanRoute, WanTopology};
 
@@ -120,7 +119,7 @@ impl Forwarder {
         }
         let request = transport.address(forwarded, &route)?;
         let sent = transport.send_directly(datacenter, &request).await;
-        transport.check_response(datacenter, sent.map_err(|error| ForwardError::from_call(error, request.kind))?)
+        transport.check_response(datacenter, sent.map_err(|error| ForwardError::from_balancer(error, &request))?)
     }
 
     /// Sends a call to the WAN port of each server of this datacenter, including this one. Failures are only logged.
@@ -259,7 +258,7 @@ impl FederationTransport {
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let is_rejected = match sent {
             Ok(response) => return self.check_response(datacenter, response),
-            Err(error @ CallError::Unknown(_)) => return Err(ForwardError::from_call(error, request.kind)),
+            Err(error @ CallError::Unknown(_)) => return Err(ForwardError::from_balancer(error, request)),
             Err(error) => matches!(error, CallError::Refused(_)),
         };
         match Box::pin(self.send_by_relay(datacenter, self.neighbors(), request)).await {
@@ -318,14 +317,17 @@ impl FederationTransport {
         endpoint: &NodeEndpoint,
         forwarded: ForwardedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        let BalancedRequest { request, kind, response_timeout, started, .. } =
-            self.address(forwarded, &self.topology.route(datacenter)?)?;
+        let balanced = self.address(forwarded, &self.topology.route(datacenter)?)?;
+        let deadline = balanced.deadline();
+        let BalancedRequest { request, kind, started, .. } = balanced;
+        // The link detects a dead server sooner than a blocking call can.
+        let due = if kind == RequestKind::Read { started } else { started + kind.wait_max() + BODY_STALL_MAX };
         let silence = self.silence_limit(&self.topology.gateways(&endpoint.datacenter));
         let sent = tokio::select! {
             biased;
-            sent = self.nodes.send(endpoint, request, started + response_timeout + COLLECT_MAX) => sent,
+            sent = self.nodes.send(endpoint, request, deadline) => sent,
             () = self.topology.wait_for_move(datacenter, endpoint) => return Err(ForwardError::Unreachable),
-            () = wait_for_silence(&*self.nodes, endpoint, started, silence), if kind == RequestKind::Read => {
+            () = wait_for_silence(&*self.nodes, endpoint, due, silence) => {
                 Err(CallError::NotSent("the server is silent".to_owned()))
             }
         };
@@ -360,7 +362,7 @@ impl FederationTransport {
         let ends = Instant::now() + silence;
         while !left.is_empty() && Instant::now() < ends {
             let sent = self.balancer.send(&left, request, silence).await;
-            let response = sent.map_err(|error| ForwardError::from_call(error, request.kind))?;
+            let response = sent.map_err(|error| ForwardError::from_balancer(error, request))?;
             if ForwardError::from_response(&response).is_none() {
                 return self.check_response(datacenter, response);
             }

@@ -13,6 +13,7 @@ mod restriction;
 mod routing;
 mod sim;
 mod slices;
+mod slow_peers;
 mod sockets;
 mod tokens;
 mod topology;

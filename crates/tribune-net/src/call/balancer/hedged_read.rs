@@ -27,18 +27,19 @@ impl<'a> HedgedRead<'a> {
         Self { balancer, routed, order, started: Instant::now() }
     }
 
-    /// Returns the delay before hedging: a multiple of the first endpoint's usual latency.
+    /// Returns the delay before hedging: a multiple of the first endpoint's usual latency. It leaves half of the
+    /// contact timeout for the pings.
     fn hedge_delay(&self) -> Duration {
         let health = self.balancer.transport.health.lock();
         let usual = self.order.first().and_then(|first| health.measured_round_trip(first));
-        HEDGE_AFTER.max(usual.unwrap_or_default() * HEDGE_FACTOR).min(self.routed.contact_timeout)
+        HEDGE_AFTER.max(usual.unwrap_or_default() * HEDGE_FACTOR).min(self.routed.contact_timeout / 2)
     }
 
     pub(super) async fn run(self) -> Result<Response<RemoteBody>, CallError> {
         let balancer = self.balancer;
         let routed = self.routed;
         let contact_deadline = self.started + routed.contact_timeout;
-        let deadline = self.started + routed.request.response_timeout.max(routed.contact_timeout);
+        let search_until = self.started + routed.request.leader_search_max.max(routed.contact_timeout);
         let mut waiting = self.order.iter().take(ATTEMPTS_MAX).cloned();
         let mut attempts = FuturesUnordered::new();
         let mut pings = FuturesUnordered::new();
@@ -54,7 +55,7 @@ impl<'a> HedgedRead<'a> {
         let mut send_next = |attempts: &mut FuturesUnordered<SendAttempt<'a>>, in_flight: &mut Vec<NodeEndpoint>| {
             let Some(next) = waiting.find(|it| routed.is_usable(it)) else { return false };
             in_flight.push(next.clone());
-            attempts.push(balancer.attempt(next, &routed.request.request, routed, deadline));
+            attempts.push(balancer.attempt(next, &routed.request.request, routed));
             true
         };
 
@@ -76,11 +77,11 @@ impl<'a> HedgedRead<'a> {
                             }
                             refusal = Some(response);
                             // The next server may take equally long to report that it has no leader.
-                            Instant::now() + started.elapsed() <= deadline
+                            Instant::now() + started.elapsed() <= search_until
                         }
                         Err(error) => {
                             balancer.note_failure(&endpoint, &error, Some(started));
-                            Instant::now() < deadline
+                            refusal.is_none() || Instant::now() < search_until
                         }
                     };
                     if has_time {
@@ -93,16 +94,17 @@ impl<'a> HedgedRead<'a> {
                 Some(open) = pings.next(), if !pings.is_empty() => opened |= open,
                 () = &mut hedge, if !hedged => {
                     hedged = true;
-                    if !opened {
-                    for endpoint in in_flight.clone() {
-                        pings.push(async move { balancer.ping(&endpoint, contact_deadline).await });
-                    }}
                     permits.extend(balancer.hedge_permits.try_acquire());
                     if !permits.is_empty() && send_next(&mut attempts, &mut in_flight) {
                         metrics::counter!("tribune.wan.hedged").increment(1);
                     }
+                    if !opened {
+                        for endpoint in in_flight.clone() {
+                            pings.push(async move { balancer.ping(&endpoint, contact_deadline).await });
+                        }
+                    }
                 }
-                () = &mut give_up, if !opened => {
+                () = &mut give_up, if !opened && pings.is_empty() => {
                     let silent = CallError::Unknown("timed out waiting for a ping response".to_owned());
                     in_flight.iter().for_each(|it| balancer.note_failure(it, &silent, None));
                     return refusal.ok_or_else(no_response);

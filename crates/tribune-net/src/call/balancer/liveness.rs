@@ -34,11 +34,10 @@ use super::{
 use crate::call::discovery::{DiscoveredEndpoint, NodeEndpoint};
 use crate::call::remote_body::{BodyError, RemoteBody};
 use crate::call::silence::{WAN_SILENCE_MAX, wait_for_silence};
+use crate::progress::REQUEST_TIME_MAX;
 
 /// Maximum number of servers checked for one request: all servers of a large datacenter, but not those of every relay.
 const CHECKED_SERVERS_MAX: usize = 7;
-/// Timeout for a ping on a connection that keeps delivering other bytes.
-const PING_TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum time before a response counts as late, and the time between checks while a request is pending.
 const QUIET_MAX: Duration = Duration::from_secs(1);
 /// Time between checks of a server that holds a blocking query or an open response. Longer, because idle servers have
@@ -315,7 +314,7 @@ pub(super) async fn ping_until_silent(
     limit: Duration,
 ) -> (ServerLiveness, Option<CallError>) {
     let started = Instant::now();
-    let until = started + limit.max(PING_TIME_MAX);
+    let until = started + REQUEST_TIME_MAX;
     let ping = async {
         match transport.ping(endpoint, until).await {
             // A quiet connection may have broken long ago, which says nothing about the server.

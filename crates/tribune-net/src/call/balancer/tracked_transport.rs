@@ -13,16 +13,23 @@ use tribune_core::CallError;
 
 use super::liveness::{ServerLiveness, ping_until_silent};
 use super::outage_affinity::OutageAffinity;
-use super::{CONTACT_ROUND_TRIPS, CONTACT_TIMEOUT, LATENCY_ALLOWANCE_MAX, SendAttempt, no_response};
+use super::{
+    AttemptOutcome, CONTACT_ROUND_TRIPS, CONTACT_TIMEOUT, LATENCY_ALLOWANCE_MAX, RequestKind, SendAttempt, no_response,
+    timed_out,
+};
 use crate::call::discovery::NodeEndpoint;
 use crate::call::endpoint_health::{EndpointFailure, EndpointHealth};
 use crate::call::response_markers::{has_no_leader_hint, is_leaderless, is_not_federated};
-use crate::call::silence::WAN_SILENCE_MAX;
+use crate::call::silence::{WAN_SILENCE_MAX, wait_for_silence};
 use crate::call::timeout_grace;
 use crate::call::transport::NodeTransport;
+use crate::progress::REQUEST_TIME_MAX;
 
-/// Timeout for receiving a response body, sized for the largest body over a slow link.
-const BODY_TIME_MAX: Duration = Duration::from_secs(600);
+/// Time after a request's deadline for which its response may keep streaming: the largest snapshot at 1 Mbit/s.
+const BODY_TIME_MAX: Duration = Duration::from_secs(3600);
+/// Silence after which a node of this datacenter that owes a response is pinged, and the further silence after which
+/// the response is lost. Together they outlast a short pause, because a lost write cannot be retried.
+const RESPONSE_QUIET_MAX: Duration = Duration::from_secs(3);
 /// Probing of an ejected node stops after it has not been a candidate for this long.
 const PROBED_FOR: Duration = Duration::from_secs(60);
 
@@ -65,16 +72,50 @@ impl TrackedTransport {
         Instant::now() + CONTACT_TIMEOUT + self.latency_allowance(endpoint)
     }
 
-    /// Pings the node and records a successful response.
+    /// Pings the node and records a successful response. Fails at `until`, unless other bytes are arriving, behind
+    /// which the response may be queued.
     pub(super) async fn ping(&self, endpoint: &NodeEndpoint, until: Instant) -> Result<(), CallError> {
         let started = Instant::now();
-        let (_, _, result) = self.attempt(endpoint.clone(), &self.ping, until).await;
+        let deadline = started + REQUEST_TIME_MAX;
+        let silence = async {
+            timeout_grace::sleep_with_grace(until).await;
+            if let Some(last) = self.transport.last_received(endpoint).filter(|last| *last > started) {
+                wait_for_silence(&*self.transport, endpoint, last, CONTACT_TIMEOUT.max(until - started)).await;
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            (_, _, result) = self.attempt(endpoint.clone(), &self.ping, deadline) => result,
+            _ = Box::pin(tokio::time::timeout_at(deadline, silence)) => Err(timed_out()),
+        };
         result.map(|response| {
             self.note_success(endpoint, Some(started.elapsed()));
             self.health.lock().note_leader(endpoint, !is_leaderless(&response), Instant::now());
         })
     }
 
+    /// Runs an attempt at a node of this datacenter until it completes or the node falls silent.
+    pub(super) async fn guard(&self, to: NodeEndpoint, kind: RequestKind, attempt: SendAttempt<'_>) -> AttemptOutcome {
+        let sent = Instant::now();
+        tokio::select! {
+            biased;
+            outcome = attempt => outcome,
+            error = self.wait_until_lost(&to, sent + kind.wait_max()) => (to.clone(), sent, Err(error)),
+        }
+    }
+
+    async fn wait_until_lost(&self, endpoint: &NodeEndpoint, mut due: Instant) -> CallError {
+        loop {
+            wait_for_silence(&*self.transport, endpoint, due, RESPONSE_QUIET_MAX).await;
+            match Box::pin(self.ping(endpoint, Instant::now() + RESPONSE_QUIET_MAX)).await {
+                Err(error @ CallError::Unknown(_)) => return error,
+                // A node that is shutting down refuses the ping, but completes its requests.
+                _ => due = Instant::now(),
+            }
+        }
+    }
+
+    /// Sends a request. The caller enforces `deadline` for the response headers.
     pub(super) fn attempt<'a>(
         &'a self,
         to: NodeEndpoint,
@@ -83,13 +124,7 @@ impl TrackedTransport {
     ) -> SendAttempt<'a> {
         Box::pin(async move {
             let started = Instant::now();
-            let sent = tokio::select! {
-                biased;
-                sent = self.transport.send(&to, request.clone(), deadline + BODY_TIME_MAX) => sent,
-                () = timeout_grace::sleep_with_grace(deadline) => {
-                    Err(CallError::Unknown("timed out waiting for a response".to_owned()))
-                }
-            };
+            let sent = self.transport.send(&to, request.clone(), deadline + BODY_TIME_MAX).await;
             let result = match sent {
                 // The server may have just started. Its peers may know this datacenter, or will propagate it.
                 Ok(response) if is_not_federated(&response) => {

@@ -7,7 +7,9 @@ use http::StatusCode;
 use tokio::time::Instant;
 use tribune_core::federation::{NameConflict, Promotion};
 use tribune_core::{CallError, DatacenterName};
-use tribune_net::{NodeEndpoint, NodeTransport, WAN_SILENCE_MAX, collect_body, wait_for_silence};
+use tribune_net::{
+    BODY_STALL_MAX, NodeEndpoint, NodeTransport, REQUEST_TIME_MAX, WAN_SILENCE_MAX, collect_body, wait_for_silence,
+};
 
 use super::directory::PeerTrust;
 use super::message::{LinkCursor, LinkRequest, LinkResponse, LinkUpdate};
@@ -15,7 +17,7 @@ use super::table::PeerQuality;
 use super::{Links, no_state_error};
 use crate::forward::request::{ForwardedRequest, RequestKind};
 use crate::forward::target::NodeCall;
-use crate::rpc::{COLLECT_MAX, RESPONSE_BYTES_MAX, decode_message, encode_message, responded_at, wait_ms};
+use crate::rpc::{RESPONSE_BYTES_MAX, decode_message, encode_message, responded_at, wait_ms};
 use crate::wan::topology::{FeedHeartbeat, WanTopology};
 
 /// Maximum number of servers that a rejected datacenter contacts in addition to the join address.
@@ -94,9 +96,10 @@ impl Links {
         let request = call.via(&self.0.config.datacenter).to_request()?;
         let due = Instant::now() + wait;
         let exchange = async {
-            let response = transport.send(to, request, due + COLLECT_MAX).await.map_err(|it| it.without_peer(to))?;
+            let response =
+                transport.send(to, request, due + REQUEST_TIME_MAX).await.map_err(|it| it.without_peer(to))?;
             let status = response.status();
-            let body = collect_body(response.into_body(), RESPONSE_BYTES_MAX, COLLECT_MAX).await;
+            let body = collect_body(response.into_body(), RESPONSE_BYTES_MAX, BODY_STALL_MAX).await;
             Ok::<_, CallError>((status, body.map_err(|error| CallError::Unknown(error.to_string()))?))
         };
 
