@@ -396,6 +396,20 @@ paths:
             application/json:
               schema: {$ref: "#/components/schemas/TakeoverJob"}
         default: {$ref: "#/components/responses/Error"}
+    delete:
+      tags: [Operations]
+      operationId: cancelTakeoverJob
+      summary: Cancel a job
+      description: The job fails after its current step, unless the switch is already being committed.
+      parameters:
+        - {name: id, in: path, required: true, schema: {type: string}}
+      responses:
+        "200":
+          description: The job.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/TakeoverJob"}
+        default: {$ref: "#/components/responses/Error"}
 
   /v1/tribune/history:
     get:
@@ -765,6 +779,7 @@ components:
       properties:
         ID: {type: string}
         Steps: {type: array, items: {type: string}, description: The steps that have been started.}
+        Canceled: {type: boolean, description: Whether the operator has asked to stop.}
         Conversion:
           type: array
           nullable: true

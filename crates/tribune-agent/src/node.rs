@@ -134,7 +134,7 @@ pub(crate) struct RunningNode {
 
 impl RunningNode {
     pub(crate) fn new(settings: Settings, record: tribune_core::Node, parts: RunningParts) -> Arc<Self> {
-        Arc::new_cyclic(|me| Self {
+        let node = Arc::new_cyclic(|me| Self {
             weak_self: me.clone(),
             settings: ArcSwap::from_pointee(settings),
             record,
@@ -147,7 +147,9 @@ impl RunningNode {
             seen_event_ids: Mutex::default(),
             ui_sessions: tribune_ui::LoginSessions::default(),
             xds: Mutex::default(),
-        })
+        });
+        node.parts.takeover.node.get_or_init(|| Arc::downgrade(&node));
+        node
     }
 
     /// This node as the API lists it.

@@ -76,6 +76,8 @@ pub struct TakeoverJob {
     pub findings: Vec<TakeoverFinding>,
     /// The time from the decision to hold requests until the decision to resume them, in milliseconds.
     pub pause_millis: Option<u64>,
+    /// Whether the operator has asked to stop. The job then fails, unless the switch is already being committed.
+    pub canceled: bool,
     /// Whether the job has ended.
     pub done: bool,
     /// Why the job failed, if it did.

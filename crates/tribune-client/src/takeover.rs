@@ -1,5 +1,6 @@
 //! The live migration from Consul: `/v1/tribune/takeover`. Only agents with a `takeover` block serve it.
 
+use http::Method;
 pub use tribune_api::takeover::{TakeoverAction, TakeoverJob, TakeoverRoute};
 
 use crate::api_query::ApiQuery;
@@ -22,5 +23,10 @@ impl Client {
     pub async fn start_takeover(&self, action: TakeoverAction, force: bool) -> Result<TakeoverJob, Error> {
         let request = ApiRequest::put(&["tribune", "takeover", action.as_str()]);
         self.send_change_and_decode(&request.with_optional("force", force.then_some(""))).await
+    }
+
+    /// Asks the leader to end a job without a switch, and returns the job without waiting for its end.
+    pub async fn cancel_takeover(&self, id: &str) -> Result<TakeoverJob, Error> {
+        self.send_change_and_decode(&ApiRequest::new(Method::DELETE, &["tribune", "takeover", "jobs", id])).await
     }
 }

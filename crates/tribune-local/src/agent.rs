@@ -288,6 +288,10 @@ impl LocalAgent {
     /// Replaces the node's own record, for example after a metadata change.
     pub async fn update_node(&self, node: Node) -> Result<(), CallError> {
         self.state.node.store(Arc::new(node));
+        // A suspended sync resumes with a full one.
+        if self.state.is_suspended.load(Ordering::Acquire) {
+            return Ok(());
+        }
         self.sync_now().await
     }
 

@@ -229,12 +229,18 @@ impl TakeoverCoordinator {
                     Ok(state) => find_outdated(&state, &node, instances, checks),
                     Err(_) => LeaderReply::NotLeader,
                 },
-                LeaderCall::ReadJob { id } => {
-                    let job = self.jobs.lock().recent.iter().find(|job| job.id == id).cloned();
-                    job.map_or_else(|| LeaderReply::Refused(404, "the leader has changed".to_owned()), LeaderReply::Job)
+                LeaderCall::ReadJob { id } => self.read_job(&id),
+                LeaderCall::CancelJob { id } => {
+                    self.update_job(|job| job.canceled |= job.id == id);
+                    self.read_job(&id)
                 }
             }
         })
+    }
+
+    fn read_job(&self, id: &str) -> LeaderReply {
+        let job = self.jobs.lock().recent.iter().find(|job| job.id == id).cloned();
+        job.map_or_else(|| LeaderReply::Refused(404, "the leader has changed".to_owned()), LeaderReply::Job)
     }
 
     fn is_leader(&self) -> bool {

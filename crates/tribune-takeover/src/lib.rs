@@ -14,7 +14,9 @@ mod consul_api;
 mod data_dir;
 mod datacenters;
 mod marker;
+mod names;
 mod newer_fields;
+mod registrations;
 
 mod gate;
 mod idle_copy;

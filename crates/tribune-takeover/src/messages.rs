@@ -7,13 +7,14 @@ use serde::{Deserialize, Serialize};
 use tribune_api::takeover::{TakeoverAction, TakeoverJob};
 use tribune_core::acl::TokenSecret;
 use tribune_core::takeover::TakeoverState;
-use tribune_core::{CheckId, HealthStatus, InstanceId, ServiceName};
+
+use crate::registrations::NodeRegistrations;
 
 /// The path of these calls on the RPC port.
 pub const TAKEOVER_PATH: &str = "/rpc/takeover";
 
 /// Maximum size of a call, in bytes. A report on 20,000 instances with one check each fits.
-pub const TAKEOVER_REQUEST_BYTES_MAX: usize = 4 << 20;
+pub const TAKEOVER_REQUEST_BYTES_MAX: usize = 16 << 20;
 
 /// A call to the leader.
 #[derive(Debug, Serialize, Deserialize)]
@@ -32,6 +33,9 @@ pub(crate) enum LeaderCall {
         action: TakeoverAction,
         force: bool,
         token: TokenSecret,
+    },
+    CancelJob {
+        id: String,
     },
     ReadJob {
         id: String,
@@ -73,9 +77,8 @@ pub(crate) struct AgentReport {
     /// Whether Tribune knows the agent's DNS token.
     pub(crate) serves_dns: bool,
     pub(crate) node_id: String,
-    /// The ID, service and port of each instance that the agent would keep in the catalog.
-    pub(crate) instances: Vec<(InstanceId, ServiceName, u16)>,
-    pub(crate) checks: Vec<(CheckId, HealthStatus)>,
+    /// What the agent would keep in the catalog.
+    pub(crate) registrations: NodeRegistrations,
 }
 
 /// A member of Tribune's gossip pool that has not left.

@@ -4,6 +4,7 @@
 //! is in charge, and guessing would split the writes.
 
 mod handback;
+mod service_files;
 mod unguided;
 
 use std::path::PathBuf;
@@ -26,6 +27,7 @@ use crate::coordinator::poll_wait;
 use crate::data_dir::read_registrations;
 use crate::gate::RequestGate;
 use crate::messages::{AgentInstruction, AgentReport, LeaderCall, LeaderReply, TAKEOVER_PATH, TakeoverRequest};
+use crate::registrations::NodeRegistrations;
 
 /// How long a starting agent holds requests while it asks the leader whether it has missed a switch.
 const STARTUP_HOLD: Duration = Duration::from_secs(2);
@@ -63,8 +65,18 @@ pub trait TakeoverHost: Send + Sync + 'static {
     /// Discards cached permissions, because the ACLs have been replaced. Returns whether DNS is authorized.
     fn refresh_permissions(&self) -> BoxFuture<'_, bool>;
 
-    /// Returns the token that is most likely to have `agent:read` on Consul's agent.
+    /// Reloads this agent's configuration.
+    fn reload(&self) -> BoxFuture<'_, Result<(), String>>;
+
+    /// Returns false if the configured services, checks and node metadata are still those of the last [`Self::reload`].
+    fn may_have_new_definitions(&self) -> bool;
+
+    /// Returns the agent's own tokens that are likely to have `service:read` and `node:read`.
+    fn reading_secrets(&self) -> Vec<TokenSecret>;
+
+    /// Returns the token that is most likely to have `agent:write` on Consul's agent.
     fn agent_secret(&self) -> TokenSecret;
+
     /// Returns the secret that a registration is written with, or `None` for the default token.
     fn secret_of(&self, token: &SyncToken) -> Option<TokenSecret>;
 }
@@ -232,9 +244,14 @@ impl TakeoverParticipant {
             return Some(self.build_report(Err(reason), false));
         }
 
+        let not_reloaded = match self.reload_idle_agent(registry).await {
+            Ok(warning) => warning,
+            Err(reason) => return Some(self.build_report(Err(reason), false)),
+        };
         let copied = self.copy_registrations(registry, FIRST_RESULT_WAIT).await;
         if registry == ActiveRegistry::Tribune {
-            return Some(self.build_report(copied, true));
+            // Consul lacks the new tokens until the pause, which repeats the other warnings if they still apply.
+            return Some(self.build_report(copied.map(|_| Vec::from_iter(not_reloaded)), true));
         }
 
         let mut report = self.build_report(copied, self.config.host.refresh_permissions().await);
@@ -275,6 +292,9 @@ impl TakeoverParticipant {
         let has_consul = self.config.consul_data_dir.try_exists().unwrap_or(true);
         if has_consul && state.copied_in.map(|paused| paused + 1) != Some(version) {
             let _ = timeout(DRAIN_TIMEOUT, self.gate.pause()).await;
+            if let Err(error) | Ok(Some(error)) = self.reload_idle_agent(state.saved_route.registry).await {
+                warn!(error, "failed to reload the idle agent after a takeover that this agent has missed");
+            }
             while let Err(error) = self.catch_up(state).await {
                 warn!(error, "failed to copy this agent's registrations after a takeover that it has missed");
                 // Without them, Tribune's agent would deregister its services.
@@ -348,7 +368,9 @@ impl TakeoverParticipant {
     async fn copy_registrations(&self, from: ActiveRegistry, probe_wait: Duration) -> Result<Vec<String>, String> {
         let in_consul = self.read_consul_files().await?;
         if from == ActiveRegistry::Tribune {
-            return self.hand_back(in_consul).await;
+            let mut warnings = self.hand_back(in_consul).await?;
+            warnings.extend(self.compare_with_consul_agent(probe_wait).await?);
+            return Ok(warnings);
         }
         let agent = &self.config.local_agent;
         let warning = self.config.host.adopt_tokens().await?;
@@ -363,16 +385,12 @@ impl TakeoverParticipant {
     }
 
     fn build_report(&self, copied: Result<Vec<String>, String>, serves_dns: bool) -> AgentReport {
-        let registered = self.config.local_agent.snapshot();
-        let instances =
-            registered.services().map(|it| (it.instance.id.clone(), it.instance.name.clone(), it.instance.port));
         AgentReport {
             error: copied.as_ref().err().cloned(),
             warnings: copied.unwrap_or_default(),
             serves_dns,
             node_id: self.config.node_id.clone(),
-            instances: instances.collect(),
-            checks: registered.checks().map(|check| (check.spec.id.clone(), check.status)).collect(),
+            registrations: NodeRegistrations::of(&self.config.local_agent.snapshot()),
         }
     }
 }

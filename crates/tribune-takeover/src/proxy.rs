@@ -156,6 +156,7 @@ impl TakeoverParticipant {
                 return json_response(&TakeoverRouteBody { route, draining });
             }
             (Method::GET, _, Some(id)) => LeaderCall::ReadJob { id: id.to_owned() },
+            (Method::DELETE, _, Some(id)) => LeaderCall::CancelJob { id: id.to_owned() },
             (Method::PUT, Some(action), _) => {
                 let force = query.is_ok_and(|query| query.has_flag("force"));
                 LeaderCall::Start { action, force, token: request_token(&request) }

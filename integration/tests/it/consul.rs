@@ -10,5 +10,6 @@ mod faults;
 mod in_charge;
 mod lab;
 mod live;
+mod service_files;
 mod wakeups;
 mod workload;

@@ -1,10 +1,11 @@
 //! Assembles the migration from a running Consul, and connects it to the rest of the agent.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::{fs, io};
 
 use anyhow::{Context as _, anyhow};
+use arc_swap::ArcSwapOption;
 use futures::future::BoxFuture;
 use futures::future::OptionFuture;
 use tribune_api::takeover::TakeoverRoute;
@@ -22,7 +23,7 @@ use tribune_takeover::{
     TakeoverHost, TakeoverMember, TakeoverParticipant,
 };
 
-use super::{RunningParts, RunningRole};
+use super::{RunningNode, RunningParts, RunningRole};
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::{AgentTokenPurpose, ConsulAgentSettings, ConsulApiSettings, Settings};
 use crate::data_dir::{TAKEOVER_FILE, write_atomically};
@@ -37,6 +38,8 @@ pub(crate) struct TakeoverParts {
     pub(crate) coordinator: Option<Arc<TakeoverCoordinator>>,
     /// Only on servers.
     pub(crate) datacenters: Option<Arc<ConsulDatacenters>>,
+    /// The node that owns these parts. Set before they run.
+    pub(super) node: Arc<OnceLock<Weak<RunningNode>>>,
 }
 
 impl TakeoverParts {
@@ -67,6 +70,8 @@ impl TakeoverParts {
             tokens: parts.tokens.clone(),
             dns_config: parts.dns_config.clone(),
             security: parts.security.clone(),
+            node: takeover.node.clone(),
+            reloaded: ArcSwapOption::empty(),
         };
         takeover.participant = Some(Arc::new(TakeoverParticipant::new(ParticipantConfig {
             node: settings.identity.name.to_string(),
@@ -163,6 +168,9 @@ struct AgentTakeoverHost {
     tokens: Arc<AgentTokenStore>,
     dns_config: LiveDnsConfig,
     security: NodeSecurity,
+    node: Arc<OnceLock<Weak<RunningNode>>>,
+    /// The settings after the last reload for a switch.
+    reloaded: ArcSwapOption<Settings>,
 }
 
 impl TakeoverHost for AgentTakeoverHost {
@@ -225,6 +233,26 @@ impl TakeoverHost for AgentTakeoverHost {
             };
             authority.map(|authority| self.dns_config.authorize(Some(&authority))).is_ok()
         })
+    }
+
+    fn reload(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let node = self.node.get().and_then(Weak::upgrade).ok_or("the agent is stopping")?;
+            Box::pin(node.reload()).await.map_err(|error| format!("{error:#}"))?;
+            self.reloaded.store(Some(node.settings.load_full()));
+            Ok(())
+        })
+    }
+
+    fn may_have_new_definitions(&self) -> bool {
+        let current = self.node.get().and_then(Weak::upgrade).map(|node| node.settings.load_full());
+        let both = self.reloaded.load_full().zip(current);
+        both.is_none_or(|(old, new)| old.definitions != new.definitions || old.identity.meta != new.identity.meta)
+    }
+
+    fn reading_secrets(&self) -> Vec<TokenSecret> {
+        let tokens = self.tokens.load();
+        vec![tokens.for_use(AgentTokenPurpose::Agent), tokens.for_use(AgentTokenPurpose::Dns)]
     }
 
     fn agent_secret(&self) -> TokenSecret {

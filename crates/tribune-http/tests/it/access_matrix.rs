@@ -139,6 +139,7 @@ const CATALOG: &[Row] = &[
     ("GET /v1/tribune/takeover", "", "", Open),
     ("PUT /v1/tribune/takeover/run", "", "", Open),
     ("GET /v1/tribune/takeover/jobs/1", "", "", Open),
+    ("DELETE /v1/tribune/takeover/jobs/1", "", "", Open),
     ("GET /v1/status/leader", "", "", Open),
     ("GET /v1/status/peers", "", "", Open),
     ("GET /v1/query/named/execute", "", "service:db r, node:far r", Hidden("db-1")),

@@ -11,10 +11,11 @@ use tribune_api::takeover::{FindingSeverity, TakeoverAction, TakeoverFinding};
 use tribune_core::State;
 use tribune_core::takeover::{ActiveRegistry, MARKER_QUERY, TakeoverState};
 
-use super::findings::{self, list_names};
+use super::findings;
 use super::{CoordinatorConfig, JobRequest, TakeoverCoordinator, require_possible};
 use crate::marker::TakeoverMarker;
 use crate::messages::{AgentInstruction, AgentReport};
+use crate::names::list_names;
 
 /// Maximum duration of a pause. A session with the shortest TTL survives it.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -120,8 +121,17 @@ impl<'a> TakeoverAttempt<'a> {
         });
     }
 
-    /// Fails if a finding prevents the switch.
+    /// Fails if the operator has canceled the job. Steps are never interrupted, because an abandoned restore could
+    /// take effect during the next job.
+    pub(super) fn require_not_canceled(&self) -> Result<(), String> {
+        let mut is_canceled = false;
+        self.coordinator.update_job(|job| is_canceled = job.canceled);
+        if is_canceled { Err("the command was canceled".to_owned()) } else { Ok(()) }
+    }
+
+    /// Fails if a finding or the operator prevents the switch.
     pub(super) fn require_no_obstacle(&self) -> Result<(), String> {
+        self.require_not_canceled()?;
         let mut worst = None;
         self.coordinator.update_job(|job| worst = job.findings.iter().map(|finding| finding.severity).max());
         match worst {
@@ -199,6 +209,7 @@ impl<'a> TakeoverAttempt<'a> {
     where
         F: Future<Output = Result<T, String>>,
     {
+        self.require_not_canceled()?;
         self.begin_step("Holding requests");
         let state = self.confirmed_state().await?.takeover().paused();
         let started = Instant::now();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
-use tribune_api::snapshot::consul::ConsulOrigin;
+use tribune_api::snapshot::consul::{ConsulOrigin, ConversionReport};
 use tribune_api::takeover::FindingSeverity::{self, Error, Note, Warning};
 use tribune_api::takeover::TakeoverFinding;
 use tribune_core::acl::DefaultPolicy;
@@ -13,17 +13,14 @@ use tribune_core::{DatacenterName, FoldedName};
 
 use super::attempt::AgentReports;
 use crate::messages::TakeoverMember;
+use crate::names::list_names;
+use crate::registrations::{NodeRegistrations, RegistrationChanges};
 
-/// Maximum number of names in one finding.
-const NAMES_MAX: usize = 10;
+/// The major and minor version of the newest Consul that the tests have run against.
+const NEWEST_TESTED: (u64, u64) = (1, 8);
 
 /// Maximum number of findings that quote single agents.
 const QUOTES_MAX: usize = 20;
-
-pub(super) fn list_names(names: &[String]) -> String {
-    let more = names.len().checked_sub(NAMES_MAX).filter(|more| *more > 0).map(|more| format!(" and {more} more"));
-    names[..names.len().min(NAMES_MAX)].join(", ") + &more.unwrap_or_default()
-}
 
 pub(super) fn finding(severity: FindingSeverity, text: impl Into<String>) -> TakeoverFinding {
     TakeoverFinding { severity, text: text.into() }
@@ -85,17 +82,32 @@ pub(super) fn of_default_policy(agent: &Value, own: DefaultPolicy) -> Option<Tak
     Some(finding(severity, format!("acl.default_policy is {theirs} in Consul, but {own} in Tribune.")))
 }
 
-/// Compares Consul's members with Tribune's, and reports the records that Tribune does not accept.
+/// Notes a version of Consul, from `/v1/agent/self`, that may be newer than any that was tested.
+pub(super) fn of_version(agent: &Value) -> Option<TakeoverFinding> {
+    let version = agent["Config"]["Version"].as_str().unwrap_or_default();
+    let mut numbers = version.split('.').map_while(|number| number.parse::<u64>().ok());
+    let subject = match numbers.next().zip(numbers.next()) {
+        Some(release) if release <= NEWEST_TESTED => return None,
+        Some(_) => format!("Consul {version} is"),
+        None => "Consul's version is unknown, and may be".to_owned(),
+    };
+    let (major, minor) = NEWEST_TESTED;
+    let advice = "Rehearse run and undo with a copy of your data.";
+    Some(finding(Note, format!("{subject} newer than any that was tested ({major}.{minor}). {advice}")))
+}
+
+/// Reports the records that the other registry would not get.
+pub(super) fn of_conversion(report: &ConversionReport) -> impl Iterator<Item = TakeoverFinding> {
+    report.losses().map(|row| finding(Warning, format!("{} would be lost, as {}.", row.kind, row.explanation())))
+}
+
+/// Compares Consul's members with Tribune's, and reports the records that Tribune would not import.
 pub(super) fn of_archive(origin: &ConsulOrigin, members: &[TakeoverMember]) -> Vec<TakeoverFinding> {
     let proxies: BTreeSet<_> = members.iter().filter(|it| it.is_proxy).map(|it| FoldedName::new(&it.name)).collect();
     let agents: BTreeSet<_> = origin.agents.iter().map(|(name, _)| name.folded()).collect();
     let names = |of: &BTreeSet<_>, without| of.difference(without).map(FoldedName::to_string).collect::<Vec<_>>();
     let bypass =
         "Their clients would stay on Consul, and their nodes would leave the catalog after restored_node_timeout.";
-    let rejected = origin
-        .report
-        .rejected()
-        .map(|row| finding(Warning, format!("{} would be lost, as {}.", row.kind, row.explanation())));
     let members = [
         about(Warning, "Consul members without a Tribune proxy", &names(&agents, &proxies), bypass),
         about(
@@ -105,7 +117,7 @@ pub(super) fn of_archive(origin: &ConsulOrigin, members: &[TakeoverMember]) -> V
             "Give both agents of a host the same node_name.",
         ),
     ];
-    members.into_iter().flatten().chain(rejected).collect()
+    members.into_iter().flatten().chain(of_conversion(&origin.report)).collect()
 }
 
 /// Compares what each agent has registered with what Consul's catalog has for its node. The agent's version prevails
@@ -117,65 +129,35 @@ pub(super) fn of_registrations(
 ) -> Vec<TakeoverFinding> {
     let reports: BTreeMap<_, _> =
         reports.iter().filter(|(_, it)| it.error.is_none()).map(|(node, it)| (FoldedName::new(node), it)).collect();
-    let mut instances = BTreeMap::new();
-    let mut checks = BTreeMap::new();
-    for (node, report) in &reports {
-        instances.extend(report.instances.iter().map(|(id, name, port)| ((node, id.folded()), (name, *port))));
-        checks.extend(report.checks.iter().map(|(id, status)| ((node, id.folded()), *status)));
-    }
-
-    let mut lost = Vec::new();
-    let mut changed = Vec::new();
+    let mut catalog: BTreeMap<_, _> = reports.keys().map(|node| (node.clone(), NodeRegistrations::default())).collect();
     let mut node = None;
     for record in records {
-        match (record, node) {
-            (SnapshotRecord::Node(next), _) => {
-                node = reports.get_key_value(&next.value.name.folded()).map(|(name, _)| name)
-            }
+        if let SnapshotRecord::Node(next) = record {
+            node = catalog.get_mut(&next.value.name.folded());
+        }
+        match (record, &mut node) {
             (SnapshotRecord::Instance(it), Some(node)) if it.value.id.as_str() != SERVER_INSTANCE => {
-                match instances.remove(&(node, it.value.id.folded())) {
-                    None => lost.push(format!("instance {} on {node}", it.value.id)),
-                    Some(own) if own == (&it.value.name, it.value.port) => {}
-                    Some((name, port)) => {
-                        changed.push(format!("instance {} on {node} (to {name}, port {port})", it.value.id))
-                    }
-                }
+                node.instances.push(it.value.clone());
             }
             (SnapshotRecord::Check(it), Some(node)) if it.value.id.as_str() != LIVENESS_CHECK => {
-                match checks.remove(&(node, it.value.id.folded())) {
-                    None => lost.push(format!("check {} on {node}", it.value.id)),
-                    Some(own) if own == it.value.status => {}
-                    Some(own) => {
-                        changed.push(format!("check {} on {node} ({} to {own})", it.value.id, it.value.status))
-                    }
-                }
+                node.checks.push(it.value.clone());
             }
             _ => {}
         }
     }
 
-    let added: Vec<_> = instances.into_keys().map(|(node, id)| format!("instance {id} on {node}")).collect();
+    let mut changes = RegistrationChanges::default();
+    for (node, report) in &reports {
+        changes.add(node.as_str(), &catalog[node], &report.registrations);
+    }
+
     let has_other_id = |(name, id): &&(tribune_core::NodeName, String)| {
         reports.get(&name.folded()).is_some_and(|it| it.node_id != *id)
     };
     let renamed: Vec<_> = origin.agents.iter().filter(has_other_id).map(|(name, _)| name.to_string()).collect();
-    let findings = [
-        about(
-            Error,
-            "Agents whose node ID differs from Consul's",
-            &renamed,
-            "Check takeover.data_dir, and start them with an empty data_dir.",
-        ),
-        about(Warning, "Would be deregistered", &lost, "Give Tribune's agent the same service files as Consul's."),
-        about(
-            Warning,
-            "Would change",
-            &changed,
-            "Unless they are flapping, compare the configuration of the two agents.",
-        ),
-        about(Note, "Would be added", &added, "Their agents have them, but Consul's catalog does not."),
-    ];
-    findings.into_iter().flatten().collect()
+    let advice = "Check takeover.data_dir, and start them with an empty data_dir.";
+    let renamed = about(Error, "Agents whose node ID differs from Consul's", &renamed, advice);
+    renamed.into_iter().chain(changes.warnings().map(|text| finding(Warning, text))).collect()
 }
 
 /// Explains the effect on the other datacenters of Consul's federation. `listed` are those in `takeover.datacenter`.
@@ -204,4 +186,21 @@ pub(super) fn of_federation(
         ),
     ];
     findings.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_version_of_consul_that_was_not_tested_is_named() {
+        let text = |version| of_version(&json!({"Config": {"Version": version}})).map(|finding| finding.text);
+        assert_eq!([text("1.7.3"), text("1.8.7")], [None, None]);
+        for version in ["1.9.0", "1.10.1", "1.21.0+ent", "2.0.0"] {
+            assert!(text(version).unwrap().starts_with(&format!("Consul {version} is newer")));
+        }
+        assert!(text("").unwrap().contains("unknown"));
+    }
 }

@@ -96,13 +96,11 @@ impl TakeoverAttempt<'_> {
             )),
             _ => None,
         });
-        if let Some(policy) = config.authorizer.default_policy() {
-            let response = config.consul.get("/v1/agent/self", &self.request.token).await?;
-            self.note(findings::of_default_policy(
-                &serde_json::from_slice(response.body()).unwrap_or_default(),
-                policy,
-            ));
-        }
+
+        let response = config.consul.get("/v1/agent/self", &self.request.token).await?;
+        let agent: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
+        self.note(findings::of_version(&agent));
+        self.note(config.authorizer.default_policy().and_then(|policy| findings::of_default_policy(&agent, policy)));
 
         let response = config.consul.get("/v1/catalog/datacenters", &self.request.token).await?;
         let mut others: Vec<String> = serde_json::from_slice(response.body()).map_err(|error| error.to_string())?;

@@ -50,11 +50,14 @@ impl TakeoverAttempt<'_> {
         self.require_no_obstacle()?;
 
         // This removes services while Consul still has their tokens. Those with new tokens follow in the pause.
-        self.begin_step("Registering services with Consul's agents");
-        let (mut reports, missing) = self.survey().await?;
-        reports.retain(|_, report| report.error.is_some());
+        self.begin_step("Reloading Consul's agents, and registering services with them");
+        let (reports, missing) = self.survey().await?;
         self.note(findings::of_reports(&reports, &missing));
-        self.require_no_obstacle()?;
+        // Warnings end the job only in the pause, so that the operator has seen all of them before using -force.
+        if !missing.is_empty() || reports.values().any(|report| report.error.is_some()) {
+            self.require_no_obstacle()?;
+        }
+        self.require_not_canceled()?;
         self.begin_step("Restoring a snapshot in Consul");
 
         let copy = self.restore_in_consul(&foreign).await?;
@@ -75,6 +78,7 @@ impl TakeoverAttempt<'_> {
         let foreign = foreign.clone();
         let export = move || export_archive(&exported, datacenter.as_str(), &foreign, SystemTime::now().into());
         let export = compute(move || export().map_err(|error| error.0)).await?;
+        self.note(findings::of_conversion(&export.report));
         self.coordinator.update_job(|job| job.conversion = Some(export.report));
         // Consul cannot reject the restore of a former leader, which would undo the work of its successor.
         if self.confirmed_state().await?.takeover() != state.takeover() {

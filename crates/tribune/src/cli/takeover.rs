@@ -1,5 +1,7 @@
 //! `tribune takeover`: switches a running datacenter from Consul to Tribune, and back.
 
+use std::cell::Cell;
+use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -16,6 +18,7 @@ use super::output::{
     CommandResult, OutputFormat, error_text, print, replace_controls, request_failed, succeed_with_json,
 };
 use crate::columns::wrap_text;
+use crate::signals::HandledSignals;
 
 /// Interval at which the job is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,7 +29,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Width of a finding's text.
 const FINDING_COLUMNS: usize = 90;
 
-/// Switches a running datacenter from Consul to Tribune without downtime, and back.
+/// Switches a running datacenter from Consul to Tribune in one short pause, and back.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum TakeoverCommand {
     /// Reports what a switch would copy, what it would not, and which hosts bypass the proxy. Changes nothing in
@@ -70,8 +73,8 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
         TakeoverCommand::Finish(arguments) => return finish(arguments),
     };
     let client = arguments.connection.build_client()?;
-    let (job, registry) = block_on(async {
-        let job = follow_job(&client, start_job(&client, action, arguments.force).await?).await;
+    let (job, registry) = with_interrupts(async |is_interrupted| {
+        let job = follow_job(&client, start_job(&client, action, arguments.force).await?, is_interrupted).await;
         Ok((job, wait_until_resumed(&client).await))
     })?;
     if arguments.format.is_json() {
@@ -101,7 +104,7 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
 fn finish(arguments: &TakeoverFinishArguments) -> CommandResult {
     let client = arguments.connection.build_client()?;
     let action = TakeoverAction::Finish;
-    let job = block_on(async { Ok(follow_job(&client, start_job(&client, action, false).await?).await) })?;
+    let job = with_interrupts(async |is_interrupted| Ok(follow_job(&client, start_job(&client, action, false).await?, is_interrupted).await))?;
     if let Some(reason) = &job.error {
         bail!("Error: {}. It is safe to repeat the command.", replace_controls(reason));
     }
@@ -111,6 +114,30 @@ fn finish(arguments: &TakeoverFinishArguments) -> CommandResult {
     let findings = describe_job(&job, action);
     print(format!("{findings}The takeover is finished. You can stop Consul and remove the takeover blocks.\n"))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Runs `work` with a flag that the first signal sets. The second one abandons it.
+fn with_interrupts<T>(work: impl AsyncFnOnce(&Cell<bool>) -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let is_interrupted = Cell::new(false);
+    block_on(async {
+        let mut signals = HandledSignals::for_termination()?;
+        let mut work = Box::pin(work(&is_interrupted));
+        loop {
+            tokio::select! {
+                result = &mut work => return result,
+                _ = signals.next() => {}
+            }
+            if is_interrupted.replace(true) {
+                bail!("Error: the outcome is unknown. Run tribune status to see which registry is in charge.");
+            }
+            report("Canceling. Interrupt again to stop waiting.");
+        }
+    })
+}
+
+/// Prints a line to standard error. A closed terminal must not keep the job from being canceled.
+fn report(line: &str) {
+    let _ = writeln!(std::io::stderr(), "{line}");
 }
 
 async fn start_job(client: &Client, action: TakeoverAction, force: bool) -> anyhow::Result<TakeoverJob> {
@@ -123,14 +150,21 @@ async fn start_job(client: &Client, action: TakeoverAction, force: bool) -> anyh
 }
 
 /// Prints the steps of a job to standard error until it ends, or until it can no longer be read.
-async fn follow_job(client: &Client, mut job: TakeoverJob) -> TakeoverJob {
+async fn follow_job(client: &Client, mut job: TakeoverJob, is_interrupted: &Cell<bool>) -> TakeoverJob {
     let started = Instant::now();
     let mut last_read = Instant::now();
     let mut printed = 0;
     while !job.done {
         sleep(POLL_INTERVAL).await;
-        match client.query(&takeover::job(&job.id)).await {
-            Ok(response) => (job, last_read) = (response.value, Instant::now()),
+        let read = match is_interrupted.get() && !job.canceled {
+            true => client.cancel_takeover(&job.id).await,
+            false => client.query(&takeover::job(&job.id)).await.map(|response| response.value),
+        };
+        if read.as_ref().is_ok_and(|current| current.canceled && !job.canceled) {
+            report("The leader will stop after the current step.");
+        }
+        match read {
+            Ok(current) => (job, last_read) = (current, Instant::now()),
             Err(Error::Refused { status: 404, message }) => (job.done, job.error) = (true, Some(message)),
             Err(error) if last_read.elapsed() > SETTLE_TIMEOUT => {
                 job.done = true;
@@ -139,8 +173,11 @@ async fn follow_job(client: &Client, mut job: TakeoverJob) -> TakeoverJob {
             Err(_) => {}
         }
         for step in job.steps.iter().skip(std::mem::replace(&mut printed, job.steps.len())) {
-            eprintln!("{:5.1} s  {}", started.elapsed().as_secs_f32(), replace_controls(step));
+            report(&format!("{:5.1} s  {}", started.elapsed().as_secs_f32(), replace_controls(step)));
         }
+    }
+    if is_interrupted.get() && job.error.is_none() {
+        report("It was too late to cancel.");
     }
     job
 }

@@ -1,8 +1,11 @@
 //! Faults during a pause. Requests resume, no acknowledged write is lost, and all agents use the same registry.
 
-use std::io::Write as _;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
+use std::process::Stdio;
 
+use nix::sys::signal::{SIGINT, kill};
+use nix::unistd::Pid;
 use serde_json::json;
 use tribune_integration::{TestCluster, eventually};
 
@@ -142,4 +145,28 @@ fn an_agent_that_cannot_learn_the_outcome_holds_requests_even_after_a_restart() 
     tribune.servers().for_each(|server| tribune.resume(server).unwrap());
     wait_until_all_use(&tribune, "Consul");
     assert_eq!(root.try_send("GET", "/v1/kv/held", "").unwrap().status, 404);
+}
+
+#[test]
+#[ignore = "needs Consul; run .ci/consul"]
+fn an_interrupt_cancels_the_switch() {
+    let site = Site::start(1);
+    let tribune = site.start_proxies(&json!({}));
+    let root = Api(tribune.http(0), ROOT);
+    for (command, in_charge) in [("run", "Consul"), ("undo", "Tribune")] {
+        // The survey waits for this agent.
+        site.consul.pause(site.client()).unwrap();
+        let mut process = root.command(&["takeover", command]).stderr(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(process.stderr.take().unwrap()).lines().map(Result::unwrap);
+        lines.next().unwrap();
+        kill(Pid::from_raw(process.id().try_into().unwrap()), SIGINT).unwrap();
+        let is_confirmed = lines.any(|line| line.contains("The leader will stop"));
+        site.consul.resume(site.client()).unwrap();
+
+        let verdict = lines.last();
+        assert!(!process.wait().unwrap().success() && is_confirmed);
+        assert_eq!(verdict.unwrap(), format!("Error: the command was canceled. {in_charge} is still in charge."));
+        wait_until_all_use(&tribune, in_charge);
+        when_ready(root, command);
+    }
 }

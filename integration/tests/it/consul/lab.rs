@@ -73,11 +73,16 @@ impl Api {
         met.unwrap_or_else(|error| panic!("{error}; last response: {last}"));
     }
 
-    /// Runs a command of Tribune's CLI, and returns its output as the result or as the error.
-    pub(crate) fn cli(self, arguments: &[&str]) -> Result<String, String> {
+    /// Returns a command of Tribune's CLI for this agent and token.
+    pub(crate) fn command(self, arguments: &[&str]) -> Command {
         let mut command = Command::new(Program::Tribune.path().unwrap());
         command.args(arguments).env("CONSUL_HTTP_ADDR", self.0.to_string()).env("CONSUL_HTTP_TOKEN", self.1);
-        let output = command.output().unwrap();
+        command
+    }
+
+    /// Runs a command of Tribune's CLI, and returns its output as the result or as the error.
+    pub(crate) fn cli(self, arguments: &[&str]) -> Result<String, String> {
+        let output = self.command(arguments).output().unwrap();
         let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
         println!("$ tribune {}\n{text}", arguments.join(" "));
         if output.status.success() { Ok(text) } else { Err(text) }
@@ -92,7 +97,7 @@ pub(crate) fn has_length(length: usize) -> impl Fn(&Value) -> bool {
 pub(crate) struct Site {
     pub(crate) consul: TestCluster,
     /// Owns the certificate files.
-    authority: Arc<CertificateAuthority>,
+    pub(crate) authority: Arc<CertificateAuthority>,
     settings: ClusterSettings,
     /// Each host's configuration for both products.
     shared: Vec<Value>,

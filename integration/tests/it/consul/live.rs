@@ -32,8 +32,9 @@ fn a_datacenter_switches_and_switches_back_without_a_failed_request() {
         // A client that never finishes its body does not prevent the pause.
         let mut stalled = TcpStream::connect(root.0).unwrap();
         write!(stalled, "PUT /v1/kv/x HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n").unwrap();
-        assert!(root.cli(&["takeover", "check"]).unwrap().contains("Configuration entries"));
-        root.cli(&["takeover", "run"]).unwrap();
+        assert!(root.cli(&["takeover", "check"]).unwrap_err().contains("Configuration entries would be lost"));
+        let run = || assert_eq!(root.cli(&["takeover", "run", "-force"]).unwrap().matches("Warning:").count(), 1);
+        run();
         // A server's node takes sessions at once.
         let session = Api(tribune.http(1), APP).put("/v1/session/create", &json!({}));
         assert!(has_length(3)(&root.get("/v1/catalog/service/consul")));
@@ -55,7 +56,7 @@ fn a_datacenter_switches_and_switches_back_without_a_failed_request() {
         assert_eq!(Vec::from_iter(services.as_object().unwrap().keys()), ["drained", "new", "probed", "renewed"]);
         assert_eq!(consul.get("/v1/config/service-defaults/web")["Protocol"], "http");
         workload.wait_for_progress();
-        root.cli(&["takeover", "run"]).unwrap();
+        run();
     });
     assert_eq!(failures, [""; 0]);
     assert!((0..=client).all(|host| route(&tribune, host) == ("Tribune".to_owned(), false)));
@@ -116,6 +117,24 @@ fn a_switch_that_would_expose_data_or_leave_watches_in_consul_is_refused() {
     let text = Api(tribune.http(0), ROOT).cli(&["takeover", "check", "-force"]).unwrap_err();
     assert!(text.contains("Error:   acl.default_policy is deny in Consul, but allow in Tribune"), "{text}");
     assert!(text.contains("dc1-client-0: Consul's agent has watches"), "{text}");
+}
+
+#[test]
+#[ignore = "needs Consul; run .ci/consul"]
+fn check_names_a_certificate_that_peers_will_reject() {
+    let site = Site::start(1);
+    let mut tribune = site.start_proxies(&json!({}));
+    let root = Api(tribune.http(1), ROOT);
+    let names_certificate = || {
+        let text = root.cli(&["takeover", "check"]).unwrap_err();
+        Ok(text.split_whitespace().collect::<Vec<_>>().join(" ").contains("will be rejected by servers"))
+    };
+    tribune.node_mut(1).configure(&site.authority.client("dc2").unwrap().configuration()).unwrap();
+    eventually("the agent reports it", LIMIT, names_certificate).unwrap();
+
+    tribune.kill(1).unwrap();
+    tribune.node_mut(1).relaunch().unwrap();
+    eventually("it explains why no server responds", LIMIT, names_certificate).unwrap();
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use tribune_core::acl::TokenSecret;
 use tribune_core::check::{MaintenanceRequest, is_maintenance_check};
-use tribune_core::{CheckId, CheckSpec, HealthStatus, InstanceId, ServiceInstance, Timestamp};
+use tribune_core::{Check, CheckId, CheckSpec, HealthStatus, InstanceId, ServiceInstance, Timestamp};
 
 use super::value::{ConsulValue, RecordFields};
 use super::{RecordError, catalog};
@@ -101,6 +101,16 @@ impl SavedTtlResult {
             })
         })
     }
+}
+
+/// Converts an entry of `/v1/agent/services`.
+pub fn instance_from_json(entry: Value) -> Result<ServiceInstance, String> {
+    ConsulValue::from(entry).fields("a service").and_then(catalog::read_instance).map_err(|error| error.to_string())
+}
+
+/// Converts an entry of `/v1/agent/checks`.
+pub fn check_from_json(entry: Value) -> Result<Check, String> {
+    ConsulValue::from(entry).fields("a check").and_then(catalog::read_check).map_err(|error| error.to_string())
 }
 
 fn decode_file<T>(file: &[u8], read: impl FnOnce(RecordFields<'_>) -> Result<T, RecordError>) -> Result<T, String> {

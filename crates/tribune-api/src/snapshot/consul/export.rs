@@ -3,7 +3,7 @@
 //! Consul verifies only the checksums before it restores, and a record type that it does not know stops its server.
 //! Only types that it has had since 1.5 are written, and those that the same Consul wrote itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 use flate2::Compression;
@@ -14,6 +14,7 @@ use tribune_core::{Authority, Index, State, Timestamp, Topic, Versioned};
 
 use super::ConversionOutcome::{Converted, Skipped};
 use super::import::acl_kind;
+use super::report::LOCK_DELAYS;
 use super::stream::{ConsulRecord, read_records};
 use super::value::{ConsulValue, record};
 use super::{BOOTSTRAP_INDEX, ConversionReport, RecordError, acl, catalog, keys, msgpack, record_type, settings};
@@ -22,11 +23,8 @@ use crate::snapshot::write::pack_state;
 use crate::snapshot::{ArchiveError, ArchiveMeta};
 
 /// Consul's tables whose index an export raises above all that Tribune has returned.
-const TABLES: [&str; 16] = [
-    "nodes",
-    "services",
-    "checks",
-    "service_last_extinction",
+const CATALOG_TABLES: [&str; 5] = ["nodes", "services", "checks", "service_last_extinction", "node_last_extinction"];
+const TABLES: [&str; 12] = [
     "kvs",
     "sessions",
     "coordinates",
@@ -40,6 +38,12 @@ const TABLES: [&str; 16] = [
     "connect-intentions",
     "connect-ca-roots",
 ];
+
+/// The prefixes of the catalog's index names: none, and since Consul 1.13 that of the local peer.
+const CATALOG_PREFIXES: [&str; 2] = ["", "peer.~:"];
+
+/// The entries of Consul's index table that are not the index of a change.
+const COUNTERS: [&str; 2] = [BOOTSTRAP_INDEX, "connect-ca-builtin-serial"];
 
 /// An archive in Consul's format.
 #[derive(Debug, Clone)]
@@ -57,6 +61,8 @@ pub struct ConsulExport {
 #[derive(Debug, Clone, Default)]
 pub struct ForeignRecords {
     encoded: Vec<u8>,
+    /// The names of all indexes that this version of Consul keeps.
+    index_names: BTreeSet<String>,
     /// The secrets of tokens, of which a secondary datacenter has only hashes.
     secrets: BTreeMap<AclId, TokenSecret>,
 }
@@ -65,10 +71,13 @@ impl ForeignRecords {
     /// Collects the records of a Consul archive that are missing from `imported`, the result of importing it.
     pub fn read(archive: impl Read, imported: &State) -> Result<Self, ArchiveError> {
         let mut encoded = Vec::new();
+        let mut index_names = BTreeSet::<String>::new();
         read_files(archive, &mut |state| {
             read_records(state, &mut |record| {
                 if is_foreign(&record, imported.acl())? {
                     encoded.extend_from_slice(record.encoded);
+                } else if record.record_type == record_type::INDEX {
+                    index_names.insert(record.value.fields("the record")?.string("Key")?);
                 }
                 Ok(())
             })
@@ -78,7 +87,7 @@ impl ForeignRecords {
             AclObject::Token(token) => Some((token.accessor.clone(), token.secret.plaintext()?.clone())),
             _ => None,
         });
-        Ok(Self { encoded, secrets: secrets.collect() })
+        Ok(Self { encoded, index_names, secrets: secrets.collect() })
     }
 
     fn secret_of<'a>(&'a self, token: &'a AclToken) -> Option<&'a TokenSecret> {
@@ -95,8 +104,7 @@ fn is_foreign(record: &ConsulRecord<'_>, imported: &AclTable) -> Result<bool, Re
         QUERY => !settings::read_query(fields()?).is_ok_and(|query| query.name != MARKER_QUERY),
         TOKEN | POLICY | ROLE | BINDING_RULE | AUTH_METHOD => !acl::read_object(record.record_type, fields()?)
             .is_ok_and(|object| imported.object(&object.key()).is_some()),
-        // Without an index of its own, a service has that of the table.
-        INDEX => !fields()?.text("Key")?.starts_with("service"),
+        INDEX => COUNTERS.contains(&&*fields()?.text("Key")?),
         SESSION | TOMBSTONE | COORDINATES | AUTOPILOT => false,
         _ => true,
     })
@@ -119,9 +127,7 @@ pub fn export_archive(
     state.records().for_each(|record| writer.write_record(&record, state.acl(), foreign));
 
     // These come last, because Consul sets indexes while it restores the other records.
-    let everything = Authority::unrestricted();
-    let services = state.view(&everything).services().map(|service| format!("service.{}", service.name()));
-    for name in TABLES.into_iter().map(str::to_owned).chain(services) {
+    for name in index_names(state, foreign) {
         writer.put(record_type::INDEX, &record! {"Key": &name, "Value": index});
     }
 
@@ -133,6 +139,19 @@ pub fn export_archive(
     let meta = ArchiveMeta::new(1, index, now.0, Vec::new());
     let archive = pack_state(meta, now.0 / 1000, writer.encoded, Compression::fast())?;
     Ok(ConsulExport { archive, index, report: writer.report })
+}
+
+/// Returns the names of the indexes to raise. Consul ignores those that its version does not use.
+fn index_names(state: &State, foreign: &ForeignRecords) -> BTreeSet<String> {
+    let everything = Authority::unrestricted();
+    let mut names = foreign.index_names.clone();
+    names.extend(TABLES.map(str::to_owned));
+    for prefix in CATALOG_PREFIXES {
+        names.extend(CATALOG_TABLES.map(|table| format!("{prefix}{table}")));
+        names.extend(state.view(&everything).services().map(|it| format!("{prefix}service.{}", it.name())));
+        names.extend(state.view(&everything).nodes().map(|it| format!("{prefix}node.{}", it.node().value.name)));
+    }
+    names
 }
 
 #[derive(Default)]
@@ -209,7 +228,7 @@ impl StateWriter {
                 self.report.note("Configuration entries", Skipped, "Consul reads them differently", &entry.value.name);
             }
             SnapshotRecord::LockDelay(key, _) => {
-                self.report.note("Lock delays", Skipped, "Consul's archives have none", key.as_str());
+                self.report.note(LOCK_DELAYS, Skipped, "Consul's archives have none", key.as_str());
             }
             _ => {}
         }

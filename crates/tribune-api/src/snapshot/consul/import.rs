@@ -18,6 +18,7 @@ use tribune_core::{
 };
 
 use super::ConversionOutcome::{Converted, Rejected, Skipped};
+use super::report::{CONSUL_SERVERS, FEDERATION_STATES};
 use super::stream::{ConsulRecord, read_records};
 use super::value::{ConsulValue, RecordFields};
 use super::{BOOTSTRAP_INDEX, ConversionReport, RecordError, acl, catalog, keys, record_type, settings};
@@ -114,7 +115,7 @@ impl ConsulImport {
             12 => ("Intentions", NO_MESH),
             13..=15 => ("Connect CA records", NO_MESH),
             22 => ("Configuration entries", "Tribune has no service mesh; write sameness groups and exports again"),
-            30 => ("Federation states", NO_MESH),
+            30 => (FEDERATION_STATES, NO_MESH),
             32 | 33 => ("Virtual IPs", NO_MESH),
             35 | 38 | 40 => ("Peering records", NO_PEERING),
             42 => ("Resources", "Tribune has no v2 catalog"),
@@ -262,7 +263,7 @@ impl ConsulImport {
             if !imported.is_server {
                 return true;
             }
-            report.note("Consul servers", Skipped, "Tribune's servers register themselves", name.as_str());
+            report.note(CONSUL_SERVERS, Skipped, "Tribune's servers register themselves", name.as_str());
             imported.instances.remove(&server);
             !imported.instances.is_empty()
                 || imported.checks.keys().any(|id| *id != liveness)

@@ -8,6 +8,11 @@ const EXAMPLES_MAX: usize = 10;
 /// Maximum length of an example, in characters.
 const EXAMPLE_CHARS_MAX: usize = 200;
 
+/// The kinds of records that servers write for themselves, or that last for seconds. Skipping them loses no data.
+pub(super) const CONSUL_SERVERS: &str = "Consul servers";
+pub(super) const FEDERATION_STATES: &str = "Federation states";
+pub(super) const LOCK_DELAYS: &str = "Lock delays";
+
 /// Record counts by kind and outcome.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -47,6 +52,12 @@ impl ConversionReport {
     /// Returns the rows that make a restore require `force`.
     pub fn rejected(&self) -> impl Iterator<Item = &ConversionRow> {
         self.rows.iter().filter(|row| row.outcome == ConversionOutcome::Rejected)
+    }
+
+    /// Returns the rows of data that the target does not get, whether skipped or rejected.
+    pub fn losses(&self) -> impl Iterator<Item = &ConversionRow> {
+        let missing = self.rows.iter().filter(|row| row.outcome != ConversionOutcome::Converted);
+        missing.filter(|row| ![CONSUL_SERVERS, FEDERATION_STATES, LOCK_DELAYS].contains(&row.kind.as_str()))
     }
 
     /// Counts converted records.

@@ -238,6 +238,7 @@ fn tokens_of_an_unsupported_auth_method_are_skipped_and_those_of_a_missing_one_r
     ]))
     .unwrap();
     assert_eq!(summary(&report), ["1 Auth methods Skipped", "1 ACL tokens Skipped", "1 ACL tokens Rejected"]);
+    assert_eq!(report.losses().count(), 3);
 }
 
 #[test]
@@ -285,4 +286,37 @@ fn a_token_that_was_created_again_replaces_the_rejected_one_in_an_export() {
     let position = |text: &[u8]| exported.windows(text.len()).position(|bytes| bytes == text).unwrap();
     // Consul keeps the last token with a secret.
     assert!(position(b"old rules") < position(b"000000000003"));
+}
+
+#[test]
+fn skipped_records_are_losses_unless_servers_write_them_for_themselves() {
+    let (_, report) = import(&from_json(&[30, 35, 12, 99].map(|record_type| (record_type, json!({}))))).unwrap();
+    let kinds: Vec<_> = report.losses().map(|row| row.kind.as_str()).collect();
+    assert_eq!(kinds, ["Peering records", "Intentions", "Other records"]);
+}
+
+#[test]
+fn an_export_raises_the_indexes_of_newer_versions_but_no_counter() {
+    let known = ["peer.~:service.gone", "peer.~:nodes", "service_kind.typical", "a-future-table"];
+    let counters = [BOOTSTRAP_INDEX, "connect-ca-builtin-serial"];
+    let records = known.iter().chain(&counters).map(|name| (record_type::INDEX, json!({"Key": name, "Value": 7})));
+    let archive = from_json(&records.collect::<Vec<_>>());
+    let foreign = ForeignRecords::read(archive.as_slice(), &State::default()).unwrap();
+    let (state, _) = import(&from_json(&[(0, json!({"Node": "n", "Service": {"ID": "a", "Service": "new"}}))])).unwrap();
+    let export = export_archive(&state, "dc1", &foreign, Timestamp(0)).unwrap();
+
+    let mut indexes = std::collections::BTreeMap::<String, u64>::new();
+    let exported = unpacked(&export.archive).remove(1).1;
+    stream::read_records(&mut exported.as_slice(), &mut |record| {
+        if record.record_type == record_type::INDEX {
+            let fields = record.value.fields("an index")?;
+            indexes.insert(fields.string("Key")?, fields.number("Value")?);
+        }
+        Ok(())
+    })
+    .unwrap();
+    for name in known.into_iter().chain(["service.new", "peer.~:service.new", "peer.~:node.n", "peer.~:checks"]) {
+        assert_eq!(indexes[name], export.index, "{name}");
+    }
+    assert_eq!(counters.map(|name| indexes[name]), [7, 7]);
 }

@@ -1,0 +1,136 @@
+//! Compares the registrations of one node before and after a switch. Pure.
+//!
+//! Consul does not show what a check probes, so only the fields in its catalog are compared.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tribune_api::snapshot::consul::service_definition;
+use tribune_core::{Check, FoldedName, ServiceInstance};
+use tribune_local::AgentSnapshot;
+
+use crate::names::list_names;
+
+/// The tagged addresses that some versions derive from the address of an instance.
+const DERIVED_ADDRESSES: [&str; 4] = ["lan_ipv4", "wan_ipv4", "lan_ipv6", "wan_ipv6"];
+
+/// The instances and checks of one node.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct NodeRegistrations {
+    pub(crate) instances: Vec<ServiceInstance>,
+    pub(crate) checks: Vec<Check>,
+}
+
+/// What clients would see change, as names for the operator.
+#[derive(Debug, Default)]
+pub(crate) struct RegistrationChanges {
+    lost: Vec<String>,
+    changed: Vec<String>,
+    added: Vec<String>,
+}
+
+impl NodeRegistrations {
+    /// Returns what an agent keeps in the catalog, without the output of checks.
+    pub(crate) fn of(agent: &AgentSnapshot) -> Self {
+        Self {
+            instances: agent.services().map(|service| service.instance.clone()).collect(),
+            checks: agent.checks().map(|check| Check { output: "".into(), ..check.to_check() }).collect(),
+        }
+    }
+
+    fn definitions(&self) -> BTreeMap<(&'static str, FoldedName), Value> {
+        let instances = self.instances.iter().map(|it| (("instance", it.id.folded()), instance_fields(it)));
+        let checks = self.checks.iter().map(|it| (("check", it.id.folded()), check_fields(it)));
+        instances.chain(checks).collect()
+    }
+}
+
+impl RegistrationChanges {
+    /// Adds the differences on one node.
+    pub(crate) fn add(&mut self, node: &str, before: &NodeRegistrations, after: &NodeRegistrations) {
+        let name = |(kind, id): &(&str, FoldedName)| format!("{kind} {id} on {node}");
+        let mut after = after.definitions();
+        for (key, old) in before.definitions() {
+            match after.remove(&key) {
+                None => self.lost.push(name(&key)),
+                Some(new) if new == old => {}
+                Some(new) => self.changed.push(format!("{} ({})", name(&key), describe_change(&old, &new))),
+            }
+        }
+        self.added.extend(after.keys().map(name));
+    }
+
+    /// Returns one warning for each kind of change that there is.
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
+        let advice = "Give both agents the same service files, and reload the one in charge.";
+        [("Would be deregistered", &self.lost), ("Would change", &self.changed), ("Would be added", &self.added)]
+            .into_iter()
+            .filter(|(_, names)| !names.is_empty())
+            .map(move |(heading, names)| format!("{heading}: {}. {advice}", list_names(names)))
+    }
+}
+
+/// Returns the whole definition, except for what the catalog owns.
+fn instance_fields(instance: &ServiceInstance) -> Value {
+    let mut definition = service_definition(instance);
+    definition.tagged_addresses.retain(|tag, tagged| {
+        let is_own = tagged.address == instance.address.as_str() && tagged.port == instance.port;
+        !(tag.starts_with("consul-") || is_own && DERIVED_ADDRESSES.contains(&tag.as_str()))
+    });
+    if instance.enable_tag_override {
+        definition.tags.clear();
+    }
+    json!(definition)
+}
+
+fn check_fields(check: &Check) -> Value {
+    json!({"Name": check.name, "Notes": &*check.notes, "ServiceID": check.service_id, "Status": check.status.as_str()})
+}
+
+fn describe_change(old: &Value, new: &Value) -> String {
+    let fields: BTreeSet<_> = [old, new].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys()).collect();
+    let changed = fields.into_iter().filter(|field| old[*field] != new[*field]);
+    let describe = |field: &String| {
+        let [from, to] = [old, new].map(|fields| fields[field].to_string());
+        format!("{field} {from:.200} to {to:.200}")
+    };
+    changed.map(describe).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_api::snapshot::consul::instance_from_json;
+
+    use super::*;
+
+    fn compare(before: Value, after: Value) -> String {
+        let [before, after] = [before, after].map(|mut fields| {
+            fields["ID"] = "a".into();
+            fields["Service"] = "web".into();
+            NodeRegistrations { instances: vec![instance_from_json(fields).unwrap()], checks: Vec::new() }
+        });
+        let mut changes = RegistrationChanges::default();
+        changes.add("n", &before, &after);
+        changes.changed.concat()
+    }
+
+    #[test]
+    fn a_change_of_any_field_is_named() {
+        let fields = json!({
+            "Address": "10.0.0.1", "Port": 1, "Tags": ["primary"], "Meta": {"a": "b"}, "EnableTagOverride": true,
+            "Weights": {"Passing": 2}, "TaggedAddresses": {"wan_ipv4": {"Address": "1.1.1.1"}},
+        });
+        for (field, value) in fields.as_object().unwrap() {
+            let text = compare(json!({}), json!({field: value}));
+            assert!(text.starts_with(&format!("instance a on n ({field} ")), "{text}");
+        }
+    }
+
+    #[test]
+    fn fields_that_the_catalog_owns_are_ignored() {
+        let addresses = json!({"consul-virtual": {"Address": "240.0.0.1"}, "lan_ipv4": {"Address": "10.0.0.1"}});
+        let before = json!({"Address": "10.0.0.1", "EnableTagOverride": true, "Tags": ["a"], "TaggedAddresses": addresses});
+        assert_eq!(compare(before, json!({"Address": "10.0.0.1", "EnableTagOverride": true})), "");
+    }
+}
