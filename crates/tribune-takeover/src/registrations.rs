@@ -130,7 +130,8 @@ mod tests {
     #[test]
     fn fields_that_the_catalog_owns_are_ignored() {
         let addresses = json!({"consul-virtual": {"Address": "240.0.0.1"}, "lan_ipv4": {"Address": "10.0.0.1"}});
-        let before = json!({"Address": "10.0.0.1", "EnableTagOverride": true, "Tags": ["a"], "TaggedAddresses": addresses});
+        let before =
+            json!({"Address": "10.0.0.1", "EnableTagOverride": true, "Tags": ["a"], "TaggedAddresses": addresses});
         assert_eq!(compare(before, json!({"Address": "10.0.0.1", "EnableTagOverride": true})), "");
     }
 }

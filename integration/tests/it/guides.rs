@@ -13,6 +13,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_tribune");
 
 const DC1: &str = "admin=10.0.0.10 server1=10.0.1.11 server2=10.0.1.12 server3=10.0.1.13 web1=10.0.1.21";
 const DC2: &str = "server4=10.0.2.11 server5=10.0.2.12 server6=10.0.2.13";
+const NEW_HOST: &str = "web2=10.0.1.22";
 
 const README: &[&str] = &["../README.md"];
 const TUTORIAL: &[&str] = &["getting-started/tutorial.md"];
@@ -28,13 +29,33 @@ const UPGRADE: &[&str] = &["operations/deployment.md", "operations/federation.md
 const MIGRATION: &[&str] = &["consul/migration.md"];
 const OFFLINE_MIGRATION: &[&str] = &["consul/offline-migration.md"];
 
-/// Runs `pages` in order on new `hosts`, on which the binary `installed` is `/usr/bin/tribune`.
+/// Runs all steps of `pages` in order on new `hosts`, on which the binary `installed` is `/usr/bin/tribune`.
 fn follow(name: &str, hosts: &str, installed: &str, pages: &[&str]) {
     let lab = Lab::start(name, hosts, installed);
+    pages.iter().for_each(|page| lab.follow(page, &page::read(page)));
+}
+
+/// Runs `pages` without their optional sections.
+fn follow_required(name: &str, hosts: &str, pages: &[&str]) {
+    let lab = Lab::start(name, hosts, BINARY);
     for page in pages {
-        for step in page::read(page) {
-            lab.run(page, &step);
-        }
+        let mut steps = page::read(page);
+        steps.retain(|step| !step.is_optional);
+        lab.follow(page, &steps);
+    }
+}
+
+#[test]
+fn an_assertion_cannot_change_the_cluster() {
+    for (program, arguments) in [
+        ("tribune", "takeover run"),
+        ("consul", "kv put a b"),
+        ("ssh", "web1 sudo systemctl restart tribune"),
+        ("ssh", "web1 dig a; tribune leave"),
+    ] {
+        let mut shell = std::process::Command::new("bash");
+        let output = shell.args(["-c", include_str!("guides/read-only.sh"), program, arguments]).output().unwrap();
+        assert!(output.stderr.starts_with(b"not allowed"), "{program} {arguments}");
     }
 }
 
@@ -73,11 +94,23 @@ fn two_datacenters_are_upgraded_one_agent_at_a_time() {
 #[test]
 #[ignore = "needs root and network namespaces; run .ci/docs"]
 fn a_consul_datacenter_is_migrated_and_rolled_back() {
-    follow("migration", DC1, BINARY, MIGRATION);
+    follow("migration", &format!("{DC1} {NEW_HOST}"), BINARY, MIGRATION);
 }
 
 #[test]
 #[ignore = "needs root and network namespaces; run .ci/docs"]
 fn a_consul_datacenter_is_migrated_with_downtime_and_rolled_back() {
     follow("offline-migration", DC1, BINARY, OFFLINE_MIGRATION);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn two_datacenters_are_deployed_without_the_optional_steps() {
+    follow_required("short-production", &format!("{DC1} {DC2}"), PRODUCTION);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn a_consul_datacenter_is_migrated_without_the_optional_steps() {
+    follow_required("short-migration", &format!("{DC1} {NEW_HOST}"), MIGRATION);
 }

@@ -25,7 +25,9 @@ mod report;
 
 mod agent_files;
 
-pub use agent_files::{SavedCheck, SavedService, SavedTtlResult, check_definition, check_from_json, instance_from_json, service_definition};
+pub use agent_files::{
+    SavedCheck, SavedService, SavedTtlResult, check_definition, check_from_json, instance_from_json, service_definition,
+};
 pub use export::{ConsulExport, ForeignRecords, export_archive};
 pub(super) use import::ConsulImport;
 pub use import::{ConsulOrigin, state_from_instances, state_from_node};

@@ -104,7 +104,9 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
 fn finish(arguments: &TakeoverFinishArguments) -> CommandResult {
     let client = arguments.connection.build_client()?;
     let action = TakeoverAction::Finish;
-    let job = with_interrupts(async |is_interrupted| Ok(follow_job(&client, start_job(&client, action, false).await?, is_interrupted).await))?;
+    let job = with_interrupts(async |is_interrupted| {
+        Ok(follow_job(&client, start_job(&client, action, false).await?, is_interrupted).await)
+    })?;
     if let Some(reason) = &job.error {
         bail!("Error: {}. It is safe to repeat the command.", replace_controls(reason));
     }

@@ -15,7 +15,8 @@ fn files(version: u8, target: &TcpListener) -> Value {
     let name = format!("v{version}");
     let address = format!("10.0.0.{version}");
     let db = json!({"name": "db", "address": address, "tags": [name], "token": APP, "check": {"ttl": "10m"}});
-    let proxy = json!({"destination_service_name": "db", "upstreams": [{"destination_name": "a", "local_bind_port": 2}]});
+    let proxy =
+        json!({"destination_service_name": "db", "upstreams": [{"destination_name": "a", "local_bind_port": 2}]});
     let proxy = json!({"name": "proxy", "kind": "connect-proxy", "port": 1, "proxy": proxy, "token": APP});
     json!({"node_meta": {"version": name}, "services": [db, proxy, {"name": name, "token": APP, "check": check}]})
 }

@@ -54,7 +54,7 @@ consul acl policy create -name=discovery -rules='
     service_prefix "" { policy = "read" }
     query_prefix "" { policy = "read" }'
 consul acl token update -id=00000000-0000-0000-0000-000000000002 -policy-name=discovery
-consul acl policy create -name=app-keys -rules='key_prefix "app/" { policy = "write" }'
+consul acl policy create -name=app-keys -rules='key_prefix "app/" { policy = "write" } key_prefix "load/" { policy = "write" }'
 consul acl role create -name=app -policy-name=app-keys
 new_token -role-name=app >app.token
 for entry in "${hosts[@]}"; do
@@ -80,12 +80,12 @@ retry all_registered
 session=$(api -X PUT https://10.0.1.21:8501/v1/session/create | jq -r .ID)
 api -X PUT "$CONSUL_HTTP_ADDR/v1/kv/app/lock?acquire=$session"
 consul kv export >keys.json
+consul kv put other/key secret
 cat >assert-intact <<END
-set -euo pipefail
-[ "\$(tribune catalog services | xargs)" = "consul postgres web worker" ]
+[ "\$(echo \$(tribune catalog services))" = "consul postgres web worker" ]
 tribune kv get -detailed app/lock | grep $session
-diff <(jq -S . keys.json) <(tribune kv export app/ | jq -S 'map(select(.key != "app/new"))')
-tribune kv put -http-addr=https://10.0.1.21:8501 -token-file=app.token app/new "\$1"
-if tribune kv put -token-file=app.token other/key no; then exit 1; fi
+diff <(jq -S . keys.json) <(tribune kv export app/ | jq -S .)
+tribune kv get -http-addr=https://10.0.1.21:8501 -token-file=app.token app/limit
+fails tribune kv get -token-file=app.token other/key
 dig +short @10.0.1.21 -p 8600 nearest-web.query.consul | grep 10.0.1.21
 END

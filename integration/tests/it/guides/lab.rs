@@ -44,27 +44,44 @@ impl Lab {
         lab
     }
 
-    /// Runs a step on each of its hosts. Panics with the output and the service logs if it fails.
-    pub(crate) fn run(&self, page: &str, step: &Step) {
-        for host in &step.hosts {
-            let deadline = Instant::now() + DEADLINE;
-            loop {
-                let terminal = step.terminal.as_deref().unwrap_or_default();
-                let (succeeded, output) = self.call("run", &[host, page, terminal, &step.script]);
-                let passed = succeeded != step.fails && step.expected.iter().all(|text| output.contains(text));
+    /// Runs the fixture of a page, and then each step on each of its hosts.
+    pub(crate) fn follow(&self, page: &str, steps: &[Step]) {
+        let succeeds = |succeeded: bool, _: &str| succeeded;
+        self.run(page, &[&steps[0].hosts[0], page, "fixture"], false, succeeds);
+        for step in steps {
+            for host in &step.hosts {
                 let location = format!("{page}:{} on {host}", step.line);
-                if passed {
-                    println!("--- {location} ({:.1?})\n{output}", self.started.elapsed());
-                    break;
+                if let Some(terminal) = &step.interrupt {
+                    self.run(&location, &[host, page, "interrupt", terminal], false, succeeds);
                 }
-                if !step.retry || Instant::now() > deadline {
-                    let logs = self.call("logs", &[]).1;
-                    let script = &step.script;
-                    let expected = &step.expected;
-                    panic!("{logs}\n{location} failed:\n{script}\n\nexpected: {expected:?}\noutput:\n{output}");
+                let arguments: &[&str] = match &step.terminal {
+                    Some(terminal) => &[host, page, "terminal", terminal, &step.script],
+                    None => &[host, page, "block", &step.script],
+                };
+                self.run(&location, arguments, step.retry, |succeeded, output| {
+                    succeeded != step.fails && step.expected.iter().all(|text| output.contains(text))
+                });
+                for (name, retry) in &step.assertions {
+                    self.run(&format!("{name} after {location}"), &[host, page, "assert", name], *retry, succeeds);
                 }
-                std::thread::sleep(RETRY_INTERVAL);
             }
+        }
+    }
+
+    /// Runs `shell.sh` on a host. Panics with the output and the service logs unless the result `passes`.
+    fn run(&self, location: &str, arguments: &[&str], retry: bool, passes: impl Fn(bool, &str) -> bool) {
+        let deadline = Instant::now() + DEADLINE;
+        loop {
+            let (succeeded, output) = self.call("run", arguments);
+            if passes(succeeded, &output) {
+                println!("--- {location} ({:.1?})\n{output}", self.started.elapsed());
+                return;
+            }
+            if !retry || Instant::now() > deadline {
+                let logs = self.call("logs", &[]).1;
+                panic!("{logs}\n{location} failed:\n{}\n\noutput:\n{output}", arguments[2..].join("\n"));
+            }
+            std::thread::sleep(RETRY_INTERVAL);
         }
     }
 

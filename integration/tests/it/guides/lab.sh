@@ -19,6 +19,12 @@ install -m 755 "$here"/bin/* "$lab/image/usr/bin/"
 install -m 4755 /usr/bin/setpriv "$lab/image/usr/bin/setpriv-root"
 install -m 644 "$here/../../../../configs/tribune.service" "$lab/image/usr/lib/systemd/system/"
 install -m 644 "$here/../../../../packaging/deb/postinst" "$here"/{consul,shell}.sh "$lab/"
+install -m 644 -D -t "$lab/pages" "$here"/pages/*
+
+# The only programs that assertions can find.
+mkdir "$lab/read-only"
+ln -s /usr/bin/{cat,cmp,diff,dig,getent,grep,jq,openssl,sleep,tail} "$lab/read-only/"
+for program in consul ssh tribune; do install -m 755 "$here/read-only.sh" "$lab/read-only/$program"; done
 shift 3
 echo "nameserver 127.0.0.1" >"$lab/image/etc/resolv.conf"
 printf '%s\n' localhost=127.0.0.1 "$@" | awk -F= '{ print $2, $1 }' >"$lab/image/etc/hosts"

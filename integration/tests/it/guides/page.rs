@@ -12,11 +12,17 @@
 //! | `expect TEXT` | The output must contain the text. May be repeated. |
 //! | `fails` | The block must exit with a status other than 0. |
 //! | `retry` | Repeats the block until it passes or the deadline expires. |
-//! | `terminal NAME` | Leaves the block running. A later step stops it with `stop_terminal NAME`. |
+//! | `terminal NAME` | Leaves the block running. |
+//! | `interrupt NAME` | First stops that block. The text since the previous block must ask for Ctrl-C. |
+//! | `assert NAME` | Then calls a function of `pages/PAGE.sh`, which can use only what `read-only.sh` allows. |
+//! | `await NAME` | The same, repeated until it passes or the deadline expires. |
 //! | `skip REASON` | Does not run the block. |
 //!
-//! A comment that continues after its first line contains a script of its own: a hidden assertion, or preparation that
-//! the guide describes in prose. Variables and the working directory last until the end of the page.
+//! `<!-- test: optional section -->` marks the blocks up to the next heading as ones that a reader may leave out.
+//! Variables and the working directory last until the end of the page.
+//!
+//! Only blocks that a reader sees can change anything. A comment has one line and no commands, and the function
+//! `fixture` of `pages/PAGE.sh`, which builds what the page starts from, runs before the first block.
 
 /// Languages of fenced blocks that are not commands. Any other block needs a comment.
 const NOT_COMMANDS: [&str; 5] = ["text", "hcl", "json", "ini", "yaml"];
@@ -31,36 +37,54 @@ pub(crate) struct Step {
     pub(crate) fails: bool,
     pub(crate) retry: bool,
     pub(crate) terminal: Option<String>,
+    pub(crate) interrupt: Option<String>,
+    /// The name of each assertion, and whether it is repeated.
+    pub(crate) assertions: Vec<(String, bool)>,
+    pub(crate) is_optional: bool,
 }
 
 /// Returns the steps of a page of `docs/`. Panics on a shell block without a comment and on a malformed comment.
 pub(crate) fn read(page: &str) -> Vec<Step> {
     let text = std::fs::read_to_string(crate::repository().join("docs").join(page)).expect(page);
-    let mut lines = (1..).zip(text.lines());
-    let mut steps = Vec::new();
-    while let Some((number, line)) = lines.next() {
-        if let Some(options) = line.strip_prefix("<!-- test: ") {
-            let (options, end) = options.strip_suffix(" -->").map_or((options, "-->"), |options| (options, "```"));
-            if end == "```" {
-                assert_eq!(lines.next(), Some((number + 1, "```sh")), "{page}:{number}: expected a shell block");
-            }
-            let script = take_until(&mut lines, end);
-            if !options.starts_with("skip ") {
-                let step = parse_options(options).unwrap_or_else(|| panic!("{page}:{number}: invalid options"));
-                steps.push(Step { line: number, script, ..step });
-            }
-        } else if let Some(language) = line.trim_start().strip_prefix("```") {
-            assert!(NOT_COMMANDS.contains(&language), "{page}:{number}: block without a `<!-- test: ... -->` comment");
-            take_until(&mut lines, "```");
-        } else {
-            assert!(!line.contains("<!--"), "{page}:{number}: comments must start with `<!-- test: `");
-        }
-    }
-    steps
+    parse(&text).unwrap_or_else(|(line, reason)| panic!("{page}:{line}: {reason}"))
 }
 
-fn take_until<'a>(lines: impl Iterator<Item = (usize, &'a str)>, end: &str) -> String {
-    lines.map(|(_, line)| line).take_while(|line| line.trim() != end).collect::<Vec<_>>().join("\n")
+fn parse(text: &str) -> Result<Vec<Step>, (usize, &'static str)> {
+    let mut lines = (1..).zip(text.lines());
+    let mut steps = Vec::new();
+    let mut is_optional = false;
+    let mut asks_for_interrupt = false;
+    while let Some((number, line)) = lines.next() {
+        let require = |condition: bool, reason: &'static str| condition.then_some(()).ok_or((number, reason));
+        if line == "<!-- test: optional section -->" {
+            is_optional = true;
+        } else if let Some(options) = line.strip_prefix("<!-- test: ").and_then(|rest| rest.strip_suffix(" -->")) {
+            require(lines.next() == Some((number + 1, "```sh")), "expected a shell block")?;
+            let script = take_block(&mut lines);
+            if !options.starts_with("skip ") {
+                let step = parse_options(options).ok_or((number, "invalid options"))?;
+                require(step.interrupt.is_none() || asks_for_interrupt, "the text does not ask for Ctrl-C")?;
+                steps.push(Step { line: number, script, is_optional, ..step });
+            }
+            asks_for_interrupt = false;
+        } else if let Some(language) = line.trim_start().strip_prefix("```") {
+            require(NOT_COMMANDS.contains(&language), "block without a `<!-- test: ... -->` comment")?;
+            take_block(&mut lines);
+        } else {
+            require(!line.contains("<!--"), "a comment must be one line of the form `<!-- test: ... -->`")?;
+            is_optional &= !line.starts_with('#');
+            asks_for_interrupt |= line.contains("Ctrl-C");
+        }
+    }
+    Ok(steps)
+}
+
+fn take_block<'a>(lines: impl Iterator<Item = (usize, &'a str)>) -> String {
+    lines.map(|(_, line)| line).take_while(|line| line.trim() != "```").collect::<Vec<_>>().join("\n")
+}
+
+fn is_name(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
 }
 
 fn parse_options(options: &str) -> Option<Step> {
@@ -71,9 +95,27 @@ fn parse_options(options: &str) -> Option<Step> {
             ("expect", text) if !text.is_empty() => step.expected.push(text.to_owned()),
             ("fails", "") => step.fails = true,
             ("retry", "") => step.retry = true,
-            ("terminal", name) if !name.is_empty() => step.terminal = Some(name.to_owned()),
+            ("terminal", name) if is_name(name) => step.terminal = Some(name.to_owned()),
+            ("interrupt", name) if is_name(name) => step.interrupt = Some(name.to_owned()),
+            (verb @ ("assert" | "await"), name) if is_name(name) => {
+                step.assertions.push((name.to_owned(), verb == "await"))
+            }
             _ => return None,
         }
     }
     (!step.hosts.is_empty()).then_some(step)
+}
+
+#[test]
+fn a_comment_cannot_hide_a_command() {
+    let block = |options| format!("<!-- test: on admin{options} -->\n```sh\ntrue\n```\n");
+    assert!(parse(&block(" | assert intact")).is_ok());
+    for hidden in [
+        "<!-- test: on admin\ntribune takeover run\n-->".to_owned(),
+        format!("<!--\n{}-->", block("")),
+        block(" | assert tribune takeover run"),
+        block(" | interrupt agent"),
+    ] {
+        assert!(parse(&hidden).is_err(), "{hidden}");
+    }
 }

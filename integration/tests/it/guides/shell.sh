@@ -1,31 +1,60 @@
-# Runs one step in the reader's login shell: shell.sh PAGE TERMINAL SCRIPT
+# Runs one action in the reader's login shell: shell.sh PAGE ACTION [ARGUMENT...]
 set -Eeo pipefail
 
-# For hidden steps. `! command` would not stop a script, even with `set -e`.
-fails() { if "$@"; then return 1; fi; }
+# For assertions. `! command` would not stop a script, and would accept a command that was not run.
+fails() { if "$@"; then return 1; else [ $? -lt 126 ]; fi; }
 
-# For hidden steps: stops a step that was started with the option `terminal NAME`, and waits until it has exited.
-stop_terminal() {
-    local group
-    group=$(cat "$HOME/.terminal-$1")
-    kill -TERM -- "-$group"
-    while kill -0 -- "-$group" 2>/dev/null; do sleep 0.1; done
+# For fixtures: starts an application that keeps writing new keys through the client agent.
+start_writer() {
+    : >~/acknowledged
+    for ((n = 0; ; n++)); do
+        if tribune kv put -http-addr=https://10.0.1.21:8501 "load/$n" x; then echo "load/$n" >>~/acknowledged; fi
+        sleep 0.2
+    done >/dev/null 2>"$LAB/logs.d/writer" &
+}
+
+# For assertions: that application still makes progress, and all of its acknowledged writes are there.
+no_write_is_lost() {
+    local before=$(<~/acknowledged) written stored
+    while written=$(<~/acknowledged) && [ "$written" = "$before" ]; do sleep 0.1; done
+    stored=$(tribune kv get -keys load/)
+    fails grep -vxFf <(echo "$stored") <<<"$written"
+    echo "writes: $(grep -c . <<<"$written") acknowledged, $(grep -c . "$LAB/logs.d/writer" || true) failed"
 }
 
 # Each page starts with a new shell, so it cannot depend on variables that another page has set.
 cd
 state=$HOME/.shell-${1//\//-}
 if [ -e "$state" ]; then . "$state"; fi
-
-if [ -n "$2" ]; then
-    set -m
-    bash -c "$3" >"$LAB/logs.d/$HOSTNAME-$2" 2>&1 &
-    echo $! >"$HOME/.terminal-$2"
-    exit
-fi
+functions=$LAB/pages/$(basename "$1" .md).sh
 
 trap 'echo "exit status $?: $BASH_COMMAND" >&2' ERR
-# Export all variables, so that they are saved for the next step.
-set -a
-eval "$3"
-{ export -p; printf 'cd %q\n' "$PWD"; } >"$state"
+case $2 in
+fixture)
+    fixture() { :; }
+    if [ -e "$functions" ]; then . "$functions"; fi
+    fixture
+    ;;
+assert)
+    . "$functions"
+    PATH=$LAB/read-only
+    "$3"
+    ;;
+terminal)
+    set -m
+    bash -c "$4" >"$LAB/logs.d/$HOSTNAME-$3" 2>&1 &
+    echo $! >"$HOME/.terminal-$3"
+    ;;
+interrupt)
+    group=$(cat "$HOME/.terminal-$3")
+    kill -TERM -- "-$group"
+    while kill -0 -- "-$group" 2>/dev/null; do sleep 0.1; done
+    ;;
+block)
+    unset -f fails start_writer no_write_is_lost
+    # Export all variables, so that they are saved for the next block.
+    set -a
+    eval "$3"
+    { export -p; printf 'cd %q\n' "$PWD"; } >"$state"
+    ;;
+esac

@@ -302,7 +302,8 @@ fn an_export_raises_the_indexes_of_newer_versions_but_no_counter() {
     let records = known.iter().chain(&counters).map(|name| (record_type::INDEX, json!({"Key": name, "Value": 7})));
     let archive = from_json(&records.collect::<Vec<_>>());
     let foreign = ForeignRecords::read(archive.as_slice(), &State::default()).unwrap();
-    let (state, _) = import(&from_json(&[(0, json!({"Node": "n", "Service": {"ID": "a", "Service": "new"}}))])).unwrap();
+    let (state, _) =
+        import(&from_json(&[(0, json!({"Node": "n", "Service": {"ID": "a", "Service": "new"}}))])).unwrap();
     let export = export_archive(&state, "dc1", &foreign, Timestamp(0)).unwrap();
 
     let mut indexes = std::collections::BTreeMap::<String, u64>::new();
