@@ -55,6 +55,6 @@ ports {
   serf_wan = 8302 # between datacenters
 }
 
-# By default a leader is replaced after 0.7 seconds of silence. If servers occasionally stall for longer, this raises
-# the timeout to 2.4 seconds. Use the same value on all servers.
+# By default a leader is replaced after about 2 seconds of silence. If servers occasionally stall for longer, this raises
+# the timeout to about 4 seconds.
 # performance { raft_multiplier = 10 }

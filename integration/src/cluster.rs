@@ -85,10 +85,10 @@ impl Default for ClusterSettings {
     }
 }
 
-/// Returns the configuration with the longest possible election timeout, which keeps the leader stable on a busy
+/// Returns the configuration with a long election timeout, which keeps the leader stable on a busy
 /// machine. A leader is then replaced after more than two seconds of silence instead of a third of a second.
 pub fn long_election_timeout() -> Value {
-    json!({"performance": {"raft_multiplier": 10}})
+    json!({"performance": {"raft_multiplier": 7}})
 }
 
 impl ClusterSettings {

@@ -119,8 +119,8 @@ pub struct AutopilotCluster {
     pub leader: SmolStr,
     /// The last entry of the leader's log.
     pub last_index: Index,
-    /// The interval between heartbeats.
-    pub heartbeat_interval: Duration,
+    /// The leader's minimum election timeout.
+    pub election_timeout: Duration,
     /// All voters and learners, the leader included.
     pub peers: Vec<AutopilotPeer>,
 }

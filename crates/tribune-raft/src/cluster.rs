@@ -18,8 +18,8 @@ pub struct ClusterView {
     pub servers: Vec<ClusterServer>,
     /// The Raft term this server is in.
     pub term: u64,
-    /// The heartbeat interval that this server uses as leader.
-    pub heartbeat_interval: Duration,
+    /// This server's minimum election timeout.
+    pub election_timeout: Duration,
     /// The first entry still in this server's log. Earlier entries are in a snapshot.
     pub first_log: Index,
     /// The last entry in this server's log.

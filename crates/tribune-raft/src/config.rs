@@ -17,13 +17,19 @@ const DATACENTER: &str = "dc1";
 /// Default log size budget: about a second of reading at restart, and more than a briefly lagging server needs.
 const LOG_BUDGET: u64 = 64 << 20;
 
-/// Timeouts at multiplier 1, in milliseconds: heartbeat interval, minimum and maximum election timeout. A failed leader
-/// is replaced after about the sum of the last two.
-const BASE_TIMEOUTS_MS: [u64; 3] = [50, 130, 210];
+/// The minimum election timeout at multiplier 1. After a heartbeat, every server refuses to vote for at least this long.
+pub(crate) const ELECTION_TIMEOUT_BASE: Duration = Duration::from_millis(300);
 
-/// Timeout scale for multipliers 1 to 10, in percent. Up to the default of 5, timeouts stay below a second. Above it
-/// they grow faster, for machines that stall for that long.
-const MULTIPLIER_PERCENT: [u64; 10] = [100, 120, 140, 170, 200, 260, 340, 440, 560, 700];
+/// How long a leader serves default reads alone after sending a request that a quorum acknowledged. Below
+/// [`ELECTION_TIMEOUT_BASE`] by a margin for clock drift, so that it holds however the other servers are configured.
+pub(crate) const READ_LEASE: Duration = Duration::from_millis(260);
+
+/// Maximum heartbeat interval. It renews the lease in time, and satisfies a follower with any multiplier.
+const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_millis(100);
+
+/// How long a slow server may take to respond to a small request, including a handshake and several fsyncs. The same as
+/// in Consul.
+pub(crate) const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Configuration of a replica. [`Config::new`] returns the defaults; any field may be changed before starting.
 #[derive(Debug, Clone)]
@@ -41,9 +47,9 @@ pub struct Config {
     pub bootstrap: bool,
     /// Time between two heartbeats of a leader. Must be well below `election_timeout_min`.
     pub heartbeat_interval: Duration,
-    /// Minimum time without a heartbeat before a server starts an election.
+    /// Minimum time without a heartbeat before a server starts an election or votes in one. At least 300 ms.
     pub election_timeout_min: Duration,
-    /// Maximum election timeout. Also bounds the lease under which a leader serves reads without contacting a quorum.
+    /// Maximum time without a heartbeat before a server starts an election.
     pub election_timeout_max: Duration,
     /// See [`RaftSettings::snapshot_threshold`].
     pub snapshot_threshold: u64,
@@ -134,15 +140,19 @@ impl Config {
 
     /// Returns how long a server still counts as reachable without a response or heartbeat.
     pub(crate) fn contact_timeout(&self) -> Duration {
-        self.election_timeout_max * 2
+        self.election_timeout_max
+    }
+
+    /// Returns the time after which a heartbeat or a pre-vote is repeated. The earlier one can still succeed.
+    pub(crate) fn retry_interval(&self) -> Duration {
+        self.heartbeat_interval * 2
     }
 }
 
 /// Returns the heartbeat interval and the minimum and maximum election timeouts for a multiplier.
 fn raft_timeouts(multiplier: u8) -> [Duration; 3] {
-    let last = MULTIPLIER_PERCENT.len() - 1;
-    let stretch = MULTIPLIER_PERCENT[usize::from(multiplier).saturating_sub(1).min(last)];
-    BASE_TIMEOUTS_MS.map(|millis| Duration::from_millis(millis * stretch / 100))
+    let shortest = ELECTION_TIMEOUT_BASE * u32::from(multiplier.clamp(1, 10));
+    [(shortest / 6).min(HEARTBEAT_INTERVAL_MAX), shortest, shortest * 3 / 2]
 }
 
 fn default_datacenter() -> DatacenterName {
@@ -186,7 +196,8 @@ mod tests {
             let times = raft_timeouts(multiplier);
             let [heartbeat, shortest, longest] = times;
             assert!(heartbeat * 2 < shortest && shortest < longest, "{times:?}");
-            assert!(times.iter().zip(before).all(|(now, before)| *now > before), "{times:?}");
+            assert!(heartbeat * 2 < READ_LEASE && READ_LEASE < shortest, "{times:?}");
+            assert!(shortest > before[1] && longest > before[2], "{times:?}");
             before = times;
         }
         assert_eq!(raft_timeouts(0), raft_timeouts(1));

@@ -15,6 +15,7 @@ mod replica;
 mod watches;
 
 mod cluster_identity;
+mod follower_contact;
 mod leader_contact;
 mod quorum_check;
 mod read_index_batcher;

@@ -24,7 +24,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
@@ -32,6 +32,7 @@ use openraft::{LogState, OptionalSend};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tribune_core::Command;
 
 use crate::blocking_pool::BlockingPool;
@@ -63,6 +64,7 @@ struct LogStoreInner {
     /// a client is waiting.
     unqueued_hint: Mutex<Option<LogId>>,
     discarded: Mutex<DiscardedCommands>,
+    vote_latency: Mutex<Duration>,
     offload: BlockingPool,
     failure: LogFailure,
     growth: LogGrowth,
@@ -117,6 +119,7 @@ impl LogStore {
             queue,
             unqueued_hint: Mutex::default(),
             discarded: Mutex::default(),
+            vote_latency: Mutex::default(),
             offload,
             failure,
             growth,
@@ -148,6 +151,11 @@ impl LogStore {
     /// Returns the status that the log had when it was opened, if one was ever stored.
     pub(crate) fn initial_status(&self) -> Option<LogStatus> {
         self.0.tail.read().status
+    }
+
+    /// Returns how long it took to store the last vote.
+    pub(crate) fn vote_latency(&self) -> Duration {
+        *self.0.vote_latency.lock()
     }
 
     /// Returns whether the log has never held a vote or an entry.
@@ -300,7 +308,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         if !Fault::VoteNotSaved.is_planted() {
+            let started = Instant::now();
             self.write_durably(|done| LogWriteJob::Vote(*vote, done)).await?;
+            *self.0.vote_latency.lock() = started.elapsed();
         }
         self.0.tail.write().vote = Some(*vote);
         Ok(())
@@ -338,12 +348,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.write_durably(|done| LogWriteJob::Truncate(first_removed, done)).await
     }
 
+    /// Does not wait for the disk, because openraft sends no heartbeats meanwhile. A purge that a crash loses only leaves
+    /// entries that a snapshot covers.
     async fn purge(&mut self, up_to: LogId) -> Result<(), io::Error> {
         self.0.tail.write().purge(up_to);
-        let started = Instant::now();
-        let purged = self.write_durably(|done| LogWriteJob::Purge(up_to, done)).await;
-        metrics::histogram!("raft.compactLogs").record(started.elapsed().as_secs_f64() * 1e3);
-        purged
+        self.queue_job(LogWriteJob::Purge(up_to))
     }
 }
 
@@ -396,7 +405,7 @@ mod tests {
         log.close().await;
     }
 
-    /// Raft waits while entries are removed, heartbeats included.
+    /// Appends wait while entries are removed.
     #[test]
     fn purge_runs_in_batches() {
         let disk = LogDatabase::in_memory().unwrap();

@@ -1,5 +1,8 @@
 //! The client side of the Raft network: translates openraft's requests into the types of [`crate::wire`] and sends them
 //! over the [`RaftTransport`].
+//!
+//! openraft's timeouts are ignored, because they make a slow server look dead. A late response counts, and openraft
+//! dates it from the time of the request.
 
 use std::future::Future;
 use std::io;
@@ -7,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{Either, select};
+use futures::future::{Either, TryFutureExt as _, select};
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use openraft::alias::VoteOf;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
@@ -25,7 +29,8 @@ use tribune_core::{CallError, LogThrottle, State};
 use crate::blocking_pool::BlockingPool;
 use crate::cluster_identity::ClusterIdentity;
 use crate::codec::{self, CodecError, EntryRecord};
-use crate::config::{Config, ServerInfo};
+use crate::config::{Config, RESPONSE_TIME_MAX, ServerInfo};
+use crate::follower_contact::FollowerContacts;
 use crate::quorum_check::{AppendPermit, QuorumCheck};
 use crate::recovery::lost_logs::LostLogs;
 use crate::snapshot::outgoing::OutgoingSnapshot;
@@ -43,8 +48,9 @@ use crate::wire::{
 /// Maximum size of an append, unless a single entry is larger.
 const ENTRIES_BYTES_MAX: usize = 2 << 20;
 
-/// Minimum bandwidth between servers, in bytes per second. A slower link is treated as broken.
-const BYTES_PER_SECOND_MIN: f64 = (1 << 20) as f64;
+/// Minimum bandwidth between servers, in bytes per second. A slower link is treated as broken. About the same as
+/// for a snapshot in Consul.
+const BYTES_PER_SECOND_MIN: f64 = (25 << 10) as f64;
 
 /// At most one message per server is logged in this interval.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
@@ -52,8 +58,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of servers logged about per interval. Exceeds the size of any cluster.
 const REPORTED_SERVERS_MAX: usize = 64;
 
-/// Timeout for one snapshot chunk. The last chunk may use the remainder of the overall snapshot timeout.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Extra time for installing a snapshot after its last chunk, while the server responds to heartbeats.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends this server's calls to other servers. Clones are cheap.
 #[derive(Debug, Clone)]
@@ -135,9 +141,11 @@ impl RaftClient {
 #[derive(Clone)]
 pub(crate) struct NetworkClientFactory {
     pub(crate) client: RaftClient,
-    /// Minimum timeout for an append. openraft uses the heartbeat interval regardless of payload, so a follower with a
-    /// slower disk would receive the same entries repeatedly.
-    pub(crate) append_timeout_min: Duration,
+    /// See [`Config::contact_timeout`].
+    contact_timeout: Duration,
+    /// See [`Config::retry_interval`].
+    retry_interval: Duration,
+    contacts: Arc<FollowerContacts>,
     pub(crate) quorum_check: Arc<QuorumCheck>,
     pub(crate) lost_logs: Arc<LostLogs>,
     pub(crate) stale_servers: Arc<StaleServers>,
@@ -157,7 +165,9 @@ impl NetworkClientFactory {
     ) -> Self {
         Self {
             client,
-            append_timeout_min: config.election_timeout_min,
+            contact_timeout: config.contact_timeout(),
+            retry_interval: config.retry_interval(),
+            contacts: Arc::default(),
             quorum_check: Arc::new(QuorumCheck::new(config)),
             lost_logs: Arc::default(),
             stale_servers: Arc::default(),
@@ -175,6 +185,7 @@ impl NetworkClientFactory {
             target,
             node: node.clone(),
             append_method: append,
+            append_timeout: self.contact_timeout,
             confirmed_index: None,
             metrics: ReplicationMetrics::new(append, &node.id),
         }
@@ -200,6 +211,8 @@ pub(crate) struct NetworkClient {
     node: ServerNode,
     /// The method used for appends. Heartbeat-only clients use the heartbeat method.
     append_method: RaftMethod,
+    /// Timeout for the next append, without its transfer time.
+    append_timeout: Duration,
     /// The last entry that the server has acknowledged.
     confirmed_index: Option<u64>,
     metrics: ReplicationMetrics,
@@ -225,6 +238,79 @@ impl NetworkClient {
         called.map_err(|error| to_rpc_error(method, error))
     }
 
+    /// Runs a call that may take long, unless the server stops responding to heartbeats.
+    async fn while_responsive<T>(&self, call: impl Future<Output = RpcResult<T>>) -> RpcResult<T> {
+        tokio::select! {
+            biased;
+            outcome = call => outcome,
+            () = self.factory.contacts.wait_until_silent(self.target) => {
+                Err(unreachable_error("the server does not respond to heartbeats".to_owned()))
+            }
+        }
+    }
+
+    /// Translates an append or a heartbeat. Fails while the leader is paused.
+    fn append_call(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> RpcResult<AppendEntriesCall> {
+        let permit = self.factory.quorum_check.permit_append();
+        if permit == AppendPermit::Paused {
+            return Err(unreachable_error(
+                "no response from a quorum; pausing so that the other servers can elect a leader".to_owned(),
+            ));
+        }
+        Ok(AppendEntriesCall {
+            vote: (&rpc.vote).into(),
+            previous: rpc.prev_log_id.as_ref().map(Into::into),
+            entries: rpc.entries.iter().map(EntryRecord::from).collect(),
+            commit: rpc.leader_commit.as_ref().map(Into::into),
+            to_voter: self.factory.quorum_check.is_voter(self.target),
+            was_acknowledged: self.had_confirmed(rpc.prev_log_id.map(|id| id.index)),
+            lacks_quorum: permit == AppendPermit::WithoutQuorum,
+            refill: None,
+        })
+    }
+
+    /// Sends a heartbeat and returns the first response. openraft sends no other heartbeat meanwhile, so this one is
+    /// repeated, or the follower would start an election. Their timeout bounds the number of repetitions in flight.
+    async fn send_heartbeat(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> RpcResult<(usize, AppendEntriesReply)> {
+        let NetworkClientFactory { contact_timeout, retry_interval, contacts, quorum_check, .. } = &self.factory;
+        let mut first = std::pin::pin!(self.send_entries(self.append_call(rpc)?, RESPONSE_TIME_MAX));
+        let mut repetitions = FuturesUnordered::new();
+        let mut next = Instant::now() + *retry_interval;
+        let response = loop {
+            tokio::select! {
+                biased;
+                response = &mut first => break response?,
+                Some(outcome) = repetitions.next() => {
+                    if let Ok(response) = outcome {
+                        break response;
+                    }
+                }
+                () = tokio::time::sleep_until(next) => {
+                    next = Instant::now() + *retry_interval;
+                    if quorum_check.leads_with(rpc.vote) && let Ok(call) = self.append_call(rpc) {
+                        // The commit index is old by now, so the follower must not conclude that it is up to date.
+                        let call = AppendEntriesCall { lacks_quorum: true, ..call };
+                        repetitions.push(self.send_entries(call, *contact_timeout));
+                    }
+                }
+            }
+        };
+        contacts.record_response(self.target);
+        Ok(response)
+    }
+
+    /// Sends an append. If the server responds to heartbeats, the next append may take twice as long as this one.
+    async fn send_append(&mut self, rpc: &AppendEntriesRequest<TypeConfig>) -> RpcResult<(usize, AppendEntriesReply)> {
+        let started = Instant::now();
+        let outcome = self.send_entries(self.append_call(rpc)?, self.append_timeout).await;
+        let least = self.factory.contact_timeout;
+        self.append_timeout = match self.factory.contacts.silence(self.target) < least {
+            true => (started.elapsed() * 2).min(RESPONSE_TIME_MAX).max(least),
+            false => least,
+        };
+        outcome
+    }
+
     /// Sends as many entries as fit in one call and are accepted, and returns their number. Each call gets `timeout`
     /// plus the transfer time for its size.
     pub(crate) async fn send_entries(
@@ -247,7 +333,7 @@ impl NetworkClient {
                     encoded => encoded.map_err(|error| caller.unsent_error(&server, self.append_method, &error))?,
                 };
 
-                let transfer = Duration::from_secs_f64(body.len() as f64 / BYTES_PER_SECOND_MIN);
+                let transfer = transfer_time_max(body.len());
                 match caller.send_call(&server, self.append_method, body, Instant::now() + timeout + transfer).await {
                     // The server's disk may have room for a smaller batch.
                     Err(CallError::Refused(_)) if count > 1 => request.entries.truncate(count / 2),
@@ -255,18 +341,19 @@ impl NetworkClient {
                 }
             }
         };
-        appended.await.map_err(|error| to_rpc_error(self.append_method, error))
+        let appended = std::pin::pin!(appended);
+        self.while_responsive(appended.map_err(|error| to_rpc_error(self.append_method, error))).await
     }
 
     /// Sends an append without entries, to learn whether the server needs a refill.
-    pub(crate) async fn probe(&self, vote: VoteOf<TypeConfig>) -> RpcResult<AppendEntriesReply> {
-        Ok(self.send_entries(AppendEntriesCall::probe(vote), self.factory.append_timeout_min).await?.1)
+    pub(crate) async fn probe(&self, vote: VoteOf<TypeConfig>, timeout: Duration) -> RpcResult<AppendEntriesReply> {
+        Ok(self.send_entries(AppendEntriesCall::probe(vote), timeout).await?.1)
     }
 
     /// Fails if the server is a voter that is recovering its log.
-    async fn check_not_recovering(&self, vote: VoteOf<TypeConfig>) -> RpcResult<()> {
+    async fn check_not_recovering(&self, vote: VoteOf<TypeConfig>, timeout: Duration) -> RpcResult<()> {
         if self.factory.quorum_check.is_voter(self.target)
-            && let AppendEntriesReply::NeedsRefill { .. } = self.probe(vote).await?
+            && let AppendEntriesReply::NeedsRefill { .. } = self.probe(vote, timeout).await?
         {
             return Err(self.request_refill());
         }
@@ -300,26 +387,24 @@ impl NetworkClient {
         &self,
         method: RaftMethod,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        timeout: Duration,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         let request = VoteCall {
             vote: (&rpc.vote).into(),
             last: rpc.last_log_id.as_ref().map(Into::into),
             transfer: rpc.leadership_transfer,
         };
-        let VoteReply { vote, granted, last } = self.call_server(method, request, option.soft_ttl()).await?;
+        let VoteReply { vote, granted, last } = self.call_server(method, request, timeout).await?;
         let vote: VoteOf<TypeConfig> = vote.into();
         Ok(VoteResponse::new(vote, last.map(Into::into), granted))
     }
 
-    /// Sends all chunks of a snapshot, resuming where the receiver left off.
+    /// Sends all chunks of a snapshot, resuming where the receiver left off. Only each chunk has a timeout.
     pub(crate) async fn send_chunks(
         &self,
         vote: VoteOf<TypeConfig>,
         snapshot: Snapshot,
-        timeout: Duration,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let deadline = Instant::now() + timeout;
         let Snapshot { meta, snapshot: state } = snapshot;
         let position = meta.last_log_id.as_ref().map(Into::into);
         let location = self.factory.snapshot_location.clone();
@@ -335,10 +420,12 @@ impl NetworkClient {
             let read = offload.run_blocking(move || source.read_chunk(offset)).await.flatten();
             let (bytes, last) = read.map_err(|error| NetworkError::from_string(error.to_string()))?;
             let total_bytes = opened.total_bytes();
+            // A larger snapshot gets another second per MiB.
+            let install = if last { INSTALL_TIMEOUT + Duration::from_secs(total_bytes >> 20) } else { Duration::ZERO };
+            let timeout = RESPONSE_TIME_MAX + transfer_time_max(bytes.len()) + install;
             let chunk = SnapshotChunkCall { vote: (&vote).into(), position, offset, bytes, last, total_bytes };
-            let left = deadline.saturating_duration_since(Instant::now());
-            let timeout = if last { left } else { left.min(CHUNK_TIMEOUT) };
-            let taken: SnapshotChunkReply = self.call_server(RaftMethod::SnapshotChunk, chunk, timeout).await?;
+            let sending = self.call_server(RaftMethod::SnapshotChunk, chunk, timeout);
+            let taken: SnapshotChunkReply = self.while_responsive(sending).await?;
             let from_file = matches!(*opened, OutgoingSnapshot::File { .. });
             let opened = Arc::into_inner(opened).ok_or_else(|| io::Error::other("a chunk is still being read"));
             outgoing = match taken {
@@ -366,6 +453,10 @@ impl NetworkClient {
     }
 }
 
+fn transfer_time_max(bytes: usize) -> Duration {
+    Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN)
+}
+
 fn to_rpc_error(method: RaftMethod, error: CallError) -> RPCError<TypeConfig> {
     match error {
         CallError::NotSent(reason) | CallError::Refused(reason) | CallError::Denied(reason) => {
@@ -385,33 +476,14 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let permit = self.factory.quorum_check.permit_append();
-        if permit == AppendPermit::Paused {
-            return Err(unreachable_error(
-                "no response from a quorum; pausing so that the other servers can elect a leader".to_owned(),
-            ));
-        }
-
-        let timeout = match self.append_method {
-            RaftMethod::Heartbeat => option.soft_ttl(),
-            _ => option.soft_ttl().max(self.factory.append_timeout_min),
-        };
         let previous = rpc.prev_log_id.map(|id| id.index);
-        let request = AppendEntriesCall {
-            vote: (&rpc.vote).into(),
-            previous: rpc.prev_log_id.as_ref().map(Into::into),
-            entries: rpc.entries.iter().map(EntryRecord::from).collect(),
-            commit: rpc.leader_commit.as_ref().map(Into::into),
-            to_voter: self.factory.quorum_check.is_voter(self.target),
-            was_acknowledged: self.had_confirmed(previous),
-            lacks_quorum: permit == AppendPermit::WithoutQuorum,
-            refill: None,
-        };
-
         let started = Instant::now();
-        let (sent, appended) = self.send_entries(request, timeout).await?;
+        let (sent, appended) = match self.append_method {
+            RaftMethod::Heartbeat => Box::pin(self.send_heartbeat(&rpc)).await?,
+            _ => self.send_append(&rpc).await?,
+        };
         self.metrics.record_append(sent, started.elapsed());
         Ok(match appended {
             AppendEntriesReply::All { is_stale } => {
@@ -431,19 +503,15 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
         })
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
+    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
         let started = Instant::now();
-        let response = self.request_vote(RaftMethod::Vote, rpc, option).await;
+        let response = self.request_vote(RaftMethod::Vote, rpc, RESPONSE_TIME_MAX).await;
         metrics::histogram!("raft.candidate.electSelf").record(started.elapsed().as_secs_f64() * 1e3);
         response
     }
 
-    async fn pre_vote(
-        &mut self,
-        rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.request_vote(RaftMethod::PreVote, rpc, option).await
+    async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, _: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
+        self.request_vote(RaftMethod::PreVote, rpc, self.factory.contact_timeout).await
     }
 
     async fn full_snapshot(
@@ -451,13 +519,13 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
         vote: VoteOf<TypeConfig>,
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let sending = std::pin::pin!(async {
-            self.check_not_recovering(vote).await?;
-            let response = self.send_chunks(vote, snapshot, option.soft_ttl()).await?;
+            self.check_not_recovering(vote, self.factory.contact_timeout).await?;
+            let response = self.send_chunks(vote, snapshot).await?;
             // openraft counts the response toward the lease, and the server may have lost its log during the transfer.
-            self.check_not_recovering(vote).await?;
+            self.check_not_recovering(vote, RESPONSE_TIME_MAX).await?;
             Ok(response)
         });
         match select(sending, std::pin::pin!(cancel)).await {
@@ -469,14 +537,14 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         let call = TransferLeaderCall {
             vote: request.from_leader().into(),
             to: *request.to_node_id(),
             last: request.last_log_id().map(Into::into),
         };
-        Ok(match self.call_server(RaftMethod::TransferLeader, call, option.soft_ttl()).await? {
+        Ok(match self.call_server(RaftMethod::TransferLeader, call, RESPONSE_TIME_MAX).await? {
             TransferLeaderReply::Yes => Ok(()),
             TransferLeaderReply::VoteChanged(actual) => {
                 Err(TransferLeaderError::VoteChanged { expected: *request.from_leader(), actual: actual.into() })

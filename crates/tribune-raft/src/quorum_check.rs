@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::types::TypeConfig;
+use crate::types::{TypeConfig, Vote};
 
 /// Decides whether the leader may send. Its network clients check this before each append.
 pub(crate) struct QuorumCheck {
@@ -45,9 +45,9 @@ struct UnackedAppends {
 
 impl QuorumCheck {
     pub(crate) fn new(config: &Config) -> Self {
-        // Slightly longer than a lease plus an election.
-        let phase = config.election_timeout_max * 2 + config.heartbeat_interval;
-        Self { metrics: OnceLock::new(), lease: config.election_timeout_max, phase, unacked: Mutex::default() }
+        // Slightly longer than the followers take to start an election.
+        let phase = config.election_timeout_max + config.heartbeat_interval;
+        Self { metrics: OnceLock::new(), lease: config.election_timeout_min, phase, unacked: Mutex::default() }
     }
 
     /// Must be called once Raft is running.
@@ -61,6 +61,14 @@ impl QuorumCheck {
         self.metrics.get().is_none_or(|metrics| {
             let metrics = metrics.borrow_watched();
             metrics.membership_config.membership().get_joint_config().iter().any(|voters| voters.contains(&server))
+        })
+    }
+
+    /// Returns whether this server is still the leader that was elected with this vote.
+    pub(crate) fn leads_with(&self, vote: Vote) -> bool {
+        self.metrics.get().is_some_and(|metrics| {
+            let metrics = metrics.borrow_watched();
+            metrics.running_state.is_ok() && metrics.state == ServerState::Leader && metrics.vote == vote
         })
     }
 
@@ -95,11 +103,14 @@ impl QuorumCheck {
     }
 }
 
-/// Alternates between pausing and sending once the lease has expired, starting with a pause.
+/// Alternates between pausing and sending once the lease has expired, starting with a pause. Every fourth pause lasts
+/// two phases, for an election on slow disks.
 fn permit_after(unacked_for: Duration, lease: Duration, phase: Duration) -> AppendPermit {
     match unacked_for.checked_sub(lease) {
         None => AppendPermit::WithQuorum,
-        Some(beyond) if (beyond.as_millis() / phase.as_millis().max(1)) % 2 == 1 => AppendPermit::WithoutQuorum,
+        Some(beyond) if matches!((beyond.as_millis() / phase.as_millis().max(1)) % 9, 1 | 3 | 5 | 8) => {
+            AppendPermit::WithoutQuorum
+        }
         Some(_) => AppendPermit::Paused,
     }
 }
@@ -119,7 +130,7 @@ mod tests {
         let phase = Duration::from_millis(900);
         let at = |millis| permit_after(Duration::from_millis(millis), lease, phase);
         assert_eq!([0, 399].map(at), [AppendPermit::WithQuorum; 2]);
-        assert_eq!([400, 1299, 2200].map(at), [AppendPermit::Paused; 3]);
+        assert_eq!([400, 1299, 2200, 5800, 7599].map(at), [AppendPermit::Paused; 5]);
         assert_eq!([1300, 2199].map(at), [AppendPermit::WithoutQuorum; 2]);
     }
 
@@ -135,7 +146,7 @@ mod tests {
         let (_sender, known) = TypeConfig::watch_channel(metrics);
         quorum.set_metrics(known);
         let heartbeat = config.heartbeat_interval;
-        let beats = (config.election_timeout_max.as_millis() / heartbeat.as_millis()) as u32;
+        let beats = (config.election_timeout_min.as_millis() / heartbeat.as_millis()) as u32;
         for _ in 0..2 {
             for _ in 0..beats {
                 assert_eq!(quorum.permit_append(), AppendPermit::WithQuorum);

@@ -3,6 +3,7 @@
 mod background_tasks;
 mod catalog;
 mod discovery;
+mod election_timer;
 mod features;
 mod leader_confirmation;
 mod leader_rpc;
@@ -62,7 +63,7 @@ use read::ReadIndexOutcome;
 use startup_gate::StartupGate;
 
 pub(crate) use propose::unknown_outcome_reason;
-pub(crate) use start::{ENTRIES_PER_PAYLOAD, SNAPSHOT_TRANSFER_TIMEOUT};
+pub(crate) use start::ENTRIES_PER_PAYLOAD;
 
 pub use discovery::DiscoveryCatalog;
 pub use leader_rpc::LeaderService;
@@ -216,7 +217,7 @@ impl Replica {
             is_leader,
             servers,
             term: metrics.current_term,
-            heartbeat_interval: self.0.config.heartbeat_interval,
+            election_timeout: self.0.config.election_timeout_min,
             first_log: position(metrics.purged.map(|id| id.index + 1)),
             last_log: position(metrics.last_log_index),
             commit: position(metrics.local_committed.map(|id| id.index)),
@@ -409,7 +410,7 @@ impl Replica {
             return Some(Duration::ZERO);
         }
         let silence = quorum_ack_age(metrics).unwrap_or_default();
-        Some(if silence <= self.0.config.election_timeout_max { Duration::ZERO } else { silence })
+        Some(if silence <= self.0.config.election_timeout_min { Duration::ZERO } else { silence })
     }
 
     /// Revokes the lease for the current term, because another server may now be elected at any time.

@@ -1,7 +1,8 @@
-//! The async runtime of openraft: tokio, with a random number generator that a simulation can seed.
+//! The async runtime of openraft: tokio, with a random number generator that a simulation can seed, and with
+//! longer request timeouts.
 //!
-//! openraft takes its random election timeouts from the runtime. In a simulation all random numbers of a thread come
-//! from one seed, so that the same seed gives the same elections.
+//! Election timeouts are random. In a simulation all random numbers of a thread come from one seed, so that the same
+//! seed gives the same elections.
 
 use std::cell::RefCell;
 use std::fmt::Debug;
@@ -12,6 +13,8 @@ use openraft_rt::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+
+use crate::config::RESPONSE_TIME_MAX;
 
 thread_local! {
     /// The generator that a simulation has seeded on this thread, if there is one.
@@ -36,6 +39,11 @@ fn create_rng() -> StdRng {
 
 /// Returns a random number, which is unpredictable outside of simulations.
 pub(crate) fn random_number() -> u64 {
+    create_rng().random()
+}
+
+/// Returns a random number from 0 to 1.
+pub(crate) fn random_fraction() -> f64 {
     create_rng().random()
 }
 
@@ -77,8 +85,10 @@ impl AsyncRuntime for RaftRuntime {
         TokioRuntime::sleep_until(deadline)
     }
 
+    /// openraft uses this to abandon a heartbeat after one heartbeat interval, and a vote or a leadership transfer after
+    /// one election timeout. A later response is still valid, so [`crate::network`] sets the deadlines instead.
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration, future)
+        TokioRuntime::timeout(duration.max(RESPONSE_TIME_MAX * 2), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {

@@ -31,6 +31,7 @@ struct SimulatedNetworkState {
     /// Cut links, as (from, to) pairs.
     cuts: BTreeSet<(String, String)>,
     delay: Range<Duration>,
+    round_trip: Duration,
     /// Link bandwidth in bytes per second.
     rate: Option<u32>,
     /// Messages lost per thousand.
@@ -56,6 +57,7 @@ impl SimulatedNetwork {
             servers: BTreeMap::new(),
             cuts: BTreeSet::new(),
             delay: Duration::ZERO..Duration::ZERO,
+            round_trip: Duration::ZERO,
             rate: None,
             lost: 0,
             dropped_responses: BTreeMap::new(),
@@ -123,6 +125,11 @@ impl SimulatedNetwork {
         net.dropped_responses.clear();
     }
 
+    /// Sets the round-trip time of all links, to which delays are added. It is not a fault, so it is never cleared.
+    pub fn set_round_trip(&self, round_trip: Duration) {
+        self.0.lock().round_trip = round_trip;
+    }
+
     /// Sets the range of message delays.
     pub fn set_delay(&self, delay: Range<Duration>) {
         self.0.lock().delay = delay;
@@ -154,7 +161,7 @@ impl SimulatedNetwork {
         let lost = net.lost > 0 && net.rng.random_range(0..1000) < net.lost;
         let cut = net.cuts.contains(&(from.to_owned(), to.to_owned()));
         let carried = net.rate.map_or(0.0, |rate| bytes as f64 / f64::from(rate));
-        (!lost && !cut, Duration::from_micros(micros) + Duration::from_secs_f64(carried))
+        (!lost && !cut, net.round_trip / 2 + Duration::from_micros(micros) + Duration::from_secs_f64(carried))
     }
 
     fn drops_response(&self, method: RaftMethod) -> bool {

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -29,6 +30,7 @@ struct DiskContent {
     /// The snapshot and the cluster id are modeled as files that are replaced atomically.
     snapshot: Option<Vec<Bytes>>,
     cluster: Option<String>,
+    fsync_latency: Arc<Mutex<Duration>>,
     rng: StdRng,
 }
 
@@ -140,8 +142,14 @@ impl SimulatedDisk {
             generation: 0,
             snapshot: None,
             cluster: None,
+            fsync_latency: Arc::default(),
             rng: StdRng::seed_from_u64(seed),
         })))
+    }
+
+    /// Adds this time to each later fsync of the log.
+    pub fn set_fsync_latency(&self, latency: Duration) {
+        *self.0.lock().fsync_latency.lock() = latency;
     }
 
     /// Cuts the power: any unsynced write may be lost, and open handles can no longer write.
@@ -161,7 +169,15 @@ impl SimulatedDisk {
         let snapshot = snapshot.clone();
         let cluster = cluster.clone();
         let rng = StdRng::seed_from_u64(rng.random());
-        Self(Arc::new(Mutex::new(DiskContent { log, journal, generation: 0, snapshot, cluster, rng })))
+        Self(Arc::new(Mutex::new(DiskContent {
+            log,
+            journal,
+            generation: 0,
+            snapshot,
+            cluster,
+            fsync_latency: Arc::default(),
+            rng,
+        })))
     }
 
     /// Removes everything from the disk. No replica may be running on it.
@@ -226,6 +242,10 @@ impl OpenedSimulatedDisk {
     /// The log's journal.
     pub(crate) fn journal(&self) -> OpenedSimulatedFile {
         OpenedSimulatedFile { disk: self.clone(), is_journal: true }
+    }
+
+    pub(crate) fn fsync_latency(&self) -> Arc<Mutex<Duration>> {
+        self.disk.0.lock().fsync_latency.clone()
     }
 
     pub(crate) fn snapshot(&self) -> Option<Vec<Bytes>> {

@@ -40,7 +40,7 @@ pub(crate) struct AppendEntriesCall {
     pub(crate) to_voter: bool,
     /// Whether the receiver has acknowledged `previous` before.
     pub(crate) was_acknowledged: bool,
-    /// Whether the leader has lost its quorum, so that it cannot commit anything.
+    /// Whether the leader has lost its quorum, so that it cannot commit anything, or is repeating an old heartbeat.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) lacks_quorum: bool,
     /// Set if the request is part of a refill, whose responses do not count toward a quorum.

@@ -236,16 +236,21 @@ async fn record(forgotten: Range<usize>) -> Recording {
 
     let made = [disk.content.lock().clone(), journal.content.lock().clone()];
     let mut models = vec![Model::default()];
+    let mut durable = 0;
     for burst in script(&mut SplitMix64(7)) {
         let mut waiting = vec![];
         for operation in burst {
             models.push(models.last().unwrap().after(&operation));
+            // A purge is durable only once a later operation is.
+            if !matches!(operation, Operation::Purge(_)) {
+                durable = models.len() - 1;
+            }
             waiting.extend(perform(&mut log, operation).await);
         }
         for done in waiting {
             done.await.unwrap().unwrap();
         }
-        disk.acknowledged.store(models.len() - 1, Ordering::SeqCst);
+        disk.acknowledged.store(durable, Ordering::SeqCst);
     }
 
     let moments = disk.moments.lock().clone();

@@ -86,7 +86,7 @@ fn metric_names_match_consul_dashboards() {
     let program = Program::under_test();
     let configuration = json!({
         "telemetry": {"prometheus_retention_time": "10m", "disable_hostname": true},
-        "performance": {"raft_multiplier": 10},
+        "performance": {"raft_multiplier": 7},
         // Soon there are enough entries for a snapshot and for dropping some.
         "raft_snapshot_threshold": 20, "raft_snapshot_interval": "1s", "raft_trailing_logs": 10,
     });

@@ -25,7 +25,7 @@ struct PartyTokens {
 #[ignore = "slow; run .ci/run"]
 fn a_datacenter_is_operated_through_any_agent() {
     let members = vec![Member::new("dc1", 3, 1), Member::new("dc2", 1, 0)];
-    let mut federation = start_secured(members, &json!({"raft_multiplier": 5}));
+    let mut federation = start_secured(members, &json!({"raft_multiplier": 2}));
     let tokens = restrict_host(federation.dc_mut(0));
     refuse_tokens_without_permission(federation.dc(0));
     drain_through_other_agents(&federation, &tokens);

@@ -80,7 +80,7 @@ impl AutopilotLoop {
             term: view.term,
             leader: view.leader.map(|leader| leader.id.into()).unwrap_or_default(),
             last_index: view.last_log,
-            heartbeat_interval: view.heartbeat_interval,
+            election_timeout: view.election_timeout,
             peers: progress.iter().map(autopilot_peer).collect(),
         };
 

@@ -10,10 +10,6 @@ use crate::ids::Index;
 use crate::membership::Liveness;
 use crate::time::Timestamp;
 
-/// Number of heartbeats that may be missed regardless of `last_contact_threshold`. Otherwise servers with a long
-/// heartbeat interval would never be healthy.
-const HEARTBEATS_MISSED: u32 = 3;
-
 /// The health of the servers of a datacenter.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AutopilotReport {
@@ -70,8 +66,8 @@ pub(super) fn is_healthy(peer: &AutopilotPeer, input: AutopilotInput<'_>) -> boo
 
 /// Returns whether a server has responded to the leader recently.
 pub(super) fn responds_to_leader(peer: &AutopilotPeer, input: AutopilotInput<'_>) -> bool {
-    let least = input.cluster.heartbeat_interval * HEARTBEATS_MISSED;
-    let threshold = input.config.last_contact_threshold.max(least);
+    // A server that is fast enough for Raft must be healthy, or it would never be promoted over a slow link.
+    let threshold = input.config.last_contact_threshold.max(input.cluster.election_timeout);
     peer.last_contact.is_some_and(|contact| contact <= threshold)
 }
 

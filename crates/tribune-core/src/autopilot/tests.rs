@@ -21,7 +21,7 @@ impl Dc {
             term: 3,
             leader: "s1".into(),
             last_index: Index(1000),
-            heartbeat_interval: Duration::from_millis(50),
+            election_timeout: Duration::from_millis(150),
             peers: Vec::new(),
         };
 
@@ -167,16 +167,16 @@ fn stale_server_is_unhealthy_although_it_responds() {
 }
 
 #[test]
-fn contact_threshold_scales_with_heartbeat_interval() {
+fn contact_threshold_is_at_least_the_election_timeout() {
     let mut dc = Dc::of(3);
-    let healthy = |dc: &mut Dc, interval, contact| {
-        dc.cluster.heartbeat_interval = Duration::from_millis(interval);
+    let healthy = |dc: &mut Dc, timeout, contact| {
+        dc.cluster.election_timeout = Duration::from_millis(timeout);
         dc.peer("s2").last_contact = Some(Duration::from_millis(contact));
         dc.run_round().report.healthy
     };
-    assert!(healthy(&mut dc, 350, 700) && !healthy(&mut dc, 350, 1051));
+    assert!(healthy(&mut dc, 1050, 700) && !healthy(&mut dc, 1050, 1051));
     dc.config.last_contact_threshold = Duration::from_secs(2);
-    assert!(healthy(&mut dc, 350, 2000) && !healthy(&mut dc, 350, 2001));
+    assert!(healthy(&mut dc, 1050, 2000) && !healthy(&mut dc, 1050, 2001));
 }
 
 #[test]

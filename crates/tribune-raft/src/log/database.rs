@@ -12,6 +12,8 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -126,6 +128,8 @@ pub(crate) struct LogDatabase {
     files: Mutex<Vec<GuardedFile>>,
     /// The path of the tables file, if it is on disk.
     path: Option<PathBuf>,
+    /// The time that the writer of a simulation waits for each fsync.
+    pub(crate) simulated_latency: Arc<Mutex<Duration>>,
 }
 
 /// A table commit that is built up as the journal fills, so that writers wait only for its completion. Losing it in a

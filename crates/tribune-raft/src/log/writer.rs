@@ -35,7 +35,7 @@ pub(super) enum LogWriteJob {
     /// Remove the entry with this index and all later ones.
     Truncate(u64, JobOutcomeSender),
     /// Remove all entries up to this one. A large purge is spread over several commits.
-    Purge(LogId, JobOutcomeSender),
+    Purge(LogId),
     /// Store the last committed log id. This is only a startup hint, so it is deferred to the next commit.
     Committed(LogId),
     /// Write the last hint.
@@ -106,7 +106,7 @@ impl LogWriterLoop {
             // Continue an unfinished purge without waiting for a job.
             let first = if self.purging.is_some() { None } else { queue.blocking_recv() };
             let is_closed = first.is_none() && self.purging.is_none();
-            if is_closed || !self.write_batch(first, &mut queue) {
+            if is_closed || !self.write_batch(take_batch(first, &mut queue)) {
                 return;
             }
         }
@@ -118,26 +118,26 @@ impl LogWriterLoop {
             let first = if self.purging.is_some() { None } else { queue.recv().await };
             tokio::time::sleep(crate::runtime::random_disk_delay()).await;
             let is_closed = first.is_none() && self.purging.is_none();
-            if is_closed || !self.write_batch(first, &mut queue) {
+            let jobs = take_batch(first, &mut queue);
+            let latency = *self.disk.simulated_latency.lock();
+            if !latency.is_zero() && self.failure.reason().is_none() {
+                // A commit of the tables also syncs the journal.
+                let fsyncs = if jobs.iter().all(LogWriteJob::fits_journal) { 1 } else { 2 };
+                tokio::time::sleep(latency * fsyncs).await;
+            }
+            if is_closed || !self.write_batch(jobs) {
                 return;
             }
         }
     }
 
-    /// Writes this job and the others that are queued. Returns whether the writer should keep running.
-    fn write_batch(&mut self, first: Option<LogWriteJob>, queue: &mut UnboundedReceiver<LogWriteJob>) -> bool {
-        let mut jobs = Vec::from_iter(first);
-        while jobs.len() < BATCH_JOBS_MAX
-            && let Ok(job) = queue.try_recv()
-        {
-            jobs.push(job);
-        }
-
+    /// Writes the jobs. Returns whether the writer should keep running.
+    fn write_batch(&mut self, jobs: Vec<LogWriteJob>) -> bool {
         let open = !jobs.iter().any(|job| matches!(job, LogWriteJob::Close));
         for job in &jobs {
             match job {
                 LogWriteJob::Committed(committed) => self.committed = Some(*committed),
-                LogWriteJob::Purge(up_to, _) => self.purging = self.purging.max(Some(*up_to)),
+                LogWriteJob::Purge(up_to) => self.purging = self.purging.max(Some(*up_to)),
                 _ => {}
             }
         }
@@ -165,6 +165,9 @@ impl LogWriterLoop {
                 Err(error) => self.fail(&error),
             }
             self.metrics.record_commit(jobs.iter().map(LogWriteJob::entry_count).sum(), started.elapsed());
+            if purging.is_some() {
+                metrics::histogram!("raft.compactLogs").record(started.elapsed().as_secs_f64() * 1e3);
+            }
         }
 
         for job in jobs {
@@ -213,7 +216,7 @@ impl LogWriterLoop {
                     }
                 }
                 LogWriteJob::Truncate(first_removed, _) => tail.sizes.truncate(*first_removed),
-                LogWriteJob::Purge(up_to, _) => tail.sizes.purge(up_to.index),
+                LogWriteJob::Purge(up_to) => tail.sizes.purge(up_to.index),
                 LogWriteJob::Vote(..)
                 | LogWriteJob::Status(..)
                 | LogWriteJob::Committed(_)
@@ -230,6 +233,11 @@ impl LogWriterLoop {
         drop(tail);
         self.growth.add_written(done.appended.iter().sum::<usize>() as u64);
     }
+}
+
+/// Returns this job and the others that are queued.
+fn take_batch(first: Option<LogWriteJob>, queue: &mut UnboundedReceiver<LogWriteJob>) -> Vec<LogWriteJob> {
+    first.into_iter().chain(std::iter::from_fn(|| queue.try_recv().ok())).take(BATCH_JOBS_MAX).collect()
 }
 
 impl LogWriteJob {
@@ -252,15 +260,11 @@ impl LogWriteJob {
         };
         match self {
             Self::Append(_, callback) => callback.io_completed(outcome),
-            Self::Vote(_, done)
-            | Self::Status(_, done)
-            | Self::Truncate(_, done)
-            | Self::Purge(_, done)
-            | Self::Rewrite(_, done) => {
+            Self::Vote(_, done) | Self::Status(_, done) | Self::Truncate(_, done) | Self::Rewrite(_, done) => {
                 // The caller may have dropped the receiver.
                 let _ = done.send(outcome);
             }
-            Self::Committed(_) | Self::Flush | Self::Compact | Self::Close => {}
+            Self::Purge(_) | Self::Committed(_) | Self::Flush | Self::Compact | Self::Close => {}
         }
     }
 }

@@ -29,11 +29,11 @@ use futures::future;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::cluster::LogRecoveryStage;
 use crate::codec::{LogIdRecord, VoteRecord};
-use crate::config::{Config, ServerInfo};
+use crate::config::{ELECTION_TIMEOUT_BASE, ServerInfo};
 use crate::faults::Fault;
 use crate::log::{LogStatus, LogStore};
 use crate::replica::{Replica, ReplicaInner};
@@ -68,7 +68,7 @@ struct RecoveryState {
 }
 
 impl LogRecovery {
-    pub(crate) fn new(config: &Config, log: &LogStore) -> Self {
+    pub(crate) fn new(log: &LogStore) -> Self {
         let status = log.initial_status().unwrap_or_default();
         Self {
             state: Mutex::new(RecoveryState {
@@ -78,13 +78,18 @@ impl LogRecovery {
                 is_bootstrapping: false,
             }),
             stage: watch::Sender::new(stage_of(status)),
-            old_lease_end: Instant::now() + config.election_timeout_max,
+            old_lease_end: Instant::now() + ELECTION_TIMEOUT_BASE,
             has_restarted: !log.is_blank(),
         }
     }
 
     pub(crate) fn is_complete(&self) -> bool {
         self.state.lock().status == LogStatus::Complete
+    }
+
+    /// Returns whether this server may start an election, in which it votes for itself.
+    pub(crate) fn may_campaign(&self) -> bool {
+        self.is_complete() && !self.is_within_old_lease()
     }
 
     /// Records that this server is about to vote in the bootstrap election, so it has nothing to recover.
@@ -98,31 +103,24 @@ impl LogRecovery {
     }
 }
 
-/// Enables elections as soon as the server may vote, and recovers its log whenever it is lost.
+/// Recovers the log whenever it is lost.
 pub(crate) async fn run_log_recovery(inner: Weak<ReplicaInner>, mut stage: watch::Receiver<LogRecoveryStage>) {
-    let elections = async {
-        let Some(old_lease_end) = inner.upgrade().map(|inner| Replica(inner).update_elections()) else { return };
-        sleep_until(old_lease_end).await;
-        inner.upgrade().map(|inner| Replica(inner).update_elections());
-    };
-    let recoveries = async {
-        while stage.wait_for(|stage| *stage != LogRecoveryStage::Complete).await.is_ok() {
-            tracing::info!("this server has no complete Raft log; it does not vote until a leader has sent it");
-            let mut terms = BTreeMap::new();
-            loop {
-                let Some(replica) = inner.upgrade().map(Replica).filter(|replica| !replica.has_stopped()) else {
-                    return;
-                };
-                if replica.try_finish_recovery(&mut terms).await {
-                    break tracing::info!("the Raft log is complete; this server can vote");
-                }
-                drop(replica);
-                // Retry on either a stage change or the timeout.
-                let _ = timeout(RETRY_INTERVAL, stage.changed()).await;
+    metrics::gauge!("raft.recovering").set(f64::from(*stage.borrow() != LogRecoveryStage::Complete));
+    while stage.wait_for(|stage| *stage != LogRecoveryStage::Complete).await.is_ok() {
+        tracing::info!("this server has no complete Raft log; it does not vote until a leader has sent it");
+        let mut terms = BTreeMap::new();
+        loop {
+            let Some(replica) = inner.upgrade().map(Replica).filter(|replica| !replica.has_stopped()) else {
+                return;
+            };
+            if replica.try_finish_recovery(&mut terms).await {
+                break tracing::info!("the Raft log is complete; this server can vote");
             }
+            drop(replica);
+            // Retry on either a stage change or the timeout.
+            let _ = timeout(RETRY_INTERVAL, stage.changed()).await;
         }
-    };
-    future::join(elections, recoveries).await;
+    }
 }
 
 impl Replica {
@@ -215,15 +213,8 @@ impl Replica {
     /// Takes the locked state, so that concurrent changes are applied in order.
     fn apply_log_status(&self, state: &RecoveryState) {
         let is_complete = state.status == LogStatus::Complete;
-        self.0.raft.runtime_config().elect(is_complete && !self.0.recovery.is_within_old_lease());
         self.0.recovery.stage.send_replace(stage_of(state.status));
         metrics::gauge!("raft.recovering").set(f64::from(!is_complete));
-    }
-
-    /// Enables elections if this server may vote now. Returns when the lease period after its start ends.
-    fn update_elections(&self) -> Instant {
-        self.apply_log_status(&self.0.recovery.state.lock());
-        self.0.recovery.old_lease_end
     }
 
     /// Marks the log as complete if it is, and returns whether it did.
@@ -240,9 +231,14 @@ impl Replica {
 
     /// Returns whether this server has applied everything that a quorum-confirmed leader has committed.
     async fn catch_up_as_learner(&self) -> bool {
-        // A learner that is promoted meanwhile may be needed for that quorum, so it must not wait long.
-        let caught_up = timeout(self.0.config.contact_timeout(), self.confirmed_state()).await;
-        caught_up.is_ok_and(|state| state.is_ok())
+        // A learner that is promoted meanwhile may be needed for that quorum, so it must stop waiting.
+        let mut caught_up = std::pin::pin!(self.confirmed_state());
+        while self.0.recovery.state.lock().is_learner {
+            if let Ok(state) = timeout(RETRY_INTERVAL, &mut caught_up).await {
+                return state.is_ok();
+            }
+        }
+        false
     }
 
     /// Returns whether it is certain that this server has not helped to elect a successor of `leader`. `terms`

@@ -14,8 +14,9 @@ use openraft::storage::RaftLogReader as _;
 
 use super::lost_logs::LostLogs;
 use crate::codec::EntryRecord;
+use crate::config::RESPONSE_TIME_MAX;
 use crate::network::NetworkClient;
-use crate::replica::{ENTRIES_PER_PAYLOAD, Replica, ReplicaInner, SNAPSHOT_TRANSFER_TIMEOUT};
+use crate::replica::{ENTRIES_PER_PAYLOAD, Replica, ReplicaInner};
 use crate::transport::RaftMethod;
 use crate::types::{Entry, LogId, Vote};
 use crate::wire::{AppendEntriesCall, AppendEntriesReply, RefillMark};
@@ -68,8 +69,8 @@ impl Replica {
 
     async fn send_whole_log(&self, client: &NetworkClient, vote: Vote) -> Result<(), RefillError> {
         self.log_bounds_as_leader(vote).await?;
-        let AppendEntriesReply::NeedsRefill { incarnation, committed } = client.probe(vote).await.map_err(failed)?
-        else {
+        let probed = client.probe(vote, self.0.config.contact_timeout()).await.map_err(failed)?;
+        let AppendEntriesReply::NeedsRefill { incarnation, committed } = probed else {
             return Ok(());
         };
 
@@ -93,7 +94,7 @@ impl Replica {
                 ..AppendEntriesCall::probe(vote)
             };
 
-            let sent = client.send_entries(call, self.0.config.contact_timeout()).await.map_err(failed)?;
+            let sent = client.send_entries(call, RESPONSE_TIME_MAX).await.map_err(failed)?;
             let (count, AppendEntriesReply::All { .. }) = sent else { return Err(RefillError::Rejected) };
             previous = entries[..count].last().map(|entry| entry.log_id).or(previous);
             if previous >= Some(end) {
@@ -107,7 +108,7 @@ impl Replica {
         let snapshot = self.0.snapshots.newest_snapshot().ok_or(RefillError::EntriesMissing)?;
         self.log_bounds_as_leader(vote).await?;
         let last = snapshot.meta.last_log_id;
-        let response = client.send_chunks(vote, snapshot, SNAPSHOT_TRANSFER_TIMEOUT).await.map_err(failed)?;
+        let response = client.send_chunks(vote, snapshot).await.map_err(failed)?;
         if response.vote == vote { Ok(last) } else { Err(RefillError::NotLeader) }
     }
 

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::election_timer::run_election_timer;
 use super::secret_erasure::run_secret_erasure;
 use super::startup_gate::open_startup_gate;
 use super::wait::fail_waits_without_leader;
@@ -60,7 +61,9 @@ impl RaftBackgroundTasks {
             let waits = fail_waits_without_leader(inner.clone());
             let maintenance = run_maintenance(inner.clone());
             let erasure = run_secret_erasure(inner.clone());
-            let rounds = async { tokio::join!(readable, maintenance, elections, waits, recovery, refills, erasure) };
+            let timer = run_election_timer(inner.clone());
+            let rounds =
+                async { tokio::join!(timer, readable, maintenance, elections, waits, recovery, refills, erasure) };
             tokio::select! {
                 biased;
                 _ = rounds => {}

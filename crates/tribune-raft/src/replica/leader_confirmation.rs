@@ -26,7 +26,9 @@ impl Replica {
     pub(super) async fn confirmed_read_index(&self) -> Option<u64> {
         let (vote, others) = {
             let metrics = self.0.metrics.borrow_watched();
-            let others = leads_in_own_term(&metrics).then(|| most_recent_quorum(&metrics))??;
+            // Without a lease, the voters are too slow for the short timeout below.
+            let is_promising = leads_in_own_term(&metrics) && self.is_lease_valid(&metrics);
+            let others = is_promising.then(|| most_recent_quorum(&metrics))??;
             (VoteRecord::from(&metrics.vote), others)
         };
         let until = Instant::now() + self.0.config.heartbeat_interval;

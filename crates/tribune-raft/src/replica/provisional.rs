@@ -25,7 +25,7 @@ use crate::cluster::LeaderStatus;
 use crate::runtime::random_number;
 
 /// Election timeouts without a leader after which a provisional catalog starts. An ordinary election takes less.
-const ELECTION_TIMEOUTS: u32 = 3;
+const ELECTION_TIMEOUTS: u32 = 2;
 
 /// Interval between checks for the leader and the members.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -124,7 +124,7 @@ impl Replica {
     }
 
     async fn wait_for_outage(&self) {
-        let timeout = self.0.config.election_timeout_max * ELECTION_TIMEOUTS;
+        let timeout = self.0.config.election_timeout_min * ELECTION_TIMEOUTS;
         // Counts intervals instead of reading the clock. A server that was paused has had no chance to find a leader.
         let mut leaderless = Duration::ZERO;
         loop {

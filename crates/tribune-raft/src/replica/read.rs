@@ -14,6 +14,7 @@ use tribune_core::{ReadConsistency, State};
 
 use super::Replica;
 use super::leader_confirmation::leads_in_own_term;
+use crate::config::READ_LEASE;
 use crate::error::Error;
 use crate::faults::Fault;
 use crate::transport::RaftMethod;
@@ -180,9 +181,9 @@ impl Replica {
     }
 
     /// The metrics may be one update behind openraft and are never ahead of it, so this errs on the safe side.
-    fn is_lease_valid(&self, metrics: &RaftMetrics<TypeConfig>) -> bool {
+    pub(super) fn is_lease_valid(&self, metrics: &RaftMetrics<TypeConfig>) -> bool {
         let acknowledged = metrics.last_quorum_acked.as_ref();
-        acknowledged.is_some_and(|at| self.0.lease_clock.measure(at.elapsed()) < self.0.config.election_timeout_min)
+        acknowledged.is_some_and(|at| self.0.lease_clock.measure(at.elapsed()) < READ_LEASE)
             || Fault::LeaseWithoutEnd.is_planted()
     }
 

@@ -2,10 +2,12 @@
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use openraft::alias::InstantOf;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest,
 };
+use openraft::type_config::TypeConfigExt as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::cmp::Ordering;
@@ -25,13 +27,16 @@ use crate::snapshot::reception::SnapshotReception;
 use crate::staleness::STALENESS_MAX;
 use crate::state_hashes::HASH_FORMAT;
 use crate::transport::{BODY_BYTES_MAX, RaftMethod};
-use crate::types::{Entry, TypeConfig, Vote};
+use crate::types::{Entry, LogId, TypeConfig, Vote};
 use crate::wire::{
     self, AdminCall, AppendEntriesCall, AppendEntriesReply, CurrentVoteCall, CurrentVoteReply, DiskSpaceCall,
     DiskSpaceReply, LeaderServiceCall, ProposeCall, ProposeReply, RaftEnvelope, ReadIndexCall, ReadIndexReply,
     SnapshotChunkCall, SnapshotChunkReply, StateHashesCall, StateHashesReply, TransferLeaderCall, TransferLeaderReply,
     VoteCall, VoteReply,
 };
+
+/// How long a heartbeat waits for openraft's response, which a fast disk allows well within this time.
+const HEARTBEAT_DISK_WAIT: Duration = Duration::from_millis(10);
 
 /// The reason a call was rejected. The call was certainly not processed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -75,7 +80,9 @@ impl Replica {
     fn handle_call(&self, method: RaftMethod, body: Bytes) -> BoxFuture<'_, Result<Bytes, ServeError>> {
         Box::pin(async move {
             match method {
-                RaftMethod::AppendEntries | RaftMethod::Heartbeat => encode_reply(&self.serve_append(&body).await?),
+                RaftMethod::AppendEntries | RaftMethod::Heartbeat => {
+                    encode_reply(&self.serve_append(&body, method).await?)
+                }
                 RaftMethod::Vote => encode_reply(&self.serve_vote(&body, false).await?),
                 RaftMethod::PreVote => encode_reply(&self.serve_vote(&body, true).await?),
                 RaftMethod::TransferLeader => encode_reply(&self.serve_transfer(&body).await?),
@@ -139,7 +146,7 @@ impl Replica {
         self.0.offload.run_blocking(move || identity.join_cluster(&cluster)).await?
     }
 
-    async fn serve_append(&self, body: &[u8]) -> Result<AppendEntriesReply, ServeError> {
+    async fn serve_append(&self, body: &[u8], method: RaftMethod) -> Result<AppendEntriesReply, ServeError> {
         let received = tokio::time::Instant::now();
         let call = self.open_from_leader::<AppendEntriesCall>(body).await?.payload;
         let AppendEntriesCall { vote, to_voter, was_acknowledged, lacks_quorum, refill, .. } = call;
@@ -158,7 +165,16 @@ impl Replica {
         };
 
         let last = request.entries.last().map(|entry: &Entry| (&entry.log_id).into()).or(call.previous);
-        let response = self.0.raft.append_entries(request).await.map_err(|error| self.stopped_serve_error(&error))?;
+        let previous = request.prev_log_id;
+        let is_heartbeat = method == RaftMethod::Heartbeat && request.entries.is_empty();
+        let response = tokio::select! {
+            biased;
+            response = self.0.raft.append_entries(request) => response,
+            true = self.has_accepted_heartbeat(vote.into(), previous, TypeConfig::now()), if is_heartbeat => {
+                Ok(AppendEntriesResponse::Success)
+            }
+        };
+        let response = response.map_err(|error| self.stopped_serve_error(&error))?;
         if !lacks_quorum && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.0.leader_contact.record_contact();
             // A leader knows the commit index only once it has committed an entry of its own term.
@@ -182,6 +198,24 @@ impl Replica {
             AppendEntriesResponse::Conflict => AppendEntriesReply::Conflict,
             AppendEntriesResponse::HigherVote(vote) => AppendEntriesReply::HigherVote((&vote).into()),
         })
+    }
+
+    /// Returns whether openraft has accepted a heartbeat to which it has not responded yet.
+    ///
+    /// openraft responds once all earlier entries are durable, which makes a slow disk look like a dead server. But a
+    /// heartbeat acknowledges no entry. It only needs the promise not to vote, renewed since it `arrived`.
+    async fn has_accepted_heartbeat(
+        &self,
+        leader: Vote,
+        previous: Option<LogId>,
+        arrived: InstantOf<TypeConfig>,
+    ) -> bool {
+        tokio::time::sleep(HEARTBEAT_DISK_WAIT).await;
+        let accepted = self.read_raft_state(move |state| {
+            let has_entry = |id: LogId| Some(&id) <= state.local_committed() || state.log_ids.get(id.index) == Some(id);
+            *state.vote_ref() == leader && state.vote_last_modified() >= Some(arrived) && previous.is_none_or(has_entry)
+        });
+        accepted.await.unwrap_or(false)
     }
 
     /// Returns this server's vote if it shows that `leader` has been replaced.

@@ -26,7 +26,7 @@ use super::startup_gate::StartupGate;
 use super::{Replica, ReplicaInner};
 use crate::blocking_pool::BlockingPool;
 use crate::cluster_identity::{ClusterIdStore, ClusterIdentity, cluster_id};
-use crate::config::{Config, ReplicaStorage};
+use crate::config::{Config, ELECTION_TIMEOUT_BASE, ReplicaStorage};
 use crate::data_directory::{OpenedDataDirectory, RaftDataDirectory};
 use crate::disk_space::DiskSpace;
 use crate::error::ReplicaStartError;
@@ -53,8 +53,6 @@ pub(crate) const ENTRIES_PER_PAYLOAD: u64 = tail::ENTRIES_MAX as u64 / 2;
 const PURGE_BATCH: u64 = 4096;
 /// Multiple of the trailing logs retained for a lagging server. Beyond that, the server receives a snapshot.
 const TRAILING_LOGS_FACTOR: u64 = 4;
-/// Timeout for sending a whole snapshot to another server.
-pub(crate) const SNAPSHOT_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Replica {
     /// Opens the replica, or creates one if there is no data. A sole voter is the leader and has applied all
@@ -96,7 +94,7 @@ impl Replica {
         let client = RaftClient::new(&config, identity.clone());
         let network =
             NetworkClientFactory::new(&config, client.clone(), &snapshots, machine.visible_index.clone(), offload);
-        let recovery = LogRecovery::new(&config, &log);
+        let recovery = LogRecovery::new(&log);
         let raft = start_raft(id, consensus, network.clone(), &log, machine).await?;
         network.quorum_check.set_metrics(raft.metrics());
 
@@ -305,7 +303,10 @@ fn open_simulated(disk: &crate::simulation::SimulatedDisk, config: &Config) -> R
     let interval = config.snapshot_interval;
     let options = LogOptions { journal_bytes: SIMULATED_JOURNAL_BYTES, ..LogOptions::new(&config.server.id) };
     let log = LogDatabase::open_files(disk.log(), disk.journal(), options)
-        .and_then(|disk| LogStore::open(disk, offload))
+        .and_then(|mut database| {
+            database.simulated_latency = disk.fsync_latency();
+            LogStore::open(database, offload)
+        })
         .map_err(consensus_error)?;
     let snapshot = disk.snapshot().map(crate::snapshot::file::decode_chunks).transpose().map_err(consensus_error)?;
     let location = SnapshotLocation::Simulated(disk.clone());
@@ -318,14 +319,18 @@ fn consensus_error(error: impl Display) -> ReplicaStartError {
 }
 
 fn consensus_config(config: &Config) -> Result<openraft::Config, ReplicaStartError> {
+    if config.election_timeout_min < ELECTION_TIMEOUT_BASE {
+        return Err(ReplicaStartError::Config(format!("the election timeout is below {ELECTION_TIMEOUT_BASE:?}")));
+    }
     let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
     let consensus = openraft::Config {
         cluster_name: "tribune".to_owned(),
         heartbeat_interval: millis(config.heartbeat_interval),
-        election_timeout_min: millis(config.election_timeout_min),
-        election_timeout_max: millis(config.election_timeout_max),
+        // The maximum is the time for which a follower refuses to vote after a heartbeat.
+        election_timeout_min: millis(config.election_timeout_min) - 1,
+        election_timeout_max: millis(config.election_timeout_min),
         enable_pre_vote: Some(true),
-        // Enabled as soon as this server may vote.
+        // See `election_timer`.
         enable_elect: false,
         // A restarted leader that resumes without an election only knows the commit hint on its disk, so its reads
         // could miss recently acknowledged writes.
@@ -334,7 +339,6 @@ fn consensus_config(config: &Config) -> Result<openraft::Config, ReplicaStartErr
         max_in_snapshot_log_to_keep: config.trailing_logs.saturating_mul(TRAILING_LOGS_FACTOR),
         purge_batch_size: PURGE_BATCH.min(config.trailing_logs.max(1)),
         max_payload_entries: ENTRIES_PER_PAYLOAD,
-        install_snapshot_timeout: millis(SNAPSHOT_TRANSFER_TIMEOUT),
         ..openraft::Config::default()
     };
     consensus.validate().map_err(|error| ReplicaStartError::Config(error.to_string()))

@@ -14,8 +14,9 @@ use crate::wire::SnapshotChunkCall;
 /// Maximum snapshot size. Exceeds any datacenter's state, and keeps a sender from exhausting memory.
 const SNAPSHOT_BYTES_MAX: u64 = 4 << 30;
 
-/// Timeout for the next chunk, after which the snapshot is dropped and the sender starts over.
-const CHUNK_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Timeout for the next chunk, after which the snapshot is dropped and the sender starts over. Exceeds the sender's
+/// timeout for a chunk.
+const CHUNK_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The snapshot that is being received, if there is one.
 #[derive(Debug, Default)]

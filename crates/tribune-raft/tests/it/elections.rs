@@ -1,8 +1,8 @@
 //! Tests of elections under partial partitions, in simulated time and over many seeds: how soon a new leader is
 //! elected, and that no needless elections occur.
 //!
-//! A follower stays with its leader for `election_timeout_max` after the last contact, then waits a random time of at
-//! most the same length. The target is therefore twice that timeout, and each exception has a comment with its reason.
+//! A follower starts an election at most `election_timeout_max` after the last contact. That is the target, and each
+//! exception has a comment with its reason.
 //! `TRIBUNE_SIM_SEEDS` sets the number of seeds.
 
 use std::ops::Range;
@@ -10,6 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::harness::cluster::{id, server};
+use crate::harness::with_multiplier;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep, timeout};
@@ -24,7 +25,7 @@ const DELAY: Range<Duration> = Duration::from_micros(100)..Duration::from_millis
 /// Between two looks for a leader.
 const LEADER_POLL: Duration = Duration::from_millis(5);
 /// How long a leader must lead on after each fault, in longest silences.
-const SILENCES: u32 = 3;
+const SILENCES: u32 = 2;
 /// Number of network flaps.
 const FLAPS: u32 = 3;
 /// Of a hundred elections so many may be split between two candidates that stand within the time of one vote.
@@ -54,7 +55,7 @@ impl ElectionCluster {
         for number in 0..count {
             let transport = network.transport(&id(number));
             let storage = ReplicaStorage::Simulated(SimulatedDisk::new(seed * 10 + number as u64));
-            let config = Config { transport, ..Config::new(storage, server(number)) };
+            let config = with_multiplier(Config { transport, ..Config::new(storage, server(number)) }, 2);
             times = (config.heartbeat_interval, config.election_timeout_max);
             let replica = Replica::start(config).await.unwrap();
             network.connect_server(&id(number), &replica);
@@ -128,7 +129,7 @@ impl ElectionCluster {
         // Two rounds of votes, each written to disks, take less than the time between two signs of life. Candidates
         // that have split the votes wait again.
         let round = self.silence_max + self.heartbeat;
-        let limit = unnoticed + self.silence_max + round * u32::try_from(terms).unwrap();
+        let limit = unnoticed + round * u32::try_from(terms).unwrap();
         assert!(elapsed <= limit, "no leader for {elapsed:?} and {terms} terms, more than {limit:?}");
         self.elections += 1;
         self.terms += terms;

@@ -122,14 +122,7 @@ async fn leader_transfer_revokes_lease() {
     if !plant_requested_fault() {
         return;
     }
-    // A long lease leaves the time to look.
-    let cluster = Cluster::bootstrap_with(3, |config| Config {
-        heartbeat_interval: Duration::from_millis(200),
-        election_timeout_min: Duration::from_millis(4000),
-        election_timeout_max: Duration::from_millis(5000),
-        ..config
-    })
-    .await;
+    let cluster = Cluster::bootstrap(3).await;
 
     for round in 0..5 {
         let old = cluster.leader().await;

@@ -9,7 +9,7 @@ use tribune_core::{
     KvChange, KvKey, KvPut, KvPutMode, KvValue, Node, NodeName, Registration, ServiceInstance, ServiceName, Session,
     SessionChange, SessionId, State,
 };
-use tribune_raft::{Config, Replica, ReplicaStorage, ServerInfo};
+use tribune_raft::{Config, RaftSettings, Replica, ReplicaStorage, ServerInfo};
 
 pub(crate) const SERVER: &str = "5b9a9c9e-0000-4000-8000-000000000001";
 
@@ -17,6 +17,14 @@ pub(crate) fn config(storage: &ReplicaStorage) -> Config {
     let name = NodeName::new("server-1").unwrap();
     let server = ServerInfo { id: SERVER.into(), name, address: "127.0.0.1:8300".parse().unwrap() };
     Config { bootstrap: true, ..Config::new(storage.clone(), server) }
+}
+
+/// Replaces the timeouts with those of a `raft_multiplier`.
+pub(crate) fn with_multiplier(config: Config, multiplier: u8) -> Config {
+    let settings = RaftSettings { multiplier, ..RaftSettings::default() };
+    let Config { heartbeat_interval, election_timeout_min, election_timeout_max, .. } =
+        Config::with_settings(ReplicaStorage::Memory, config.server.clone(), settings);
+    Config { heartbeat_interval, election_timeout_min, election_timeout_max, ..config }
 }
 
 pub(crate) async fn start(storage: &ReplicaStorage) -> Replica {

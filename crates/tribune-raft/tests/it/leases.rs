@@ -67,7 +67,7 @@ async fn a_leader_with_a_suspended_clock_decides_no_write() {
 #[tokio::test(start_paused = true)]
 async fn restarted_follower_withholds_vote_during_lease() {
     let mut cluster = Cluster::bootstrap(3).await;
-    let lease = cluster.config(1).election_timeout_min;
+    let lease = Duration::from_millis(260);
     // The candidate's attempts come at random times, so the restart is repeated at different moments.
     for round in 0..10 {
         let leader = cluster.leader().await;

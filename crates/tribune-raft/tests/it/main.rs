@@ -19,6 +19,7 @@ mod recovery;
 mod replica;
 mod revocation;
 mod sim;
+mod slowness;
 mod staleness;
 mod storage;
 mod waits;

@@ -1,7 +1,7 @@
 //! A deterministic, single-threaded simulation of a datacenter: random writes and reads under partitions, message delay
 //! and loss, power cuts that lose unsynced data, and membership changes. Every other seed runs [`incidents`] instead:
 //! restarts within a lease, suspended clocks, wiped disks and flipped bits. Each guarantee has its own checker. At the
-//! end all faults are cleared and the servers must make progress.
+//! end all faults are cleared and the servers must make progress, at the [`latency`] of the seed.
 //!
 //! `TRIBUNE_SIM_SEEDS=1000 .ci/simulations` runs that many seeds, each in its own
 //! process; `TRIBUNE_SIM_SEED=17` runs one and prints a trace. `TRIBUNE_SIM_FIRST` is the first seed;
@@ -12,6 +12,7 @@ mod chain;
 mod chaos;
 mod incidents;
 mod index_growth;
+mod latency;
 mod lock;
 mod oracle;
 mod provisional;

@@ -333,7 +333,7 @@ async fn request_overload_causes_no_election_or_member_failure() {
     let mut servers = Vec::new();
     for (number, dir) in dirs.iter().enumerate() {
         let one_of_three =
-            format!("bootstrap_expect = 3 node_name = \"server-{number}\" performance {{ raft_multiplier = 10 }}");
+            format!("bootstrap_expect = 3 node_name = \"server-{number}\" performance {{ raft_multiplier = 7 }}");
         let files = Vec::from([text(dir.path(), ""), one_of_three].map(ConfigSource::Fragment));
         servers.push(start_beside(files, requests.handle().clone()).await.unwrap());
     }

@@ -231,7 +231,7 @@ impl Site {
     }
 
     fn launch_tribune(&self, settings: ClusterSettings, extra: impl Fn(usize) -> Value) -> TestCluster {
-        let configurations = merged(&merged(&self.shared, |_| json!({"performance": {"raft_multiplier": 10}})), extra);
+        let configurations = merged(&merged(&self.shared, |_| json!({"performance": {"raft_multiplier": 7}})), extra);
         TestCluster::launch(settings, self.locations.clone(), &configurations).unwrap()
     }
 }

@@ -54,7 +54,7 @@ boot() {
     # Hide the state of any agent that is installed on this machine.
     rm -rf /etc/{tribune,consul}.d/* /var/lib/{tribune,consul/*}
     # Many debug builds share the CPU, and an unplanned election would fail the step that is running.
-    echo 'performance { raft_multiplier = 10 }' >/etc/tribune.d/slow-machine.hcl
+    echo 'performance { raft_multiplier = 7 }' >/etc/tribune.d/slow-machine.hcl
     useradd --create-home --user-group --home-dir "$lab/home/$1" --shell /bin/bash reader
     sh "$lab/postinst" configure >/dev/null
 }

@@ -51,7 +51,7 @@ fn register(cluster: &TestCluster, server: usize, node: &str) {
 #[ignore = "needs root; run .ci/run"]
 fn no_request_fails_while_all_packets_to_the_servers_are_lost() {
     let Some(network) = Network::create(CLIENT + 1) else { return };
-    let federation = start_secured(vec![first_datacenter(&network)], &json!({"raft_multiplier": 10}));
+    let federation = start_secured(vec![first_datacenter(&network)], &json!({"raft_multiplier": 7}));
     assert_no_request_fails(federation.dc(0), || {
         network.part(&[CLIENT], &SERVERS).unwrap();
         thread::sleep(Duration::from_millis(1500));
@@ -64,7 +64,7 @@ fn no_request_fails_while_all_packets_to_the_servers_are_lost() {
 fn blocking_queries_move_off_a_leaderless_server() {
     let Some(network) = Network::create(REMOTE + 1) else { return };
     let remote = Member { hosts: vec![network.hosts()[REMOTE].clone()], ..Member::new("dc2", 1, 0) };
-    let federation = start_secured(vec![first_datacenter(&network), remote], &json!({"raft_multiplier": 5}));
+    let federation = start_secured(vec![first_datacenter(&network), remote], &json!({"raft_multiplier": 2}));
     let cluster = federation.dc(0);
     let (leader, followers) = cluster.roles().unwrap();
     let isolated = followers[0];

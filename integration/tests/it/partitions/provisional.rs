@@ -40,7 +40,7 @@ fn start() -> Option<(Federation, Network)> {
     let network = Network::create(REMOTE + 1).filter(|_| !Program::under_test().is_consul())?;
     let own = Member { hosts: network.hosts()[..REMOTE].to_vec(), ..Member::new("dc1", 3, CLIENTS.len()) };
     let remote = Member { hosts: vec![network.hosts()[REMOTE].clone()], ..Member::new("dc2", 1, 0) };
-    let federation = start_secured(vec![own, remote], &json!({"raft_multiplier": 5}));
+    let federation = start_secured(vec![own, remote], &json!({"raft_multiplier": 2}));
     let cluster = federation.dc(0);
     for (client, port) in CLIENTS.into_iter().zip([DEREGISTERED, FAILING, UNREACHABLE]) {
         register(cluster, client, "web", port);
@@ -295,7 +295,7 @@ fn discovery_continues_on_a_leader_and_a_follower_of_five_servers() {
     if Program::under_test().is_consul() {
         return;
     }
-    let mut federation = start_secured(vec![Member::new("dc1", 5, 1)], &json!({"raft_multiplier": 5}));
+    let mut federation = start_secured(vec![Member::new("dc1", 5, 1)], &json!({"raft_multiplier": 2}));
     let cluster = federation.dc_mut(0);
     let client = 5;
     register(cluster, client, "web", UNREACHABLE);

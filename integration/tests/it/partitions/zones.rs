@@ -17,7 +17,7 @@ fn lose_the_leaders_zone(clients: usize) {
     let count = 3 + clients;
     let Some(network) = Network::create(count) else { return };
     let member = Member { hosts: network.hosts().to_vec(), ..Member::new("dc1", 3, clients) };
-    let federation = start_secured(vec![member], &json!({"raft_multiplier": 5}));
+    let federation = start_secured(vec![member], &json!({"raft_multiplier": 2}));
     let cluster = federation.dc(0);
     let lost = [cluster.wait_leader().unwrap(), 3, 4];
     let survivors: Vec<usize> = (0..count).filter(|node| !lost.contains(node)).collect();

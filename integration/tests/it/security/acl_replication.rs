@@ -24,7 +24,7 @@ fn settings(secondary: Member) -> FederationSettings {
     let mut settings = FederationSettings::linked(vec![Member::new("dc1", 1, 0), secondary]);
     settings.configuration["primary_datacenter"] = json!("dc1");
     settings.configuration["acl"] = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
-    settings.configuration["performance"]["raft_multiplier"] = json!(5);
+    settings.configuration["performance"]["raft_multiplier"] = json!(2);
     settings
 }
 

@@ -25,7 +25,7 @@ impl AutoEncryptCluster {
         let program = Program::Tribune;
         let authority = CertificateAuthority::create(&program).unwrap();
         let configuration = json!({
-            "encrypt": "cg8StVXbQJ0gPvMd9o7yrg==", "performance": {"raft_multiplier": 5},
+            "encrypt": "cg8StVXbQJ0gPvMd9o7yrg==", "performance": {"raft_multiplier": 2},
             "acl": {"enabled": true, "default_policy": "deny"},
         });
         let settings = ClusterSettings { program, servers, clients: 1, configuration, ..ClusterSettings::default() };

@@ -33,7 +33,7 @@ impl GuardedDatacenter {
     fn start(servers: usize, clients: usize) -> Self {
         let tokens = json!({"initial_management": MANAGEMENT, "default": MANAGEMENT});
         let acl = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
-        let performance = json!({"raft_multiplier": if servers > 1 { 5 } else { 1 }});
+        let performance = json!({"raft_multiplier": if servers > 1 { 2 } else { 1 }});
         let configuration = json!({"acl": acl, "encrypt": KEY, "performance": performance});
         let settings = ClusterSettings { servers, clients, configuration, ..ClusterSettings::default() };
         let authority = CertificateAuthority::create(&Program::under_test()).unwrap();

@@ -14,7 +14,7 @@ pub(super) fn resolve_raft(config: &mut Config) -> RaftSettings {
     config.read("raft_snapshot_interval", &mut raft.snapshot_interval, "minimum time between snapshots");
     let description = "log entries retained after a snapshot";
     read_entry_count(config, "raft_trailing_logs", &mut raft.trailing_logs, description);
-    let description = "multiplies the Raft timeouts, for slow machines";
+    let description = "the minimum election timeout, in units of 300 ms";
     config.read_within("performance.raft_multiplier", 1..=10, &mut raft.multiplier, description);
     let description = "how long a request waits for a leader, or on a client agent for a server, before it fails";
     config.read("performance.rpc_hold_timeout", &mut raft.rpc_hold_timeout, description);
@@ -46,7 +46,8 @@ pub(super) fn resolve_autopilot(config: &mut Config) -> autopilot::Config {
     let mut autopilot = autopilot::Config::default();
     let description = "whether failed servers are removed from the Raft peers when enough servers remain";
     config.read("autopilot.cleanup_dead_servers", &mut autopilot.cleanup_dead_servers, description);
-    let description = "maximum time since last contact with the leader for a server to be healthy";
+    let description = "maximum time since last contact with the leader for a server to be healthy; the election \
+                       timeout applies if it is longer";
     config.read("autopilot.last_contact_threshold", &mut autopilot.last_contact_threshold, description);
 
     let description = "maximum number of log entries that a healthy server may lag behind";

@@ -13,6 +13,9 @@ use tribune_raft::{Config, Error, Replica, ReplicaStorage, ServerInfo};
 /// Longest wait for anything.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A leader is replaced within a second, so that fewer heartbeats must be simulated.
+const MULTIPLIER: u8 = 2;
+
 pub(crate) struct Cluster {
     pub(crate) network: SimulatedNetwork,
     pub(crate) running: BTreeMap<String, Replica>,
@@ -71,7 +74,7 @@ impl Cluster {
         let disk = self.disks.entry(info.id.clone()).or_insert_with(|| SimulatedDisk::new(number as u64));
         let storage = ReplicaStorage::Simulated(disk.clone());
         let transport = self.network.transport(&info.id);
-        (self.adjust)(Config { transport, ..Config::new(storage, info) })
+        (self.adjust)(super::with_multiplier(Config { transport, ..Config::new(storage, info) }, MULTIPLIER))
     }
 
     /// Starts a server, with the data it had.

@@ -12,7 +12,7 @@ use crate::sim::simulation::{SERVERS, Simulation, id, info};
 /// Does one bad thing after the other until `end`.
 pub(crate) async fn inject_faults(simulation: &Rc<Simulation>, rng: &mut StdRng, end: Instant) {
     while Instant::now() < end {
-        tokio::time::sleep(Duration::from_millis(rng.random_range(10..900))).await;
+        simulation.pause(rng, 10..900).await;
         match rng.random_range(0..20) {
             0..3 => cut_links(simulation, rng),
             3 => isolate(simulation, any(rng)),

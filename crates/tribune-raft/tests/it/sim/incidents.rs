@@ -10,7 +10,6 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::time::{Instant, sleep};
-use tribune_raft::LogRecoveryStage;
 use tribune_raft::simulation::SimulatedFileKind;
 
 use crate::sim::chaos;
@@ -69,8 +68,7 @@ async fn wait_until_healthy(simulation: &Simulation, rng: &mut StdRng) -> Option
         let is_current = |number: &usize| {
             simulation.server(*number).is_some_and(|replica| {
                 let own = replica.cluster();
-                let is_complete = *replica.watch_log_recovery().borrow() == LogRecoveryStage::Complete;
-                own.term == cluster.term && own.leader.is_some() && is_complete
+                own.term == cluster.term && own.leader.is_some() && simulation.has_complete_log(*number)
             })
         };
 
@@ -82,10 +80,6 @@ async fn wait_until_healthy(simulation: &Simulation, rng: &mut StdRng) -> Option
     None
 }
 
-async fn pause(rng: &mut StdRng, millis: std::ops::Range<u64>) {
-    sleep(Duration::from_millis(rng.random_range(millis))).await;
-}
-
 /// The leader reaches only a bare quorum. One of those followers restarts immediately and is also partitioned from the
 /// leader.
 async fn restart_within_lease(simulation: &Simulation, rng: &mut StdRng, roles: &Roles) {
@@ -94,13 +88,13 @@ async fn restart_within_lease(simulation: &Simulation, rng: &mut StdRng, roles: 
     simulation.note(&format!("incident: server {restarted} restarts within the lease of {}", roles.leader));
     // The servers that are cut off can only win an election if they miss no entry.
     simulation.pause_clients(true);
-    pause(rng, 200..300).await;
+    simulation.pause(rng, 200..300).await;
     cut_off.iter().for_each(|other| simulation.network.cut_link(&id(roles.leader), &id(*other)));
-    pause(rng, 900..1500).await;
+    simulation.pause(rng, 900..1500).await;
     simulation.network.cut_link(&id(roles.leader), &id(*restarted));
     simulation.crash(*restarted).await;
     simulation.start(*restarted).await;
-    pause(rng, 1000..1500).await;
+    simulation.pause(rng, 1000..1500).await;
     simulation.pause_clients(false);
 }
 
@@ -109,7 +103,7 @@ async fn suspend_leader(simulation: &Simulation, rng: &mut StdRng, roles: &Roles
     simulation.note(&format!("incident: server {} is suspended", roles.leader));
     chaos::isolate(simulation, roles.leader);
     simulation.suspend(Some(roles.leader));
-    pause(rng, 1000..2500).await;
+    simulation.pause(rng, 1000..2500).await;
     simulation.suspend(None);
 }
 
@@ -129,12 +123,12 @@ async fn lose_data(simulation: &Simulation, rng: &mut StdRng, roles: Roles, faul
         }
     }
 
-    pause(rng, 500..2500).await;
+    simulation.pause(rng, 500..2500).await;
     let restarts_first = rng.random_range(0..3) == 0;
     simulation.crash(victim).await;
     if restarts_first {
         restart_after_fault(simulation, rng, victim, fault).await;
-        pause(rng, 0..800).await;
+        simulation.pause(rng, 0..800).await;
     }
 
     for number in majority.iter().filter(|number| **number != victim) {
@@ -148,7 +142,7 @@ async fn lose_data(simulation: &Simulation, rng: &mut StdRng, roles: Roles, faul
     for number in minority.iter().filter(|number| simulation.server(**number).is_none()) {
         simulation.start(*number).await;
     }
-    pause(rng, 1500..3000).await;
+    simulation.pause(rng, 1500..3000).await;
 }
 
 /// Damages the disk of a stopped server and starts it. If it refuses to start, the operator replaces the disk.

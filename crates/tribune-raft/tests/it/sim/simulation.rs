@@ -16,13 +16,15 @@ use tribune_core::{Authority, NodeName, ReadConsistency, State};
 use tribune_raft::simulated_network::SimulatedNetwork;
 use tribune_raft::simulation::{SimulatedDisk, seed_randomness};
 use tribune_raft::{
-    ClusterAdminError, Config, Error, RaftRole, Replica, ReplicaStartError, ReplicaStorage, ServerInfo,
+    ClusterAdminError, Config, Error, LogRecoveryStage, RaftRole, Replica, ReplicaStartError, ReplicaStorage,
+    ServerInfo,
 };
 
 use crate::harness;
 use crate::sim::agents::{self, Agents};
 use crate::sim::chain::{self, ChainOracle};
 use crate::sim::incidents::Incident;
+use crate::sim::latency::{self, SeedLatencies};
 use crate::sim::lock::{self, LockOracle};
 use crate::sim::oracle::{Oracle, Violation};
 use crate::sim::provisional::{self, DiscoveryOracle};
@@ -32,7 +34,7 @@ use crate::sim::{chaos, incidents, undo};
 /// Duration of the fault injection, in simulated time.
 const CHAOS: Duration = Duration::from_secs(10);
 /// Timeout for the servers to recover afterward.
-const RECOVERY: Duration = Duration::from_secs(60);
+pub(crate) const RECOVERY: Duration = Duration::from_secs(60);
 /// The clients that register and verify services, append to the chain, and compete for the lock.
 const CLIENTS: u64 = 6;
 const CHAIN_CLIENTS: u64 = 3;
@@ -46,6 +48,7 @@ pub(crate) type Servers = Arc<Mutex<BTreeMap<usize, Replica>>>;
 pub(crate) struct Simulation {
     pub(crate) network: SimulatedNetwork,
     pub(crate) disks: BTreeMap<usize, SimulatedDisk>,
+    pub(crate) latencies: SeedLatencies,
     running: Servers,
     oracle: RefCell<Oracle>,
     pub(crate) chain: RefCell<ChainOracle>,
@@ -92,7 +95,10 @@ async fn simulate(simulation: &Rc<Simulation>, seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed ^ 0xc1a5);
     let agents = Agents::start(&simulation.running, seed).await;
     let initial_servers = if rng.random() { 3 } else { 5 };
+    println!("{:?}", simulation.latencies);
+    simulation.network.set_round_trip(simulation.latencies.round_trip);
     for number in 1..=SERVERS {
+        simulation.disks[&number].set_fsync_latency(simulation.latencies.fsyncs[number - 1]);
         simulation.start(number).await;
     }
 
@@ -133,7 +139,7 @@ async fn simulate(simulation: &Rc<Simulation>, seed: u64) {
 
 /// Injects faults for a while, then ends them and checks that the cluster recovers.
 async fn run_phases(simulation: &Rc<Simulation>, seed: u64, rng: &mut StdRng, clients: JoinSet<()>, agents: &Agents) {
-    let end = Instant::now() + CHAOS;
+    let end = Instant::now() + CHAOS * simulation.latencies.stretch;
     if seed % 2 == 1 {
         chaos::inject_faults(simulation, rng, end).await;
     }
@@ -156,6 +162,7 @@ async fn run_phases(simulation: &Rc<Simulation>, seed: u64, rng: &mut StdRng, cl
     let members = members(simulation, deadline).await;
     provisional::check_ended(simulation, &members, deadline).await;
     watchers::check_notified(simulation, &members, deadline).await;
+    latency::check_liveness(simulation).await;
 }
 
 /// Starts the clients, which run until the chaos ends. Can be restricted to one kind.
@@ -196,6 +203,7 @@ impl Simulation {
         Self {
             network: SimulatedNetwork::new(seed),
             disks: (1..=SERVERS).map(|number| (number, SimulatedDisk::new(seed * 100 + number as u64))).collect(),
+            latencies: SeedLatencies::draw(seed),
             running: Servers::default(),
             oracle: RefCell::default(),
             chain: RefCell::default(),
@@ -235,6 +243,15 @@ impl Simulation {
         self.running.lock().get(&number).cloned()
     }
 
+    pub(crate) fn has_complete_log(&self, number: usize) -> bool {
+        self.server(number).is_some_and(|replica| *replica.watch_log_recovery().borrow() == LogRecoveryStage::Complete)
+    }
+
+    /// Waits for a random time between two faults.
+    pub(crate) async fn pause(&self, rng: &mut StdRng, millis: std::ops::Range<u64>) {
+        tokio::time::sleep(Duration::from_millis(rng.random_range(millis)) * self.latencies.stretch).await;
+    }
+
     fn config(&self, number: usize) -> Config {
         let storage = ReplicaStorage::Simulated(self.disks[&number].clone());
         let transport = self.network.transport(&id(number));
@@ -243,10 +260,10 @@ impl Simulation {
             snapshot_threshold: 30,
             snapshot_interval: Duration::ZERO,
             trailing_logs: 4,
-            rpc_hold_timeout: Duration::from_millis(1500),
+            rpc_hold_timeout: self.latencies.hold_timeout,
             hash_interval: 4,
             provisional_catalog: true,
-            ..Config::new(storage, info(number))
+            ..harness::with_multiplier(Config::new(storage, info(number)), self.latencies.multipliers[number - 1])
         }
     }
 
@@ -393,7 +410,7 @@ async fn watch(simulation: Rc<Simulation>) {
     // Of each server: its start and the last index seen since.
     let mut indexes: BTreeMap<usize, (u64, u64)> = BTreeMap::new();
     loop {
-        tokio::time::sleep(Duration::from_millis(7)).await;
+        tokio::time::sleep(Duration::from_millis(7) * simulation.latencies.stretch).await;
         let running: Vec<_> = simulation.running.lock().iter().map(|(n, r)| (*n, r.clone())).collect();
         indexes.retain(|number, _| running.iter().any(|(running, _)| running == number));
         for (number, replica) in running {
@@ -491,7 +508,7 @@ async fn members(simulation: &Rc<Simulation>, deadline: Instant) -> Vec<usize> {
     }
 }
 
-async fn takes_write(simulation: &Rc<Simulation>, number: usize) -> bool {
+pub(crate) async fn takes_write(simulation: &Rc<Simulation>, number: usize) -> bool {
     let replica = simulation.server(number).unwrap();
     let write_number = simulation.oracle.borrow_mut().next_write();
     let outcome = replica.propose(&Authority::unrestricted(), harness::register(write_number, "web")).await;

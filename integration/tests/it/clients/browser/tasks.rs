@@ -31,7 +31,7 @@ fn an_operator_handles_an_incident_in_the_browser() {
     let tokens = json!({"initial_management": MANAGEMENT, "agent": MANAGEMENT, "replication": MANAGEMENT});
     let acl = json!({"enabled": true, "default_policy": "deny", "token_ttl": "1s", "tokens": tokens});
     let configuration = json!({"primary_datacenter": "dc1", "acl": acl, "ui_config": {"enabled": true},
-        "performance": {"raft_multiplier": 5}});
+        "performance": {"raft_multiplier": 2}});
     let members = vec![Member::new("dc1", 3, 2), Member::new("dc2", 1, 0)];
     let dir = tempfile::tempdir().unwrap();
     let Some(browser) = Browser::start(dir.path()) else { return };
