@@ -62,6 +62,9 @@ pub struct ArchiveMeta {
     pub configuration_index: u64,
     /// Size of `state.bin` in bytes.
     pub size: u64,
+    /// The datacenter whose state this is, if known. Consul does not write it, so a reader takes it from the nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub datacenter: Option<String>,
 }
 
 /// The servers of a datacenter as `meta.json` lists them.

@@ -23,8 +23,8 @@ impl Client {
         self.open_stream(&request.with_optional("stale", stale.then_some(""))).await
     }
 
-    /// Replaces the current state with the contents of an archive of Tribune or Consul. Without `force`, one of Consul
-    /// is rejected if some of its data would be dropped or lose the protection of ACLs.
+    /// Replaces the current state with the contents of an archive of Tribune or Consul. Without `force`, it is
+    /// rejected if it is of another datacenter, or if data of Consul would be dropped or lose the protection of ACLs.
     pub async fn restore_snapshot(&self, archive: Bytes, datacenter: Option<&str>, force: bool) -> Result<(), Error> {
         let request = ApiRequest::put(&["snapshot"]).in_datacenter(datacenter).with_body(archive);
         let mut request = request.with_optional("force", force.then_some(""));

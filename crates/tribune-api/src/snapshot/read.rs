@@ -88,7 +88,7 @@ fn read_either_format(
     take: &mut dyn FnMut(SnapshotRecord, usize),
 ) -> Result<(ArchiveMeta, Option<consul::ConsulImport>), ArchiveError> {
     let mut imported = None;
-    let meta = read_files(archive, &mut |file| {
+    let mut meta = read_files(archive, &mut |file| {
         let mark = read_up_to(file, consul::STATE_PREFIX.len() as u64)?;
         let mut file = mark.as_slice().chain(file);
         if mark != consul::STATE_PREFIX {
@@ -97,6 +97,9 @@ fn read_either_format(
         imported = Some(consul::ConsulImport::read(&mut file)?);
         Ok(())
     })?;
+    if let Some(import) = &imported {
+        meta.datacenter = import.datacenter().map(str::to_owned);
+    }
     Ok((meta, imported))
 }
 

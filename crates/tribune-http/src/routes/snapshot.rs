@@ -51,7 +51,8 @@ async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
         id: it.server.id.clone(),
         address: it.server.address.to_string(),
     });
-    let meta = ArchiveMeta::new(saved.term, saved.index.0, millis, servers.collect());
+    let datacenter = Some(read.dc.name().to_owned());
+    let meta = ArchiveMeta { datacenter, ..ArchiveMeta::new(saved.term, saved.index.0, millis, servers.collect()) };
     let state = saved.state;
     let index = saved.index;
     let write = move || snapshot::write_archive(meta, since.as_secs(), state.records()).map(Bytes::from);
@@ -73,10 +74,17 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
 
     // Decoding a large archive takes seconds and would block a runtime thread.
     let read = tokio::task::spawn_blocking(move || snapshot::read_archive(body.as_ref())).await;
-    let ArchiveContents { mut records, consul, .. } =
+    let ArchiveContents { meta, mut records, consul } =
         read.map_err(|_| ApiError::server_error("restore aborted: the server is shutting down"))??;
-    if let Some(origin) = consul.as_ref().filter(|_| !query.has_flag("force")) {
-        refuse_lossy_import(origin, &records, context.dc.authorizer.default_policy().is_some())?;
+    if !query.has_flag("force") {
+        // All reasons are reported together, because one flag overrides them all.
+        let has_acls = context.dc.authorizer.default_policy().is_some();
+        let losses = consul.iter().flat_map(|origin| import_losses(origin, &records, has_acls));
+        let reasons: Vec<_> = datacenter_mismatch(&meta, context.dc.name()).into_iter().chain(losses).collect();
+        if !reasons.is_empty() {
+            let text = format!("nothing was restored: {}; use -force to restore anyway", reasons.join("; "));
+            return Err(ApiError::bad_request(text).into());
+        }
     }
 
     // Reauthorize: the request may have waited for other restores, and the leader does not check a restore's token.
@@ -96,20 +104,20 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     Ok(())
 }
 
-/// Rejects an archive of Consul whose restore would drop data or expose it.
-fn refuse_lossy_import(origin: &ConsulOrigin, records: &[SnapshotRecord], has_acls: bool) -> Result<(), ApiError> {
+/// Describes the mismatch if the archive is known to be of another datacenter than `own`.
+fn datacenter_mismatch(meta: &ArchiveMeta, own: &str) -> Option<String> {
+    let other = meta.datacenter.as_ref().filter(|name| !name.eq_ignore_ascii_case(own))?;
+    Some(format!("the snapshot is of datacenter {other:?}, but this is {own:?} (select another with -datacenter)"))
+}
+
+/// Describes the data that restoring an archive of Consul would drop or expose.
+fn import_losses(origin: &ConsulOrigin, records: &[SnapshotRecord], has_acls: bool) -> Vec<String> {
     let mut reasons: Vec<_> =
         origin.report.rejected().map(|row| format!("{} would be lost, as {}", row.kind, row.explanation())).collect();
     if !has_acls && State::with_acl_of(records).acl().has_tokens() {
         reasons.push("ACLs protect this data in Consul, but acl.enabled is not set here".to_owned());
     }
-    match reasons.is_empty() {
-        true => Ok(()),
-        false => Err(ApiError::bad_request(format!(
-            "nothing was restored: {}; use -force to restore anyway",
-            reasons.join("; ")
-        ))),
-    }
+    reasons
 }
 
 /// Lets a management token of the archive restore it into a datacenter without tokens, on the terms of

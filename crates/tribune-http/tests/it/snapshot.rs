@@ -1,13 +1,16 @@
 //! `/v1/snapshot`.
 
 use std::convert::Infallible;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
 use bytes::Bytes;
 use futures::stream;
 use http::Request;
 use serde_json::json;
+use tribune_api::snapshot::consul::{ForeignRecords, export_archive};
+use tribune_api::snapshot::{ArchiveMeta, read_archive, write_archive};
+use tribune_core::State;
 
 use crate::node::TestNode;
 
@@ -22,7 +25,7 @@ async fn snapshot_is_saved_and_restored() {
     assert_eq!((saved.status, &saved.headers["content-type"]), (200, &"application/x-gzip".parse().unwrap()));
     assert!(!saved.headers.contains_key("content-encoding"));
     let tribune_api::snapshot::ArchiveContents { meta, records, .. } =
-        tribune_api::snapshot::read_archive(saved.body.as_ref()).unwrap();
+        read_archive(saved.body.as_ref()).unwrap();
     assert_eq!(meta.index, saved.index());
     assert_eq!(meta.configuration.servers[0].address, "127.0.0.1:8300");
     assert!(!records.is_empty());
@@ -83,4 +86,27 @@ async fn slow_upload_does_not_block_other_restores() {
     let whole = node.request(Request::put("/v1/snapshot"), "no archive");
     let response = tokio::time::timeout(Duration::from_secs(5), whole).await.unwrap();
     assert_eq!(response.status_and_text(), (500, "failed to decompress snapshot: gzip: invalid header"));
+}
+
+#[tokio::test]
+async fn snapshot_of_another_datacenter_is_restored_only_by_force() {
+    let node = TestNode::start().await;
+    node.put_ok("/v1/catalog/register", NODE).await;
+    let saved = read_archive(node.get("/v1/snapshot").await.body.as_ref()).unwrap();
+    assert_eq!(saved.meta.datacenter.as_deref(), Some("dc1"));
+    let state = State::from_records(saved.records).unwrap();
+    let meta = ArchiveMeta { datacenter: Some("dc2".to_owned()), ..saved.meta };
+    let of_consul = |name| export_archive(&state, name, &ForeignRecords::default(), SystemTime::now().into()).unwrap();
+    let instances = async || node.get("/v1/catalog/service/web").await.json().as_array().unwrap().len();
+
+    for archive in [write_archive(meta, 0, state.records()).unwrap(), of_consul("dc2").archive] {
+        node.put_ok("/v1/catalog/register", OTHER).await;
+        let refused = node.request(Request::put("/v1/snapshot"), archive.clone()).await;
+        let (status, text) = refused.status_and_text();
+        assert!(status == 400 && text.contains(r#"of datacenter "dc2", but this is "dc1""#), "{status} {text}");
+        assert_eq!(instances().await, 2);
+        assert_eq!(node.request(Request::put("/v1/snapshot?force"), archive).await.status, 200);
+        assert_eq!(instances().await, 1);
+    }
+    assert_eq!(node.request(Request::put("/v1/snapshot"), of_consul("DC1").archive).await.status, 200);
 }

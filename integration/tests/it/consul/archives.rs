@@ -117,7 +117,8 @@ fn every_type_survives_an_import_and_an_export() {
     write_every_type(original);
     let files = ["consul.snap", "export.snap"].map(|name| node.dir().join(name).display().to_string());
     original.cli(&["snapshot", "save", &files[0]]).unwrap();
-    assert!(original.cli(&["snapshot", "inspect", &files[0]]).unwrap().contains("Tribune has no service mesh"));
+    let inspected = original.cli(&["snapshot", "inspect", &files[0]]).unwrap();
+    assert!(inspected.contains("Tribune has no service mesh") && inspected.contains("Datacenter   dc1"), "{inspected}");
     let app = Api(tribune.0, "22222222-2222-4222-8222-222222222222");
     // Consul 1.8.7 omits the second auth method, which leaves its binding rule to be rejected.
     assert!(app.cli(&["snapshot", "restore", "-force", &files[0]]).unwrap_err().contains("not a management token"));

@@ -191,7 +191,7 @@ fn restore_in_secondary_hashes_secrets_and_erases_log_while_follower_is_down() {
     let erasures = |cluster: &TestCluster| cluster.node(leader).log().matches("erased global token secrets").count();
     let erasures_before = erasures(secondary);
     secondary.kill(followers[0]).unwrap();
-    secondary.send_until_ok(leader, &Request::new("PUT", "/v1/snapshot").body(archive)).unwrap();
+    secondary.send_until_ok(leader, &Request::new("PUT", "/v1/snapshot?force").body(archive)).unwrap();
     assert_eq!(stored_in(secondary, &[MANAGEMENT, READER]), [] as [PathBuf; 0]);
     eventually("the log is rewritten after the restore", LIMIT, || Ok(erasures(secondary) > erasures_before)).unwrap();
 

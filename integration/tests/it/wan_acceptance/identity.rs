@@ -16,8 +16,8 @@ fn own_id(agent: &Agent) -> Result<String> {
     Ok(row["ClusterID"].as_str().filter(|id| !id.is_empty()).with_context(|| format!("no ID in {row}"))?.to_owned())
 }
 
-fn restore(agent: &Agent, snapshot: Vec<u8>) -> Result<()> {
-    let response = Request::new("PUT", "/v1/snapshot").body(snapshot).send(agent.http)?;
+fn restore(agent: &Agent, target: &str, snapshot: Vec<u8>) -> Result<()> {
+    let response = Request::new("PUT", target).body(snapshot).send(agent.http)?;
     ensure!(response.status == 200, "{}", response.text());
     Ok(())
 }
@@ -53,7 +53,7 @@ fn another_cluster_gets_a_name_only_by_admission_or_from_its_snapshot() {
     let rebuilt_id = step("read its new ID", || own_id(&owner));
     wait("the rebuilt cluster is rejected", || hub.reports(&[&owner_id, &rebuilt_id]));
     hold("its empty catalog is never served", 3, || hub.fails("GET", WEB, 500, ""));
-    step("restore the snapshot", || restore(&owner, snapshot));
+    step("restore the snapshot", || restore(&owner, "/v1/snapshot", snapshot));
     wait("it is accepted without an admission", || hub.finds(WEB, &["10.1.0.1"]).and_then(|_| owner.reaches("hub")));
     step("it has its old identity", || owner.shows("twin", "ClusterID", &owner_id));
 
@@ -93,7 +93,7 @@ fn a_datacenter_is_renamed_through_its_snapshot() {
     step("write data", || old.register("web", "10.1.0.1").and_then(|()| old.ok("PUT", "/v1/kv/a", &json!(1))));
     let snapshot = step("save a snapshot", || old.get("/v1/snapshot")).body;
     lab.kill(1);
-    step("restore it under the new name", || restore(&new, snapshot));
+    step("restore it under the new name", || restore(&new, "/v1/snapshot?force", snapshot));
     step("remove the old name", || hub.run("federation remove old"));
     for agent in lab.agents(2).iter().chain([&hub]) {
         wait("only the new name is listed", || agent.lists(&["hub", "new"]));

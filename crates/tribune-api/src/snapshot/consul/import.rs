@@ -77,6 +77,11 @@ impl ConsulImport {
         Ok(import)
     }
 
+    /// Returns the datacenter that the nodes were registered in, if they name one.
+    pub(in crate::snapshot) fn datacenter(&self) -> Option<&str> {
+        Some(self.origin.datacenter.as_str()).filter(|name| !name.is_empty())
+    }
+
     fn add_record(&mut self, record: &ConsulRecord<'_>) -> Result<(), RecordError> {
         let fields = || record.value.fields("the record")?.require_default_tenancy();
         let (kind, reason) = match record.record_type {

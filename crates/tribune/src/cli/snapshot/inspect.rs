@@ -37,6 +37,7 @@ fn format_text(inspection: &ArchiveInspection) -> String {
         ("Index", meta.index.to_string()),
         ("Term", meta.term.to_string()),
         ("Version", meta.version.to_string()),
+        ("Datacenter", meta.datacenter.as_deref().unwrap_or("(unknown)").escape_debug().to_string()),
     ];
     let fields: String = fields.iter().map(|(name, value)| format!("{name:<13}{value}\n")).collect();
     if let Some(report) = &inspection.conversion {
@@ -71,7 +72,8 @@ mod tests {
 
     #[test]
     fn inspection_prints_metadata_before_record_counts() {
-        let meta = ArchiveMeta { size: 5113, ..ArchiveMeta::new(2, 18, 1_795_618_884_135, Vec::new()) };
+        let datacenter = Some("dc2".to_owned());
+        let meta = ArchiveMeta { size: 5113, datacenter, ..ArchiveMeta::new(2, 18, 1_795_618_884_135, Vec::new()) };
         let kinds = [("Node".to_owned(), RecordKindSize { count: 2, bytes: 300 })].into();
         let expected = "\
 ID           2-18-1795618884135
@@ -79,6 +81,7 @@ Size         5113
 Index        18
 Term         2
 Version      1
+Datacenter   dc2
 
 Type   Count  Size
 Node   2      300

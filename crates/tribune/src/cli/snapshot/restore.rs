@@ -18,7 +18,8 @@ pub(in crate::cli) struct SnapshotRestoreArguments {
     /// The file to restore from; - for standard input.
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Restores a snapshot of Consul even if some records are rejected, or if it has tokens and ACLs are disabled.
+    /// Restores a snapshot of another datacenter, or one of Consul that has rejected records, or has tokens while ACLs
+    /// are disabled.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
