@@ -33,6 +33,9 @@ pub const AWAITS_LOG: &str = "log";
 /// The value of [`RECOVERY_TAG`] while the server waits for the other voters to confirm that the log is current.
 pub(crate) const AWAITS_VOTERS: &str = "voters";
 
+/// The tag with the index at which a server's state was last restored, if ever.
+pub(crate) const RESTORED_TAG: &str = "restored";
+
 /// The tag with the expiry of a member's certificate, in seconds since the Unix epoch.
 pub const CERTIFICATE_END_TAG: &str = "tls_ends";
 

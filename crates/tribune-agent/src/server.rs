@@ -47,6 +47,9 @@ use server_addresses::ServerAddresses;
 /// How long a server that leaves waits for others to take over. Autopilot promotes a new server after ten seconds.
 const SUCCESSOR_WAIT: Duration = Duration::from_secs(15);
 
+/// Interval between checks for a restore.
+const RESTORE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
 /// How long a server that leaves waits to be removed from the Raft configuration.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -143,6 +146,19 @@ impl ServerAgent {
     async fn announce_cluster_id(&self) {
         let cluster = self.replica.wait_joined().await.to_owned();
         self.announce_tag(CLUSTER_TAG, Some(cluster)).await;
+    }
+
+    /// Maintains the tag that makes agents sync after a restore. Never returns.
+    async fn announce_restores(&self) {
+        let mut announced = 0;
+        loop {
+            let restored = self.replica.state().restored().at.0;
+            if restored != announced {
+                self.announce_tag(membership::RESTORED_TAG, Some(restored.to_string())).await;
+                announced = restored;
+            }
+            tokio::time::sleep(RESTORE_CHECK_INTERVAL).await;
+        }
     }
 
     /// Maintains the tag that shows whether this server is recovering its log, for `tribune status`.
@@ -248,7 +264,7 @@ impl ServerAgent {
         tasks.spawn(async move {
             let announce = async {
                 server.announce_cluster_id().await;
-                server.announce_log_recovery().await;
+                tokio::join!(server.announce_log_recovery(), server.announce_restores());
             };
             stopped.run_until_cancelled(announce).await;
             stopped.cancelled().await;

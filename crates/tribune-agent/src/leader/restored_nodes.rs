@@ -25,7 +25,7 @@ impl RestoredNodes {
     }
 
     /// Adds the awaited nodes to `members` as unconfirmed, which leaves their catalog entries unchanged. Members that
-    /// left before the restore are awaited too. `now` is in seconds since the Unix epoch.
+    /// left before the restore are awaited too, but count as failed. `now` is in seconds since the Unix epoch.
     pub(super) fn add_awaited(&mut self, members: &mut Vec<Member>, view: View<'_>, now: u64) {
         let mark = view.state().restored();
         if mark != self.mark {
@@ -47,11 +47,13 @@ impl RestoredNodes {
             self.awaited.remove(&member.node.name.folded());
         }
 
+        let left = members.iter().filter(|member| member.liveness == Liveness::Left);
+        let left: BTreeSet<_> = left.map(|member| member.node.id.clone()).collect();
         members.retain(|member| !self.awaited.contains(&member.node.name.folded()));
         let nodes = self.awaited.iter().filter_map(|name| view.node(name.as_str()));
         members.extend(nodes.map(|node| Member {
             node: node.node().value.clone(),
-            liveness: Liveness::Unconfirmed,
+            liveness: if left.contains(&node.node().value.id) { Liveness::Failed } else { Liveness::Unconfirmed },
             server: None,
         }));
     }

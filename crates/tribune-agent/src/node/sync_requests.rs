@@ -1,21 +1,56 @@
-//! Requests for an immediate full sync, which servers send after they record a maintenance request for a node.
+//! Requests for a full sync. Servers send one after they record a maintenance request for a node, and their gossip tags
+//! ask all agents for one when the state is replaced. A tag also reaches an agent that was cut off at the time.
 //!
 //! A request carries no data and no authority: the agent reads the catalog with its own tokens.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tracing::debug;
 use tribune_core::{FoldedName, NodeName};
-use tribune_gossip::{GossipMember, MemberStatus};
+use tribune_gossip::{CLUSTER_TAG, GossipMember, MemberStatus};
 
 use super::RunningNode;
+use crate::membership::{self, RESTORED_TAG};
 
 /// Minimum interval between requested syncs, because any gossip member can request them. Those in between are merged.
 const REQUESTED_SYNC_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The time over which the syncs after a replaced state are spread, per member: 200 agents sync per second.
+const STAGGER_PER_MEMBER: Duration = Duration::from_millis(5);
+
 impl RunningNode {
     /// Starts a full sync whenever another member requests one. Never returns.
     pub(crate) async fn follow_sync_requests(&self) {
+        tokio::join!(self.follow_direct_requests(), self.follow_replaced_states());
+    }
+
+    async fn follow_replaced_states(&self) {
+        let pool = &self.parts.lan_pool;
+        let mut changes = pool.changes();
+        let mut known = BTreeMap::new();
+        loop {
+            changes.borrow_and_update();
+            let announced = announced_states(&pool.members());
+            let is_replaced = announced.iter().any(|(cluster, restored)| known.get(cluster) != Some(restored));
+            // The sync at startup covers the first state.
+            if !known.is_empty() && is_replaced {
+                let delay = STAGGER_PER_MEMBER.mul_f64(pool.members().len() as f64 * rand::random::<f64>());
+                debug!(?delay, "the servers' state was replaced, scheduling a full sync");
+                tokio::time::sleep(delay).await;
+                self.parts.local_agent.request_full_sync();
+            }
+            if !announced.is_empty() {
+                known = announced;
+            }
+            tokio::time::sleep(REQUESTED_SYNC_INTERVAL).await;
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn follow_direct_requests(&self) {
         loop {
             self.parts.lan_pool.catalog_sync_requested().await;
             self.parts.local_agent.request_full_sync();
@@ -40,4 +75,17 @@ impl RunningNode {
         let name = node.folded();
         members.iter().find(|it| it.status != MemberStatus::Left && FoldedName::new(&it.name) == name).cloned()
     }
+}
+
+/// Returns the index of the last restore by cluster ID, which a quorum recovery or a rebuild changes. The highest index
+/// counts, because a server that has just started announces none.
+fn announced_states(members: &[GossipMember]) -> BTreeMap<String, u64> {
+    let mut states = BTreeMap::<String, u64>::new();
+    for server in members.iter().filter(|member| membership::is_server(member)) {
+        let Some(cluster) = server.tags.get(CLUSTER_TAG) else { continue };
+        let restored: u64 = server.tags.get(RESTORED_TAG).and_then(|index| index.parse().ok()).unwrap_or(0);
+        let latest = states.entry(cluster.clone()).or_default();
+        *latest = restored.max(*latest);
+    }
+    states
 }
