@@ -63,11 +63,13 @@ pub enum RaftMethod {
     StateHashes,
     /// Check whether the server has free disk space.
     DiskSpace,
+    /// Request what agents have changed in the server's provisional catalog.
+    ProvisionalChanges,
 }
 
 impl RaftMethod {
     /// All methods.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::AppendEntries,
         Self::Heartbeat,
         Self::Vote,
@@ -81,6 +83,7 @@ impl RaftMethod {
         Self::Admin,
         Self::StateHashes,
         Self::DiskSpace,
+        Self::ProvisionalChanges,
     ];
 
     /// The name used in paths.
@@ -99,6 +102,7 @@ impl RaftMethod {
             Self::Admin => "admin",
             Self::StateHashes => "hashes",
             Self::DiskSpace => "room",
+            Self::ProvisionalChanges => "provisional",
         }
     }
 

@@ -243,6 +243,10 @@ pub(crate) struct StateHashesReply {
     pub(crate) hashes: Vec<(u64, String)>,
 }
 
+/// A request for the changes in a server's provisional catalog. The reply is `None` if it has none.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ProvisionalChangesCall;
+
 /// A request to check whether a server has free disk space.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DiskSpaceCall;

@@ -46,7 +46,7 @@ impl RaftTransport for HttpRaftTransport {
                 RaftMethod::Vote | RaftMethod::PreVote | RaftMethod::Heartbeat => {
                     self.heartbeat_client.post(&to, &path, body, deadline).await
                 }
-                RaftMethod::SnapshotChunk => self.snapshot_client.post(&to, &path, body, deadline).await,
+                RaftMethod::SnapshotChunk | RaftMethod::ProvisionalChanges => self.snapshot_client.post(&to, &path, body, deadline).await,
                 RaftMethod::TransferLeader | RaftMethod::StateHashes | RaftMethod::DiskSpace => {
                     self.log_client.post(&to, &path, body, deadline).await
                 }

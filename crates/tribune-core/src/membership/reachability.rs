@@ -77,11 +77,13 @@ fn node_of<'a>(member: &Member, view: View<'a>) -> Option<NodeView<'a>> {
     view.node(member.node.name.as_str()).filter(|node| node.node().value.id == member.node.id)
 }
 
-fn is_failed_host(check: &Versioned<Check>) -> bool {
+/// Returns whether this is the liveness check of a failed host.
+pub(crate) fn is_failed_host(check: &Versioned<Check>) -> bool {
     check.value.id.as_str() == LIVENESS_CHECK && check.value.status == HealthStatus::Critical
 }
 
-fn is_mark(check: &Check) -> bool {
+/// Returns whether this is a reachability check.
+pub(crate) fn is_mark(check: &Check) -> bool {
     check.id.as_str().starts_with(REACHABLE_PREFIX)
 }
 

@@ -27,7 +27,7 @@ impl State {
     }
 
     /// Makes the whole catalog count as changed, including absent records. Returns the topics of those that exist.
-    fn touch_catalog(&mut self) -> Vec<Topic> {
+    pub(super) fn touch_catalog(&mut self) -> Vec<Topic> {
         let index = self.index;
         let mut touched = vec![Topic::Catalog, Topic::Nodes, Topic::Services, Topic::Checks];
         touched.extend(self.nodes.keys().cloned().map(Topic::Node));

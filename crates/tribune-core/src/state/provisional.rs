@@ -1,9 +1,10 @@
-//! The provisional catalog: a copy of the state that agents keep current while their server has no leader.
+//! The provisional catalog: the log's state, overlaid with what agents have changed while their server had no leader.
 //!
-//! Each node has one writer, its agent, so nothing is merged and nothing provisional enters the log. The catalog
+//! It follows the log record by record (see `merge`), but nothing provisional enters the log. The catalog
 //! counts on from the log's index, so until the log is shifted past it, one index can have two meanings. Caches tell
 //! them apart with [`State::cache_version`]. When and how it starts and ends is decided in `tribune-raft`.
 
+mod merge;
 mod status;
 
 use std::collections::BTreeSet;
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::session::SessionTable;
+use super::tables::NodeRow;
 use super::{NodeView, State, Topic};
 use crate::authority::Authority;
 use crate::command::{Command, CommandOutcome};
@@ -20,6 +22,7 @@ use crate::membership::{Member, reachability};
 use crate::model::Check;
 use crate::reconcile::SERVER_INSTANCE;
 
+pub use merge::ProvisionalChanges;
 pub use status::{InvalidProvisionalStatus, ProvisionalStatus};
 
 /// How far the `CreateIndex` and `ModifyIndex` of a provisional record are ahead of its topic. The log probably uses
@@ -27,12 +30,19 @@ pub use status::{InvalidProvisionalStatus, ProvisionalStatus};
 /// absent record, and any constant would hide changes from clients that compare these fields.
 const RECORD_INDEX_LEAD: u64 = 1 << 28;
 
+/// Number of versions that are kept of a changed node. They must cover the few seconds for which a write is held.
+const NODE_VERSIONS_MAX: usize = 16;
+
 /// The catalog of a server without a leader. Cloning is O(1).
 #[derive(Debug, Clone)]
 pub struct ProvisionalCatalog {
     state: State,
-    /// The nodes that their agents have changed here.
-    changed_nodes: imbl::OrdSet<FoldedName>,
+    /// The last state of the log that was merged.
+    log: State,
+    /// The nodes that their agents have changed here, each with its latest versions.
+    changed_nodes: imbl::OrdMap<FoldedName, Arc<[Arc<NodeRow>]>>,
+    /// Unreachable hosts that stay in service, because they have since written to the log.
+    reached_by_log: imbl::OrdSet<FoldedName>,
     /// The hosts that this server's gossip does not reach.
     unreachable: Arc<BTreeSet<FoldedName>>,
 }
@@ -52,10 +62,10 @@ impl ProvisionalCatalog {
         let provisional = Some(ProvisionalOrigin { base: log.index, id });
         // Without sessions, no check can invalidate one and so remove its prepared queries.
         let state = State { provisional, sessions: SessionTable::default(), ..log.clone() };
-        Self { state, changed_nodes: imbl::OrdSet::new(), unreachable: Arc::default() }
+        Self { state, log: log.clone(), changed_nodes: imbl::OrdMap::new(), reached_by_log: imbl::OrdSet::new(), unreachable: Arc::default() }
     }
 
-    /// Returns the state to serve discovery from. It has no sessions, and its keys and ACLs do not follow the log.
+    /// Returns the state to serve discovery from. It has no sessions.
     pub fn state(&self) -> &State {
         &self.state
     }
@@ -65,7 +75,7 @@ impl ProvisionalCatalog {
         let (outcome, mut touched) = self.apply_numbered(command);
         for topic in &touched {
             if let Topic::Node(node) = topic {
-                self.changed_nodes.insert(node.clone());
+                self.note_version(node);
             }
         }
         if !self.unreachable.is_empty() {
@@ -78,13 +88,16 @@ impl ProvisionalCatalog {
     /// Follows the liveness of the members, and returns the touched topics.
     pub fn observe_members(&mut self, members: &[Member]) -> Vec<Topic> {
         let view = self.state.view(&Authority::Unrestricted);
-        let unreachable = reachability::unreachable_hosts(members, view);
+        let mut unreachable = reachability::unreachable_hosts(members, view);
+        self.reached_by_log = self.reached_by_log.iter().filter(|it| unreachable.contains(*it)).cloned().collect();
+        unreachable.retain(|name| !self.reached_by_log.contains(name));
         let flipped = unreachable.symmetric_difference(&self.unreachable).filter_map(|name| view.node(name.as_str()));
         let mut services: BTreeSet<FoldedName> =
             flipped.flat_map(|node| node.instances()).map(|it| it.service.value.name.folded()).collect();
-        let revivals = reachability::revive_hosts(members, view);
+        let mut commands = reachability::revive_hosts(members, view);
+        commands.extend(unreachable.difference(&self.unreachable).flat_map(|name| self.restore_failure(name)));
         self.unreachable = Arc::new(unreachable);
-        let mut touched: Vec<Topic> = revivals.iter().flat_map(|command| self.apply_numbered(command).1).collect();
+        let mut touched: Vec<Topic> = commands.iter().flat_map(|command| self.apply_numbered(command).1).collect();
         services.extend(services_among(&touched));
         touched.extend(self.update_marks(&services));
         touched
@@ -98,13 +111,19 @@ impl ProvisionalCatalog {
             (Some(own), Some(logged)) => !has_same_registrations(own, logged),
             (own, logged) => own.is_some() != logged.is_some(),
         };
-        self.changed_nodes.iter().filter(differs).count()
+        self.changed_nodes.keys().filter(differs).count()
     }
 
     /// Returns whether switching to the log's state would revert nothing: it has what agents changed here, and agrees
     /// with gossip on which members are alive.
     pub fn is_matched_by(&self, log: &State, members: &[Member]) -> bool {
         self.differing_nodes(log) == 0 && reachability::agrees_with(members, log.view(&Authority::Unrestricted))
+    }
+
+    fn note_version(&mut self, node: &FoldedName) {
+        let earlier = self.changed_nodes.get(node).into_iter().flat_map(|versions| versions.iter());
+        let versions = self.state.nodes.get(node).into_iter().chain(earlier).take(NODE_VERSIONS_MAX).cloned().collect();
+        self.changed_nodes.insert(node.clone(), versions);
     }
 
     /// Applies a command at the next index, which is used up only by a change.

@@ -158,7 +158,7 @@ impl DatacenterContext {
     }
 
     /// Returns the caller's permissions as of `state`. Since the request was authorized, the read may have waited for a
-    /// leader or for this server to catch up. The ACLs of a provisional state are frozen, so they cannot show a change.
+    /// leader or for this server to catch up. The ACLs of a provisional state can be behind those of the log.
     pub(crate) async fn current_authority(&self, state: &State, caller: &Authority) -> Result<Authority, Error> {
         let may_have_changed = caller.predates(state) || state.is_provisional();
         Ok(if may_have_changed { self.authorizer.renew(caller).await? } else { caller.clone() })

@@ -2,10 +2,13 @@
 //!
 //! ```text
 //!              no leader for three election timeouts
-//!   none ───────────────────────────────────────────────▶ serving ◀── agents' commands, gossip
+//!   none ───────────────────────────────────────────────▶ serving ◀── agents' commands, gossip, the log
 //!    ▲                                                       │ a leader, and its log has caught up (or 14 s passed)
 //!    ╰────────────────── the log's index is shifted ◀────────╯
 //! ```
+//!
+//! A server that has just started also gets one if another server's has changes that the log lacks. Otherwise it would
+//! deny them between the election and the agents' next sync.
 //!
 //! The catalog is only in memory. A server that restarts has forgotten its indexes, so its watchers can see a lower one.
 
@@ -13,22 +16,31 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwapOption;
+use futures::future::join_all;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{debug, info, warn};
 use tribune_core::membership::Member;
-use tribune_core::state::{ProvisionalCatalog, ProvisionalStatus};
+use tribune_core::state::{ProvisionalCatalog, ProvisionalChanges, ProvisionalStatus};
 use tribune_core::{Authority, CallError, Command, Index, ReadConsistency, State, Topic};
 
 use super::Replica;
 use crate::cluster::LeaderStatus;
 use crate::runtime::random_number;
+use crate::transport::RaftMethod;
+use crate::wire::ProvisionalChangesCall;
 
 /// Election timeouts without a leader after which a provisional catalog starts. An ordinary election takes less.
 const ELECTION_TIMEOUTS: u32 = 2;
 
 /// Interval between checks for the leader and the members.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Minimum interval between merges of the log, each of which examines all members.
+const MERGE_PAUSE: Duration = Duration::from_millis(10);
+
+/// How long a server that has just started waits for the provisional changes of another, which may be down.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a provisional catalog waits for a leader's log to catch up. With the shift, it ends within 15 seconds.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(14);
@@ -41,26 +53,26 @@ pub(super) struct ProvisionalSlot {
     writer: Mutex<()>,
 }
 
-/// What stays the same while a provisional catalog changes.
+/// The identity and age of a provisional catalog.
 #[derive(Clone, Copy)]
-struct CatalogStart {
+struct ProvisionalMeta {
     id: u64,
     since: SystemTime,
-    /// When the server last heard from a leader before it cloned the state, if ever.
+    /// When the last state that was merged from the log was current, if ever.
     leader_contact: Option<Instant>,
 }
 
 struct PublishedCatalog {
-    start: CatalogStart,
+    meta: ProvisionalMeta,
     catalog: ProvisionalCatalog,
     /// The catalog's state, shared with readers.
     state: Arc<State>,
 }
 
 impl ProvisionalSlot {
-    fn publish(&self, start: CatalogStart, catalog: ProvisionalCatalog) {
+    fn publish(&self, meta: ProvisionalMeta, catalog: ProvisionalCatalog) {
         let state = Arc::new(catalog.state().clone());
-        self.published.store(Some(Arc::new(PublishedCatalog { start, catalog, state })));
+        self.published.store(Some(Arc::new(PublishedCatalog { meta, catalog, state })));
     }
 }
 
@@ -70,11 +82,12 @@ impl Replica {
         loop {
             if self.provisional_state().is_none() {
                 self.wait_for_outage().await;
-                self.start_provisional().await;
-                self.seed_provisional().await;
+                if self.start_provisional().await {
+                    self.seed_provisional().await;
+                }
             }
             tokio::select! {
-                () = self.follow_members(&gossip) => {}
+                () = self.follow_log_and_members(&gossip) => {}
                 () = self.hand_over_to_log(&gossip) => {}
             }
         }
@@ -84,22 +97,58 @@ impl Replica {
     pub fn provisional_status(&self) -> Option<ProvisionalStatus> {
         let published = self.0.provisional.published.load_full()?;
         Some(ProvisionalStatus {
-            id: published.start.id,
-            since: published.start.since.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()),
+            id: published.meta.id,
+            since: published.meta.since.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()),
             differing_nodes: published.catalog.differing_nodes(&self.state()),
         })
+    }
+
+    pub(super) fn provisional_catalog(&self) -> Option<ProvisionalCatalog> {
+        self.0.provisional.published.load().as_ref().map(|published| published.catalog.clone())
+    }
+
+    /// Merges the provisional changes of the other servers, in a new provisional catalog if necessary.
+    pub(super) async fn adopt_provisional_changes(&self) {
+        if !self.0.config.provisional_catalog {
+            return;
+        }
+        let until = Instant::now() + ADOPTION_TIMEOUT;
+        let mut others = self.cluster().servers;
+        others.retain(|it| it.server.id != self.0.config.server.id);
+        let mut calls = Vec::new();
+        for other in &others {
+            calls.push(self.0.client.call(&other.server, RaftMethod::ProvisionalChanges, ProvisionalChangesCall, until));
+        }
+        let replies: Vec<Result<Option<ProvisionalChanges>, CallError>> = join_all(calls).await;
+
+        let slot = &self.0.provisional;
+        let _writer = slot.writer.lock().await;
+        let current = slot.published.load_full();
+        let (meta, mut catalog) = current.map_or_else(|| self.new_provisional(), |it| (it.meta, it.catalog.clone()));
+        let mut has_changed = false;
+        for changes in replies.into_iter().flatten().flatten() {
+            match catalog.adopt(changes) {
+                Ok(touched) => has_changed |= !touched.is_empty(),
+                Err(error) => warn!(%error, "failed to adopt the provisional changes of another server"),
+            }
+        }
+        if has_changed {
+            slot.publish(meta, catalog);
+            self.0.watches.notify_all();
+            info!("adopted the provisional changes of another server, which the log does not have yet");
+        }
     }
 
     pub(super) fn provisional_state(&self) -> Option<Arc<State>> {
         self.0.provisional.published.load().as_ref().map(|published| published.state.clone())
     }
 
-    /// Returns the leader status that describes discovery reads. A provisional catalog does not follow the log, so its
-    /// last contact predates it even if the leader is back.
+    /// Returns the leader status that describes discovery reads. A provisional catalog is as stale as the state that it
+    /// last merged.
     pub(super) fn discovery_leader_status(&self) -> LeaderStatus {
         let mut status = self.leader_status();
         if let Some(published) = self.0.provisional.published.load().as_ref() {
-            status.last_contact = published.start.leader_contact.map(|at| at.elapsed());
+            status.last_contact = published.meta.leader_contact.map(|at| at.elapsed());
         }
         status
     }
@@ -114,7 +163,7 @@ impl Replica {
         let Some(published) = self.0.provisional.published.load_full() else { return Ok(None) };
         let mut catalog = published.catalog.clone();
         let (result, touched) = edit(&mut catalog)?;
-        self.0.provisional.publish(published.start, catalog);
+        self.0.provisional.publish(published.meta, catalog);
         self.0.watches.notify_topics(&touched);
         Ok(Some(result))
     }
@@ -127,7 +176,7 @@ impl Replica {
         let timeout = self.0.config.election_timeout_min * ELECTION_TIMEOUTS;
         // Counts intervals instead of reading the clock. A server that was paused has had no chance to find a leader.
         let mut leaderless = Duration::ZERO;
-        loop {
+        while self.provisional_state().is_none() {
             sleep(CHECK_INTERVAL).await;
             let status = self.leader_status();
             leaderless = match status.known_leader {
@@ -140,23 +189,60 @@ impl Replica {
         }
     }
 
-    async fn start_provisional(&self) {
-        let _writer = self.0.provisional.writer.lock().await;
-        let leader_contact = self.leader_status().last_contact.and_then(|ago| Instant::now().checked_sub(ago));
-        let start = CatalogStart { id: random_number(), since: SystemTime::now(), leader_contact };
-        self.0.provisional.publish(start, ProvisionalCatalog::new(&self.state(), start.id));
-        self.0.watches.notify_all();
-        warn!("provisional catalog started: agents keep DNS and stale reads current until there is a leader");
+    fn new_provisional(&self) -> (ProvisionalMeta, ProvisionalCatalog) {
+        let leader_contact = current_at(self.leader_status());
+        let meta = ProvisionalMeta { id: random_number(), since: SystemTime::now(), leader_contact };
+        (meta, ProvisionalCatalog::new(&self.state(), meta.id))
     }
 
-    async fn follow_members(&self, gossip: &impl Fn() -> Vec<Member>) {
+    /// Returns `false` if an adoption has already started one.
+    async fn start_provisional(&self) -> bool {
+        let _writer = self.0.provisional.writer.lock().await;
+        if self.provisional_state().is_some() {
+            return false;
+        }
+        let (meta, catalog) = self.new_provisional();
+        self.0.provisional.publish(meta, catalog);
+        self.0.watches.notify_all();
+        warn!("provisional catalog started: agents keep DNS and stale reads current until there is a leader");
+        true
+    }
+
+    async fn follow_log_and_members(&self, gossip: &impl Fn() -> Vec<Member>) {
+        let mut applied = self.0.applied.clone();
         loop {
             let members = gossip();
-            if let Err(error) = self.edit_provisional(|catalog| Ok(((), catalog.observe_members(&members)))).await {
-                debug!(error = error.reason(), "failed to apply gossip to the provisional catalog");
+            let until = Instant::now() + CHECK_INTERVAL;
+            while Instant::now() < until {
+                applied.mark_unchanged();
+                self.refresh_provisional(&members).await;
+                sleep(MERGE_PAUSE).await;
+                // Either way the next merge is due.
+                let _ = timeout_at(until, applied.changed()).await;
             }
-            sleep(CHECK_INTERVAL).await;
         }
+    }
+
+    async fn refresh_provisional(&self, members: &[Member]) {
+        let slot = &self.0.provisional;
+        let _writer = slot.writer.lock().await;
+        let Some(published) = slot.published.load_full() else { return };
+        let mut meta = published.meta;
+        let mut catalog = published.catalog.clone();
+        let status = self.leader_status();
+        // The states in between would replay changes that agents have long since replaced here.
+        let is_catching_up = status.known_leader && !status.is_current();
+        if !is_catching_up {
+            meta.leader_contact = current_at(status);
+        }
+        let log = self.state();
+        let touched = match is_catching_up || catalog.has_followed(&log) {
+            true => catalog.observe_members(members),
+            false => catalog.follow_log(&log, members),
+        };
+        let is_renumbered = catalog.state().renumbered_at() != published.state.renumbered_at();
+        slot.publish(meta, catalog);
+        if is_renumbered { self.0.watches.notify_all() } else { self.0.watches.notify_topics(&touched) }
     }
 
     /// Returns once the log has replaced the provisional catalog.
@@ -199,4 +285,9 @@ impl Replica {
         }
         self.state().renumbered_at() > issued
     }
+}
+
+/// Returns when the state of a server with this status was current.
+fn current_at(status: LeaderStatus) -> Option<Instant> {
+    Instant::now().checked_sub(status.last_contact?)
 }

@@ -30,7 +30,7 @@ use crate::transport::{BODY_BYTES_MAX, RaftMethod};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 use crate::wire::{
     self, AdminCall, AppendEntriesCall, AppendEntriesReply, CurrentVoteCall, CurrentVoteReply, DiskSpaceCall,
-    DiskSpaceReply, LeaderServiceCall, ProposeCall, ProposeReply, RaftEnvelope, ReadIndexCall, ReadIndexReply,
+    DiskSpaceReply, LeaderServiceCall, ProposeCall, ProposeReply, ProvisionalChangesCall, RaftEnvelope, ReadIndexCall, ReadIndexReply,
     SnapshotChunkCall, SnapshotChunkReply, StateHashesCall, StateHashesReply, TransferLeaderCall, TransferLeaderReply,
     VoteCall, VoteReply,
 };
@@ -107,6 +107,11 @@ impl Replica {
                     self.open_envelope::<StateHashesCall>(&body)?;
                     let hashes = self.0.hashes.recent_hashes();
                     encode_reply(&StateHashesReply { form: HASH_FORMAT.to_owned(), hashes })
+                }
+                RaftMethod::ProvisionalChanges => {
+                    self.open_envelope::<ProvisionalChangesCall>(&body)?;
+                    let catalog = self.provisional_catalog();
+                    self.0.offload.run_blocking(move || encode_reply(&catalog.map(|it| it.changes()))).await?
                 }
                 RaftMethod::DiskSpace => {
                     self.open_envelope::<DiskSpaceCall>(&body)?;

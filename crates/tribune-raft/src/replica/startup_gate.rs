@@ -1,7 +1,7 @@
 //! Decides when a server that has just started serves stale reads, for every protocol.
 //!
 //! ```text
-//!   closed ── has caught up with a leader ─────────────────────────────────────────────────────────────▶ open
+//!   closed ── has caught up with a leader ──▶ has adopted the other servers' provisional changes ──────▶ open
 //!      ╰── finds no leader ──▶ the provisional catalog gets the unconfirmed entries ── agents have synced ──╯
 //! ```
 //!
@@ -16,7 +16,7 @@ use std::time::Duration;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogReader;
 use tokio::sync::SetOnce;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::warn;
 use tribune_core::state::ProvisionalCatalog;
 use tribune_core::{Command, Index, ReadConsistency, Topic};
@@ -50,7 +50,9 @@ impl Replica {
         if !self.0.gate.discovery.initialized() {
             self.0.is_readable.store(true, Ordering::Release);
             open(&self.0.gate.log);
-            open(&self.0.gate.discovery);
+            if !self.0.config.provisional_catalog || self.cluster().servers.len() == 1 {
+                open(&self.0.gate.discovery);
+            }
         }
     }
 
@@ -63,9 +65,11 @@ impl Replica {
         let opened = Box::pin(async {
             tokio::select! {
                 biased;
-                _ = gate.wait() => Ok(()),
-                read = self.read_with_read_index(false) => read.map(drop),
+                _ = gate.wait() => return Ok(()),
+                read = self.read_with_read_index(false) => drop(read?),
             }
+            let hold = self.0.config.rpc_hold_timeout;
+            timeout(hold, gate.wait()).await.map(|_| ()).map_err(|_| Error::Lags(hold))
         });
         opened.await
     }
@@ -78,6 +82,7 @@ impl Replica {
         let Some(commands) = self.unconfirmed_changes().await else { return warn_unconfirmed() };
         let seed = |catalog: &mut ProvisionalCatalog| {
             let touched: Vec<Vec<Topic>> = commands.iter().map(|command| catalog.apply(command).1).collect();
+            catalog.assume_logged();
             // A transaction can depend on a session or an index that only the log has.
             Ok((!touched.iter().any(Vec::is_empty), touched.concat()))
         };
@@ -127,7 +132,9 @@ pub(super) async fn open_startup_gate(inner: Weak<ReplicaInner>) {
 async fn catch_up(inner: &Weak<ReplicaInner>) {
     while let Some(replica) = inner.upgrade().map(Replica).filter(|replica| !replica.has_stopped()) {
         if replica.read(ReadConsistency::Default).await.is_ok() {
-            return replica.mark_caught_up();
+            replica.mark_caught_up();
+            replica.adopt_provisional_changes().await;
+            return open(&replica.0.gate.discovery);
         }
         drop(replica);
         sleep(CHECK_INTERVAL).await;
@@ -141,6 +148,7 @@ async fn open_without_leader(inner: &Weak<ReplicaInner>) -> Option<()> {
     if replica.0.config.provisional_catalog {
         drop(replica);
         replica = wait_without_leader(inner, AGENT_SYNC_TIME, |replica| replica.0.gate.seeded.initialized()).await?;
+        replica.adopt_provisional_changes().await;
     } else if replica.unconfirmed_changes().await.is_none_or(|changes| !changes.is_empty()) {
         warn_unconfirmed();
         return None;

@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tribune_core::acl::{DefaultPolicy, Rights, TokenSecret};
-use tribune_core::{AgentCommand, Authority, CallError, CommandOutcome, Registration, SyncTarget, TokenAuthority};
+use tribune_core::{AgentCommand, Authority, CallError, Catalog, CommandOutcome, FoldedName, ReadConsistency, Topic, Registration, SyncTarget, TokenAuthority};
 use tribune_raft::{Config, Replica};
 
 use crate::harness::cluster::{Cluster, id, until};
-use crate::harness::{holds, instance, node};
+use crate::harness::{self, holds, instance, node, propose};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -89,10 +89,54 @@ async fn a_change_needs_permission_and_expires_unless_its_agent_writes_it_to_the
     (1..=3).for_each(|other| cluster.network.restore_link(&id(number), &id(other)));
     sleep(Duration::from_secs(10)).await;
     assert_eq!(server.provisional_status().map(|status| status.differing_nodes), Some(1));
-    // `max_stale` must see that discovery does not follow the log yet, although the leader is back.
-    assert!(server.leader_status().staleness() < Duration::from_secs(1));
-    assert!(server.discovery().leader_status().staleness() > Duration::from_secs(10));
+    assert!(server.discovery().leader_status().staleness() < Duration::from_secs(1));
     until("the end of the catalog", || server.provisional_status().is_none()).await;
     assert!(!holds(&server.discovery().state(), 1) && server.state().index() > provisional.index());
+    cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn committed_changes_are_served_while_a_provisional_one_remains() {
+    let (cluster, _tasks) = start(3, true).await;
+    let leader = cluster.get(cluster.leader().await);
+    let number = cluster.follower().await;
+    let discovery = cluster.get(number).discovery();
+    let all = Authority::Unrestricted;
+    cut_off(&cluster, &[number]);
+    until("the catalog", || discovery.state().is_provisional()).await;
+    register(cluster.get(number), &all).await.unwrap();
+
+    // The first is committed during the partition.
+    let topic = Topic::Service(FoldedName::new("web"));
+    for committed in [2, 3] {
+        let seen = discovery.state().index_of(&topic);
+        let commit = async {
+            propose(leader, harness::register(committed, "web")).await;
+            cluster.network.clear_faults();
+        };
+        let (state, ()) = tokio::join!(discovery.wait_for_change(&topic, seen, MINUTE, &all), commit);
+        let state = state.unwrap();
+        assert!(holds(&state, 1) && holds(&state, committed));
+    }
+    cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_restores_the_quorum_serves_the_changes_of_the_outage() {
+    let (mut cluster, mut tasks) = start(3, true).await;
+    cluster.get(1).discovery().read_state(ReadConsistency::Stale).await.unwrap();
+    cluster.kill(2).await;
+    cluster.kill(3).await;
+    until("the catalog", || cluster.get(1).provisional_status().is_some()).await;
+    register(cluster.get(1), &Authority::Unrestricted).await.unwrap();
+
+    let started = cluster.start(2).await;
+    let discovery = started.discovery();
+    tasks.spawn(async move { started.maintain_provisional(Vec::new).await });
+    let first = discovery.read_state(ReadConsistency::Stale).await.unwrap();
+    assert!(holds(&first, 1) && !holds(&cluster.get(2).state(), 1));
+    propose(cluster.get(cluster.leader().await), harness::register(1, "web")).await;
+    until("the handover", || cluster.running.values().all(|it| it.provisional_status().is_none())).await;
+    assert!(discovery.state().renumbered_at() > first.index());
     cluster.end().await;
 }

@@ -184,6 +184,111 @@ fn the_log_matches_once_it_has_the_changes_and_agrees_with_gossip() {
 }
 
 #[test]
+fn committed_changes_appear_beside_provisional_ones() {
+    let mut log = datacenter();
+    let mut catalog = ProvisionalCatalog::new(&log, ID);
+    catalog.apply(&register("a", "db", HealthStatus::Passing));
+    catalog.apply(&register("a", "web", HealthStatus::Warning));
+    let remove_node = Command::Deregister(Deregistration { node: node("b").name, target: DeregistrationTarget::Node });
+    for (command, name, expected) in [
+        (register("d", "web", HealthStatus::Passing), "web", "db@a db@b db@c web@b web@d"),
+        (register("c", "db", HealthStatus::Critical), "db", "db@a db@b web@b web@d"),
+        (remove_node, "db", "db@a web@d"),
+        (deregister("a", "web"), "web", "db@a web@d"),
+        (register("a", "db", HealthStatus::Critical), "db", "web@d"),
+        (Command::ShiftIndex(Index(100)), "never", "web@d"),
+    ] {
+        let issued = catalog.state().index();
+        commit(&mut log, &command);
+        let touched = catalog.follow_log(&log, &members(""));
+        assert_eq!(passing(&catalog), expected);
+        let index = catalog.state().index_of(&service(name));
+        assert!(index > issued && index >= log.index_of(&service(name)), "{command:?}");
+        assert_eq!(touched.contains(&service(name)), name != "never");
+    }
+    assert_eq!(catalog.differing_nodes(&log), 0);
+}
+
+#[test]
+fn an_unchanged_catalog_keeps_the_indexes_of_the_log() {
+    let mut log = datacenter();
+    let mut catalog = ProvisionalCatalog::new(&log, ID);
+    commit(&mut log, &deregister("a", "web"));
+    let touched = catalog.follow_log(&log, &members(""));
+    assert!(touched.contains(&service("web")) && !touched.contains(&service("db")));
+    assert_eq!(passing(&catalog), "db@b db@c web@b");
+    assert_eq!((catalog.state().index(), catalog.state().provisional_origin()), (log.index(), None));
+}
+
+#[test]
+fn a_delayed_write_does_not_revert_a_later_provisional_one() {
+    let mut log = datacenter();
+    let mut catalog = ProvisionalCatalog::new(&log, ID);
+    let changes = [HealthStatus::Critical, HealthStatus::Passing].map(|status| register("a", "db", status));
+    changes.iter().for_each(|command| drop(catalog.apply(command)));
+    for (command, is_passing) in [(&changes[0], true), (&changes[1], true), (&changes[0], false)] {
+        commit(&mut log, command);
+        catalog.follow_log(&log, &members(""));
+        assert_eq!(passing(&catalog).contains("db@a"), is_passing);
+    }
+}
+
+#[test]
+fn a_host_that_the_leader_lost_serves_until_this_server_loses_it_too() {
+    let mut log = datacenter();
+    let Command::Register(mut ephemeral) = register("a", "web", HealthStatus::Passing) else { unreachable!() };
+    ephemeral.service.as_mut().unwrap().meta =
+        [(crate::ephemeral::EPHEMERAL_KEY.into(), "true".into())].into_iter().collect();
+    commit(&mut log, &Command::Register(ephemeral));
+    let mut catalog = ProvisionalCatalog::new(&log, ID);
+    catalog.apply(&register("a", "db", HealthStatus::Passing));
+    commit_members(&mut log, "a");
+    commit(&mut log, &deregister("a", "web"));
+    catalog.follow_log(&log, &members(""));
+    assert_eq!(passing(&catalog), "db@a db@b db@c web@a web@b");
+    catalog.observe_members(&members("a"));
+    assert_eq!(passing(&catalog), "db@b db@c web@b");
+    assert!(catalog.is_matched_by(&log, &members("a")));
+}
+
+#[test]
+fn a_discarded_log_entry_hides_nothing() {
+    let mut log = datacenter();
+    let mut catalog = ProvisionalCatalog::new(&log, ID);
+    catalog.apply(&deregister("a", "web"));
+    catalog.assume_logged();
+    commit(&mut log, &deregister("b", "db"));
+    catalog.follow_log(&log, &members(""));
+    assert_eq!(passing(&catalog), "db@c web@a web@b");
+}
+
+#[test]
+fn outdated_gossip_does_not_hide_a_committed_instance() {
+    let mut log = datacenter();
+    let mut catalog = ProvisionalCatalog::new(&log, ID);
+    catalog.observe_members(&members("c"));
+    commit(&mut log, &register("c", "web", HealthStatus::Passing));
+    catalog.follow_log(&log, &members("c"));
+    assert_eq!(passing(&catalog), "db@b db@c web@a web@b web@c");
+}
+
+#[test]
+fn adopted_changes_replace_nothing_that_was_committed_since() {
+    let mut log = datacenter();
+    let mut survivor = ProvisionalCatalog::new(&log, ID);
+    for on in ["a", "d"] {
+        survivor.apply(&register(on, "db", HealthStatus::Passing));
+    }
+    survivor.apply(&deregister("b", "web"));
+    commit(&mut log, &register("a", "db", HealthStatus::Critical));
+    let mut started = ProvisionalCatalog::new(&log, 2 * ID);
+    started.adopt(survivor.changes()).unwrap();
+    assert_eq!(passing(&started), "db@b db@c db@d web@a");
+    assert!(started.state().index_of(&service("web")) > survivor.state().index());
+    assert_eq!(started.differing_nodes(&log), 2);
+}
+
+#[test]
 fn a_provisional_check_invalidates_no_session() {
     let mut log = datacenter();
     let id = SessionId::new("00000000-0000-0000-0000-000000000001").unwrap();
