@@ -40,7 +40,7 @@ use tribune_core::{CallError, DatacenterName};
 use super::discovery::{DiscoveredEndpoint, NodeEndpoint};
 use super::endpoint_health::EndpointStatus;
 use super::remote_body::RemoteBody;
-use super::response_markers::{has_no_leader_hint, is_behind, is_leaderless};
+use super::response_markers::{has_no_leader_hint, has_provisional_hint, is_behind, is_leaderless};
 use super::transport::NodeTransport;
 use crate::progress::REQUEST_TIME_MAX;
 
@@ -105,7 +105,7 @@ pub struct BalancedRequest {
     pub request: Request<Bytes>,
     /// The retry semantics.
     pub kind: RequestKind,
-    /// Whether it is a blocking query that a provisional catalog can serve.
+    /// Whether it is a read that a provisional catalog can serve.
     pub is_stale_discovery: bool,
     /// Time that a read may spend at servers that wait for a leader in vain, one after another.
     pub leader_search_max: Duration,
@@ -238,12 +238,15 @@ impl Balancer {
         Box::pin(async move {
             loop {
                 let salt = self.transport.rng.lock().random();
-                let order = self.transport.health.lock().rank(candidates, Instant::now(), salt);
+                let mut order = self.transport.health.lock().rank(candidates, Instant::now(), salt);
                 if order.is_empty() {
                     metrics::counter!("tribune.wan.failed_fast").increment(1);
                     return Err(no_response());
                 }
 
+                if request.is_stale_discovery {
+                    self.transport.affinity.lock().reorder(&mut order);
+                }
                 let silence = self.liveness.as_ref().map(|checks| checks.rule(&order, candidates, contact_timeout));
                 let routed = RoutedRequest { request, candidates, contact_timeout, silence };
                 if request.kind == RequestKind::Read {
@@ -270,17 +273,28 @@ impl Balancer {
             return Ok(response);
         }
 
+        let Some(newer) = self.read_with_leader(order, routed).await else {
+            if has_provisional_hint(&response) {
+                self.transport.affinity.lock().note_outage();
+            }
+            return Ok(response);
+        };
+        Ok(if order.first().is_some_and(|first| self.has_affinity(first, routed)) { response } else { newer })
+    }
+
+    /// Returns the response of a server that has a leader, if there is one.
+    async fn read_with_leader(&self, order: &[NodeEndpoint], routed: &RoutedRequest<'_>) -> Option<Response<RemoteBody>> {
         let may_have_leader = |it: &&NodeEndpoint| !self.transport.health.lock().lacks_leader(it, Instant::now());
         let others: Vec<NodeEndpoint> = order.iter().filter(may_have_leader).cloned().collect();
         if others.is_empty() {
-            return Ok(response);
+            return None;
         }
 
         // The timeout outlasts the pings that eject silent servers, so that they delay only the first read.
         let retry = Box::pin(HedgedRead::new(self, routed, &others).run());
         match timeout(routed.contact_timeout + HEDGE_AFTER, retry).await {
-            Ok(Ok(newer)) if !has_no_leader_hint(&newer) && !is_leaderless(&newer) => Ok(newer),
-            _ => Ok(response),
+            Ok(Ok(newer)) if !has_no_leader_hint(&newer) && !is_leaderless(&newer) => Some(newer),
+            _ => None,
         }
     }
 
@@ -299,14 +313,8 @@ impl Balancer {
             order.insert(0, responsive.clone());
         }
 
-        if let Some(position) = order.iter().position(|endpoint| self.has_affinity(endpoint, routed)) {
-            order[..=position].rotate_right(1);
-        }
         let (from, response) = self.send_one_by_one(&order, routed).await?;
         if !is_behind(&response) || !routed.request.kind.blocks() {
-            if routed.request.is_stale_discovery && has_no_leader_hint(&response) && !is_leaderless(&response) {
-                self.transport.affinity.lock().note_response(from);
-            }
             return Ok(response);
         }
         let others = order.iter().filter(|other| *other != from).cloned().collect();
@@ -363,7 +371,12 @@ impl Balancer {
         routed: &RoutedRequest<'_>,
     ) -> Result<Response<RemoteBody>, CallError> {
         let request = routed.request;
-        let current = request.current();
+        // Another server would compare a lost catalog's index with its own, and keep the caller waiting on old data.
+        let is_orphaned = request.is_stale_discovery && self.transport.affinity.lock().was_lost_since(request.started);
+        let current = match is_orphaned {
+            true => Cow::Owned((request.with_wait)(&request.request, Duration::ZERO)),
+            false => request.current(),
+        };
         let blocks = request.kind.blocks();
         let (_, sent, result) = tokio::select! {
             biased;
@@ -407,7 +420,7 @@ impl Balancer {
 
     /// Returns whether the request stays with this server because of an outage.
     fn has_affinity(&self, endpoint: &NodeEndpoint, routed: &RoutedRequest<'_>) -> bool {
-        routed.request.is_stale_discovery && self.transport.affinity.lock().prefers(endpoint, Instant::now())
+        routed.request.is_stale_discovery && self.transport.affinity.lock().prefers(endpoint)
     }
 
     /// Returns whether a request that must not be lost can be sent to the node without a ping.
@@ -434,7 +447,7 @@ impl Balancer {
     }
 
     fn note_failure(&self, endpoint: &NodeEndpoint, error: &CallError, sent: Option<Instant>) {
-        self.transport.affinity.lock().release(endpoint);
+        self.transport.affinity.lock().note_failure(endpoint);
         if !self.transport.note_failure(endpoint, error, sent) {
             return;
         }

@@ -284,9 +284,9 @@ impl ForwardedRequest {
         })
     }
 
-    /// Returns whether this is a blocking query that a provisional catalog can serve.
+    /// Returns whether this is a read that a provisional catalog can serve.
     fn is_stale_discovery(&self) -> bool {
-        if matches!(self.kind, RequestKind::Read | RequestKind::Write) {
+        if self.kind == RequestKind::Write {
             return false;
         }
         if let RequestTarget::Call(call) = &self.target {
@@ -300,14 +300,14 @@ impl ForwardedRequest {
     }
 }
 
-/// Returns a copy of a blocking query with a new wait. An API request without a `wait` parameter is unchanged.
+/// Returns a copy of a blocking query with a new wait. An API request without `wait` gets it only to end now.
 fn with_wait(request: &Request<Bytes>, wait: Duration) -> Request<Bytes> {
     let mut request = request.clone();
     if let Some(RequestTarget::Call(call)) = RequestTarget::from_path(request.uri().path()) {
         return request.map(|body| body_with_wait(call, &body, wait).unwrap_or(body));
     }
     let mut query = ForwardedQuery::parse(request.uri().query().unwrap_or_default()).unwrap_or_default();
-    if query.get_non_empty("wait").is_none() {
+    if query.get_non_empty("wait").is_none() && !wait.is_zero() {
         return request;
     }
     // Zero would select the default wait.

@@ -14,7 +14,7 @@ use tribune_core::{
     AgentCommand, Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, SyncTarget, Topic,
     UNKNOWN_INDEX_WAIT_MAX,
 };
-use tribune_net::{ClientAddress, add_no_leader_hint, mark_behind};
+use tribune_net::{ClientAddress, add_no_leader_hint, add_provisional_hint, mark_behind};
 
 use super::messages::{
     AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, SliceRequest, decode_message, encode_message,
@@ -103,14 +103,17 @@ impl RpcService {
         self.authorizer.default_policy().is_some()
     }
 
-    /// Adds a hint to a response for another node if this server has no leader or lags behind it.
+    /// Adds hints for another node if this server has no leader, lags behind it, or has a provisional catalog.
     pub fn add_leader_hint<B>(&self, response: &mut Response<B>) {
         if !self.has_leader() {
             add_no_leader_hint(response);
         }
+        if self.discovery.cached(&Topic::Catalog, &Authority::Unrestricted).is_some_and(|it| it.is_provisional()) {
+            add_provisional_hint(response);
+        }
     }
 
-    /// Returns `false` also while a provisional catalog waits for the log, because it lacks the majority's changes.
+    /// Returns whether discovery keeps up with a leader.
     pub(super) fn has_leader(&self) -> bool {
         self.discovery.is_current(&Topic::Catalog, &Authority::Unrestricted)
     }

@@ -10,6 +10,7 @@ use http_body_util::Full;
 use tokio::time::{Instant, sleep};
 use tribune_api::QueryParameters;
 use tribune_api::query_parameters::WaitLimits;
+use tribune_core::state::ProvisionalCatalog;
 use tribune_core::{Authority, Catalog, FoldedName, NoAccessControl, NodeName, ReadConsistency, Topic};
 use tribune_remote::{ForwardingConfig, RpcService, Uplink};
 
@@ -58,6 +59,13 @@ impl Servers {
 
     fn set_leader(&self, server: &str, has_leader: bool) {
         *self.states[server].refuses.lock().unwrap() = (!has_leader).then(no_leader);
+    }
+
+    /// Removes the leader and gives a server a provisional catalog.
+    fn start_outage(&self, provisional: &str) {
+        self.states.keys().for_each(|server| self.set_leader(server, false));
+        let store = &self.states[provisional];
+        store.replace(ProvisionalCatalog::new(&store.newest(), 7).state().clone());
     }
 
     async fn responding_server(&self, uri: &str) -> String {
@@ -158,8 +166,7 @@ async fn a_cached_slice_stays_with_its_provisional_catalog_during_the_handover()
 
     assert_eq!(instances().await, 1);
     sleep(Duration::from_secs(1)).await;
-    servers.set_leader("near", false);
-    servers.set_leader("far", false);
+    servers.start_outage("near");
     servers.states["near"].register("web", "n2");
     sleep(Duration::from_secs(60)).await;
 
@@ -168,11 +175,11 @@ async fn a_cached_slice_stays_with_its_provisional_catalog_during_the_handover()
         servers.states["far"].register("web", node);
     }
     servers.set_leader("far", true);
-    for _ in 0..10 {
+    for _ in 0..5 {
         assert_eq!(instances().await, 2);
         sleep(Duration::from_secs(1)).await;
     }
-    sleep(Duration::from_secs(10)).await;
+    sleep(Duration::from_secs(5)).await;
     assert_eq!(instances().await, 3, "a server that stays cut off must lose its watchers");
 }
 
@@ -190,4 +197,44 @@ async fn a_lagging_server_sends_no_watcher_of_the_log_to_a_provisional_catalog()
     sleep(Duration::from_secs(10)).await;
     let state = catalog.read(&topic, ReadConsistency::Stale, &authority).await.unwrap();
     assert!(state.view(&authority).node("n3").is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn stale_discovery_stays_with_a_provisional_catalog_unless_it_is_cut_off() {
+    for (catches_up, expected) in [(true, "near"), (false, "far")] {
+        let servers = Servers::start().await;
+        let responding_server = async || servers.responding_server("/v1/health/service/web?stale").await;
+        servers.start_outage("near");
+        responding_server().await;
+        sleep(Duration::from_secs(60)).await;
+        servers.set_leader("far", true);
+        assert_eq!(responding_server().await, "near");
+        assert_eq!(servers.responding_server("/v1/kv/a?stale").await, "far");
+        servers.set_leader("near", catches_up);
+        assert_eq!(responding_server().await, "near");
+        sleep(Duration::from_secs(6)).await;
+        assert_eq!(responding_server().await, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watcher_of_a_lost_provisional_catalog_gets_the_data_of_the_log() {
+    let servers = Servers::start().await;
+    let catalog = servers.uplink.catalog();
+    let authority = Authority::unrestricted();
+    let has_node = async |name: &str| {
+        let state = catalog.read(&Topic::Service(FoldedName::new("web")), ReadConsistency::Stale, &authority).await;
+        state.unwrap().view(&authority).node(name).is_some()
+    };
+    servers.start_outage("near");
+    servers.states["near"].register("web", "provisional");
+    assert!(has_node("provisional").await);
+    sleep(Duration::from_secs(1)).await;
+
+    // The log uses the same index for another change.
+    servers.states["far"].register("web", "logged");
+    servers.set_leader("far", true);
+    servers.world.link("near", Link::Cut);
+    sleep(Duration::from_secs(8)).await;
+    assert!(has_node("logged").await);
 }

@@ -131,6 +131,9 @@ impl TrackedTransport {
                     Err(CallError::Refused("the server does not know this datacenter".to_owned()))
                 }
                 Ok(response) => {
+                    if !self.is_wan {
+                        self.affinity.lock().note_response(&to, &response);
+                    }
                     if is_leaderless(&response) || has_no_leader_hint(&response) {
                         self.health.lock().note_leader(&to, false, Instant::now());
                     }

@@ -96,8 +96,8 @@ async fn should_move(transport: &TrackedTransport, endpoint: &NodeEndpoint, alte
         return false;
     }
     let own = ping(transport, endpoint).await;
-    if own != PingResult::Leaderless {
-        transport.affinity.lock().release(endpoint);
+    if own == PingResult::Silent {
+        transport.affinity.lock().note_failure(endpoint);
     }
     if own == PingResult::HasLeader {
         return false;
@@ -105,7 +105,7 @@ async fn should_move(transport: &TrackedTransport, endpoint: &NodeEndpoint, alte
     let pings: FuturesUnordered<_> = alternatives.iter().map(|other| ping(transport, other)).collect();
     let has_better = pings.any(|other| std::future::ready(other > own)).await;
     if !has_better {
-        transport.affinity.lock().note_outage(Instant::now());
+        transport.affinity.lock().note_outage();
     }
     has_better
 }
