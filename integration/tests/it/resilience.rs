@@ -1,6 +1,8 @@
 //! Slow or full disks, slow links and restarts, with real processes. `.ci/resilience` runs these tests.
 
+mod replaced_state;
 mod restarts;
+mod returning_quorum;
 mod slow_servers;
 mod slow_transfers;
 mod staleness;
