@@ -50,7 +50,9 @@ pub use acl::{
 pub use catalog::LIVENESS_CHECK;
 pub use departed_nodes::DepartedNode;
 pub use federation::FederationTable;
-pub use provisional::{InvalidProvisionalStatus, ProvisionalCatalog, ProvisionalChanges, ProvisionalOrigin, ProvisionalStatus};
+pub use provisional::{
+    InvalidProvisionalStatus, ProvisionalCatalog, ProvisionalChanges, ProvisionalOrigin, ProvisionalStatus,
+};
 pub use service_summary::{InstanceCounts, NodeRecords, ServiceOutline, SummaryChanges};
 pub use snapshot::{RestoreMark, SnapshotError, SnapshotRecord};
 pub use topic::Topic;

@@ -46,8 +46,8 @@ pub use endpoint_health::EndpointStatus;
 pub(crate) use http_connection::KeepAlive;
 pub use remote_body::{BodyError, RemoteBody, remote_body};
 pub use response_markers::{
-    FAILURE_HEADER, NOT_FEDERATED, STOPPING_HEADER, add_no_leader_hint, add_provisional_hint, is_leaderless, mark_behind, mark_leaderless,
-    without_response_markers,
+    FAILURE_HEADER, NOT_FEDERATED, STOPPING_HEADER, add_no_leader_hint, add_provisional_hint, is_leaderless,
+    mark_behind, mark_leaderless, without_response_markers,
 };
 pub use reverse_tunnel::ReverseTunnel;
 pub(crate) use reverse_tunnel::run_reverse_connection;

@@ -43,8 +43,9 @@ pub use body_collector::{CollectError, collect_body};
 pub use call::{
     BalancedRequest, Balancer, BodyError, CONTACT_TIMEOUT, DiscoveredEndpoint, EndpointDiscovery, EndpointStatus,
     FAILURE_HEADER, NOT_FEDERATED, NodeClient, NodeClientConfig, NodeEndpoint, NodeTransport, RESPONSE_BYTES_MAX,
-    RemoteBody, RequestKind, ReverseTunnel, STOPPING_HEADER, TwoWayTransport, WAN_SILENCE_MAX, add_no_leader_hint, add_provisional_hint,
-    is_leaderless, mark_behind, mark_leaderless, remote_body, wait_for_silence, without_response_markers,
+    RemoteBody, RequestKind, ReverseTunnel, STOPPING_HEADER, TwoWayTransport, WAN_SILENCE_MAX, add_no_leader_hint,
+    add_provisional_hint, is_leaderless, mark_behind, mark_leaderless, remote_body, wait_for_silence,
+    without_response_markers,
 };
 pub use client_connection::ClientConnection;
 pub use connection_limiter::ConnectionLimiter;

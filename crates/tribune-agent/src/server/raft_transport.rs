@@ -46,7 +46,9 @@ impl RaftTransport for HttpRaftTransport {
                 RaftMethod::Vote | RaftMethod::PreVote | RaftMethod::Heartbeat => {
                     self.heartbeat_client.post(&to, &path, body, deadline).await
                 }
-                RaftMethod::SnapshotChunk | RaftMethod::ProvisionalChanges => self.snapshot_client.post(&to, &path, body, deadline).await,
+                RaftMethod::SnapshotChunk | RaftMethod::ProvisionalChanges => {
+                    self.snapshot_client.post(&to, &path, body, deadline).await
+                }
                 RaftMethod::TransferLeader | RaftMethod::StateHashes | RaftMethod::DiskSpace => {
                     self.log_client.post(&to, &path, body, deadline).await
                 }

@@ -62,7 +62,13 @@ impl ProvisionalCatalog {
         let provisional = Some(ProvisionalOrigin { base: log.index, id });
         // Without sessions, no check can invalidate one and so remove its prepared queries.
         let state = State { provisional, sessions: SessionTable::default(), ..log.clone() };
-        Self { state, log: log.clone(), changed_nodes: imbl::OrdMap::new(), reached_by_log: imbl::OrdSet::new(), unreachable: Arc::default() }
+        Self {
+            state,
+            log: log.clone(),
+            changed_nodes: imbl::OrdMap::new(),
+            reached_by_log: imbl::OrdSet::new(),
+            unreachable: Arc::default(),
+        }
     }
 
     /// Returns the state to serve discovery from. It has no sessions.

@@ -24,8 +24,7 @@ async fn snapshot_is_saved_and_restored() {
     let saved = node.request(Request::get("/v1/snapshot").header("accept-encoding", "gzip"), "").await;
     assert_eq!((saved.status, &saved.headers["content-type"]), (200, &"application/x-gzip".parse().unwrap()));
     assert!(!saved.headers.contains_key("content-encoding"));
-    let tribune_api::snapshot::ArchiveContents { meta, records, .. } =
-        read_archive(saved.body.as_ref()).unwrap();
+    let tribune_api::snapshot::ArchiveContents { meta, records, .. } = read_archive(saved.body.as_ref()).unwrap();
     assert_eq!(meta.index, saved.index());
     assert_eq!(meta.configuration.servers[0].address, "127.0.0.1:8300");
     assert!(!records.is_empty());

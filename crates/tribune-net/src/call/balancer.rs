@@ -283,7 +283,11 @@ impl Balancer {
     }
 
     /// Returns the response of a server that has a leader, if there is one.
-    async fn read_with_leader(&self, order: &[NodeEndpoint], routed: &RoutedRequest<'_>) -> Option<Response<RemoteBody>> {
+    async fn read_with_leader(
+        &self,
+        order: &[NodeEndpoint],
+        routed: &RoutedRequest<'_>,
+    ) -> Option<Response<RemoteBody>> {
         let may_have_leader = |it: &&NodeEndpoint| !self.transport.health.lock().lacks_leader(it, Instant::now());
         let others: Vec<NodeEndpoint> = order.iter().filter(may_have_leader).cloned().collect();
         if others.is_empty() {

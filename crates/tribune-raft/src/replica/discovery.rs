@@ -62,7 +62,8 @@ impl Catalog for DiscoveryCatalog {
     }
 
     fn is_current(&self, topic: &Topic, authority: &Authority) -> bool {
-        self.0.is_current(topic, authority) && (self.0.provisional_state().is_none() || self.leader_status().is_current())
+        self.0.is_current(topic, authority)
+            && (self.0.provisional_state().is_none() || self.leader_status().is_current())
     }
 
     fn staleness(&self, _: &Topic, _: &Authority) -> Duration {

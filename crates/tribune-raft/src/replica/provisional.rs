@@ -117,7 +117,12 @@ impl Replica {
         others.retain(|it| it.server.id != self.0.config.server.id);
         let mut calls = Vec::new();
         for other in &others {
-            calls.push(self.0.client.call(&other.server, RaftMethod::ProvisionalChanges, ProvisionalChangesCall, until));
+            calls.push(self.0.client.call(
+                &other.server,
+                RaftMethod::ProvisionalChanges,
+                ProvisionalChangesCall,
+                until,
+            ));
         }
         let replies: Vec<Result<Option<ProvisionalChanges>, CallError>> = join_all(calls).await;
 

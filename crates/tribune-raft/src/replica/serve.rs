@@ -30,9 +30,9 @@ use crate::transport::{BODY_BYTES_MAX, RaftMethod};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 use crate::wire::{
     self, AdminCall, AppendEntriesCall, AppendEntriesReply, CurrentVoteCall, CurrentVoteReply, DiskSpaceCall,
-    DiskSpaceReply, LeaderServiceCall, ProposeCall, ProposeReply, ProvisionalChangesCall, RaftEnvelope, ReadIndexCall, ReadIndexReply,
-    SnapshotChunkCall, SnapshotChunkReply, StateHashesCall, StateHashesReply, TransferLeaderCall, TransferLeaderReply,
-    VoteCall, VoteReply,
+    DiskSpaceReply, LeaderServiceCall, ProposeCall, ProposeReply, ProvisionalChangesCall, RaftEnvelope, ReadIndexCall,
+    ReadIndexReply, SnapshotChunkCall, SnapshotChunkReply, StateHashesCall, StateHashesReply, TransferLeaderCall,
+    TransferLeaderReply, VoteCall, VoteReply,
 };
 
 /// How long a heartbeat waits for openraft's response, which a fast disk allows well within this time.

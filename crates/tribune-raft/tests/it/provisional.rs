@@ -6,7 +6,10 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tribune_core::acl::{DefaultPolicy, Rights, TokenSecret};
-use tribune_core::{AgentCommand, Authority, CallError, Catalog, CommandOutcome, FoldedName, ReadConsistency, Topic, Registration, SyncTarget, TokenAuthority};
+use tribune_core::{
+    AgentCommand, Authority, CallError, Catalog, CommandOutcome, FoldedName, ReadConsistency, Registration, SyncTarget,
+    TokenAuthority, Topic,
+};
 use tribune_raft::{Config, Replica};
 
 use crate::harness::cluster::{Cluster, id, until};
