@@ -25,13 +25,15 @@ jobs:
       matrix:
         script:
           [cloud, consul, deny, docs, entry-points, faults, federation, fuzz, go-client, kubernetes, nacos, packages,
-           simulations, upgrades]
+           resilience, simulations, upgrades]
         include:
           # These need namespaces and mounts. The volumes are there because an overlay file system cannot keep its
           # upper layer on the container's own overlay.
           - script: docs
             options: --privileged --volume /tmp
           - script: kubernetes
+            options: --privileged --volume /tmp
+          - script: resilience
             options: --privileged --volume /tmp
           - script: packages
             options: --privileged --volume /tmp --volume /var/lib/containers
