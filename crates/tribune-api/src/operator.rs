@@ -13,7 +13,7 @@ use crate::error::ApiError;
 
 pub use acl_replication::AclReplicationBody;
 pub use autopilot::{
-    AutopilotConfiguration, AutopilotHealth, AutopilotServer, AutopilotState, ServerHealthBody,
+    AutopilotConfiguration, AutopilotHealth, AutopilotServer, AutopilotState, ServerHealthBody, VitalsBody,
     decode_autopilot_configuration,
 };
 pub use usage::CatalogUsageBody;

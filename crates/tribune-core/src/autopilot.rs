@@ -29,7 +29,7 @@ use crate::ids::Index;
 use crate::membership::Liveness;
 use crate::time::Timestamp;
 
-pub use health::{AutopilotReport, ServerHealth};
+pub use health::{AutopilotReport, ServerHealth, ServerVitals};
 
 /// The autopilot configuration, set by operators and replicated to all servers through the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,6 +108,8 @@ pub struct AutopilotPeer {
     pub lost_log: bool,
     /// Whether it has reported that its state is too far behind, however few entries it lacks.
     pub is_stale: bool,
+    /// Measurements for the report.
+    pub vitals: ServerVitals,
 }
 
 /// The Raft cluster as its leader sees it.

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use openraft::errors::{InitializeError, RaftError};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use tribune_core::autopilot::ServerVitals;
 use tribune_core::{CallError, Index};
 
 use crate::cluster::LogRecoveryStage;
@@ -101,6 +102,8 @@ pub struct ReplicationProgress {
     pub lost_log: bool,
     /// Whether it has reported that its state is too far behind, however few entries it lacks.
     pub is_stale: bool,
+    /// The state of its disk and of the link to it.
+    pub vitals: ServerVitals,
 }
 
 /// A handle for changing the membership and for saving and restoring the state. Cheap to clone.

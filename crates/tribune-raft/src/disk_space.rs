@@ -75,6 +75,10 @@ impl DiskSpace {
         Self { directory, growth, seen: Mutex::new(seen), in_flight: Arc::default() }
     }
 
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
     /// Reserves space for a client's entry. Fails if the disk is nearly full.
     pub(crate) fn reserve(&self, bytes: usize) -> Result<DiskReservation, Error> {
         let taken = bytes as u64 * WRITE_FACTOR;

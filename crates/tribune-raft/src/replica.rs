@@ -14,6 +14,7 @@ mod secret_erasure;
 mod serve;
 mod start;
 mod startup_gate;
+mod vitals;
 mod wait;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -108,6 +109,7 @@ pub(crate) struct ReplicaInner {
     history: HistoryFeed,
     /// The servers whose state differed in this leader's last comparison.
     diverged: ArcSwap<Vec<ServerInfo>>,
+    vitals: vitals::VitalsTable,
     #[cfg_attr(not(feature = "testing"), expect(dead_code, reason = "only tests inject this fault"))]
     lapse: Lapse,
     lease_clock: LeaseClock,

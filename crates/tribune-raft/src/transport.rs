@@ -61,8 +61,8 @@ pub enum RaftMethod {
     Admin,
     /// Request the hashes of the server's recent states.
     StateHashes,
-    /// Check whether the server has free disk space.
-    DiskSpace,
+    /// Request the state of the server's disk.
+    Vitals,
     /// Request what agents have changed in the server's provisional catalog.
     ProvisionalChanges,
 }
@@ -82,7 +82,7 @@ impl RaftMethod {
         Self::LeaderService,
         Self::Admin,
         Self::StateHashes,
-        Self::DiskSpace,
+        Self::Vitals,
         Self::ProvisionalChanges,
     ];
 
@@ -101,7 +101,7 @@ impl RaftMethod {
             Self::LeaderService => "ask",
             Self::Admin => "admin",
             Self::StateHashes => "hashes",
-            Self::DiskSpace => "room",
+            Self::Vitals => "vitals",
             Self::ProvisionalChanges => "provisional",
         }
     }

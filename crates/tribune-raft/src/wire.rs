@@ -247,15 +247,9 @@ pub(crate) struct StateHashesReply {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ProvisionalChangesCall;
 
-/// A request to check whether a server has free disk space.
+/// A request for the state of a server's disk.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct DiskSpaceCall;
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct DiskSpaceReply {
-    /// Whether the server would accept clients' proposals.
-    pub(crate) is_left: bool,
-}
+pub(crate) struct VitalsCall;
 
 /// Decodes a body.
 pub(crate) fn decode_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, CodecError> {

@@ -31,7 +31,12 @@ fn a_remote_datacenter_is_described_or_reported_as_unreachable() {
 
     let server = format!("Version {} leader", remote.name(0));
     let cause = "connection refused (127.0.0.1:1)";
-    wait_for_output(local, "status -datacenter=dc2", 2, &["dc2: 1 problem", &server, "dc2 local", cause]);
+    wait_for_output(
+        local,
+        "status -datacenter=dc2",
+        0,
+        &["dc2: healthy", "Warning: 1 check", &server, "dc2 local", cause],
+    );
     wait_for_output(local, "health -datacenter=dc2", 3, &["web down"]);
     let known_age = format!(" s {cause} dc1 web");
     wait_for_output(local, "health -datacenter=_all web", 2, &["Cause dc2 web", &known_age]);

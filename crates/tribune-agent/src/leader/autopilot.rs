@@ -162,6 +162,7 @@ fn autopilot_peer(progress: &ReplicationProgress) -> AutopilotPeer {
         last_contact: progress.last_contact,
         lost_log: progress.lost_log,
         is_stale: progress.is_stale,
+        vitals: progress.vitals,
     }
 }
 

@@ -49,7 +49,7 @@ impl RaftTransport for HttpRaftTransport {
                 RaftMethod::SnapshotChunk | RaftMethod::ProvisionalChanges => {
                     self.snapshot_client.post(&to, &path, body, deadline).await
                 }
-                RaftMethod::TransferLeader | RaftMethod::StateHashes | RaftMethod::DiskSpace => {
+                RaftMethod::TransferLeader | RaftMethod::StateHashes | RaftMethod::Vitals => {
                     self.log_client.post(&to, &path, body, deadline).await
                 }
                 RaftMethod::Propose | RaftMethod::LeaderService | RaftMethod::Admin => {

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tribune_core::Timestamp;
 use tribune_core::federation::{DatacenterStatus, FederationStatus, LinkState, NameConflict, WanServerStatus};
+use tribune_core::{DatacenterName, Timestamp};
 
 use super::{FederationDisclosure, FederationProblem, first_certificate_end, list_distinct, printable};
 use crate::timestamp::format_rfc3339;
@@ -68,6 +68,8 @@ pub(super) fn find(
     problems.extend(conflicts.map(|conflict| describe_conflict(conflict, disclosure)));
     problems.extend(status.join_failure.as_deref().map(|error| describe_join_failure(error, disclosure)));
     problems.extend(primary_disagreement(status));
+    problems.extend(describe_unadmitted(status, disclosure));
+    problems.extend(describe_dangling_groups(status, disclosure));
 
     let certificates = members().filter_map(|datacenter| {
         let text = printable(&describe_old_certificate(datacenter, now, disclosure)?);
@@ -129,6 +131,20 @@ fn describe_conflict(conflict: &NameConflict, disclosure: FederationDisclosure) 
 fn describe_join_failure(error: &str, disclosure: FederationDisclosure) -> String {
     let next = "Check its addresses, port 8302, and that both sides trust the same CA.";
     explain("retry_join_wan has not joined any other datacenter", error, next, disclosure)
+}
+
+fn describe_unadmitted(status: &FederationStatus, disclosure: FederationDisclosure) -> Option<String> {
+    let first = status.unadmitted.first()?;
+    let names = list_distinct(status.unadmitted.iter().map(DatacenterName::as_str));
+    let next = format!("If it is yours, run `tribune acl datacenter admit {first}`.");
+    Some(explain("A secondary datacenter is not admitted, so it cannot replicate tokens", &names, &next, disclosure))
+}
+
+fn describe_dangling_groups(status: &FederationStatus, disclosure: FederationDisclosure) -> Option<String> {
+    let first = status.dangling_groups.first()?;
+    let names = list_distinct(status.dangling_groups.iter().map(|name| name.as_str()));
+    let next = format!("Join them, or correct its members: `tribune config read -kind=sameness-group -name={first}`.");
+    Some(explain("A sameness group names only unknown datacenters, so it cannot fail over", &names, &next, disclosure))
 }
 
 fn describe_old_certificate(

@@ -219,6 +219,22 @@ pub struct AutopilotServer {
     pub meta: BTreeMap<String, String>,
     /// `voter` or `read-replica`.
     pub node_type: String,
+    /// Tribune's measurements, which Consul does not have.
+    pub vitals: VitalsBody,
+}
+
+/// The state of a server's disk, data and link to the leader. A time is zero until it has been measured.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VitalsBody {
+    /// The shortest of its recent fsyncs, in milliseconds.
+    pub fsync_ms: u64,
+    /// The shortest of the leader's recent round trips to it, in milliseconds.
+    pub round_trip_ms: u64,
+    /// Whether its disk has no room for clients' writes.
+    pub disk_full: bool,
+    /// Whether its state differs from that of the other servers at the same index.
+    pub diverged: bool,
 }
 
 impl AutopilotState {
@@ -272,6 +288,12 @@ impl AutopilotServer {
             status: status.to_owned(),
             meta,
             node_type: if server.read_replica { "read-replica" } else { "voter" }.to_owned(),
+            vitals: VitalsBody {
+                fsync_ms: server.vitals.fsync.as_millis() as u64,
+                round_trip_ms: server.vitals.round_trip.as_millis() as u64,
+                disk_full: server.vitals.is_disk_full,
+                diverged: server.vitals.has_diverged,
+            },
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::{AutopilotInput, AutopilotPeer, ServerHistory};
@@ -54,6 +55,21 @@ pub struct ServerHealth {
     pub healthy: bool,
     /// When `healthy` last changed.
     pub stable_since: Timestamp,
+    /// Measurements that do not affect `healthy`.
+    pub vitals: ServerVitals,
+}
+
+/// The state of a server's disk, data and link to the leader.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerVitals {
+    /// The shortest of its recent fsyncs. Zero until it has been measured.
+    pub fsync: Duration,
+    /// The shortest of the leader's recent round trips to it. Zero until it has been measured.
+    pub round_trip: Duration,
+    /// Whether its disk has no room for clients' writes.
+    pub is_disk_full: bool,
+    /// Whether its state differs from that of the other servers at the same index.
+    pub has_diverged: bool,
 }
 
 /// Returns whether a server is alive, responds to the leader, keeps up with the log and has lost no entries.
@@ -115,5 +131,6 @@ fn server_health(
         last_index: peer.matched,
         healthy: seen.is_some_and(|seen| seen.healthy),
         stable_since: seen.map(|seen| seen.since).unwrap_or_default(),
+        vitals: peer.vitals,
     }
 }

@@ -104,6 +104,7 @@ fn peer(id: &str, voter: bool) -> AutopilotPeer {
         last_contact,
         is_stale: false,
         lost_log: false,
+        vitals: ServerVitals::default(),
     }
 }
 

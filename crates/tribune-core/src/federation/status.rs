@@ -4,8 +4,12 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use smol_str::SmolStr;
+
 use super::{ClusterId, DatacenterEntry};
+use crate::config_entry::{ConfigKind, SamenessGroup, WILDCARD};
 use crate::ids::DatacenterName;
+use crate::state::State;
 use crate::time::Timestamp;
 
 /// The status of all datacenters, and the problems that concern no single link.
@@ -17,6 +21,32 @@ pub struct FederationStatus {
     pub conflicts: Vec<NameConflict>,
     /// The last error of `retry_join_wan`, while it has not joined any other datacenter.
     pub join_failure: Option<String>,
+    /// The secondaries that cannot replicate ACLs from this datacenter, because it has not admitted them.
+    pub unadmitted: Vec<DatacenterName>,
+    /// The sameness groups that name other datacenters, none of which is known.
+    pub dangling_groups: Vec<SmolStr>,
+}
+
+impl FederationStatus {
+    /// Finds the admissions and sameness groups in `state` that do not match the known datacenters. `is_primary` is
+    /// whether `own` is the primary and has ACLs enabled.
+    pub fn compare_with(&mut self, state: &State, own: &DatacenterName, is_primary: bool) {
+        let others = self.datacenters.iter().map(|it| &it.entry).filter(|it| it.name != *own && !it.is_removed);
+        let is_unadmitted = |entry: &&DatacenterEntry| {
+            let is_secondary = entry.servers.values().any(|server| server.primary.as_ref() == Some(own));
+            is_primary && is_secondary && !state.trusts(&entry.name, Some(own))
+        };
+        self.unadmitted = others.clone().filter(is_unadmitted).map(|entry| entry.name.clone()).collect();
+
+        let is_unknown = |member: &SmolStr| member != WILDCARD && others.clone().all(|it| member != it.name.as_str());
+        let is_dangling = |group: &SamenessGroup| {
+            let mut remote = group.members.iter().filter(|member| *member != own.as_str()).peekable();
+            remote.peek().is_some() && remote.all(is_unknown)
+        };
+        let groups = state.config_entries(ConfigKind::SamenessGroup).map(|entry| &entry.value);
+        let dangling = groups.filter(|entry| entry.as_sameness_group().is_some_and(is_dangling));
+        self.dangling_groups = dangling.map(|entry| entry.name.clone()).collect();
+    }
 }
 
 /// The status of one datacenter.

@@ -95,7 +95,7 @@ async fn list_service_datacenters(
 
 /// Responds from this server's own view, so that it works without a leader.
 async fn describe_federation(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
-    let status = context.server.federation_status(!query.has_flag("no-wait")).await;
+    let mut status = context.server.federation_status(!query.has_flag("no-wait")).await;
     // Checking a quiet link can take seconds, during which the token may have changed.
     let authority = context.dc.authorizer.renew(&context.authority).await?;
     let disclosure = match authority.allows(Resource::Operator, "", Access::Read) {
@@ -104,6 +104,9 @@ async fn describe_federation(context: Authorized<ServerContext>, query: Query) -
     };
     let has_acls = context.dc.authorizer.default_policy().is_some();
     let primary = has_acls.then(|| context.primary_datacenter());
+    if let Some(own) = status.datacenters.first().map(|local| local.entry.name.clone()) {
+        status.compare_with(&context.dc.discovery.state(), &own, primary.as_ref() == Some(&own));
+    }
     let body = FederationBody::new(&status, SystemTime::now().into(), primary.as_ref(), disclosure);
     Ok(json::to_vec(&body, query.layout)?.into())
 }

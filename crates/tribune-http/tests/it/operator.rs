@@ -58,6 +58,7 @@ fn server(id: &str, is_leader: bool) -> ServerHealth {
         release: "0.1.0".into(),
         liveness: Some(Liveness::Alive),
         leader: is_leader,
+        vitals: Default::default(),
         voter: true,
         read_replica: false,
         last_contact: Some(Duration::from_millis(if is_leader { 0 } else { 35 })),

@@ -316,8 +316,10 @@ impl ReplicationStatus {
             .nodes()
             .filter_map(|(id, node)| {
                 let (last_index, last_term) = self.matched_position(*id).unwrap_or_default();
+                let server = replica.server_info(*id, node)?;
                 Some(ReplicationProgress {
-                    server: replica.server_info(*id, node)?,
+                    vitals: replica.vitals_of(&server.id),
+                    server,
                     voter: is_settled_voter(&metrics, id),
                     leader: *id == self.own,
                     last_contact: self.contact.get(id).copied().flatten(),

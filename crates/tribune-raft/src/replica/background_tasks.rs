@@ -15,6 +15,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::election_timer::run_election_timer;
 use super::secret_erasure::run_secret_erasure;
 use super::startup_gate::open_startup_gate;
+use super::vitals::measure_vitals;
 use super::wait::fail_waits_without_leader;
 use super::{Replica, ReplicaInner};
 use crate::cluster::ClusterServer;
@@ -26,7 +27,7 @@ use crate::state_hashes::{self, HASH_FORMAT};
 use crate::telemetry::elections::count_elections;
 use crate::transport::RaftMethod;
 use crate::types::TypeConfig;
-use crate::wire::{DiskSpaceCall, DiskSpaceReply, StateHashesCall, StateHashesReply};
+use crate::wire::{StateHashesCall, StateHashesReply};
 
 /// Time between two rounds of maintenance.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -68,6 +69,7 @@ impl RaftBackgroundTasks {
                 biased;
                 _ = rounds => {}
                 () = snapshot_on_growth(inner.clone(), growth) => {}
+                () = Box::pin(measure_vitals(inner.clone())) => {}
             }
         }));
     }
@@ -214,10 +216,7 @@ impl Replica {
             if !self.is_leader_now() {
                 return;
             }
-            let until = Instant::now() + RESPONSE_TIMEOUT;
-            let response =
-                self.0.client.call::<_, DiskSpaceReply>(&server, RaftMethod::DiskSpace, DiskSpaceCall, until).await;
-            if !response.is_ok_and(|room| room.is_left) {
+            if self.fetch_vitals(&server).await.is_none_or(|vitals| vitals.is_disk_full) {
                 continue;
             }
 
@@ -255,7 +254,7 @@ impl Replica {
     }
 
     /// Returns the other servers if this one is the leader.
-    fn followers(&self) -> Vec<ServerInfo> {
+    pub(super) fn followers(&self) -> Vec<ServerInfo> {
         let metrics = self.0.metrics.borrow_watched();
         if metrics.state != ServerState::Leader {
             return Vec::new();

@@ -29,10 +29,10 @@ use crate::state_hashes::HASH_FORMAT;
 use crate::transport::{BODY_BYTES_MAX, RaftMethod};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 use crate::wire::{
-    self, AdminCall, AppendEntriesCall, AppendEntriesReply, CurrentVoteCall, CurrentVoteReply, DiskSpaceCall,
-    DiskSpaceReply, LeaderServiceCall, ProposeCall, ProposeReply, ProvisionalChangesCall, RaftEnvelope, ReadIndexCall,
-    ReadIndexReply, SnapshotChunkCall, SnapshotChunkReply, StateHashesCall, StateHashesReply, TransferLeaderCall,
-    TransferLeaderReply, VoteCall, VoteReply,
+    self, AdminCall, AppendEntriesCall, AppendEntriesReply, CurrentVoteCall, CurrentVoteReply, LeaderServiceCall,
+    ProposeCall, ProposeReply, ProvisionalChangesCall, RaftEnvelope, ReadIndexCall, ReadIndexReply, SnapshotChunkCall,
+    SnapshotChunkReply, StateHashesCall, StateHashesReply, TransferLeaderCall, TransferLeaderReply, VitalsCall,
+    VoteCall, VoteReply,
 };
 
 /// How long a heartbeat waits for openraft's response, which a fast disk allows well within this time.
@@ -113,9 +113,9 @@ impl Replica {
                     let catalog = self.provisional_catalog();
                     self.0.offload.run_blocking(move || encode_reply(&catalog.map(|it| it.changes()))).await?
                 }
-                RaftMethod::DiskSpace => {
-                    self.open_envelope::<DiskSpaceCall>(&body)?;
-                    encode_reply(&DiskSpaceReply { is_left: self.check_disk_space().is_ok() })
+                RaftMethod::Vitals => {
+                    self.open_envelope::<VitalsCall>(&body)?;
+                    encode_reply(&self.own_vitals())
                 }
             }
         })

@@ -131,6 +131,7 @@ impl Replica {
             snapshots,
             history,
             diverged: ArcSwap::default(),
+            vitals: Default::default(),
             lapse,
             lease_clock: LeaseClock::default(),
             leader_service: OnceLock::new(),

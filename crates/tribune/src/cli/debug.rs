@@ -181,7 +181,7 @@ fn unix_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
     let span: GoDuration = text.parse().map_err(|error| format!("{error}"))?;
     span.to_positive_duration().ok_or_else(|| "must be greater than zero".to_owned())
 }

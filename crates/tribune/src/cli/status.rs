@@ -10,7 +10,7 @@ mod report;
 
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use nix::sys::signal::Signal;
@@ -24,7 +24,8 @@ use self::report::{COLUMNS_MIN, ReportStyle};
 pub(super) use self::problem::{format_age, format_seconds};
 
 use super::connection::{ConnectionArguments, block_on};
-use super::output::{CommandResult, OutputFormat, print, stdout_closed};
+use super::debug::parse_duration;
+use super::output::{CommandResult, OutputFormat, print, replace_controls, stdout_closed};
 use crate::demo::KeyPresses;
 use crate::signals::HandledSignals;
 
@@ -34,13 +35,20 @@ const EXIT_UNHEALTHY: u8 = 2;
 /// Refresh interval of `-watch`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Time between two attempts of `-wait`.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Shows cluster health: problems and suggested fixes, then servers, datacenters, critical checks and maintenance.
-/// Exits with 0 if the cluster is healthy, 2 if it has problems, and 1 if the agent or datacenter does not respond.
+/// Exits with 0 if the registry is healthy, 2 if it has problems, and 1 if the agent or datacenter does not respond.
+/// Warnings, such as the failing checks of applications, do not affect the exit code.
 #[derive(Debug, clap::Args)]
 pub(super) struct StatusArguments {
     /// Refreshes every two seconds until q or Ctrl-C.
     #[arg(long)]
     watch: bool,
+    /// Waits up to this long for the agent to respond and the registry to become healthy, such as 2m.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "watch")]
+    wait: Option<Duration>,
     /// Datacenter to describe. Defaults to the agent's.
     #[arg(long, value_name = "NAME")]
     datacenter: Option<String>,
@@ -57,10 +65,36 @@ pub(super) fn run(arguments: &StatusArguments) -> CommandResult {
     if arguments.watch {
         return block_on(watch(&client, datacenter, as_json));
     }
-    let status = block_on(ClusterStatus::query(&client, datacenter))?;
+    let status = block_on(wait_until_healthy(&client, datacenter, arguments.wait.unwrap_or_default()))?;
     print(describe(&status, as_json))?;
     let is_well = problem::find(&status, Timestamp::now()).is_empty();
     Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNHEALTHY) })
+}
+
+/// Returns the first healthy status, or the last result once `wait` has passed. Prints each new obstacle.
+async fn wait_until_healthy(
+    client: &Client,
+    datacenter: Option<&str>,
+    wait: Duration,
+) -> anyhow::Result<ClusterStatus> {
+    let started = Instant::now();
+    let mut printed = String::new();
+    loop {
+        let result = ClusterStatus::query(client, datacenter).await;
+        let obstacle = match &result {
+            Ok(status) => problem::find(status, Timestamp::now()).into_iter().next().map(|problem| problem.what),
+            Err(error) => Some(error.to_string()),
+        };
+        let Some(obstacle) = obstacle.filter(|_| started.elapsed() < wait) else { return result };
+
+        // A growing age or a shrinking lag is the same obstacle.
+        let without_numbers = obstacle.replace(char::is_numeric, "");
+        if without_numbers != printed {
+            eprintln!("Waiting: {}", replace_controls(obstacle.lines().next().unwrap_or_default()));
+            printed = without_numbers;
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
 }
 
 /// Formats one status sample as text or as a single line of JSON.
@@ -68,7 +102,10 @@ fn describe(status: &ClusterStatus, as_json: bool) -> String {
     let now = Timestamp::now();
     let problems = problem::find(status, now);
     if as_json {
-        return format!("{}\n", json!({"Healthy": problems.is_empty(), "Problems": problems, "Status": status}));
+        let warnings = problem::warnings(status);
+        let body =
+            json!({"Healthy": problems.is_empty(), "Problems": problems, "Warnings": warnings, "Status": status});
+        return format!("{body}\n");
     }
     report::text(status, &problems, now, report_style())
 }

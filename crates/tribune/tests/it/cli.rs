@@ -164,7 +164,7 @@ fn snapshot_save_writes_only_to_its_destination() {
 #[test]
 fn status_reports_cluster_health() {
     let node = Node::start();
-    let healthy = node.until("status", |output| output.code == 0);
+    let healthy = node.run("status -wait=1m");
     assert!(healthy.out.starts_with("dc1: healthy at ") && healthy.out.contains("alpha"), "{healthy:?}");
     let federation = node.run("federation");
     assert!(federation.code == 0 && federation.out.contains("\ndc1         local"), "{federation:?}");
@@ -182,10 +182,13 @@ fn status_reports_cluster_health() {
     node.until("status", |output| output.out.contains("\n    connection refused (127.0.0.1:1)\n"));
     let unhealthy =
         node.until("status", |output| output.out.contains("since ") && !output.out.contains("start unknown"));
-    assert_eq!(unhealthy.code, 2, "{unhealthy:?}");
-    assert!(unhealthy.out.contains("! 1 check is critical, see below."), "{unhealthy:?}");
+    assert_eq!(unhealthy.code, 0, "a failing application is no fault of the registry: {unhealthy:?}");
+    assert!(unhealthy.out.contains("! Warning: 1 check is critical, see below."), "{unhealthy:?}");
     assert!(unhealthy.out.contains("! db: port on alpha"), "{unhealthy:?}");
-    let json = node.run("status -format=json");
+    let group = r#"{"Kind": "sameness-group", "Name": "eu", "Members": [{"Peer": "typo"}]}"#;
+    node.send("PUT", "/v1/config", group);
+    let json = node.run("status -format=json -wait=1s");
+    assert!(json.out.contains("only unknown datacenters, so it cannot fail over: eu"), "{json:?}");
     assert!(json.code == 2 && json.out.starts_with("{\"Healthy\":false,"), "{json:?}");
     let mut watch = node.command("status -watch").stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
     let mut first = String::new();

@@ -106,6 +106,7 @@ fn a_certificate_alone_replicates_nothing_until_setup_admits_the_datacenter() {
     let advice = "tribune acl datacenter admit edge";
     let status = tribune(edge, 1, &["status"]);
     assert!(status.contains(advice), "{status}");
+    eventually("the primary reports it too", LIMIT, || Ok(tribune(primary, 0, &["status"]).contains(advice))).unwrap();
     eventually("the refusal is logged", LIMIT, || Ok(edge.node(0).log().contains(advice))).unwrap();
 
     let setup = tribune(edge, 1, &["acl", "setup", &format!("-agent={}", edge.http(0))]);

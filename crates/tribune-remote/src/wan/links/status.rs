@@ -42,7 +42,7 @@ impl Links {
         FederationStatus {
             datacenters: entries.filter_map(|it| table.entry(&it.name)).map(|it| self.status_of(&table, &it)).collect(),
             conflicts: table.directory.conflicts(Instant::now()),
-            join_failure: None,
+            ..FederationStatus::default()
         }
     }
 

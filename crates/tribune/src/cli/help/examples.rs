@@ -57,6 +57,7 @@ const EXAMPLES: &[&str] = &[
     "snapshot save backup.snap",
     "status",
     "status -watch",
+    "status -wait=2m",
     "status -datacenter=dc2",
     "tls ca create",
     "tls cert create -server -dc=dc1",

@@ -10,9 +10,11 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 use tribune_agent::membership::{CERTIFICATE_END_TAG, RECOVERY_TAG};
 use tribune_api::GoDuration;
+use tribune_api::acl::ACL_DISABLED;
 use tribune_api::agent::ProvisionalSummary;
 use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use tribune_api::federation::FederationProblem;
+use tribune_api::operator::VitalsBody;
 use tribune_client::agent::{self, MemberBody};
 use tribune_client::catalog::{self, NodeLeaseBody};
 use tribune_client::federation::DatacenterBody;
@@ -46,6 +48,8 @@ pub(super) struct ClusterStatus {
     pub(super) has_leader: bool,
     /// Number of additional voters that may fail; `None` without a leader.
     pub(super) failure_tolerance: Option<usize>,
+    /// The highest `bootstrap_expect` of the running servers, or zero if it is not known.
+    pub(super) expected_servers: usize,
     pub(super) servers: Vec<ServerStatus>,
     /// The datacenters, or `None` if the server runs Consul.
     pub(super) datacenters: Option<Vec<DatacenterBody>>,
@@ -100,6 +104,8 @@ pub(super) struct ServerStatus {
     pub(super) recovery_awaits: Option<String>,
     /// Its provisional catalog, if it has one.
     pub(super) provisional: Option<ProvisionalSummary>,
+    pub(super) is_read_replica: bool,
+    pub(super) vitals: VitalsBody,
     pub(super) version: String,
     pub(super) certificate_ends: Option<Timestamp>,
 }
@@ -247,7 +253,14 @@ impl ClusterStatus {
         let mut checks = or_note(checks, "the critical checks", &mut unanswered);
         let kept = or_note(kept, "the nodes kept after a mass failure", &mut unanswered);
 
+        let has_acls = !acl_copy.as_ref().is_err_and(|reason| reason.contains(ACL_DISABLED));
+        let acl_copy = (has_leader && has_acls).then(|| or_note(acl_copy, "ACL replication", &mut unanswered));
+
         // Autopilot has no state without a leader, and briefly none after an election.
+        let autopilot = autopilot.and_then(|report| match report.servers.is_empty() {
+            true => Err("the new leader has not checked them yet".to_owned()),
+            false => Ok(report),
+        });
         let autopilot = has_leader.then(|| or_note(autopilot, "the servers' health", &mut unanswered));
         let autopilot = autopilot.filter(|report| !report.servers.is_empty());
         let removed = autopilot.as_ref().map(|report| removed_servers(&members, report)).unwrap_or_default();
@@ -260,17 +273,14 @@ impl ClusterStatus {
             is_remote: remote.is_some(),
             has_leader,
             failure_tolerance: autopilot.as_ref().map(|report| report.failure_tolerance),
-            servers: match remote {
-                Some(_) => autopilot.as_ref().map(remote_server_statuses).unwrap_or_default(),
-                None => server_statuses(&members, autopilot.as_ref()),
-            },
+            expected_servers: expected_servers(&members),
+            servers: server_statuses(&members, autopilot.as_ref()),
             datacenters: (!is_consul).then_some(federation.datacenters),
             federation_problems: federation.problems,
             maintenance: maintenance(&checks, &since),
             critical_checks: critical_checks(checks, &since),
             kept_nodes: kept.into_iter().map(|check| check.node).collect(),
-            // The replication request is rejected if ACLs are disabled.
-            acl_copy: acl_copy.ok().and_then(read_acl_copy),
+            acl_copy: acl_copy.and_then(read_acl_copy),
             // Consul has no leases.
             leases: leases.unwrap_or_default(),
             unanswered,
@@ -350,11 +360,15 @@ fn servers(members: &[MemberBody]) -> impl Iterator<Item = &MemberBody> {
     members.iter().filter(|member| tag(member, "role") == Some("consul")).filter(is_present)
 }
 
+fn expected_servers(members: &[MemberBody]) -> usize {
+    let alive = servers(members).filter(|server| is_alive(server));
+    alive.filter_map(|server| tag(server, "expect")?.parse().ok()).max().unwrap_or(0)
+}
+
 /// Returns the stopped servers that Autopilot has removed from Raft, as it does after scaling down. They still count as
 /// failed while the datacenter has fewer voters than its servers expect.
 fn removed_servers(members: &[MemberBody], autopilot: &AutopilotState) -> BTreeSet<String> {
-    let alive = servers(members).filter(|server| is_alive(server));
-    let expected = alive.filter_map(|server| tag(server, "expect")?.parse().ok()).max().unwrap_or(0);
+    let expected = expected_servers(members);
     let voters = autopilot.servers.values().filter(|it| matches!(it.status.as_str(), "leader" | "voter")).count();
     let is_removed = |server: &&MemberBody| {
         voters >= expected && !is_alive(server) && autopilot.servers.values().all(|it| it.name != server.name)
@@ -384,12 +398,8 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
         }
         server
     };
-    servers(members).map(of_member).collect()
-}
 
-/// Describes the servers of another datacenter, for which Autopilot is the only source.
-fn remote_server_statuses(autopilot: &AutopilotState) -> Vec<ServerStatus> {
-    let furthest = autopilot.servers.values().find(|it| it.status == "leader").map(|leader| leader.last_index);
+    // Autopilot is the only source for another datacenter, and for the members that this agent does not list.
     let of_report = |report: &AutopilotServer| {
         let mut server = ServerStatus {
             name: report.name.clone(),
@@ -404,7 +414,8 @@ fn remote_server_statuses(autopilot: &AutopilotState) -> Vec<ServerStatus> {
         add_report(&mut server, report, furthest);
         server
     };
-    autopilot.servers.values().map(of_report).collect()
+    let unlisted = reports().filter(|report| servers(members).all(|member| member.name != report.name));
+    servers(members).map(of_member).chain(unlisted.map(of_report)).collect()
 }
 
 /// Adds Autopilot's data about a server.
@@ -412,6 +423,8 @@ fn add_report(server: &mut ServerStatus, report: &AutopilotServer, furthest: Opt
     let last_contact: Option<GoDuration> = report.last_contact.parse().ok();
     server.role.clone_from(&report.status);
     server.is_healthy = report.healthy && server.is_alive;
+    server.is_read_replica = report.read_replica;
+    server.vitals = report.vitals;
     server.since = report.stable_since.parse().ok();
     if report.status != "leader" && server.is_alive {
         server.lag = furthest.map(|furthest| furthest.saturating_sub(report.last_index));

@@ -1,4 +1,6 @@
 //! Diagnoses a cluster's problems, most severe first, and suggests a fix for each.
+//!
+//! A problem is a fault of the registry, and decides the exit code. Anything else that needs attention is a warning.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +16,8 @@ use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, ServerStatus}
 const CERTIFICATE_DAYS_MIN: i64 = 14;
 /// A node lease that has not been renewed for this long is reported.
 const LEASE_IDLE_SECONDS_MAX: i64 = 60;
+/// An fsync or a round trip between servers that takes this long is reported, well before it causes elections.
+const SLOW_MS: u64 = 100;
 
 /// A problem and its suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -44,15 +48,15 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     problems.extend(mass_failure(status));
     problems.extend(status.servers.iter().filter(|server| !server.is_alive).map(|server| failed(status, server, now)));
     let alive = status.servers.iter().filter(|server| server.is_alive);
-    problems.extend(
-        alive.filter_map(|server| recovering(server).or_else(|| (!server.is_healthy).then(|| unhealthy(server)))),
-    );
+    problems.extend(alive.filter_map(|server| {
+        damaged(server).or_else(|| recovering(server)).or_else(|| unhealthy(server)).or_else(|| joining(status, server))
+    }));
+    problems.extend(missing_servers(status));
     problems.extend(federation(status, now));
     problems.extend(status.acl_copy.as_ref().and_then(outdated_acl));
     problems.extend(status.leases.iter().filter_map(overdue_lease));
     problems.extend(blocked_registrations(status));
     problems.extend(left_out_definitions(status));
-    problems.extend(critical(status));
     problems.extend(status.servers.iter().filter_map(|server| old_certificate(server, now)));
 
     let unanswered = status.unanswered.iter();
@@ -61,6 +65,26 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
         problem(format!("Failed to query {what}."), next)
     }));
     problems
+}
+
+/// Returns what needs attention although the registry works.
+pub(super) fn warnings(status: &ClusterStatus) -> Vec<Problem> {
+    let disks = status.servers.iter().filter_map(slow_disk);
+    let links = status.servers.iter().filter_map(slow_link);
+    disks.chain(links).chain(critical(status)).collect()
+}
+
+fn slow_disk(server: &ServerStatus) -> Option<Problem> {
+    let latency = Some(server.vitals.fsync_ms).filter(|latency| *latency >= SLOW_MS)?;
+    let next = "Writes and elections wait for it. Check the volume's IOPS limit, and what else uses the disk.";
+    Some(problem(format!("Server {} has a slow disk: fsync takes {latency} ms.", server.name), next.to_owned()))
+}
+
+fn slow_link(server: &ServerStatus) -> Option<Problem> {
+    let latency = Some(server.vitals.round_trip_ms).filter(|latency| *latency >= SLOW_MS)?;
+    let what = format!("Server {} has a slow link to the leader: a round trip takes {latency} ms.", server.name);
+    let next = "Check the network and the CPU load of both. Distant servers belong in separate datacenters.";
+    Some(problem(what, next.to_owned()))
 }
 
 fn lost_leader(status: &ClusterStatus) -> Option<Problem> {
@@ -133,7 +157,36 @@ fn recovering(server: &ServerStatus) -> Option<Problem> {
     Some(problem(what, next.to_owned()))
 }
 
-fn unhealthy(server: &ServerStatus) -> Problem {
+fn damaged(server: &ServerStatus) -> Option<Problem> {
+    let name = &server.name;
+    if server.vitals.diverged {
+        let next = "The leader's log says how to replace its data.";
+        return Some(problem(format!("The state of server {name} differs from that of the others."), next.to_owned()));
+    }
+    let next = format!("Free space in the data directory on {}.", server.address);
+    server.vitals.disk_full.then(|| problem(format!("The disk of server {name} is nearly full."), next))
+}
+
+/// Reports a server that does not count toward the quorum yet, so that a rolling restart waits for it.
+fn joining(status: &ClusterStatus, server: &ServerStatus) -> Option<Problem> {
+    let is_settled = server.is_read_replica || matches!(server.role.as_str(), "leader" | "voter");
+    let next = "The leader promotes it once it is stable. If this persists, check the leader's log.";
+    (status.failure_tolerance.is_some() && !is_settled)
+        .then(|| problem(format!("Server {} is not a voter yet.", server.name), next.to_owned()))
+}
+
+fn missing_servers(status: &ClusterStatus) -> Option<Problem> {
+    let present = status.servers.iter().filter(|server| !server.is_read_replica).count();
+    let what = format!("{} has only {present} of {} servers.", status.datacenter, status.expected_servers);
+    let next = "Start the servers that left. If they are gone for good, replace them or lower bootstrap_expect.";
+    (status.has_leader && present < status.expected_servers).then(|| problem(what, next.to_owned()))
+}
+
+fn unhealthy(server: &ServerStatus) -> Option<Problem> {
+    if server.is_healthy {
+        return None;
+    }
+
     let lag = server.lag.filter(|&lag| lag > 0).map(|lag| format!(", {lag} entries behind the leader"));
     let lag = lag.unwrap_or_default();
     // Autopilot promotes a new server to voter once it is stable.
@@ -144,7 +197,7 @@ fn unhealthy(server: &ServerStatus) -> Problem {
         _ => (format!("Server {} is not healthy yet{lag}.", server.name), "A new server needs a few seconds."),
     };
     let next = format!("{moment} If this persists, check the disk, network and log of {}.", server.address);
-    problem(what, next)
+    Some(problem(what, next))
 }
 
 /// Returns the server's problems, except for a local certificate that [`old_certificate`] reports.
@@ -161,7 +214,11 @@ fn federation(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
 
 fn outdated_acl(copy: &AclCopy) -> Option<Problem> {
     let source = &copy.source;
-    let reason = copy.error.as_ref()?;
+    let Some(reason) = &copy.error else {
+        let what = format!("The leader has not replicated ACLs from {source} yet, so new tokens are rejected.");
+        let next = "If this persists, check the link with tribune federation.";
+        return copy.confirmed.is_none().then(|| problem(what, next.to_owned()));
+    };
     let next = format!(
         "Tokens deleted in {source} since then still work here. Also check {source}: tribune status -http-addr=ADDRESS"
     );

@@ -7,7 +7,7 @@ use tribune_client::federation::DatacenterBody;
 use super::cluster_status::{
     AclCopy, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, ServerStatus, XdsStatus,
 };
-use super::problem::{Problem, format_age};
+use super::problem::{self, Problem, format_age};
 use crate::cli::federation::{STATUS_UNSUPPORTED, table};
 use crate::cli::output::replace_controls;
 use crate::columns::{align_columns, wrap_text};
@@ -20,6 +20,7 @@ const NAME_MAX: usize = 21;
 const CHECKS_MAX: usize = 20;
 
 const RED: &str = "31";
+const YELLOW: &str = "33";
 const GREEN: &str = "32";
 const BOLD: &str = "1";
 
@@ -76,6 +77,10 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
         if !next.is_empty() {
             text.push_str(&format!("{}\n", paragraph("  ", next, style)));
         }
+    }
+    for Problem { what, next } in problem::warnings(status) {
+        let warning = style.colored(YELLOW, &paragraph(MARK, &format!("Warning: {what}"), style));
+        text.push_str(&format!("\n{warning}\n{}\n", paragraph("  ", &next, style)));
     }
 
     if status.is_remote && !problems.is_empty() {
@@ -251,7 +256,6 @@ mod tests {
     use tribune_client::federation::DatacenterDetails;
 
     use super::*;
-    use crate::cli::status::problem;
 
     const NOW: i64 = 1_800_000_000;
 
@@ -264,6 +268,8 @@ mod tests {
         ServerStatus {
             recovery_awaits: None,
             provisional: None,
+            is_read_replica: false,
+            vitals: Default::default(),
             name: name.into(),
             address: "10.0.0.3".into(),
             role: role.into(),
@@ -302,6 +308,7 @@ mod tests {
             is_remote: false,
             has_leader: true,
             failure_tolerance: Some(1),
+            expected_servers: 3,
             servers: vec![server("alpha", "leader"), server("beta", "voter"), server("gamma", "voter")],
             datacenters: Some(vec![datacenter("dc1", "local", 3, None), datacenter("dc2", "direct", 3, Some(0.0182))]),
             federation_problems: Vec::new(),
@@ -365,7 +372,7 @@ mod tests {
 ! Datacenter dc3 is unreachable: timed out.
   Check the network.
 
-! 3 checks are critical, see below.
+! Warning: 3 checks are critical, see below.
   Start with gamma: its agent or the whole machine is unreachable.
 
   Servers  State   Lag  Last contact  Version  TLS until
@@ -395,6 +402,24 @@ mod tests {
         let report = report(&healthy_status());
         assert!(report.starts_with("dc1: healthy at "), "{report}");
         assert!(!report.contains(MARK) && !report.contains("Critical"), "{report}");
+    }
+
+    #[test]
+    fn only_faults_of_the_registry_change_the_verdict() {
+        let expect = |change: fn(&mut ClusterStatus), verdict: &str, text: &str| {
+            let mut status = healthy_status();
+            change(&mut status);
+            let report = report(&status);
+            assert!(report.starts_with(&format!("dc1: {verdict} at")) && report.contains(text), "{report}");
+        };
+        expect(|it| it.critical_checks.push(check("n", "c", "web", None, "")), "healthy", "Warning: 1 check");
+        expect(|it| it.servers[1].vitals.fsync_ms = 250, "healthy", "beta has a slow disk: fsync takes 250 ms");
+        expect(|it| it.servers[1].vitals.round_trip_ms = 200, "healthy", "beta has a slow link");
+        expect(|it| it.servers[1].vitals.disk_full = true, "1 problem", "beta is nearly full");
+        expect(|it| it.servers[1].vitals.diverged = true, "1 problem", "beta differs");
+        expect(|it| it.servers[1].role = "non-voter".into(), "1 problem", "beta is not a voter yet");
+        expect(|it| it.servers.truncate(2), "1 problem", "only 2 of 3 servers");
+        expect(|it| it.acl_copy = Some(AclCopy::default()), "1 problem", "has not replicated ACLs");
     }
 
     #[test]
