@@ -1,9 +1,12 @@
 //! With default settings, servers on slow disks, links and CPUs keep their leader and replace a dead one.
 
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tribune_integration::{ClusterSettings, Request, SlowCluster, TestCluster};
+use tribune_integration::{ClusterSettings, Program, Request, SlowCluster, TestCluster, eventually};
+
+use crate::LIMIT;
 
 /// How long a leader is observed: several election timeouts.
 const OBSERVATION: Duration = Duration::from_secs(10);
@@ -74,6 +77,32 @@ fn servers_bootstrap_and_fail_over_on_slow_disks_and_links() {
     assert_stable(&slow.cluster);
     assert_fails_over(&mut slow.cluster, "an fsync of 1s and a round trip of 400ms");
     assert_stable(&slow.cluster);
+}
+
+#[test]
+#[ignore = "slow; run .ci/resilience"]
+fn status_names_slow_disks_and_links_of_an_idle_cluster_before_any_election() {
+    let slow = start(0, 0);
+    let leader = slow.cluster.wait_leader().unwrap();
+    let term = slow.cluster.term(leader).unwrap();
+    let wait_for_warnings = |disks: usize, links: usize| {
+        let reported = eventually("status has the expected warnings", LIMIT, || {
+            let mut command = Command::new(Program::under_test().path()?);
+            let output = command.args(["status", &format!("-http-addr={}", slow.cluster.http(0))]).output()?;
+            let text = String::from_utf8(output.stdout)?;
+            let counts = ["has a slow disk", "has a slow link"].map(|warning| text.matches(warning).count());
+            anyhow::ensure!(output.status.success() && counts == [disks, links], "{text}");
+            Ok(true)
+        });
+        reported.unwrap();
+    };
+
+    slow.set_fsync(Duration::from_millis(250)).unwrap();
+    wait_for_warnings(3, 0);
+    slow.set_fsync(Duration::ZERO).unwrap();
+    slow.set_round_trip(Duration::from_millis(200)).unwrap();
+    wait_for_warnings(0, 2);
+    assert_eq!(slow.cluster.term(leader).unwrap(), term);
 }
 
 /// The leader runs for a fifth of each second, as under a CPU quota.
