@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tribune_api::takeover::{TakeoverAction, TakeoverJob};
 use tribune_core::acl::TokenSecret;
 use tribune_core::takeover::TakeoverState;
+use tribune_core::{CheckId, InstanceId, ServiceInstance};
 
 use crate::registrations::NodeRegistrations;
 
