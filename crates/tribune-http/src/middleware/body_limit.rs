@@ -120,7 +120,7 @@ mod tests {
 
     use super::*;
 
-    const LIMIT: BodyLimit = BodyLimit { bytes_max: 3, timeout: Duration::from_secs(5), setting: Some("the limit") };
+    const LIMIT: BodyLimit = BodyLimit { bytes_max: 3, setting: Some("the limit") };
 
     fn body(chunks: impl Stream<Item = &'static str> + Send + 'static) -> Body {
         Body::from_stream(chunks.map(|chunk| Ok::<_, Infallible>(Bytes::from(chunk))))
@@ -148,9 +148,8 @@ mod tests {
         assert_eq!((refused.unwrap_err().status, receiver.iter().last()), (TOO_LARGE, Some(5)));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn stalled_body_times_out() {
-        let limit = BodyLimit { timeout: Duration::from_millis(20), ..LIMIT };
-        assert_eq!(read_body(body(stream::pending()), limit).await.unwrap_err().status, 408);
+        assert_eq!(read_body(body(stream::pending()), LIMIT).await.unwrap_err().status, 408);
     }
 }
