@@ -131,7 +131,9 @@ pub(super) async fn open_startup_gate(inner: Weak<ReplicaInner>) {
 
 async fn catch_up(inner: &Weak<ReplicaInner>) {
     while let Some(replica) = inner.upgrade().map(Replica).filter(|replica| !replica.has_stopped()) {
-        if replica.read(ReadConsistency::Default).await.is_ok() {
+        // A provisional catalog merges the log a moment later.
+        let has_merged = || replica.provisional_state().is_none() || replica.discovery_leader_status().is_current();
+        if replica.read(ReadConsistency::Default).await.is_ok() && has_merged() {
             replica.mark_caught_up();
             replica.adopt_provisional_changes().await;
             return open(&replica.0.gate.discovery);

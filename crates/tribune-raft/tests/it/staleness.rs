@@ -131,3 +131,28 @@ async fn sole_server_starts_although_its_disk_is_slower_than_the_hold_timeout() 
         cluster.kill(1).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn server_that_finds_its_leader_late_serves_nothing_from_before_its_downtime() {
+    let mut cluster = Cluster::bootstrap_with(3, |config| Config { provisional_catalog: true, ..config }).await;
+    let leader = cluster.leader().await;
+    let number = cluster.follower().await;
+    for round in 1..=8 {
+        sleep(3 * SECOND).await;
+        cut_off(&cluster, &[number]);
+        cluster.kill(number).await;
+        propose(cluster.get(leader), register(round, "web")).await;
+        let restarted = cluster.start(number).await;
+        let first_read = async {
+            until("the provisional catalog", || restarted.provisional_status().is_some()).await;
+            sleep(round * SECOND / 30).await;
+            cluster.network.clear_faults();
+            restarted.discovery().read_state(ReadConsistency::Stale).await.unwrap()
+        };
+        tokio::select! {
+            state = first_read => assert!(holds(&state, round), "round {round}"),
+            () = restarted.maintain_provisional(Vec::new) => unreachable!(),
+        }
+    }
+    cluster.end().await;
+}
