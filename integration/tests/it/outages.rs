@@ -129,7 +129,7 @@ pub(crate) fn assert_no_request_fails(cluster: &TestCluster, fault: impl FnOnce(
     assert!(failures.is_empty(), "{failures:#?}\n{}", cluster.log_tails());
 }
 
-/// Starts a datacenter with one client agent and the default election timeout. With the shortest one, which other tests
+/// Starts a datacenter with one client agent and a moderate election timeout. With the shortest one, which other tests
 /// use, unoptimized servers on a busy machine keep losing their leader under this load.
 fn start_with_client_agent(servers: usize) -> Federation {
     start_secured(vec![Member::new("dc1", servers, 1)], &json!({"raft_multiplier": 2}))

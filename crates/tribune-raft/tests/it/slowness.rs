@@ -8,7 +8,7 @@ use tribune_core::ReadConsistency;
 use tribune_raft::simulation::seed_randomness;
 use tribune_raft::{Config, RaftMethod};
 
-use crate::harness::cluster::{Cluster, id, try_propose, until};
+use crate::harness::cluster::{Cluster, id, server, try_propose, until};
 use crate::harness::{holds, propose, put_key, register, with_multiplier};
 
 const FSYNC: Duration = Duration::from_secs(1);
@@ -152,5 +152,32 @@ async fn a_leader_with_longer_timeouts_than_its_followers_serves_no_stale_read()
     propose(cluster.get(cluster.leader_among(&[2, 3]).await), register(1, "web")).await;
     let read = timeout(Duration::from_secs(1), cluster.get(1).read(ReadConsistency::Default)).await;
     assert!(read.is_err(), "the replaced leader served a read");
+    cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_server_joins_a_slow_and_busy_cluster() {
+    let mut cluster = Cluster::bootstrap_with(3, with_defaults).await;
+    cluster.start(4).await;
+    slow_down(&cluster, FSYNC, ROUND_TRIP);
+    let leader = cluster.get(cluster.leader().await);
+    let join = async {
+        leader.admin().add_learner(server(4)).await.unwrap();
+        while leader.admin().promote_learner(&id(4)).await.is_err() {
+            sleep(FSYNC).await;
+        }
+    };
+    let write = async {
+        for number in 0..40 {
+            propose(leader, register(number, "web")).await;
+        }
+    };
+    tokio::select! {
+        () = join => {}
+        () = write => panic!("the server was not promoted"),
+    }
+
+    leader.admin().transfer_leader(Some(&id(4))).await.unwrap();
+    assert_eq!(cluster.leader().await, 4);
     cluster.end().await;
 }
