@@ -118,7 +118,7 @@ fn no_conflict_is_reported_after_a_restore_or_an_admission() {
         wait("it is rejected", || hub.shows("twin", "State", "rejected"));
         wait("it reports the conflict", || twin.reports(&["two datacenters are called"]));
         match snapshot {
-            Some(snapshot) => step("restore the snapshot", || restore(&twin, snapshot)),
+            Some(snapshot) => step("restore the snapshot", || restore(&twin, "/v1/snapshot", snapshot)),
             None => step("admit it", || hub.run("federation admit twin").map(drop)),
         }
         // A conflict expires by itself after 90 s, so the usual limit is too long.
