@@ -284,7 +284,6 @@ impl FederationSettings {
             hosts: member.hosts.clone(),
             data_dirs: member.data_dirs.clone(),
             federated: true,
-            ..ClusterSettings::default()
         }
     }
 }
