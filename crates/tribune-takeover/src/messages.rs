@@ -44,7 +44,7 @@ pub(crate) enum LeaderCall {
     /// Asks which of these registrations of a node the catalog lacks, or has in another form.
     FindOutdated {
         node: String,
-        instances: Vec<tribune_core::ServiceInstance>,
+        instances: Vec<ServiceInstance>,
         checks: Vec<CheckId>,
     },
 }
