@@ -124,7 +124,9 @@ impl CheckMachine {
     pub fn restore_renewal(&mut self, status: HealthStatus, output: Arc<str>, expires: Timestamp, now: Timestamp) {
         if let CheckSchedule::Ttl(ttl) = self.schedule {
             self.set_status(status, output, now);
-            self.next_due = Some(expires.min(now.saturating_add(ttl)));
+            // A second expiry would drop the last output.
+            let has_expired = status == HealthStatus::Critical && expires <= now;
+            self.next_due = (!has_expired).then(|| expires.min(now.saturating_add(ttl)));
         }
     }
 

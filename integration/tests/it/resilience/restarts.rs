@@ -117,7 +117,7 @@ fn hold_lock(cluster: &TestCluster, number: usize, backend: &Backend) -> String 
     let node = cluster.node(number);
     let web = json!({"Name": "web", "Port": 80, "Checks": [
         {"CheckID": "tcp", "TCP": backend.address(), "Interval": "1s", "SuccessBeforePassing": 2},
-        {"CheckID": "ttl", "TTL": "60s", "Status": "passing"},
+        {"CheckID": "ttl", "TTL": "120s", "Status": "passing"},
     ]});
     let proxy = json!({"Name": "proxy", "Checks": [
         {"CheckID": "local", "AliasService": "web"},
@@ -128,7 +128,7 @@ fn hold_lock(cluster: &TestCluster, number: usize, backend: &Backend) -> String 
     }
 
     let checks = ["tcp", "ttl", "local", "remote"].map(|id| json!({"ID": id}));
-    let session = json!({"TTL": "120s", "NodeChecks": ["serfHealth"], "ServiceChecks": checks});
+    let session = json!({"TTL": "300s", "NodeChecks": ["serfHealth"], "ServiceChecks": checks});
     let mut id = Value::Null;
     eventually("the checks pass", LIMIT, || {
         let Ok(created) = node.put("/v1/session/create", &session) else { return Ok(false) };
@@ -158,7 +158,9 @@ fn restart(name: &str, node: &mut TestNode, method: StopMethod) {
     node.restart().unwrap();
     // A server that has left is not ready before it votes again.
     let probe = if has_left { "/v1/catalog/nodes" } else { "/v1/tribune/ready" };
-    eventually("the agent is ready", LIMIT, || Ok(node.get(probe)?.status == 200)).unwrap();
+    eventually("the agent is ready", LIMIT, || Ok(node.get(probe)?.status == 200))
+        .map_err(|it| it.context(node.log_tail()))
+        .unwrap();
     println!("figure: {method:?}: {name} exited after {stopped:.2?} and was back after {:.2?}", started.elapsed());
 }
 

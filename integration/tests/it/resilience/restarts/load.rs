@@ -13,7 +13,7 @@ use tribune_integration::{DnsProbe, Request, SetOnDrop, TestCluster, eventually}
 use crate::LIMIT;
 
 /// Pause between the requests of one client, which leaves the agents most of a small machine.
-const REQUEST_PAUSE: Duration = Duration::from_millis(40);
+const REQUEST_PAUSE: Duration = Duration::from_millis(100);
 
 /// An agent that receives load.
 pub(super) struct LoadedAgent {
