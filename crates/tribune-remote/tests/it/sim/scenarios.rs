@@ -334,7 +334,7 @@ fn check_star(sets_via: bool) {
 }
 
 #[test]
-fn a_restarted_server_knows_the_datacenters_before_any_task_has_run() {
+fn a_restarted_server_lists_the_datacenters_before_any_task_has_run() {
     let build = |world: &mut World| add_all(world, &[1, 1]);
     check(build, async |world| {
         world.federate(&[0, 1]).await;
