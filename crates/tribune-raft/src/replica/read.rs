@@ -8,7 +8,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
-use openraft::{Instant as _, RaftMetrics, ReadPolicy};
+use openraft::{Instant as _, LinearizerOption, RaftMetrics, ReadPolicy};
 use tokio::time::Instant;
 use tribune_core::{ReadConsistency, State};
 
@@ -109,13 +109,22 @@ impl Replica {
         if self.has_stopped() {
             return ReadIndexOutcome::Stopped;
         }
-        // The request is idempotent, so time out early in case the leader is dead.
-        let until = Instant::now() + self.0.config.contact_timeout();
+        let until = Instant::now() + self.read_index_timeout();
         let request = ReadIndexCall { confirmed };
-        match self.0.client.call(&leader, RaftMethod::ReadIndex, request, until).await {
-            Ok(ReadIndexReply::Index(index)) => ReadIndexOutcome::From(index),
-            Ok(ReadIndexReply::NotLeader) | Err(_) => ReadIndexOutcome::NoLeader,
+        let mut call = std::pin::pin!(self.0.client.call(&leader, RaftMethod::ReadIndex, request, until));
+        loop {
+            match tokio::time::timeout(RETRY_PAUSE, &mut call).await {
+                Ok(Ok(ReadIndexReply::Index(index))) => return ReadIndexOutcome::From(index),
+                // A slow leader is worth waiting for until it has been replaced.
+                Err(_) if self.remote_leader().as_ref() == Some(&leader) => {}
+                Ok(Ok(ReadIndexReply::NotLeader) | Err(_)) | Err(_) => return ReadIndexOutcome::NoLeader,
+            }
         }
+    }
+
+    /// Returns the timeout for a read index, which waits for the quorum round in progress and then for its own.
+    fn read_index_timeout(&self) -> Duration {
+        self.0.config.contact_timeout() * 2
     }
 
     /// Returns the read index for another server. Requests from all servers share one quorum round.
@@ -144,7 +153,8 @@ impl Replica {
             return ReadIndexOutcome::From(index);
         }
 
-        match self.0.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+        let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.read_index_timeout());
+        match self.0.raft.get_read_linearizer(option).await {
             Ok(linearizer) => ReadIndexOutcome::From(linearizer.read_log_id().index()),
             Err(RaftError::Fatal(_)) => ReadIndexOutcome::Stopped,
             Err(RaftError::APIError(_)) => ReadIndexOutcome::NoLeader,

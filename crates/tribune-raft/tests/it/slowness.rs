@@ -181,3 +181,13 @@ async fn a_new_server_joins_a_slow_and_busy_cluster() {
     assert_eq!(cluster.leader().await, 4);
     cluster.end().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_late_read_index_counts() {
+    let cluster = Cluster::bootstrap_with(3, with_defaults).await;
+    let follower = cluster.get(cluster.follower().await);
+    cluster.network.set_round_trip(Duration::from_millis(1200));
+    sleep(Duration::from_secs(3)).await;
+    follower.read(ReadConsistency::Consistent).await.unwrap();
+    cluster.end().await;
+}
