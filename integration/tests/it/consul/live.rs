@@ -125,16 +125,22 @@ fn check_names_a_certificate_that_peers_will_reject() {
     let site = Site::start(1);
     let mut tribune = site.start_proxies(&json!({}));
     let root = Api(tribune.http(1), ROOT);
-    let names_certificate = || {
-        let text = root.cli(&["takeover", "check"]).unwrap_err();
-        Ok(text.split_whitespace().collect::<Vec<_>>().join(" ").contains("will be rejected by servers"))
-    };
-    tribune.node_mut(1).configure(&site.authority.client("dc2").unwrap().configuration()).unwrap();
-    eventually("the agent reports it", LIMIT, names_certificate).unwrap();
+    let check = || root.cli(&["takeover", "check"]).unwrap_err().split_whitespace().collect::<Vec<_>>().join(" ");
+
+    // A server with this certificate still reaches its own datacenter.
+    let mut files = site.authority.server("dc1").unwrap();
+    let mut create = root.command(&["tls", "cert", "create", "-server", "-additional-dnsname=server.dc2.consul"]);
+    assert!(create.current_dir(files.authority.parent().unwrap()).output().unwrap().status.success());
+    files.certificate = files.authority.with_file_name("dc1-server-consul-0.pem");
+    files.key = files.authority.with_file_name("dc1-server-consul-0-key.pem");
+    tribune.node_mut(0).configure(&files.configuration()).unwrap();
+    let text = check();
+    assert!(text.contains("Warning: dc1-server-0:") && text.contains("rejected by other datacenters"), "{text}");
 
     tribune.kill(1).unwrap();
+    tribune.node_mut(1).configure(&site.authority.client("dc2").unwrap().configuration()).unwrap();
     tribune.node_mut(1).relaunch().unwrap();
-    eventually("it explains why no server responds", LIMIT, names_certificate).unwrap();
+    eventually("it explains why no server responds", LIMIT, || Ok(check().contains("rejected by servers"))).unwrap();
 }
 
 #[test]
