@@ -230,6 +230,8 @@ async fn empty_server_installs_snapshot_during_writes() {
         propose(cluster.get(leader), register(number, "web")).await;
     }
 
+    // The leader waits for the lost response as long as a chunk takes on the thinnest link.
+    tokio::time::sleep(Duration::from_secs(40)).await;
     until("the new server catches up", || {
         let state = cluster.get(4).state();
         holds(&state, 0) && holds(&state, 1199) && holds(&state, 2099)
