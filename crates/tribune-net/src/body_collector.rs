@@ -9,6 +9,7 @@ use http_body_util::BodyExt;
 use hyper::body::Body;
 use tokio::time::{Instant, timeout_at};
 
+use crate::progress::transfer_time_max;
 use crate::request_body::UPLOAD_BYTES_MIN;
 
 /// An error collecting a body.
@@ -37,6 +38,7 @@ impl<E> CollectError<E> {
 }
 
 /// Collects a body of at most `bytes_max` bytes. It must end or grow by [`UPLOAD_BYTES_MIN`] within each `stall_max`.
+/// It gets no more time in total than a request of the size received so far.
 pub async fn collect_body<B>(body: B, bytes_max: usize, stall_max: Duration) -> Result<Bytes, CollectError<B::Error>>
 where
     B: Body<Data = Bytes>,
@@ -53,15 +55,17 @@ where
     let mut body = pin!(body);
     let mut first = Bytes::new();
     let mut all = BytesMut::new();
-    let mut deadline = Instant::now() + stall_max;
+    let started = Instant::now();
+    let mut deadline = started + stall_max;
     let mut progress = 0;
     while let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(|_| CollectError::TimedOut)? {
         let Ok(data) = frame.map_err(CollectError::Broken)?.into_data() else { continue };
-        within((first.len() + all.len() + data.len()) as u64)?;
+        let received = first.len() + all.len() + data.len();
+        within(received as u64)?;
         progress += data.len();
         if progress >= UPLOAD_BYTES_MIN {
             progress = 0;
-            deadline = Instant::now() + stall_max;
+            deadline = (Instant::now() + stall_max).min(started + transfer_time_max(received));
         }
 
         // Most bodies arrive in a single frame, which needs no copy.
@@ -120,6 +124,17 @@ mod tests {
             });
             let collected = collect_body(StreamBody::new(frames), usize::MAX, TIME_MAX).await;
             assert_eq!(collected.map(|body| body.len()), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn minimal_progress_does_not_extend_a_body_past_its_deadline() {
+        for (pause, is_collected) in [(Duration::from_secs(1), true), (TIME_MAX / 2, false)] {
+            let frames = futures::stream::iter(0..700).then(|_| async move {
+                tokio::time::sleep(pause).await;
+                Ok::<_, Infallible>(Frame::data(Bytes::from(vec![0; UPLOAD_BYTES_MIN])))
+            });
+            assert_eq!(collect_body(StreamBody::new(frames), usize::MAX, TIME_MAX).await.is_ok(), is_collected);
         }
     }
 

@@ -20,3 +20,11 @@ pub const REQUEST_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Maximum time for which a body from another node may make no progress.
 pub const BODY_STALL_MAX: Duration = Duration::from_secs(30);
+
+/// The slowest lasting transfer that a deadline allows for: half of a link with 1 Mbit/s.
+const BYTES_PER_SECOND_MIN: u64 = 62_500;
+
+/// Returns [`REQUEST_TIME_MAX`] plus the time for a body of this size.
+pub(crate) fn transfer_time_max(bytes: usize) -> Duration {
+    REQUEST_TIME_MAX + Duration::from_secs(bytes as u64 / BYTES_PER_SECOND_MIN)
+}

@@ -42,7 +42,7 @@ use super::endpoint_health::EndpointStatus;
 use super::remote_body::RemoteBody;
 use super::response_markers::{has_no_leader_hint, has_provisional_hint, is_behind, is_leaderless};
 use super::transport::NodeTransport;
-use crate::progress::REQUEST_TIME_MAX;
+use crate::progress::transfer_time_max;
 
 use hedged_read::HedgedRead;
 use liveness::{LivenessChecks, ServerLiveness, SilenceRule};
@@ -67,8 +67,6 @@ const HEDGES_MAX: usize = 256;
 const ATTEMPTS_MAX: usize = 3;
 /// A blocking query that is sent within this time of its start keeps its full wait.
 const WAIT_OVERRUN_MAX: Duration = Duration::from_secs(1);
-/// The slowest upload that a deadline allows for: half of a link with 1 Mbit/s.
-const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 62_500;
 
 /// The retry semantics of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,8 +116,7 @@ pub struct BalancedRequest {
 impl BalancedRequest {
     /// Returns the deadline of all attempts together. Only a snapshot is large enough to extend it much.
     pub fn deadline(&self) -> Instant {
-        let upload = Duration::from_secs(self.request.body().len() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
-        self.started + upload + self.kind.wait_max() + REQUEST_TIME_MAX
+        self.started + self.kind.wait_max() + transfer_time_max(self.request.body().len())
     }
 
     /// Returns the request to send now. A retried blocking query waits only for its remaining time.
