@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
@@ -36,6 +37,9 @@ const UNCONFIRMED_MAX: Duration = Duration::from_secs(40);
 /// How long a client waits for instances sorted by its address before it gets them unsorted.
 const CLIENT_SLICE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maximum number of fetches that may outlast their callers.
+const BACKGROUND_FETCHES_MAX: usize = 16;
+
 /// Limits of the catalog cache.
 #[derive(Debug, Clone)]
 pub struct CatalogCacheConfig {
@@ -47,7 +51,7 @@ pub struct CatalogCacheConfig {
     pub entries_max: usize,
     /// Maximum total encoded size of the slices, in bytes (default 64 MiB).
     pub bytes_max: usize,
-    /// Timeout for fetching an uncached slice (default 3 seconds).
+    /// How long a caller waits for an uncached slice (default 3 seconds).
     pub fetch_timeout: Duration,
 }
 
@@ -144,6 +148,7 @@ struct CatalogCacheInner {
     table: Arc<Mutex<SliceTable>>,
     single_flight: SingleFlight<SliceKey, Result<FoundRecords, CallError>>,
     followers: Mutex<JoinSet<()>>,
+    fetches: Mutex<JoinSet<()>>,
     fetch_timeout: Duration,
 }
 
@@ -249,7 +254,14 @@ impl CatalogCache {
         let followers = Mutex::default();
         let fetch_timeout = config.fetch_timeout;
         let table = Arc::new(Mutex::new(SliceTable { config, entries: HashMap::new(), bytes: 0 }));
-        Self(Arc::new(CatalogCacheInner { transport, table, single_flight, followers, fetch_timeout }))
+        Self(Arc::new(CatalogCacheInner {
+            transport,
+            table,
+            single_flight,
+            followers,
+            fetches: Mutex::default(),
+            fetch_timeout,
+        }))
     }
 
     /// Returns a view of one datacenter's catalog through this cache.
@@ -288,7 +300,10 @@ impl CatalogCache {
                 None => Err(CallError::NotSent("the cache was dropped".to_owned())),
             }
         };
-        let shared_call = self.0.single_flight.run(&key, JoinPolicy::Any, call);
+        let (shared_call, is_new) = self.0.single_flight.join_or_start(&key, JoinPolicy::Any, call);
+        if is_new {
+            self.0.keep_fetching(shared_call.clone().map(drop));
+        }
         let fetched = tokio::time::timeout(self.0.fetch_timeout, shared_call).await;
         fetched.unwrap_or_else(|_| Err(CallError::Unknown("timed out waiting for a response".to_owned())))
     }
@@ -341,6 +356,15 @@ impl CatalogCache {
 }
 
 impl CatalogCacheInner {
+    /// Lets a fetch outlast its callers. A slice that takes longer than they wait would otherwise never be cached.
+    fn keep_fetching(&self, fetch: impl Future<Output = ()> + Send + 'static) {
+        let mut fetches = self.fetches.lock();
+        while fetches.try_join_next().is_some() {}
+        if fetches.len() < BACKGROUND_FETCHES_MAX {
+            fetches.spawn(fetch);
+        }
+    }
+
     /// Fetches a slice and starts refreshing it. Only an unknown datacenter is a rejection; after any other failure the
     /// records may exist.
     async fn fetch_and_follow(&self, key: SliceKey) -> Result<FoundRecords, CallError> {

@@ -76,25 +76,36 @@ where
     where
         F: Future<Output = T> + Send + 'static,
     {
-        let shared_call = {
-            let mut slots = self.slots.lock();
-            let empty = || CallSlot { gathering: None, running: None, callers: 0 };
-            let slot = slots.entry(key.clone()).or_insert_with(empty);
-            slot.callers += 1;
-            match slot.joinable_call(join) {
-                Some(shared_call) => shared_call,
-                None => {
-                    let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-                    let ahead = slot.running.as_ref().and_then(|(_, weak)| weak.upgrade());
-                    let entry = CallEntry { slots: self.slots.clone(), key: key.clone(), id };
-                    let task = tokio::spawn(run_call(entry.clone(), ahead, call));
-                    let shared_call = wait_for_call(CallGuard(entry), AbortOnDropHandle::new(task)).boxed().shared();
-                    slot.gathering = shared_call.downgrade().map(|weak| (id, weak));
-                    shared_call
-                }
-            }
-        };
+        let (shared_call, _) = self.join_or_start(key, join, call);
         shared_call.await
+    }
+
+    /// Returns the call that [`Self::run`] waits for, and whether it is new.
+    pub(crate) fn join_or_start<F>(
+        &self,
+        key: &K,
+        join: JoinPolicy,
+        call: impl FnOnce() -> F + Send + 'static,
+    ) -> (SharedCall<T>, bool)
+    where
+        F: Future<Output = T> + Send + 'static,
+    {
+        let mut slots = self.slots.lock();
+        let empty = || CallSlot { gathering: None, running: None, callers: 0 };
+        let slot = slots.entry(key.clone()).or_insert_with(empty);
+        slot.callers += 1;
+        match slot.joinable_call(join) {
+            Some(shared_call) => (shared_call, false),
+            None => {
+                let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+                let ahead = slot.running.as_ref().and_then(|(_, weak)| weak.upgrade());
+                let entry = CallEntry { slots: self.slots.clone(), key: key.clone(), id };
+                let task = tokio::spawn(run_call(entry.clone(), ahead, call));
+                let shared_call = wait_for_call(CallGuard(entry), AbortOnDropHandle::new(task)).boxed().shared();
+                slot.gathering = shared_call.downgrade().map(|weak| (id, weak));
+                (shared_call, true)
+            }
+        }
     }
 }
 

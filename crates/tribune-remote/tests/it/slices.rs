@@ -53,6 +53,17 @@ fn is_unreachable<T>(counted: Result<T, CallError>) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_fetch_fills_the_cache_after_its_caller_has_timed_out() {
+    let (world, store, forwarder) = world();
+    store.register("web", "n1");
+    world.link("dc2", Link::Up(secs(2)));
+    let slices = forwarder.catalog_cache(CatalogCacheConfig { fetch_timeout: secs(1), ..Default::default() });
+    assert!(is_unreachable(count(&slices).await));
+    tokio::time::sleep(secs(5)).await;
+    assert_eq!(count(&slices).await, Ok(1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn slice_is_fetched_once_and_watched() {
     let (world, store, forwarder) = world();
     store.register("web", "n1");
