@@ -99,6 +99,11 @@ impl QueryParameters {
         self.get(name).is_some()
     }
 
+    /// Returns whether a flag that discards data is set. Unlike with other flags, `false` does not set it.
+    pub fn is_confirmed(&self, name: &str) -> bool {
+        self.get(name).is_some_and(|value| value.is_empty() || parse_bool(value) == Some(true))
+    }
+
     /// Returns all values of a parameter, in order.
     pub fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())

@@ -158,7 +158,7 @@ impl TakeoverParticipant {
             (Method::GET, _, Some(id)) => LeaderCall::ReadJob { id: id.to_owned() },
             (Method::DELETE, _, Some(id)) => LeaderCall::CancelJob { id: id.to_owned() },
             (Method::PUT, Some(action), _) => {
-                let force = query.is_ok_and(|query| query.has_flag("force"));
+                let force = query.is_ok_and(|query| query.is_confirmed("force"));
                 LeaderCall::Start { action, force, token: request_token(&request) }
             }
             _ => return (StatusCode::NOT_FOUND, "no such takeover endpoint").into_response(),

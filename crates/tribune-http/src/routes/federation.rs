@@ -10,7 +10,7 @@ use axum::routing::{delete, put};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, AclChange, AclKey, Resource};
 use tribune_core::federation::{ALL_DATACENTERS, ClusterId, FederationChange, FederationStatus, Promotion};
-use tribune_core::{Command, DatacenterName, State, Timestamp, parse_bool};
+use tribune_core::{Command, DatacenterName, State, Timestamp};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
@@ -57,7 +57,7 @@ async fn admit_datacenter(
 ) -> Result<JsonBody, Error> {
     let datacenter = context.parse_other_datacenter(&name)?;
     context.check_displaces_no_owner(&datacenter).await?;
-    let is_forced = is_confirmed(&query, REPLACE_ACLS);
+    let is_forced = query.is_confirmed(REPLACE_ACLS);
     let state = context.dc.replica.confirmed_state().await?;
     let replaces_acls = context.admission_replaces_acls(&state, &datacenter, is_forced);
     drop(state);
@@ -113,7 +113,7 @@ async fn promote_datacenter(
     let datacenter = parse_datacenter(&name)?;
     let is_promoted = |state: &State| state.federation().promotion().is_some_and(|it| it.datacenter == datacenter);
     let mut state = context.promotable_state(&datacenter).await?;
-    if !is_promoted(&state) && !is_confirmed(&query, "force") {
+    if !is_promoted(&state) && !query.is_confirmed("force") {
         let newer = context.server.find_newer_acls().await?;
         if !newer.is_empty() {
             let text = format!(
@@ -246,11 +246,6 @@ impl Authorized<ServerContext> {
         }
         Ok(state)
     }
-}
-
-/// Returns whether a flag that discards data is set. Unlike with other flags, `false` does not set it.
-fn is_confirmed(query: &Query, flag: &str) -> bool {
-    query.has_flag(flag) && query.get_non_empty(flag).is_none_or(|value| parse_bool(value) == Some(true))
 }
 
 fn bad_request(text: String) -> Error {

@@ -103,6 +103,7 @@ async fn snapshot_of_another_datacenter_is_restored_only_by_force() {
         let refused = node.request(Request::put("/v1/snapshot"), archive.clone()).await;
         let (status, text) = refused.status_and_text();
         assert!(status == 400 && text.contains(r#"of datacenter "dc2", but this is "dc1""#), "{status} {text}");
+        assert_eq!(node.request(Request::put("/v1/snapshot?force=false"), archive.clone()).await.status, 400);
         assert_eq!(instances().await, 2);
         assert_eq!(node.request(Request::put("/v1/snapshot?force"), archive).await.status, 200);
         assert_eq!(instances().await, 1);
