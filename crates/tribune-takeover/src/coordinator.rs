@@ -87,12 +87,11 @@ struct JobRequest {
     token: TokenSecret,
 }
 
-/// Returns how long the leader holds a poll. It is short in a pause, so that agents notice a silent leader, and
-/// without a record, which a restore can bring.
+/// Returns how long the leader holds a poll. It is short in a pause, so that agents notice a silent leader.
 pub(crate) fn poll_wait(followed: Option<AgentInstruction>) -> Duration {
     match followed {
         None => Duration::ZERO,
-        Some(instruction) if instruction.state.is_paused || instruction.state.version == 0 => Duration::from_secs(1),
+        Some(instruction) if instruction.state.is_paused => Duration::from_secs(1),
         Some(_) => Duration::from_secs(10),
     }
 }
@@ -127,7 +126,13 @@ impl TakeoverCoordinator {
 
     async fn lead(&self, term: u64) {
         let mut is_recovered = false;
+        let mut has_record = false;
         loop {
+            // A restore can bring the first record, and does not wake the polls.
+            if !has_record && self.replica.takeover().version > 0 {
+                has_record = true;
+                self.survey.send_replace(None);
+            }
             is_recovered = is_recovered || self.recover_state(term).await;
             self.end_pause(term).await;
             self.retire_copy(term).await;
@@ -345,4 +350,17 @@ fn find_outdated(
         checks.retain(|id| node.check(id.as_str()).is_none());
     }
     LeaderReply::Outdated(instances.into_iter().map(|instance| instance.id).collect(), checks)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn agents_poll_no_more_often_before_the_first_check_than_after_it() {
+        let wait = |state| poll_wait(Some(AgentInstruction { state, survey: None }));
+        let first = TakeoverState::default();
+        assert_eq!(wait(first), wait(first.idle()));
+        assert!(wait(first.paused()) < wait(first));
+    }
 }

@@ -290,7 +290,7 @@ impl TakeoverParticipant {
         self.config.host.route_dns(Some(registry));
         // A host that was set up after the switch has nothing to copy.
         let has_consul = self.config.consul_data_dir.try_exists().unwrap_or(true);
-        if has_consul && state.copied_in.map(|paused| paused + 1) != Some(version) {
+        if has_consul && !state.copied_in.is_some_and(|paused| is_last_pause(paused, version)) {
             let _ = timeout(DRAIN_TIMEOUT, self.gate.pause()).await;
             if let Err(error) | Ok(Some(error)) = self.reload_idle_agent(state.saved_route.registry).await {
                 warn!(error, "failed to reload the idle agent after a takeover that this agent has missed");
@@ -392,5 +392,27 @@ impl TakeoverParticipant {
             node_id: self.config.node_id.clone(),
             registrations: NodeRegistrations::of(&self.config.local_agent.snapshot()),
         }
+    }
+}
+
+/// Returns whether no switch up to `version` can have followed the pause at the version `paused`, apart from its own.
+/// A slow agent skips the record that ends the pause, and another switch takes two more.
+fn is_last_pause(paused: u64, version: u64) -> bool {
+    matches!(version.checked_sub(paused), Some(1 | 2))
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::takeover::TakeoverState;
+
+    use super::*;
+
+    #[test]
+    fn an_agent_that_hears_late_of_an_undo_has_not_missed_it() {
+        let paused = TakeoverState::default().resumed_on(ActiveRegistry::Tribune).paused();
+        let undone = paused.resumed_on(ActiveRegistry::Consul);
+        let retried = paused.resumed_on(ActiveRegistry::Tribune).paused().resumed_on(ActiveRegistry::Consul);
+        let results = [undone, undone.idle(), retried].map(|state| is_last_pause(paused.version, state.version));
+        assert_eq!(results, [true, true, false]);
     }
 }

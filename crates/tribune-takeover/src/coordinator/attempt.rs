@@ -79,6 +79,11 @@ impl<'a> TakeoverAttempt<'a> {
 
     /// Ends the migration. Consul may already have been stopped.
     async fn finish(&self, state: TakeoverState) -> Result<(), String> {
+        if self.confirmed_state().await?.restored().at.0 == 0 {
+            return Err(
+                "Tribune has lost its data, and Consul may have the only copy: restore a snapshot first".to_owned()
+            );
+        }
         let failed = (self.config.members)().into_iter().filter(|member| member.is_proxy && !member.is_alive);
         let failed: Vec<_> = failed.map(|member| member.name).collect();
         let advice = "One that has missed the switch needs Consul's data directory when it returns.";

@@ -170,6 +170,7 @@ fn a_sole_server_that_lost_its_disk_accepts_its_backup() {
     root.wait_for("/v1/acl/token/self", Value::is_object);
     assert_eq!(root.try_send("GET", "/v1/kv/app/counter", "").unwrap().status, 404);
     assert!(root.cli(&["takeover", "undo", "-force"]).unwrap_err().contains("would erase"));
+    assert!(root.cli(&["takeover", "finish"]).unwrap_err().contains("has lost its data"));
     root.cli(&["snapshot", "restore", &backup]).unwrap();
     assert_eq!(root.get("/v1/kv/app/counter?raw"), 2);
 
