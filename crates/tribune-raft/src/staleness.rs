@@ -39,7 +39,8 @@ impl StalenessClock {
     /// Records that nothing above `commit` was committed at the time `at`.
     pub(crate) fn record_commit(&self, commit: u64, at: Instant) {
         let mut progress = self.progress.lock();
-        if commit <= progress.applied {
+        // A delayed request proves nothing once a higher commit index is known.
+        if commit <= progress.applied && progress.pending.is_empty() {
             return self.current_at.record_contact_at(at);
         }
         let is_full = progress.pending.len() >= PENDING_MAX;
@@ -100,6 +101,17 @@ mod tests {
             assert_eq!(clock.elapsed(), (commit > 2).then_some(2 * SECOND));
             tokio::time::advance(SECOND).await;
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_append_that_heartbeats_have_overtaken_does_not_reset_staleness() {
+        let clock = StalenessClock::new();
+        clock.record_applied(1);
+        clock.record_commit(1, Instant::now());
+        clock.record_commit(9, Instant::now());
+        tokio::time::advance(20 * SECOND).await;
+        clock.record_commit(1, Instant::now());
+        assert_eq!(clock.elapsed(), Some(20 * SECOND));
     }
 
     #[tokio::test(start_paused = true)]
