@@ -36,6 +36,7 @@ use tokio::time::Instant;
 use tribune_core::Command;
 
 use crate::blocking_pool::BlockingPool;
+use crate::config::RESPONSE_TIME_MAX;
 use crate::faults::Fault;
 use crate::telemetry::log_writes::AppendMetrics;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
@@ -156,6 +157,12 @@ impl LogStore {
     /// Returns how long it took to store the last vote.
     pub(crate) fn vote_latency(&self) -> Duration {
         *self.0.vote_latency.lock()
+    }
+
+    /// Returns whether the current write has taken longer than any leader waits for it.
+    pub(crate) fn is_stalled(&self) -> bool {
+        let since = self.0.disk.load_full().and_then(|disk| *disk.writing_since.lock());
+        since.is_some_and(|since| since.elapsed() > RESPONSE_TIME_MAX)
     }
 
     /// Returns whether the log has never held a vote or an entry.

@@ -128,6 +128,8 @@ pub(crate) struct LogDatabase {
     files: Mutex<Vec<GuardedFile>>,
     /// The path of the tables file, if it is on disk.
     path: Option<PathBuf>,
+    /// When the writer started its current batch, unless it is idle.
+    pub(super) writing_since: Mutex<Option<tokio::time::Instant>>,
     /// The time that the writer of a simulation waits for each fsync.
     pub(crate) simulated_latency: Arc<Mutex<Duration>>,
 }

@@ -105,6 +105,7 @@ impl LogWriterLoop {
         loop {
             // Continue an unfinished purge without waiting for a job.
             let first = if self.purging.is_some() { None } else { queue.blocking_recv() };
+            self.start_batch();
             let is_closed = first.is_none() && self.purging.is_none();
             if is_closed || !self.write_batch(take_batch(first, &mut queue)) {
                 return;
@@ -116,6 +117,7 @@ impl LogWriterLoop {
         loop {
             // Continue an unfinished purge without waiting for a job.
             let first = if self.purging.is_some() { None } else { queue.recv().await };
+            self.start_batch();
             tokio::time::sleep(crate::runtime::random_disk_delay()).await;
             let is_closed = first.is_none() && self.purging.is_none();
             let jobs = take_batch(first, &mut queue);
@@ -129,6 +131,10 @@ impl LogWriterLoop {
                 return;
             }
         }
+    }
+
+    fn start_batch(&self) {
+        *self.disk.writing_since.lock() = Some(tokio::time::Instant::now());
     }
 
     /// Writes the jobs. Returns whether the writer should keep running.
@@ -145,6 +151,7 @@ impl LogWriterLoop {
         if !open || self.purging.is_some() || jobs.iter().any(|job| !matches!(job, LogWriteJob::Committed(_))) {
             self.write_jobs(jobs);
         }
+        *self.disk.writing_since.lock() = None;
         open
     }
 

@@ -1,7 +1,7 @@
 //! The lifecycle of a server's provisional catalog.
 //!
 //! ```text
-//!              no leader for three election timeouts
+//!              no leader for two election timeouts
 //!   none ───────────────────────────────────────────────▶ serving ◀── agents' commands, gossip, the log
 //!    ▲                                                       │ a leader, and its log has caught up (or 14 s passed)
 //!    ╰────────────────── the log's index is shifted ◀────────╯

@@ -209,6 +209,8 @@ impl Replica {
     ///
     /// openraft responds once all earlier entries are durable, which makes a slow disk look like a dead server. But a
     /// heartbeat acknowledges no entry. It only needs the promise not to vote, renewed since it `arrived`.
+    ///
+    /// A disk that hangs does count as dead, or a leader that cannot commit would prevent a provisional catalog.
     async fn has_accepted_heartbeat(
         &self,
         leader: Vote,
@@ -220,7 +222,7 @@ impl Replica {
             let has_entry = |id: LogId| Some(&id) <= state.local_committed() || state.log_ids.get(id.index) == Some(id);
             *state.vote_ref() == leader && state.vote_last_modified() >= Some(arrived) && previous.is_none_or(has_entry)
         });
-        accepted.await.unwrap_or(false)
+        accepted.await.unwrap_or(false) && !self.0.log.is_stalled()
     }
 
     /// Returns this server's vote if it shows that `leader` has been replaced.

@@ -143,3 +143,20 @@ async fn a_server_that_restores_the_quorum_serves_the_changes_of_the_outage() {
     assert!(discovery.state().renumbered_at() > first.index());
     cluster.end().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_followers_have_hung_disks_starts_a_catalog() {
+    let (cluster, _tasks) = start(3, true).await;
+    let number = cluster.leader().await;
+    let leader = cluster.get(number);
+    let followers = cluster.disks.iter().filter(|(server, _)| **server != id(number));
+    followers.for_each(|(_, disk)| disk.set_fsync_latency(MINUTE));
+    let write = harness::cluster::try_propose(leader, harness::register(2, "web"));
+    assert!(tokio::time::timeout(Duration::from_secs(1), write).await.is_err());
+    until("the catalog", || leader.provisional_status().is_some()).await;
+
+    cluster.disks.values().for_each(|disk| disk.set_fsync_latency(Duration::ZERO));
+    sleep(MINUTE).await;
+    until("the handover", || leader.provisional_status().is_none()).await;
+    cluster.end().await;
+}

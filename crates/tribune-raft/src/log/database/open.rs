@@ -100,7 +100,15 @@ impl LogDatabase {
         let database = RwLock::new(database);
         let journal = Mutex::new(journal);
         let files = Mutex::new(files);
-        Self { staged: Mutex::default(), database, journal, files, path: None, simulated_latency: Default::default() }
+        Self {
+            staged: Mutex::default(),
+            database,
+            journal,
+            files,
+            path: None,
+            writing_since: Mutex::default(),
+            simulated_latency: Default::default(),
+        }
     }
 }
 
