@@ -91,8 +91,7 @@ fn status_names_slow_disks_and_links_of_an_idle_cluster_before_any_election() {
             let output = command.args(["status", &format!("-http-addr={}", slow.cluster.http(0))]).output()?;
             let text = String::from_utf8(output.stdout)?;
             let counts = ["has a slow disk", "has a slow link"].map(|warning| text.matches(warning).count());
-            anyhow::ensure!(output.status.success() && counts == [disks, links], "{text}");
-            Ok(true)
+            Ok(output.status.success() && counts == [disks, links])
         });
         reported.unwrap();
     };
