@@ -305,7 +305,7 @@ impl NetworkClient {
         let outcome = self.send_entries(self.append_call(rpc)?, self.append_timeout).await;
         let least = self.factory.contact_timeout;
         self.append_timeout = match self.factory.contacts.silence(self.target) < least {
-            true => (started.elapsed() * 2).min(RESPONSE_TIME_MAX).max(least),
+            true => Backoff::new(least, RESPONSE_TIME_MAX.max(least)).delay_after(started.elapsed()),
             false => least,
         };
         outcome
