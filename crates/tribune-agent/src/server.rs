@@ -51,10 +51,10 @@ const SUCCESSOR_WAIT: Duration = Duration::from_secs(15);
 const RESTORE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a server that leaves waits to be removed from the Raft configuration.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Timeout for one removal attempt, so that an unresponsive leader does not use up the whole leave timeout.
-const LEAVE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a removal is retried after it was rejected for lack of a quorum.
+const QUORUM_CONTACT_WAIT: Duration = Duration::from_secs(1);
 
 /// Delay between removal attempts.
 const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -333,12 +333,17 @@ impl ServerAgent {
     pub(crate) async fn prepare_leave(&self) -> Result<(), String> {
         let admin = self.replica.admin();
         let deadline = Instant::now() + SUCCESSOR_WAIT;
-        let mut reason = "there is no leader".to_owned();
+        let mut reason = "no leader has responded".to_owned();
         while self.is_needed_by_others() {
             if Instant::now() >= deadline {
                 return Err(format!("the other servers cannot take over from this one: {reason}"));
             }
-            match tokio::time::timeout(LEAVE_ATTEMPT_TIMEOUT, admin.prepare_removal(&self.own_info.id)).await {
+            match tokio::time::timeout_at(
+                deadline,
+                self.unless_leader_changes(admin.prepare_removal(&self.own_info.id)),
+            )
+            .await
+            {
                 Ok(Ok(())) => break,
                 Ok(Err(error)) => reason = error.to_string(),
                 Err(_) => {}
@@ -371,21 +376,37 @@ impl ServerAgent {
         Ok(())
     }
 
+    /// Abandons a call to a leader that has been replaced. A timeout would also abort a slow membership change halfway.
+    async fn unless_leader_changes(
+        &self,
+        call: impl Future<Output = Result<(), ClusterAdminError>>,
+    ) -> Result<(), ClusterAdminError> {
+        let term = self.replica.cluster().term;
+        let replaced = async {
+            while self.replica.cluster().term == term {
+                tokio::time::sleep(LEAVE_RETRY_PAUSE).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = call => result,
+            () = replaced => Err(ClusterAdminError::Unknown("the leader has changed".to_owned())),
+        }
+    }
+
     /// Requests removal until it succeeds or is rejected, because an election aborts a removal in progress.
     async fn remove_own_vote(&self) -> Result<(), ClusterAdminError> {
         let admin = self.replica.admin();
         let started = Instant::now();
         loop {
-            match tokio::time::timeout(LEAVE_ATTEMPT_TIMEOUT, admin.remove_server(&self.own_info.id)).await {
+            match self.unless_leader_changes(admin.remove_server(&self.own_info.id)).await {
                 // A new leader may not have heard from all the others yet.
-                Ok(Err(ClusterAdminError::BreaksQuorum(_))) if started.elapsed() < LEAVE_ATTEMPT_TIMEOUT => {}
-                Err(_)
-                | Ok(Err(
-                    ClusterAdminError::Unknown(_) | ClusterAdminError::InProgress | ClusterAdminError::NoLeader(_),
-                )) => {}
+                Err(ClusterAdminError::BreaksQuorum(_)) if started.elapsed() < QUORUM_CONTACT_WAIT => {}
+                Err(ClusterAdminError::Unknown(_) | ClusterAdminError::InProgress | ClusterAdminError::NoLeader(_)) => {
+                }
                 // An earlier attempt succeeded, but its response was lost.
-                Ok(Err(ClusterAdminError::NoSuchServer(_))) => return Ok(()),
-                Ok(done) => return done,
+                Err(ClusterAdminError::NoSuchServer(_)) => return Ok(()),
+                done => return done,
             }
             tokio::time::sleep(LEAVE_RETRY_PAUSE).await;
         }

@@ -39,7 +39,7 @@ fn rolling_kill_loses_no_lock_or_instance() {
     restart_two_datacenters(StopMethod::Kill);
 }
 
-/// Each server leaves before the previous one has its vote back.
+/// Each server leaves as soon as the previous one serves reads again, whether or not it has its vote back.
 #[test]
 #[ignore = "slow; run .ci/resilience"]
 fn rolling_leave_of_servers_waits_for_another_voter() {
@@ -147,7 +147,9 @@ fn restart(name: &str, node: &mut TestNode, method: StopMethod) {
     match method {
         StopMethod::Terminate => node.signal(Signal::SIGTERM).unwrap(),
         StopMethod::Kill => node.signal(Signal::SIGKILL).unwrap(),
-        StopMethod::Leave => drop(node.put("/v1/agent/leave", &Value::Null).unwrap()),
+        StopMethod::Leave => {
+            drop(node.put("/v1/agent/leave", &Value::Null).map_err(|it| it.context(node.log_tail())).unwrap())
+        }
     }
     node.wait_end().unwrap();
     let stopped = started.elapsed();
