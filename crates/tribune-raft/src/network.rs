@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
-use tribune_core::{CallError, LogThrottle, State};
+use tribune_core::{Backoff, CallError, LogThrottle, State};
 
 use crate::blocking_pool::BlockingPool;
 use crate::cluster_identity::ClusterIdentity;
