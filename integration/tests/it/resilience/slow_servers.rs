@@ -121,3 +121,16 @@ fn a_starved_leader_stays() {
         }
     });
 }
+
+#[test]
+#[ignore = "slow; run .ci/resilience"]
+fn the_leader_leaves_on_slow_disks_and_links() {
+    let slow = start(0, 0);
+    let leader = slow.cluster.wait_leader().unwrap();
+    slow.set_fsync(Duration::from_secs(1)).unwrap();
+    slow.set_round_trip(Duration::from_millis(400)).unwrap();
+
+    let mut command = Command::new(Program::under_test().path().unwrap());
+    let output = command.args(["leave", &format!("-http-addr={}", slow.cluster.http(leader))]).output().unwrap();
+    assert!(output.status.success(), "{output:?}\n{}", slow.cluster.log_tails());
+}
