@@ -184,7 +184,7 @@ impl ClusterStatus {
         let mut route_only = Self { takeover, ..Self::default() };
         if route_only.is_proxied() {
             route_only.has_leader = takeover.is_some_and(|route| !route.paused)
-                && fetch(client, status::leader(), None).await.is_ok_and(|address| !address.is_empty());
+                && fetch(client, status::leader(), datacenter).await.is_ok_and(|address| !address.is_empty());
             return Ok(route_only);
         }
 
