@@ -204,7 +204,7 @@ fn check_marker(path: &Path, datacenter: &DatacenterName, consul: Option<&Path>)
             "data_dir {display_path}: belongs to datacenter {found:?} according to {MARKER_FILE}, but this agent is in \
              {expected:?}; set datacenter = {found:?}, or use a different data_dir. To rename a datacenter, run \
              `tribune snapshot save` under its old name, start the servers with empty data directories, and run \
-             `tribune snapshot restore`"
+             `tribune snapshot restore -force`"
         ))
     );
     Ok(())

@@ -267,11 +267,14 @@ fn a_snapshot_carries_the_data_to_a_renamed_datacenter() {
     server.kill().unwrap();
     server.configure(&json!({"datacenter": "renamed"})).unwrap();
     let (_, output) = server.start_refused().unwrap();
-    assert!(output.contains("`tribune snapshot save`") && output.contains("`tribune snapshot restore`"), "{output}");
+    assert!(
+        output.contains("`tribune snapshot save`") && output.contains("`tribune snapshot restore -force`"),
+        "{output}"
+    );
 
     std::fs::remove_dir_all(server.data_dir()).unwrap();
     server.restart().unwrap();
-    let restored = Request::new("PUT", "/v1/snapshot").body(snapshot).send(server.http()).unwrap();
+    let restored = Request::new("PUT", "/v1/snapshot?force").body(snapshot).send(server.http()).unwrap();
     assert_eq!(restored.status, 200, "{}", restored.text());
     assert_eq!(server.get("/v1/kv/kept?raw&dc=renamed").unwrap().text(), "1");
 }
