@@ -137,8 +137,7 @@ impl ChaosCluster {
         };
 
         let histories = Mutex::new(Histories::new());
-        let mut faults = FaultInjector::new(&mut self.cluster, self.network.as_ref(), &self.disks);
-        thread::scope(|scope| {
+        let events = thread::scope(|scope| {
             for client in 0..CLIENTS {
                 let run = &run;
                 let histories = &histories;
@@ -146,10 +145,13 @@ impl ChaosCluster {
                 scope.spawn(move || run_client::<M, C>(new_client(client), run, histories));
             }
             let _until = SetOnDrop(&run.stopped);
+            tribune_integration::eventually("all servers have a snapshot", crate::LIMIT, || Ok(self.has_snapshots()))
+                .unwrap();
+            let mut faults = FaultInjector::new(&mut self.cluster, self.network.as_ref(), &self.disks);
             faults.inject_for(Duration::from_secs(seconds));
+            faults.events().to_owned()
         });
 
-        let events = faults.events().to_owned();
         assert!(self.has_snapshots(), "a server has no snapshot, so restarting from one was not tested");
         let histories = histories.into_inner().unwrap();
         check_histories::<M>(&histories, &events)
