@@ -234,19 +234,34 @@ impl FederationTransport {
         datacenter: &DatacenterName,
         request: &BalancedRequest,
     ) -> Result<Response<RemoteBody>, CallError> {
-        let gateways = self.topology.gateways(datacenter);
-        let mut sending = pin!(self.balancer.send(&gateways, request, self.silence_limit(&gateways)));
-        let sent = match request.kind {
-            RequestKind::Read => match timeout(SUSPECT_AFTER, &mut sending).await {
-                Ok(sent) => sent,
-                Err(_) => {
-                    self.topology.suspect(datacenter);
-                    sending.await
-                }
-            },
-            RequestKind::Wait(_) | RequestKind::Watch(_) | RequestKind::Write => sending.await,
-        };
-        sent.inspect_err(|_| self.topology.suspect(datacenter))
+        loop {
+            let started = Instant::now();
+            let gateways = self.topology.gateways(datacenter);
+            let mut sending = pin!(self.balancer.send(&gateways, request, self.silence_limit(&gateways)));
+            let sent = match request.kind {
+                RequestKind::Read => match timeout(SUSPECT_AFTER, &mut sending).await {
+                    Ok(sent) => sent,
+                    Err(_) => {
+                        self.topology.suspect(datacenter);
+                        sending.await
+                    }
+                },
+                RequestKind::Wait(_) | RequestKind::Watch(_) => match sending.await {
+                    // In a rolling restart, a blocking query can outlive all servers that it has started with.
+                    Err(CallError::NotSent(_)) if started.elapsed() > SUSPECT_AFTER && self.has_gateway(datacenter) => {
+                        continue;
+                    }
+                    sent => sent,
+                },
+                RequestKind::Write => sending.await,
+            };
+            return sent.inspect_err(|_| self.topology.suspect(datacenter));
+        }
+    }
+
+    /// Returns whether the datacenter has a server that is not ejected.
+    fn has_gateway(&self, datacenter: &DatacenterName) -> bool {
+        self.balancer.statuses(&self.topology.gateways(datacenter)).iter().any(|status| status.is_available)
     }
 
     /// Returns the result of a direct attempt, or relays the request if it was not processed.

@@ -138,6 +138,20 @@ async fn writes_and_blocking_queries_detect_dead_link() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_blocking_query_moves_to_a_server_that_started_after_it() {
+    let world = World::default();
+    world.put_echo("dc2", "old", ms(5000));
+    world.link("old", Link::OneWay);
+    let forwarder = world.forwarder("dc1");
+    let restart = async {
+        tokio::time::sleep(ms(4000)).await;
+        world.put_echo("dc2", "new", NOW);
+    };
+    let ((status, _, body), ()) = tokio::join!(fetch(&forwarder, "dc2", "/v1/kv/a?index=5&wait=60s"), restart);
+    assert!(status == 200 && body.starts_with("new "), "{status} {body}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn slow_gateway_triggers_hedged_request() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
