@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tribune_core::DatacenterName;
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
-use tribune_remote::{ForwardingConfig, Uplink, UplinkAuthorizerConfig};
+use tribune_rpc::{ForwardingConfig, Uplink, UplinkAuthorizerConfig};
 
 use crate::config::settings::Settings;
 use crate::membership;

@@ -25,10 +25,10 @@ use tribune_api::clients::DNS_PROGRAM;
 use tribune_api::query_parameters::is_likely_blocking;
 use tribune_core::RemoteLookup;
 use tribune_dns::{DnsServer, DnsSockets, DnsSources, LiveDnsConfig};
+use tribune_federation::RpcService;
 use tribune_gossip::GossipTasks;
 use tribune_http::UserEvents as _;
 use tribune_net::{Acceptor, ConnectionLimiter, Listener};
-use tribune_remote::RpcService;
 
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::acl::token_authority::TokenAuthorities;

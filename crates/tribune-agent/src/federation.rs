@@ -21,13 +21,14 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use tribune_core::{Catalog, DatacenterName};
+use tribune_federation::{
+    CatalogMirror, Forwarder, LinkTransports, Links, LinksConfig, MirrorConfig, MirrorStore, PreparedQueryExecutor,
+    WanAddressFilter,
+};
 use tribune_gossip::{AllowedNetworks, GossipPool};
 use tribune_net::{Acceptor, ClientAuth, NodeClient, TlsCredentials, TwoWayTransport};
 use tribune_raft::Replica;
-use tribune_remote::{
-    CatalogMirror, Forwarder, ForwardingConfig, LinkTransports, Links, LinksConfig, MirrorConfig, MirrorStore,
-    PreparedQueryExecutor, WanAddressFilter,
-};
+use tribune_rpc::ForwardingConfig;
 
 use crate::leader::{AclReplicator, ReplicationToken, SharedReplicationStatus, watch_datacenter_links};
 use crate::listeners::connection_limits::{WAN_SIXTEENTHS, share_open_files};

@@ -38,13 +38,13 @@ use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
 use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
 use tribune_dns::LiveDnsConfig;
+use tribune_federation::{DcLayer, PreparedQueryExecutor};
 use tribune_gossip::{GossipPool, MemberStatus};
 use tribune_http::{
     AgentApiConfig, AgentOperations, DatacenterApiConfig, ForwardedRequestMetrics, HttpService, OperationError,
     ReceivedEvents, ServerOperations as _,
 };
 use tribune_local::LocalAgent;
-use tribune_remote::{DcLayer, PreparedQueryExecutor};
 
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::acl::token_authority::TokenAuthorities;

@@ -20,11 +20,11 @@ use tracing::{info, warn};
 use tribune_auth::CatalogAuthorizer;
 use tribune_core::state::AccessScope;
 use tribune_core::{Authorizer, DatacenterName, NoAccessControl};
+use tribune_federation::ServiceClientObserver;
 use tribune_gossip::{CLUSTER_TAG, GossipPool, MemberStatus};
 use tribune_http::ServiceClients;
 use tribune_net::{Acceptor, NodeClient, NodeEndpoint};
 use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage, ServerInfo};
-use tribune_remote::ServiceClientObserver;
 
 use crate::config::settings::{BootstrapMode, NodeRole, Settings};
 use crate::data_dir::RAFT_DIR;

@@ -3,7 +3,7 @@
 //! [`agent_router`] serves the node's endpoints (`/v1/agent/…`), [`event_router`] serves user events, and
 //! [`datacenter_router`] serves the replicated state (catalog, health, KV, sessions, ACLs and more). A server merges
 //! all three routers and a client agent the first two. [`HttpService`] wraps the result and applies Consul's rules for
-//! paths, methods and response formats. Handlers serve only the local datacenter; `tribune-remote` routes `?dc`.
+//! paths, methods and response formats. Handlers serve only the local datacenter; `tribune-federation` routes `?dc`.
 //!
 //! ```text
 //!   HttpService ─▶ middleware ─▶ extract ─▶ routes ─┬─▶ LocalAgent, Replica, AgentOperations, ServerOperations

@@ -10,7 +10,7 @@ use tribune_integration::Scenario;
 use crate::repository;
 
 /// The workspace crates that each crate may depend on. Unlisted crates may depend on none.
-const EDGES: [(&str, &[&str]); 19] = [
+const EDGES: [(&str, &[&str]); 20] = [
     ("api", &["core"]),
     ("net", &["core", "trust-store"]),
     ("auth", &["core", "trust-store"]),
@@ -23,7 +23,8 @@ const EDGES: [(&str, &[&str]); 19] = [
     ("nacos", &["core", "api", "net", "local"]),
     ("xds", &["core", "net"]),
     ("auto-join", &["auth", "trust-store"]),
-    ("remote", &["core", "api", "net"]),
+    ("rpc", &["core", "api", "net"]),
+    ("federation", &["core", "api", "net", "rpc"]),
     ("client", &["core", "api", "trust-store"]),
     ("ui", &["api"]),
     ("takeover", &["core", "api", "net", "raft", "local", "client"]),
@@ -41,7 +42,8 @@ const EDGES: [(&str, &[&str]); 19] = [
             "http",
             "dns",
             "nacos",
-            "remote",
+            "rpc",
+            "federation",
             "client",
             "ui",
             "takeover",

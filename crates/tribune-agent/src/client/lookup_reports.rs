@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tracing::debug;
 use tribune_local::SyncAuthorizer;
-use tribune_remote::Uplink;
+use tribune_rpc::Uplink;
 
 /// Interval between reports. It is short compared with the 30 seconds over which servers average request rates.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);

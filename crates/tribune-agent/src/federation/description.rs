@@ -16,9 +16,9 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 use tribune_core::DatacenterName;
 use tribune_core::federation::{ClusterId, DatacenterEntry, WanServer, WanServerStatus};
+use tribune_federation::Links;
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_raft::Replica;
-use tribune_remote::Links;
 
 use crate::host_port::resolve_host;
 use crate::membership;

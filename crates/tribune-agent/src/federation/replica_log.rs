@@ -3,8 +3,8 @@
 use futures::future::BoxFuture;
 use tribune_core::federation::{ClusterId, FederationChange};
 use tribune_core::{Authority, CallError, Command};
+use tribune_federation::FederationLog;
 use tribune_raft::Replica;
-use tribune_remote::FederationLog;
 
 pub(super) struct ReplicaFederationLog {
     pub(super) replica: Replica,

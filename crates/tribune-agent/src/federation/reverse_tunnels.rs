@@ -12,8 +12,8 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 use tracing::{debug, info};
 use tribune_core::federation::WanServerStatus;
+use tribune_federation::Links;
 use tribune_net::{NodeClient, NodeEndpoint};
-use tribune_remote::Links;
 
 /// Minimum delay before a tunnel is opened again. Jitter adds up to the same again.
 const RETRY_PAUSE: Duration = Duration::from_millis(750);

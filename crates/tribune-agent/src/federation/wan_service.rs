@@ -11,7 +11,7 @@ use http::StatusCode;
 use tokio::runtime::Handle;
 use tower::ServiceExt;
 use tribune_core::check::PROBE_HEADER;
-use tribune_remote::{Gateway, RpcService};
+use tribune_federation::{Gateway, RpcService};
 
 use super::Federation;
 use crate::listeners::http_frontend::HttpFrontend;

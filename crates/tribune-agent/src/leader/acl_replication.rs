@@ -23,8 +23,8 @@ use tribune_core::acl::{AclChange, AclReplicationStatus, TokenSecret};
 use tribune_core::federation::{ClusterId, FederationChange};
 use tribune_core::state::AclTable;
 use tribune_core::{Authority, Backoff, CallError, Command, CommandOutcome, DatacenterName, Index, State, Topic};
+use tribune_federation::{AclCopyRequest, AclDigests, AclUpdate, AdmissionWriter, Forwarder, WanTopology};
 use tribune_raft::{RaftRole, Replica};
-use tribune_remote::{AclCopyRequest, AclDigests, AclUpdate, AdmissionWriter, Forwarder, WanTopology};
 
 use super::acl_primary::run_for_each_primary;
 use super::current_timestamp;

@@ -8,8 +8,8 @@ use tracing::{info, warn};
 use tribune_api::federation::primary_disagreement;
 use tribune_core::federation::{FederationStatus, LinkState};
 use tribune_core::{Authority, Command, DatacenterName};
+use tribune_federation::Links;
 use tribune_raft::Replica;
-use tribune_remote::Links;
 
 /// Interval between looks at the links.
 const INTERVAL: Duration = Duration::from_secs(1);

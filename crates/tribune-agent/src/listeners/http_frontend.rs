@@ -25,12 +25,13 @@ use tribune_api::in_process::InProcessAgent;
 use tribune_api::query_parameters::routed_path;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{DatacenterName, ForeignCatalogs as _};
+use tribune_federation::DcLayer;
 use tribune_http::{
     BehindResponse, CrossSiteGuard, ForwardedRequestMetrics, HttpService, LeaderlessResponse, move_token_to_header,
     restore_in_redirect,
 };
 use tribune_net::{ClientAddress, RequestBody, mark_behind, mark_leaderless};
-use tribune_remote::{DcLayer, Uplink, accept_origin, is_api_path, remote_datacenter};
+use tribune_rpc::{Uplink, accept_origin, is_api_path, remote_datacenter};
 use tribune_takeover::{ConsulDatacenters, IdleCopyGuard, TakeoverParticipant};
 use tribune_ui::ReaderAddress;
 

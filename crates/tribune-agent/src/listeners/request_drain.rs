@@ -11,7 +11,7 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::warn;
 use tribune_net::STOPPING_HEADER;
-use tribune_remote::{NodeCall, is_api_path};
+use tribune_rpc::{NodeCall, is_api_path};
 
 /// How long a stop waits for writes in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -9,7 +9,7 @@ use tokio::time::{Instant, interval_at, sleep};
 use tracing::{info, warn};
 use tribune_core::acl::{Access, DefaultPolicy, Resource, Rule};
 use tribune_core::{Authority, AuthorizeError, Catalog, Index, TokenSource, Topic};
-use tribune_remote::DownPolicy;
+use tribune_rpc::DownPolicy;
 
 use super::{RunningNode, RunningRole};
 use crate::config::settings::AgentTokenPurpose;

@@ -22,7 +22,7 @@ use tribune_core::{Authority, DatacenterName, Index, NodeName, Timestamp};
 use tribune_gossip::{GossipPool, KeyringError, KeyringReport, MemberStatus};
 use tribune_http::{ForwardedCall, KeyringCommand, OperationError, ServerOperations};
 use tribune_net::{BODY_STALL_MAX, NodeTransport as _, REQUEST_TIME_MAX, RemoteBody, collect_body};
-use tribune_remote::write_origin;
+use tribune_rpc::write_origin;
 
 use super::{NO_FEDERATION, RunningNode, RunningRole};
 use crate::federation::{Federation, local_status};

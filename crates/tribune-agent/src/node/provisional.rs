@@ -11,7 +11,7 @@ use tribune_core::state::ProvisionalStatus;
 use tribune_gossip::{GossipMember, MemberStatus};
 use tribune_local::ProvisionalTargets;
 use tribune_net::{NodeEndpoint, NodeTransport};
-use tribune_remote::RemoteProvisionalCatalog;
+use tribune_rpc::RemoteProvisionalCatalog;
 
 use super::RunningNode;
 use super::role::RunningRole;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tribune_core::{Authorizer, Catalog};
 use tribune_dns::ServiceQueryObserver;
 use tribune_gossip::GossipPool;
-use tribune_remote::Uplink;
+use tribune_rpc::Uplink;
 
 use crate::client;
 use crate::federation::Federation;

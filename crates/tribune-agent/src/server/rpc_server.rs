@@ -43,12 +43,13 @@ use tokio::runtime::Handle;
 use tower::ServiceExt;
 use tribune_core::DatacenterName;
 use tribune_core::check::PROBE_HEADER;
+use tribune_federation::RpcService;
 use tribune_gossip::GossipPool;
 use tribune_http::is_addressed_by_ip;
 use tribune_nacos::{FORWARDED_BYTES_MAX, ForwardOutcome, ForwardedChange, NacosServer};
 use tribune_net::{ClearText, PeerIdentity, PeerRole, collect_body};
 use tribune_raft::{BODY_BYTES_MAX, RaftMethod, Replica};
-use tribune_remote::{RpcService, is_api_path};
+use tribune_rpc::is_api_path;
 use tribune_takeover::{TAKEOVER_PATH, TAKEOVER_REQUEST_BYTES_MAX, TakeoverCoordinator};
 
 use super::agent_ca_store::AGENT_CA_PATH;

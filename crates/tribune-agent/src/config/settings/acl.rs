@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tribune_client::AgentAddress;
 use tribune_core::acl::{DefaultPolicy, POD_TOKEN_FILE, TokenSecret, is_identity_name};
-use tribune_remote::DownPolicy;
+use tribune_rpc::DownPolicy;
 
 use super::{AgentTokenPurpose, AgentTokenSet};
 use crate::config::{Config, SecretText};

@@ -20,11 +20,12 @@ use tribune_core::acl::{
 use tribune_core::federation::Promotion;
 use tribune_core::state::AccessScope;
 use tribune_core::{AuthorizeError, Authorizer as _, NodeName, Timestamp};
+use tribune_federation::{Gateway, RpcService, WanRoute};
 use tribune_net::{
     DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint, NodeTransport, PeerIdentity, PeerRole, RemoteBody, remote_body,
 };
 use tribune_raft::{Config, ReplicaStorage, ServerInfo};
-use tribune_remote::{ForwardError, Gateway, RpcService, WanRoute};
+use tribune_rpc::ForwardError;
 
 use super::*;
 

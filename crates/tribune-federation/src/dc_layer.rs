@@ -1,0 +1,152 @@
+//! Routing by datacenter. Requests with no `?dc` or the local one pass through unchanged, as do the reads that the
+//! local routes serve from the cache of remote services. All others are forwarded.
+
+use std::sync::Arc;
+
+use axum::extract::Request;
+use axum::response::IntoResponse;
+use http::{Method, StatusCode};
+use tribune_api::query_parameters::routed_path;
+use tribune_api::read_scope::{is_served_from_remote_cache, supports_all_datacenters};
+use tribune_api::request_token::token_or_anonymous;
+use tribune_api::{OriginAgent, QueryParameters};
+use tribune_core::federation::ALL_DATACENTERS;
+use tribune_core::{Authorizer, DatacenterName};
+use tribune_rpc::forward::error::ForwardError;
+use tribune_rpc::forward::target::{remote_datacenter, remote_query};
+
+use crate::forwarder::Forwarder;
+
+/// The error for `?dc=_all` on any other route.
+const ALL_IS_UNSUPPORTED: &str = "?dc=_all is supported only for GET on /v1/health/service/, /v1/catalog/service/ and \
+                                  /v1/catalog/services; name one datacenter";
+
+/// A layer in front of a node's single-datacenter routes.
+pub struct DcLayer {
+    own: DatacenterName,
+    forwarder: Option<Forwarder>,
+    authorizer: Arc<dyn Authorizer>,
+    use_cache: bool,
+}
+
+impl DcLayer {
+    /// Creates a layer for a node in datacenter `own`. Without a forwarder, all other datacenters are unknown.
+    pub fn new(own: DatacenterName, forwarder: Option<Forwarder>, authorizer: Arc<dyn Authorizer>) -> Self {
+        Self { own, forwarder, authorizer, use_cache: true }
+    }
+
+    /// Sets whether `?cached` has an effect on the requests that enter at this node (`http_config.use_cache`).
+    #[must_use]
+    pub fn with_use_cache(self, use_cache: bool) -> Self {
+        Self { use_cache, ..self }
+    }
+
+    /// Returns whether a request must go to [`DcLayer::handle`] instead of the local routes.
+    pub fn is_remote(&self, request: &Request) -> bool {
+        let Some(query) = remote_query(&self.own, request.uri()) else { return false };
+        if request.method() != Method::GET {
+            return true;
+        }
+        let path = routed_path(request.uri().path());
+        let name = query.datacenter().unwrap_or_default();
+        if name.eq_ignore_ascii_case(ALL_DATACENTERS) {
+            return !supports_all_datacenters(&path);
+        }
+        !(is_served_from_remote_cache(&path, &query) && self.may_use_cache(name, &query, request))
+    }
+
+    /// Handles a request that concerns other datacenters.
+    pub async fn handle(&self, request: Request) -> axum::response::Response {
+        let named = remote_datacenter(&self.own, request.uri()).map(|name| name.to_lowercase());
+        if named.as_deref() == Some(ALL_DATACENTERS) {
+            return ForwardError::refused(StatusCode::BAD_REQUEST, ALL_IS_UNSUPPORTED).to_response().into_response();
+        }
+        match (named.and_then(|name| DatacenterName::new(name).ok()), &self.forwarder) {
+            (Some(datacenter), Some(forwarder)) => forwarder.handle(&datacenter, request).await.into_response(),
+            _ => ForwardError::UnknownDatacenter.to_response().into_response(),
+        }
+    }
+
+    /// Returns whether the cache of remote services may serve a caller. A token that is unknown here may be known in
+    /// the other datacenter, so its requests are forwarded.
+    fn may_use_cache(&self, name: &str, query: &QueryParameters, request: &Request) -> bool {
+        let (Some(forwarder), Ok(datacenter)) = (&self.forwarder, DatacenterName::new(name.to_lowercase())) else {
+            return false;
+        };
+        let origin = request.extensions().get::<Arc<OriginAgent>>();
+        let secret = || token_or_anonymous(query, request.headers());
+        origin.map_or(self.use_cache, |origin| origin.settings.use_cache)
+            && !matches!(forwarder.topology().route(&datacenter), Err(ForwardError::UnknownDatacenter))
+            && (self.authorizer.default_policy().is_none() || self.authorizer.cached(&secret()).is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::{Body, to_bytes};
+    use tribune_core::NoAccessControl;
+
+    use super::*;
+
+    async fn fetch(uri: &str) -> (u16, String) {
+        let layer = DcLayer::new(DatacenterName::new("dc1").unwrap(), None, Arc::new(NoAccessControl));
+        let request = Request::get(uri).body(Body::empty()).unwrap();
+        let response = match layer.is_remote(&request) {
+            false => request.uri().to_string().into_response(),
+            true => layer.handle(request).await,
+        };
+        let (head, body) = response.into_parts();
+        let body = to_bytes(body, usize::MAX).await.unwrap();
+        (head.status.as_u16(), String::from_utf8(body.to_vec()).unwrap())
+    }
+
+    #[tokio::test]
+    async fn local_requests_pass_through_unchanged() {
+        for uri in [
+            "/v1/catalog/nodes",
+            "/v1/catalog/nodes?dc=dc1&a=b",
+            "/v1/catalog/nodes?dc=DC1",
+            "/v1/catalog/nodes?dc=&stale",
+            "/v1/catalog/nodes?dc=dc1&dc=dc2",
+            "/v1/catalog/nodes?filter=dc",
+            "/v1/catalog/nodes?dc=%zz",
+            "/v1/agent/self?dc=dc2",
+            "/v1/%61gent/self?dc=dc2",
+            "/v1/event/list?dc=dc2",
+            "/v1/catalog/datacenters?dc=dc2",
+            "/rpc/propose?dc=dc2",
+            "/rpc/link?dc=dc2",
+            "/?dc=dc2",
+            "/v1/catalog/nodes?datacenter=dc1",
+            "/v1/catalog/nodes?dc=dc1&datacenter=dc2",
+            "/v1/catalog/services?dc=_all",
+            "/v1/health/service/web?datacenter=_ALL",
+        ] {
+            assert_eq!(fetch(uri).await, (200, uri.to_owned()));
+        }
+    }
+
+    #[tokio::test]
+    async fn dc_all_is_rejected_on_unsupported_endpoints() {
+        assert_eq!(fetch("/v1/kv/a?dc=_all").await, (400, ALL_IS_UNSUPPORTED.to_owned()));
+        let layer = DcLayer::new(DatacenterName::new("dc1").unwrap(), None, Arc::new(NoAccessControl));
+        let write = Request::put("/v1/catalog/services?dc=_all").body(Body::empty()).unwrap();
+        assert!(layer.is_remote(&write));
+        assert_eq!(layer.handle(write).await.status(), 400);
+    }
+
+    #[tokio::test]
+    async fn remote_request_fails_without_forwarder() {
+        for uri in [
+            "/v1/catalog/nodes?dc=dc2",
+            "/v1/catalog/nodes?%64%63=x",
+            "/v1/health/service/web?passing&dc=%64c2",
+            "/v1/status/leader?dc=x",
+            "/v1/catalog/nodes?datacenter=dc2",
+            "/v1/health/service/web?cached&dc=dc2",
+            "/v1/event/fire/deploy?dc=dc2",
+        ] {
+            assert_eq!(fetch(uri).await, (500, "No path to datacenter".to_owned()));
+        }
+    }
+}

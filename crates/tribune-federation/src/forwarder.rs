@@ -1,0 +1,460 @@
+//! Forwards requests to other datacenters: directly to a gateway there or, when none can be reached, by relay through
+//! one third datacenter.
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::future::{Either, join_all, ready, select};
+use http::{HeaderValue, Request, Response, StatusCode};
+use http_body::Body;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+use tribune_api::headers;
+use tribune_core::acl::TokenSecret;
+use tribune_core::{Authority, CallError, Catalog, DatacenterName, Index};
+use tribune_net::{
+    BODY_STALL_MAX, BalancedRequest, Balancer, DiscoveredEndpoint, EndpointStatus, FAILURE_HEADER, NOT_FEDERATED,
+    NodeEndpoint, NodeTransport, RemoteBody, WAN_SILENCE_MAX, wait_for_silence, without_response_markers,
+};
+use tribune_rpc::forward::error::ForwardError;
+use tribune_rpc::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
+use tribune_rpc::forward::request::{self, CLUSTER_HEADER, ForwardedRequest, RequestKind, TO_CLUSTER_HEADER};
+use tribune_rpc::forward::target::NodeCall;
+use tribune_rpc::{CatalogCache, CatalogCacheConfig};
+
+use crate::outbound_tokens::OutboundTokens;
+use crate::topology::{WanRoute, WanTopology};
+
+/// These routes need no token, so none is sent. `tribune status` and the web UI call them in every datacenter.
+const STATUS_PREFIX: &str = "/v1/status/";
+/// Time after which an unanswered read has the link checked, so that the route is up to date soon after the read fails.
+const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+/// Time for which a datacenter that failed to reach another is not used as a relay to it.
+const FAILED_RELAY_PAUSE: Duration = Duration::from_secs(2);
+/// Maximum number of remembered failed relay pairs.
+const FAILED_RELAYS_MAX: usize = 1024;
+
+/// Forwards requests to other datacenters. Clones are cheap and share state.
+#[derive(Clone)]
+pub struct Forwarder {
+    transport: Arc<FederationTransport>,
+    fetcher: Arc<ResponseFetcher>,
+}
+
+impl Forwarder {
+    /// Creates the forwarder for a server in datacenter `own`.
+    pub fn new(
+        own: DatacenterName,
+        catalog: Arc<dyn Catalog>,
+        transport: Arc<dyn NodeTransport>,
+        topology: Arc<dyn WanTopology>,
+        config: ForwardingConfig,
+    ) -> Self {
+        let transport = Arc::new(FederationTransport {
+            balancer: Balancer::for_wan(transport.clone(), request::ping_request(&own), config.seed),
+            own,
+            tokens: OutboundTokens::new(catalog.clone(), topology.acl_primary()),
+            catalog,
+            nodes: transport,
+            topology,
+            failed_relays: Mutex::default(),
+        });
+        let fetcher = Arc::new(ResponseFetcher::new(transport.clone(), config));
+        Self { transport, fetcher }
+    }
+
+    /// Serves a client's request for `datacenter`, from the cache if the client allows it. Failures become responses
+    /// with Consul's error messages.
+    pub async fn handle<B>(&self, datacenter: &DatacenterName, request: Request<B>) -> Response<RemoteBody>
+    where
+        B: Body<Data = Bytes>,
+        B::Error: std::error::Error + 'static,
+    {
+        // Boxed to keep the futures of local requests small.
+        Box::pin(async move {
+            let forwarded = match request::from_client_request(request).await {
+                // The other datacenter does not know this one's nodes.
+                Ok(forwarded) => forwarded.resolve_near_agent(None),
+                Err(failure) => return failure.to_response(),
+            };
+            self.fetcher.handle(datacenter, forwarded).await
+        })
+        .await
+    }
+
+    /// Returns all known datacenters, including the local one.
+    pub fn datacenters(&self) -> Vec<DatacenterName> {
+        self.transport.topology.datacenters()
+    }
+
+    /// Returns the recent health of a datacenter's gateways, best first.
+    pub fn gateway_statuses(&self, datacenter: &DatacenterName) -> Vec<EndpointStatus> {
+        self.transport.balancer.statuses(&self.transport.topology.gateways(datacenter))
+    }
+
+    /// Returns the time of the last contact with a datacenter, or `None` if there was none.
+    pub fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
+        self.transport.last_contact(datacenter)
+    }
+
+    /// Relays another datacenter's request directly, without a further relay.
+    pub(crate) async fn relay(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let transport = &*self.transport;
+        let route = transport.topology.route(datacenter)?;
+        if !route.is_direct {
+            return Err(ForwardError::Unreachable);
+        }
+        metrics::counter!("tribune.wan.relayed").increment(1);
+        if forwarded.target.node_call() == Some(NodeCall::Feed) {
+            let endpoint = transport.topology.stream_endpoint(datacenter, false).await;
+            let endpoint = endpoint.map_err(|_| ForwardError::Unreachable)?;
+            return Box::pin(transport.send_pinned(datacenter, &endpoint, forwarded)).await;
+        }
+        let request = transport.address(forwarded, &route)?;
+        let sent = transport.send_directly(datacenter, &request).await;
+        transport.check_response(datacenter, sent.map_err(|error| ForwardError::from_balancer(error, &request))?)
+    }
+
+    /// Sends a call to the WAN port of each server of this datacenter, including this one. Failures are only logged.
+    pub(crate) async fn notify_own_servers(&self, call: NodeCall, body: Bytes) {
+        let FederationTransport { own, nodes, topology, .. } = &*self.transport;
+        let forwarded = ForwardedRequest::node_call(call, body, RequestKind::Read).via(own);
+        let Ok(request) = forwarded.to_request() else { return };
+        let servers = topology.gateways(own);
+        let deadline = Instant::now() + WAN_SILENCE_MAX;
+        let calls: Vec<_> = servers.iter().map(|to| nodes.fetch(&to.endpoint, request.clone(), deadline)).collect();
+        for error in join_all(calls).await.into_iter().filter_map(Result::err) {
+            tracing::debug!(?call, %error, "failed to notify a server of this datacenter");
+        }
+    }
+
+    /// Returns the members of the federation and the routes to them.
+    pub(crate) fn topology(&self) -> &Arc<dyn WanTopology> {
+        &self.transport.topology
+    }
+
+    /// Returns the catalog of this datacenter.
+    pub(crate) fn catalog(&self) -> &Arc<dyn Catalog> {
+        &self.transport.catalog
+    }
+
+    /// Returns the underlying uncached transport.
+    pub(crate) fn datacenter_transport(&self) -> Arc<dyn DatacenterTransport> {
+        self.transport.clone()
+    }
+
+    /// Creates a cache of other datacenters' catalogs, for DNS.
+    pub fn catalog_cache(&self, config: CatalogCacheConfig) -> CatalogCache {
+        CatalogCache::new(self.datacenter_transport(), config)
+    }
+}
+
+/// Reaches other datacenters, directly or by relay.
+struct FederationTransport {
+    own: DatacenterName,
+    catalog: Arc<dyn Catalog>,
+    tokens: OutboundTokens,
+    balancer: Balancer,
+    /// For the calls that go to one particular server.
+    nodes: Arc<dyn NodeTransport>,
+    topology: Arc<dyn WanTopology>,
+    /// Maps `(relay, target)` pairs that failed to the time at which the entry expires.
+    failed_relays: Mutex<HashMap<(DatacenterName, DatacenterName), Instant>>,
+}
+
+impl DatacenterTransport for FederationTransport {
+    fn send<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        forwarded: ForwardedRequest,
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> {
+        Box::pin(async move {
+            if matches!(forwarded.target.node_call(), Some(NodeCall::Feed | NodeCall::AclCopy)) {
+                return Box::pin(self.send_stream_call(datacenter, forwarded)).await;
+            }
+            let route = self.topology.route(datacenter)?;
+            if !route.exists() {
+                metrics::counter!("tribune.wan.failed_fast").increment(1);
+                return Err(ForwardError::Unreachable);
+            }
+
+            let shown = match forwarded.target.path().starts_with(STATUS_PREFIX) {
+                true => TokenSecret::ANONYMOUS,
+                false => self.tokens.shown_in(datacenter, forwarded.token())?,
+            };
+            let forwarded = forwarded.on_authority_of(&Authority::Bearer(shown)).with_datacenter(datacenter);
+            let request = self.address(forwarded, &route)?;
+            if !route.is_direct {
+                let relayed = Box::pin(self.send_by_relay(datacenter, route.relays, &request)).await;
+                return relayed.inspect_err(|_| self.topology.suspect(datacenter));
+            }
+
+            let mut direct = pin!(self.send_directly(datacenter, &request));
+            if request.kind == RequestKind::Read {
+                return match timeout(SUSPECT_AFTER, &mut direct).await {
+                    Ok(sent) => self.finish_or_relay(datacenter, sent, &request).await,
+                    Err(_) => Box::pin(self.hedge_by_relay(datacenter, direct, &request)).await,
+                };
+            }
+            self.finish_or_relay(datacenter, direct.await, &request).await
+        })
+    }
+
+    fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
+        let confirmed_at = self.topology.route(datacenter).ok().and_then(|route| route.confirmed_at);
+        self.balancer.last_contact(datacenter).max(confirmed_at)
+    }
+
+    fn token_version(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> Option<u64> {
+        Some(self.tokens.token_version(datacenter, secret))
+    }
+}
+
+impl FederationTransport {
+    /// Names the sending and the receiving cluster, so that no other cluster of the same name processes the request.
+    fn address(&self, mut forwarded: ForwardedRequest, route: &WanRoute) -> Result<BalancedRequest, ForwardError> {
+        for (name, cluster) in [(CLUSTER_HEADER, &self.topology.identity()), (TO_CLUSTER_HEADER, &route.cluster)] {
+            if let Some(value) = cluster.as_ref().and_then(|cluster| HeaderValue::from_str(&cluster.0).ok()) {
+                forwarded.headers.insert(name, value);
+            }
+        }
+        forwarded.via(&self.own).to_balanced()
+    }
+
+    /// Returns the time without a byte after which these servers count as unreachable.
+    fn silence_limit(&self, gateways: &[DiscoveredEndpoint]) -> Duration {
+        WAN_SILENCE_MAX + self.balancer.latency_allowance(gateways)
+    }
+
+    /// Sends a request to a server of the datacenter, and has the link checked if that fails.
+    async fn send_directly(
+        &self,
+        datacenter: &DatacenterName,
+        request: &BalancedRequest,
+    ) -> Result<Response<RemoteBody>, CallError> {
+        loop {
+            let started = Instant::now();
+            let gateways = self.topology.gateways(datacenter);
+            let mut sending = pin!(self.balancer.send(&gateways, request, self.silence_limit(&gateways)));
+            let sent = match request.kind {
+                RequestKind::Read => match timeout(SUSPECT_AFTER, &mut sending).await {
+                    Ok(sent) => sent,
+                    Err(_) => {
+                        self.topology.suspect(datacenter);
+                        sending.await
+                    }
+                },
+                RequestKind::Wait(_) | RequestKind::Watch(_) => match sending.await {
+                    // In a rolling restart, a blocking query can outlive all servers that it has started with.
+                    Err(CallError::NotSent(_)) if started.elapsed() > SUSPECT_AFTER && self.has_gateway(datacenter) => {
+                        continue;
+                    }
+                    sent => sent,
+                },
+                RequestKind::Write => sending.await,
+            };
+            return sent.inspect_err(|_| self.topology.suspect(datacenter));
+        }
+    }
+
+    /// Returns whether the datacenter has a server that is not ejected.
+    fn has_gateway(&self, datacenter: &DatacenterName) -> bool {
+        self.balancer.statuses(&self.topology.gateways(datacenter)).iter().any(|status| status.is_available)
+    }
+
+    /// Returns the result of a direct attempt, or relays the request if it was not processed.
+    async fn finish_or_relay(
+        &self,
+        datacenter: &DatacenterName,
+        sent: Result<Response<RemoteBody>, CallError>,
+        request: &BalancedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let is_rejected = match sent {
+            Ok(response) => return self.check_response(datacenter, response),
+            Err(error @ CallError::Unknown(_)) => return Err(ForwardError::from_balancer(error, request)),
+            Err(error) => matches!(error, CallError::Refused(_)),
+        };
+        match Box::pin(self.send_by_relay(datacenter, self.neighbors(), request)).await {
+            Err(ForwardError::Unreachable) if is_rejected => Err(self.not_federated(datacenter)),
+            relayed => relayed,
+        }
+    }
+
+    /// Completes a slow read. If the datacenter has sent nothing since, the read is also relayed, so that the direct
+    /// link and those of the relays are found silent at the same time. The relayed result counts only if the direct
+    /// attempt fails, because a relay may reject or restrict what the target allows.
+    async fn hedge_by_relay(
+        &self,
+        datacenter: &DatacenterName,
+        direct: impl Future<Output = Result<Response<RemoteBody>, CallError>> + Unpin,
+        request: &BalancedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let last_contact =
+            self.topology.gateways(datacenter).iter().filter_map(|to| self.nodes.last_received(&to.endpoint)).max();
+        if last_contact.is_some_and(|last_contact| last_contact > request.started) {
+            return self.finish_or_relay(datacenter, direct.await, request).await;
+        }
+        let relayed = pin!(self.send_by_relay(datacenter, self.neighbors(), request));
+        let (sent, relayed) = match select(direct, relayed).await {
+            Either::Left((sent, relayed)) => (sent, Either::Left(relayed)),
+            Either::Right((relayed, direct)) => (direct.await, Either::Right(ready(relayed))),
+        };
+        match sent {
+            Ok(response) => self.check_response(datacenter, response),
+            Err(_) => relayed.await,
+        }
+    }
+
+    /// Sends a feed or ACL replication call to the server that the link is connected to.
+    async fn send_stream_call(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        // ACL replication is authenticated by the certificates of both ends, so it takes no relay. Its token goes to
+        // the primary, even if it is a local one.
+        let is_feed = forwarded.target.node_call() == Some(NodeCall::Feed);
+        let endpoint = self.topology.stream_endpoint(datacenter, is_feed).await?;
+        if endpoint.datacenter != *datacenter && !self.may_relay(&endpoint.datacenter) {
+            return Err(ForwardError::Unreachable);
+        }
+        let shown = if is_feed { TokenSecret::ANONYMOUS } else { forwarded.token() };
+        let forwarded = forwarded.on_authority_of(&Authority::Bearer(shown)).with_datacenter(datacenter);
+        self.send_pinned(datacenter, &endpoint, forwarded).await
+    }
+
+    /// Sends a call to one server without pings, and abandons it when the link leaves that server.
+    async fn send_pinned(
+        &self,
+        datacenter: &DatacenterName,
+        endpoint: &NodeEndpoint,
+        forwarded: ForwardedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let balanced = self.address(forwarded, &self.topology.route(datacenter)?)?;
+        let deadline = balanced.deadline();
+        let BalancedRequest { request, kind, started, .. } = balanced;
+        // The link detects a dead server sooner than a blocking call can.
+        let due = if kind == RequestKind::Read { started } else { started + kind.wait_max() + BODY_STALL_MAX };
+        let silence = self.silence_limit(&self.topology.gateways(&endpoint.datacenter));
+        let sent = tokio::select! {
+            biased;
+            sent = self.nodes.send(endpoint, request, deadline) => sent,
+            () = self.topology.wait_for_move(datacenter, endpoint) => return Err(ForwardError::Unreachable),
+            () = wait_for_silence(&*self.nodes, endpoint, due, silence) => {
+                Err(CallError::NotSent("the server is silent".to_owned()))
+            }
+        };
+
+        let is_rejection = |response: &Response<RemoteBody>| {
+            response.headers().get(FAILURE_HEADER).is_some_and(|code| code == NOT_FEDERATED)
+        };
+        let failure = match sent {
+            Ok(response) if is_rejection(&response) => self.not_federated(&endpoint.datacenter),
+            Ok(response) => match self.check_response(datacenter, response) {
+                // A relay that does not know the datacenter says nothing about its existence.
+                Err(_) => ForwardError::Unreachable,
+                result => return result,
+            },
+            Err(CallError::Refused(reason)) => ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, reason),
+            Err(error) => ForwardError::from_call(error, kind),
+        };
+        self.topology.suspect(datacenter);
+        Err(failure)
+    }
+
+    /// Sends a request through those of the candidates that may relay it, one at a time, nearest first.
+    async fn send_by_relay(
+        &self,
+        datacenter: &DatacenterName,
+        candidates: Vec<DatacenterName>,
+        request: &BalancedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let relays = self.usable_relays(candidates, datacenter);
+        let mut left: Vec<DiscoveredEndpoint> = relays.iter().flat_map(|dc| self.topology.gateways(dc)).collect();
+        let silence = self.silence_limit(&left);
+        let ends = Instant::now() + silence;
+        while !left.is_empty() && Instant::now() < ends {
+            let sent = self.balancer.send(&left, request, silence).await;
+            let response = sent.map_err(|error| ForwardError::from_balancer(error, request))?;
+            if ForwardError::from_response(&response).is_none() {
+                return self.check_response(datacenter, response);
+            }
+            let Some(through) = responding_datacenter(&response).filter(|it| relays.contains(it)) else { break };
+            self.note_failed_relay(&through, datacenter);
+            left.retain(|held| held.endpoint.datacenter != through);
+        }
+        Err(ForwardError::Unreachable)
+    }
+
+    /// Returns the datacenters that have a direct link. They stand in as relays from the failure of a direct request
+    /// until the link has noticed it too and the route names the relays that are known to work.
+    fn neighbors(&self) -> Vec<DatacenterName> {
+        let mut others = self.topology.nearest();
+        others.retain(|other| self.topology.route(other).is_ok_and(|route| route.is_direct));
+        others
+    }
+
+    /// Returns the candidates that may be able to relay to `to`.
+    fn usable_relays(&self, mut candidates: Vec<DatacenterName>, to: &DatacenterName) -> Vec<DatacenterName> {
+        candidates.retain(|dc| *dc != self.own && dc != to && self.may_relay(dc));
+        let now = Instant::now();
+        let mut failed = self.failed_relays.lock();
+        failed.retain(|_, until| *until > now);
+        candidates.retain(|dc| !failed.contains_key(&(dc.clone(), to.clone())));
+        candidates
+    }
+
+    fn may_relay(&self, datacenter: &DatacenterName) -> bool {
+        self.tokens.may_relay(datacenter) && !self.topology.is_restricted(datacenter)
+    }
+
+    fn not_federated(&self, remote: &DatacenterName) -> ForwardError {
+        ForwardError::NotFederated { from: self.own.clone(), to: remote.clone() }
+    }
+
+    fn note_failed_relay(&self, through: &DatacenterName, to: &DatacenterName) {
+        let mut relays = self.failed_relays.lock();
+        if relays.len() < FAILED_RELAYS_MAX {
+            relays.insert((through.clone(), to.clone()), Instant::now() + FAILED_RELAY_PAUSE);
+        }
+    }
+
+    /// Returns the response, or an error if the peer reports that it could not forward the request.
+    fn check_response(
+        &self,
+        datacenter: &DatacenterName,
+        response: Response<RemoteBody>,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        match ForwardError::from_response(&response) {
+            Some(failure) => Err(failure),
+            None => {
+                self.balancer.note_contact(datacenter);
+                Ok(limit_index(without_response_markers(response)))
+            }
+        }
+    }
+}
+
+/// Lowers an index that no correct peer sends to the largest one that clients can store.
+fn limit_index(mut response: Response<RemoteBody>) -> Response<RemoteBody> {
+    let parse = |value: &HeaderValue| value.to_str().ok()?.parse().ok().map(Index);
+    let is_invalid = |value: &HeaderValue| parse(value).is_none_or(|index| index > Index::MAX);
+    if response.headers().get_all(headers::INDEX).iter().any(is_invalid) {
+        response.headers_mut().insert(headers::INDEX, HeaderValue::from(Index::MAX.0));
+    }
+    response
+}
+
+/// Returns the datacenter that a response claims to come from.
+pub(crate) fn responding_datacenter(response: &Response<RemoteBody>) -> Option<DatacenterName> {
+    let name = response.headers().get(request::FROM_HEADER)?.to_str().ok()?;
+    DatacenterName::new(name).ok()
+}

@@ -1,0 +1,391 @@
+//! What a datacenter that matches `federation.restricted` may access: the exported services, and nothing else.
+//!
+//! A read of a service that is not exported is served as a read of a name that does not exist, so that it has the
+//! status, headers and blocking behavior of one. Indexes include that of the exports, so that a blocking query returns
+//! when they change.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::response::Response;
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use tribune_api::error::NO_CLUSTER_LEADER;
+use tribune_api::query_parameters::PercentEncoded;
+use tribune_api::{Layout, headers, json};
+use tribune_core::config_entry::ExportedServices;
+use tribune_core::state::SnapshotRecord;
+use tribune_core::{Authority, Catalog, DatacenterName, FoldedName, Index, State, Topic};
+use tribune_rpc::calls::{
+    CallErrorMessage, RESPONSE_BYTES_MAX, SliceRequest, SliceResponse, decode_message, encode_message,
+};
+use tribune_rpc::forward::error::ForwardError;
+use tribune_rpc::forward::request::{ForwardedRequest, RequestKind, TOKEN_HEADER, VIA_HEADER};
+use tribune_rpc::forward::target::{ApiPath, NodeCall, RequestTarget};
+
+use crate::topology::WanTopology;
+
+/// Set by a relay that restricts the origin of a request.
+pub(crate) const RESTRICTED_HEADER: HeaderName = HeaderName::from_static("x-tribune-restricted");
+/// The routes that read the one service whose name follows.
+const SERVICE_ROUTES: [&str; 3] = ["/v1/health/service/", "/v1/health/checks/", "/v1/catalog/service/"];
+/// The route that lists all services.
+const SERVICE_LIST_PATH: &str = "/v1/catalog/services";
+/// Maximum number of times that a request is served, if the exports change each time.
+const ATTEMPTS_MAX: usize = 4;
+/// Time after which the wait for a change of the exports is renewed.
+const EXPORTS_WAIT: Duration = Duration::from_secs(300);
+
+/// The datacenter on whose behalf a request arrives.
+pub(crate) struct RemoteCaller {
+    /// The datacenters that the request has passed, origin first. Never empty; the last is verified by its certificate.
+    pub(crate) via: Vec<DatacenterName>,
+    is_marked_restricted: bool,
+    topology: Arc<dyn WanTopology>,
+}
+
+impl RemoteCaller {
+    /// Parses a via path. Fails if it is empty or has an invalid name.
+    pub(crate) fn new(
+        via: &[String],
+        is_marked_restricted: bool,
+        topology: Arc<dyn WanTopology>,
+    ) -> Result<Self, ForwardError> {
+        let via: Option<Vec<_>> = via.iter().map(|name| DatacenterName::new(name.as_str()).ok()).collect();
+        let invalid = || ForwardError::refused(StatusCode::FORBIDDEN, "the request names an invalid source datacenter");
+        Ok(Self { via: via.filter(|via| !via.is_empty()).ok_or_else(invalid)?, is_marked_restricted, topology })
+    }
+
+    /// Returns the datacenter that made the request.
+    pub(crate) fn origin(&self) -> &DatacenterName {
+        &self.via[0]
+    }
+
+    /// Returns whether this datacenter or the relay restricts the caller now.
+    pub(crate) fn is_restricted(&self) -> bool {
+        self.is_marked_restricted || self.via.iter().any(|name| self.topology.is_restricted(name))
+    }
+}
+
+/// How a request of a restricted datacenter is served.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum RestrictedAccess {
+    /// Unchanged: the call reveals nothing, or applies the restriction itself.
+    Unfiltered,
+    /// A read of one service, by its route and decoded name.
+    Service(&'static str, String),
+    /// A slice of one service.
+    Slice(FoldedName, SliceRequest),
+    /// The list of services.
+    ServiceList,
+    /// Not at all.
+    Denied,
+}
+
+impl RestrictedAccess {
+    /// Classifies a request that `target` will serve.
+    pub(crate) fn of(forwarded: &ForwardedRequest, target: &DatacenterName) -> Self {
+        let query = &forwarded.query;
+        let is_for_others = query.datacenter().is_some_and(|name| !name.eq_ignore_ascii_case(target.as_str()));
+        if is_for_others || query.names_all_datacenters() || query.sameness_group().is_some() {
+            return Self::Denied;
+        }
+
+        match &forwarded.target {
+            RequestTarget::Call(NodeCall::Ping | NodeCall::Link | NodeCall::Feed | NodeCall::AclCopy) => {
+                Self::Unfiltered
+            }
+            RequestTarget::Call(NodeCall::Slice) => match decode_message::<SliceRequest>(&forwarded.body) {
+                Ok(request) => match (&request.topic, request.address) {
+                    (Topic::Service(name), None) => Self::Slice(name.clone(), request),
+                    _ => Self::Denied,
+                },
+                Err(_) => Self::Denied,
+            },
+            RequestTarget::Api(path) if forwarded.method == Method::GET => Self::of_route(&path.routed()),
+            RequestTarget::Api(_) | RequestTarget::Call(_) => Self::Denied,
+        }
+    }
+
+    fn of_route(path: &str) -> Self {
+        if path == SERVICE_LIST_PATH {
+            return Self::ServiceList;
+        }
+        let named = |route: &'static str| Some((route, path.strip_prefix(route).filter(|name| !name.is_empty())?));
+        SERVICE_ROUTES
+            .into_iter()
+            .find_map(named)
+            .map_or(Self::Denied, |(route, name)| Self::Service(route, name.into()))
+    }
+
+    /// Returns the error for a request that is denied.
+    pub(crate) fn denial(origin: &DatacenterName) -> ForwardError {
+        let text = format!(
+            "Permission denied: datacenter {origin} matches `federation.restricted`, and may only read the services \
+             that are exported to it"
+        );
+        ForwardError::Denied(text)
+    }
+}
+
+/// Serves the requests of restricted datacenters.
+pub(crate) struct ExportFilter {
+    catalog: Arc<dyn Catalog>,
+    /// The name that is read in place of a service that is not exported. It is random, so no service has it.
+    absent: FoldedName,
+}
+
+/// The exports to one datacenter, as of one state.
+struct ConsumerExports<'a> {
+    consumer: &'a DatacenterName,
+    exports: Option<ExportedServices>,
+    index: Index,
+}
+
+impl ConsumerExports<'_> {
+    fn allows(&self, service: &str) -> bool {
+        self.exports.as_ref().is_some_and(|exports| exports.allows(self.consumer, service))
+    }
+}
+
+impl ExportFilter {
+    pub(crate) fn new(catalog: Arc<dyn Catalog>) -> Self {
+        Self { catalog, absent: FoldedName::new(&format!("not-exported-{:032x}", rand::random::<u128>())) }
+    }
+
+    /// Serves a request of `consumer` for datacenter `own` with `serve`, and serves it again if the exports change
+    /// before the response is complete.
+    pub(crate) async fn handle<F: Future<Output = Result<Response, ForwardError>>>(
+        &self,
+        consumer: &DatacenterName,
+        own: &DatacenterName,
+        forwarded: ForwardedRequest,
+        serve: impl Fn(ForwardedRequest) -> F,
+    ) -> Result<Response, ForwardError> {
+        let access = match RestrictedAccess::of(&forwarded, own) {
+            RestrictedAccess::Denied => return Err(RestrictedAccess::denial(consumer)),
+            RestrictedAccess::Unfiltered => return serve(forwarded).await,
+            access => access,
+        };
+        for attempt in 0..ATTEMPTS_MAX {
+            let exports = {
+                let state = self.state()?;
+                ConsumerExports { consumer, exports: state.exported_services().cloned(), index: exports_index(&state) }
+            };
+            let request = self.rewrite(&access, forwarded.clone(), &exports, attempt == 0)?;
+            let response = tokio::select! {
+                biased;
+                response = serve(request) => response?,
+                () = self.wait_for_change(exports.index) => continue,
+            };
+            let response = self.filter(&access, &forwarded, &exports, response).await?;
+            if exports_index(&*self.state()?) == exports.index {
+                return Ok(response);
+            }
+        }
+        Err(ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, "the exported services are changing; retry shortly"))
+    }
+
+    fn state(&self) -> Result<Arc<State>, ForwardError> {
+        let state = self.catalog.cached(&Topic::Config, &Authority::Unrestricted);
+        state.ok_or_else(|| ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, NO_CLUSTER_LEADER))
+    }
+
+    /// Returns once the exports may have changed. After an error, the check that follows the response has to suffice.
+    async fn wait_for_change(&self, seen: Index) {
+        loop {
+            let waited =
+                self.catalog.wait_for_change(&Topic::Config, seen, EXPORTS_WAIT, &Authority::Unrestricted).await;
+            match waited.map(|state| exports_index(&state)) {
+                Ok(index) if index != seen => return,
+                // A catalog that is shutting down returns at once.
+                Ok(_) => tokio::time::sleep(Duration::from_millis(50)).await,
+                Err(_) => return std::future::pending().await,
+            }
+        }
+    }
+
+    /// Returns the request to serve. It blocks only if it `may_block` and its caller has seen the current exports.
+    fn rewrite(
+        &self,
+        access: &RestrictedAccess,
+        mut forwarded: ForwardedRequest,
+        exports: &ConsumerExports<'_>,
+        may_block: bool,
+    ) -> Result<ForwardedRequest, ForwardError> {
+        if let RestrictedAccess::Slice(name, request) = access {
+            let mut request = request.clone();
+            if !exports.allows(name.as_str()) {
+                request.topic = Topic::Service(self.absent.clone());
+            }
+            if !may_block || request.index < exports.index {
+                request.index = Index(0);
+                forwarded.kind = RequestKind::Read;
+            }
+            forwarded.body = encode_message(&request)?;
+            return Ok(forwarded);
+        }
+
+        let seen = forwarded.query.get_non_empty("index").and_then(|index| index.parse().ok());
+        if !may_block || seen.is_some_and(|seen| Index(seen) < exports.index) {
+            forwarded.query.remove("index");
+        }
+
+        // The order of the result would reveal whether a node exists.
+        forwarded.query.remove("near");
+        let mut kept = vec![TOKEN_HEADER, VIA_HEADER, header::CACHE_CONTROL];
+        if let RestrictedAccess::Service(route, name) = access {
+            // The name is encoded anew, so that the router reads exactly the one that was checked.
+            let name = if exports.allows(name) { name.as_str() } else { self.absent.as_str() };
+            let path = ApiPath::new(&format!("{route}{}", PercentEncoded(name)));
+            forwarded.target = RequestTarget::Api(path.ok_or_else(|| RestrictedAccess::denial(exports.consumer))?);
+            kept.push(header::ACCEPT_ENCODING);
+        }
+
+        let with_value = |name: HeaderName| forwarded.headers.get(&name).cloned().map(|value| (name, value));
+        forwarded.headers = kept.into_iter().filter_map(with_value).collect::<HeaderMap>();
+        Ok(forwarded)
+    }
+
+    /// Removes what is not exported from a response, and raises its index to that of the exports.
+    async fn filter(
+        &self,
+        access: &RestrictedAccess,
+        forwarded: &ForwardedRequest,
+        exports: &ConsumerExports<'_>,
+        response: Response,
+    ) -> Result<Response, ForwardError> {
+        let (mut head, mut body) = response.into_parts();
+        if head.status != StatusCode::OK {
+            return Ok(Response::from_parts(head, body));
+        }
+
+        let index = head.headers.get(headers::INDEX).and_then(|index| index.to_str().ok()?.parse::<u64>().ok());
+        if index.is_some_and(|index| index < exports.index.0) {
+            head.headers.insert(headers::INDEX, HeaderValue::from(exports.index.0));
+        }
+
+        let filtered = match access {
+            RestrictedAccess::Slice(name, _) => self.filter_slice(name, exports, &collect(body).await?)?,
+            RestrictedAccess::ServiceList => {
+                let is_pretty = forwarded.query.is_pretty() || forwarded.entry_settings().is_pretty;
+                let layout = if is_pretty { Layout::Pretty } else { Layout::Compact };
+                // These describe the unfiltered list.
+                for name in [headers::RESULTS_FILTERED, headers::CONTENT_HASH, header::ETAG.as_str()] {
+                    head.headers.remove(name);
+                }
+                filter_list(exports, &collect(body).await?, layout)?
+            }
+            _ => return Ok(Response::from_parts(head, body)),
+        };
+
+        head.headers.remove(header::CONTENT_LENGTH);
+        body = Body::from(filtered);
+        Ok(Response::from_parts(head, body))
+    }
+
+    fn filter_slice(
+        &self,
+        name: &FoldedName,
+        exports: &ConsumerExports<'_>,
+        body: &[u8],
+    ) -> Result<Bytes, ForwardError> {
+        let mut result: Result<SliceResponse, CallErrorMessage> = decode_message(body)?;
+        if let Ok(slice) = &mut result {
+            slice.index = slice.index.max(exports.index);
+            for record in &mut slice.records {
+                if let SnapshotRecord::Topic(Topic::Service(service), index) = record {
+                    *index = slice.index;
+                    if *service == self.absent {
+                        service.clone_from(name);
+                    }
+                }
+            }
+        }
+        encode_message(&result)
+    }
+}
+
+fn exports_index(state: &State) -> Index {
+    state.index_of(&Topic::Config)
+}
+
+async fn collect(body: Body) -> Result<Bytes, ForwardError> {
+    to_bytes(body, RESPONSE_BYTES_MAX).await.map_err(|error| unfilterable(&error))
+}
+
+fn filter_list(exports: &ConsumerExports<'_>, body: &[u8], layout: Layout) -> Result<Bytes, ForwardError> {
+    let services: BTreeMap<String, Vec<String>> = serde_json::from_slice(body).map_err(|error| unfilterable(&error))?;
+    Ok(json::object_to_vec(services.iter().filter(|(name, _)| exports.allows(name)), layout)?.into())
+}
+
+/// Logs the cause instead of returning it, because it may quote the unfiltered response.
+fn unfilterable(error: &dyn std::error::Error) -> ForwardError {
+    tracing::warn!(%error, "failed to filter a response for a restricted datacenter");
+    ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, "failed to filter the response by the exported services")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::RestrictedAccess::{Denied, Service, ServiceList, Slice, Unfiltered};
+    use super::*;
+    use tribune_rpc::forward::request::from_client_request;
+
+    fn access_of(forwarded: &ForwardedRequest) -> RestrictedAccess {
+        RestrictedAccess::of(forwarded, &DatacenterName::new("hub").unwrap())
+    }
+
+    #[tokio::test]
+    async fn only_reads_of_services_are_allowed() {
+        for (method, uri, expected) in [
+            ("GET", "/v1/health/service/web?dc=HUB&passing", Service("/v1/health/service/", "web".into())),
+            ("GET", "/v1/health/checks/a%2Fb", Service("/v1/health/checks/", "a/b".into())),
+            ("GET", "/%761/catalog/%73ervice/%2577eb", Service("/v1/catalog/service/", "%77eb".into())),
+            ("GET", "/v1/catalog/services?cached", ServiceList),
+            ("GET", "/v1/catalog/services/", Denied),
+            ("GET", "/v1/health/service/", Denied),
+            ("GET", "/v1/health/service/web?sg=europe", Denied),
+            ("GET", "/v1/health/service/web?sameness-group=europe", Denied),
+            ("GET", "/v1/health/service/web?dc=_all", Denied),
+            ("GET", "/v1/health/service/web?cached&datacenter=other", Denied),
+            ("GET", "/v1/health/connect/web", Denied),
+            ("GET", "/v1/catalog/nodes", Denied),
+            ("GET", "/v1/status/leader", Denied),
+            ("GET", "/v1/kv/a", Denied),
+            ("PUT", "/v1/catalog/services", Denied),
+        ] {
+            let request = http::Request::builder().method(method).uri(uri).body(Body::empty()).unwrap();
+            assert_eq!(access_of(&from_client_request(request).await.unwrap()), expected, "{method} {uri}");
+        }
+    }
+
+    #[test]
+    fn only_some_calls_are_allowed() {
+        let call = |call, body| access_of(&ForwardedRequest::node_call(call, body, RequestKind::Read));
+        let unfiltered: Vec<_> = NodeCall::ALL.into_iter().filter(|it| call(*it, Bytes::new()) != Denied).collect();
+        assert_eq!(unfiltered, [NodeCall::Ping, NodeCall::Link, NodeCall::Feed, NodeCall::AclCopy]);
+        assert_eq!(call(NodeCall::Feed, Bytes::new()), Unfiltered);
+
+        let web = FoldedName::new("web");
+        let slice = |topic, address| SliceRequest {
+            topic,
+            index: Index(0),
+            wait_ms: 0,
+            fresh: false,
+            address,
+            with_failover_group: false,
+        };
+
+        for (request, is_allowed) in [
+            (slice(Topic::Service(web.clone()), None), true),
+            (slice(Topic::Service(web.clone()), Some([10, 0, 0, 1].into())), false),
+            (slice(Topic::Node(web.clone()), None), false),
+            (slice(Topic::Services, None), false),
+        ] {
+            let expected = if is_allowed { Slice(web.clone(), request.clone()) } else { Denied };
+            assert_eq!(call(NodeCall::Slice, encode_message(&request).unwrap()), expected);
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! WAN federation: sends requests to other datacenters, and serves the calls of other datacenters and client agents.
+//!
+//! [`DcLayer`] wraps a node's HTTP service and routes `?dc`; the handlers behind it know only the local datacenter.
+//! Requests for other datacenters go through a [`Forwarder`] and arrive at a [`Gateway`]. [`RpcService`] serves the
+//! calls that `tribune-rpc` defines. Transport and discovery are traits from `tribune-net`, so this crate opens no
+//! sockets.
+//!
+//! ```text
+//!  DcLayer ─▶ Forwarder ─▶ ResponseFetcher ─ not cached ─▶ FederationTransport ─▶ net::Balancer
+//!                              │                           directly, else by relay
+//!                            ForwardCache, SingleFlight, CacheRefresher
+//! ```
+//!
+//! Metrics: `tribune.wan.attempts_failed` and `tribune.wan.answered` (by datacenter), `tribune.wan.hedged`,
+//! `tribune.wan.failed_fast`, `tribune.wan.relayed`, `tribune.wan.refused`, `tribune.wan.cache_hits`,
+//! `tribune.wan.cache_misses`, and `tribune.wan.stale_answers` and `tribune.wan.stale_slices` (served because no fresh
+//! data was available).
+
+mod acl_replication;
+mod dc_layer;
+mod forwarder;
+mod gateway;
+mod links;
+mod mirror;
+mod outbound_tokens;
+mod query_failover;
+mod service;
+mod topology;
+
+pub use acl_replication::acl_digests::AclDigests;
+pub use acl_replication::{AclCopyRequest, AclUpdate, AdmissionWriter};
+pub use dc_layer::DcLayer;
+pub use forwarder::Forwarder;
+pub use gateway::Gateway;
+pub use links::{FederationLog, InboundTunnels, LinkTransports, Links, LinksConfig, WanAddressFilter, WanJoinError};
+pub use mirror::{CatalogMirror, MirrorConfig, MirrorStore};
+pub use query_failover::PreparedQueryExecutor;
+pub use service::{RpcService, ServiceClientObserver};
+pub use topology::{FeedHeartbeat, WanRoute, WanTopology};

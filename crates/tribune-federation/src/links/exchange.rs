@@ -1,0 +1,180 @@
+//! One call on a link, and the effect of its response on the directory.
+
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
+
+use http::StatusCode;
+use tokio::time::Instant;
+use tribune_core::federation::{NameConflict, Promotion};
+use tribune_core::{CallError, DatacenterName};
+use tribune_net::{
+    BODY_STALL_MAX, NodeEndpoint, NodeTransport, REQUEST_TIME_MAX, WAN_SILENCE_MAX, collect_body, wait_for_silence,
+};
+use tribune_rpc::calls::{RESPONSE_BYTES_MAX, decode_message, encode_message, responded_at, wait_ms};
+use tribune_rpc::forward::request::{ForwardedRequest, RequestKind};
+use tribune_rpc::forward::target::NodeCall;
+
+use super::directory::PeerTrust;
+use super::message::{LinkCursor, LinkRequest, LinkResponse, LinkUpdate};
+use super::table::PeerQuality;
+use super::{Links, no_state_error};
+use crate::topology::{FeedHeartbeat, WanTopology};
+
+/// Maximum number of servers that a rejected datacenter contacts in addition to the join address.
+const ANNOUNCED_SERVERS_MAX: usize = 8;
+/// Maximum length of a peer's error message, in bytes.
+const REASON_BYTES_MAX: usize = 1024;
+
+/// The reason a call on a link failed.
+#[derive(Debug, Default)]
+pub(super) struct LinkFailure {
+    pub(super) reason: String,
+    pub(super) is_rejected: bool,
+    /// The name conflict for which either side rejects the other.
+    pub(super) conflict: Option<Box<NameConflict>>,
+    /// The servers of a datacenter that rejects this one's identity.
+    pub(super) servers: Vec<SocketAddr>,
+}
+
+impl From<CallError> for LinkFailure {
+    fn from(error: CallError) -> Self {
+        let is_rejected = matches!(error, CallError::Refused(_));
+        Self { reason: error.reason().to_owned(), is_rejected, ..Self::default() }
+    }
+}
+
+impl Links {
+    /// Makes one link call and applies the response. `introduces` sends this datacenter's entry.
+    pub(super) async fn exchange(
+        &self,
+        transport: &dyn NodeTransport,
+        to: &NodeEndpoint,
+        wait: Duration,
+        introduces: bool,
+    ) -> Result<PeerQuality, LinkFailure> {
+        let cursor = self.0.table.read().links.get(&to.datacenter).and_then(|link| link.cursor);
+        let sent = Instant::now();
+        let mut response = self.call(transport, to, cursor, wait, introduces).await?;
+        if matches!(response, LinkResponse::UnknownCaller) {
+            response = self.call(transport, to, cursor, Duration::ZERO, true).await?;
+        }
+
+        match response {
+            LinkResponse::Update(update) => self.apply_update(to, cursor, &update, sent),
+            LinkResponse::UnknownCaller => Err(CallError::Refused("the directory is full".to_owned()).into()),
+            LinkResponse::Rejected(mut rejection) => {
+                let mut table = self.0.table.write();
+                let about_us = rejection.conflict.take().filter(|it| Some(&it.claimant) == table.directory.identity());
+                let conflict = about_us.filter(|it| it.to_string().len() <= REASON_BYTES_MAX).map(Box::new);
+                if let Some(conflict) = &conflict {
+                    table.directory.note_conflict(conflict, Instant::now());
+                }
+                rejection.reason.truncate(rejection.reason.floor_char_boundary(REASON_BYTES_MAX));
+                rejection.servers.truncate(ANNOUNCED_SERVERS_MAX);
+                Err(LinkFailure { reason: rejection.reason, is_rejected: true, conflict, servers: rejection.servers })
+            }
+        }
+    }
+
+    async fn call(
+        &self,
+        transport: &dyn NodeTransport,
+        to: &NodeEndpoint,
+        cursor: Option<LinkCursor>,
+        wait: Duration,
+        introduces: bool,
+    ) -> Result<LinkResponse, CallError> {
+        let request = {
+            let table = self.0.table.read();
+            let cluster = table.directory.identity().ok_or_else(no_state_error)?.clone();
+            let own = table.directory.own_entry().filter(|_| introduces).cloned();
+            let digest = table.directory.digest().filter(|_| wait.is_zero()).cloned();
+            LinkRequest { cluster, own, cursor, digest, wait_ms: wait_ms(wait) }
+        };
+
+        let call = ForwardedRequest::node_call(NodeCall::Link, encode_message(&request)?, RequestKind::Read);
+        let request = call.via(&self.0.config.datacenter).to_request()?;
+        let due = Instant::now() + wait;
+        let exchange = async {
+            let response =
+                transport.send(to, request, due + REQUEST_TIME_MAX).await.map_err(|it| it.without_peer(to))?;
+            let status = response.status();
+            let body = collect_body(response.into_body(), RESPONSE_BYTES_MAX, BODY_STALL_MAX).await;
+            Ok::<_, CallError>((status, body.map_err(|error| CallError::Unknown(error.to_string()))?))
+        };
+
+        let silence = WAN_SILENCE_MAX + 3 * self.round_trip(&to.datacenter).min(WAN_SILENCE_MAX);
+        let (status, body) = tokio::select! {
+            biased;
+            result = exchange => result?,
+            () = wait_for_silence(transport, to, due, silence) => {
+                transport.disconnect(to);
+                return Err(CallError::NotSent(format!("no response within {} s", silence.as_secs())));
+            }
+        };
+
+        let text = || String::from_utf8_lossy(&body[..body.len().min(REASON_BYTES_MAX)]).into_owned();
+        match status {
+            StatusCode::OK => Ok(decode_message(&body)?),
+            StatusCode::FORBIDDEN => Err(CallError::Refused(text())),
+            _ => Err(CallError::NotSent(text())),
+        }
+    }
+
+    fn apply_update(
+        &self,
+        from: &NodeEndpoint,
+        requested: Option<LinkCursor>,
+        update: &LinkUpdate,
+        sent: Instant,
+    ) -> Result<PeerQuality, LinkFailure> {
+        let peer = &from.datacenter;
+        let now = Instant::now();
+        let entries = || update.entries.iter().filter(|entry| entry.is_within_limits());
+        if let Some(own) = entries().find(|entry| entry.name == *peer) {
+            let claimed = self.update(|table| table.directory.claim(own, now, SystemTime::now().into()));
+            claimed.map_err(|rejection| LinkFailure {
+                reason: rejection.reason,
+                is_rejected: true,
+                conflict: rejection.conflict.map(Box::new),
+                servers: Vec::new(),
+            })?;
+        } else if update.position_of(requested).is_none() {
+            // Another cluster of the same name could otherwise take the link over by not identifying itself.
+            return Err(CallError::Refused("the server did not describe its datacenter".to_owned()).into());
+        }
+
+        let promotion = update.promotion.clone().filter(|promotion| self.accepts_promotion(peer, promotion));
+        self.update(|table| {
+            let is_own = *peer == table.directory.own;
+            let trust =
+                if is_own { PeerTrust::Full } else { table.links.get(peer).map(|it| it.trust).unwrap_or_default() };
+            entries().for_each(|entry| table.directory.learn(entry, trust, now));
+            if promotion.is_some() && table.offered_promotion != promotion {
+                table.offered_promotion = promotion;
+                table.has_local_change = true;
+            }
+            if table.links.contains_key(peer) {
+                table.directory.forget_own_rejection();
+            }
+            table.apply_reports(from, requested, update, now);
+            if let Some(link) = table.links.get_mut(peer).filter(|link| link.endpoint() == Some(from)) {
+                link.heartbeat =
+                    update.feed.map(|(held_ms, index)| FeedHeartbeat { at: responded_at(sent, held_ms), index });
+            }
+        });
+        Ok(if update.is_leaderless { PeerQuality::Leaderless } else { PeerQuality::Current })
+    }
+
+    /// A promotion hands over all ACLs, so its sender must be trusted. Its subject may have been admitted after
+    /// this datacenter's replica was last updated. Without ACLs every sender is trusted, so a promotion is ignored:
+    /// it would override the configured primary once they are enabled.
+    fn accepts_promotion(&self, sender: &DatacenterName, promotion: &Promotion) -> bool {
+        let Some(state) = self.state() else { return false };
+        let Some(primary) = &self.0.config.acl_primary else { return false };
+        state.trusts(sender, Some(primary))
+            && !self.is_restricted(sender)
+            && !self.is_restricted(&promotion.datacenter)
+            && state.follows_promotion(&self.0.config.datacenter, promotion)
+    }
+}

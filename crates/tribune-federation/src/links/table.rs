@@ -1,0 +1,430 @@
+//! The state of the link to each datacenter, and the routes that follow from it. Time is an argument.
+//!
+//! ```text
+//!               a probe succeeds
+//!  Connecting ───────────────────▶ Up ◀──╮        A datacenter without a direct link is reached through a neighbor
+//!       │ all servers fail         │     │        that reports one.
+//!       ╰──────────────────────▶ Down ───╯
+//! ```
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use smol_str::SmolStr;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tribune_core::federation::{DATACENTERS_MAX, DatacenterEntry, LinkState, NameConflict, Promotion, WanServerStatus};
+use tribune_core::{DatacenterName, Index, NAME_BYTES_MAX};
+use tribune_net::NodeEndpoint;
+use tribune_rpc::forward::error::ForwardError;
+
+use super::WanAddressFilter;
+use super::digest::DirectoryDigest;
+use super::directory::{DatacenterDirectory, PeerTrust};
+use super::distance::LinkDistance;
+use super::message::{LinkCursor, LinkReport, LinkUpdate};
+use crate::topology::{FeedHeartbeat, WanRoute};
+
+/// The directory and one link for each other member of the federation.
+#[derive(Debug)]
+pub(super) struct LinkTable {
+    pub(super) directory: DatacenterDirectory,
+    pub(super) links: BTreeMap<DatacenterName, DatacenterLink>,
+    /// The index of the last change of the federation that was loaded from the log.
+    pub(super) loaded: Option<Index>,
+    /// The promotion in the local log.
+    pub(super) promotion: Option<Promotion>,
+    /// The latest promotion that a peer has sent and that the log has yet to record.
+    pub(super) offered_promotion: Option<Promotion>,
+    /// The directory's sequence number at the last [`LinkTable::refresh`].
+    refreshed: u64,
+    /// Whether something that peers need not learn has changed since then.
+    pub(super) has_local_change: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct DatacenterLink {
+    pub(super) health: LinkHealth,
+    /// Whether `federation.via` allows a direct link on both sides.
+    pub(super) may_dial: bool,
+    pub(super) trust: PeerTrust,
+    pub(super) may_relay: bool,
+    pub(super) was_up: bool,
+    pub(super) distance: LinkDistance,
+    pub(super) last_contact: Option<Instant>,
+    pub(super) heartbeat: Option<FeedHeartbeat>,
+    /// The start of the first probe that failed since the link was last up.
+    pub(super) failing_since: Option<Instant>,
+    /// The servers that the peer itself last listed as alive.
+    live_servers: Vec<SmolStr>,
+    /// The peer's working links to third datacenters.
+    reports: BTreeMap<DatacenterName, LinkReport>,
+    /// The datacenters to which the peer has reported a link, working or not.
+    reported_names: BTreeSet<DatacenterName>,
+    /// The position in the peer's changes.
+    pub(super) cursor: Option<LinkCursor>,
+    /// When the peer last called.
+    pub(super) called_at: Option<Instant>,
+    /// Whether this server needs a reverse tunnel from the peer, if known.
+    pub(super) needs_tunnel: Option<bool>,
+    /// Whether the peer needs a reverse tunnel from this server.
+    pub(super) owes_tunnel: bool,
+    /// The resulting state and its start. `None` until a first attempt has ended.
+    pub(super) state: (Option<LinkState>, Instant),
+    /// The sequence number of the last change that peers have to learn.
+    pub(super) reported: u64,
+    /// Makes the link's task probe now.
+    pub(super) wake: Arc<Notify>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum LinkHealth {
+    Connecting,
+    Up { endpoint: NodeEndpoint, peer: PeerQuality, is_tunnel: bool },
+    Down { reason: String, is_rejected: bool, conflict: Option<Box<NameConflict>> },
+}
+
+impl LinkHealth {
+    /// Returns the name conflict that keeps the link down, if there is one.
+    pub(super) fn conflict(&self) -> Option<NameConflict> {
+        match self {
+            Self::Down { conflict, .. } => conflict.as_deref().cloned(),
+            Self::Connecting | Self::Up { .. } => None,
+        }
+    }
+}
+
+/// How useful a server that responds is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PeerQuality {
+    Leaderless,
+    Current,
+}
+
+impl DatacenterLink {
+    fn new(now: Instant) -> Self {
+        Self {
+            health: LinkHealth::Connecting,
+            may_dial: true,
+            trust: PeerTrust::default(),
+            may_relay: false,
+            was_up: false,
+            distance: LinkDistance::default(),
+            last_contact: None,
+            heartbeat: None,
+            failing_since: None,
+            live_servers: Vec::new(),
+            reports: BTreeMap::new(),
+            reported_names: BTreeSet::new(),
+            cursor: None,
+            called_at: None,
+            needs_tunnel: None,
+            owes_tunnel: false,
+            state: (None, now),
+            reported: 0,
+            wake: Arc::default(),
+        }
+    }
+
+    pub(super) fn endpoint(&self) -> Option<&NodeEndpoint> {
+        match &self.health {
+            LinkHealth::Up { endpoint, .. } => Some(endpoint),
+            LinkHealth::Connecting | LinkHealth::Down { .. } => None,
+        }
+    }
+
+    fn has_quality(&self, quality: PeerQuality) -> bool {
+        matches!(self.health, LinkHealth::Up { peer, .. } if peer == quality)
+    }
+}
+
+impl LinkTable {
+    pub(super) fn new(own: DatacenterName, address_filter: Option<Arc<dyn WanAddressFilter>>) -> Self {
+        let directory = DatacenterDirectory::new(own, address_filter);
+        Self {
+            directory,
+            links: BTreeMap::new(),
+            loaded: None,
+            promotion: None,
+            offered_promotion: None,
+            refreshed: 0,
+            has_local_change: false,
+        }
+    }
+
+    /// Returns the entry of a datacenter. What it says over a working link outranks a report that its servers have left.
+    /// The directory keeps the report, so that they learn of it and refute it everywhere.
+    pub(super) fn entry(&self, name: &DatacenterName) -> Option<Cow<'_, DatacenterEntry>> {
+        let mut entry = Cow::Borrowed(self.directory.get(name)?);
+        let link = self.links.get(name).filter(|link| link.endpoint().is_some());
+        for live in link.into_iter().flat_map(|link| &link.live_servers) {
+            if entry.servers.get(live).is_some_and(|server| server.status == WanServerStatus::Left) {
+                entry.to_mut().servers.get_mut(live)?.status = WanServerStatus::Alive;
+            }
+        }
+        Some(entry)
+    }
+
+    /// Updates the links after a change, and returns whether anything differs for callers. `via` is this server's own
+    /// setting, and `judge` returns the trust in a datacenter and whether it may relay.
+    pub(super) fn refresh(
+        &mut self,
+        via: &[DatacenterName],
+        judge: impl Fn(&DatacenterName) -> (PeerTrust, bool),
+        now: Instant,
+    ) -> bool {
+        let changed: Vec<_> = self.directory.entries_after(self.refreshed).map(|entry| entry.name.clone()).collect();
+        changed.iter().for_each(|name| self.follow_entry(name, via, now));
+        let mut has_changed = std::mem::take(&mut self.has_local_change) || self.refreshed != self.directory.sequence;
+        self.refreshed = self.directory.sequence;
+        for (name, link) in self.links.iter_mut().filter(|(_, link)| link.may_dial) {
+            let (trust, may_relay) = judge(name);
+            if trust != link.trust && link.cursor.take().is_some() {
+                // Fetch again what was ignored.
+                link.wake.notify_one();
+            }
+            link.trust = trust;
+            link.may_relay = may_relay;
+        }
+
+        let neighbors: Vec<_> = self.neighbors().collect();
+        // The spokes of a hub relay to nobody, and checking each of them for each link would take quadratic time.
+        let relays: Vec<_> = neighbors.iter().copied().filter(|(_, link)| !link.reports.is_empty()).collect();
+        let states: Vec<_> =
+            self.links.iter().map(|(name, link)| self.state_of(name, link, &relays, &neighbors)).collect();
+        for (link, state) in self.links.values_mut().zip(states).filter(|(link, state)| link.state.0 != *state) {
+            if matches!(link.state.0, Some(LinkState::Relayed(_))) {
+                // The direct link may be in a long backoff.
+                link.wake.notify_one();
+            }
+            link.state = (state, now);
+            has_changed = true;
+        }
+        has_changed
+    }
+
+    fn follow_entry(&mut self, name: &DatacenterName, via: &[DatacenterName], now: Instant) {
+        let own = &self.directory.own;
+        let Some(entry) = self.directory.get(name).filter(|entry| entry.is_member() && name != own) else {
+            self.links.remove(name);
+            return;
+        };
+
+        // An entry in `via` is enough, so that two datacenters that both set it can be linked from one side.
+        let may_dial = via.contains(name) || (entry.links_with(own) && (via.is_empty() || lists(entry, own)));
+        let link = self.links.entry(name.clone()).or_insert_with(|| DatacenterLink::new(now));
+        if link.endpoint().is_none_or(|endpoint| !entry.addresses().contains(&endpoint.address)) {
+            link.wake.notify_one();
+        }
+        if link.endpoint().is_some() {
+            // The report names the cluster, which may have changed.
+            link.reported = self.directory.sequence;
+        }
+
+        if link.may_dial != may_dial {
+            *link = DatacenterLink { may_dial, reported: self.directory.next_sequence(), ..DatacenterLink::new(now) };
+        }
+    }
+
+    /// Changes the health of a link. Peers are told only what matters to them, not each new reason for a failure.
+    pub(super) fn set_health(&mut self, name: &DatacenterName, health: LinkHealth) {
+        let Some(link) = self.links.get_mut(name).filter(|link| link.health != health) else { return };
+        let visible = |link: &DatacenterLink| (std::mem::discriminant(&link.health), link.needs_tunnel);
+        let before = visible(link);
+        match &health {
+            LinkHealth::Up { is_tunnel, .. } => (link.was_up, link.needs_tunnel) = (true, Some(*is_tunnel)),
+            LinkHealth::Connecting | LinkHealth::Down { .. } => link.needs_tunnel = link.needs_tunnel.filter(|it| *it),
+        }
+        link.health = health;
+        link.heartbeat = None;
+        self.has_local_change = true;
+        if visible(link) != before {
+            link.reported = self.directory.next_sequence();
+        }
+    }
+
+    /// Applies the reports in the response of a server to a request for the changes after `requested`.
+    pub(super) fn apply_reports(
+        &mut self,
+        from: &NodeEndpoint,
+        requested: Option<LinkCursor>,
+        update: &LinkUpdate,
+        now: Instant,
+    ) {
+        let Some(link) = self.links.get_mut(&from.datacenter) else { return };
+        // Responses of other servers, to announcements and hedged calls, must not replace the link's position.
+        if link.endpoint().is_some_and(|current| current != from) {
+            return;
+        }
+
+        link.last_contact = Some(now);
+        // Calls overlap, so the position may have been reset, or have moved to another server or past this response.
+        match (update.position_of(requested), update.position_of(link.cursor)) {
+            (_, Some(held)) if update.position_of(update.cursor).is_some_and(|new| new < held) => return,
+            (Some(requested), held) if held.is_none_or(|held| held < requested) => return,
+            (Some(_), _) => {}
+            (None, _) => (link.reports, link.reported_names) = Default::default(),
+        }
+
+        link.cursor = update.cursor;
+        if let Some(own) = update.entries.iter().find(|it| it.name == from.datacenter && it.is_within_limits()) {
+            let live = own.servers.iter().filter(|(_, server)| server.status == WanServerStatus::Alive);
+            link.live_servers = live.map(|(name, _)| name.clone()).collect();
+            if link.endpoint().is_some() && !own.addresses().contains(&from.address) {
+                link.wake.notify_one();
+            }
+        }
+        if let Some(owes) = update.needs_tunnel.filter(|owes| *owes != link.owes_tunnel) {
+            link.owes_tunnel = owes;
+            self.has_local_change = true;
+        }
+
+        let mut lost = Vec::new();
+        for (name, report) in update.reports.iter().filter(|(name, _)| *name != self.directory.own) {
+            let cluster = report.as_ref().and_then(|report| report.cluster.as_ref());
+            let is_full = link.reported_names.len() >= DATACENTERS_MAX && !link.reported_names.contains(name);
+            if is_full || cluster.is_some_and(|cluster| cluster.0.len() > NAME_BYTES_MAX) {
+                continue;
+            }
+            link.reported_names.insert(name.clone());
+            match report {
+                Some(report) => drop(link.reports.insert(name.clone(), report.clone())),
+                None => lost.extend(link.reports.remove(name).filter(|_| link.may_relay).map(|_| name)),
+            }
+        }
+
+        // Otherwise this server would offer itself as a relay to a lost datacenter until its next heartbeat.
+        let suspects = lost.into_iter().filter_map(|name| self.links.get(name));
+        suspects.filter(|link| link.endpoint().is_some()).for_each(|link| link.wake.notify_one());
+    }
+
+    /// Returns the links that can carry relayed requests, or may soon.
+    fn neighbors(&self) -> impl Iterator<Item = (&DatacenterName, &DatacenterLink)> {
+        let links = self.links.iter().filter(|(_, link)| link.may_dial && link.may_relay);
+        links.filter(|(_, link)| !matches!(link.health, LinkHealth::Down { .. }))
+    }
+
+    /// Returns the round-trip time through a neighbor that has a link to `name`. It is infinite until it is measured.
+    fn through(&self, name: &DatacenterName, neighbor: &DatacenterLink) -> Option<Duration> {
+        let report = neighbor.reports.get(name).filter(|_| neighbor.endpoint().is_some())?;
+        let is_same_cluster = report.cluster == self.directory.get(name)?.cluster;
+        let legs = neighbor.distance.stable.zip(report.round_trip);
+        is_same_cluster.then(|| legs.map_or(Duration::MAX, |(first, second)| first.saturating_add(second)))
+    }
+
+    fn state_of(
+        &self,
+        name: &DatacenterName,
+        link: &DatacenterLink,
+        relays: &[(&DatacenterName, &DatacenterLink)],
+        neighbors: &[(&DatacenterName, &DatacenterLink)],
+    ) -> Option<LinkState> {
+        if let LinkHealth::Up { is_tunnel, .. } = link.health {
+            return Some(if is_tunnel { LinkState::InboundOnly } else { LinkState::Direct });
+        }
+        let relays = relays.iter().filter_map(|(relay, neighbor)| Some((self.through(name, neighbor)?, *relay)));
+        let is_new = |relay| !matches!(&link.state.0, Some(LinkState::Relayed(current)) if current == relay);
+        if let Some((_, relay)) = relays.min_by_key(|(distance, relay)| (is_new(*relay), *distance)) {
+            return Some(LinkState::Relayed(relay.clone()));
+        }
+
+        let is_undecided = |(_, neighbor): &(_, &DatacenterLink)| !neighbor.reported_names.contains(name);
+        match link.health {
+            LinkHealth::Down { is_rejected: true, .. } => Some(LinkState::Rejected),
+            LinkHealth::Connecting if link.may_dial => None,
+            LinkHealth::Connecting if link.state.0.is_none() && neighbors.iter().any(is_undecided) => None,
+            _ => Some(LinkState::Unreachable),
+        }
+    }
+
+    pub(super) fn route(&self, name: &DatacenterName) -> Result<WanRoute, ForwardError> {
+        let (Some(link), Some(entry)) = (self.links.get(name), self.directory.get(name)) else {
+            let is_loaded = self.directory.own_entry().is_some();
+            return Err(if is_loaded { ForwardError::UnknownDatacenter } else { ForwardError::Unreachable });
+        };
+        let is_pending = link.state.0.is_none();
+        let is_direct = link.endpoint().is_some() || (is_pending && link.may_dial);
+        let may_reach = |(relay, neighbor): &(&DatacenterName, &DatacenterLink)| {
+            *relay != name && (self.through(name, neighbor).is_some() || is_pending)
+        };
+        let relays = self.neighbors().filter(may_reach).map(|(relay, _)| relay.clone());
+        Ok(WanRoute {
+            is_direct,
+            relays: if is_direct { Vec::new() } else { relays.collect() },
+            cluster: entry.cluster.clone(),
+            confirmed_at: link.last_contact.filter(|_| link.has_quality(PeerQuality::Current)),
+            heartbeat: link.heartbeat,
+        })
+    }
+
+    /// Returns the server that carries the internal calls for a datacenter.
+    pub(super) fn stream_endpoint(&self, name: &DatacenterName) -> Option<&NodeEndpoint> {
+        let link = self.links.get(name)?;
+        match &link.state.0 {
+            Some(LinkState::Relayed(relay)) => self.links.get(relay)?.endpoint(),
+            _ => link.endpoint(),
+        }
+    }
+
+    /// Returns the distance that orders a datacenter, if it has been measured.
+    pub(super) fn distance(&self, name: &DatacenterName, link: &DatacenterLink) -> Option<Duration> {
+        match &link.state.0 {
+            Some(LinkState::Relayed(relay)) => {
+                self.through(name, self.links.get(relay)?).filter(|it| *it < Duration::MAX)
+            }
+            _ => link.distance.stable,
+        }
+    }
+
+    /// Returns the changes after a sequence number, for a server of `caller`.
+    pub(super) fn update_after(
+        &self,
+        sequence: u64,
+        caller: &DatacenterName,
+        digest: Option<&DirectoryDigest>,
+    ) -> LinkUpdate {
+        let report = |(name, link): (&DatacenterName, &DatacenterLink)| {
+            let cluster = self.directory.get(name).and_then(|entry| entry.cluster.clone());
+            (name.clone(), link.endpoint().map(|_| LinkReport { cluster, round_trip: link.distance.stable }))
+        };
+        LinkUpdate {
+            entries: self.directory.entries_for(sequence, digest),
+            reports: self.links.iter().filter(|(_, link)| link.reported > sequence).map(report).collect(),
+            needs_tunnel: self.links.get(caller).filter(|it| it.reported > sequence).and_then(|it| it.needs_tunnel),
+            promotion: self.promotion.clone(),
+            ..LinkUpdate::default()
+        }
+    }
+}
+
+/// Returns whether a datacenter names `other` in its `federation.via`.
+fn lists(entry: &DatacenterEntry, other: &DatacenterName) -> bool {
+    entry.gateways().any(|(_, server)| server.via.contains(other))
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::federation::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn reports_are_limited_in_number_and_in_the_length_of_the_cluster_id() {
+        let name = |text: &str| DatacenterName::new(text).unwrap();
+        for (count, id_bytes, expected) in
+            [(DATACENTERS_MAX + 1, 1, DATACENTERS_MAX), (1, NAME_BYTES_MAX, 1), (1, NAME_BYTES_MAX + 1, 0)]
+        {
+            let mut table = LinkTable::new(name("edge"), None);
+            let now = Instant::now();
+            table.links.insert(name("hub"), DatacenterLink::new(now));
+            let report = LinkReport { cluster: Some(ClusterId("x".repeat(id_bytes).into())), round_trip: None };
+            let reports = (0..count).map(|number| (name(&format!("dc{number}")), Some(report.clone()))).collect();
+            let from = NodeEndpoint { address: ([10, 0, 0, 1], 8302).into(), datacenter: name("hub") };
+            table.apply_reports(&from, None, &LinkUpdate { reports, ..LinkUpdate::default() }, now);
+            let link = &table.links[&from.datacenter];
+            assert_eq!((link.reports.len(), link.reported_names.len()), (expected, expected), "{count} {id_bytes}");
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! A server's cache of the services of other datacenters.
+//!
+//! ```text
+//!  feed of the source ─▶ follower ─▶ DatacenterMirror ─▶ read, search ─▶ DNS, ?cached, failover
+//!                                        │  ▲
+//!                                        ▼  │ at startup
+//!                                     MirrorStore
+//! ```
+//!
+//! A datacenter is followed from its first read, or always if it is replicated. The cache holds each service once for
+//! all tokens, and applies the reader's permissions to each read. A source that has no feed for this datacenter is
+//! read through a [`CatalogCache`] instead, per token and in memory only.
+//!
+//! The mirror is outside the log: remote changes must not cost local writes, and it must work without a leader.
+
+mod datacenter;
+mod follower;
+mod read;
+mod search;
+mod slice;
+mod store;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tribune_core::acl::DefaultPolicy;
+use tribune_core::{Authority, Catalog, DatacenterName, State, Topic};
+
+use crate::forwarder::Forwarder;
+use crate::service::WANTED_SLICES_MAX;
+use datacenter::DatacenterMirror;
+use read::RemoteAuthorities;
+pub(crate) use search::local_records;
+pub use store::MirrorStore;
+use tribune_rpc::calls::encode_message;
+use tribune_rpc::catalog_cache::{CatalogCache, CatalogCacheConfig};
+use tribune_rpc::forward::error::ForwardError;
+use tribune_rpc::forward::target::NodeCall;
+
+/// Minimum time for which an unused service stays cached, however short `max_stale` is.
+const RETENTION_MIN: Duration = Duration::from_secs(600);
+
+/// Interval at which replicated datacenters are looked for and unused services are forgotten.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time for which newly used services are collected before the other servers are told.
+const SHARE_DELAY: Duration = Duration::from_millis(200);
+
+/// The settings of the cache of remote services.
+#[derive(Clone)]
+pub struct MirrorConfig {
+    /// The local datacenter.
+    pub datacenter: DatacenterName,
+    /// The local default policy, or `None` if ACLs are disabled.
+    pub default_policy: Option<DefaultPolicy>,
+    /// The datacenters whose services are all cached, whether they are read or not.
+    pub replicate_from: Vec<DatacenterName>,
+    /// Maximum age of data that cannot be confirmed (default 24 hours). With zero, only current data is served.
+    pub max_stale: Duration,
+    /// Memory limit in bytes (default 256 MiB).
+    pub bytes_max: usize,
+    /// Where the cache is saved. With `None`, it is lost on restart.
+    pub store: Option<Arc<dyn MirrorStore>>,
+}
+
+/// A server's cache of the services of other datacenters. Clones are cheap and share state.
+#[derive(Clone)]
+pub struct CatalogMirror(Arc<MirrorShared>);
+
+struct MirrorShared {
+    config: MirrorConfig,
+    catalog: Arc<dyn Catalog>,
+    forwarder: Forwarder,
+    per_token: CatalogCache,
+    datacenters: Mutex<BTreeMap<DatacenterName, DatacenterMirror>>,
+    authorities: Mutex<RemoteAuthorities>,
+    generation: watch::Sender<u64>,
+    /// Notified when a datacenter is added.
+    added: Notify,
+    /// The slices in use that the other servers have yet to be told about.
+    unshared: watch::Sender<Vec<(DatacenterName, Topic)>>,
+    /// The datacenters in the store. Locked while saving.
+    stored: tokio::sync::Mutex<Vec<DatacenterName>>,
+}
+
+impl MirrorConfig {
+    /// Returns the default settings for a server of `datacenter`.
+    pub fn new(datacenter: DatacenterName) -> Self {
+        Self {
+            datacenter,
+            default_policy: None,
+            replicate_from: Vec::new(),
+            max_stale: Duration::from_secs(24 * 3600),
+            bytes_max: 256 << 20,
+            store: None,
+        }
+    }
+
+    fn retention(&self) -> Duration {
+        self.max_stale.max(RETENTION_MIN)
+    }
+}
+
+impl CatalogMirror {
+    /// Creates the cache and loads its store, which blocks. It is updated only while [`CatalogMirror::run`] runs.
+    pub fn new(config: MirrorConfig, catalog: Arc<dyn Catalog>, forwarder: Forwarder) -> Self {
+        let (datacenters, stored) = store::load(&config);
+        let per_token = CatalogCacheConfig { stale_max: config.max_stale, ..CatalogCacheConfig::default() };
+        Self(Arc::new(MirrorShared {
+            per_token: forwarder.catalog_cache(per_token),
+            config,
+            catalog,
+            forwarder,
+            datacenters: Mutex::new(datacenters),
+            authorities: Mutex::default(),
+            generation: watch::Sender::new(0),
+            added: Notify::new(),
+            unshared: watch::Sender::default(),
+            stored: tokio::sync::Mutex::new(stored),
+        }))
+    }
+
+    /// Follows the datacenters in use and saves the cache. Never returns; dropping the future stops its tasks.
+    pub fn run(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            tokio::join!(self.run_followers(), self.save_changes(), self.share_names());
+        })
+    }
+
+    /// Returns the time since the cached services of a datacenter were last confirmed, if there are any.
+    pub fn cache_age(&self, datacenter: &DatacenterName) -> Option<Duration> {
+        self.edit(datacenter, |mirror| mirror.cursor.is_some().then(|| mirror.confirmed_at.elapsed())).flatten()
+    }
+
+    /// Returns the cache for reads that the feed does not cover.
+    pub(crate) fn per_token(&self) -> &CatalogCache {
+        &self.0.per_token
+    }
+
+    /// Caches slices that another server of this datacenter is using, so that any server can answer in a partition.
+    pub(crate) fn prefetch(&self, wanted: &[(DatacenterName, Topic)]) {
+        let now = Instant::now();
+        for (datacenter, topic) in wanted.iter().take(WANTED_SLICES_MAX) {
+            if self.0.forwarder.topology().route(datacenter).is_err() {
+                continue;
+            }
+            self.add(datacenter);
+            self.edit(datacenter, |mirror| {
+                mirror.last_use = now;
+                match mirror.slices.get_mut(topic).filter(|slice| slice.is_followed) {
+                    Some(slice) => (slice.last_use, slice.shared_at) = (Some(now), Some(now)),
+                    None => {
+                        mirror.request(topic);
+                        mirror.request_refresh(now);
+                    }
+                }
+            });
+        }
+    }
+
+    async fn run_followers(&self) {
+        let mut followers = HashMap::new();
+        loop {
+            let config = &self.0.config;
+            let replicated = config.replicate_from.iter().filter(|name| self.replicates(name));
+            replicated.filter(|name| self.0.forwarder.topology().route(name).is_ok()).for_each(|name| self.add(name));
+            {
+                let now = Instant::now();
+                let mut datacenters = self.0.datacenters.lock();
+                datacenters.retain(|name, mirror| {
+                    mirror.forget_unused(self.replicates(name), config.retention(), now);
+                    self.replicates(name) || now - mirror.last_use <= config.retention()
+                });
+                // A datacenter that was forgotten and added again has other signals, and needs another task.
+                followers.retain(|name, (signals, _)| {
+                    datacenters.get(name).is_some_and(|it| Arc::ptr_eq(&it.signals, signals))
+                });
+                for (name, mirror) in datacenters.iter() {
+                    followers.entry(name.clone()).or_insert_with(|| {
+                        let task = tokio::spawn(self.clone().follow(name.clone(), mirror.signals.clone()));
+                        (mirror.signals.clone(), AbortOnDropHandle::new(task))
+                    });
+                }
+            }
+            let _ = timeout(MAINTENANCE_INTERVAL, self.0.added.notified()).await;
+        }
+    }
+
+    async fn share_names(&self) {
+        let mut unshared = self.0.unshared.subscribe();
+        while unshared.wait_for(|names| !names.is_empty()).await.is_ok() {
+            sleep(SHARE_DELAY).await;
+            if let Ok(body) = encode_message(&self.0.unshared.send_replace(Vec::new())) {
+                self.0.forwarder.notify_own_servers(NodeCall::Prefetch, body).await;
+            }
+        }
+    }
+
+    fn add(&self, datacenter: &DatacenterName) {
+        self.0.datacenters.lock().entry(datacenter.clone()).or_insert_with(|| {
+            self.0.added.notify_one();
+            DatacenterMirror::new(Instant::now())
+        });
+    }
+
+    /// Drops a datacenter that was removed from the federation.
+    fn forget(&self, datacenter: &DatacenterName) {
+        self.0.datacenters.lock().remove(datacenter);
+        self.note_change();
+    }
+
+    fn edit<T>(&self, datacenter: &DatacenterName, edit: impl FnOnce(&mut DatacenterMirror) -> T) -> Option<T> {
+        self.0.datacenters.lock().get_mut(datacenter).map(edit)
+    }
+
+    fn replicates(&self, datacenter: &DatacenterName) -> bool {
+        self.0.config.replicate_from.contains(datacenter) && !self.0.config.max_stale.is_zero()
+    }
+
+    fn is_unknown(&self, datacenter: &DatacenterName) -> bool {
+        self.0.forwarder.topology().route(datacenter) == Err(ForwardError::UnknownDatacenter)
+    }
+
+    fn local_state(&self) -> Option<Arc<State>> {
+        self.0.catalog.cached(&Topic::Acl, &Authority::Unrestricted)
+    }
+
+    fn note_change(&self) {
+        self.0.generation.send_modify(|generation| *generation += 1);
+    }
+
+    /// Evicts the least recently used slices until the memory limit holds.
+    fn make_room(&self) {
+        let mut datacenters = self.0.datacenters.lock();
+        let mut bytes: usize = datacenters.values().map(DatacenterMirror::bytes).sum();
+        if bytes > self.0.config.bytes_max {
+            let mut slices: Vec<_> = datacenters.values_mut().flat_map(|mirror| mirror.slices.values_mut()).collect();
+            slices.sort_by_key(|slice| slice.last_use);
+            for slice in slices {
+                let Some(content) = slice.content.take_if(|_| bytes > self.0.config.bytes_max) else { continue };
+                bytes -= content.bytes;
+                slice.is_followed = false;
+                metrics::counter!("tribune.wan.cache_evictions").increment(1);
+            }
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Serves `/rpc/clients`: a client agent's report of the service lookups that it has answered by itself.
+//!
+//! The counts are informational, and a server cannot verify them. It accepts them from any node of the datacenter.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use http::{Response, StatusCode};
+use tribune_core::acl::{Access, Resource};
+use tribune_core::{Authority, FoldedName};
+use tribune_rpc::calls::{ClientReport, REPORTED_CLIENTS_MAX, decode_message, encode_message};
+use tribune_rpc::forward::error::ForwardError;
+use tribune_rpc::forward::response_body::RemoteBody;
+
+use super::{RpcService, bounded_response};
+
+/// Maximum size of a report. It allows 1 KiB per entry, which fits the longest names.
+const REPORT_BYTES_MAX: usize = REPORTED_CLIENTS_MAX << 10;
+
+/// A callback that receives a service, the address and program of a client, and the number of its lookups.
+pub type ServiceClientObserver = Arc<dyn Fn(&FoldedName, IpAddr, &str, u32) + Send + Sync>;
+
+impl RpcService {
+    /// Sets the callback for the lookups that client agents and other datacenters have answered from their caches.
+    #[must_use]
+    pub fn with_client_observer(self, observer: ServiceClientObserver) -> Self {
+        Self { client_observer: observer, ..self }
+    }
+
+    /// Requires `node:write` on the reporting node, which its agent token has.
+    pub(super) fn handle_client_report(
+        &self,
+        body: &[u8],
+        caller: &Authority,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        if body.len() > REPORT_BYTES_MAX {
+            let text = format!("the report is longer than {REPORT_BYTES_MAX} bytes");
+            return Err(ForwardError::refused(StatusCode::PAYLOAD_TOO_LARGE, text));
+        }
+        let report: ClientReport = decode_message(body)?;
+        let permitted = caller.require(Resource::Node, report.node.as_str(), Access::Write);
+        permitted.map_err(|denied| ForwardError::Denied(denied.to_string()))?;
+        for (client, count) in report.counts.iter().take(REPORTED_CLIENTS_MAX) {
+            if client.program.bytes().all(|byte| byte.is_ascii_graphic()) {
+                let service = FoldedName::new(client.service.as_str());
+                (self.client_observer)(&service, client.address, &client.program, *count);
+            }
+        }
+        bounded_response(encode_message(&())?)
+    }
+}

@@ -1,0 +1,311 @@
+//! Serves `/rpc/feed`: the change stream from which another datacenter caches this one's services.
+//!
+//! A call waits for changes after its cursor and returns a summary of each changed service. The caller then requests
+//! the records of those that it caches, and receives only the nodes that changed. An idle call is therefore small
+//! however much is cached, and this server keeps no state between calls.
+//!
+//! The caller applies the permissions of its clients itself, so it must enforce the same ACLs as this datacenter.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Response;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use tribune_core::acl::DefaultPolicy;
+use tribune_core::federation::ClusterId;
+use tribune_core::state::{NodeRecords, ProvisionalOrigin, SummaryChanges};
+use tribune_core::{Authority, DatacenterName, FoldedName, Index, State, Topic};
+use tribune_net::ClientAddress;
+use tribune_rpc::calls::{decode_message, encode_message, wait_ms};
+use tribune_rpc::forward::error::ForwardError;
+use tribune_rpc::forward::request::RequestKind;
+use tribune_rpc::forward::response_body::RemoteBody;
+
+use super::{RpcService, bounded_response};
+use crate::gateway::restriction::RemoteCaller;
+
+/// Maximum wait of a call. The heartbeats of the link show that its connection is alive.
+pub(crate) const FEED_WAIT_MAX: Duration = Duration::from_secs(300);
+
+/// Maximum number of slices that one call may request.
+pub(crate) const WANTED_SLICES_MAX: usize = 4096;
+
+/// Interval at which a waiting call checks the caller's access and this server's leader.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Encoded size after which no further slice is added to a response. The caller requests the rest immediately.
+const BATCH_BYTES_MAX: usize = 2 << 20;
+
+/// Maximum encoded size of one slice: about 40,000 instances.
+const SLICE_BYTES_MAX: usize = 24 << 20;
+
+/// A request for the changes after a cursor.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct FeedRequest {
+    pub(crate) cursor: Option<FeedCursor>,
+    /// The slices to return, each with the index as of which the caller has it, or zero.
+    pub(crate) wanted: Vec<(Topic, Index)>,
+    /// Services that the caller's clients have read from its cache, so that they do not look unused here.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) read: Vec<FoldedName>,
+    /// The origin of the ACLs that the caller enforces, if any.
+    pub(crate) acl_origin: Option<ClusterId>,
+    /// Whether the last call was denied. This one then waits for access.
+    pub(crate) was_denied: bool,
+    pub(crate) wait_ms: u64,
+}
+
+/// A position in a datacenter's changes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FeedCursor {
+    lineage: FeedLineage,
+    /// For a restricted caller, the index of the configuration entries that define its exports.
+    exports: Option<Index>,
+    pub(crate) index: Index,
+}
+
+/// A sequence of states. Indexes are comparable only within one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct FeedLineage {
+    cluster: Option<ClusterId>,
+    restored_at: Index,
+    provisional: Option<ProvisionalOrigin>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum FeedResponse {
+    Changes(Box<FeedChanges>),
+    /// The caller does not enforce this datacenter's ACLs, so it must read with the token of each client.
+    Denied,
+    /// This server has no state that is at least as recent as the caller's.
+    Behind,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FeedChanges {
+    pub(crate) cursor: FeedCursor,
+    /// The time from the arrival of the call until its state was read, in milliseconds.
+    pub(crate) held_ms: u64,
+    /// Whether the summaries are complete, and the caller's slices are no base for further changes.
+    pub(crate) is_full: bool,
+    pub(crate) is_leaderless: bool,
+    /// `None` if ACLs are disabled.
+    pub(crate) default_policy: Option<DefaultPolicy>,
+    pub(crate) summaries: SummaryChanges,
+    /// The index of the list of services.
+    pub(crate) services_index: Index,
+    /// The index of the nodes, if the visible ones may have changed.
+    pub(crate) nodes_index: Option<Index>,
+    /// A prefix of the wanted slices. One that is too large has `None`.
+    pub(crate) slices: Vec<(Topic, Option<FeedNodes>)>,
+}
+
+/// All nodes of a slice in order, each with its encoded records unless the caller has them.
+pub(crate) type FeedNodes = Vec<(FoldedName, Option<Bytes>)>;
+
+/// What one caller may read of a state.
+struct FeedView {
+    state: Arc<State>,
+    cursor: FeedCursor,
+    /// The caller, if it is restricted.
+    consumer: Option<DatacenterName>,
+    is_leaderless: bool,
+    default_policy: Option<DefaultPolicy>,
+}
+
+/// Returns the index of the last change that can affect a feed.
+pub(crate) fn last_feed_change(state: &State) -> Index {
+    state.index_of(&Topic::Catalog).max(state.index_of(&Topic::Config)).max(state.restored().at)
+}
+
+impl FeedRequest {
+    fn wait(&self) -> Duration {
+        Duration::from_millis(self.wait_ms).min(FEED_WAIT_MAX)
+    }
+
+    /// Returns the request's retry semantics.
+    pub(crate) fn kind(&self) -> RequestKind {
+        if self.wait_ms == 0 { RequestKind::Read } else { RequestKind::Watch(self.wait()) }
+    }
+}
+
+impl RpcService {
+    pub(super) async fn handle_feed(
+        &self,
+        body: &[u8],
+        caller: &RemoteCaller,
+        peer: Option<ClientAddress>,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let request: FeedRequest = decode_message(body)?;
+        if let Some(ClientAddress(address)) = peer.filter(|_| !request.read.is_empty())
+            && let Ok(view) = self.feed_view(&request, caller)
+        {
+            let program = format!("datacenter {}", caller.origin());
+            let services = request.read.iter().take(WANTED_SLICES_MAX).map(|name| FoldedName::new(name.as_str()));
+            services.filter(|it| view.is_visible(it)).for_each(|it| (self.client_observer)(&it, address, &program, 1));
+        }
+
+        let received = Instant::now();
+        loop {
+            let held = received.elapsed();
+            let wait = request.wait().saturating_sub(held).min(RECHECK_INTERVAL);
+            let seen = match self.feed_view(&request, caller) {
+                Ok(view) if wait.is_zero() || view.has_updates(request.cursor.as_ref()) => {
+                    return bounded_response(view.encode(request, held).await?);
+                }
+                Ok(view) => view.state.index(),
+                Err(FeedResponse::Denied) if request.was_denied && !wait.is_zero() => Index(u64::MAX),
+                Err(response) => return bounded_response(encode_message(&response)?),
+            };
+
+            let due = Instant::now() + wait;
+            match self.discovery.wait_for_change(&Topic::Catalog, seen, wait, &Authority::Unrestricted).await {
+                // A catalog that is shutting down returns at once.
+                Ok(state) if state.index() <= seen => {
+                    drop(state);
+                    tokio::time::sleep_until(due.min(Instant::now() + Duration::from_millis(50))).await;
+                }
+                Ok(_) => {}
+                Err(_) => return bounded_response(encode_message(&FeedResponse::Behind)?),
+            }
+        }
+    }
+
+    fn feed_view(&self, request: &FeedRequest, caller: &RemoteCaller) -> Result<FeedView, FeedResponse> {
+        let state = self.discovery.cached(&Topic::Catalog, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
+        let log = self.catalog.cached(&Topic::Acl, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
+        let is_leaderless = !self.has_leader() || state.is_provisional();
+        let cluster = self.forwarder.as_ref().and_then(|it| it.topology().log_id());
+        let lineage =
+            FeedLineage { cluster, restored_at: state.restored().at, provisional: state.provisional_origin() };
+        let is_behind = |known: &FeedCursor| match known.lineage == lineage {
+            true => known.index > state.index(),
+            // Agents keep a provisional catalog current, so it may replace data from the same cluster.
+            false => is_leaderless && (lineage.provisional.is_none() || known.lineage.cluster != lineage.cluster),
+        };
+
+        if request.cursor.as_ref().is_some_and(is_behind) {
+            return Err(FeedResponse::Behind);
+        }
+        let default_policy = self.authorizer.default_policy();
+        let shares_acls = || {
+            log.federation().acl_origin().is_some_and(|origin| request.acl_origin.as_ref() == Some(origin))
+                && caller.via.iter().all(|datacenter| self.is_admitted(&log, datacenter))
+        };
+
+        if default_policy.is_some() && !shares_acls() {
+            return Err(FeedResponse::Denied);
+        }
+        let consumer = caller.is_restricted().then(|| caller.origin().clone());
+        let exports = consumer.as_ref().map(|_| state.index_of(&Topic::Config));
+        if state.is_provisional() && exports.is_some_and(|exports| exports < log.index_of(&Topic::Config)) {
+            // The provisional catalog may still export a service that the log no longer does.
+            return Err(FeedResponse::Behind);
+        }
+        let cursor = FeedCursor { lineage, exports, index: state.index() };
+        Ok(FeedView { state, cursor, consumer, is_leaderless, default_policy })
+    }
+}
+
+impl FeedView {
+    fn is_visible(&self, service: &FoldedName) -> bool {
+        self.consumer.as_ref().is_none_or(|consumer| {
+            self.state.exported_services().is_some_and(|exports| exports.allows(consumer, service.as_str()))
+        })
+    }
+
+    /// Returns the summaries that changed after a cursor, or `None` if the caller has to start over.
+    fn summaries_after(&self, known: Option<&FeedCursor>) -> Option<SummaryChanges> {
+        let known = known.filter(|it| (&it.lineage, it.exports) == (&self.cursor.lineage, self.cursor.exports))?;
+        if self.state.index_of(&Topic::Catalog) <= known.index {
+            return Some(SummaryChanges::default());
+        }
+        self.state.summaries_after(known.index, |service| self.is_visible(service))
+    }
+
+    fn nodes_index(&self, known: Index, summaries: &SummaryChanges) -> Option<Index> {
+        match self.consumer {
+            // The topic of a service covers the nodes that run it.
+            Some(_) => (*summaries != SummaryChanges::default()).then_some(self.cursor.index),
+            None => Some(self.state.index_of(&Topic::Nodes)).filter(|index| *index > known),
+        }
+    }
+
+    fn has_updates(&self, known: Option<&FeedCursor>) -> bool {
+        let (Some(summaries), Some(known)) = (self.summaries_after(known), known) else { return true };
+        self.is_leaderless
+            || summaries != SummaryChanges::default()
+            || self.nodes_index(known.index, &summaries).is_some()
+    }
+
+    async fn encode(self, request: FeedRequest, held: Duration) -> Result<Bytes, ForwardError> {
+        let is_small = request.wanted.is_empty() && request.cursor.is_some();
+        let encode = move || encode_message(&FeedResponse::Changes(Box::new(self.into_changes(&request, held)?)));
+        match is_small {
+            true => encode(),
+            false => tokio::task::spawn_blocking(encode).await.unwrap_or(Err(ForwardError::Unreachable)),
+        }
+    }
+
+    fn into_changes(self, request: &FeedRequest, held: Duration) -> Result<FeedChanges, ForwardError> {
+        let changes = self.summaries_after(request.cursor.as_ref());
+        let is_full = changes.is_none();
+        let known = request.cursor.as_ref().map_or(Index(0), |known| known.index);
+        let all = || self.state.summaries_after(Index(0), |service| self.is_visible(service));
+        let mut summaries = changes.or_else(all).unwrap_or_default();
+
+        // Blocking queries must see a change of the exports.
+        let exports = self.cursor.exports.unwrap_or_default();
+        summaries.changed.iter_mut().for_each(|summary| summary.index = summary.index.max(exports));
+        let mut slices = Vec::new();
+        let mut bytes = 0;
+        for (topic, known) in request.wanted.iter().take(WANTED_SLICES_MAX) {
+            let (slice, size) = self.slice(topic, if is_full { Index(0) } else { *known })?;
+            slices.push((topic.clone(), slice));
+            bytes += size;
+            if bytes >= BATCH_BYTES_MAX {
+                break;
+            }
+        }
+
+        Ok(FeedChanges {
+            held_ms: wait_ms(held),
+            is_full,
+            is_leaderless: self.is_leaderless,
+            default_policy: self.default_policy,
+            services_index: self.state.index_of(&Topic::Services).max(exports),
+            nodes_index: if is_full { Some(self.cursor.index) } else { self.nodes_index(known, &summaries) },
+            summaries,
+            slices,
+            cursor: self.cursor,
+        })
+    }
+
+    /// Returns a slice and the number of bytes that were encoded for it.
+    fn slice(&self, topic: &Topic, known: Index) -> Result<(Option<FeedNodes>, usize), ForwardError> {
+        let nodes = match topic {
+            Topic::Service(name) if self.is_visible(name) => self.state.service_records_after(name, known),
+            Topic::Nodes if self.consumer.is_some() => {
+                // A node can become visible without changing.
+                self.state.node_records_after(Index(0), Some(&|service| self.is_visible(service)))
+            }
+            Topic::Nodes => self.state.node_records_after(known, None),
+            _ => NodeRecords::new(),
+        };
+
+        let mut encoded = Vec::with_capacity(nodes.len());
+        let mut bytes = 0;
+        for (name, records) in nodes {
+            let records = records.as_ref().map(encode_message).transpose()?;
+            bytes += name.as_str().len() + records.as_ref().map_or(0, Bytes::len);
+            if bytes > SLICE_BYTES_MAX {
+                return Ok((None, bytes));
+            }
+            encoded.push((name, records));
+        }
+        Ok((Some(encoded), bytes))
+    }
+}

@@ -1,0 +1,31 @@
+//! Node-to-node calls outside the HTTP API: state slices, prepared query results, write proposals, change feeds,
+//! token resolution, ACL replication and pings. Bodies are MessagePack.
+//!
+//! `messages` defines the requests and responses, and `client` sends them.
+
+mod client;
+mod messages;
+
+mod client_report;
+mod endpoints;
+mod lookup;
+mod provisional;
+
+use std::time::Duration;
+
+pub(crate) use client::body_with_wait;
+pub use client::{call_server, responded_at, send_call, wait_ms};
+pub use client_report::{ClientReport, REPORTED_CLIENTS_MAX, ReportedClient};
+pub use endpoints::EndpointsCall;
+pub(crate) use endpoints::RemoteEndpoints;
+pub use lookup::{LookupRequest, LookupResponse, LookupSubject};
+pub use messages::{
+    AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, PreparedQueryResponse, QueryResultVersion, SliceRequest,
+    SliceResponse, decode_message, encode_message, leaderless_error,
+};
+pub use provisional::{ProvisionalRequest, RemoteProvisionalCatalog};
+
+/// Maximum response size in bytes. A larger slice is rejected rather than truncated.
+pub const RESPONSE_BYTES_MAX: usize = 32 << 20;
+/// Maximum wait of a blocking call.
+pub const WAIT_MAX: Duration = Duration::from_secs(60);

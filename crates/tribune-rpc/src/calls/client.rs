@@ -1,0 +1,81 @@
+//! Sends a node RPC and decodes its response.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::StatusCode;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+use tribune_core::{Authority, DatacenterName};
+use tribune_net::{BODY_STALL_MAX, CollectError, collect_body};
+
+use super::messages::{PreparedQueryRequest, SliceRequest, decode_message, encode_message};
+use super::{EndpointsCall, RESPONSE_BYTES_MAX};
+use crate::forward::error::ForwardError;
+use crate::forward::fetcher::DatacenterTransport;
+use crate::forward::request::{ForwardedRequest, RequestKind};
+use crate::forward::target::NodeCall;
+
+/// Converts a wait duration to its wire form in milliseconds.
+pub fn wait_ms(wait: Duration) -> u64 {
+    u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns the earliest time at which a peer can have answered a call that was sent at `sent` and that it held for
+/// `held_ms`. The arrival of the response says nothing about its age, because a partition may have delayed it.
+pub fn responded_at(sent: Instant, held_ms: u64) -> Instant {
+    sent + Duration::from_millis(held_ms).min(sent.elapsed())
+}
+
+/// Calls a server of a datacenter with the caller's authority. Returns the decoded response and its length in bytes.
+pub async fn call_server<A: DeserializeOwned>(
+    transport: &dyn DatacenterTransport,
+    datacenter: &DatacenterName,
+    call: NodeCall,
+    request: &impl Serialize,
+    kind: RequestKind,
+    authority: &Authority,
+) -> Result<(A, usize), ForwardError> {
+    let forwarded = ForwardedRequest::node_call(call, encode_message(request)?, kind).on_authority_of(authority);
+    send_call(transport, datacenter, forwarded).await
+}
+
+/// Sends a prepared call. Returns the decoded response and its length in bytes.
+pub async fn send_call<A: DeserializeOwned>(
+    transport: &dyn DatacenterTransport,
+    datacenter: &DatacenterName,
+    forwarded: ForwardedRequest,
+) -> Result<(A, usize), ForwardError> {
+    let kind = forwarded.kind;
+    let response = transport.send(datacenter, forwarded).await?;
+    let (head, body) = response.into_parts();
+    let body = collect_body(body, RESPONSE_BYTES_MAX, BODY_STALL_MAX).await;
+    if !head.status.is_success() {
+        return Err(ForwardError::from_rejection(&head, &body.unwrap_or_default()));
+    }
+
+    let unusable = |status, reason: String| match kind {
+        RequestKind::Write => ForwardError::OutcomeUnknown(reason),
+        _ => ForwardError::refused(status, format!("invalid response from another node: {reason}")),
+    };
+    let body = body.map_err(|error| match error {
+        CollectError::TooLong(_) => {
+            unusable(StatusCode::PAYLOAD_TOO_LARGE, format!("more than {RESPONSE_BYTES_MAX} bytes"))
+        }
+        CollectError::TimedOut | CollectError::Broken(_) => unusable(StatusCode::BAD_GATEWAY, error.to_string()),
+    })?;
+    let reply = decode_message(&body).map_err(|error| unusable(StatusCode::BAD_GATEWAY, error.to_string()))?;
+    Ok((reply, body.len()))
+}
+
+/// Returns the body of a blocking call with another wait, or `None` if its wait cannot be changed.
+pub(crate) fn body_with_wait(call: NodeCall, body: &[u8], wait: Duration) -> Option<Bytes> {
+    let wait_ms = wait_ms(wait);
+    match call {
+        NodeCall::Slice => encode_message(&SliceRequest { wait_ms, ..decode_message(body).ok()? }).ok(),
+        NodeCall::Query => encode_message(&PreparedQueryRequest { wait_ms, ..decode_message(body).ok()? }).ok(),
+        NodeCall::Endpoints => encode_message(&EndpointsCall { wait_ms, ..decode_message(body).ok()? }).ok(),
+        _ => None,
+    }
+}

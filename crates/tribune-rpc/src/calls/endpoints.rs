@@ -1,0 +1,53 @@
+//! `/rpc/endpoints`: a client agent's blocking lookup of the endpoints of a name, for its xDS clients.
+//!
+//! The server computes them, because only it knows the failover order and may use a prepared query's token.
+
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use tribune_core::acl::TokenSecret;
+use tribune_core::endpoints::{EndpointRequest, EndpointSet, EndpointSource};
+use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName};
+
+use super::{CallErrorMessage, call_server, wait_ms};
+use crate::catalog_cache::CatalogCache;
+use crate::forward::cache_refresher::QUERY_WAIT;
+use crate::forward::request::RequestKind;
+use crate::forward::target::NodeCall;
+
+/// A request for endpoints, unless they have a known version.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct EndpointsCall {
+    pub request: EndpointRequest,
+    pub known: Option<u64>,
+    pub wait_ms: u64,
+}
+
+/// The [`EndpointSource`] of a client agent.
+pub(crate) struct RemoteEndpoints {
+    pub(crate) own: DatacenterName,
+    /// Provides the transport to the servers.
+    pub(crate) slices: CatalogCache,
+}
+
+impl EndpointSource for RemoteEndpoints {
+    fn wait_for_endpoints<'a>(
+        &'a self,
+        request: &'a EndpointRequest,
+        known: Option<u64>,
+        token: &'a TokenSecret,
+    ) -> BoxFuture<'a, Result<Option<EndpointSet>, AuthorizeError>> {
+        Box::pin(async move {
+            let kind = if known.is_some() { RequestKind::Wait(QUERY_WAIT) } else { RequestKind::Read };
+            let call = EndpointsCall { request: request.clone(), known, wait_ms: wait_ms(QUERY_WAIT) };
+            let caller = Authority::Bearer(token.clone());
+            let called =
+                call_server(self.slices.transport(), &self.own, NodeCall::Endpoints, &call, kind, &caller).await;
+            let (response, _): (Result<_, CallErrorMessage>, _) =
+                called.map_err(|error| match error.is_unknown_token() {
+                    true => AuthorizeError::UnknownToken,
+                    false => CallError::from(error).into(),
+                })?;
+            Ok(response.map_err(CallError::from)?)
+        })
+    }
+}

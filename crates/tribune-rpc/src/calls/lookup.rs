@@ -1,0 +1,39 @@
+//! The messages of `/rpc/lookup`: a client agent's DNS lookup in other datacenters.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tribune_core::federation::ServiceSearch;
+use tribune_core::state::SnapshotRecord;
+use tribune_core::{DatacenterName, Topic};
+
+/// A request for records, unless they have a known version.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LookupRequest {
+    pub subject: LookupSubject,
+    pub known: Option<u64>,
+}
+
+/// What a client agent looks up.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum LookupSubject {
+    /// A service or node of one other datacenter.
+    Remote(DatacenterName, Topic),
+    Search(ServiceSearch),
+}
+
+/// The result of a lookup. A failure is not the server's own, so another server would not do better.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum LookupResponse {
+    Found {
+        version: u64,
+        /// The datacenters in order of preference, each with the age of its records if they are stale.
+        parts: Vec<(DatacenterName, Option<Duration>)>,
+        /// The records of each part, or `None` if they have the known version.
+        records: Option<Vec<Vec<SnapshotRecord>>>,
+        unreachable: Vec<DatacenterName>,
+    },
+    /// The datacenter or sameness group does not exist.
+    Unknown(String),
+    Unavailable(String),
+}

@@ -1,0 +1,204 @@
+//! The requests and responses of node RPCs, and their MessagePack encoding.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::StatusCode;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tribune_api::error::NO_CLUSTER_LEADER;
+use tribune_core::acl::{AclId, DefaultPolicy, Rights, Rule, TokenSecret};
+use tribune_core::prepared_query::{PreparedQueryDefinition, QueryOrigin};
+use tribune_core::state::{ProvisionalOrigin, SnapshotRecord};
+use tribune_core::{
+    Authority, AuthorizeError, CallError, DatacenterName, Index, State, Timestamp, TokenAuthority, TokenSource, Topic,
+};
+
+use crate::catalog_cache::state_from_records;
+use crate::forward::error::ForwardError;
+
+/// The wire form of a [`CallError`].
+#[derive(Debug, Serialize, Deserialize)]
+pub enum CallErrorMessage {
+    /// The datacenter currently has no leader.
+    NoLeader,
+    Unknown(String),
+    Refused(String),
+    Denied(String),
+}
+
+impl From<CallError> for CallErrorMessage {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::NotSent(_) => Self::NoLeader,
+            CallError::Unknown(reason) => Self::Unknown(reason),
+            CallError::Refused(reason) => Self::Refused(reason),
+            CallError::Denied(reason) => Self::Denied(reason),
+        }
+    }
+}
+
+impl From<CallErrorMessage> for CallError {
+    fn from(message: CallErrorMessage) -> Self {
+        match message {
+            CallErrorMessage::NoLeader => leaderless_error(),
+            CallErrorMessage::Unknown(reason) => Self::Unknown(reason),
+            CallErrorMessage::Refused(reason) => Self::Refused(reason),
+            CallErrorMessage::Denied(reason) => Self::Denied(reason),
+        }
+    }
+}
+
+/// Returns the error for a datacenter without a leader, or a server that has no state yet.
+pub fn leaderless_error() -> CallError {
+    CallError::NotSent(NO_CLUSTER_LEADER.to_owned())
+}
+
+/// A request for the records of a topic.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SliceRequest {
+    pub topic: Topic,
+    /// Blocks until the slice is newer than this index. Zero returns immediately.
+    pub index: Index,
+    pub wait_ms: u64,
+    /// Whether the response must reflect all previously acknowledged writes.
+    pub fresh: bool,
+    /// Requests the service at this address instead of the topic.
+    pub address: Option<IpAddr>,
+    /// Adds the sameness group that plain names fail over in to the slice of a service.
+    pub with_failover_group: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SliceResponse {
+    /// The index for the next blocking call.
+    pub index: Index,
+    pub records: Vec<SnapshotRecord>,
+    /// The provisional catalog that the records come from, whose indexes caches must not take for those of the log.
+    pub provisional: Option<ProvisionalOrigin>,
+    /// The staleness of the server, in whole seconds rounded up.
+    pub staleness_secs: u64,
+}
+
+impl SliceResponse {
+    /// Builds the state that serves the slice's topic.
+    pub fn into_state(self) -> Result<Arc<State>, CallError> {
+        let mut state = state_from_records(self.records)?;
+        Arc::make_mut(&mut state).set_provisional_origin(self.provisional);
+        Ok(state)
+    }
+}
+
+/// A request to execute a prepared query.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreparedQueryRequest {
+    /// The query's ID or name.
+    pub name: String,
+    pub origin: QueryOrigin,
+    /// Blocks until the result differs from this version. `None` returns immediately.
+    pub known: Option<QueryResultVersion>,
+    pub wait_ms: u64,
+}
+
+/// Identifies one version of a query's result.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueryResultVersion {
+    /// The index of the last relevant change in the query's datacenter.
+    pub index: Index,
+    /// The failover datacenter, and the index of the service's last change there.
+    pub elsewhere: Option<(DatacenterName, Index)>,
+    /// The index of the last change to the nodes or coordinates that determine the order.
+    pub context: Index,
+    /// Whether the failover datacenter is unreachable.
+    pub is_stale: bool,
+}
+
+impl QueryResultVersion {
+    /// Returns whether this version supersedes `known`. Servers may see other datacenters differently, so such a
+    /// difference counts only after a wait. A lagging server's version is never newer.
+    pub fn is_newer_than(&self, known: &Self, has_waited: bool) -> bool {
+        let has_new_context = self.context > known.context;
+        let differs =
+            (self.elsewhere != known.elsewhere || self.is_stale != known.is_stale || has_new_context) && has_waited;
+        self.index > known.index || (self.index == known.index && differs)
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PreparedQueryResponse {
+    pub mark: QueryResultVersion,
+    /// The query with its template rendered, or `None` if it does not exist.
+    pub query: Option<PreparedQueryDefinition>,
+    /// The datacenter of the instances.
+    pub datacenter: DatacenterName,
+    pub records: Vec<SnapshotRecord>,
+    /// The age of the records, if their datacenter is unreachable.
+    pub age: Option<Duration>,
+}
+
+/// A token's resolved permissions.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum AuthorizeResponse {
+    /// The responding server has ACLs disabled.
+    Everything,
+    /// There is no such token.
+    UnknownToken,
+    Token {
+        accessor: Option<AclId>,
+        default: DefaultPolicy,
+        rules: Vec<Rule>,
+        expires: Option<Timestamp>,
+    },
+}
+
+impl AuthorizeResponse {
+    pub fn from_result(authorized: Result<Authority, AuthorizeError>) -> Result<Self, CallError> {
+        match authorized {
+            Ok(Authority::Token(token)) => Ok(Self::Token {
+                accessor: token.accessor.clone(),
+                default: token.rights.default_policy(),
+                rules: token.rights.rules().collect(),
+                expires: token.expires,
+            }),
+            Ok(_) => Ok(Self::Everything),
+            Err(AuthorizeError::UnknownToken) => Ok(Self::UnknownToken),
+            Err(AuthorizeError::Call(error)) => Err(error),
+        }
+    }
+
+    /// Converts the response into the authority for `secret`.
+    pub fn into_authority(self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
+        match self {
+            Self::Everything => Ok(Authority::Anonymous),
+            Self::UnknownToken => Err(AuthorizeError::UnknownToken),
+            Self::Token { accessor, default, rules, expires } => {
+                let rights = Arc::new(Rights::new(default, &rules));
+                Ok(Authority::Token(Arc::new(TokenAuthority {
+                    accessor,
+                    secret: secret.clone(),
+                    rights,
+                    expires,
+                    observer: None,
+                    source: TokenSource::Server,
+                })))
+            }
+        }
+    }
+}
+
+/// Encodes a message.
+pub fn encode_message<T: Serialize>(message: &T) -> Result<Bytes, ForwardError> {
+    let packed = rmp_serde::to_vec_named(message);
+    packed.map(Bytes::from).map_err(|error| {
+        ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, format!("failed to encode response: {error}"))
+    })
+}
+
+/// Decodes a message from another node.
+pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ForwardError> {
+    rmp_serde::from_slice(bytes).map_err(|error| {
+        ForwardError::refused(StatusCode::BAD_REQUEST, format!("failed to decode message from another node: {error}"))
+    })
+}

@@ -1,0 +1,90 @@
+//! Calls `/rpc/provisional`, through which an agent syncs its node with one server's provisional catalog.
+//!
+//! Unlike other calls, it is addressed to one server and never balanced, forwarded or held.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use http::Response;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use tribune_core::{AgentCommand, Authority, CallError, CommandOutcome, DatacenterName, FoldedName, State, SyncTarget};
+use tribune_net::{NodeEndpoint, NodeTransport};
+
+use super::{CallErrorMessage, call_server};
+use crate::catalog_cache::state_from_records;
+use crate::forward::error::ForwardError;
+use crate::forward::fetcher::DatacenterTransport;
+use crate::forward::request::{ForwardedRequest, RequestKind};
+use crate::forward::response_body::RemoteBody;
+use crate::forward::target::NodeCall;
+
+/// Timeout of a call. The server waits for no other server, and for at most one fsync.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The provisional catalog of another server of this datacenter.
+pub struct RemoteProvisionalCatalog {
+    /// The transport to the server.
+    pub transport: Arc<dyn NodeTransport>,
+    /// The server's RPC endpoint.
+    pub server: NodeEndpoint,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ProvisionalRequest {
+    /// Returns the records of a node.
+    Read(FoldedName),
+    /// Returns the outcome of a command.
+    Write(AgentCommand),
+}
+
+impl RemoteProvisionalCatalog {
+    async fn call<T: DeserializeOwned>(
+        &self,
+        request: ProvisionalRequest,
+        authority: &Authority,
+    ) -> Result<T, CallError> {
+        let datacenter = &self.server.datacenter;
+        let call = NodeCall::Provisional;
+        let called = call_server(self, datacenter, call, &request, RequestKind::Write, authority).await?;
+        let (response, _): (Result<T, CallErrorMessage>, _) = called;
+        Ok(response?)
+    }
+}
+
+impl SyncTarget for RemoteProvisionalCatalog {
+    fn read_node<'a>(
+        &'a self,
+        node: &'a FoldedName,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move { state_from_records(self.call(ProvisionalRequest::Read(node.clone()), authority).await?) })
+    }
+
+    fn write<'a>(
+        &'a self,
+        command: AgentCommand,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move { self.call(ProvisionalRequest::Write(command), authority).await })
+    }
+}
+
+impl DatacenterTransport for RemoteProvisionalCatalog {
+    fn send<'a>(
+        &'a self,
+        _: &'a DatacenterName,
+        call: ForwardedRequest,
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> {
+        Box::pin(async move {
+            let sent = self.transport.send(&self.server, call.to_request()?, Instant::now() + CALL_TIMEOUT).await;
+            sent.map_err(|error| ForwardError::from_call(error, call.kind))
+        })
+    }
+
+    fn last_contact(&self, _: &DatacenterName) -> Option<Instant> {
+        None
+    }
+}

@@ -1,0 +1,12 @@
+//! Request forwarding, shared by WAN federation and client agents: the request, its errors and the response cache.
+
+pub(crate) mod cache;
+pub mod cache_refresher;
+pub mod error;
+pub mod fetcher;
+pub mod origin_header;
+pub mod query;
+pub mod request;
+pub mod response_body;
+pub(crate) mod single_flight;
+pub mod target;

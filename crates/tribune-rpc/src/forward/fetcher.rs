@@ -1,0 +1,521 @@
+//! Obtains responses for client requests: from the cache, through a shared single-flight fetch, or by streaming.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
+use http_body::Body;
+use parking_lot::Mutex;
+use sha2::{Digest, Sha256};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use tribune_api::headers::{self, CacheControl};
+use tribune_api::query_parameters::routed_path;
+use tribune_api::read_scope::is_served_from_remote_cache;
+use tribune_api::{ApiError, EntrySettings, OriginAgent};
+use tribune_core::DatacenterName;
+use tribune_core::acl::TokenSecret;
+use tribune_net::{BODY_STALL_MAX, BodyError, CollectError, RemoteBody, collect_body};
+
+use crate::forward::cache::{AgedResponse, DEFAULT_AGE_MAX, ForwardCache, ForwardedResponse};
+use crate::forward::cache_refresher::CacheRefresher;
+use crate::forward::error::ForwardError;
+use crate::forward::request::{self, ForwardedRequest, HoldPolicy, RequestKind};
+use crate::forward::response_body;
+use crate::forward::single_flight::{JoinPolicy, SingleFlight};
+
+/// See [`ForwardingConfig::hold_timeout`].
+const HOLD_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
+/// Maximum size of a shared or cached response, in bytes. Larger ones are streamed to each client.
+const RESPONSE_BYTES_MAX: usize = 8 << 20;
+/// Maximum total size of responses being buffered. Beyond it they are streamed, because clients could otherwise have
+/// any number of distinct requests in flight.
+const COLLECTING_BYTES_MAX: usize = 128 << 20;
+const MEMORY_UNIT_BYTES: usize = 16 << 10;
+/// Endpoints that may be served from the cache. `?cached` has no effect on others.
+const CACHEABLE_PATHS: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/query/", "/v1/tribune/"];
+/// Endpoints whose responses are never shared between clients.
+const UNSHARED_PATHS: [&str; 2] = ["/v1/snapshot", "/v1/agent/"];
+/// The media type of an unbounded streaming response.
+const EVENT_STREAM: &str = "text/event-stream";
+/// Parameters that control how a request is served rather than its content.
+const MODE_PARAMETERS: [&str; 4] = ["index", "wait", "cached", "dc"];
+
+/// Sends requests to other datacenters, or to the servers of the local one.
+pub trait DatacenterTransport: Send + Sync + 'static {
+    /// Sends the request to a datacenter and returns the response.
+    fn send<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        forwarded: ForwardedRequest,
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>>;
+
+    /// Returns the time of the last contact with a datacenter.
+    fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant>;
+
+    /// Returns a number that changes when a token is deleted or its rights in `datacenter` change, as far as this node
+    /// knows. `None` means that the cache must not be used for the token.
+    fn token_version(&self, _datacenter: &DatacenterName, _secret: &TokenSecret) -> Option<u64> {
+        Some(0)
+    }
+
+    /// Tries to look up a token that has no version.
+    fn resolve_token<'a>(&'a self, _secret: &'a TokenSecret) -> BoxFuture<'a, ()> {
+        Box::pin(async move {})
+    }
+}
+
+/// Settings for fetching and caching responses.
+#[derive(Debug, Clone)]
+pub struct ForwardingConfig {
+    /// Memory limit for cached responses, in bytes (default 64 MiB).
+    pub cache_bytes_max: usize,
+    /// Maximum age of a stale response served when a fetch fails, for clients that set no limit (default 10 minutes).
+    pub stale_max: Duration,
+    /// Whether to cache catalog and health responses as a fallback even without `?cached`. Used by client agents, which
+    /// have no local state.
+    pub caches_catalog_responses: bool,
+    /// Maximum number of entries refreshed concurrently (default 256).
+    pub refreshed_max: usize,
+    /// Time after which an unused entry is no longer refreshed (default 10 minutes).
+    pub idle_max: Duration,
+    /// How long a client agent holds and retries a request while none of its servers responds
+    /// (`performance.rpc_hold_timeout`; default 7 seconds).
+    pub hold_timeout: Duration,
+    /// With ACLs, the maximum time for which a cached response is served as fresh without confirmation, regardless of
+    /// what the client accepts (`acl.token_ttl`). `None` without ACLs, the default.
+    pub token_ttl: Option<Duration>,
+    /// Seed for the jitter in node selection and ejection times. Random by default; simulations set it.
+    pub seed: u64,
+}
+
+impl Default for ForwardingConfig {
+    fn default() -> Self {
+        Self {
+            cache_bytes_max: 64 << 20,
+            stale_max: Duration::from_secs(600),
+            caches_catalog_responses: false,
+            refreshed_max: 256,
+            idle_max: Duration::from_secs(600),
+            hold_timeout: HOLD_TIMEOUT_DEFAULT,
+            token_ttl: None,
+            seed: rand::random(),
+        }
+    }
+}
+
+/// The reason a shared fetch produced no response.
+#[derive(Debug, Clone, PartialEq)]
+enum SharedFetchError {
+    Failure(ForwardError),
+    /// The response is too large to share and must be streamed to each client.
+    TooLong,
+}
+
+type SharedFetch = Result<Arc<ForwardedResponse>, SharedFetchError>;
+
+/// Fetches responses from other nodes for all clients of this node.
+pub struct ResponseFetcher {
+    transport: Arc<dyn DatacenterTransport>,
+    cache: Arc<Mutex<ForwardCache>>,
+    single_flight: SingleFlight<Arc<str>, SharedFetch>,
+    /// Memory budget for responses being buffered, in units of [`MEMORY_UNIT_BYTES`].
+    memory_permits: Arc<Semaphore>,
+    refresher: CacheRefresher,
+    config: ForwardingConfig,
+}
+
+/// A request's cache key and freshness requirements.
+#[derive(Debug)]
+struct ShareableRequest {
+    key: Arc<str>,
+    mode: FetchMode,
+    /// Whether a stale response may be served if the fetch fails.
+    allows_stale: bool,
+    /// The client's limits for that response.
+    stale_limits: CacheControl,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum FetchMode {
+    /// Fetch a new response. A read that must observe all earlier writes joins only calls that have not started.
+    New(JoinPolicy),
+    /// Accept a cached response within these bounds.
+    Cached(CacheControl),
+}
+
+impl ResponseFetcher {
+    pub fn new(transport: Arc<dyn DatacenterTransport>, config: ForwardingConfig) -> Self {
+        let cache = Arc::new(Mutex::new(ForwardCache::new(config.cache_bytes_max)));
+        let refresher = CacheRefresher::new(transport.clone(), cache.clone(), &config);
+        let room = Arc::new(Semaphore::new(COLLECTING_BYTES_MAX / MEMORY_UNIT_BYTES));
+        let single_flight = SingleFlight::new();
+        Self { transport, cache, single_flight, memory_permits: room, refresher, config }
+    }
+
+    /// Serves a client's request from the cache or from `datacenter`. Failures become error responses.
+    pub async fn handle(&self, datacenter: &DatacenterName, forwarded: ForwardedRequest) -> Response<RemoteBody> {
+        let forwarded = forwarded.with_wan_addresses(datacenter);
+        self.try_handle(datacenter, forwarded).await.unwrap_or_else(|failure| failure.to_response())
+    }
+
+    async fn try_handle(
+        &self,
+        datacenter: &DatacenterName,
+        mut forwarded: ForwardedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        // Box the slow paths to keep the cache-hit future small.
+        let Some(classified) = self.classify_request(datacenter, &forwarded).await? else {
+            return Box::pin(self.stream_response(datacenter, forwarded)).await;
+        };
+        match classified.mode {
+            FetchMode::New(join) => Box::pin(self.handle_shared(datacenter, forwarded, classified, join)).await,
+            FetchMode::Cached(control) => {
+                // The client's cache policy is applied here, not by the remote side.
+                forwarded.headers.remove(header::CACHE_CONTROL);
+                let Some(response) = self.fresh_response(datacenter, &classified.key, &control) else {
+                    return Box::pin(self.fetch_and_cache(datacenter, forwarded, classified, control)).await;
+                };
+                self.refresher.start_refresh(datacenter, &forwarded, &classified.key);
+                Ok(response)
+            }
+        }
+    }
+
+    /// Streams a response to a single client.
+    async fn stream_response(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let response = self.transport.send(datacenter, forwarded).await?;
+        let (mut head, body) = response.into_parts();
+        head.headers = request::strip_hop_headers(head.headers);
+        Ok(Response::from_parts(head, response_body::limited_body(body)))
+    }
+
+    /// Serves a request through a fetch shared with identical requests.
+    async fn handle_shared(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+        classified: ShareableRequest,
+        join: JoinPolicy,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        match self.fetch_shared(datacenter, &forwarded, &classified, join).await {
+            Ok(response) => Ok(build_response(&response)),
+            Err(SharedFetchError::TooLong) => self.stream_response(datacenter, forwarded).await,
+            Err(SharedFetchError::Failure(failure)) if classified.allows_stale && failure != ForwardError::TimedOut => {
+                self.last_good_response(datacenter, &classified.key, &classified.stale_limits).ok_or(failure)
+            }
+            Err(SharedFetchError::Failure(failure)) => Err(failure),
+        }
+    }
+
+    /// Returns the cached response if it is fresh enough for the client.
+    fn fresh_response(
+        &self,
+        datacenter: &DatacenterName,
+        key: &str,
+        control: &CacheControl,
+    ) -> Option<Response<RemoteBody>> {
+        let last_contact = self.transport.last_contact(datacenter);
+        let control = self.fresh_within(*control);
+        let (response, age) = self.cache.lock().get_fresh(key, &control, Instant::now(), last_contact)?;
+        metrics::counter!("tribune.wan.cache_hits").increment(1);
+        Some(cache_hit(&response, age))
+    }
+
+    /// Limits the age that a client accepts to `token_ttl`, because its permissions may have changed.
+    fn fresh_within(&self, control: CacheControl) -> CacheControl {
+        let Some(token_ttl) = self.config.token_ttl else { return control };
+        CacheControl { max_age: Some(control.max_age.unwrap_or(DEFAULT_AGE_MAX).min(token_ttl)), ..control }
+    }
+
+    /// Fetches and caches a response after a cache miss.
+    async fn fetch_and_cache(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+        classified: ShareableRequest,
+        control: CacheControl,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        metrics::counter!("tribune.wan.cache_misses").increment(1);
+        match self.fetch_shared(datacenter, &forwarded, &classified, JoinPolicy::Any).await {
+            Ok(response) if response.is_unavailable() => Ok(self
+                .last_good_response(datacenter, &classified.key, &control)
+                .unwrap_or_else(|| build_response(&response))),
+            // The server could not reach the source and responded from its own cache, without knowing this client's
+            // limits. For a client without any, the server's limit applies.
+            Ok(response) if !response.age.is_zero() && control == CacheControl::default() => {
+                Ok(cache_hit(&response, response.age))
+            }
+            Ok(response) if !response.age.is_zero() => {
+                self.last_good_response(datacenter, &classified.key, &control).ok_or(ForwardError::Unreachable)
+            }
+            Ok(response) => {
+                if response.status == StatusCode::OK {
+                    self.refresher.start_refresh(datacenter, &forwarded, &classified.key);
+                }
+                Ok(cache_miss(build_response(&response)))
+            }
+            Err(SharedFetchError::TooLong) => self.stream_response(datacenter, forwarded).await.map(cache_miss),
+            Err(SharedFetchError::Failure(failure)) => {
+                self.last_good_response(datacenter, &classified.key, &control).ok_or(failure)
+            }
+        }
+    }
+
+    /// Returns the last good response, for use when a fetch fails.
+    fn last_good_response(
+        &self,
+        datacenter: &DatacenterName,
+        key: &str,
+        control: &CacheControl,
+    ) -> Option<Response<RemoteBody>> {
+        let (reply, age) = self.fallback(datacenter, key, control)?;
+        metrics::counter!("tribune.wan.stale_answers").increment(1);
+        let mut response = cache_hit(&reply, age);
+        let behind = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        response.headers_mut().insert(headers::LAST_CONTACT, HeaderValue::from(behind));
+        response.headers_mut().insert(headers::KNOWN_LEADER, HeaderValue::from_static("false"));
+        Some(response)
+    }
+
+    /// Returns the cached response that the client accepts if no server responds.
+    fn fallback(&self, datacenter: &DatacenterName, key: &str, control: &CacheControl) -> Option<AgedResponse> {
+        let last_contact = self.transport.last_contact(datacenter);
+        let age_max = self.config.stale_max;
+        self.cache.lock().get_stale(key, control, age_max, Instant::now(), last_contact)
+    }
+
+    /// Fetches a response once for all identical requests. A cacheable response is stored before any caller receives
+    /// it.
+    async fn fetch_shared(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: &ForwardedRequest,
+        classified: &ShareableRequest,
+        join: JoinPolicy,
+    ) -> SharedFetch {
+        let key = classified.key.clone();
+        let accepts = match classified.mode {
+            FetchMode::Cached(control) => Some(control),
+            FetchMode::New(_) => None,
+        };
+        let is_kept = classified.allows_stale || accepts.is_some();
+        let cache = is_kept.then(|| self.cache.clone());
+        let has_fallback = is_kept && self.fallback(datacenter, &key, &classified.stale_limits).is_some();
+        let hold = if has_fallback { HoldPolicy::Never } else { forwarded.hold };
+        let forwarded = ForwardedRequest { hold, ..forwarded.clone() };
+        let transport = self.transport.clone();
+        let datacenter = datacenter.clone();
+        let room = self.memory_permits.clone();
+        let fresh = accepts.map(|control| self.fresh_within(control));
+
+        // Blocking queries are shared only if they wait on the same index.
+        let flight_key: Arc<str> = match forwarded.kind {
+            RequestKind::Wait(_) | RequestKind::Watch(_) => format!("{key}\n{}", forwarded.query.as_str()).into(),
+            // A caller with a fallback must not join a request that is held.
+            RequestKind::Read if has_fallback => format!("{key}\nfallback").into(),
+            RequestKind::Read | RequestKind::Write => key.clone(),
+        };
+
+        let call = move || async move {
+            // Another call may have filled the cache since the caller looked.
+            if let (Some(cache), Some(control)) = (&cache, fresh) {
+                let last_contact = transport.last_contact(&datacenter);
+                let cached = cache.lock().get_fresh(&key, &control, Instant::now(), last_contact);
+                if let Some((response, _)) = cached {
+                    return Ok(response);
+                }
+            }
+            let response = fetch_response(&*transport, &datacenter, &forwarded, &room).await?;
+            match cache {
+                Some(cache) if response.status == StatusCode::OK => {
+                    cache.lock().insert(&key, response.clone(), Instant::now())
+                }
+                // A rejection or a 404 supersedes the cached response.
+                Some(cache) if !response.is_unavailable() => drop(cache.lock().remove(&key)),
+                Some(_) | None => {}
+            }
+            Ok(response)
+        };
+        self.single_flight.run(&flight_key, join, call).await
+    }
+
+    /// Classifies a request. Returns `None` if its response must not be shared.
+    async fn classify_request(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: &ForwardedRequest,
+    ) -> Result<Option<ShareableRequest>, ForwardError> {
+        let path = forwarded.target.path();
+        let unshared = UNSHARED_PATHS.iter().any(|prefix| path.starts_with(prefix));
+        let accepted = forwarded.headers.get(header::ACCEPT);
+        let is_endless = accepted.is_some_and(|accepted| accepted.as_bytes().starts_with(EVENT_STREAM.as_bytes()));
+        if forwarded.method != Method::GET || unshared || is_endless || !forwarded.body.is_empty() {
+            return Ok(None);
+        }
+
+        let query = &forwarded.query;
+        let may_be_cached = CACHEABLE_PATHS.iter().any(|prefix| path.starts_with(prefix));
+        let wants_cached = query.has_flag("cached") && !query.has_flag("consistent");
+        let waits = matches!(forwarded.kind, RequestKind::Wait(_));
+        let accepts_cached = wants_cached && may_be_cached && forwarded.entry_settings().use_cache && !waits;
+        let is_discovery =
+            self.config.caches_catalog_responses && may_be_cached && !waits && !query.has_flag("consistent");
+        let token = forwarded.token();
+        let mut version = self.transport.token_version(datacenter, &token);
+        if version.is_none() && (accepts_cached || is_discovery) {
+            self.transport.resolve_token(&token).await;
+            version = self.transport.token_version(datacenter, &token);
+        }
+
+        let is_delegated = self.is_cached_by_server(forwarded);
+        let stale_limits = if accepts_cached { cache_control(&forwarded.headers)? } else { CacheControl::default() };
+        let mode = if accepts_cached && version.is_some() && !is_delegated {
+            FetchMode::Cached(stale_limits)
+        } else if waits || query.has_flag("stale") || query.get_non_empty("max_stale").is_some() {
+            FetchMode::New(JoinPolicy::Any)
+        } else {
+            FetchMode::New(JoinPolicy::NotStarted)
+        };
+
+        let token_version = version.unwrap_or_default();
+        let mut key = cache_key(datacenter, token_version, forwarded, matches!(mode, FetchMode::Cached(_)));
+        if is_delegated {
+            key = format!("{key}\n{:?} {wants_cached} {stale_limits:?}", query.datacenter()).into();
+        }
+        Ok(Some(ShareableRequest { key, mode, allows_stale: is_discovery && version.is_some(), stale_limits }))
+    }
+
+    /// Returns whether the responding server builds the response from its cache of other datacenters. Only that server
+    /// knows the age of the data, so a copy here is never fresh.
+    fn is_cached_by_server(&self, forwarded: &ForwardedRequest) -> bool {
+        let query = &forwarded.query;
+        let is_for_other = |origin: &Arc<OriginAgent>| {
+            query.datacenter().is_some_and(|name| !name.eq_ignore_ascii_case(origin.datacenter.as_str()))
+        };
+        let is_mirrored = || {
+            self.config.caches_catalog_responses
+                && forwarded.origin.as_ref().map_or(query.datacenter().is_some(), is_for_other)
+                && is_served_from_remote_cache(&routed_path(forwarded.target.path()), query)
+        };
+        query.sameness_group().is_some() || query.names_all_datacenters() || is_mirrored()
+    }
+}
+
+fn cache_control(headers: &HeaderMap) -> Result<CacheControl, ApiError> {
+    match headers.get(header::CACHE_CONTROL).map(HeaderValue::to_str) {
+        None => Ok(CacheControl::default()),
+        Some(Ok(text)) => CacheControl::parse(text),
+        Some(Err(_)) => Err(ApiError::bad_request("Invalid Cache-Control header.")),
+    }
+}
+
+/// Builds a key from every input that the response depends on, ignoring the order of differently named parameters. A
+/// change of the token version invalidates that token's entries.
+fn cache_key(
+    datacenter: &DatacenterName,
+    token_version: u64,
+    forwarded: &ForwardedRequest,
+    is_cached: bool,
+) -> Arc<str> {
+    let mut pairs: Vec<(&str, &str)> =
+        forwarded.query.pairs().filter(|(name, _)| !MODE_PARAMETERS.contains(name)).collect();
+    pairs.sort_by_key(|(name, _)| *name);
+    let header = |name: &str| forwarded.headers.get(name).map(HeaderValue::as_bytes);
+    let text = |bytes: Option<&[u8]>| bytes.map(|bytes| bytes.escape_ascii().to_string());
+
+    // Responses are per token. Hash it, so that keys contain no secrets.
+    let token = Sha256::digest(forwarded.token().expose_secret());
+    let encoding = text(header(header::ACCEPT_ENCODING.as_str()));
+
+    // Include the client address only where it matters, so that clients behind a proxy share responses.
+    let path = forwarded.target.path();
+    let client = headers::depends_on_client_address(path).then(|| text(header(headers::FORWARDED_FOR)));
+    // The origin's node is not needed: it is the same for all requests of an agent, and other datacenters ignore it.
+    let EntrySettings { discovery_max_stale, use_cache, translates_addresses, is_pretty, .. } =
+        forwarded.entry_settings();
+    let settings = (discovery_max_stale, use_cache, translates_addresses, is_pretty);
+
+    // `is_cached` separates responses that may come from a remote cache from all others.
+    let caller = format!("{token:x} {token_version:x}");
+    format!("{datacenter}\n{path}\n{pairs:?}\n{caller}\n{encoding:?}\n{client:?}\n{settings:?}\n{is_cached}").into()
+}
+
+/// Fetches and buffers a response if the memory budget allows. An interrupted read is retried once.
+async fn fetch_response(
+    transport: &dyn DatacenterTransport,
+    datacenter: &DatacenterName,
+    forwarded: &ForwardedRequest,
+    room: &Semaphore,
+) -> SharedFetch {
+    let mut again = true;
+    loop {
+        let response = transport.send(datacenter, forwarded.clone()).await.map_err(SharedFetchError::Failure)?;
+        let bytes = response.body().size_hint().upper().map_or(RESPONSE_BYTES_MAX, |bytes| bytes as usize);
+        let units = u32::try_from(bytes.div_ceil(MEMORY_UNIT_BYTES)).unwrap_or(u32::MAX);
+        let Ok(_permit) = room.try_acquire_many(units) else { return Err(SharedFetchError::TooLong) };
+        match collect_response(response).await {
+            Ok(reply) => return Ok(Arc::new(reply)),
+            Err(CollectError::TooLong(_)) => return Err(SharedFetchError::TooLong),
+            Err(reason) if again => {
+                again = false;
+                tracing::debug!(%datacenter, %reason, "response body interrupted, retrying");
+            }
+            Err(reason) => {
+                let text = format!("rpc error making call: the response was interrupted ({reason}); retry the request");
+                return Err(SharedFetchError::Failure(ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, text)));
+            }
+        }
+    }
+}
+
+/// Buffers a response. Copies its parts, which would otherwise keep the connection's much larger buffers alive.
+pub(crate) async fn collect_response(
+    response: Response<RemoteBody>,
+) -> Result<ForwardedResponse, CollectError<BodyError>> {
+    let (head, body) = response.into_parts();
+    let body = collect_body(body, RESPONSE_BYTES_MAX, BODY_STALL_MAX).await?;
+    let body = Bytes::copy_from_slice(&body);
+    let mut headers = request::strip_hop_headers(head.headers);
+    headers.values_mut().for_each(|value| *value = copy_value(value));
+    let index = headers.get(headers::INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
+    let age = read_age(&headers);
+    Ok(ForwardedResponse { status: head.status, headers, body, index, age })
+}
+
+fn copy_value(value: &HeaderValue) -> HeaderValue {
+    let copied = HeaderValue::from_bytes(value.as_bytes());
+    copied.unwrap_or_else(|_| HeaderValue::from_static(""))
+}
+
+/// Returns the value of a response's `Age` header.
+pub(crate) fn read_age(headers: &HeaderMap) -> Duration {
+    let seconds = headers.get(headers::AGE).and_then(|value| value.to_str().ok()?.parse().ok());
+    Duration::from_secs(seconds.unwrap_or(0))
+}
+
+fn build_response(reply: &ForwardedResponse) -> Response<RemoteBody> {
+    let mut response = Response::new(response_body::full_body(Bytes::clone(&reply.body)));
+    *response.status_mut() = reply.status;
+    response.headers_mut().clone_from(&reply.headers);
+    response
+}
+
+fn cache_hit(reply: &ForwardedResponse, age: Duration) -> Response<RemoteBody> {
+    let mut response = build_response(reply);
+    response.headers_mut().insert(headers::CACHE, HeaderValue::from_static("HIT"));
+    response.headers_mut().insert(headers::AGE, HeaderValue::from(age.as_secs()));
+    response
+}
+
+fn cache_miss(mut response: Response<RemoteBody>) -> Response<RemoteBody> {
+    response.headers_mut().insert(headers::CACHE, HeaderValue::from_static("MISS"));
+    response.headers_mut().remove(headers::AGE);
+    response
+}

@@ -1,0 +1,565 @@
+//! Forwarded requests: their retry semantics, header filtering, and query rewriting.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header, request};
+use http_body::Body;
+use tokio::time::Instant;
+use tribune_api::address_translation::{ADDRESSES_PARAMETER, WAN_ADDRESSES};
+use tribune_api::query_parameters::{WaitLimits, routed_path};
+use tribune_api::request_token::{TOKEN_PARAMETER, bearer_token, find_token, token_header_value};
+use tribune_api::session::SessionCreateRequest;
+use tribune_api::{ApiError, EntrySettings, OriginAgent, QueryParameters, headers};
+use tribune_core::acl::TokenSecret;
+use tribune_core::prepared_query::NEAR_AGENT;
+use tribune_core::{Authority, DatacenterName};
+pub use tribune_net::RequestKind;
+use tribune_net::{BODY_STALL_MAX, BalancedRequest, CollectError, collect_body};
+
+use crate::calls::body_with_wait;
+use crate::forward::error::ForwardError;
+use crate::forward::origin_header::write_origin;
+use crate::forward::query::ForwardedQuery;
+use crate::forward::target::{ApiPath, NodeCall, RequestTarget};
+
+/// The datacenters that a request has passed through, comma-separated and in order.
+pub const VIA_HEADER: HeaderName = HeaderName::from_static("x-tribune-via");
+/// The datacenter whose gateway responded.
+pub const FROM_HEADER: HeaderName = HeaderName::from_static("x-tribune-from");
+/// The cluster ID of the server that sent a request. A relay states its own.
+pub const CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-tribune-cluster");
+/// The cluster ID of the only datacenter that may process a request.
+pub const TO_CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-tribune-to-cluster");
+/// The caller's token.
+pub const TOKEN_HEADER: HeaderName = HeaderName::from_static(headers::TOKEN);
+/// Prefix of the headers reserved for node-to-node requests.
+const INTERNAL_PREFIX: &str = "x-tribune-";
+/// The headers with that prefix that clients receive.
+const PUBLIC_HEADERS: [&str; 4] =
+    [headers::POLICY_WARNINGS, headers::PROVISIONAL, headers::SKIPPED_DATACENTERS, headers::UNREACHABLE];
+
+/// Maximum size of a forwarded request body, in bytes. The destination enforces per-endpoint limits.
+const REQUEST_BYTES_MAX: usize = 8 << 20;
+/// Creates a session, by default for the node at which the request entered.
+const SESSION_CREATE_PATH: &str = "/v1/session/create";
+/// The snapshot endpoint, which transfers the full state in either direction.
+const SNAPSHOT_PATH: &str = "/v1/snapshot";
+/// The history endpoint, which blocks without an index.
+const HISTORY_PATH: &str = "/v1/tribune/history";
+/// Maximum size of a forwarded snapshot, in bytes. It matches the HTTP server's limit.
+const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
+/// Time that a server may take to create a snapshot.
+const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(600);
+/// Time that a read may spend at servers without a leader: a little more than one of them holds it by default.
+const LEADER_SEARCH_MAX: Duration = Duration::from_secs(10);
+/// The same for resolving a token, which a server without a leader gives up after 1.5 seconds.
+const AUTHORIZE_LEADER_SEARCH_MAX: Duration = Duration::from_millis(1800);
+/// Maximum number of header fields in a forwarded request.
+pub const HEADER_FIELDS_MAX: usize = 100;
+
+/// The error for a request path outside the API.
+const NOT_API: &str = "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'";
+
+/// Endpoints whose responses contain addresses.
+const PATHS_WITH_ADDRESSES: [&str; 3] = ["/v1/catalog/", "/v1/health/", "/v1/query/"];
+
+/// Hop-by-hop headers (RFC 9110, 7.6.1), and headers that are regenerated for the next hop.
+static HOP_BY_HOP_HEADERS: [HeaderName; 10] = [
+    header::CONNECTION,
+    header::HOST,
+    header::CONTENT_LENGTH,
+    header::TRANSFER_ENCODING,
+    header::TE,
+    header::TRAILER,
+    header::UPGRADE,
+    header::EXPECT,
+    header::PROXY_AUTHORIZATION,
+    HeaderName::from_static("keep-alive"),
+];
+
+/// A buffered request that can be sent more than once.
+#[derive(Debug, Clone)]
+pub struct ForwardedRequest {
+    pub method: Method,
+    pub target: RequestTarget,
+    pub query: ForwardedQuery,
+    pub headers: HeaderMap,
+    pub body: Bytes,
+    pub kind: RequestKind,
+    /// The agent that received the client's request. `None` for node-to-node calls.
+    pub origin: Option<Arc<OriginAgent>>,
+    pub hold: HoldPolicy,
+}
+
+/// Whether a client agent holds and retries a request while none of its servers responds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HoldPolicy {
+    /// For the hold timeout. For API requests, whose failure the application would have to handle.
+    Always,
+    /// Only while the servers may be paused: not if they refuse connections, have been declared failed, or have been
+    /// silent for the hold timeout. For the agent's own calls, which must not slow down DNS and the agent API during a
+    /// long outage.
+    WhilePaused,
+    /// Never, because the caller has a fallback or must detect every gap.
+    Never,
+}
+
+impl ForwardedRequest {
+    /// Creates a request for `target` from a collected body.
+    fn new(target: RequestTarget, head: request::Parts, body: Bytes) -> Result<Self, ForwardError> {
+        if head.headers.len() > HEADER_FIELDS_MAX {
+            let text = format!("cannot forward a request with more than {HEADER_FIELDS_MAX} header fields");
+            return Err(ForwardError::refused(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text));
+        }
+        let mut query = ForwardedQuery::parse(head.uri.query().unwrap_or_default())?;
+        let kind = request_kind(&head, &query)?;
+        let origin = head.extensions.get().cloned();
+        let mut headers = move_token(&query, strip_hop_headers(head.headers));
+        // The agent has already checked the origin, and node-to-node ports reject requests that have one.
+        headers.remove(header::ORIGIN);
+        query.remove(TOKEN_PARAMETER);
+        query.shorten_datacenter();
+        Ok(Self { method: head.method, target, query, headers, body, kind, origin, hold: HoldPolicy::Always })
+    }
+
+    /// Creates an internal call to another node.
+    pub fn node_call(call: NodeCall, body: Bytes, kind: RequestKind) -> Self {
+        let target = RequestTarget::Call(call);
+        let query = ForwardedQuery::default();
+        Self {
+            method: Method::POST,
+            target,
+            query,
+            headers: HeaderMap::new(),
+            body,
+            kind,
+            origin: None,
+            hold: HoldPolicy::WhilePaused,
+        }
+    }
+
+    /// Replaces the request's token with the caller's.
+    #[must_use]
+    pub fn on_authority_of(mut self, authority: &Authority) -> Self {
+        self.headers.remove(TOKEN_HEADER);
+        let secret = authority.secret().and_then(|secret| HeaderValue::from_str(secret.expose_secret()).ok());
+        if let Some(mut secret) = secret {
+            secret.set_sensitive(true);
+            self.headers.insert(TOKEN_HEADER, secret);
+        }
+        self
+    }
+
+    /// Returns the settings of the agent at which the request entered.
+    pub fn entry_settings(&self) -> EntrySettings {
+        self.origin.as_ref().map(|origin| origin.settings).unwrap_or_default()
+    }
+
+    /// Returns the request's token, or the anonymous token if it has none.
+    pub fn token(&self) -> TokenSecret {
+        let shown = self.headers.get(TOKEN_HEADER).and_then(|value| value.to_str().ok());
+        shown.map_or(TokenSecret::ANONYMOUS, TokenSecret::new)
+    }
+
+    /// Returns the size of the URL, headers and body if this is a blocking query, which holds them while it waits.
+    pub fn blocking_bytes(&self) -> Option<usize> {
+        let blocks = matches!(self.kind, RequestKind::Wait(_) | RequestKind::Watch(_));
+        (blocks && self.target.path() != SNAPSHOT_PATH).then(|| {
+            let headers: usize = self.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+            self.target.path().len() + self.query.as_str().len() + headers + self.body.len()
+        })
+    }
+
+    /// Appends `datacenter` to the via header.
+    #[must_use]
+    pub fn via(mut self, datacenter: &DatacenterName) -> Self {
+        let before = self.headers.get(VIA_HEADER).and_then(|value| value.to_str().ok());
+        let all = match before {
+            Some(before) => format!("{before},{datacenter}"),
+            None => datacenter.to_string(),
+        };
+        if let Ok(value) = HeaderValue::from_str(&all) {
+            self.headers.insert(VIA_HEADER, value);
+        }
+        self
+    }
+
+    /// Restores the via header, which was stripped with the other internal headers.
+    #[must_use]
+    pub fn restore_via(mut self, via: &[String]) -> Self {
+        if let Ok(value) = HeaderValue::from_str(&via.join(",")) {
+            self.headers.insert(VIA_HEADER, value);
+        }
+        self
+    }
+
+    /// Adds `dc=<datacenter>` to the query, unless it already names a datacenter.
+    #[must_use]
+    pub fn with_datacenter(mut self, datacenter: &DatacenterName) -> Self {
+        if self.query.datacenter().is_none() {
+            self.query.set("dc", datacenter.as_str());
+        }
+        self
+    }
+
+    /// Replaces `near=_agent`, which only the client's agent can resolve, with the agent's name. Removes it if `agent`
+    /// is `None`.
+    #[must_use]
+    pub fn resolve_near_agent(mut self, agent: Option<&str>) -> Self {
+        if self.query.get_non_empty("near") == Some(NEAR_AGENT) {
+            match agent {
+                Some(name) => self.query.set("near", name),
+                None => self.query.remove("near"),
+            }
+        }
+        self
+    }
+
+    /// Names the origin in the body of a new session that has no node, because a server may pass the request on to a
+    /// datacenter that runs Consul, which ignores the origin.
+    #[must_use]
+    fn with_session_node(mut self) -> Self {
+        if self.method == Method::PUT
+            && routed_path(self.target.path()) == SESSION_CREATE_PATH
+            && let Some(origin) = &self.origin
+            && let Some(body) = SessionCreateRequest::with_default_node(&self.body, &origin.node)
+        {
+            self.body = body.into();
+        }
+        self
+    }
+
+    /// Requests WAN addresses from `datacenter` if the response contains addresses and the request entered in another
+    /// datacenter, at an agent that translates addresses.
+    #[must_use]
+    pub fn with_wan_addresses(mut self, datacenter: &DatacenterName) -> Self {
+        let translates =
+            |origin: &OriginAgent| origin.settings.translates_addresses && origin.datacenter != *datacenter;
+        if !self.origin.as_deref().is_some_and(translates) {
+            return self;
+        }
+        let path = routed_path(self.target.path());
+        let has_addresses = PATHS_WITH_ADDRESSES.iter().any(|prefix| path.starts_with(prefix));
+        if self.method == Method::GET && has_addresses {
+            self.query.set(ADDRESSES_PARAMETER, WAN_ADDRESSES);
+        }
+        self
+    }
+
+    /// Builds the HTTP request, with a path as its URI.
+    pub fn to_request(&self) -> Result<Request<Bytes>, ForwardError> {
+        let target = match self.query.as_str() {
+            "" => self.target.path().to_owned(),
+            query => format!("{}?{query}", self.target.path()),
+        };
+        let unusable = || ForwardError::refused(StatusCode::BAD_REQUEST, "the request path is invalid");
+        let uri: Uri = target.parse().map_err(|_| unusable())?;
+        let mut request = Request::new(self.body.clone());
+        *request.method_mut() = self.method.clone();
+        *request.uri_mut() = uri;
+        request.headers_mut().clone_from(&self.headers);
+        if let Some(origin) = &self.origin {
+            write_origin(request.headers_mut(), origin);
+        }
+        Ok(request)
+    }
+
+    /// Builds the request for a balancer.
+    pub fn to_balanced(&self) -> Result<BalancedRequest, ForwardError> {
+        let request = self.to_request()?;
+        let leader_search_max = match self.target.node_call() {
+            Some(NodeCall::Authorize) => AUTHORIZE_LEADER_SEARCH_MAX,
+            _ => LEADER_SEARCH_MAX,
+        };
+        Ok(BalancedRequest {
+            request,
+            kind: self.kind,
+            is_stale_discovery: self.is_stale_discovery(),
+            leader_search_max,
+            started: Instant::now(),
+            with_wait,
+        })
+    }
+
+    /// Returns whether this is a read that a provisional catalog can serve.
+    fn is_stale_discovery(&self) -> bool {
+        if self.kind == RequestKind::Write {
+            return false;
+        }
+        if let RequestTarget::Call(call) = &self.target {
+            return matches!(call, NodeCall::Slice | NodeCall::Query | NodeCall::Endpoints);
+        }
+        let has_any = |names: &[&str]| names.iter().any(|name| self.query.has_flag(name));
+        let is_stale_by_default = self.origin.as_ref().is_some_and(|it| it.settings.discovery_max_stale.is_some());
+        let is_stale =
+            has_any(&["stale", "max_stale", "cached"]) || (is_stale_by_default && !has_any(&["consistent", "leader"]));
+        is_stale && PATHS_WITH_ADDRESSES.iter().any(|prefix| self.target.path().starts_with(prefix))
+    }
+}
+
+/// Returns a copy of a blocking query with a new wait. An API request without `wait` gets it only to end now.
+fn with_wait(request: &Request<Bytes>, wait: Duration) -> Request<Bytes> {
+    let mut request = request.clone();
+    if let Some(RequestTarget::Call(call)) = RequestTarget::from_path(request.uri().path()) {
+        return request.map(|body| body_with_wait(call, &body, wait).unwrap_or(body));
+    }
+    let mut query = ForwardedQuery::parse(request.uri().query().unwrap_or_default()).unwrap_or_default();
+    if query.get_non_empty("wait").is_none() && !wait.is_zero() {
+        return request;
+    }
+    // Zero would select the default wait.
+    query.set("wait", &format!("{}ms", wait.as_millis().max(1)));
+    if let Ok(uri) = format!("{}?{}", request.uri().path(), query.as_str()).parse() {
+        *request.uri_mut() = uri;
+    }
+    request
+}
+
+/// Builds the ping request of a node in datacenter `own`.
+pub fn ping_request(own: &DatacenterName) -> Request<Bytes> {
+    let ping = ForwardedRequest::node_call(NodeCall::Ping, Bytes::new(), RequestKind::Read).via(own);
+    // Cannot fail, because the path is valid.
+    ping.to_request().unwrap_or_default()
+}
+
+/// Buffers a client's request, within size and time limits. Fails unless it targets the HTTP API.
+pub async fn from_client_request(
+    request: Request<impl Body<Data = Bytes, Error: Error + 'static>>,
+) -> Result<ForwardedRequest, ForwardError> {
+    match ApiPath::new(request.uri().path()) {
+        Some(path) => Ok(collect_request(RequestTarget::Api(path), request).await?.with_session_node()),
+        None => Err(ForwardError::refused(StatusCode::NOT_FOUND, NOT_API)),
+    }
+}
+
+/// Buffers a request for `target`, within size and time limits.
+pub async fn collect_request(
+    target: RequestTarget,
+    request: Request<impl Body<Data = Bytes, Error: Error + 'static>>,
+) -> Result<ForwardedRequest, ForwardError> {
+    let (head, body) = request.into_parts();
+    let bytes_max = if head.uri.path() == SNAPSHOT_PATH { SNAPSHOT_BYTES_MAX } else { REQUEST_BYTES_MAX };
+    let body = collect_body(body, bytes_max, BODY_STALL_MAX).await.map_err(|error| match error {
+        CollectError::TooLong(_) => {
+            let text = format!("Request body too large, max size: {bytes_max} bytes");
+            ForwardError::refused(StatusCode::PAYLOAD_TOO_LARGE, text)
+        }
+        CollectError::TimedOut => ForwardError::refused(StatusCode::REQUEST_TIMEOUT, error.to_string()),
+        CollectError::Broken(reason) => ApiError::body_not_received(&reason).into(),
+    })?;
+    ForwardedRequest::new(target, head, body)
+}
+
+fn request_kind(head: &request::Parts, query: &QueryParameters) -> Result<RequestKind, ForwardError> {
+    if ![Method::GET, Method::HEAD, Method::OPTIONS].contains(&head.method) {
+        return Ok(RequestKind::Write);
+    }
+    if head.uri.path() == SNAPSHOT_PATH {
+        // A snapshot is slow and created per request, so do not hedge it.
+        return Ok(RequestKind::Wait(SNAPSHOT_TIME_MAX));
+    }
+
+    let follows_history = head.uri.path() == HISTORY_PATH && query.get_non_empty("wait").is_some();
+    let waits = follows_history
+        || query.get_non_empty("index").is_some_and(|index| index != "0")
+        || query.get_non_empty("hash").is_some();
+    if !waits {
+        return Ok(RequestKind::Read);
+    }
+
+    // Only the destination knows its default wait, so assume the maximum.
+    let limits = WaitLimits::default();
+    Ok(RequestKind::Wait(query.parse_wait(WaitLimits { default: limits.max, ..limits })?))
+}
+
+/// Removes hop-by-hop headers and those reserved for nodes.
+pub fn strip_hop_headers(mut headers: HeaderMap) -> HeaderMap {
+    let lists = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
+    let named = lists.flat_map(|list| list.split(',')).filter_map(|name| name.trim().parse().ok());
+    let is_internal = |name: &str| name.starts_with(INTERNAL_PREFIX) && !PUBLIC_HEADERS.contains(&name);
+    let stays_local = |name: &&HeaderName| HOP_BY_HOP_HEADERS.contains(name) || is_internal(name.as_str());
+    let removed: Vec<HeaderName> = named.chain(headers.keys().filter(stays_local).cloned()).collect();
+    for name in removed {
+        headers.remove(name);
+    }
+    headers
+}
+
+/// Returns the datacenters that a request has passed through.
+pub fn read_via(headers: &HeaderMap) -> Vec<String> {
+    let all = headers.get_all(VIA_HEADER).iter().filter_map(|value| value.to_str().ok());
+    all.flat_map(|list| list.split(',')).map(|name| name.trim().to_owned()).collect()
+}
+
+/// Moves a request's token from any location into a single header that is never logged.
+fn move_token(query: &QueryParameters, mut headers: HeaderMap) -> HeaderMap {
+    let value = find_token(query, &headers).map(token_header_value);
+
+    headers.remove(TOKEN_HEADER);
+    if bearer_token(&headers).is_some() {
+        headers.remove(header::AUTHORIZATION);
+    }
+    if let Some(value) = value {
+        headers.insert(TOKEN_HEADER, value);
+    }
+    headers
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{self, ErrorKind};
+
+    use futures::stream;
+    use http_body::Frame;
+    use http_body_util::{Full, StreamBody};
+    use tribune_core::NodeName;
+
+    use super::*;
+
+    fn forwarded_request(request: Request<()>) -> Result<ForwardedRequest, ForwardError> {
+        let target = RequestTarget::from_path(request.uri().path()).unwrap();
+        ForwardedRequest::new(target, request.into_parts().0, Bytes::new())
+    }
+
+    fn origin(settings: EntrySettings) -> Arc<OriginAgent> {
+        let node = NodeName::new("agent").unwrap();
+        let datacenter = DatacenterName::new("dc1").unwrap();
+        Arc::new(OriginAgent { node, datacenter, settings, writer: None })
+    }
+
+    #[tokio::test]
+    async fn forwarded_session_defaults_to_the_origin_node() {
+        let request = Request::put("/v1/session/create").extension(origin(EntrySettings::default()));
+        let forwarded = from_client_request(request.body(Full::new(Bytes::new())).unwrap()).await.unwrap();
+        assert_eq!(forwarded.body, r#"{"Node":"agent"}"#);
+    }
+
+    #[test]
+    fn request_kind_follows_from_method_and_uri() {
+        let kind = |method: &str, uri: &str| {
+            forwarded_request(Request::builder().method(method).uri(uri).body(()).unwrap())
+                .map(|forwarded| forwarded.kind)
+        };
+        assert_eq!(kind("GET", "/v1/kv/a"), Ok(RequestKind::Read));
+        assert_eq!(kind("GET", "/v1/kv/a?index=0"), Ok(RequestKind::Read));
+        assert_eq!(kind("GET", "/v1/kv/a?index=7&wait=10s"), Ok(RequestKind::Wait(Duration::from_secs(10))));
+
+        // How long the other side waits then is its own affair: at most ten minutes.
+        assert_eq!(kind("GET", "/v1/event/list?index=7"), Ok(RequestKind::Wait(Duration::from_secs(600))));
+        assert_eq!(
+            kind("GET", "/v1/tribune/history?after=7.0&wait=10s"),
+            Ok(RequestKind::Wait(Duration::from_secs(10)))
+        );
+        assert_eq!(kind("GET", "/v1/tribune/history?after=7.0"), Ok(RequestKind::Read));
+        assert_eq!(kind("PUT", "/v1/kv/a?index=7"), Ok(RequestKind::Write));
+        assert_eq!(kind("DELETE", "/v1/kv/a"), Ok(RequestKind::Write));
+        assert_eq!(kind("GET", "/v1/snapshot?stale"), Ok(RequestKind::Wait(SNAPSHOT_TIME_MAX)));
+        let refused = kind("GET", "/v1/kv/a?index=7&wait=x").unwrap_err();
+        assert_eq!(refused, ForwardError::refused(StatusCode::BAD_REQUEST, "Invalid wait time"));
+    }
+
+    #[test]
+    fn hop_by_hop_and_internal_headers_are_stripped() {
+        let request = Request::get("/v1/kv/a")
+            .header("host", "h")
+            .header("connection", "close, x-mine")
+            .header("x-mine", "1")
+            .header("x-tribune-via", "dc9")
+            .header("x-tribune-failure", "unknown")
+            .header("x-consul-token", "secret")
+            .header("accept-encoding", "gzip")
+            .body(())
+            .unwrap();
+        let forwarded = forwarded_request(request).unwrap();
+        let mut names: Vec<&str> = forwarded.headers.keys().map(HeaderName::as_str).collect();
+        names.sort_unstable();
+        assert_eq!(names, ["accept-encoding", "x-consul-token"]);
+    }
+
+    #[test]
+    fn via_header_lists_datacenters_in_order() {
+        let dc = |name: &str| DatacenterName::new(name).unwrap();
+        let forwarded = forwarded_request(Request::get("/v1/kv/a").body(()).unwrap()).unwrap();
+        let forwarded = forwarded.via(&dc("dc1")).via(&dc("dc2"));
+        assert_eq!(read_via(&forwarded.headers), ["dc1", "dc2"]);
+    }
+
+    #[test]
+    fn query_is_rewritten_only_when_needed() {
+        let to = DatacenterName::new("dc2").unwrap();
+        let addressed = |uri: &str| {
+            let forwarded = forwarded_request(Request::get(uri).body(()).unwrap()).unwrap();
+            forwarded.with_datacenter(&to).to_request().unwrap().uri().to_string()
+        };
+        assert_eq!(addressed("/v1/kv/a%2fb?x"), "/v1/kv/a%2fb?x&dc=dc2");
+        assert_eq!(addressed("/v1/kv/a?dc=DC2"), "/v1/kv/a?dc=DC2");
+        assert_eq!(addressed("/v1/kv/a"), "/v1/kv/a?dc=dc2");
+
+        let local = |uri: &str, agent: Option<&str>| {
+            forwarded_request(Request::get(uri).body(()).unwrap())
+                .unwrap()
+                .resolve_near_agent(agent)
+                .query
+                .as_str()
+                .to_owned()
+        };
+        assert_eq!(local("/v1/catalog/nodes?near=_agent&stale", Some("n 1")), "stale&near=n%201");
+        assert_eq!(local("/v1/catalog/nodes?near=_agent&stale", None), "stale");
+        assert_eq!(local("/v1/catalog/nodes?near=n2", Some("n1")), "near=n2");
+    }
+
+    #[test]
+    fn wan_addresses_are_requested_only_for_catalog_reads() {
+        let rewritten = |method: Method, uri: &str| {
+            let settings = EntrySettings { translates_addresses: true, ..EntrySettings::default() };
+            let request = Request::builder().method(method).uri(uri).extension(origin(settings)).body(()).unwrap();
+            forwarded_request(request)
+                .unwrap()
+                .with_wan_addresses(&DatacenterName::new("dc2").unwrap())
+                .query
+                .as_str()
+                .to_owned()
+        };
+        assert_eq!(rewritten(Method::GET, "/v1/catalog/nodes?dc=dc2"), "dc=dc2&addresses=wan");
+        assert_eq!(rewritten(Method::GET, "/v1/health/service/web?addresses=x&a"), "a&addresses=wan");
+        assert_eq!(rewritten(Method::GET, "/v1/kv/a?dc=dc2"), "dc=dc2");
+        assert_eq!(rewritten(Method::PUT, "/v1/catalog/register?dc=dc2"), "dc=dc2");
+    }
+
+    #[test]
+    fn too_many_headers_are_refused() {
+        let mut request = Request::get("/v1/kv/a");
+        for at in 0..=HEADER_FIELDS_MAX {
+            request = request.header(format!("x-{at}"), "v");
+        }
+        let refused = forwarded_request(request.body(()).unwrap()).unwrap_err();
+        assert!(matches!(refused, ForwardError::Refused(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, _)));
+    }
+
+    #[tokio::test]
+    async fn body_errors_map_to_status_codes() {
+        for (kind, status) in [
+            (ErrorKind::TimedOut, StatusCode::REQUEST_TIMEOUT),
+            (ErrorKind::QuotaExceeded, StatusCode::TOO_MANY_REQUESTS),
+            (ErrorKind::ConnectionReset, StatusCode::BAD_REQUEST),
+        ] {
+            let body = StreamBody::new(stream::iter([Err::<Frame<Bytes>, _>(io::Error::from(kind))]));
+            let refused = from_client_request(Request::put("/v1/kv/a").body(body).unwrap()).await.unwrap_err();
+            assert!(matches!(refused, ForwardError::Refused(actual, _) if actual == status), "{refused:?}");
+        }
+    }
+
+    #[test]
+    fn malformed_token_header_is_not_replaced_by_the_bearer() {
+        let mut headers = HeaderMap::new();
+        headers.insert(TOKEN_HEADER, HeaderValue::from_bytes(b"\xff").unwrap());
+        headers.insert(header::AUTHORIZATION, HeaderValue::from_static("Bearer b"));
+
+        let moved = move_token(&QueryParameters::default(), headers);
+        assert_eq!(moved[TOKEN_HEADER], "invalid");
+        assert!(!moved.contains_key(header::AUTHORIZATION));
+    }
+}

@@ -1,0 +1,22 @@
+//! Calls between nodes: the call table, the messages and the calling side. `tribune-federation` serves them.
+//!
+//! A client agent reaches its servers through an [`Uplink`]. It shares the fetcher and cache in [`forward`] with
+//! requests to other datacenters. [`calls`] defines the calls outside the HTTP API. Transport and discovery are traits
+//! from `tribune-net`, so this crate opens no sockets.
+
+pub mod calls;
+pub mod catalog_cache;
+pub mod forward;
+
+mod remote_catalog;
+mod uplink;
+
+pub use calls::RemoteProvisionalCatalog;
+pub use catalog_cache::{CatalogCache, CatalogCacheConfig};
+pub use forward::error::ForwardError;
+pub use forward::fetcher::ForwardingConfig;
+pub use forward::origin_header::{accept_origin, write_origin};
+pub use forward::target::{NodeCall, is_api_path, remote_datacenter};
+pub use remote_catalog::RemoteCatalog;
+pub use uplink::Uplink;
+pub use uplink::authorizer::{DownPolicy, UplinkAuthorizerConfig};

@@ -1,0 +1,152 @@
+//! Remote access to a datacenter's catalog. Servers use it for other datacenters; client agents use it for all, through
+//! their servers.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+use tribune_core::{
+    AgentCommand, Authority, CallError, Catalog, CommandOutcome, DatacenterName, FoldedName, Index, ReadConsistency,
+    State, Topic,
+};
+
+use crate::calls::{self, CallErrorMessage, SliceRequest, SliceResponse};
+use crate::catalog_cache::{CatalogCache, CatalogSlice, SliceKey, request_slice};
+use crate::forward::error::ForwardError;
+use crate::forward::request::RequestKind;
+use crate::forward::target::NodeCall;
+
+/// The catalog of one datacenter. Stale reads are served from the cache, whose slices are refreshed while in use. All
+/// other operations are remote calls.
+#[derive(Clone)]
+pub struct RemoteCatalog {
+    pub(crate) datacenter: DatacenterName,
+    pub(crate) cache: CatalogCache,
+}
+
+impl RemoteCatalog {
+    fn key(&self, topic: &Topic, authority: &Authority) -> SliceKey {
+        SliceKey::of_topic(&self.datacenter, topic, authority)
+    }
+}
+
+impl Catalog for RemoteCatalog {
+    fn cached(&self, topic: &Topic, authority: &Authority) -> Option<Arc<State>> {
+        Some(self.cache.peek(&self.key(topic, authority))?.state)
+    }
+
+    fn is_current(&self, topic: &Topic, authority: &Authority) -> bool {
+        self.cache.peek(&self.key(topic, authority)).is_some_and(|cached| cached.age.is_none())
+    }
+
+    fn staleness(&self, topic: &Topic, authority: &Authority) -> Duration {
+        self.cache.staleness(&self.key(topic, authority))
+    }
+
+    fn read<'a>(
+        &'a self,
+        topic: &'a Topic,
+        consistency: ReadConsistency,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            match consistency {
+                ReadConsistency::Stale => Ok(self.cache.get(self.key(topic, authority)).await?.state),
+                ReadConsistency::Default => {
+                    let transport = self.cache.transport();
+                    let fetched =
+                        request_slice(transport, &self.key(topic, authority), topic, Index(0), Duration::ZERO, true)
+                            .await?;
+                    Ok(fetched?.records.state)
+                }
+                ReadConsistency::Consistent => Err(CallError::Refused(
+                    "consistent reads of a slice are not supported: use the HTTP API".to_owned(),
+                )),
+            }
+        })
+    }
+
+    fn wait_for_change<'a>(
+        &'a self,
+        topic: &'a Topic,
+        after: Index,
+        wait: Duration,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            let until = Instant::now() + wait;
+            // Index 0 returns immediately; 1 is the lowest valid index.
+            let mut known = if wait.is_zero() { Index(0) } else { after.max(Index(1)) };
+            loop {
+                let wait = until.saturating_duration_since(Instant::now());
+                let transport = self.cache.transport();
+                let fetched = request_slice(transport, &self.key(topic, authority), topic, known, wait, false).await?;
+                let CatalogSlice { index, records, .. } = fetched?;
+                if records.state.index_of(topic) > after || Instant::now() >= until {
+                    return Ok(records.state);
+                }
+                // A watch on a nonexistent node wakes on any node change, so keep waiting.
+                known = index;
+            }
+        })
+    }
+
+    /// Not cached: any catalog change could affect the result, and most addresses are looked up only once.
+    fn read_address<'a>(
+        &'a self,
+        address: IpAddr,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
+        Box::pin(async move {
+            // The address takes precedence over the topic.
+            let topic = Topic::Service(FoldedName::new(""));
+            let request = SliceRequest {
+                topic,
+                index: Index(0),
+                wait_ms: 0,
+                fresh: false,
+                address: Some(address),
+                with_failover_group: false,
+            };
+
+            let transport = self.cache.transport();
+            let kind = RequestKind::Read;
+            let called =
+                calls::call_server(transport, &self.datacenter, NodeCall::Slice, &request, kind, authority).await?;
+            let (response, _): (Result<SliceResponse, CallErrorMessage>, _) = called;
+            response?.into_state()
+        })
+    }
+
+    /// Sent once. Only the servers of the agent's own datacenter accept it.
+    fn propose<'a>(
+        &'a self,
+        command: AgentCommand,
+        authority: &'a Authority,
+    ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
+        Box::pin(async move {
+            let transport = self.cache.transport();
+            let kind = RequestKind::Write;
+            let called =
+                calls::call_server(transport, &self.datacenter, NodeCall::Propose, &command, kind, authority).await?;
+            let (response, _): (Result<_, CallErrorMessage>, _) = called;
+            response.map_err(CallError::from)
+        })
+    }
+}
+
+impl From<ForwardError> for CallError {
+    fn from(failure: ForwardError) -> Self {
+        match failure {
+            ForwardError::OutcomeUnknown(reason) => Self::Unknown(reason),
+            ForwardError::TimedOut => Self::Unknown(failure.to_string()),
+            ForwardError::UnknownToken(reason) | ForwardError::Denied(reason) => Self::Denied(reason),
+            ForwardError::Refused(..) | ForwardError::UnknownDatacenter => Self::Refused(failure.to_string()),
+            ForwardError::Unreachable | ForwardError::NotFederated { .. } | ForwardError::NoServers => {
+                Self::NotSent(failure.to_string())
+            }
+        }
+    }
+}

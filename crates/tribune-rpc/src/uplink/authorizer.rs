@@ -1,0 +1,329 @@
+//! Token resolution on a client agent: queries the servers and caches their responses.
+//!
+//! ```text
+//!   cached, and younger than token_ttl ─▶ use it
+//!   else query server ─▶ timely response ─▶ use and cache it
+//!                     ─▶ no response     ─▶ down_policy
+//! ```
+//!
+//! Unless `down_policy` extends a cached authority, the request is held while the servers may be paused or electing a
+//! leader.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use futures::future::BoxFuture;
+use metrics::{Counter, Histogram};
+use moka::ops::compute::Op;
+use moka::sync::Cache;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+use tribune_core::acl::{DefaultPolicy, Rights, TokenSecret};
+use tribune_core::{
+    Authority, AuthorizeError, Authorizer, CallError, LogThrottle, Timestamp, TokenAuthority, TokenSource,
+};
+
+use crate::calls::{AuthorizeResponse, CallErrorMessage, encode_message, leaderless_error, send_call};
+use crate::forward::request::{ForwardedRequest, HoldPolicy, RequestKind};
+use crate::forward::target::NodeCall;
+use crate::uplink::server_transport::{RETRY_PAUSE, ServerTransport};
+
+/// Maximum number of cached tokens. An agent has few clients, and invalid tokens, which anyone can present, are not
+/// cached.
+const TOKENS_MAX: u64 = 4096;
+
+/// Maximum number of concurrent background token refreshes.
+const REFRESHES_MAX: usize = 64;
+
+/// Minimum interval between token checks for a waiting request, in case `token_ttl` is very short.
+const RECHECK_PAUSE: Duration = Duration::from_millis(500);
+
+/// Maximum number of outage log lines per minute.
+const OUTAGE_LINES_MAX: u32 = 2;
+
+/// The authorization policy while no server is reachable (`acl.down_policy`).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum DownPolicy {
+    /// Use the cached permissions, or the default policy for an uncached token.
+    #[default]
+    ExtendCache,
+    /// Like `ExtendCache`, but also use the cached permissions while they are refreshed in the background.
+    AsyncCache,
+    /// Deny everything.
+    Deny,
+    /// Allow everything.
+    Allow,
+}
+
+impl DownPolicy {
+    /// All policies.
+    pub const ALL: [Self; 4] = [Self::ExtendCache, Self::AsyncCache, Self::Deny, Self::Allow];
+
+    /// Returns the name used in the configuration.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::ExtendCache => "extend-cache",
+            Self::AsyncCache => "async-cache",
+            Self::Deny => "deny",
+            Self::Allow => "allow",
+        }
+    }
+}
+
+/// Authorization settings of a client agent.
+#[derive(Debug, Clone, Copy)]
+pub struct UplinkAuthorizerConfig {
+    /// The default policy, used until a server reports its own.
+    pub default_policy: DefaultPolicy,
+    /// The policy while no server is reachable.
+    pub down_policy: DownPolicy,
+    /// Time for which a resolved token is cached.
+    pub token_ttl: Duration,
+}
+
+/// Authorizes the clients of a client agent.
+pub(crate) struct UplinkAuthorizer {
+    servers: Arc<ServerTokens>,
+    config: UplinkAuthorizerConfig,
+    refreshes: Mutex<JoinSet<()>>,
+    outage_log: Mutex<LogThrottle<Instant>>,
+    resolve_time: Histogram,
+    cache_hits: Counter,
+    cache_misses: Counter,
+}
+
+/// The cache of tokens resolved by servers.
+struct ServerTokens {
+    transport: Arc<ServerTransport>,
+    known: Cache<TokenSecret, KnownAuthority>,
+    /// The time since which every response has reported no leader.
+    leaderless_since: Mutex<Option<Instant>>,
+    next_version: AtomicU64,
+}
+
+#[derive(Clone)]
+struct KnownAuthority {
+    authority: Authority,
+    /// The time of the last successful resolution.
+    resolved_at: Instant,
+    /// The time of the last resolution attempt.
+    attempted: Instant,
+    /// A version that changes whenever the token's permissions change.
+    version: u64,
+}
+
+impl KnownAuthority {
+    fn is_valid(&self) -> bool {
+        let Authority::Token(token) = &self.authority else { return true };
+        token.expires.is_none_or(|expires| Timestamp::from(SystemTime::now()) < expires)
+    }
+}
+
+impl ServerTokens {
+    /// Resolves a token, retrying during an election, because a server needs a leader to decide on a token that it does
+    /// not have. Retries last at most the hold timeout, and stop altogether once there has been no leader for that
+    /// long.
+    async fn resolve(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Authority, AuthorizeError> {
+        let started = Instant::now();
+        loop {
+            if let Some(result) = self.resolve_on_server(secret, hold).await.transpose() {
+                *self.leaderless_since.lock() = None;
+                return result;
+            }
+            let since = started.min(*self.leaderless_since.lock().get_or_insert(started));
+            if hold == HoldPolicy::Never || since.elapsed() >= self.transport.hold_timeout {
+                return Err(leaderless_error().into());
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Returns `None` if the server needs a leader to resolve the token, and has none.
+    async fn resolve_on_server(
+        &self,
+        secret: &TokenSecret,
+        hold: HoldPolicy,
+    ) -> Result<Option<Authority>, AuthorizeError> {
+        let bearer = Authority::Bearer(secret.clone());
+        let resolved_at = Instant::now();
+        let body = encode_message(&()).map_err(CallError::from)?;
+        let call = ForwardedRequest::node_call(NodeCall::Authorize, body, RequestKind::Read).on_authority_of(&bearer);
+        let response = send_call(&*self.transport, &self.transport.own, ForwardedRequest { hold, ..call }).await;
+        let (response, _): (Result<AuthorizeResponse, CallErrorMessage>, _) =
+            response.map_err(|error| CallError::NotSent(error.to_string()))?;
+        if matches!(response, Err(CallErrorMessage::NoLeader)) {
+            return Ok(None);
+        }
+
+        let authority = response.map_err(CallError::from)?.into_authority(secret);
+        match &authority {
+            Ok(authority) => self.store(secret, authority, resolved_at),
+            Err(_) => self.known.invalidate(secret),
+        }
+        authority.map(Some)
+    }
+
+    fn store(&self, secret: &TokenSecret, authority: &Authority, resolved_at: Instant) {
+        self.known.entry_by_ref(secret).and_upsert_with(|old| {
+            let same = old.map(moka::Entry::into_value).filter(|old| old.authority == *authority);
+            let version = same.map_or_else(|| self.next_version.fetch_add(1, Ordering::Relaxed), |old| old.version);
+            KnownAuthority { authority: authority.clone(), resolved_at, attempted: resolved_at, version }
+        });
+    }
+}
+
+impl UplinkAuthorizer {
+    /// Empties the cache of tokens.
+    pub(crate) fn forget_tokens(&self) {
+        self.servers.known.invalidate_all();
+    }
+
+    pub(crate) fn new(transport: Arc<ServerTransport>, config: UplinkAuthorizerConfig) -> Self {
+        let known = Cache::new(TOKENS_MAX);
+        let next_version = AtomicU64::new(1);
+        let servers = Arc::new(ServerTokens { transport, known, leaderless_since: Mutex::default(), next_version });
+        Self {
+            servers,
+            config,
+            refreshes: Mutex::default(),
+            outage_log: Mutex::new(LogThrottle::per_minute(OUTAGE_LINES_MAX)),
+            resolve_time: metrics::histogram!("acl.ResolveToken"),
+            cache_hits: metrics::counter!("acl.token.cache_hit"),
+            cache_misses: metrics::counter!("acl.token.cache_miss"),
+        }
+    }
+
+    /// Returns the version under which responses are cached for a token, or `None` if the cache must not be used: the
+    /// token was never resolved, was rejected, has expired, or is older than `token_ttl` under `down_policy = "deny"`.
+    pub(crate) fn token_version(&self, secret: &TokenSecret) -> Option<u64> {
+        let known = self.servers.known.get(secret).filter(KnownAuthority::is_valid)?;
+        if known.resolved_at.elapsed() >= self.config.token_ttl {
+            if self.config.down_policy == DownPolicy::Deny {
+                return None;
+            }
+            self.refresh(secret, &known);
+        }
+        Some(known.version)
+    }
+
+    /// Tries once to resolve a token, without holding the request.
+    pub(crate) async fn try_resolve(&self, secret: &TokenSecret) {
+        // After a failure the token has no version, which is all that the caller needs to know.
+        let _ = self.servers.resolve_on_server(secret, HoldPolicy::Never).await;
+    }
+
+    /// Checks a token after a request with it has failed with "ACL not found", which may also be about another token or
+    /// come from another datacenter. The token is forgotten unless a server confirms it.
+    pub(crate) async fn confirm_rejection(&self, secret: &TokenSecret) {
+        if *secret != TokenSecret::ANONYMOUS
+            && self.servers.known.contains_key(secret)
+            && !matches!(self.servers.resolve_on_server(secret, HoldPolicy::Never).await, Ok(Some(_)))
+        {
+            self.servers.known.invalidate(secret);
+        }
+    }
+
+    /// Refreshes a token in the background, at most once per `token_ttl`.
+    fn refresh(&self, secret: &TokenSecret, known: &KnownAuthority) {
+        if known.attempted.elapsed() < self.config.token_ttl {
+            return;
+        }
+        let mut refreshes = self.refreshes.lock();
+        while refreshes.try_join_next().is_some() {}
+        if refreshes.len() >= REFRESHES_MAX {
+            return;
+        }
+
+        // Must not bring back a token that has just been rejected.
+        self.servers.known.entry_by_ref(secret).and_compute_with(|current| match current {
+            Some(current) => Op::Put(KnownAuthority { attempted: Instant::now(), ..current.into_value() }),
+            None => Op::Nop,
+        });
+
+        let servers = Arc::clone(&self.servers);
+        let secret = secret.clone();
+        refreshes.spawn(async move {
+            // If this fails, the first request after another `token_ttl` retries.
+            let _ = servers.resolve_on_server(&secret, HoldPolicy::WhilePaused).await;
+        });
+    }
+
+    /// Applies `down_policy` while no server responds.
+    fn decide_alone(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
+        let policy = match self.config.down_policy {
+            DownPolicy::Deny => DefaultPolicy::Deny,
+            DownPolicy::Allow => DefaultPolicy::Allow,
+            DownPolicy::ExtendCache | DownPolicy::AsyncCache => match self.servers.known.get(secret) {
+                Some(known) if known.is_valid() => return Ok(known.authority),
+                Some(_) => return Err(AuthorizeError::UnknownToken),
+                None => self.config.default_policy,
+            },
+        };
+        let rights = Arc::new(Rights::new(policy, []));
+        let token = TokenAuthority::configured(secret.clone(), rights);
+        Ok(Authority::Token(Arc::new(TokenAuthority { source: TokenSource::DownPolicy, ..token })))
+    }
+}
+
+impl Authorizer for UplinkAuthorizer {
+    fn default_policy(&self) -> Option<DefaultPolicy> {
+        Some(self.config.default_policy)
+    }
+
+    fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
+        let started = Instant::now();
+        let known = self.servers.known.get(secret).filter(KnownAuthority::is_valid)?;
+        if known.resolved_at.elapsed() >= self.config.token_ttl {
+            if self.config.down_policy != DownPolicy::AsyncCache {
+                return None;
+            }
+            self.refresh(secret, &known);
+        }
+        self.cache_hits.increment(1);
+        self.resolve_time.record(started.elapsed().as_secs_f64() * 1e3);
+        Some(known.authority)
+    }
+
+    fn wait_for_change<'a>(&'a self, authority: &'a Authority) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let Authority::Token(token) = authority else { return std::future::pending().await };
+            loop {
+                let age =
+                    self.servers.known.get(&token.secret).map_or(Duration::MAX, |known| known.resolved_at.elapsed());
+                sleep(self.config.token_ttl.saturating_sub(age).max(RECHECK_PAUSE)).await;
+                if self.authorize(&token.secret).await.as_ref() != Ok(authority) {
+                    return;
+                }
+            }
+        })
+    }
+
+    fn authorize<'a>(&'a self, secret: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+        Box::pin(async move {
+            if let Some(authority) = self.cached(secret) {
+                return Ok(authority);
+            }
+            let extends_cache = matches!(self.config.down_policy, DownPolicy::ExtendCache | DownPolicy::AsyncCache);
+            let has_fallback = extends_cache && self.servers.known.contains_key(secret);
+            let hold = if has_fallback { HoldPolicy::Never } else { HoldPolicy::WhilePaused };
+            self.cache_misses.increment(1);
+
+            let started = Instant::now();
+            let resolved = self.servers.resolve(secret, hold).await;
+            self.resolve_time.record(started.elapsed().as_secs_f64() * 1e3);
+            let reason = match resolved {
+                Err(AuthorizeError::Call(error)) => error.reason().to_owned(),
+                decided => return decided,
+            };
+
+            if self.outage_log.lock().admit((), Instant::now()).is_some() {
+                let policy = self.config.down_policy.as_str();
+                warn!(%reason, down_policy = policy, "failed to resolve token on any server, applying down policy");
+            }
+            self.decide_alone(secret)
+        })
+    }
+}
