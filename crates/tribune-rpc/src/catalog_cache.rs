@@ -241,6 +241,7 @@ impl SliceTable {
 }
 
 impl CatalogCache {
+    /// Creates an empty cache that fetches through `transport`.
     pub fn new(transport: Arc<dyn DatacenterTransport>, config: CatalogCacheConfig) -> Self {
         let single_flight = SingleFlight::new();
         let followers = Mutex::default();

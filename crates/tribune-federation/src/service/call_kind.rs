@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tribune_core::Index;
-use tribune_rpc::calls::{EndpointsCall, PreparedQueryRequest, SliceRequest, WAIT_MAX, decode_message, wait_ms};
+use tribune_rpc::calls::{EndpointsCall, PreparedQueryRequest, SliceRequest, WAIT_MAX, decode_message};
 use tribune_rpc::forward::request::RequestKind;
 use tribune_rpc::forward::target::NodeCall;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use http::Response;
 use tribune_core::Authority;
-use tribune_rpc::calls::{EndpointsCall, WAIT_MAX, wait_ms};
+use tribune_rpc::calls::{EndpointsCall, WAIT_MAX};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::response_body::RemoteBody;
 

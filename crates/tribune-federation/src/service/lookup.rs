@@ -5,7 +5,7 @@ use std::hash::BuildHasher;
 use foldhash::quality::FixedState;
 use http::Response;
 use tribune_core::federation::FederatedRecords;
-use tribune_core::{Authority, AuthorizeError, CallError, FoundRecords, Topic};
+use tribune_core::{Authority, AuthorizeError, CallError, FoundRecords, RemoteLookup, Topic};
 use tribune_rpc::calls::{LookupRequest, LookupResponse, LookupSubject, encode_message};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::response_body::RemoteBody;

@@ -17,8 +17,11 @@ use crate::forward::target::NodeCall;
 /// A request for endpoints, unless they have a known version.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct EndpointsCall {
+    /// The name to resolve.
     pub request: EndpointRequest,
+    /// The version that the caller has.
     pub known: Option<u64>,
+    /// The maximum wait, in milliseconds.
     pub wait_ms: u64,
 }
 

@@ -10,7 +10,9 @@ use tribune_core::{DatacenterName, Topic};
 /// A request for records, unless they have a known version.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LookupRequest {
+    /// What to look up.
     pub subject: LookupSubject,
+    /// The version that the caller has.
     pub known: Option<u64>,
 }
 
@@ -19,21 +21,26 @@ pub struct LookupRequest {
 pub enum LookupSubject {
     /// A service or node of one other datacenter.
     Remote(DatacenterName, Topic),
+    /// A service in several datacenters.
     Search(ServiceSearch),
 }
 
 /// The result of a lookup. A failure is not the server's own, so another server would not do better.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum LookupResponse {
+    /// The lookup succeeded.
     Found {
+        /// The version of the records.
         version: u64,
         /// The datacenters in order of preference, each with the age of its records if they are stale.
         parts: Vec<(DatacenterName, Option<Duration>)>,
         /// The records of each part, or `None` if they have the known version.
         records: Option<Vec<Vec<SnapshotRecord>>>,
+        /// The datacenters that could not be read.
         unreachable: Vec<DatacenterName>,
     },
     /// The datacenter or sameness group does not exist.
     Unknown(String),
+    /// The records cannot be read at present.
     Unavailable(String),
 }

@@ -24,8 +24,11 @@ use crate::forward::error::ForwardError;
 pub enum CallErrorMessage {
     /// The datacenter currently has no leader.
     NoLeader,
+    /// The outcome is unknown.
     Unknown(String),
+    /// The call was rejected.
     Refused(String),
+    /// The caller lacks a permission.
     Denied(String),
 }
 
@@ -59,9 +62,11 @@ pub fn leaderless_error() -> CallError {
 /// A request for the records of a topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SliceRequest {
+    /// The topic to read.
     pub topic: Topic,
     /// Blocks until the slice is newer than this index. Zero returns immediately.
     pub index: Index,
+    /// The maximum wait, in milliseconds.
     pub wait_ms: u64,
     /// Whether the response must reflect all previously acknowledged writes.
     pub fresh: bool,
@@ -71,10 +76,12 @@ pub struct SliceRequest {
     pub with_failover_group: bool,
 }
 
+/// The response to a [`SliceRequest`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SliceResponse {
     /// The index for the next blocking call.
     pub index: Index,
+    /// The records that the caller may read.
     pub records: Vec<SnapshotRecord>,
     /// The provisional catalog that the records come from, whose indexes caches must not take for those of the log.
     pub provisional: Option<ProvisionalOrigin>,
@@ -96,9 +103,11 @@ impl SliceResponse {
 pub struct PreparedQueryRequest {
     /// The query's ID or name.
     pub name: String,
+    /// The node and client that results may be sorted by.
     pub origin: QueryOrigin,
     /// Blocks until the result differs from this version. `None` returns immediately.
     pub known: Option<QueryResultVersion>,
+    /// The maximum wait, in milliseconds.
     pub wait_ms: u64,
 }
 
@@ -126,13 +135,16 @@ impl QueryResultVersion {
     }
 }
 
+/// The response to a [`PreparedQueryRequest`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PreparedQueryResponse {
+    /// The version for the next blocking call.
     pub mark: QueryResultVersion,
     /// The query with its template rendered, or `None` if it does not exist.
     pub query: Option<PreparedQueryDefinition>,
     /// The datacenter of the instances.
     pub datacenter: DatacenterName,
+    /// The selected instances.
     pub records: Vec<SnapshotRecord>,
     /// The age of the records, if their datacenter is unreachable.
     pub age: Option<Duration>,
@@ -145,15 +157,21 @@ pub enum AuthorizeResponse {
     Everything,
     /// There is no such token.
     UnknownToken,
+    /// The token exists.
     Token {
+        /// Its accessor ID.
         accessor: Option<AclId>,
+        /// The policy where no rule matches.
         default: DefaultPolicy,
+        /// The rules of all its policies, roles and identities.
         rules: Vec<Rule>,
+        /// Its expiration time.
         expires: Option<Timestamp>,
     },
 }
 
 impl AuthorizeResponse {
+    /// Converts the result of an authorization.
     pub fn from_result(authorized: Result<Authority, AuthorizeError>) -> Result<Self, CallError> {
         match authorized {
             Ok(Authority::Token(token)) => Ok(Self::Token {

@@ -32,6 +32,7 @@ pub struct RemoteProvisionalCatalog {
     pub server: NodeEndpoint,
 }
 
+/// A request to a server's provisional catalog.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ProvisionalRequest {
     /// Returns the records of a node.

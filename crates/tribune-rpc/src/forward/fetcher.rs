@@ -147,6 +147,7 @@ enum FetchMode {
 }
 
 impl ResponseFetcher {
+    /// Creates a fetcher with an empty cache.
     pub fn new(transport: Arc<dyn DatacenterTransport>, config: ForwardingConfig) -> Self {
         let cache = Arc::new(Mutex::new(ForwardCache::new(config.cache_bytes_max)));
         let refresher = CacheRefresher::new(transport.clone(), cache.clone(), &config);

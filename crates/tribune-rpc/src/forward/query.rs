@@ -15,10 +15,12 @@ pub struct ForwardedQuery {
 }
 
 impl ForwardedQuery {
+    /// Parses a query string without its `?`.
     pub fn parse(raw: &str) -> Result<Self, ApiError> {
         Ok(Self { raw: raw.to_owned(), parameters: QueryParameters::parse(raw)? })
     }
 
+    /// Returns the escaped query string.
     pub fn as_str(&self) -> &str {
         &self.raw
     }

@@ -83,14 +83,21 @@ static HOP_BY_HOP_HEADERS: [HeaderName; 10] = [
 /// A buffered request that can be sent more than once.
 #[derive(Debug, Clone)]
 pub struct ForwardedRequest {
+    /// The HTTP method.
     pub method: Method,
+    /// The handler at the destination.
     pub target: RequestTarget,
+    /// The query string.
     pub query: ForwardedQuery,
+    /// The headers to send.
     pub headers: HeaderMap,
+    /// The complete body.
     pub body: Bytes,
+    /// Decides whether the request is retried and how long it may take.
     pub kind: RequestKind,
     /// The agent that received the client's request. `None` for node-to-node calls.
     pub origin: Option<Arc<OriginAgent>>,
+    /// Whether the request waits for a server to become available.
     pub hold: HoldPolicy,
 }
 
