@@ -30,6 +30,7 @@ pub mod acl;
 mod authority;
 mod call_error;
 mod change;
+pub mod fair_share;
 
 pub mod state;
 

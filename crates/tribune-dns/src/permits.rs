@@ -4,14 +4,12 @@
 //! the client that holds the most. A greedy client therefore cannot starve others, and many clients behind one address
 //! lose only idle permits.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
-use tribune_core::client_network;
+use tribune_core::fair_share::{ShareHolder, ShareId, ShareTable};
 
 /// A bounded number of permits.
 #[derive(Debug)]
@@ -19,24 +17,14 @@ pub(crate) struct DnsPermits {
     permits_max: usize,
     /// The metric that counts revoked permits.
     counter: &'static str,
-    table: Mutex<PermitTable>,
-}
-
-#[derive(Debug, Default)]
-struct PermitTable {
-    count: usize,
-    /// A counter incremented on every use of a permit.
-    uses: u64,
-    /// By client, from the least to the most recently used permit.
-    clients: BTreeMap<IpAddr, BTreeMap<u64, CancellationToken>>,
+    table: Mutex<ShareTable<CancellationToken>>,
 }
 
 /// A permit, released on drop.
 #[derive(Debug)]
 pub(crate) struct DnsPermit {
     permits: Arc<DnsPermits>,
-    client: IpAddr,
-    last_use: AtomicU64,
+    id: ShareId,
     revoked: CancellationToken,
 }
 
@@ -47,54 +35,23 @@ impl DnsPermits {
 
     /// A permit for `client`, revoked from the client with the most if none is free.
     pub(crate) fn acquire(self: &Arc<Self>, client: IpAddr) -> DnsPermit {
-        let client = client_network(client);
         let revoked = CancellationToken::new();
         let mut table = self.table.lock();
-        if table.count >= self.permits_max {
-            table.revoke_from_greediest();
+        if table.total() >= self.permits_max
+            && let Some(evicted) = table.evict()
+        {
+            evicted.cancel();
             metrics::counter!(self.counter).increment(1);
         }
-        let last_use = AtomicU64::new(table.insert(client, revoked.clone()));
-        DnsPermit { permits: self.clone(), client, last_use, revoked }
-    }
-}
-
-impl PermitTable {
-    fn insert(&mut self, client: IpAddr, revoked: CancellationToken) -> u64 {
-        self.uses += 1;
-        self.count += 1;
-        self.clients.entry(client).or_default().insert(self.uses, revoked);
-        self.uses
-    }
-
-    fn remove(&mut self, client: IpAddr, last_use: u64) -> Option<CancellationToken> {
-        let held = self.clients.get_mut(&client)?;
-        let gone = held.remove(&last_use)?;
-        if held.is_empty() {
-            self.clients.remove(&client);
-        }
-        self.count -= 1;
-        Some(gone)
-    }
-
-    /// Revokes a permit from the client that holds the most. Ties go to the longest-idle permit.
-    fn revoke_from_greediest(&mut self) {
-        let idlest = |held: &BTreeMap<u64, _>| held.first_key_value().map(|(last_use, _)| *last_use);
-        let held = self.clients.iter().filter_map(|(client, held)| Some((held.len(), idlest(held)?, *client)));
-        let greediest = held.max_by_key(|(count, last_use, _)| (*count, std::cmp::Reverse(*last_use)));
-        if let Some(revoked) = greediest.and_then(|(_, last_use, client)| self.remove(client, last_use)) {
-            revoked.cancel();
-        }
+        let id = table.insert(ShareHolder::anonymous(client), 1, revoked.clone());
+        DnsPermit { permits: self.clone(), id, revoked }
     }
 }
 
 impl DnsPermit {
     /// Marks the permit as used now.
     pub(crate) fn mark_used(&self) {
-        let mut table = self.permits.table.lock();
-        if let Some(revoked) = table.remove(self.client, self.last_use.load(Ordering::Relaxed)) {
-            self.last_use.store(table.insert(self.client, revoked), Ordering::Relaxed);
-        }
+        self.permits.table.lock().mark_used(self.id);
     }
 
     /// Waits until the permit is revoked.
@@ -105,7 +62,7 @@ impl DnsPermit {
 
 impl Drop for DnsPermit {
     fn drop(&mut self) {
-        self.permits.table.lock().remove(self.client, self.last_use.load(Ordering::Relaxed));
+        self.permits.table.lock().remove(self.id);
     }
 }
 
@@ -145,6 +102,6 @@ mod tests {
         assert!(!is_revoked(&modest));
         assert_eq!(greedy.iter().filter(|permit| !is_revoked(permit)).count(), 2);
         drop(greedy);
-        assert_eq!(permits.table.lock().count, 1);
+        assert_eq!(permits.table.lock().total(), 1);
     }
 }

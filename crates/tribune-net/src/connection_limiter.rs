@@ -8,13 +8,12 @@
 //!                     evict from the largest client: an idle connection, or a busy one if the new client has fewer
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tribune_core::client_network;
+use tribune_core::fair_share::{ShareHolder, ShareId, ShareTable};
 
 use crate::connection_activity::ConnectionActivity;
 use crate::limits::AcceptorLimits;
@@ -60,30 +59,19 @@ struct LimiterState {
     loopback_limited: bool,
     memory: Arc<MemoryShare>,
     memory_per_client_max: usize,
-    open: Mutex<OpenConnections>,
+    open: Mutex<ShareTable<AdmittedConnection>>,
 }
 
-#[derive(Default)]
-struct OpenConnections {
-    total: usize,
-    next_number: u64,
-    clients: HashMap<IpAddr, ClientConnections>,
-    by_count: BTreeSet<(usize, IpAddr)>,
-}
-
-struct ClientConnections {
-    /// Connections in arrival order.
-    connections: BTreeMap<u64, Arc<ConnectionActivity>>,
-    /// Start position of the next search for an idle connection.
-    next_search: u64,
-    memory: Arc<MemoryShare>,
+struct AdmittedConnection {
+    activity: Arc<ConnectionActivity>,
+    /// Shared by all connections of the client.
+    client_memory: Arc<MemoryShare>,
 }
 
 /// A permit for one open connection, released on drop.
 pub(crate) struct ConnectionPermit {
     limiter: ConnectionLimiter,
-    client: IpAddr,
-    number: u64,
+    id: ShareId,
     pub(crate) activity: Arc<ConnectionActivity>,
     pub(crate) memory: Arc<MemoryShare>,
 }
@@ -104,103 +92,65 @@ impl ConnectionLimiter {
     /// Acquires a permit for a new connection from `client`, or returns the exceeded limit.
     pub(crate) fn try_acquire(&self, client: IpAddr) -> Result<ConnectionPermit, ConnectionLimitExceeded> {
         let limiter = &self.0;
-        let client = client_network(client);
-        let limit = limiter.per_client_max.filter(|_| limiter.loopback_limited || !client.is_loopback());
+        let limit = limiter.per_client_max.filter(|_| limiter.loopback_limited || !client.to_canonical().is_loopback());
+        let client = ShareHolder::anonymous(client);
         let mut open = limiter.open.lock();
-        let count = open.clients.get(&client).map_or(0, |it| it.connections.len());
+        let count = open.held_by(client);
         if limit.is_some_and(|limit| count >= limit) {
             return Err(ConnectionLimitExceeded::Client);
         }
-        if open.total >= limiter.total_max && !open.evict_one(Some(count)) {
+        if open.total() >= limiter.total_max && !evict_one(&mut open, Some(count)) {
             return Err(ConnectionLimitExceeded::Total);
         }
 
-        // Recount, because the evicted connection may have belonged to this client.
-        let count = open.clients.get(&client).map_or(0, |it| it.connections.len());
-        let number = open.next_number;
+        let known = open.entries_of(client).next().map(|(_, it)| Arc::clone(&it.client_memory));
+        let client_memory = known.unwrap_or_else(|| limiter.memory.part(limiter.memory_per_client_max));
+        let memory = client_memory.part(0);
         let activity = ConnectionActivity::new();
-        let new = || ClientConnections {
-            connections: BTreeMap::new(),
-            next_search: 0,
-            memory: limiter.memory.part(limiter.memory_per_client_max),
-        };
-
-        let entry = open.clients.entry(client).or_insert_with(new);
-        entry.connections.insert(number, Arc::clone(&activity));
-        let memory = entry.memory.part(0);
-        open.next_number += 1;
-        open.total += 1;
-        open.update_count(client, count);
-        Ok(ConnectionPermit { limiter: self.clone(), client, number, activity, memory })
+        let id = open.insert(client, 1, AdmittedConnection { activity: Arc::clone(&activity), client_memory });
+        Ok(ConnectionPermit { limiter: self.clone(), id, activity, memory })
     }
 
     /// Evicts an idle connection of the largest client, to free a file descriptor.
     pub(crate) fn evict_idle(&self) {
-        self.0.open.lock().evict_one(None);
-    }
-}
-
-impl OpenConnections {
-    /// Evicts a connection of the largest client: an idle one, or any if that client has at least two more than the
-    /// newcomer.
-    fn evict_one(&mut self, newcomer: Option<usize>) -> bool {
-        let largest = self.by_count.iter().rev().take(SEARCHED_CLIENTS_MAX);
-        let found = largest.copied().find_map(|(count, client)| {
-            let takes_busy = newcomer.is_some_and(|newcomer| newcomer + 1 < count);
-            let (number, activity) = self.clients.get_mut(&client)?.find_evictable(takes_busy)?;
-            Some((client, number, activity))
-        });
-        let Some((client, number, activity)) = found else { return false };
-        activity.request_close();
-        self.remove(client, number);
-        true
-    }
-
-    fn remove(&mut self, client: IpAddr, number: u64) {
-        let Some(entry) = self.clients.get_mut(&client) else { return };
-        if entry.connections.remove(&number).is_some() {
-            self.total -= 1;
-            let count = entry.connections.len();
-            self.update_count(client, count + 1);
-        }
-    }
-
-    fn update_count(&mut self, client: IpAddr, before: usize) {
-        self.by_count.remove(&(before, client));
-        match self.clients.get(&client).map_or(0, |it| it.connections.len()) {
-            0 => drop(self.clients.remove(&client)),
-            count => drop(self.by_count.insert((count, client))),
-        }
-    }
-}
-
-impl ClientConnections {
-    /// Returns the next idle connection in arrival order, wrapping around. With `takes_busy`, falls back to a busy one.
-    fn find_evictable(&mut self, takes_busy: bool) -> Option<(u64, Arc<ConnectionActivity>)> {
-        let before = ..self.next_search;
-        let behind = self.next_search..;
-        let all = self.connections.range(behind).chain(self.connections.range(before));
-        let mut seen = all.take(SEARCHED_CONNECTIONS_MAX).filter(|(_, activity)| !activity.is_protected());
-        let first = seen.next()?;
-        let mut last = first;
-        let found = loop {
-            if last.1.is_idle() {
-                break Some(last);
-            }
-            match seen.next() {
-                Some(next) => last = next,
-                None => break takes_busy.then_some(first),
-            }
-        };
-        self.next_search = last.0 + 1;
-        found.map(|(number, activity)| (*number, Arc::clone(activity)))
+        evict_one(&mut self.0.open.lock(), None);
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.limiter.0.open.lock().remove(self.client, self.number);
+        self.limiter.0.open.lock().remove(self.id);
     }
+}
+
+/// Evicts a connection of the largest client: an idle one, or any if that client has at least two more than the
+/// newcomer. Smaller clients lose none, because a connection also counts as idle just before its first request.
+fn evict_one(open: &mut ShareTable<AdmittedConnection>, newcomer: Option<usize>) -> bool {
+    let largest = open.holders().take(SEARCHED_CLIENTS_MAX);
+    let largest: Vec<_> = largest.take_while(|(_, count)| *count >= newcomer.unwrap_or(0)).collect();
+    let found = largest.into_iter().find_map(|(client, count)| {
+        find_evictable(open, client, newcomer.is_some_and(|newcomer| newcomer + 1 < count))
+    });
+    let Some(evicted) = found.and_then(|id| open.remove(id)) else { return false };
+    evicted.activity.request_close();
+    true
+}
+
+/// Returns the next idle connection of a client, and moves those before it to the back. With `takes_busy`, falls back
+/// to a busy one.
+fn find_evictable(open: &mut ShareTable<AdmittedConnection>, client: ShareHolder, takes_busy: bool) -> Option<ShareId> {
+    let mut first_busy = None;
+    for _ in 0..open.held_by(client).min(SEARCHED_CONNECTIONS_MAX) {
+        let (id, connection) = open.entries_of(client).next()?;
+        if !connection.activity.is_protected() {
+            if connection.activity.is_idle() {
+                return Some(id);
+            }
+            first_busy = first_busy.or(Some(id));
+        }
+        open.mark_used(id);
+    }
+    first_busy.filter(|_| takes_busy)
 }
 
 #[cfg(test)]
@@ -257,7 +207,7 @@ mod tests {
         assert_eq!(idle.iter().map(is_ended).collect::<Vec<_>>(), [true, true, false]);
         assert!(!is_ended(&working.0));
         let open = admission.0.open.lock();
-        assert_eq!(open.by_count.iter().copied().collect::<Vec<_>>(), [(1, ALICE), (3, LOOPBACK)]);
+        assert_eq!([ALICE, LOOPBACK].map(|client| open.held_by(ShareHolder::anonymous(client))), [1, 3]);
     }
 
     #[test]
@@ -271,7 +221,16 @@ mod tests {
         assert_eq!(admission.try_acquire("10.0.0.3".parse().unwrap()).err(), Some(ConnectionLimitExceeded::Total));
         drop((held, _alice, _bob));
         let open = admission.0.open.lock();
-        assert!(open.total == 0 && open.clients.is_empty() && open.by_count.is_empty());
+        assert!(open.total() == 0 && open.holders().count() == 0);
+    }
+
+    #[test]
+    fn a_larger_client_cannot_evict_a_connection_before_its_first_request() {
+        let admission = admission(4, 10);
+        let _held: Vec<_> = (0..3).map(|_| busy(&admission, ALICE)).collect();
+        let fresh = admission.try_acquire(BOB).unwrap();
+        assert_eq!(admission.try_acquire(ALICE).err(), Some(ConnectionLimitExceeded::Total));
+        assert!(!is_ended(&fresh));
     }
 
     #[test]

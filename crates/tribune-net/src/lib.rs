@@ -9,6 +9,7 @@
 mod tls;
 
 mod connection_limiter;
+mod fair_share;
 mod limits;
 mod memory;
 mod monitored_stream;
@@ -50,6 +51,7 @@ pub use call::{
 pub use client_connection::ClientConnection;
 pub use connection_limiter::ConnectionLimiter;
 pub use connection_service::{ClearText, ClientAddress, RequestHandler};
+pub use fair_share::{FairShare, ShareFull, SharePermit};
 pub use limits::AcceptorLimits;
 pub use listener::Listener;
 pub use long_poll::LongPollPredicate;

@@ -2,13 +2,12 @@
 //! connection that has not sent a request yet, so idle connections cannot lock out new ones.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
-use tribune_core::client_network;
+use tribune_core::fair_share::{ShareHolder, ShareId, ShareTable};
 
 /// Maximum number of concurrent connections.
 const CONNECTIONS_MAX: usize = 256;
@@ -18,17 +17,9 @@ const CONNECTIONS_PER_CLIENT_MAX: usize = 32;
 
 /// The slot table, shared between clones.
 #[derive(Clone, Default)]
-pub(super) struct ConnectionSlots(Arc<Mutex<SlotTable>>);
-
-#[derive(Default)]
-struct SlotTable {
-    /// In the order in which they were accepted.
-    connections: BTreeMap<u64, SlotConnection>,
-    next_number: u64,
-}
+pub(super) struct ConnectionSlots(Arc<Mutex<ShareTable<SlotConnection>>>);
 
 struct SlotConnection {
-    client: IpAddr,
     /// Whether the request has not been fully received yet.
     awaits_request: bool,
     revoked: CancellationToken,
@@ -37,7 +28,7 @@ struct SlotConnection {
 /// The slot of one connection, released on drop.
 pub(super) struct ConnectionSlot {
     slots: ConnectionSlots,
-    number: u64,
+    id: ShareId,
     /// Canceled when the connection is evicted.
     pub(super) revoked: CancellationToken,
 }
@@ -46,35 +37,29 @@ impl ConnectionSlots {
     /// Acquires a slot for a connection from this address. Returns `None` if the client is at its limit and all of its
     /// connections have requests in progress.
     pub(super) fn acquire(&self, address: IpAddr) -> Option<ConnectionSlot> {
-        let client = client_network(address);
+        let client = ShareHolder::anonymous(address);
         let mut table = self.0.lock();
-        let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
-        for connection in table.connections.values() {
-            *counts.entry(connection.client).or_default() += 1;
+        let loser = if table.held_by(client) >= CONNECTIONS_PER_CLIENT_MAX {
+            Some(table.entries_of(client).find(|(_, it)| it.awaits_request)?.0)
+        } else if table.total() >= CONNECTIONS_MAX {
+            find_evictable(&table)
+        } else {
+            None
+        };
+        if let Some(evicted) = loser.and_then(|id| table.remove(id)) {
+            evicted.revoked.cancel();
         }
 
-        let is_greedy = counts.get(&client).is_some_and(|count| *count >= CONNECTIONS_PER_CLIENT_MAX);
-        if is_greedy || table.connections.len() >= CONNECTIONS_MAX {
-            let candidates =
-                table.connections.iter().filter(|(_, it)| !is_greedy || (it.client == client && it.awaits_request));
-            let loser =
-                candidates.max_by_key(|(number, it)| (counts.get(&it.client), it.awaits_request, Reverse(**number)));
-            let loser = *loser?.0;
-            table.connections.remove(&loser)?.revoked.cancel();
-        }
-
-        let number = table.next_number;
         let revoked = CancellationToken::new();
-        table.next_number += 1;
-        table.connections.insert(number, SlotConnection { client, awaits_request: true, revoked: revoked.clone() });
-        Some(ConnectionSlot { slots: self.clone(), number, revoked })
+        let id = table.insert(client, 1, SlotConnection { awaits_request: true, revoked: revoked.clone() });
+        Some(ConnectionSlot { slots: self.clone(), id, revoked })
     }
 }
 
 impl ConnectionSlot {
     /// Records that the request has been fully received.
     pub(super) fn mark_request_received(&self) {
-        if let Some(connection) = self.slots.0.lock().connections.get_mut(&self.number) {
+        if let Some(connection) = self.slots.0.lock().get_mut(self.id) {
             connection.awaits_request = false;
         }
     }
@@ -82,8 +67,16 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.slots.0.lock().connections.remove(&self.number);
+        self.slots.0.lock().remove(self.id);
     }
+}
+
+/// Returns the oldest connection of the largest clients, preferring one without a request.
+fn find_evictable(table: &ShareTable<SlotConnection>) -> Option<ShareId> {
+    let (_, most) = table.holders().next()?;
+    let largest = table.holders().take_while(|(_, count)| *count == most);
+    let candidates = largest.flat_map(|(client, _)| table.entries_of(client));
+    candidates.max_by_key(|(id, it)| (it.awaits_request, Reverse(*id))).map(|(id, _)| id)
 }
 
 #[cfg(test)]
@@ -110,9 +103,9 @@ mod tests {
         let ended: Vec<usize> = (0..held.len()).filter(|at| held[*at].revoked.is_cancelled()).collect();
         assert_eq!(ended, [1, CONNECTIONS_PER_CLIENT_MAX], "each time of a client with most");
         assert!(newcomers.iter().all(|slot| !slot.revoked.is_cancelled()));
-        assert_eq!(slots.0.lock().connections.len(), CONNECTIONS_MAX);
+        assert_eq!(slots.0.lock().total(), CONNECTIONS_MAX);
         drop((held, newcomers));
-        assert_eq!(slots.0.lock().connections.len(), 0);
+        assert_eq!(slots.0.lock().total(), 0);
     }
 
     #[test]
