@@ -19,4 +19,4 @@ mod routes;
 mod secrets;
 mod small_disk;
 mod ui_sessions;
-mod wan_port;
+pub(crate) mod wan_port;

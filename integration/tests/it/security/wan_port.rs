@@ -62,7 +62,7 @@ async fn post_empty(to: SocketAddr, identity: &CertificateFiles, path: &str) -> 
     }
 }
 
-fn connector(identity: &CertificateFiles) -> Result<TlsConnector> {
+pub(crate) fn connector(identity: &CertificateFiles) -> Result<TlsConnector> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(&identity.authority)?)?;
     let chain = vec![CertificateDer::from_pem_file(&identity.certificate)?];
