@@ -615,6 +615,47 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/restrictions:
+    get:
+      tags: [Federation]
+      operationId: listRestrictions
+      summary: List the name patterns of the restricted datacenters
+      description: Requires `operator:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: The patterns that this datacenter has recorded, in order.
+          content: {application/json: {schema: {type: array, items: {type: string}}}}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/restrictions/{pattern}:
+    parameters:
+      - {name: pattern, in: path, required: true, description: "`*` stands for any text.", schema: {type: string}}
+    put:
+      tags: [Federation]
+      operationId: restrictDatacenters
+      summary: Restrict datacenters in the whole federation
+      description: The pattern must match neither the local datacenter nor the primary. Requires `operator:write`.
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+    delete:
+      tags: [Federation]
+      operationId: unrestrictDatacenters
+      summary: Lift a restriction
+      description: >-
+        Requires `operator:write` and `acl:write`, and a global token in a secondary datacenter. Returns 404 unless
+        exactly this pattern is restricted.
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/tribune/acl/explain:
     post:
       tags: [ACL]
@@ -1068,6 +1109,7 @@ components:
         State:
           type: string
           description: "`local`, `direct`, `relayed via NAME`, `inbound only`, `unreachable` or `rejected`."
+        Trust: {type: string, enum: [trusted, unadmitted, restricted], description: Absent if it was removed.}
         Removed: {type: boolean, description: Present if it is rejected because an operator removed it.}
         Since: {type: string, format: date-time, description: When it entered that state or the server started.}
         Servers: {type: integer, description: Servers that have not left.}

@@ -106,7 +106,6 @@ impl Federation {
 
         let log = Arc::new(ReplicaFederationLog { replica: replica.clone() });
         let links = Links::new(config, catalog.clone(), log, transports);
-        links.set_restricted(settings.federation.restricted.clone());
         let describer = Arc::new(ServerDescriber::new(context, links.clone(), lan.clone(), replica.clone()));
         describer.resolve_hostname().await;
         describer.describe_self();

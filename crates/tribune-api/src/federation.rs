@@ -5,7 +5,9 @@ mod problems;
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use tribune_core::federation::{DatacenterEntry, DatacenterStatus, FederationStatus, LinkState, WanServerStatus};
+use tribune_core::federation::{
+    DatacenterEntry, DatacenterStatus, DatacenterTrust, FederationStatus, LinkState, WanServerStatus,
+};
 use tribune_core::{DatacenterName, Timestamp};
 
 use crate::timestamp::format_rfc3339;
@@ -46,6 +48,9 @@ pub struct DatacenterBody {
     pub name: String,
     /// `local`, `direct`, `relayed via NAME`, `inbound only`, `unreachable` or `rejected`.
     pub state: String,
+    /// How far the server trusts it. `None` if it was removed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trust: Option<DatacenterTrust>,
     /// Whether it is rejected because an operator removed it, which is not a problem.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
@@ -116,6 +121,11 @@ impl DatacenterBody {
         self.state == LinkState::Local.to_string()
     }
 
+    /// Returns its trust level if it is restricted or not admitted.
+    pub fn limited_trust(&self) -> Option<DatacenterTrust> {
+        self.trust.filter(|trust| *trust != DatacenterTrust::Trusted)
+    }
+
     /// Returns whether it is unreachable or rejected although no operator has removed it.
     pub fn is_cut_off(&self) -> bool {
         let states = [LinkState::Unreachable, LinkState::Rejected];
@@ -129,6 +139,7 @@ fn summarize(datacenter: &DatacenterStatus) -> DatacenterBody {
     DatacenterBody {
         name: entry.name.to_string(),
         state: state.to_string(),
+        trust: (!entry.is_removed).then_some(datacenter.trust),
         removed: entry.is_removed,
         since: format_rfc3339(datacenter.since),
         servers: entry.current_servers().count(),

@@ -1,4 +1,4 @@
-//! The datacenters of the federation: `/v1/tribune/datacenters`.
+//! The datacenters of the federation: `/v1/tribune/datacenters` and `/v1/tribune/restrictions`.
 
 use http::Method;
 pub use tribune_api::federation::{DatacenterBody, DatacenterDetails, FederationBody};
@@ -24,6 +24,16 @@ impl Client {
     pub async fn admit_to_federation(&self, name: &str, replaces_acls: bool) -> Result<(), Error> {
         let request = ApiRequest::put(&["tribune", "datacenters", name, "admit"]);
         self.send_change(&request.with_optional("replace-acls", replaces_acls.then_some(""))).await
+    }
+
+    /// Restricts the datacenters that match `pattern`, in which `*` stands for any text, in the whole federation.
+    pub async fn restrict_datacenters(&self, pattern: &str) -> Result<(), Error> {
+        self.send_change(&ApiRequest::put(&["tribune", "restrictions", pattern])).await
+    }
+
+    /// Lifts the restriction with exactly this pattern.
+    pub async fn unrestrict_datacenters(&self, pattern: &str) -> Result<(), Error> {
+        self.send_change(&ApiRequest::new(Method::DELETE, &["tribune", "restrictions", pattern])).await
     }
 
     /// Promotes the datacenter `name`, which must be the agent's, to primary. Unless `is_forced`, that is refused while

@@ -8,6 +8,7 @@ mod entry;
 mod promotion;
 mod records;
 mod status;
+mod trust;
 
 use std::fmt;
 
@@ -21,6 +22,7 @@ pub use entry::{ClaimRejection, DATACENTERS_MAX, DatacenterEntry, WanServer, Wan
 pub use promotion::{AclVersion, Promotion};
 pub use records::{FederatedRecords, RemoteCatalogs, RemoteServiceList, SearchScope, ServiceSearch};
 pub use status::{DatacenterStatus, FederationStatus, LinkState, NameConflict};
+pub use trust::{DatacenterTrust, RESTRICTIONS_MAX, Restrictions};
 
 /// The datacenter name that selects all datacenters in a read.
 pub const ALL_DATACENTERS: &str = "_all";
@@ -74,6 +76,15 @@ pub enum FederationChange {
     SetAclOrigin(ClusterId),
     /// Records the version that ACL replication has reached.
     SetAclVersion(AclVersion),
+    /// Restricts the datacenters that match a pattern, or lifts that restriction.
+    Restrict {
+        /// A lowercase name, in which `*` stands for any text.
+        pattern: SmolStr,
+        /// `false` lifts the restriction.
+        is_restricted: bool,
+    },
+    /// Merges the restrictions that trusted datacenters have reported.
+    MergeRestrictions(Restrictions),
 }
 
 impl fmt::Display for ClusterId {

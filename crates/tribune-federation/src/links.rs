@@ -39,13 +39,12 @@ use smol_str::SmolStr;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
-use tribune_core::federation::{ClusterId, DatacenterEntry, LinkState, WanServer, matches_pattern};
+use tribune_core::federation::{ClusterId, DatacenterEntry, DatacenterTrust, LinkState, Restrictions, WanServer};
 use tribune_core::{Authority, CallError, Catalog, DatacenterName, State, Topic};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint, NodeTransport, TwoWayTransport};
 
 use crate::topology::{WanRoute, WanTopology};
 pub use dialer::WanJoinError;
-use directory::PeerTrust;
 pub use recorder::FederationLog;
 use table::{LinkHealth, LinkTable};
 use tribune_rpc::forward::error::ForwardError;
@@ -112,7 +111,6 @@ struct LinksShared {
     catalog: Arc<dyn Catalog>,
     log: Arc<dyn FederationLog>,
     transports: LinkTransports,
-    restricted: RwLock<Vec<String>>,
     table: RwLock<LinkTable>,
     changes: watch::Sender<()>,
     started: Instant,
@@ -127,18 +125,8 @@ impl Links {
         transports: LinkTransports,
     ) -> Self {
         let table = RwLock::new(LinkTable::new(config.datacenter.clone(), config.address_filter.clone()));
-        let restricted = RwLock::default();
         let changes = watch::Sender::new(());
-        Self(Arc::new(LinksShared {
-            config,
-            catalog,
-            log,
-            transports,
-            restricted,
-            table,
-            changes,
-            started: Instant::now(),
-        }))
+        Self(Arc::new(LinksShared { config, catalog, log, transports, table, changes, started: Instant::now() }))
     }
 
     /// Maintains the links and records the directory in the log. Never returns; dropping the future stops its tasks.
@@ -171,12 +159,6 @@ impl Links {
     /// Returns a receiver that is notified when the directory or the state of a link changes.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.0.changes.subscribe()
-    }
-
-    /// Sets the name patterns of `federation.restricted`.
-    pub fn set_restricted(&self, patterns: Vec<String>) {
-        *self.0.restricted.write() = patterns;
-        self.update(|_| {});
     }
 
     /// Sets this server's description, which it defends against any other.
@@ -238,18 +220,22 @@ impl Links {
         self.0.catalog.cached(&Topic::Federation, &Authority::Unrestricted)
     }
 
+    /// Returns the trust in a datacenter. Either the log or the table can be the first to have a restriction.
+    fn judge(&self, state: Option<&State>, restrictions: &Restrictions, name: &DatacenterName) -> DatacenterTrust {
+        let primary = self.0.config.acl_primary.as_ref();
+        match state {
+            _ if *name == self.0.config.datacenter => DatacenterTrust::Trusted,
+            Some(state) => state.trust(name, primary).min(state.trust_under(restrictions, name, primary)),
+            None => DatacenterTrust::Restricted,
+        }
+    }
+
     /// Edits the table, recomputes the routes, and notifies the receivers if anything has changed.
     fn update<T>(&self, edit: impl FnOnce(&mut LinkTable) -> T) -> T {
         let state = self.state();
         let config = &self.0.config;
-        let judge = |name: &DatacenterName| {
-            let Some(state) = state.as_ref().filter(|_| !self.is_restricted(name)) else {
-                return (PeerTrust::Restricted, false);
-            };
-            let is_admitted = state.trusts(name, config.acl_primary.as_ref());
-            let is_chosen = config.via.contains(name);
-            (if is_admitted || is_chosen { PeerTrust::Full } else { PeerTrust::Limited }, is_admitted)
-        };
+        let judge =
+            |restrictions: &Restrictions, name: &DatacenterName| self.judge(state.as_deref(), restrictions, name);
 
         let mut table = self.0.table.write();
         let result = edit(&mut table);
@@ -328,8 +314,9 @@ impl WanTopology for Links {
         member.and_then(|entry| entry.cluster.as_ref()).is_some_and(|owner| cluster == Some(owner.0.as_str()))
     }
 
-    fn is_restricted(&self, datacenter: &DatacenterName) -> bool {
-        self.0.restricted.read().iter().any(|pattern| matches_pattern(pattern, datacenter.as_str()))
+    fn trust(&self, name: &DatacenterName) -> DatacenterTrust {
+        let state = self.state();
+        self.judge(state.as_deref(), &self.0.table.read().restrictions, name)
     }
 
     fn is_name_contested(&self, datacenter: &DatacenterName) -> bool {

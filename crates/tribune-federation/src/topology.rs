@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use tribune_core::federation::ClusterId;
+use tribune_core::federation::{ClusterId, DatacenterTrust};
 use tribune_core::{DatacenterName, Index};
 use tribune_net::{EndpointDiscovery, NodeEndpoint};
 use tribune_rpc::forward::error::ForwardError;
@@ -35,8 +35,9 @@ pub trait WanTopology: EndpointDiscovery {
     /// Returns whether requests are accepted from a server of `datacenter` that states this cluster ID.
     fn accepts(&self, datacenter: &DatacenterName, cluster: Option<&str>) -> bool;
 
-    /// Returns whether `federation.restricted` matches a datacenter.
-    fn is_restricted(&self, datacenter: &DatacenterName) -> bool;
+    /// Returns the trust level of a datacenter. The local one is trusted. All others count as restricted while this
+    /// server has no state.
+    fn trust(&self, name: &DatacenterName) -> DatacenterTrust;
 
     /// Returns whether the link to a datacenter is down because another cluster responds under its name.
     fn is_name_contested(&self, datacenter: &DatacenterName) -> bool;

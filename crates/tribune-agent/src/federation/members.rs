@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use smol_str::SmolStr;
 use tokio::time::Instant;
 use tribune_core::federation::{
-    DatacenterEntry, DatacenterStatus, FederationStatus, LinkState, WanServer, WanServerStatus,
+    DatacenterEntry, DatacenterStatus, DatacenterTrust, FederationStatus, LinkState, WanServer, WanServerStatus,
 };
 use tribune_core::{DatacenterName, Timestamp};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
@@ -161,6 +161,7 @@ fn local_row(entry: DatacenterEntry, age: Duration) -> DatacenterStatus {
     DatacenterStatus {
         entry,
         state: LinkState::Local,
+        trust: DatacenterTrust::Trusted,
         since,
         reason: String::new(),
         conflict: None,

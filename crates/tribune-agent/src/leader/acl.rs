@@ -325,7 +325,7 @@ mod tests {
         let (replica, stop) = lead(primary()).await;
         wait_until(&replica, |acl| acl.token(&ANONYMOUS_TOKEN).is_some()).await;
         assert!(replica.state().acl().admission(&own).is_some());
-        assert!(!replica.state().trusts(&edge, Some(&own)));
+        assert!(!replica.state().is_admitted(&edge, Some(&own)));
         stop.cancel();
     }
 

@@ -49,10 +49,6 @@ impl RunningNode {
             .await
             .map_err(|error| anyhow!("failed to reload the configured services and checks: {error}"))?;
         self.settings.store(new.clone());
-        if let Some(federation) = self.federation() {
-            federation.links.set_restricted(new.federation.restricted.clone());
-        }
-
         self.parts.tokens.reconfigure(new.acl.tokens.clone());
         if new.named_recursors.is_empty() {
             self.parts.dns_config.replace(new.dns.clone());
@@ -80,7 +76,7 @@ impl RunningNode {
             services = new.definitions.services.len(),
             checks = new.definitions.checks.len(),
             "configuration reloaded: log level, services, checks, watches, tokens, node_meta, DNS and HTTP \
-             settings, federation.restricted, metrics filter"
+             settings, metrics filter"
         );
         Ok(())
     }

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use serde_json::json;
-use tribune_core::federation::{ClusterId, NameConflict, WanServer};
+use tribune_core::federation::{ClusterId, FederationChange, NameConflict, WanServer};
+use tribune_core::{Command, Index, State};
 
 use super::*;
 
@@ -37,6 +38,7 @@ fn datacenter(text: &str, state: LinkState, reason: &str) -> DatacenterStatus {
     DatacenterStatus {
         entry,
         state,
+        trust: DatacenterTrust::Trusted,
         since,
         reason: reason.to_owned(),
         conflict: None,
@@ -85,6 +87,7 @@ fn a_row_has_all_fields_and_can_be_read_back() {
     edge.cache_age = Some(Duration::from_secs(2));
     let status = federation([edge]);
     let expected = json!({"Name": "edge", "State": "relayed via hub", "Since": "2027-01-15T08:00:00Z",
+        "Trust": "trusted",
         "Reason": "connection refused", "Servers": 1, "ServersAlive": 1, "RoundTrip": 0.25, "Primary": "dc1",
         "Version": "0.1.0", "CertificateExpires": "2027-01-29T08:00:00Z", "CacheAge": 2.0, "ClusterID": "id-edge"});
     assert_eq!(json!(describe(&status, FederationDisclosure::Full))["Datacenters"][1], expected);
@@ -102,6 +105,15 @@ fn working_links_and_removals_are_not_problems() {
     let status = federation([relayed, datacenter("b", LinkState::InboundOnly, "timed out"), removed]);
     check(&status, &[]);
     assert!(!describe(&status, FederationDisclosure::Summary).datacenters.iter().any(DatacenterBody::is_cut_off));
+}
+
+#[test]
+fn a_restricted_secondary_is_not_reported_as_unadmitted() {
+    let mut status = federation(["office", "shop"].map(|name| datacenter(name, LinkState::Direct, "")));
+    let mut state = State::default();
+    state.apply(Index(10), &Command::from(FederationChange::Restrict { pattern: "shop".into(), is_restricted: true }));
+    status.compare_with(&state, &name("dc1"), true);
+    assert_eq!(status.unadmitted, [name("office")]);
 }
 
 #[test]

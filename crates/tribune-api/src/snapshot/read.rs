@@ -129,6 +129,7 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         | SnapshotRecord::Datacenter(_)
         | SnapshotRecord::Promotion(_)
         | SnapshotRecord::AclVersion(_)
+        | SnapshotRecord::Restrictions(_)
         | SnapshotRecord::AclOrigin(_) => "Federation",
         SnapshotRecord::ConfigEntry(_) => "ConfigEntry",
         SnapshotRecord::DepartedNode(..) => "DepartedNode",

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use smol_str::SmolStr;
 
-use super::{ClusterId, DatacenterEntry};
+use super::{ClusterId, DatacenterEntry, DatacenterTrust};
 use crate::config_entry::{ConfigKind, SamenessGroup, WILDCARD};
 use crate::ids::DatacenterName;
 use crate::state::State;
@@ -22,6 +22,7 @@ pub struct FederationStatus {
     /// The last error of `retry_join_wan`, while it has not joined any other datacenter.
     pub join_failure: Option<String>,
     /// The secondaries that cannot replicate ACLs from this datacenter, because it has not admitted them.
+    /// Restricted ones are omitted.
     pub unadmitted: Vec<DatacenterName>,
     /// The sameness groups that name other datacenters, none of which is known.
     pub dangling_groups: Vec<SmolStr>,
@@ -34,7 +35,7 @@ impl FederationStatus {
         let others = self.datacenters.iter().map(|it| &it.entry).filter(|it| it.name != *own && !it.is_removed);
         let is_unadmitted = |entry: &&DatacenterEntry| {
             let is_secondary = entry.servers.values().any(|server| server.primary.as_ref() == Some(own));
-            is_primary && is_secondary && !state.trusts(&entry.name, Some(own))
+            is_primary && is_secondary && state.trust(&entry.name, Some(own)) == DatacenterTrust::Unadmitted
         };
         self.unadmitted = others.clone().filter(is_unadmitted).map(|entry| entry.name.clone()).collect();
 
@@ -56,6 +57,8 @@ pub struct DatacenterStatus {
     pub entry: DatacenterEntry,
     /// How this server reaches it.
     pub state: LinkState,
+    /// How far this server trusts it.
+    pub trust: DatacenterTrust,
     /// When it entered that state, or when this server started if that is later.
     pub since: Timestamp,
     /// Why it is not reached directly. Empty if it is.

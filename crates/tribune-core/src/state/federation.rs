@@ -1,5 +1,7 @@
 //! The federation as part of the state: this datacenter's identity, the directory, and the primary.
 
+use std::sync::Arc;
+
 use smol_str::StrExt as _;
 
 use super::State;
@@ -9,6 +11,7 @@ use super::tables::PersistentMap;
 use super::topic::Topic;
 use crate::federation::{
     AclVersion, ClusterId, DATACENTERS_MAX, DatacenterEntry, DatacenterIdentity, FederationChange, Promotion,
+    Restrictions,
 };
 use crate::ids::{DatacenterName, Index};
 
@@ -20,6 +23,7 @@ pub struct FederationTable {
     pub(super) promotion: Option<Promotion>,
     pub(super) acl_origin: Option<ClusterId>,
     pub(super) acl_version: Option<AclVersion>,
+    pub(super) restrictions: Arc<Restrictions>,
     pub(super) index: Index,
 }
 
@@ -46,6 +50,11 @@ impl FederationTable {
         self.datacenter(&name).is_none_or(|entry| !entry.is_removed).then_some(name)
     }
 
+    /// Returns the restrictions. [`State::trust`] applies them.
+    pub fn restrictions(&self) -> &Restrictions {
+        &self.restrictions
+    }
+
     /// Returns the latest promotion.
     pub fn promotion(&self) -> Option<&Promotion> {
         self.promotion.as_ref()
@@ -67,7 +76,7 @@ impl FederationTable {
     }
 
     /// Completes the restore of a snapshot. The directory stays that of the running datacenter, so that a backup that is
-    /// restored into a test cluster does not connect to production, and a removal or promotion is not undone.
+    /// restored into a test cluster does not connect to production, and no removal, restriction or promotion is undone.
     pub(super) fn take_over_from(&mut self, old: &Self, index: Index) {
         let archived = std::mem::replace(&mut self.datacenters, old.datacenters.clone());
         // Bans have no addresses. Without them, a datacenter that is rebuilt from its backup would admit everybody.
@@ -75,6 +84,7 @@ impl FederationTable {
         for ban in archived.values().filter(|entry| entry.is_removed && !is_own(&entry.name)) {
             self.edit_entry(&ban.name, |entry| entry.merge(ban));
         }
+        Arc::make_mut(&mut self.restrictions).merge(&old.restrictions);
 
         let is_same_name =
             |new: &DatacenterIdentity| old.identity.as_ref().is_none_or(|it| it.datacenter == new.datacenter);
@@ -91,7 +101,9 @@ impl FederationTable {
 
     pub(super) fn records(&self) -> impl Iterator<Item = SnapshotRecord> + '_ {
         let entries = self.datacenters().map(|entry| SnapshotRecord::Datacenter(Box::new(entry.clone())));
+        let restrictions = Some(self.restrictions().clone()).filter(|it| *it != Restrictions::default());
         entries
+            .chain(restrictions.map(SnapshotRecord::Restrictions))
             .chain(self.identity.iter().map(|identity| SnapshotRecord::Identity(Box::new(identity.clone()))))
             .chain(self.promotion.iter().map(|promotion| SnapshotRecord::Promotion(Box::new(promotion.clone()))))
             .chain(self.acl_origin.iter().cloned().map(SnapshotRecord::AclOrigin))
@@ -125,11 +137,12 @@ impl State {
     }
 
     /// Returns whether the datacenter `own` follows a promotion that it learns from another one: the promotion must be
-    /// newer, and must not replace tokens of another origin. Only an operator can promote `own` itself.
+    /// newer, and must neither name a restricted datacenter nor replace tokens of another origin. Only an operator can
+    /// promote `own` itself.
     pub fn follows_promotion(&self, own: &DatacenterName, promotion: &Promotion) -> bool {
         let table = &self.federation;
         match table.acl_origin.as_ref() {
-            _ if promotion.datacenter == *own => false,
+            _ if promotion.datacenter == *own || table.restrictions.covers(&promotion.datacenter) => false,
             Some(origin) if *origin == promotion.origin => {
                 table.promotion.as_ref().is_none_or(|known| promotion.supersedes(known))
             }
@@ -157,6 +170,10 @@ impl StateChange<'_> {
                 table.acl_origin = Some(origin.clone());
             }
             FederationChange::SetAclVersion(version) => table.acl_version = Some(version.clone()),
+            FederationChange::Restrict { pattern, is_restricted } => {
+                Arc::make_mut(&mut table.restrictions).set(pattern, *is_restricted);
+            }
+            FederationChange::MergeRestrictions(other) => Arc::make_mut(&mut table.restrictions).merge(other),
         }
         if table.acl_origin != old.acl_origin {
             table.acl_version = None;
@@ -171,6 +188,33 @@ impl StateChange<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::federation::DatacenterTrust;
+
+    fn restricting(pattern: &str) -> FederationTable {
+        let mut restrictions = Restrictions::default();
+        restrictions.set(&pattern.into(), true);
+        FederationTable { restrictions: Arc::new(restrictions), ..FederationTable::default() }
+    }
+
+    #[test]
+    fn a_restore_keeps_the_restrictions_of_both_states() {
+        let mut restored = restricting("earlier");
+        restored.take_over_from(&restricting("later"), Index(9));
+        assert!(restored.restrictions().contains("earlier") && restored.restrictions().contains("later"));
+    }
+
+    #[test]
+    fn a_restriction_spares_the_primary_and_prevents_a_promotion() {
+        let [own, primary, edge] = ["own", "dc1", "dc2"].map(|name| DatacenterName::new(name).unwrap());
+        let state = State { federation: restricting("dc*"), ..State::default() };
+        assert_eq!(state.trust(&primary, Some(&primary)), DatacenterTrust::Trusted);
+        assert_eq!(state.trust(&edge, Some(&primary)), DatacenterTrust::Restricted);
+        assert_eq!(state.trust(&own, Some(&primary)), DatacenterTrust::Unadmitted);
+
+        let promotion = Promotion { generation: 1, datacenter: edge, origin: ClusterId("one".into()) };
+        assert!(State::default().follows_promotion(&own, &promotion));
+        assert!(!state.follows_promotion(&own, &promotion));
+    }
 
     #[test]
     fn a_failover_skips_a_removed_datacenter_but_not_an_unknown_one() {

@@ -16,7 +16,7 @@ use crate::autopilot;
 use crate::config_entry::ConfigEntry;
 use crate::coordinate::NodeCoordinate;
 use crate::feature_level::FeatureLevel;
-use crate::federation::{AclVersion, ClusterId, DatacenterEntry, DatacenterIdentity, Promotion};
+use crate::federation::{AclVersion, ClusterId, DatacenterEntry, DatacenterIdentity, Promotion, Restrictions};
 use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::kv::{KvEntry, KvKey};
 use crate::lease::{Lease, LeaseSpan};
@@ -96,6 +96,8 @@ pub enum SnapshotRecord {
     Takeover(TakeoverState),
     /// The version that ACL replication has reached.
     AclVersion(Box<AclVersion>),
+    /// The restrictions of the federation.
+    Restrictions(Restrictions),
 }
 
 /// The record of a restore, which lets clients and agents of the restored datacenter resynchronize.
@@ -158,6 +160,7 @@ impl SnapshotRecord {
             | Self::Promotion(_)
             | Self::AclOrigin(_)
             | Self::AclVersion(_)
+            | Self::Restrictions(_)
             | Self::Coordinate(_)
             | Self::Leasing { .. }
             | Self::LockDelay(..) => self,
@@ -402,6 +405,7 @@ impl State {
                 SnapshotRecord::Promotion(promotion) => state.federation.promotion = Some(*promotion),
                 SnapshotRecord::AclOrigin(origin) => state.federation.acl_origin = Some(origin),
                 SnapshotRecord::AclVersion(version) => state.federation.acl_version = Some(*version),
+                SnapshotRecord::Restrictions(restrictions) => state.federation.restrictions = restrictions.into(),
                 SnapshotRecord::ConfigEntry(entry) => state.config.insert_entry(*entry),
                 SnapshotRecord::LockDelay(key, span) => {
                     state.sessions.leases.insert(Lease::LockDelay(key), span);

@@ -76,7 +76,7 @@ impl RpcService {
 
     /// Returns whether a datacenter is the primary or has been admitted by it.
     pub(crate) fn is_admitted(&self, state: &State, datacenter: &DatacenterName) -> bool {
-        state.trusts(datacenter, Some(&self.configured_primary))
+        state.is_admitted(datacenter, Some(&self.configured_primary))
     }
 }
 

@@ -11,7 +11,8 @@ use std::time::Duration;
 use smol_str::SmolStr;
 use tokio::time::Instant;
 use tribune_core::federation::{
-    ALL_DATACENTERS, ClaimRejection, ClusterId, DATACENTERS_MAX, DatacenterEntry, NameConflict, WanServer,
+    ALL_DATACENTERS, ClaimRejection, ClusterId, DATACENTERS_MAX, DatacenterEntry, DatacenterTrust, NameConflict,
+    WanServer,
 };
 use tribune_core::state::FederationTable;
 use tribune_core::{DatacenterName, Timestamp};
@@ -29,18 +30,6 @@ const CONFLICTS_MAX: usize = 64;
 const REFUTED_STEP_MAX: u64 = 1024;
 /// The number of entries from which a digest saves more than it costs.
 const DIGEST_ENTRIES_MIN: usize = 8;
-
-/// How much of a peer's directory is accepted.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum PeerTrust {
-    /// Only its own servers.
-    #[default]
-    Restricted,
-    /// Also datacenters that are unknown so far.
-    Limited,
-    /// Everything, including removals and admissions.
-    Full,
-}
 
 /// The entries, each with the sequence number of its last change.
 #[derive(Debug)]
@@ -227,30 +216,31 @@ impl DatacenterDirectory {
         Box::new(LinkRejection { reason, conflict, servers })
     }
 
-    /// Merges an entry from a peer's directory, as far as the peer is trusted.
-    pub(super) fn learn(&mut self, other: &DatacenterEntry, trust: PeerTrust, now: Instant) {
+    /// Merges an entry from a peer's directory. A trusted peer is believed in everything, including removals, an
+    /// unadmitted one only about datacenters that are unknown so far, and a restricted one not at all.
+    pub(super) fn learn(&mut self, other: &DatacenterEntry, trust: DatacenterTrust, now: Instant) {
         let known = self.get(&other.name);
         if other.name == self.own {
             // Other datacenters may remove servers, which refute that, but cannot remove or replace this datacenter.
             if !other.is_removed && other.cluster.as_ref() == self.identity() {
                 match trust {
-                    PeerTrust::Full => self.edit(&other.name, |entry| entry.merge(other)),
-                    PeerTrust::Limited | PeerTrust::Restricted => self.refute(other),
+                    DatacenterTrust::Trusted => self.edit(&other.name, |entry| entry.merge(other)),
+                    DatacenterTrust::Unadmitted | DatacenterTrust::Restricted => self.refute(other),
                 }
             }
             return;
         }
 
         match (trust, known) {
-            (PeerTrust::Full, Some(known)) if known.conflicting_owner(other).is_some() => {
+            (DatacenterTrust::Trusted, Some(known)) if known.conflicting_owner(other).is_some() => {
                 conflict_between(known, other).iter().for_each(|conflict| self.note_conflict(conflict, now));
             }
-            (PeerTrust::Full, _) => self.edit(&other.name, |entry| entry.merge(other)),
-            (PeerTrust::Limited, None) if other.is_member() => self.edit(&other.name, |entry| {
+            (DatacenterTrust::Trusted, _) => self.edit(&other.name, |entry| entry.merge(other)),
+            (DatacenterTrust::Unadmitted, None) if other.is_member() => self.edit(&other.name, |entry| {
                 entry.cluster = other.cluster.clone();
                 entry.servers = other.servers.clone();
             }),
-            (PeerTrust::Limited | PeerTrust::Restricted, _) => {}
+            (DatacenterTrust::Unadmitted | DatacenterTrust::Restricted, _) => {}
         }
     }
 
@@ -364,7 +354,7 @@ mod tests {
         for (claimed, refuted) in [(5, 6), (u64::MAX, 7 + REFUTED_STEP_MAX)] {
             let mut other = directory.own_entry().unwrap().clone();
             other.servers = ["s1", "s2"].map(|name| (name.into(), server(claimed, WanServerStatus::Left))).into();
-            directory.learn(&other, PeerTrust::Restricted, Instant::now());
+            directory.learn(&other, DatacenterTrust::Restricted, Instant::now());
             let expected = [("s1".into(), server(refuted, WanServerStatus::Alive))];
             assert_eq!(directory.own_entry().unwrap().servers, expected.into());
         }

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use http::StatusCode;
 use tokio::time::Instant;
-use tribune_core::federation::{NameConflict, Promotion};
+use tribune_core::federation::{DatacenterTrust, NameConflict, Promotion};
 use tribune_core::{CallError, DatacenterName};
 use tribune_net::{
     BODY_STALL_MAX, NodeEndpoint, NodeTransport, REQUEST_TIME_MAX, WAN_SILENCE_MAX, collect_body, wait_for_silence,
@@ -14,7 +14,6 @@ use tribune_rpc::calls::{RESPONSE_BYTES_MAX, decode_message, encode_message, res
 use tribune_rpc::forward::request::{ForwardedRequest, RequestKind};
 use tribune_rpc::forward::target::NodeCall;
 
-use super::directory::PeerTrust;
 use super::message::{LinkCursor, LinkRequest, LinkResponse, LinkUpdate};
 use super::table::PeerQuality;
 use super::{Links, no_state_error};
@@ -146,9 +145,18 @@ impl Links {
 
         let promotion = update.promotion.clone().filter(|promotion| self.accepts_promotion(peer, promotion));
         self.update(|table| {
-            let is_own = *peer == table.directory.own;
-            let trust =
-                if is_own { PeerTrust::Full } else { table.links.get(peer).map(|it| it.trust).unwrap_or_default() };
+            let trust = self.judge(self.state().as_deref(), &table.restrictions, peer);
+            if let Some(restrictions) = update.restrictions.as_ref().filter(|_| trust == DatacenterTrust::Trusted) {
+                table.merge_restrictions(&restrictions.reported_by(peer));
+            }
+
+            let is_linked = *peer == table.directory.own || table.links.get(peer).is_some_and(|link| link.may_dial);
+            let trust = match trust {
+                _ if !is_linked => DatacenterTrust::Restricted,
+                // A spoke has no other source for the directory.
+                DatacenterTrust::Unadmitted if self.0.config.via.contains(peer) => DatacenterTrust::Trusted,
+                trust => trust,
+            };
             entries().for_each(|entry| table.directory.learn(entry, trust, now));
             if promotion.is_some() && table.offered_promotion != promotion {
                 table.offered_promotion = promotion;
@@ -171,10 +179,8 @@ impl Links {
     /// it would override the configured primary once they are enabled.
     fn accepts_promotion(&self, sender: &DatacenterName, promotion: &Promotion) -> bool {
         let Some(state) = self.state() else { return false };
-        let Some(primary) = &self.0.config.acl_primary else { return false };
-        state.trusts(sender, Some(primary))
-            && !self.is_restricted(sender)
-            && !self.is_restricted(&promotion.datacenter)
+        self.0.config.acl_primary.is_some()
+            && self.trust(sender) == DatacenterTrust::Trusted
             && state.follows_promotion(&self.0.config.datacenter, promotion)
     }
 }

@@ -1,7 +1,7 @@
 //! The messages of a link: a long poll for changes to the peer's directory and to what the peer can reach.
 
 use serde::{Deserialize, Serialize};
-use tribune_core::federation::{ClusterId, DatacenterEntry, NameConflict, Promotion};
+use tribune_core::federation::{ClusterId, DatacenterEntry, NameConflict, Promotion, Restrictions};
 use tribune_core::{DatacenterName, Index};
 
 use super::digest::DirectoryDigest;
@@ -55,6 +55,9 @@ pub(super) struct LinkUpdate {
     pub(super) needs_tunnel: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) promotion: Option<Promotion>,
+    /// All restrictions, if any has changed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) restrictions: Option<Restrictions>,
 }
 
 impl LinkUpdate {

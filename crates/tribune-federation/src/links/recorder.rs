@@ -77,6 +77,7 @@ impl Links {
                 return;
             }
             table.loaded = index;
+            table.merge_restrictions(recorded.restrictions());
             table.directory.load(recorded, &identity);
             if table.promotion.as_ref() != recorded.promotion() {
                 table.promotion = recorded.promotion().cloned();
@@ -112,6 +113,12 @@ impl Links {
         if is_federated && state.federation().identity(own).is_none() {
             let cluster = table.directory.identity()?.clone();
             return Some(FederationChange::Identify(DatacenterIdentity { datacenter: own.clone(), cluster }));
+        }
+        let mut restrictions = state.federation().restrictions().clone();
+        restrictions.merge(&table.restrictions);
+        if restrictions != *state.federation().restrictions() {
+            // These come first, so that the log never has a datacenter or its promotion without its restriction.
+            return Some(FederationChange::MergeRestrictions(restrictions));
         }
         if let Some(promotion) = table.offered_promotion.as_ref().filter(|it| state.follows_promotion(own, it)) {
             return Some(FederationChange::Promote(promotion.clone()));

@@ -74,7 +74,8 @@ impl Links {
         let elapsed = link.map_or(self.0.started, |link| link.state.1).elapsed();
         let since = SystemTime::now().checked_sub(elapsed).map_or(Timestamp(0), Timestamp::from);
         let conflict = link.and_then(|link| link.health.conflict());
-        DatacenterStatus { entry: entry.clone(), state, since, reason, conflict, round_trip, cache_age: None }
+        let trust = self.judge(self.state().as_deref(), &table.restrictions, &entry.name);
+        DatacenterStatus { entry: entry.clone(), state, trust, since, reason, conflict, round_trip, cache_age: None }
     }
 }
 
@@ -84,7 +85,7 @@ fn reason_of(link: &DatacenterLink) -> String {
         (LinkHealth::Up { is_tunnel: true, .. }, _) => "it accepts no connections, and has opened a reverse tunnel",
         (LinkHealth::Down { reason, .. }, _) => reason,
         (LinkHealth::Connecting, Some(LinkState::Unreachable)) => {
-            "federation.via excludes a direct link, and no admitted datacenter relays to it"
+            "federation.via excludes a direct link, and no trusted datacenter relays to it"
         }
         (LinkHealth::Connecting, _) if link.may_dial => "the first connection attempt is in progress",
         (LinkHealth::Connecting, _) => "federation.via excludes a direct link",

@@ -15,14 +15,17 @@ use std::time::Duration;
 use smol_str::SmolStr;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use tribune_core::federation::{DATACENTERS_MAX, DatacenterEntry, LinkState, NameConflict, Promotion, WanServerStatus};
+use tribune_core::federation::{
+    DATACENTERS_MAX, DatacenterEntry, DatacenterTrust, LinkState, NameConflict, Promotion, Restrictions,
+    WanServerStatus,
+};
 use tribune_core::{DatacenterName, Index, NAME_BYTES_MAX};
 use tribune_net::NodeEndpoint;
 use tribune_rpc::forward::error::ForwardError;
 
 use super::WanAddressFilter;
 use super::digest::DirectoryDigest;
-use super::directory::{DatacenterDirectory, PeerTrust};
+use super::directory::DatacenterDirectory;
 use super::distance::LinkDistance;
 use super::message::{LinkCursor, LinkReport, LinkUpdate};
 use crate::topology::{FeedHeartbeat, WanRoute};
@@ -38,6 +41,10 @@ pub(super) struct LinkTable {
     pub(super) promotion: Option<Promotion>,
     /// The latest promotion that a peer has sent and that the log has yet to record.
     pub(super) offered_promotion: Option<Promotion>,
+    /// The restrictions in the local log, and those of trusted peers that it has yet to record.
+    pub(super) restrictions: Restrictions,
+    /// The sequence number of their last change.
+    restrictions_changed: u64,
     /// The directory's sequence number at the last [`LinkTable::refresh`].
     refreshed: u64,
     /// Whether something that peers need not learn has changed since then.
@@ -49,8 +56,7 @@ pub(super) struct DatacenterLink {
     pub(super) health: LinkHealth,
     /// Whether `federation.via` allows a direct link on both sides.
     pub(super) may_dial: bool,
-    pub(super) trust: PeerTrust,
-    pub(super) may_relay: bool,
+    pub(super) trust: DatacenterTrust,
     pub(super) was_up: bool,
     pub(super) distance: LinkDistance,
     pub(super) last_contact: Option<Instant>,
@@ -108,8 +114,7 @@ impl DatacenterLink {
         Self {
             health: LinkHealth::Connecting,
             may_dial: true,
-            trust: PeerTrust::default(),
-            may_relay: false,
+            trust: DatacenterTrust::default(),
             was_up: false,
             distance: LinkDistance::default(),
             last_contact: None,
@@ -149,6 +154,8 @@ impl LinkTable {
             loaded: None,
             promotion: None,
             offered_promotion: None,
+            restrictions: Restrictions::default(),
+            restrictions_changed: 0,
             refreshed: 0,
             has_local_change: false,
         }
@@ -168,11 +175,11 @@ impl LinkTable {
     }
 
     /// Updates the links after a change, and returns whether anything differs for callers. `via` is this server's own
-    /// setting, and `judge` returns the trust in a datacenter and whether it may relay.
+    /// setting, and `judge` returns the trust in a datacenter.
     pub(super) fn refresh(
         &mut self,
         via: &[DatacenterName],
-        judge: impl Fn(&DatacenterName) -> (PeerTrust, bool),
+        judge: impl Fn(&Restrictions, &DatacenterName) -> DatacenterTrust,
         now: Instant,
     ) -> bool {
         let changed: Vec<_> = self.directory.entries_after(self.refreshed).map(|entry| entry.name.clone()).collect();
@@ -180,13 +187,12 @@ impl LinkTable {
         let mut has_changed = std::mem::take(&mut self.has_local_change) || self.refreshed != self.directory.sequence;
         self.refreshed = self.directory.sequence;
         for (name, link) in self.links.iter_mut().filter(|(_, link)| link.may_dial) {
-            let (trust, may_relay) = judge(name);
+            let trust = judge(&self.restrictions, name);
             if trust != link.trust && link.cursor.take().is_some() {
                 // Fetch again what was ignored.
                 link.wake.notify_one();
             }
             link.trust = trust;
-            link.may_relay = may_relay;
         }
 
         let neighbors: Vec<_> = self.neighbors().collect();
@@ -203,6 +209,15 @@ impl LinkTable {
             has_changed = true;
         }
         has_changed
+    }
+
+    /// Merges restrictions, and tells the peers if that changes them.
+    pub(super) fn merge_restrictions(&mut self, other: &Restrictions) {
+        let old = self.restrictions.clone();
+        self.restrictions.merge(other);
+        if self.restrictions != old {
+            self.restrictions_changed = self.directory.next_sequence();
+        }
     }
 
     fn follow_entry(&mut self, name: &DatacenterName, via: &[DatacenterName], now: Instant) {
@@ -291,7 +306,8 @@ impl LinkTable {
             link.reported_names.insert(name.clone());
             match report {
                 Some(report) => drop(link.reports.insert(name.clone(), report.clone())),
-                None => lost.extend(link.reports.remove(name).filter(|_| link.may_relay).map(|_| name)),
+                None => lost
+                    .extend(link.reports.remove(name).filter(|_| link.trust == DatacenterTrust::Trusted).map(|_| name)),
             }
         }
 
@@ -302,7 +318,7 @@ impl LinkTable {
 
     /// Returns the links that can carry relayed requests, or may soon.
     fn neighbors(&self) -> impl Iterator<Item = (&DatacenterName, &DatacenterLink)> {
-        let links = self.links.iter().filter(|(_, link)| link.may_dial && link.may_relay);
+        let links = self.links.iter().filter(|(_, link)| link.may_dial && link.trust == DatacenterTrust::Trusted);
         links.filter(|(_, link)| !matches!(link.health, LinkHealth::Down { .. }))
     }
 
@@ -394,6 +410,7 @@ impl LinkTable {
             reports: self.links.iter().filter(|(_, link)| link.reported > sequence).map(report).collect(),
             needs_tunnel: self.links.get(caller).filter(|it| it.reported > sequence).and_then(|it| it.needs_tunnel),
             promotion: self.promotion.clone(),
+            restrictions: (self.restrictions_changed > sequence).then(|| self.restrictions.clone()),
             ..LinkUpdate::default()
         }
     }

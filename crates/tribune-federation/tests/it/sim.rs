@@ -26,6 +26,7 @@ mod mirror_reader;
 mod network;
 mod oracle;
 mod random_run;
+mod restrictions;
 mod scenarios;
 mod seeded_random;
 mod site;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tribune_core::DatacenterName;
-use tribune_core::federation::ClusterId;
+use tribune_core::federation::{ClusterId, DatacenterTrust};
 use tribune_federation::{WanRoute, WanTopology};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
 use tribune_rpc::ForwardError;
@@ -19,7 +19,7 @@ pub(crate) struct StaticTopology {
     own: DatacenterName,
     discovery: Arc<dyn EndpointDiscovery>,
     routes: watch::Sender<HashMap<DatacenterName, WanRoute>>,
-    restricted: Mutex<HashSet<DatacenterName>>,
+    trust: Mutex<HashMap<DatacenterName, DatacenterTrust>>,
     pub(crate) suspected: Mutex<HashSet<DatacenterName>>,
 }
 
@@ -35,8 +35,8 @@ pub(crate) fn direct_route(datacenter: &str) -> WanRoute {
 
 impl StaticTopology {
     pub(crate) fn new(own: &str, discovery: Arc<dyn EndpointDiscovery>) -> Arc<Self> {
-        let (routes, restricted, suspected) = Default::default();
-        Arc::new(Self { own: dc(own), discovery, routes, restricted, suspected })
+        let (routes, trust, suspected) = Default::default();
+        Arc::new(Self { own: dc(own), discovery, routes, trust, suspected })
     }
 
     pub(crate) fn set_route(&self, datacenter: &str, route: WanRoute) {
@@ -50,7 +50,11 @@ impl StaticTopology {
     }
 
     pub(crate) fn restrict(&self, datacenter: &str) {
-        self.restricted.lock().unwrap().insert(dc(datacenter));
+        self.set_trust(datacenter, DatacenterTrust::Restricted);
+    }
+
+    pub(crate) fn set_trust(&self, datacenter: &str, trust: DatacenterTrust) {
+        self.trust.lock().unwrap().insert(dc(datacenter), trust);
     }
 
     fn endpoint(&self, datacenter: &DatacenterName, may_relay: bool) -> Result<NodeEndpoint, ForwardError> {
@@ -100,8 +104,8 @@ impl WanTopology for StaticTopology {
         self.route(datacenter).is_ok_and(is_owner)
     }
 
-    fn is_restricted(&self, datacenter: &DatacenterName) -> bool {
-        self.restricted.lock().unwrap().contains(datacenter)
+    fn trust(&self, name: &DatacenterName) -> DatacenterTrust {
+        self.trust.lock().unwrap().get(name).copied().unwrap_or(DatacenterTrust::Trusted)
     }
 
     fn is_name_contested(&self, _: &DatacenterName) -> bool {

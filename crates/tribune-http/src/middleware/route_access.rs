@@ -136,10 +136,12 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("GET", "/v1/operator/keyring", Needs(Keyring, Read)),
     ("*", "/v1/operator/keyring", Needs(Keyring, Write)),
     ("*", "/v1/operator/{*rest}", OPERATOR_WRITE),
-    // Replacing ACL data and promoting also need `acl:write`, which the handlers check.
+    ("*", "/v1/tribune/restrictions", OPERATOR_READ),
+    // Replacing ACL data, promoting and lifting a restriction also need `acl:write`, which the handlers check.
     ("*", "/v1/tribune/datacenters/{name}", OPERATOR_WRITE),
     ("*", "/v1/tribune/datacenters/{name}/admit", OPERATOR_WRITE),
     ("*", "/v1/tribune/datacenters/{name}/primary", OPERATOR_WRITE),
+    ("*", "/v1/tribune/restrictions/{pattern}", OPERATOR_WRITE),
     // The leader checks the token with the registry in charge.
     ("*", "/v1/tribune/takeover", Open),
     ("*", "/v1/tribune/takeover/{action}", Open),

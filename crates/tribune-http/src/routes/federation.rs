@@ -2,6 +2,8 @@
 //!
 //! Each one writes only to this datacenter's log. The links spread the decision to the other datacenters.
 
+mod restrictions;
+
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -38,6 +40,7 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
         .route("/v1/tribune/datacenters/{name}", delete(remove_datacenter))
         .route("/v1/tribune/datacenters/{name}/admit", put(admit_datacenter))
         .route("/v1/tribune/datacenters/{name}/primary", put(promote_datacenter))
+        .merge(restrictions::routes())
 }
 
 /// Parses the datacenter name in a path.
@@ -234,6 +237,7 @@ impl Authorized<ServerContext> {
             return Err(bad_request("ACLs are disabled, so there is no primary datacenter".to_owned()));
         }
 
+        self.check_not_restricted(&state)?;
         if !self.may_see_shared_secrets() {
             let text = "Permission denied: a promotion affects all datacenters, so it requires a global token";
             return Err(ApiError::new(403, text).into());

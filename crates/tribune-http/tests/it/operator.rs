@@ -15,7 +15,9 @@ use tribune_api::servers::{DiskUsageBody, ServerBody, ServersBody};
 use tribune_core::acl::AclReplicationStatus;
 use tribune_core::autopilot::{AutopilotReport, ServerHealth};
 use tribune_core::coordinate::Coordinate;
-use tribune_core::federation::{DatacenterEntry, DatacenterStatus, FederationStatus, LinkState, RemoteCatalogs};
+use tribune_core::federation::{
+    DatacenterEntry, DatacenterStatus, DatacenterTrust, FederationStatus, LinkState, RemoteCatalogs,
+};
 use tribune_core::membership::Liveness;
 use tribune_core::{Authority, DatacenterName, Index, NodeName, Timestamp};
 use tribune_http::{ForwardedCall, KeyringCommand, OperationError, ServerOperations};
@@ -139,6 +141,7 @@ impl ServerOperations for Others {
             let local = DatacenterStatus {
                 entry: DatacenterEntry::new(DatacenterName::new("dc1").unwrap()),
                 state: LinkState::Local,
+                trust: DatacenterTrust::Trusted,
                 since: Timestamp(0),
                 reason: String::new(),
                 conflict: None,

@@ -1,8 +1,9 @@
-//! Tests of admitting, removing and promoting a datacenter, on a secondary whose primary is `dc1`.
+//! Tests of admitting, removing, restricting and promoting a datacenter, on a secondary whose primary is `dc1`.
 
 use serde_json::json;
 use tribune_core::acl::DefaultPolicy;
-use tribune_core::{DatacenterName, Index};
+use tribune_core::federation::FederationChange;
+use tribune_core::{Authority, Command, DatacenterName, Index};
 
 use crate::acl::prepare;
 use crate::acl_regressions::put_manager;
@@ -82,5 +83,39 @@ async fn an_outdated_replica_is_promoted_only_by_force() {
     for (query, status) in [("", 409), ("?force=false", 409), ("?force", 200), ("", 200)] {
         assert_eq!(manager.request("PUT", &format!("tribune/datacenters/dc2/primary{query}"), "").await.status, status);
         assert_eq!(node.replica.state().federation().promotion().is_some(), status == 200);
+    }
+}
+
+#[tokio::test]
+async fn a_restriction_spares_the_local_and_primary_datacenters_and_is_lifted_by_a_global_token() {
+    let node = start_secondary().await;
+    let manager = put_manager(&node, false).await;
+    let local = put_manager(&node, true).await;
+    for (caller, method, pattern, status, listed) in [
+        (&manager, "PUT", "*2", 400, "[]"),
+        (&manager, "PUT", "dc1", 400, "[]"),
+        (&manager, "PUT", "a.b", 400, "[]"),
+        (&manager, "PUT", "Shop-*", 200, r#"["shop-*"]"#),
+        (&manager, "DELETE", "shop-1", 404, r#"["shop-*"]"#),
+        (&local, "DELETE", "shop-*", 403, r#"["shop-*"]"#),
+        (&manager, "DELETE", "shop-*", 200, "[]"),
+    ] {
+        let response = caller.request(method, &format!("tribune/restrictions/{pattern}"), "").await;
+        assert_eq!(response.status, status, "{method} {pattern}");
+        assert_eq!(manager.request("GET", "tribune/restrictions", "").await.status_and_text(), (200, listed));
+    }
+}
+
+#[tokio::test]
+async fn a_restricted_datacenter_refuses_to_change_restrictions_or_promote_itself() {
+    let node = start_secondary().await;
+    let manager = put_manager(&node, false).await;
+    let change = FederationChange::Restrict { pattern: "dc2".into(), is_restricted: true };
+    node.replica.propose(&Authority::unrestricted(), Command::Federation(Box::new(change))).await.unwrap();
+    for (method, path) in
+        [("DELETE", "restrictions/dc2"), ("PUT", "restrictions/dc3"), ("PUT", "datacenters/dc2/primary")]
+    {
+        let response = manager.request(method, &format!("tribune/{path}"), "").await;
+        assert!(response.status == 400 && response.text().contains("dc2 is restricted"), "{path}");
     }
 }

@@ -1,4 +1,4 @@
-//! `tribune federation`: shows the datacenters, and removes, admits or promotes one.
+//! `tribune federation`: shows the datacenters, and removes, admits, restricts or promotes one.
 
 pub(super) mod table;
 
@@ -15,7 +15,7 @@ pub(super) const STATUS_UNSUPPORTED: &str = "Consul does not report on datacente
 /// Width to which problems are wrapped, so that they fit 80 columns with their mark.
 const PROBLEM_COLUMNS: usize = 78;
 
-/// Shows the state of each datacenter and the problems of the federation, or removes, admits or promotes a datacenter.
+/// Shows the state of each datacenter and the problems of the federation, or changes its members.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(super) struct FederationArguments {
@@ -38,6 +38,20 @@ enum FederationCommand {
     /// Removes a datacenter from all others, whether it is running or not. Its certificates are rejected until it is
     /// admitted again.
     Remove(FederationMemberArguments),
+    /// Restricts datacenters in the whole federation, including those that join later. They can read only the services
+    /// that are exported to them, and receive no tokens.
+    Restrict(FederationPatternArguments),
+    /// Lifts a restriction in the whole federation.
+    Unrestrict(FederationPatternArguments),
+}
+
+#[derive(Debug, clap::Args)]
+struct FederationPatternArguments {
+    /// Name of a datacenter, in which an asterisk stands for any text.
+    #[arg(value_name = "PATTERN")]
+    pattern: String,
+    #[command(flatten)]
+    connection: ConnectionArguments,
 }
 
 #[derive(Debug, clap::Args)]
@@ -73,6 +87,8 @@ pub(super) fn run(arguments: &FederationArguments) -> CommandResult {
         Some(FederationCommand::Admit(arguments)) => admit(arguments),
         Some(FederationCommand::Primary(arguments)) => promote(arguments),
         Some(FederationCommand::Remove(arguments)) => remove(arguments),
+        Some(FederationCommand::Restrict(arguments)) => restrict(arguments),
+        Some(FederationCommand::Unrestrict(arguments)) => unrestrict(arguments),
     }
 }
 
@@ -144,6 +160,21 @@ fn remove(FederationMemberArguments { name, connection }: &FederationMemberArgum
     ))
 }
 
+fn restrict(FederationPatternArguments { pattern, connection }: &FederationPatternArguments) -> CommandResult {
+    let failure = format!("Failed to restrict {pattern}");
+    connection.send(&failure, async |client| client.restrict_datacenters(pattern).await)?;
+    succeed_with(format!(
+        "Datacenters that match {pattern} are restricted. The others follow as soon as they hear of it; check with \
+         tribune federation.\n"
+    ))
+}
+
+fn unrestrict(FederationPatternArguments { pattern, connection }: &FederationPatternArguments) -> CommandResult {
+    let failure = format!("Failed to lift the restriction of {pattern}");
+    connection.send(&failure, async |client| client.unrestrict_datacenters(pattern).await)?;
+    succeed_with(format!("The restriction of {pattern} is lifted. Other patterns still apply.\n"))
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -155,14 +186,14 @@ mod tests {
         let body = json!({"Problems": [{"Text": "Datacenter edge is gone. Look for it."}], "Datacenters": [
             {"Name": "hub", "State": "direct", "Since": "2027-01-15T07:00:00Z", "Servers": 3, "ServersAlive": 2,
              "RoundTrip": 0.018, "Reason": "", "Primary": "hub", "Version": "0.1.0", "ClusterID": "x",
-             "CertificateExpires": "2027-06-01T00:00:00Z", "CacheAge": 1.5},
+             "CertificateExpires": "2027-06-01T00:00:00Z", "CacheAge": 1.5, "Trust": "trusted"},
             {"Name": "edge", "State": "unreachable", "Since": "2027-01-15T07:59:50Z", "Servers": 1,
-             "Reason": "timed out", "Primary": "", "Version": "", "ClusterID": "y"},
+             "Reason": "timed out", "Primary": "", "Version": "", "ClusterID": "y", "Trust": "restricted"},
         ]});
         let expected = "\
-Datacenter  State        Since  Servers  RTT    Primary  Version  TLS until   Cache age  Reason
-hub         direct       1 h    2 of 3   18 ms  hub      0.1.0    2027-06-01  1 s        -
-edge        unreachable  10 s   0 of 1   -      -        -        -           -          timed out
+Datacenter  State                     Since  Servers  RTT    Primary  Version  TLS until   Cache age  Reason
+hub         direct                    1 h    2 of 3   18 ms  hub      0.1.0    2027-06-01  1 s        -
+edge        unreachable (restricted)  10 s   0 of 1   -      -        -        -           -          timed out
 
 ! Datacenter edge is gone. Look for it.
 ";

@@ -5,17 +5,14 @@ use serde_json::{Value, json};
 use tribune_integration::Member;
 
 use crate::wan_acceptance::agent::{Agent, READ_ALL, contains};
+use crate::wan_acceptance::identity::restore;
 use crate::wan_acceptance::lab::{Lab, acls, defaults, single};
 use crate::wan_acceptance::step::{hold, step, timing, wait};
 
 const BILLING: &[&str] = &["10.1.0.1"];
 const PAYROLL: &[&str] = &["10.1.0.2"];
-/// The setting that a 403 must name.
-const SETTING: &str = "restricted";
-
-fn restricted(patterns: &[&str]) -> Value {
-    json!({"federation": {"restricted": patterns}})
-}
+/// The reason that a 403 must give.
+const REASON: &str = "restricted";
 
 fn exports(service: &str, consumer: &str) -> Value {
     let export = json!({"Name": service, "Consumers": [{"Peer": consumer}]});
@@ -54,7 +51,7 @@ fn is_forbidden(agent: &Agent, datacenter: &str) -> Result<()> {
     ];
     let writes = ["kv/key", "session/create", "event/fire/deploy"];
     let mut requests = reads.map(|path| ("GET", path)).into_iter().chain(writes.map(|path| ("PUT", path)));
-    requests.try_for_each(|(method, path)| agent.fails(method, &format!("/v1/{path}?dc={datacenter}"), 403, SETTING))
+    requests.try_for_each(|(method, path)| agent.fails(method, &format!("/v1/{path}?dc={datacenter}"), 403, REASON))
 }
 
 #[test]
@@ -62,7 +59,7 @@ fn is_forbidden(agent: &Agent, datacenter: &str) -> Result<()> {
 fn a_restricted_datacenter_reads_only_exports_whatever_its_token() {
     const HEALTH: &str = "/v1/health/service/billing?dc=hub";
     let shop = Member::new("shop-1", 1, 1).configured(&json!({"federation": {"replicate_from": ["hub"]}}));
-    let mut lab = Lab::start([Member::new("hub", 3, 0), shop, single("office")], &acls(Some("hub")));
+    let lab = Lab::start([Member::new("hub", 3, 0), shop, single("office")], &acls(Some("hub")));
     let [hub, shop, office] = lab.servers();
     let agents = lab.agents(1);
     step("register services", || register_services(&hub));
@@ -77,7 +74,7 @@ fn a_restricted_datacenter_reads_only_exports_whatever_its_token() {
     });
     step("export a service", || hub.ok("PUT", "/v1/config", &exports("billing", "shop-*")));
 
-    lab.reload(0, &restricted(&["shop-*"]));
+    step("restrict the shops", || hub.run("federation restrict shop-*"));
     for agent in &agents {
         wait("the management token does not help", || is_forbidden(agent, "hub"));
         wait("other services are invisible, in the cache too", || is_invisible(agent, "payroll", "hub"));
@@ -101,17 +98,18 @@ fn a_restricted_datacenter_reads_only_exports_whatever_its_token() {
     step("export everything", || hub.ok("PUT", "/v1/config", &exports("*", "shop-1")));
     wait("the wildcard exports other services", || shop.resolves("payroll.service.hub", PAYROLL));
     step("but not the servers", || shop.finds("/v1/health/service/consul?dc=hub", &[]));
-    lab.reload(0, &restricted(&[]));
-    wait("a reload lifts the restriction", || shop.get("/v1/catalog/nodes?dc=hub").map(drop));
+    step("lift the restriction", || hub.run("federation unrestrict shop-*"));
+    wait("the shop reads everything again", || shop.get("/v1/catalog/nodes?dc=hub").map(drop));
 }
 
 #[test]
 #[ignore = "slow; run .ci/federation"]
 fn a_restricted_datacenter_gains_nothing_through_a_relay_and_is_never_one() {
-    let protected = |name| single(name).configured(&restricted(&["shop-*"]));
     let bootstrap = json!({"config_entries": {"bootstrap": [exports("billing", "shop-*")]}});
-    let lab = Lab::launch([protected("hub"), protected("bank").configured(&bootstrap), single("shop-1")], &defaults());
+    let lab = Lab::launch([single("hub"), single("bank").configured(&bootstrap), single("shop-1")], &defaults());
     let [hub, bank, shop] = lab.servers();
+    step("restrict the shops once", || hub.run("federation restrict shop-*"));
+    wait("the bank follows", || bank.shows("shop-1", "Trust", "restricted"));
     step("register services", || register_services(&bank));
     step("the hub's own exports do not count", || hub.ok("PUT", "/v1/config", &exports("*", "shop-*")));
     wait("the bootstrapped export resolves", || shop.resolves("billing.service.bank", BILLING));
@@ -130,4 +128,21 @@ fn a_restricted_datacenter_gains_nothing_through_a_relay_and_is_never_one() {
     let is_cut_off = || hub.fails("GET", "/v1/catalog/services?dc=bank", 500, "");
     wait("the hub loses the bank", is_cut_off);
     hold("the shop is never a relay", 10, is_cut_off);
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_restriction_survives_a_restore_and_a_restart() {
+    let mut lab = Lab::start([single("hub"), single("bank"), single("shop-1")], &defaults());
+    let [hub, bank, shop] = lab.servers();
+    let snapshot = step("save a snapshot", || bank.get("/v1/snapshot")).body;
+    step("restrict the shops", || hub.run("federation restrict shop-*"));
+    wait("the bank records it", || contains(&bank.get("/v1/tribune/restrictions")?.text(), &["shop-*"]));
+    step("the CLI shows it", || contains(&bank.run("federation")?, &["(restricted)"]));
+
+    lab.kill(0);
+    step("restore the older snapshot", || restore(&bank, "/v1/snapshot", snapshot));
+    lab.restart(1, &defaults());
+    wait("the bank still has it", || contains(&bank.get("/v1/tribune/restrictions")?.text(), &["shop-*"]));
+    wait("and enforces it", || is_forbidden(&shop, "bank"));
 }

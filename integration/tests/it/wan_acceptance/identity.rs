@@ -16,7 +16,7 @@ fn own_id(agent: &Agent) -> Result<String> {
     Ok(row["ClusterID"].as_str().filter(|id| !id.is_empty()).with_context(|| format!("no ID in {row}"))?.to_owned())
 }
 
-fn restore(agent: &Agent, target: &str, snapshot: Vec<u8>) -> Result<()> {
+pub(crate) fn restore(agent: &Agent, target: &str, snapshot: Vec<u8>) -> Result<()> {
     let response = Request::new("PUT", target).body(snapshot).send(agent.http)?;
     ensure!(response.status == 200, "{}", response.text());
     Ok(())

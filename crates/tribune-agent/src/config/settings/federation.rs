@@ -1,4 +1,4 @@
-//! The `federation` block: which datacenters a server links with, caches, and restricts.
+//! The `federation` block: which datacenters a server links with and caches.
 
 use std::time::Duration;
 
@@ -24,8 +24,6 @@ pub struct WanSettings {
     pub replicate_from: Vec<DatacenterName>,
     /// Maximum age of cached services. Zero disables the cache.
     pub max_stale: Duration,
-    /// Name patterns of the datacenters that may read only exported services.
-    pub restricted: Vec<String>,
     /// Whether `primary_datacenter` is set.
     pub has_configured_primary: bool,
 }
@@ -48,14 +46,16 @@ pub(super) fn resolve_federation(config: &mut Config, own: &DatacenterName, is_s
         config.warn(REPLICATE_FROM, "has no effect, because federation.max_stale = \"0s\" disables the cache");
     }
 
-    let restricted = read_patterns(config);
-    for key in [VIA, REPLICATE_FROM, MAX_STALE_KEY, RESTRICTED] {
+    if config.is_written(RESTRICTED) {
+        config.refuse(RESTRICTED, "is not a setting: run `tribune federation restrict PATTERN` once instead");
+    }
+    for key in [VIA, REPLICATE_FROM, MAX_STALE_KEY] {
         if !is_server && config.is_written(key) {
             config.warn(key, "has no effect on a client agent: set it on the servers");
         }
     }
     let has_configured_primary = config.peek::<String>("primary_datacenter").is_some();
-    WanSettings { via, replicate_from, max_stale, restricted, has_configured_primary }
+    WanSettings { via, replicate_from, max_stale, has_configured_primary }
 }
 
 /// Ignores the local datacenter, so that all datacenters can share one file.
@@ -76,17 +76,6 @@ fn read_datacenters(
     names
 }
 
-fn read_patterns(config: &mut Config) -> Vec<String> {
-    let description = "datacenters that may read only the exported services; `*` stands for any text";
-    let patterns = config.get(RESTRICTED, Vec::<String>::new(), description);
-    for pattern in &patterns {
-        if naming::parse_datacenter(&pattern.replace('*', "x")).is_err() {
-            config.refuse(RESTRICTED, &format!("must consist of a-z, 0-9, _, - and *, not {pattern:?}"));
-        }
-    }
-    patterns
-}
-
 #[cfg(test)]
 mod tests {
     use crate::config::settings::Settings;
@@ -99,21 +88,24 @@ mod tests {
 
     #[test]
     fn names_are_normalized_and_checked() {
-        let settings = read(r#"federation { via = ["Hub", "hub", "dc1"] restricted = ["shop-*"] }"#).unwrap();
+        let settings = read(r#"federation { via = ["Hub", "hub", "dc1"] }"#).unwrap();
         assert_eq!(settings.federation.via, [tribune_core::DatacenterName::new("hub").unwrap()]);
         assert!(!settings.federation.has_configured_primary);
         assert!(read(r#"acl_datacenter = "dc1""#).unwrap().federation.has_configured_primary);
-        for text in [r#"federation { via = ["a*"] }"#, r#"federation { restricted = [""] }"#, r#"datacenter = "_all""#]
-        {
+        for text in [r#"federation { via = ["a*"] }"#, r#"datacenter = "_all""#] {
             assert!(read(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn a_reload_applies_only_the_restrictions() {
+    fn a_configured_restriction_is_refused_with_the_command() {
+        let error = read(r#"federation { restricted = ["a"] }"#).unwrap_err().to_string();
+        assert!(error.contains("tribune federation restrict"), "{error}");
+    }
+
+    #[test]
+    fn a_reload_reports_a_change() {
         let mut settings = read("").unwrap();
-        assert!(settings.apply_reloadable(read(r#"federation { restricted = ["a"] }"#).unwrap()).is_empty());
-        assert_eq!(settings.federation.restricted, ["a"]);
         assert_eq!(settings.apply_reloadable(read(r#"federation { max_stale = "1h" }"#).unwrap()).len(), 1);
     }
 }

@@ -18,7 +18,6 @@ impl Settings {
         self.identity.meta = new.identity.meta;
         self.identity.locality = new.identity.locality;
         self.acl.tokens = new.acl.tokens;
-        self.federation.restricted = new.federation.restricted;
         self.http = new.http;
         self.ui_session_ttl = new.ui_session_ttl;
         self.api = new.api;
@@ -58,7 +57,7 @@ impl Settings {
             ("cluster settings: server, joining, bootstrap, encrypt", self.cluster != new.cluster),
             ("TLS settings, except certificate files", !self.tls.changes_files_only(&new.tls)),
             ("config_entries", self.config_entries != new.config_entries),
-            ("federation settings, except restricted", self.federation.needs_restart_for(&new.federation)),
+            ("federation settings", self.federation.needs_restart_for(&new.federation)),
             ("takeover", self.takeover != new.takeover),
             ("autopilot", self.autopilot != new.autopilot),
             ("primary_datacenter", self.primary_datacenter != new.primary_datacenter),

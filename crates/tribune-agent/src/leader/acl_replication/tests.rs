@@ -17,7 +17,7 @@ use tribune_core::acl::{
     ANONYMOUS_TOKEN, Access, AccessLevel, AclId, AclKey, AclObject, AclPolicy, AclToken, DatacenterAdmission,
     DefaultPolicy, GLOBAL_MANAGEMENT, Grants, Resource, Rule,
 };
-use tribune_core::federation::Promotion;
+use tribune_core::federation::{DatacenterTrust, Promotion};
 use tribune_core::state::AccessScope;
 use tribune_core::{AuthorizeError, Authorizer as _, NodeName, Timestamp};
 use tribune_federation::{Gateway, RpcService, WanRoute};
@@ -122,8 +122,8 @@ impl WanTopology for BothKnown {
         true
     }
 
-    fn is_restricted(&self, _: &DatacenterName) -> bool {
-        false
+    fn trust(&self, _: &DatacenterName) -> DatacenterTrust {
+        DatacenterTrust::Trusted
     }
 
     fn is_name_contested(&self, _: &DatacenterName) -> bool {

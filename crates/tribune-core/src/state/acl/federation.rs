@@ -3,6 +3,7 @@
 
 use super::AclTable;
 use crate::acl::{AclId, AclKey, AclObject, AclRefusal, DatacenterAdmission};
+use crate::federation::{DatacenterTrust, Restrictions};
 use crate::ids::{DatacenterName, Index};
 use crate::model::Versioned;
 use crate::state::State;
@@ -10,13 +11,35 @@ use crate::state::catalog::StateChange;
 use crate::state::topic::Topic;
 
 impl State {
-    /// Returns whether a datacenter may receive tokens, relay requests and announce promotions. `acl_primary` is the
-    /// configured primary datacenter, or `None` if ACLs are disabled on this server.
+    /// Returns the trust level of a datacenter. `acl_primary` is the configured primary datacenter, or `None` if ACLs
+    /// are disabled on this server.
+    pub fn trust(&self, name: &DatacenterName, acl_primary: Option<&DatacenterName>) -> DatacenterTrust {
+        self.trust_under(self.federation().restrictions(), name, acl_primary)
+    }
+
+    /// Like [`State::trust`], with other restrictions than the recorded ones. None applies to the primary, so that a
+    /// secondary cannot preempt its own restriction by restricting the primary.
+    pub fn trust_under(
+        &self,
+        restrictions: &Restrictions,
+        name: &DatacenterName,
+        acl_primary: Option<&DatacenterName>,
+    ) -> DatacenterTrust {
+        if restrictions.covers(name) && acl_primary.is_none_or(|it| self.federation().primary(it) != name) {
+            DatacenterTrust::Restricted
+        } else if self.is_admitted(name, acl_primary) {
+            DatacenterTrust::Trusted
+        } else {
+            DatacenterTrust::Unadmitted
+        }
+    }
+
+    /// Returns whether a datacenter is admitted or needs no admission. It may still be restricted.
     ///
-    /// With ACLs enabled, only the primary and the admitted datacenters are trusted. The state cannot tell whether they
+    /// With ACLs enabled, every datacenter except the primary needs an admission. The state cannot tell whether they
     /// are enabled: it has no ACL data before the first replication, or after some restores. With ACLs disabled,
     /// existing admissions still apply, because other servers may enforce the tokens that pass through this one.
-    pub fn trusts(&self, datacenter: &DatacenterName, acl_primary: Option<&DatacenterName>) -> bool {
+    pub fn is_admitted(&self, datacenter: &DatacenterName, acl_primary: Option<&DatacenterName>) -> bool {
         let needs_no_admission = match acl_primary {
             Some(configured) => self.federation().primary(configured) == datacenter,
             None => self.acl.admissions().next().is_none(),

@@ -246,9 +246,9 @@ fn an_admission_by_token_ends_with_the_token() {
     };
 
     let mut log = Log::default();
-    let trusted = |log: &Log| ["dc1", "dc2", "dc3"].map(|name| log.0.trusts(&dc(name), Some(&dc("dc1"))));
+    let trusted = |log: &Log| ["dc1", "dc2", "dc3"].map(|name| log.0.is_admitted(&dc(name), Some(&dc("dc1"))));
     assert_eq!(trusted(&log), [true, false, false], "without admissions, only the primary is trusted");
-    assert!(log.0.trusts(&dc("dc2"), None), "without ACLs, no admission is needed");
+    assert!(log.0.is_admitted(&dc("dc2"), None), "without ACLs, no admission is needed");
     assert!(log.change(admit("dc2", Some(id(9)))).is_err());
 
     log.put(AclObject::Token(token(9, "replication", &[]))).unwrap();

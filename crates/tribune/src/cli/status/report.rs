@@ -288,7 +288,17 @@ mod tests {
         let state = state.into();
         let since = at(300).to_string();
         let details = Some(DatacenterDetails { version: "0.1.0".into(), ..DatacenterDetails::default() });
-        DatacenterBody { name, state, removed: false, since, servers: 3, servers_alive, round_trip, details }
+        DatacenterBody {
+            name,
+            state,
+            trust: None,
+            removed: false,
+            since,
+            servers: 3,
+            servers_alive,
+            round_trip,
+            details,
+        }
     }
 
     fn check(node: &str, name: &str, service: &str, since: Option<i64>, output: &str) -> CriticalCheck {

@@ -1,0 +1,131 @@
+//! The trust level of a datacenter, and the restrictions that the federation shares.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use smol_str::{SmolStr, StrExt as _};
+
+use super::matches_cased_pattern;
+use crate::NAME_BYTES_MAX;
+use crate::ids::DatacenterName;
+
+/// Maximum number of patterns, including lifted ones. They are exchanged and recorded all at once.
+pub const RESTRICTIONS_MAX: usize = 1024;
+
+/// How far a datacenter is trusted, in ascending order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DatacenterTrust {
+    /// It may read only exported services, and is believed only about itself.
+    #[default]
+    Restricted,
+    /// The primary has not admitted it. It may do what its tokens allow, but receives none.
+    Unadmitted,
+    /// It receives global tokens, relays requests, and may change the federation.
+    Trusted,
+}
+
+/// The name patterns of the restricted datacenters, each with a version and whether it is in force. A lifted pattern
+/// stays as a tombstone, so that copies can be merged in any order.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restrictions(BTreeMap<SmolStr, (u64, bool)>);
+
+impl Restrictions {
+    /// Returns whether a text is a lowercase datacenter name, in which `*` may stand for any text.
+    pub fn is_valid_pattern(pattern: &str) -> bool {
+        (1..=NAME_BYTES_MAX).contains(&pattern.len())
+            && pattern.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-' | b'*'))
+    }
+
+    /// Returns the patterns that are in force, in order.
+    pub fn patterns(&self) -> impl Iterator<Item = &SmolStr> {
+        self.0.iter().filter(|(_, (_, is_restricted))| *is_restricted).map(|(pattern, _)| pattern)
+    }
+
+    /// Returns whether exactly this pattern is in force.
+    pub fn contains(&self, pattern: &str) -> bool {
+        self.0.get(pattern).is_some_and(|(_, is_restricted)| *is_restricted)
+    }
+
+    /// Returns whether a pattern that is in force matches a name.
+    pub fn covers(&self, name: &DatacenterName) -> bool {
+        let name = name.as_str().to_ascii_lowercase_smolstr();
+        self.patterns().any(|pattern| matches_cased_pattern(pattern, &name))
+    }
+
+    /// Puts a pattern in force or lifts it. Does nothing if it is invalid or there is no room for it.
+    pub fn set(&mut self, pattern: &SmolStr, is_restricted: bool) {
+        if self.contains(pattern) != is_restricted {
+            let version = self.0.get(pattern).map_or(1, |(version, _)| version.saturating_add(1));
+            self.raise(pattern, (version, is_restricted));
+        }
+    }
+
+    /// Keeps the higher version of each pattern. A tie restricts, so no version can prevent a restriction.
+    pub fn merge(&mut self, other: &Self) {
+        other.0.iter().for_each(|(pattern, decision)| self.raise(pattern, *decision));
+    }
+
+    /// Returns the part that is believed when `sender` reports it: the patterns that do not match its name. It could
+    /// otherwise lift its restriction through a datacenter that has not heard of it yet.
+    #[must_use]
+    pub fn reported_by(&self, sender: &DatacenterName) -> Self {
+        let sender = sender.as_str().to_ascii_lowercase_smolstr();
+        let believed = self.0.iter().filter(|(pattern, _)| !matches_cased_pattern(pattern, &sender));
+        Self(believed.map(|(pattern, decision)| (pattern.clone(), *decision)).collect())
+    }
+
+    fn raise(&mut self, pattern: &SmolStr, decision: (u64, bool)) {
+        if let Some(known) = self.0.get_mut(pattern) {
+            *known = decision.max(*known);
+        } else if self.0.len() < RESTRICTIONS_MAX && Self::is_valid_pattern(pattern) {
+            self.0.insert(pattern.clone(), decision);
+        }
+    }
+}
+
+impl fmt::Display for DatacenterTrust {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Restricted => "restricted",
+            Self::Unadmitted => "unadmitted",
+            Self::Trusted => "trusted",
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shops(decision: (u64, bool)) -> Restrictions {
+        Restrictions([("shop-*".into(), decision)].into())
+    }
+
+    #[test]
+    fn the_higher_version_wins_and_a_tie_restricts() {
+        let shop = DatacenterName::new("shop-1").unwrap();
+        for (one, other, expected) in
+            [((1, true), (2, false), false), ((3, true), (2, false), true), ((2, true), (2, false), true)]
+        {
+            for (mut merged, offered) in [(shops(one), shops(other)), (shops(other), shops(one))] {
+                merged.merge(&offered);
+                assert_eq!(merged.covers(&shop), expected, "{one:?} {other:?}");
+            }
+        }
+
+        let mut exhausted = shops((u64::MAX, false));
+        exhausted.set(&"shop-*".into(), true);
+        assert!(exhausted.covers(&shop));
+    }
+
+    #[test]
+    fn merged_patterns_are_valid_and_limited_in_number() {
+        let invalid = [String::new(), "A".to_owned(), "a".repeat(NAME_BYTES_MAX + 1)];
+        let patterns = (0..=RESTRICTIONS_MAX).map(|number| format!("dc{number}")).chain(invalid);
+        let mut merged = Restrictions::default();
+        merged.merge(&Restrictions(patterns.map(|pattern| (pattern.into(), (1, true))).collect()));
+        assert_eq!(merged.patterns().filter(|pattern| pattern.starts_with("dc")).count(), RESTRICTIONS_MAX);
+    }
+}
