@@ -15,9 +15,9 @@ use tribune_core::acl::{AclChange, GLOBAL_MANAGEMENT};
 use tribune_core::federation::{AclVersion, ClusterId};
 use tribune_core::state::AclTable;
 use tribune_core::{Authority, CallError, DatacenterName, Index, ReadConsistency, State, Timestamp, Topic};
-use tribune_rpc::calls::{CallErrorMessage, WAIT_MAX, call_server, decode_message};
+use tribune_rpc::calls::{CallErrorMessage, CallRequest, WAIT_MAX, call_server, decode_message};
 use tribune_rpc::forward::error::ForwardError;
-use tribune_rpc::forward::request::{ForwardedRequest, RequestKind};
+use tribune_rpc::forward::request::ForwardedRequest;
 use tribune_rpc::forward::response_body::RemoteBody;
 use tribune_rpc::forward::target::NodeCall;
 
@@ -57,13 +57,14 @@ impl AclCopyRequest {
     fn may_wait(&self) -> bool {
         self.known > Index(0) && self.wait_ms > 0
     }
+}
 
-    /// Returns the request's retry semantics.
-    pub(crate) fn kind(&self) -> RequestKind {
-        match self.may_wait() {
-            false => RequestKind::Read,
-            true => RequestKind::Watch(Duration::from_millis(self.wait_ms).min(WAIT_MAX)),
-        }
+impl CallRequest for AclCopyRequest {
+    const CALL: NodeCall = NodeCall::AclCopy;
+    type Reply = Result<AclUpdate, CallErrorMessage>;
+
+    fn wait(&self) -> Option<Duration> {
+        self.may_wait().then(|| Duration::from_millis(self.wait_ms).min(WAIT_MAX))
     }
 }
 
@@ -96,9 +97,7 @@ impl Forwarder {
     ) -> BoxFuture<'a, Result<AclUpdate, CallError>> {
         Box::pin(async move {
             let transport = self.datacenter_transport();
-            let kind = request.kind();
-            let called = call_server(&*transport, primary, NodeCall::AclCopy, request, kind, authority).await?;
-            let (response, _): (Result<AclUpdate, CallErrorMessage>, _) = called;
+            let (response, _) = call_server(&*transport, primary, request, authority).await?;
             response.map_err(CallError::from)
         })
     }

@@ -23,6 +23,7 @@ use tribune_core::{
     UNKNOWN_INDEX_WAIT_MAX,
 };
 use tribune_net::{ClientAddress, add_no_leader_hint, add_provisional_hint, mark_behind};
+use tribune_rpc::NodeCaller;
 use tribune_rpc::calls::{
     AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, RESPONSE_BYTES_MAX, SliceRequest, WAIT_MAX,
     decode_message, encode_message,
@@ -132,7 +133,7 @@ impl RpcService {
         self.discovery.is_current(&Topic::Catalog, &Authority::Unrestricted)
     }
 
-    /// Serves a call from a node of this datacenter.
+    /// Serves a call that any node of this datacenter may make.
     pub async fn handle_call(
         &self,
         request: Request<impl Body<Data = Bytes, Error: std::error::Error + 'static>>,
@@ -141,8 +142,8 @@ impl RpcService {
             let text = format!("unknown node-to-node call: {}", request.uri().path());
             return ForwardError::refused(StatusCode::NOT_FOUND, text).to_peer();
         };
-        if call.is_between_datacenters() {
-            return agent_refusal().to_peer();
+        if !call.allows(NodeCaller::Agent) {
+            return agent_refusal(call).to_peer();
         }
 
         let forwarded = match request::collect_request(RequestTarget::Call(call), request).await {
@@ -158,13 +159,11 @@ impl RpcService {
         let result = match (elsewhere, &self.forwarder) {
             (None, _) => self.handle_locally(call, &forwarded).await,
             (Some(_), None) => Err(ForwardError::UnknownDatacenter),
-            (Some(datacenter), Some(forwarder)) => match call.local_reason() {
-                Some(text) => Err(ForwardError::refused(StatusCode::FORBIDDEN, text)),
-                None => {
-                    let kind = call_kind(call, &forwarded.body);
-                    forwarder.datacenter_transport().send(&datacenter, ForwardedRequest { kind, ..forwarded }).await
-                }
-            },
+            (Some(_), Some(_)) if !call.spec().is_relayed => Err(relay_refusal(call)),
+            (Some(datacenter), Some(forwarder)) => {
+                let kind = call_kind(call, &forwarded.body);
+                forwarder.datacenter_transport().send(&datacenter, ForwardedRequest { kind, ..forwarded }).await
+            }
         };
         result.unwrap_or_else(|failure| failure.to_peer())
     }
@@ -237,9 +236,21 @@ impl RpcService {
                     result_response(query.run(&*self.discovery, &caller).await)
                 }
                 NodeCall::ReportClients => self.handle_client_report(body, &caller),
-                NodeCall::Link | NodeCall::Feed | NodeCall::Prefetch | NodeCall::AclCopy | NodeCall::AclVersion => {
-                    Err(agent_refusal())
-                }
+                NodeCall::Certificate
+                | NodeCall::HttpsCertificate
+                | NodeCall::AgentAccess
+                | NodeCall::BootstrapVote
+                | NodeCall::AgentCa
+                | NodeCall::Nacos
+                | NodeCall::Identity
+                | NodeCall::Keyring
+                | NodeCall::Takeover
+                | NodeCall::TakeoverCommand
+                | NodeCall::Link
+                | NodeCall::Feed
+                | NodeCall::Prefetch
+                | NodeCall::AclCopy
+                | NodeCall::AclVersion => Err(agent_refusal(call)),
             }
         })
     }
@@ -278,9 +289,14 @@ pub(crate) fn refuse_caller(error: AuthorizeError) -> Result<Response<RemoteBody
     }
 }
 
-/// Returns the error for a local node that makes or forwards a call reserved for servers of other datacenters.
-fn agent_refusal() -> ForwardError {
-    ForwardError::refused(StatusCode::FORBIDDEN, "this call is available only to servers of other datacenters")
+/// Returns the error for a call that this service does not serve to the nodes of its datacenter.
+fn agent_refusal(call: NodeCall) -> ForwardError {
+    ForwardError::refused(StatusCode::FORBIDDEN, format!("{} is not available to this caller", call.path()))
+}
+
+/// Returns the error for a call that names another datacenter, but may not be passed on.
+pub(crate) fn relay_refusal(call: NodeCall) -> ForwardError {
+    ForwardError::refused(StatusCode::FORBIDDEN, format!("{} is never relayed to another datacenter", call.path()))
 }
 
 /// Encodes a result, marking the response as leaderless if there is no leader.

@@ -36,5 +36,5 @@ mod server;
 
 pub use error::Error;
 pub use host::NacosHost;
-pub use registry::{FORWARDED_BYTES_MAX, ForwardOutcome, ForwardedChange, HolderRank};
+pub use registry::{ForwardOutcome, ForwardedChange, HolderRank};
 pub use server::{GRPC_PORT_OFFSET, NacosServer, NacosStats};

@@ -23,7 +23,7 @@ use crate::instance::{InstanceRegistration, NacosInstance, liveness_check_id};
 use crate::names::NacosService;
 
 pub(crate) use changes::InstanceAction;
-pub use changes::{FORWARDED_BYTES_MAX, ForwardOutcome, ForwardedChange, HolderRank};
+pub use changes::{ForwardOutcome, ForwardedChange, HolderRank};
 pub(crate) use inheritance::PendingRegistration;
 
 /// Maximum number of instances in a batch. They are registered under one lock.

@@ -1,10 +1,11 @@
 //! Node-to-node calls outside the HTTP API: state slices, prepared query results, write proposals, change feeds,
 //! token resolution, ACL replication and pings. Bodies are MessagePack.
 //!
-//! `messages` defines the requests and responses, and `client` sends them.
+//! `table` lists the calls, `messages` defines the requests and responses, and `client` sends them.
 
 mod client;
 mod messages;
+mod table;
 
 mod client_report;
 mod endpoints;
@@ -23,7 +24,8 @@ pub use messages::{
     AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, PreparedQueryResponse, QueryResultVersion, SliceRequest,
     SliceResponse, decode_message, encode_message, leaderless_error,
 };
-pub use provisional::{ProvisionalRequest, RemoteProvisionalCatalog};
+pub use provisional::{ProvisionalReply, ProvisionalRequest, RemoteProvisionalCatalog};
+pub use table::{CallRequest, CallSpec, NodeCall, NodeCaller, RetryClass};
 
 /// Maximum response size in bytes. A larger slice is rejected rather than truncated.
 pub const RESPONSE_BYTES_MAX: usize = 32 << 20;

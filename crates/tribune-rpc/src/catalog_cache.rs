@@ -18,16 +18,11 @@ use tribune_core::prepared_query::{NEAR_CLIENT, QueryOrigin};
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{Authority, Backoff, CallError, DatacenterName, FoldedName, FoundRecords, Index, State, Topic};
 
-use crate::calls::{
-    self, CallErrorMessage, PreparedQueryRequest, PreparedQueryResponse, QueryResultVersion, SliceRequest,
-    SliceResponse,
-};
+use crate::calls::{self, PreparedQueryRequest, PreparedQueryResponse, QueryResultVersion, SliceRequest};
 use crate::forward::cache_refresher::{BACKOFF_MAX, BACKOFF_MIN, QUERY_WAIT, UPDATE_INTERVAL_MIN};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::DatacenterTransport;
-use crate::forward::request::RequestKind;
 use crate::forward::single_flight::{JoinPolicy, SingleFlight};
-use crate::forward::target::NodeCall;
 use crate::remote_catalog::RemoteCatalog;
 
 /// Time without confirmation after which an entry is stale and the remote side is presumed unreachable.
@@ -468,9 +463,7 @@ pub(crate) async fn request_slice(
         with_failover_group: true,
     };
 
-    let kind = if after > Index(0) { RequestKind::Wait(wait) } else { RequestKind::Read };
-    let called = calls::call_server(transport, datacenter, NodeCall::Slice, &request, kind, authority).await?;
-    let (response, bytes): (Result<SliceResponse, CallErrorMessage>, _) = called;
+    let (response, bytes) = calls::call_server(transport, datacenter, &request, authority).await?;
     Ok(response.map_err(CallError::from).and_then(|response| {
         let datacenter = datacenter.clone();
         let index = response.index;
@@ -490,12 +483,10 @@ async fn request_query(
     origin: &QueryOrigin,
     known: Option<QueryResultVersion>,
 ) -> Fetched {
-    let kind = if known.is_some() { RequestKind::Wait(QUERY_WAIT) } else { RequestKind::Read };
     let name = name.as_str().to_owned();
     let origin = origin.clone();
     let request = PreparedQueryRequest { name, origin, known, wait_ms: calls::wait_ms(QUERY_WAIT) };
-    let called = calls::call_server(transport, datacenter, NodeCall::Query, &request, kind, authority).await?;
-    let (response, bytes): (Result<PreparedQueryResponse, CallErrorMessage>, _) = called;
+    let (response, bytes) = calls::call_server(transport, datacenter, &request, authority).await?;
     Ok(response.map_err(CallError::from).and_then(|response| {
         let PreparedQueryResponse { mark, query, datacenter, records, age } = response;
         let state = state_from_records(records)?;

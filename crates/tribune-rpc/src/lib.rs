@@ -11,12 +11,12 @@ pub mod forward;
 mod remote_catalog;
 mod uplink;
 
-pub use calls::RemoteProvisionalCatalog;
+pub use calls::{CallRequest, CallSpec, NodeCall, NodeCaller, RemoteProvisionalCatalog, RetryClass};
 pub use catalog_cache::{CatalogCache, CatalogCacheConfig};
 pub use forward::error::ForwardError;
 pub use forward::fetcher::ForwardingConfig;
 pub use forward::origin_header::{accept_origin, write_origin};
-pub use forward::target::{NodeCall, is_api_path, remote_datacenter};
+pub use forward::target::{is_api_path, remote_datacenter};
 pub use remote_catalog::RemoteCatalog;
 pub use uplink::Uplink;
 pub use uplink::authorizer::{DownPolicy, UplinkAuthorizerConfig};

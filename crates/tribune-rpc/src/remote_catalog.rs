@@ -12,11 +12,9 @@ use tribune_core::{
     State, Topic,
 };
 
-use crate::calls::{self, CallErrorMessage, SliceRequest, SliceResponse};
+use crate::calls::{self, SliceRequest};
 use crate::catalog_cache::{CatalogCache, CatalogSlice, SliceKey, request_slice};
 use crate::forward::error::ForwardError;
-use crate::forward::request::RequestKind;
-use crate::forward::target::NodeCall;
 
 /// The catalog of one datacenter. Stale reads are served from the cache, whose slices are refreshed while in use. All
 /// other operations are remote calls.
@@ -112,10 +110,7 @@ impl Catalog for RemoteCatalog {
             };
 
             let transport = self.cache.transport();
-            let kind = RequestKind::Read;
-            let called =
-                calls::call_server(transport, &self.datacenter, NodeCall::Slice, &request, kind, authority).await?;
-            let (response, _): (Result<SliceResponse, CallErrorMessage>, _) = called;
+            let (response, _) = calls::call_server(transport, &self.datacenter, &request, authority).await?;
             response?.into_state()
         })
     }
@@ -128,10 +123,7 @@ impl Catalog for RemoteCatalog {
     ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
         Box::pin(async move {
             let transport = self.cache.transport();
-            let kind = RequestKind::Write;
-            let called =
-                calls::call_server(transport, &self.datacenter, NodeCall::Propose, &command, kind, authority).await?;
-            let (response, _): (Result<_, CallErrorMessage>, _) = called;
+            let (response, _) = calls::call_server(transport, &self.datacenter, &command, authority).await?;
             response.map_err(CallError::from)
         })
     }

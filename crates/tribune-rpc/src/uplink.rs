@@ -20,13 +20,13 @@ use tribune_core::federation::ALL_DATACENTERS;
 use tribune_core::{Authority, Authorizer, CallError, DatacenterName, NoAccessControl, NodeName, RemoteLookup};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeTransport};
 
-use crate::calls::{CallErrorMessage, RemoteEndpoints, call_server};
+use crate::calls::{RemoteEndpoints, call_server};
 use crate::catalog_cache::{CatalogCache, CatalogCacheConfig};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
-use crate::forward::request::{self, RequestKind};
+use crate::forward::request::{self};
 use crate::forward::response_body::RemoteBody;
-use crate::forward::target::{NodeCall, remote_datacenter};
+use crate::forward::target::remote_datacenter;
 use crate::remote_catalog::RemoteCatalog;
 use crate::uplink::authorizer::{UplinkAuthorizer, UplinkAuthorizerConfig};
 use crate::uplink::client_tally::{ClientTally, client_of_cached_read};
@@ -156,9 +156,7 @@ impl Uplink {
     ) -> BoxFuture<'a, Result<Vec<InstanceCopy>, CallError>> {
         Box::pin(async move {
             let transport = self.catalogs.transport();
-            let call = NodeCall::InstanceCopies;
-            let (response, _): (Result<Vec<InstanceCopy>, CallErrorMessage>, _) =
-                call_server(transport, &self.transport.own, call, query, RequestKind::Read, caller).await?;
+            let (response, _) = call_server(transport, &self.transport.own, query, caller).await?;
             response.map_err(CallError::from)
         })
     }

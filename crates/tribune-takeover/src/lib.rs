@@ -32,5 +32,5 @@ pub use coordinator::{CoordinatorConfig, TakeoverCoordinator};
 pub use data_dir::read_registrations;
 pub use datacenters::ConsulDatacenters;
 pub use idle_copy::IdleCopyGuard;
-pub use messages::{TAKEOVER_PATH, TAKEOVER_REQUEST_BYTES_MAX, TakeoverMember, TakeoverRequest};
+pub use messages::{TakeoverMember, TakeoverRequest};
 pub use participant::{ParticipantConfig, TakeoverHost, TakeoverParticipant};

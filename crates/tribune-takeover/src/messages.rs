@@ -8,19 +8,26 @@ use tribune_api::takeover::{TakeoverAction, TakeoverJob};
 use tribune_core::acl::TokenSecret;
 use tribune_core::takeover::TakeoverState;
 use tribune_core::{CheckId, InstanceId, ServiceInstance};
+use tribune_rpc::NodeCall;
 
 use crate::registrations::NodeRegistrations;
-
-/// The path of these calls on the RPC port.
-pub const TAKEOVER_PATH: &str = "/rpc/takeover";
-
-/// Maximum size of a call, in bytes. A report on 20,000 instances with one check each fits.
-pub const TAKEOVER_REQUEST_BYTES_MAX: usize = 16 << 20;
 
 /// A call to the leader.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TakeoverRequest(pub(crate) LeaderCall);
+
+impl TakeoverRequest {
+    /// Returns the call that carries this request.
+    pub fn node_call(&self) -> NodeCall {
+        match self.0 {
+            LeaderCall::Start { .. } | LeaderCall::CancelJob { .. } => NodeCall::TakeoverCommand,
+            LeaderCall::Poll { .. } | LeaderCall::ReadJob { .. } | LeaderCall::FindOutdated { .. } => {
+                NodeCall::Takeover
+            }
+        }
+    }
+}
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum LeaderCall {

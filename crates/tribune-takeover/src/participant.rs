@@ -17,16 +17,18 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{debug, info, warn};
 use tribune_api::takeover::TakeoverRoute;
+use tribune_core::CallError;
 use tribune_core::acl::TokenSecret;
 use tribune_core::takeover::ActiveRegistry;
 use tribune_local::{FIRST_RESULT_WAIT, ImportedRegistrations, LocalAgent, RegistrationOrigin, SyncToken};
 use tribune_net::{NodeClient, NodeEndpoint};
+use tribune_rpc::RetryClass;
 
 use crate::consul_api::ConsulApi;
 use crate::coordinator::poll_wait;
 use crate::data_dir::read_registrations;
 use crate::gate::RequestGate;
-use crate::messages::{AgentInstruction, AgentReport, LeaderCall, LeaderReply, TAKEOVER_PATH, TakeoverRequest};
+use crate::messages::{AgentInstruction, AgentReport, LeaderCall, LeaderReply, TakeoverRequest};
 use crate::registrations::NodeRegistrations;
 
 /// How long a starting agent holds requests while it asks the leader whether it has missed a switch.
@@ -199,14 +201,18 @@ impl TakeoverParticipant {
     pub(crate) async fn call_leader(&self, call: LeaderCall, limit: Duration) -> Result<LeaderReply, String> {
         let servers = self.config.host.servers();
         let request = TakeoverRequest(call);
+        let spec = request.node_call().spec();
         let first = self.leader.load(Ordering::Relaxed);
         let mut failure = String::new();
         for at in (0..servers.len()).map(|offset| (first + offset) % servers.len()) {
-            match self.config.rpc_client.call(&servers[at], TAKEOVER_PATH, &request, Instant::now() + limit).await {
+            match self.config.rpc_client.call(&servers[at], spec.path, &request, Instant::now() + limit).await {
                 Ok(LeaderReply::NotLeader) => {}
                 Ok(reply) => {
                     self.leader.store(at, Ordering::Relaxed);
                     return Ok(reply);
+                }
+                Err(CallError::Unknown(reason)) if spec.retry == RetryClass::Write => {
+                    return Err(format!("the response was lost, and the request may still take effect: {reason}"));
                 }
                 Err(error) => failure = format!(" (last error: {})", error.reason()),
             }

@@ -27,7 +27,7 @@ const EDGES: [(&str, &[&str]); 20] = [
     ("federation", &["core", "api", "net", "rpc"]),
     ("client", &["core", "api", "trust-store"]),
     ("ui", &["api"]),
-    ("takeover", &["core", "api", "net", "raft", "local", "client"]),
+    ("takeover", &["core", "api", "net", "raft", "rpc", "local", "client"]),
     (
         "agent",
         &[

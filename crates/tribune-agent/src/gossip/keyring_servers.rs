@@ -11,11 +11,9 @@ use tokio::time::Instant;
 use tribune_core::DatacenterName;
 use tribune_gossip::{GossipMember, KeyringServers, MemberStatus};
 use tribune_net::{NodeClient, NodeEndpoint, NodeTransport as _};
+use tribune_rpc::NodeCall;
 
 use crate::membership;
-
-/// RPC path for confirming a keyring operation or fetching newer keys.
-pub(crate) const KEYRING_PATH: &str = "/rpc/keyring";
 
 /// Timeout for all servers together: half of the time that the sender of an operation waits.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,7 +47,7 @@ impl KeyringServers for TlsKeyringServers {
             for address in servers.into_iter().filter_map(membership::rpc_address).take(SERVERS_MAX) {
                 let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
                 let request = request.clone();
-                calls.push(async move { self.client.post(&to, KEYRING_PATH, request, deadline).await });
+                calls.push(async move { self.client.post(&to, NodeCall::Keyring.path(), request, deadline).await });
             }
 
             let mut failure = "no server is known".to_owned();

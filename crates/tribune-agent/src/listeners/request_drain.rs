@@ -11,7 +11,7 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::warn;
 use tribune_net::STOPPING_HEADER;
-use tribune_rpc::{NodeCall, is_api_path};
+use tribune_rpc::{NodeCall, RetryClass, is_api_path};
 
 /// How long a stop waits for writes in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,8 +38,11 @@ impl RequestDrain {
             return None;
         }
         let path = request.uri().path();
-        let is_write = is_api_path(path) || [NodeCall::Propose.path(), NodeCall::Provisional.path()].contains(&path);
-        (is_write && path != LEAVE_PATH).then(|| self.start_write())
+        let is_write = match NodeCall::from_path(path) {
+            Some(call) => call.spec().retry == RetryClass::Write,
+            None => is_api_path(path) && path != LEAVE_PATH,
+        };
+        is_write.then(|| self.start_write())
     }
 
     /// Serves another node's request, or tells that node to send it elsewhere. `write` is from [`Self::track`].
@@ -66,6 +69,36 @@ impl RequestDrain {
         self.writes.close();
         if tokio::time::timeout(DRAIN_TIMEOUT, self.writes.wait()).await.is_err() {
             warn!(writes = self.writes.len(), "timed out waiting for writes in flight; their outcome is unknown");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use axum::body::Body;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stop_completes_writes_and_interrupts_long_polls() {
+        let writes = [NodeCall::Propose, NodeCall::Keyring, NodeCall::TakeoverCommand, NodeCall::ReportClients];
+        let polls = [NodeCall::Takeover, NodeCall::Slice, NodeCall::Link, NodeCall::Feed, NodeCall::AclCopy];
+        for call in writes.into_iter().chain(polls) {
+            let drain = RequestDrain::default();
+            let write = drain.track(&Request::post(call.path()).body(Body::empty()).unwrap());
+            let handler = pin!(async {
+                sleep(Duration::from_secs(2)).await;
+                StatusCode::OK.into_response()
+            });
+            let stop = async {
+                sleep(Duration::from_secs(1)).await;
+                drain.run().await;
+            };
+            let (response, ()) = tokio::join!(drain.serve_node(write, handler), stop);
+            assert_eq!(response.headers().contains_key(STOPPING_HEADER), polls.contains(&call), "{call:?}");
         }
     }
 }

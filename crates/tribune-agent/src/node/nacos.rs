@@ -19,13 +19,13 @@ use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_local::LocalAgent;
 use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosHost, NacosServer};
 use tribune_net::{Acceptor, NodeClient, RequestBody};
+use tribune_rpc::NodeCall;
 
 use super::RunningParts;
 use super::role::RunningRole;
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::AgentTokenPurpose;
 use crate::listeners::http_frontend::HttpFrontend;
-use crate::server::rpc_server::NACOS_PATH;
 
 /// How long a server has to respond to a forwarded change. Clients time out after three seconds.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -191,7 +191,8 @@ impl NacosHost for NacosAgent {
                 .map(|it| &it.server)
                 .filter(|it| it.name.as_str() != self.name && !is_failed(it.name.as_str()));
             let calls = others.map(|server| async move {
-                let outcome = self.client.call(&own.current_endpoint(server), NACOS_PATH, change, deadline).await;
+                let outcome =
+                    self.client.call(&own.current_endpoint(server), NodeCall::Nacos.path(), change, deadline).await;
                 let log = |error: &_| debug!(server = %server.name, %error, "failed to forward a Nacos request");
                 outcome.inspect_err(log).ok()
             });

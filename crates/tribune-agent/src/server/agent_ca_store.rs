@@ -17,12 +17,10 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 use tribune_net::{AgentCa, NodeTransport as _};
 use tribune_raft::ServerInfo;
+use tribune_rpc::NodeCall;
 
 use crate::data_dir::write_atomically;
 use crate::server::ServerAgent;
-
-/// RPC path for fetching another server's CA.
-pub(crate) const AGENT_CA_PATH: &str = "/rpc/agent-ca";
 
 const FILE_NAME: &str = "auto-encrypt-ca.json";
 
@@ -132,6 +130,6 @@ impl AgentCaStore {
 async fn fetch_ca(server: &ServerAgent, other: &ServerInfo) -> Option<Option<AgentCa>> {
     let to = server.current_endpoint(other);
     let deadline = Instant::now() + FETCH_TIMEOUT;
-    let response = server.rpc_client.post(&to, AGENT_CA_PATH, Bytes::new(), deadline).await.ok()?;
+    let response = server.rpc_client.post(&to, NodeCall::AgentCa.path(), Bytes::new(), deadline).await.ok()?;
     rmp_serde::from_slice::<Option<AgentCa>>(&response).ok().map(|ca| ca.filter(AgentCa::is_usable))
 }

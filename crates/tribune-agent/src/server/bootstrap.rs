@@ -18,12 +18,10 @@ use tribune_core::DatacenterName;
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::{NodeClient, NodeEndpoint};
 use tribune_raft::{Replica, ServerInfo};
+use tribune_rpc::NodeCall;
 
 use crate::membership;
 use crate::tls::identity::confirms_identity;
-
-/// RPC path for requesting this server's bootstrap vote.
-pub(crate) const BOOTSTRAP_VOTE_PATH: &str = "/rpc/bootstrap-vote";
 
 /// How long a vote is binding. Longer than a bootstrapper takes to collect all votes.
 const VOTE_BINDING_TIME: Duration = Duration::from_secs(10);
@@ -153,7 +151,7 @@ impl Bootstrapper {
                 Ok(self.voter.handle_request(&request, &self.replica))
             } else {
                 let deadline = Instant::now() + RESPONSE_TIMEOUT;
-                self.rpc_client.call(&self.endpoint(server), BOOTSTRAP_VOTE_PATH, &request, deadline).await
+                self.rpc_client.call(&self.endpoint(server), NodeCall::BootstrapVote.path(), &request, deadline).await
             };
             match vote {
                 Ok(BootstrapVote::Granted) => {}

@@ -5,7 +5,6 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::Request;
 use http::StatusCode;
@@ -17,22 +16,15 @@ use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_core::{Authority, AuthorizeError, Authorizer, LogThrottle};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::{CertificateNamePolicy, ClientAddress, TlsCredentials};
+use tribune_rpc::NodeCall;
 
 use super::ServerAgent;
 use super::agent_ca_store::AgentCaStore;
 use super::rpc_server::{RpcRefusal, encode_message, read_body};
 use crate::config::settings::{CERTIFICATE_NAMES_MAX, Settings};
 use crate::membership;
-use crate::tls::certificate_calls::{
-    AGENT_ACCESS_PATH, HTTPS_CERTIFICATE_PATH, HttpsCertificateRequest, HttpsCertificateResponse, NODE_HEADER,
-};
+use crate::tls::certificate_calls::{HttpsCertificateRequest, HttpsCertificateResponse, NODE_HEADER};
 use crate::tls::security::NodeSecurity;
-
-/// Has room for a public key and [`CERTIFICATE_NAMES_MAX`] names.
-const REQUEST_BYTES_MAX: usize = 32 * 1024;
-
-/// Timeout for receiving a request body.
-const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the current servers of the federation.
 pub(crate) type WanMemberSource = Box<dyn Fn() -> Vec<GossipMember> + Send + Sync>;
@@ -76,11 +68,10 @@ impl CertificateIssuer {
         })
     }
 
-    /// Responds to a request at one of the [`crate::tls::certificate_calls::ISSUER_PATHS`].
-    pub(crate) async fn respond(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {
-        let path = request.uri().path().to_owned();
-        let request = self.resolve_request(request).await?;
-        if path == AGENT_ACCESS_PATH {
+    /// Responds to one of the calls that need no certificate.
+    pub(crate) async fn respond(&self, call: NodeCall, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+        let request = self.resolve_request(call, request).await?;
+        if call == NodeCall::AgentAccess {
             return encode_message(&request.authority.allows(Resource::Agent, &request.node, Access::Write));
         }
         if !request.authority.allows(Resource::Node, &request.node, Access::Write) {
@@ -88,7 +79,7 @@ impl CertificateIssuer {
             return Err(self.deny(request.source, format!("Permission denied: {advice}")));
         }
 
-        let response = if path == HTTPS_CERTIFICATE_PATH {
+        let response = if call == NodeCall::HttpsCertificate {
             encode_message(&self.issue_for_https(request)?)
         } else {
             let chain = self.credentials.issue_certificate(&self.settings.datacenter, &request.body);
@@ -99,13 +90,13 @@ impl CertificateIssuer {
     }
 
     /// Opens the body, and only then resolves the token.
-    async fn resolve_request(&self, request: Request) -> Result<IssuerRequest, RpcRefusal> {
+    async fn resolve_request(&self, call: NodeCall, request: Request) -> Result<IssuerRequest, RpcRefusal> {
         let node = header_text(&request, NODE_HEADER).unwrap_or_default();
         let secret = header_text(&request, TOKEN)
             .filter(|secret| !secret.is_empty())
             .map_or(TokenSecret::ANONYMOUS, TokenSecret::new);
         let source = request.extensions().get::<ClientAddress>().map(|client| client.0);
-        let sealed = read_body(request, REQUEST_BYTES_MAX, BODY_TIMEOUT).await?;
+        let sealed = read_body(request, call.spec().request_bytes_max).await?;
         let body = self.lan_pool.open_proof(&sealed).map_err(forbidden)?;
         match self.authorizer.authorize(&secret).await {
             Ok(authority) => Ok(IssuerRequest { authority, node, source, body }),

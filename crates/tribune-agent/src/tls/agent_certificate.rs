@@ -14,11 +14,9 @@ use tribune_core::acl::TokenSecret;
 use tribune_core::{Backoff, DatacenterName, NodeName};
 use tribune_gossip::{GossipPool, MemberStatus};
 use tribune_net::{AgentKey, ISSUED_DAYS, NodeClient, NodeEndpoint, NodeTransport as _, PeerRefusals, TlsCredentials};
+use tribune_rpc::NodeCall;
 
-use super::certificate_calls::{
-    AGENT_ACCESS_PATH, CERTIFICATE_PATH, HTTPS_CERTIFICATE_PATH, HttpsCertificateRequest, HttpsCertificateResponse,
-    NODE_HEADER,
-};
+use super::certificate_calls::{HttpsCertificateRequest, HttpsCertificateResponse, NODE_HEADER};
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::AgentTokenPurpose;
 use crate::membership;
@@ -73,7 +71,8 @@ impl CertificateRenewal {
 
     /// Whether this agent has no certificate yet, and a server confirms that a token has `agent:write` on it.
     pub(crate) async fn confirms_agent_write(&self, secret: &TokenSecret) -> bool {
-        !self.credentials.has_certificate() && self.request(AGENT_ACCESS_PATH, secret, &[]).await.unwrap_or(false)
+        !self.credentials.has_certificate()
+            && self.request(NodeCall::AgentAccess.path(), secret, &[]).await.unwrap_or(false)
     }
 
     async fn keep_rpc_certificate(&self) {
@@ -118,15 +117,16 @@ impl CertificateRenewal {
 
     async fn renew(&self) -> anyhow::Result<()> {
         let key = AgentKey::generate()?;
-        let chain = self.request(CERTIFICATE_PATH, &self.agent_token(), &key.public_key()).await?;
+        let chain = self.request(NodeCall::Certificate.path(), &self.agent_token(), &key.public_key()).await?;
         Ok(self.credentials.install_certificate(&key, chain)?)
     }
 
     async fn renew_https(&self, https: &TlsCredentials) -> anyhow::Result<()> {
         let key = AgentKey::generate()?;
         let request = HttpsCertificateRequest { public_key: key.public_key(), names: self.requested_names.clone() };
-        let HttpsCertificateResponse { certificate, omitted } =
-            self.request(HTTPS_CERTIFICATE_PATH, &self.agent_token(), &rmp_serde::to_vec_named(&request)?).await?;
+        let HttpsCertificateResponse { certificate, omitted } = self
+            .request(NodeCall::HttpsCertificate.path(), &self.agent_token(), &rmp_serde::to_vec_named(&request)?)
+            .await?;
         if !omitted.is_empty() {
             warn!(
                 ?omitted,

@@ -8,11 +8,10 @@ use futures::future::{BoxFuture, join_all};
 use http::Response;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
-use tribune_core::federation::{AclVersion, ClusterId};
+use tribune_core::federation::{AclVersion, ClusterId, DatacenterTrust};
 use tribune_core::{Authority, CallError, Catalog, DatacenterName, ReadConsistency, State, Topic};
-use tribune_rpc::calls::call_server;
+use tribune_rpc::calls::{CallRequest, call_server};
 use tribune_rpc::forward::error::ForwardError;
-use tribune_rpc::forward::request::RequestKind;
 use tribune_rpc::forward::response_body::RemoteBody;
 use tribune_rpc::forward::target::NodeCall;
 
@@ -26,6 +25,14 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum wait for changes that are being replicated from a primary that still runs.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Serialize, Deserialize)]
+struct AclFingerprintRequest;
+
+impl CallRequest for AclFingerprintRequest {
+    const CALL: NodeCall = NodeCall::AclVersion;
+    type Reply = Option<AclFingerprint>;
+}
 
 /// Identifies the policies, roles and global tokens of a datacenter without revealing them.
 #[derive(Debug, Serialize, Deserialize)]
@@ -72,6 +79,7 @@ impl RpcService {
 
 impl Forwarder {
     /// Describes each reachable datacenter that has, or may have, ACL changes that the catalog of `own` lacks.
+    /// Only trusted ones are asked, so that no other can block a promotion.
     pub fn find_newer_acls<'a>(
         &'a self,
         own: &'a DatacenterName,
@@ -79,7 +87,8 @@ impl Forwarder {
     ) -> BoxFuture<'a, Result<Vec<String>, CallError>> {
         Box::pin(async move {
             let Some(primary) = self.topology().acl_primary() else { return Ok(Vec::new()) };
-            let others = self.topology().nearest();
+            let mut others = self.topology().nearest();
+            others.retain(|other| self.topology().trust(other) == DatacenterTrust::Trusted);
             let calls: Vec<_> = others.iter().map(|other| self.fetch_fingerprint(other)).collect();
             let responses = join_all(calls).await;
 
@@ -112,7 +121,7 @@ impl Forwarder {
     async fn fetch_fingerprint(&self, from: &DatacenterName) -> Result<Option<AclFingerprint>, String> {
         let transport = self.datacenter_transport();
         let authority = Authority::Unrestricted;
-        let call = call_server(&*transport, from, NodeCall::AclVersion, &(), RequestKind::Read, &authority);
+        let call = call_server(&*transport, from, &AclFingerprintRequest, &authority);
         match timeout(CALL_TIMEOUT, call).await {
             Ok(Ok((Some(fingerprint), _))) => Ok(Some(fingerprint)),
             Ok(Ok((None, _))) => Err("it has no leader".to_owned()),

@@ -10,7 +10,6 @@ use tribune_core::federation::ClusterId;
 use tribune_core::{Authority, DatacenterName, Index, Topic};
 use tribune_rpc::calls::{self};
 use tribune_rpc::forward::error::ForwardError;
-use tribune_rpc::forward::target::NodeCall;
 
 use super::CatalogMirror;
 use super::datacenter::{DatacenterMirror, FollowerSignals};
@@ -112,7 +111,7 @@ impl CatalogMirror {
         }
         let transport = self.0.forwarder.datacenter_transport();
         let authority = Authority::Unrestricted;
-        Ok(calls::call_server(&*transport, to, NodeCall::Feed, request, request.kind(), &authority).await?.0)
+        Ok(calls::call_server(&*transport, to, request, &authority).await?.0)
     }
 
     /// Runs while a call blocks, and returns when another call has to replace it.

@@ -2,38 +2,22 @@
 
 use std::time::Duration;
 
-use tribune_core::Index;
-use tribune_rpc::calls::{EndpointsCall, PreparedQueryRequest, SliceRequest, WAIT_MAX, decode_message};
+use tribune_rpc::calls::{PreparedQueryRequest, SliceRequest, decode_message};
 use tribune_rpc::forward::request::RequestKind;
-use tribune_rpc::forward::target::NodeCall;
+use tribune_rpc::{CallRequest, NodeCall};
 
 use super::FeedRequest;
-use crate::acl_replication::AclCopyRequest;
 
-/// Returns a forwarded call's kind, including its maximum wait.
+/// Returns the kind of a call that can be relayed, including its maximum wait.
 pub(crate) fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
-    let wait_ms = match call {
-        NodeCall::Slice => {
-            decode_message::<SliceRequest>(body).ok().filter(|it| it.index > Index(0)).map(|it| it.wait_ms)
-        }
-        NodeCall::Feed => {
-            return decode_message::<FeedRequest>(body).map_or(RequestKind::Read, |request| request.kind());
-        }
-        NodeCall::Query => {
-            decode_message::<PreparedQueryRequest>(body).ok().filter(|it| it.known.is_some()).map(|it| it.wait_ms)
-        }
-        NodeCall::Endpoints => decode_message::<EndpointsCall>(body).ok().map(|it| it.wait_ms),
-        NodeCall::AclCopy => {
-            return decode_message::<AclCopyRequest>(body).map_or(RequestKind::Read, |payload| payload.kind());
-        }
-        NodeCall::Ping
-        | NodeCall::Authorize
-        | NodeCall::Lookup
-        | NodeCall::InstanceCopies
-        | NodeCall::AclVersion
-        | NodeCall::Link
-        | NodeCall::Prefetch => None,
-        NodeCall::Propose | NodeCall::Provisional | NodeCall::ReportClients => return RequestKind::Write,
-    };
-    wait_ms.map_or(RequestKind::Read, |wait| RequestKind::Wait(Duration::from_millis(wait).min(WAIT_MAX)))
+    call.kind(match call {
+        NodeCall::Slice => decode_wait::<SliceRequest>(body),
+        NodeCall::Query => decode_wait::<PreparedQueryRequest>(body),
+        NodeCall::Feed => decode_wait::<FeedRequest>(body),
+        _ => None,
+    })
+}
+
+fn decode_wait<Q: CallRequest>(body: &[u8]) -> Option<Duration> {
+    decode_message::<Q>(body).ok()?.wait()
 }

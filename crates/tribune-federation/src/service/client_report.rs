@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use http::{Response, StatusCode};
+use http::Response;
 use tribune_core::acl::{Access, Resource};
 use tribune_core::{Authority, FoldedName};
 use tribune_rpc::calls::{ClientReport, REPORTED_CLIENTS_MAX, decode_message, encode_message};
@@ -13,9 +13,6 @@ use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::response_body::RemoteBody;
 
 use super::{RpcService, bounded_response};
-
-/// Maximum size of a report. It allows 1 KiB per entry, which fits the longest names.
-const REPORT_BYTES_MAX: usize = REPORTED_CLIENTS_MAX << 10;
 
 /// A callback that receives a service, the address and program of a client, and the number of its lookups.
 pub type ServiceClientObserver = Arc<dyn Fn(&FoldedName, IpAddr, &str, u32) + Send + Sync>;
@@ -33,10 +30,6 @@ impl RpcService {
         body: &[u8],
         caller: &Authority,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        if body.len() > REPORT_BYTES_MAX {
-            let text = format!("the report is longer than {REPORT_BYTES_MAX} bytes");
-            return Err(ForwardError::refused(StatusCode::PAYLOAD_TOO_LARGE, text));
-        }
         let report: ClientReport = decode_message(body)?;
         let permitted = caller.require(Resource::Node, report.node.as_str(), Access::Write);
         permitted.map_err(|denied| ForwardError::Denied(denied.to_string()))?;

@@ -20,8 +20,8 @@ use tribune_core::{Authority, DatacenterName, FoldedName, Index, State, Topic};
 use tribune_net::ClientAddress;
 use tribune_rpc::calls::{decode_message, encode_message, wait_ms};
 use tribune_rpc::forward::error::ForwardError;
-use tribune_rpc::forward::request::RequestKind;
 use tribune_rpc::forward::response_body::RemoteBody;
+use tribune_rpc::{CallRequest, NodeCall};
 
 use super::{RpcService, bounded_response};
 use crate::gateway::restriction::RemoteCaller;
@@ -121,14 +121,12 @@ pub(crate) fn last_feed_change(state: &State) -> Index {
     state.index_of(&Topic::Catalog).max(state.index_of(&Topic::Config)).max(state.restored().at)
 }
 
-impl FeedRequest {
-    fn wait(&self) -> Duration {
-        Duration::from_millis(self.wait_ms).min(FEED_WAIT_MAX)
-    }
+impl CallRequest for FeedRequest {
+    const CALL: NodeCall = NodeCall::Feed;
+    type Reply = FeedResponse;
 
-    /// Returns the request's retry semantics.
-    pub(crate) fn kind(&self) -> RequestKind {
-        if self.wait_ms == 0 { RequestKind::Read } else { RequestKind::Watch(self.wait()) }
+    fn wait(&self) -> Option<Duration> {
+        (self.wait_ms > 0).then(|| Duration::from_millis(self.wait_ms).min(FEED_WAIT_MAX))
     }
 }
 
@@ -151,7 +149,7 @@ impl RpcService {
         let received = Instant::now();
         loop {
             let held = received.elapsed();
-            let wait = request.wait().saturating_sub(held).min(RECHECK_INTERVAL);
+            let wait = request.wait().unwrap_or_default().saturating_sub(held).min(RECHECK_INTERVAL);
             let seen = match self.feed_view(&request, caller) {
                 Ok(view) if wait.is_zero() || view.has_updates(request.cursor.as_ref()) => {
                     return bounded_response(view.encode(request, held).await?);

@@ -2,7 +2,7 @@
 
 use http::{Response, StatusCode};
 use tribune_core::{Authority, Topic};
-use tribune_rpc::calls::ProvisionalRequest;
+use tribune_rpc::calls::{ProvisionalReply, ProvisionalRequest};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::response_body::RemoteBody;
 
@@ -20,9 +20,13 @@ impl RpcService {
         match request {
             ProvisionalRequest::Read(node) => {
                 let state = catalog.read_node(&node, &caller).await;
-                result_response(state.map(|state| state.view(&caller).slice(&Topic::Node(node))))
+                result_response(
+                    state.map(|state| ProvisionalReply::Records(state.view(&caller).slice(&Topic::Node(node)))),
+                )
             }
-            ProvisionalRequest::Write(command) => result_response(catalog.write(command, &caller).await),
+            ProvisionalRequest::Write(command) => {
+                result_response(catalog.write(command, &caller).await.map(Box::new).map(ProvisionalReply::Outcome))
+            }
         }
     }
 }

@@ -22,9 +22,6 @@ use crate::instance::{InstanceRegistration, NacosInstance, liveness_check_id};
 use crate::names::NacosService;
 use crate::operator::{MetadataEdit, OperatorRank};
 
-/// Maximum size of an encoded [`ForwardedChange`]: the largest metadata, with room for the other fields.
-pub const FORWARDED_BYTES_MAX: usize = 128 * 1024;
-
 /// A change to an instance that is not tied to the sender's connection, as servers pass it to each other.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ForwardedChange {

@@ -4,18 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use tribune_core::{Authority, DatacenterName};
 use tribune_net::{BODY_STALL_MAX, CollectError, collect_body};
 
 use super::messages::{PreparedQueryRequest, SliceRequest, decode_message, encode_message};
-use super::{EndpointsCall, RESPONSE_BYTES_MAX};
+use super::{CallRequest, EndpointsCall, NodeCall, RESPONSE_BYTES_MAX};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::DatacenterTransport;
 use crate::forward::request::{ForwardedRequest, RequestKind};
-use crate::forward::target::NodeCall;
 
 /// Converts a wait duration to its wire form in milliseconds.
 pub fn wait_ms(wait: Duration) -> u64 {
@@ -29,15 +27,14 @@ pub fn responded_at(sent: Instant, held_ms: u64) -> Instant {
 }
 
 /// Calls a server of a datacenter with the caller's authority. Returns the decoded response and its length in bytes.
-pub async fn call_server<A: DeserializeOwned>(
+pub async fn call_server<Q: CallRequest>(
     transport: &dyn DatacenterTransport,
     datacenter: &DatacenterName,
-    call: NodeCall,
-    request: &impl Serialize,
-    kind: RequestKind,
+    request: &Q,
     authority: &Authority,
-) -> Result<(A, usize), ForwardError> {
-    let forwarded = ForwardedRequest::node_call(call, encode_message(request)?, kind).on_authority_of(authority);
+) -> Result<(Q::Reply, usize), ForwardError> {
+    let kind = Q::CALL.kind(request.wait());
+    let forwarded = ForwardedRequest::node_call(Q::CALL, encode_message(request)?, kind).on_authority_of(authority);
     send_call(transport, datacenter, forwarded).await
 }
 

@@ -7,6 +7,8 @@ use tribune_core::federation::ServiceSearch;
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{DatacenterName, Topic};
 
+use super::{CallRequest, NodeCall};
+
 /// A request for records, unless they have a known version.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LookupRequest {
@@ -14,6 +16,11 @@ pub struct LookupRequest {
     pub subject: LookupSubject,
     /// The version that the caller has.
     pub known: Option<u64>,
+}
+
+impl CallRequest for LookupRequest {
+    const CALL: NodeCall = NodeCall::Lookup;
+    type Reply = LookupResponse;
 }
 
 /// What a client agent looks up.

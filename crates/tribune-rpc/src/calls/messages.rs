@@ -10,12 +10,15 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_core::acl::{AclId, DefaultPolicy, Rights, Rule, TokenSecret};
+use tribune_core::ephemeral::{CopiesQuery, InstanceCopy};
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryOrigin};
 use tribune_core::state::{ProvisionalOrigin, SnapshotRecord};
 use tribune_core::{
-    Authority, AuthorizeError, CallError, DatacenterName, Index, State, Timestamp, TokenAuthority, TokenSource, Topic,
+    AgentCommand, Authority, AuthorizeError, CallError, CommandOutcome, DatacenterName, Index, State, Timestamp,
+    TokenAuthority, TokenSource, Topic,
 };
 
+use super::{CallRequest, NodeCall};
 use crate::catalog_cache::state_from_records;
 use crate::forward::error::ForwardError;
 
@@ -76,6 +79,15 @@ pub struct SliceRequest {
     pub with_failover_group: bool,
 }
 
+impl CallRequest for SliceRequest {
+    const CALL: NodeCall = NodeCall::Slice;
+    type Reply = Result<SliceResponse, CallErrorMessage>;
+
+    fn wait(&self) -> Option<Duration> {
+        (self.index > Index(0)).then(|| Duration::from_millis(self.wait_ms))
+    }
+}
+
 /// The response to a [`SliceRequest`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SliceResponse {
@@ -109,6 +121,15 @@ pub struct PreparedQueryRequest {
     pub known: Option<QueryResultVersion>,
     /// The maximum wait, in milliseconds.
     pub wait_ms: u64,
+}
+
+impl CallRequest for PreparedQueryRequest {
+    const CALL: NodeCall = NodeCall::Query;
+    type Reply = Result<PreparedQueryResponse, CallErrorMessage>;
+
+    fn wait(&self) -> Option<Duration> {
+        self.known.is_some().then(|| Duration::from_millis(self.wait_ms))
+    }
 }
 
 /// Identifies one version of a query's result.
@@ -204,6 +225,16 @@ impl AuthorizeResponse {
             }
         }
     }
+}
+
+impl CallRequest for AgentCommand {
+    const CALL: NodeCall = NodeCall::Propose;
+    type Reply = Result<CommandOutcome, CallErrorMessage>;
+}
+
+impl CallRequest for CopiesQuery {
+    const CALL: NodeCall = NodeCall::InstanceCopies;
+    type Reply = Result<Vec<InstanceCopy>, CallErrorMessage>;
 }
 
 /// Encodes a message.

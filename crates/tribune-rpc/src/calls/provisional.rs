@@ -7,19 +7,18 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use http::Response;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use tribune_core::state::SnapshotRecord;
 use tribune_core::{AgentCommand, Authority, CallError, CommandOutcome, DatacenterName, FoldedName, State, SyncTarget};
 use tribune_net::{NodeEndpoint, NodeTransport};
 
-use super::{CallErrorMessage, call_server};
+use super::{CallErrorMessage, CallRequest, NodeCall, call_server};
 use crate::catalog_cache::state_from_records;
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::DatacenterTransport;
-use crate::forward::request::{ForwardedRequest, RequestKind};
+use crate::forward::request::ForwardedRequest;
 use crate::forward::response_body::RemoteBody;
-use crate::forward::target::NodeCall;
 
 /// Timeout of a call. The server waits for no other server, and for at most one fsync.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,16 +40,23 @@ pub enum ProvisionalRequest {
     Write(AgentCommand),
 }
 
+/// The response to a [`ProvisionalRequest`].
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ProvisionalReply {
+    /// The records of the node.
+    Records(Vec<SnapshotRecord>),
+    /// The outcome of the command.
+    Outcome(Box<CommandOutcome>),
+}
+
+impl CallRequest for ProvisionalRequest {
+    const CALL: NodeCall = NodeCall::Provisional;
+    type Reply = Result<ProvisionalReply, CallErrorMessage>;
+}
+
 impl RemoteProvisionalCatalog {
-    async fn call<T: DeserializeOwned>(
-        &self,
-        request: ProvisionalRequest,
-        authority: &Authority,
-    ) -> Result<T, CallError> {
-        let datacenter = &self.server.datacenter;
-        let call = NodeCall::Provisional;
-        let called = call_server(self, datacenter, call, &request, RequestKind::Write, authority).await?;
-        let (response, _): (Result<T, CallErrorMessage>, _) = called;
+    async fn call(&self, request: ProvisionalRequest, authority: &Authority) -> Result<ProvisionalReply, CallError> {
+        let (response, _) = call_server(self, &self.server.datacenter, &request, authority).await?;
         Ok(response?)
     }
 }
@@ -61,7 +67,12 @@ impl SyncTarget for RemoteProvisionalCatalog {
         node: &'a FoldedName,
         authority: &'a Authority,
     ) -> BoxFuture<'a, Result<Arc<State>, CallError>> {
-        Box::pin(async move { state_from_records(self.call(ProvisionalRequest::Read(node.clone()), authority).await?) })
+        Box::pin(async move {
+            match self.call(ProvisionalRequest::Read(node.clone()), authority).await? {
+                ProvisionalReply::Records(records) => state_from_records(records),
+                ProvisionalReply::Outcome(_) => Err(mismatched_reply()),
+            }
+        })
     }
 
     fn write<'a>(
@@ -69,7 +80,12 @@ impl SyncTarget for RemoteProvisionalCatalog {
         command: AgentCommand,
         authority: &'a Authority,
     ) -> BoxFuture<'a, Result<CommandOutcome, CallError>> {
-        Box::pin(async move { self.call(ProvisionalRequest::Write(command), authority).await })
+        Box::pin(async move {
+            match self.call(ProvisionalRequest::Write(command), authority).await? {
+                ProvisionalReply::Outcome(outcome) => Ok(*outcome),
+                ProvisionalReply::Records(_) => Err(mismatched_reply()),
+            }
+        })
     }
 }
 
@@ -88,4 +104,8 @@ impl DatacenterTransport for RemoteProvisionalCatalog {
     fn last_contact(&self, _: &DatacenterName) -> Option<Instant> {
         None
     }
+}
+
+fn mismatched_reply() -> CallError {
+    CallError::Unknown("the server's response does not match the request".to_owned())
 }

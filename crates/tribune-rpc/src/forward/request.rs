@@ -46,7 +46,7 @@ const REQUEST_BYTES_MAX: usize = 8 << 20;
 /// Creates a session, by default for the node at which the request entered.
 const SESSION_CREATE_PATH: &str = "/v1/session/create";
 /// The snapshot endpoint, which transfers the full state in either direction.
-const SNAPSHOT_PATH: &str = "/v1/snapshot";
+pub(super) const SNAPSHOT_PATH: &str = "/v1/snapshot";
 /// The history endpoint, which blocks without an index.
 const HISTORY_PATH: &str = "/v1/tribune/history";
 /// Maximum size of a forwarded snapshot, in bytes. It matches the HTTP server's limit.
@@ -348,7 +348,11 @@ pub async fn collect_request(
     request: Request<impl Body<Data = Bytes, Error: Error + 'static>>,
 ) -> Result<ForwardedRequest, ForwardError> {
     let (head, body) = request.into_parts();
-    let bytes_max = if head.uri.path() == SNAPSHOT_PATH { SNAPSHOT_BYTES_MAX } else { REQUEST_BYTES_MAX };
+    let bytes_max = match &target {
+        RequestTarget::Call(call) => call.spec().request_bytes_max,
+        RequestTarget::Api(_) if target.is_snapshot_restore(&head.method) => SNAPSHOT_BYTES_MAX,
+        RequestTarget::Api(_) => REQUEST_BYTES_MAX,
+    };
     let body = collect_body(body, bytes_max, BODY_STALL_MAX).await.map_err(|error| match error {
         CollectError::TooLong(_) => {
             let text = format!("Request body too large, max size: {bytes_max} bytes");

@@ -6,6 +6,9 @@ use tribune_api::query_parameters::{decode_path_segment, may_name, routed_path};
 use tribune_api::read_scope::DATACENTER_PARAMETERS;
 use tribune_core::DatacenterName;
 
+pub use crate::calls::NodeCall;
+use crate::forward::request::SNAPSHOT_PATH;
+
 /// Prefix of all HTTP API paths.
 const API_PREFIX: &str = "/v1/";
 /// Endpoints that ignore `?dc`: agent state, received events, and datacenter lists.
@@ -25,47 +28,10 @@ pub enum RequestTarget {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiPath(String);
 
-/// A call between nodes. Bodies are MessagePack.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NodeCall {
-    /// A ping. Returns immediately and reports whether the server has a leader.
-    Ping,
-    /// Reads or watches the records of a topic.
-    Slice,
-    /// Reads or watches the result of a prepared query.
-    Query,
-    /// Looks up services of other datacenters in a server's cache, for a client agent.
-    Lookup,
-    /// Reads or watches the endpoints of a name, for the xDS clients of a client agent.
-    Endpoints,
-    /// The copies of Nacos instances that a client agent is about to register.
-    InstanceCopies,
-    /// Waits for changes to the directory of datacenters, and for a heartbeat.
-    Link,
-    /// Waits for changes to the services that another datacenter caches.
-    Feed,
-    /// Tells the other servers of a datacenter which remote services to cache.
-    Prefetch,
-    /// Reports the service lookups that a client agent has answered from its caches.
-    ReportClients,
-    /// Proposes a write command.
-    Propose,
-    /// Reads a node from, or writes a command to, the provisional catalog of one server.
-    Provisional,
-    /// Resolves a token's permissions.
-    Authorize,
-    /// Fetches the differences between the primary datacenter's ACL objects and a replica, with hashed secrets. Only
-    /// the inter-datacenter gateway serves it.
-    AclCopy,
-    /// Reads the version of another datacenter's ACL objects, before a promotion.
-    AclVersion,
-}
-
 impl RequestTarget {
     /// Parses the path of another node's request. Returns `None` for an unknown target.
     pub fn from_path(path: &str) -> Option<Self> {
-        let call = NodeCall::ALL.into_iter().find(|call| call.path() == path);
-        call.map(Self::Call).or_else(|| ApiPath::new(path).map(Self::Api))
+        NodeCall::from_path(path).map(Self::Call).or_else(|| ApiPath::new(path).map(Self::Api))
     }
 
     /// Returns the call, if the target is one.
@@ -74,6 +40,11 @@ impl RequestTarget {
             Self::Api(_) => None,
             Self::Call(call) => Some(*call),
         }
+    }
+
+    /// Returns whether a request with this method restores a snapshot, and so may be very large.
+    pub fn is_snapshot_restore(&self, method: &http::Method) -> bool {
+        *method == http::Method::PUT && self.path() == SNAPSHOT_PATH
     }
 
     /// Returns the request path.
@@ -100,68 +71,6 @@ impl ApiPath {
     /// Returns the path as the router matches it.
     pub fn routed(&self) -> std::borrow::Cow<'_, str> {
         routed_path(&self.0)
-    }
-}
-
-impl NodeCall {
-    /// All calls.
-    pub const ALL: [Self; 15] = [
-        Self::Ping,
-        Self::Slice,
-        Self::Query,
-        Self::Lookup,
-        Self::Endpoints,
-        Self::InstanceCopies,
-        Self::Link,
-        Self::Feed,
-        Self::Prefetch,
-        Self::ReportClients,
-        Self::Propose,
-        Self::Provisional,
-        Self::Authorize,
-        Self::AclCopy,
-        Self::AclVersion,
-    ];
-
-    /// Returns the call's request path.
-    pub const fn path(self) -> &'static str {
-        match self {
-            Self::Ping => "/rpc/ping",
-            Self::Slice => "/rpc/slice",
-            Self::Query => "/rpc/query",
-            Self::Lookup => "/rpc/lookup",
-            Self::Endpoints => "/rpc/endpoints",
-            Self::InstanceCopies => "/rpc/instance-copies",
-            Self::Link => "/rpc/link",
-            Self::Feed => "/rpc/feed",
-            Self::Prefetch => "/rpc/prefetch",
-            Self::ReportClients => "/rpc/clients",
-            Self::Propose => "/rpc/propose",
-            Self::Provisional => "/rpc/provisional",
-            Self::Authorize => "/rpc/authorize",
-            Self::AclCopy => "/rpc/acl-copy",
-            Self::AclVersion => "/rpc/acl-version",
-        }
-    }
-
-    /// Returns the reason why the call is restricted to nodes of this datacenter, or `None` if it is not.
-    pub fn local_reason(self) -> Option<&'static str> {
-        match self {
-            Self::Propose | Self::Provisional => Some("commands can be written only in the agent's own datacenter"),
-            Self::Authorize => Some("tokens are resolved only in the datacenter where they are presented"),
-            Self::Lookup | Self::Endpoints | Self::Prefetch => {
-                Some("the cache of remote services serves only its own datacenter")
-            }
-            Self::InstanceCopies => Some("instances are registered only in the agent's own datacenter"),
-            Self::ReportClients => Some("agents report lookups only to their own datacenter"),
-            Self::Ping | Self::Slice | Self::Query | Self::Link | Self::Feed | Self::AclCopy | Self::AclVersion => None,
-        }
-    }
-
-    /// Returns whether the call is restricted to servers of other datacenters, which are trusted to keep the data
-    /// confidential.
-    pub fn is_between_datacenters(self) -> bool {
-        matches!(self, Self::Link | Self::Feed | Self::Prefetch | Self::AclCopy | Self::AclVersion)
     }
 }
 

@@ -27,7 +27,7 @@ use tribune_core::{
 };
 
 use crate::calls::{AuthorizeResponse, CallErrorMessage, encode_message, leaderless_error, send_call};
-use crate::forward::request::{ForwardedRequest, HoldPolicy, RequestKind};
+use crate::forward::request::{ForwardedRequest, HoldPolicy};
 use crate::forward::target::NodeCall;
 use crate::uplink::server_transport::{RETRY_PAUSE, ServerTransport};
 
@@ -150,7 +150,8 @@ impl ServerTokens {
         let bearer = Authority::Bearer(secret.clone());
         let resolved_at = Instant::now();
         let body = encode_message(&()).map_err(CallError::from)?;
-        let call = ForwardedRequest::node_call(NodeCall::Authorize, body, RequestKind::Read).on_authority_of(&bearer);
+        let call = ForwardedRequest::node_call(NodeCall::Authorize, body, NodeCall::Authorize.kind(None))
+            .on_authority_of(&bearer);
         let response = send_call(&*self.transport, &self.transport.own, ForwardedRequest { hold, ..call }).await;
         let (response, _): (Result<AuthorizeResponse, CallErrorMessage>, _) =
             response.map_err(|error| CallError::NotSent(error.to_string()))?;

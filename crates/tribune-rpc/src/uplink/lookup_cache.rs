@@ -18,9 +18,7 @@ use tribune_core::{Authority, CallError, DatacenterName, FoundRecords, RemoteLoo
 use crate::calls::{self, LookupRequest, LookupResponse, LookupSubject};
 use crate::catalog_cache::{CatalogCache, state_from_records};
 use crate::forward::error::ForwardError;
-use crate::forward::request::RequestKind;
 use crate::forward::single_flight::{JoinPolicy, SingleFlight};
-use crate::forward::target::NodeCall;
 
 /// Age after which one reader asks a server again, while the others still get the cached result.
 const REFRESH_AFTER: Duration = Duration::from_millis(200);
@@ -117,14 +115,7 @@ impl LookupCache {
         let request = LookupRequest { subject: key.0.clone(), known: cached.as_ref().map(|cached| cached.version) };
         let limit =
             if cached.as_ref().is_some_and(|it| it.to_stale().is_some()) { REFRESH_TIMEOUT } else { FETCH_TIMEOUT };
-        let call = calls::call_server(
-            self.slices.transport(),
-            &self.own,
-            NodeCall::Lookup,
-            &request,
-            RequestKind::Read,
-            &key.1,
-        );
+        let call = calls::call_server(self.slices.transport(), &self.own, &request, &key.1);
         let failure = match timeout(limit, call).await.unwrap_or(Err(ForwardError::TimedOut)) {
             Ok((response, bytes)) => {
                 let result = to_cached(response, bytes, cached.as_deref(), &key.1).map(Arc::new);

@@ -1,0 +1,209 @@
+//! The table of all calls between nodes except Raft's: who may make each, how large it may be, and whether it may be
+//! repeated. The RPC port and the WAN port check it before they read a body.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tribune_core::federation::DatacenterTrust::{self, Restricted, Trusted, Unadmitted};
+use tribune_net::RequestKind;
+
+use self::NodeCaller::{Agent, Datacenter, OwnGateway, Server, Stranger, Uncertified};
+use super::{REPORTED_CLIENTS_MAX, WAIT_MAX};
+
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+
+const SERVERS: &[NodeCaller] = &[Server];
+const NODES: &[NodeCaller] = &[Agent, Server];
+const NODES_AND_UNCERTIFIED: &[NodeCaller] = &[Uncertified, Agent, Server];
+const NODES_AND_UNRESTRICTED: &[NodeCaller] = &[Agent, Server, Datacenter(Unadmitted), Datacenter(Trusted)];
+const NODES_AND_DATACENTERS: &[NodeCaller] =
+    &[Agent, Server, Datacenter(Restricted), Datacenter(Unadmitted), Datacenter(Trusted)];
+const DATACENTERS: &[NodeCaller] = &[Datacenter(Restricted), Datacenter(Unadmitted), Datacenter(Trusted)];
+const WAN_PEERS: &[NodeCaller] =
+    &[OwnGateway, Stranger, Datacenter(Restricted), Datacenter(Unadmitted), Datacenter(Trusted)];
+
+/// Who makes a call, as established by its certificate and the port that it calls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeCaller {
+    /// A peer without a certificate, on an RPC port that requires one.
+    Uncertified,
+    /// A client agent of this datacenter, on the RPC port.
+    Agent,
+    /// A server of this datacenter, on the RPC port.
+    Server,
+    /// A server of this datacenter, on the WAN port.
+    OwnGateway,
+    /// A server of a datacenter that is not a member of the federation.
+    Stranger,
+    /// A server of another member. A relayed call has the lower trust of its origin and its relay.
+    Datacenter(DatacenterTrust),
+}
+
+/// Whether a call may be interrupted and repeated. See [`RequestKind`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RetryClass {
+    /// It may be repeated at any time.
+    Read,
+    /// It may block, and may be repeated on another server.
+    Wait,
+    /// It may block, and its caller must learn that it was interrupted.
+    Watch,
+    /// It has an effect, so it is never reported as not sent once it has started. It must not be a long poll, because
+    /// a stopping server waits for it.
+    Write,
+}
+
+/// One row of the table.
+#[derive(Debug, Clone, Copy)]
+pub struct CallSpec {
+    /// The request path.
+    pub path: &'static str,
+    /// Who may make the call. Its handler may also require a token, a gossip key or an admission.
+    pub callers: &'static [NodeCaller],
+    /// Whether it may be repeated.
+    pub retry: RetryClass,
+    /// Maximum size of the request body.
+    pub request_bytes_max: usize,
+    /// Whether a server passes it on to another datacenter, for a client agent or as a relay.
+    pub is_relayed: bool,
+    /// Whether it maintains the federation, and so has a budget on the WAN port that clients cannot exhaust.
+    pub is_internal: bool,
+}
+
+/// The body of a call, which determines its row and the type of its response.
+pub trait CallRequest: Serialize + DeserializeOwned {
+    /// The call that carries this request.
+    const CALL: NodeCall;
+    /// The body of the response.
+    type Reply: Serialize + DeserializeOwned;
+
+    /// Returns how long the server may hold this request, or `None` if it responds at once.
+    fn wait(&self) -> Option<Duration> {
+        None
+    }
+}
+
+macro_rules! node_calls {
+    ($($(#[$doc:meta])+ $name:ident: $path:literal, $callers:expr, $retry:ident, $bytes:expr $(, $flag:ident)*;)+) => {
+        /// A call between nodes.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum NodeCall {
+            $($(#[$doc])+ $name,)+
+        }
+
+        impl NodeCall {
+            /// All calls.
+            pub const ALL: [Self; [$($path),+].len()] = [$(Self::$name),+];
+
+            /// Returns the call's row of the table.
+            pub const fn spec(self) -> CallSpec {
+                match self {
+                    $(Self::$name => CallSpec::new($path, $callers, RetryClass::$retry, $bytes)$(.$flag())*,)+
+                }
+            }
+
+            /// Returns the call that has exactly this path.
+            pub fn from_path(path: &str) -> Option<Self> {
+                match path {
+                    $($path => Some(Self::$name),)+
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+node_calls! {
+    /// Issues the certificate that a client agent presents to servers, for a public key.
+    Certificate: "/rpc/certificate", NODES_AND_UNCERTIFIED, Read, 32 * KIB;
+    /// Issues the certificate for a client agent's HTTPS port.
+    HttpsCertificate: "/rpc/https-certificate", NODES_AND_UNCERTIFIED, Read, 32 * KIB;
+    /// Checks whether a token has `agent:write` on a node, so that an agent without a certificate can be given one.
+    AgentAccess: "/rpc/agent-access", NODES_AND_UNCERTIFIED, Read, KIB;
+
+    /// Requests a server's vote to bootstrap the datacenter.
+    BootstrapVote: "/rpc/bootstrap-vote", SERVERS, Write, MIB;
+    /// Returns the CA for the HTTPS certificates of client agents.
+    AgentCa: "/rpc/agent-ca", SERVERS, Read, KIB;
+    /// Changes a Nacos instance if the server holds it. The largest metadata fits.
+    Nacos: "/rpc/nacos", SERVERS, Write, 128 * KIB;
+
+    /// Returns the server's ID.
+    Identity: "/rpc/identity", NODES, Read, KIB;
+    /// Confirms a keyring operation, or returns newer keys. All keys of a member fit.
+    Keyring: "/rpc/keyring", NODES, Write, 4 * KIB;
+    /// Follows a migration from Consul. A report on 20,000 instances with one check each fits.
+    Takeover: "/rpc/takeover", NODES, Wait, 16 * MIB;
+    /// Starts or cancels a step of that migration.
+    TakeoverCommand: "/rpc/takeover-command", NODES, Write, 64 * KIB;
+    /// Looks up services of other datacenters in a server's cache, for a client agent.
+    Lookup: "/rpc/lookup", NODES, Read, MIB;
+    /// Reads or watches the endpoints of a name, for the xDS clients of a client agent.
+    Endpoints: "/rpc/endpoints", NODES, Wait, MIB;
+    /// Returns the copies of Nacos instances that a client agent is about to register. A batch of the longest IDs fits.
+    InstanceCopies: "/rpc/instance-copies", NODES, Read, MIB;
+    /// Reports the service lookups that a client agent has answered from its caches.
+    ReportClients: "/rpc/clients", NODES, Write, REPORTED_CLIENTS_MAX * KIB;
+    /// Proposes a write command.
+    Propose: "/rpc/propose", NODES, Write, 8 * MIB;
+    /// Reads a node from, or writes a command to, the provisional catalog of one server.
+    Provisional: "/rpc/provisional", NODES, Write, 8 * MIB;
+    /// Resolves a token's permissions.
+    Authorize: "/rpc/authorize", NODES, Read, KIB;
+
+    /// Returns immediately, and reports whether the server has a leader.
+    Ping: "/rpc/ping", NODES_AND_DATACENTERS, Read, KIB, relayed, internal;
+    /// Reads or watches the records of a topic.
+    Slice: "/rpc/slice", NODES_AND_DATACENTERS, Wait, 64 * KIB, relayed;
+    /// Reads or watches the result of a prepared query.
+    Query: "/rpc/query", NODES_AND_UNRESTRICTED, Wait, 64 * KIB, relayed;
+
+    /// Waits for changes to the directory of datacenters, and for a heartbeat. It is how a datacenter joins.
+    Link: "/rpc/link", WAN_PEERS, Watch, 8 * MIB, internal;
+    /// Waits for changes to the services that another datacenter caches.
+    Feed: "/rpc/feed", DATACENTERS, Watch, 8 * MIB, relayed, internal;
+    /// Fetches the differences between the primary's ACL objects and a replica. A relay could forge them.
+    AclCopy: "/rpc/acl-copy", DATACENTERS, Watch, 8 * MIB, internal;
+    /// Reads the version of another datacenter's ACL objects, before a promotion.
+    AclVersion: "/rpc/acl-version", &[Datacenter(Trusted)], Read, KIB, relayed, internal;
+    /// Tells the other servers of a datacenter which remote services to cache.
+    Prefetch: "/rpc/prefetch", &[OwnGateway], Read, 8 * MIB, internal;
+}
+
+impl NodeCall {
+    /// Returns the call's request path.
+    pub const fn path(self) -> &'static str {
+        self.spec().path
+    }
+
+    /// Returns whether `caller` may make the call.
+    pub fn allows(self, caller: NodeCaller) -> bool {
+        self.spec().callers.contains(&caller)
+    }
+
+    /// Returns how to send a request that has this [`CallRequest::wait`].
+    pub fn kind(self, wait: Option<Duration>) -> RequestKind {
+        match (self.spec().retry, wait) {
+            (RetryClass::Write, _) => RequestKind::Write,
+            (RetryClass::Read, _) | (_, None) => RequestKind::Read,
+            (RetryClass::Wait, Some(wait)) => RequestKind::Wait(wait.min(WAIT_MAX)),
+            (RetryClass::Watch, Some(wait)) => RequestKind::Watch(wait),
+        }
+    }
+}
+
+impl CallSpec {
+    const fn new(path: &'static str, callers: &'static [NodeCaller], retry: RetryClass, bytes_max: usize) -> Self {
+        Self { path, callers, retry, request_bytes_max: bytes_max, is_relayed: false, is_internal: false }
+    }
+
+    const fn relayed(self) -> Self {
+        Self { is_relayed: true, ..self }
+    }
+
+    const fn internal(self) -> Self {
+        Self { is_internal: true, ..self }
+    }
+}
