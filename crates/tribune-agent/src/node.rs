@@ -53,7 +53,7 @@ use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::federation::Federation;
 use crate::gossip::retry_join;
 use crate::leader::record_replication_gauges;
-use crate::listeners::http_frontend::{Backend, HttpAccessRules, HttpFrontend};
+use crate::listeners::http_frontend::{Backend, ConsulForwarding, HttpAccessRules, HttpFrontend};
 use crate::listeners::sockets::ServedAddresses;
 use crate::listeners::web_ui::WebInterface;
 use crate::logging::{LogFormat, LogHandle};
@@ -255,7 +255,11 @@ impl RunningNode {
                 let forwarder = federation.as_ref().map(|it| it.forwarder.clone());
                 let layer = DcLayer::new(settings.datacenter.clone(), forwarder, authorizer.clone())
                     .with_use_cache(settings.origin().settings.use_cache);
-                let on_consul = self.parts.takeover.datacenters.clone().map(|it| (settings.datacenter.clone(), it));
+                let on_consul = self.parts.takeover.datacenters.clone().map(|on_consul| ConsulForwarding {
+                    own: settings.datacenter.clone(),
+                    catalog: Arc::new(server.replica.clone()),
+                    on_consul,
+                });
                 Backend::Server(layer, http_service(router.merge(of_datacenter)), on_consul)
             }
             RunningRole::Client(uplink) => {

@@ -9,28 +9,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::future::{Either, join_all, ready, select};
-use http::{HeaderValue, Request, Response, StatusCode};
+use http::{Request, Response, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
-use tribune_api::headers;
 use tribune_core::acl::TokenSecret;
-use tribune_core::{Authority, CallError, Catalog, DatacenterName, Index};
+use tribune_core::{CallError, Catalog, DatacenterName};
 use tribune_net::{
-    BODY_STALL_MAX, BalancedRequest, Balancer, DiscoveredEndpoint, EndpointStatus, FAILURE_HEADER, NOT_FEDERATED,
-    NodeEndpoint, NodeTransport, RemoteBody, WAN_SILENCE_MAX, wait_for_silence, without_response_markers,
+    BODY_STALL_MAX, DiscoveredEndpoint, EndpointStatus, FAILURE_HEADER, NOT_FEDERATED, NodeEndpoint, NodeTransport,
+    RemoteBody, WAN_SILENCE_MAX,
 };
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
-use tribune_rpc::forward::request::{self, CLUSTER_HEADER, ForwardedRequest, RequestKind, TO_CLUSTER_HEADER};
+use tribune_rpc::forward::request::{self, ForwardedRequest, RequestKind};
 use tribune_rpc::forward::target::NodeCall;
 use tribune_rpc::{CatalogCache, CatalogCacheConfig};
 
-use crate::outbound_tokens::OutboundTokens;
+use crate::exit::{ClearedRequest, WanExit, is_plain_read, tokens};
 use crate::topology::{WanRoute, WanTopology};
 
-/// These routes need no token, so none is sent. `tribune status` and the web UI call them in every datacenter.
-const STATUS_PREFIX: &str = "/v1/status/";
 /// Time after which an unanswered read has the link checked, so that the route is up to date soon after the read fails.
 const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 /// Time for which a datacenter that failed to reach another is not used as a relay to it.
@@ -43,6 +40,8 @@ const FAILED_RELAYS_MAX: usize = 1024;
 pub struct Forwarder {
     transport: Arc<FederationTransport>,
     fetcher: Arc<ResponseFetcher>,
+    /// Datacenters that are not trusted have their own cache and buffers, so that they cannot use up those of the rest.
+    untrusted_fetcher: Arc<ResponseFetcher>,
 }
 
 impl Forwarder {
@@ -55,16 +54,15 @@ impl Forwarder {
         config: ForwardingConfig,
     ) -> Self {
         let transport = Arc::new(FederationTransport {
-            balancer: Balancer::for_wan(transport.clone(), request::ping_request(&own), config.seed),
+            exit: WanExit::new(own.clone(), catalog.clone(), transport, topology.clone(), config.seed),
             own,
-            tokens: OutboundTokens::new(catalog.clone(), topology.acl_primary()),
             catalog,
-            nodes: transport,
             topology,
             failed_relays: Mutex::default(),
         });
-        let fetcher = Arc::new(ResponseFetcher::new(transport.clone(), config));
-        Self { transport, fetcher }
+        let fetcher = Arc::new(ResponseFetcher::new(transport.clone(), config.clone()));
+        let untrusted_fetcher = Arc::new(ResponseFetcher::new(transport.clone(), config));
+        Self { transport, fetcher, untrusted_fetcher }
     }
 
     /// Serves a client's request for `datacenter`, from the cache if the client allows it. Failures become responses
@@ -76,12 +74,21 @@ impl Forwarder {
     {
         // Boxed to keep the futures of local requests small.
         Box::pin(async move {
+            let exit = &self.transport.exit;
+            let fetcher = if exit.trusts(datacenter) {
+                &self.fetcher
+            } else if is_plain_read(request.method(), request.uri().path()) {
+                &self.untrusted_fetcher
+            } else {
+                // The exit would refuse it too, but only after its body has been buffered.
+                return exit.refusal(datacenter).to_response();
+            };
             let forwarded = match request::from_client_request(request).await {
                 // The other datacenter does not know this one's nodes.
                 Ok(forwarded) => forwarded.resolve_near_agent(None),
                 Err(failure) => return failure.to_response(),
             };
-            self.fetcher.handle(datacenter, forwarded).await
+            fetcher.handle(datacenter, forwarded).await
         })
         .await
     }
@@ -93,7 +100,7 @@ impl Forwarder {
 
     /// Returns the recent health of a datacenter's gateways, best first.
     pub fn gateway_statuses(&self, datacenter: &DatacenterName) -> Vec<EndpointStatus> {
-        self.transport.balancer.statuses(&self.transport.topology.gateways(datacenter))
+        self.transport.exit.statuses(datacenter)
     }
 
     /// Returns the time of the last contact with a datacenter, or `None` if there was none.
@@ -118,21 +125,24 @@ impl Forwarder {
             let endpoint = endpoint.map_err(|_| ForwardError::Unreachable)?;
             return Box::pin(transport.send_pinned(datacenter, &endpoint, forwarded)).await;
         }
-        let request = transport.address(forwarded, &route)?;
+        let request = transport.exit.clear(datacenter, &route, forwarded).await?;
         let sent = transport.send_directly(datacenter, &request).await;
-        transport.check_response(datacenter, sent.map_err(|error| ForwardError::from_balancer(error, &request))?)
+        transport.check_response(datacenter, sent.map_err(|error| request.failure(error))?)
     }
 
     /// Sends a call to the WAN port of each server of this datacenter, including this one. Failures are only logged.
     pub(crate) async fn notify_own_servers(&self, call: NodeCall, body: Bytes) {
-        let FederationTransport { own, nodes, topology, .. } = &*self.transport;
-        let forwarded = ForwardedRequest::node_call(call, body, RequestKind::Read).via(own);
-        let Ok(request) = forwarded.to_request() else { return };
+        let FederationTransport { own, exit, topology, .. } = &*self.transport;
+        let forwarded = ForwardedRequest::node_call(call, body, RequestKind::Read);
+        let Ok(request) = exit.clear(own, &WanRoute::default(), forwarded).await else { return };
         let servers = topology.gateways(own);
-        let deadline = Instant::now() + WAN_SILENCE_MAX;
-        let calls: Vec<_> = servers.iter().map(|to| nodes.fetch(&to.endpoint, request.clone(), deadline)).collect();
-        for error in join_all(calls).await.into_iter().filter_map(Result::err) {
-            tracing::debug!(?call, %error, "failed to notify a server of this datacenter");
+        let calls: Vec<_> =
+            servers.iter().map(|to| timeout(WAN_SILENCE_MAX, exit.send_to(&to.endpoint, &request))).collect();
+        for result in join_all(calls).await {
+            let result = result.map(|sent| sent.map(|response| response.status()));
+            if !matches!(result, Ok(Ok(StatusCode::OK))) {
+                tracing::debug!(?call, ?result, "failed to notify a server of this datacenter");
+            }
         }
     }
 
@@ -161,10 +171,7 @@ impl Forwarder {
 struct FederationTransport {
     own: DatacenterName,
     catalog: Arc<dyn Catalog>,
-    tokens: OutboundTokens,
-    balancer: Balancer,
-    /// For the calls that go to one particular server.
-    nodes: Arc<dyn NodeTransport>,
+    exit: WanExit,
     topology: Arc<dyn WanTopology>,
     /// Maps `(relay, target)` pairs that failed to the time at which the entry expires.
     failed_relays: Mutex<HashMap<(DatacenterName, DatacenterName), Instant>>,
@@ -186,19 +193,14 @@ impl DatacenterTransport for FederationTransport {
                 return Err(ForwardError::Unreachable);
             }
 
-            let shown = match forwarded.target.path().starts_with(STATUS_PREFIX) {
-                true => TokenSecret::ANONYMOUS,
-                false => self.tokens.shown_in(datacenter, forwarded.token())?,
-            };
-            let forwarded = forwarded.on_authority_of(&Authority::Bearer(shown)).with_datacenter(datacenter);
-            let request = self.address(forwarded, &route)?;
+            let request = self.exit.clear(datacenter, &route, forwarded.with_datacenter(datacenter)).await?;
             if !route.is_direct {
                 let relayed = Box::pin(self.send_by_relay(datacenter, route.relays, &request)).await;
                 return relayed.inspect_err(|_| self.topology.suspect(datacenter));
             }
 
             let mut direct = pin!(self.send_directly(datacenter, &request));
-            if request.kind == RequestKind::Read {
+            if request.kind() == RequestKind::Read {
                 return match timeout(SUSPECT_AFTER, &mut direct).await {
                     Ok(sent) => self.finish_or_relay(datacenter, sent, &request).await,
                     Err(_) => Box::pin(self.hedge_by_relay(datacenter, direct, &request)).await,
@@ -210,41 +212,28 @@ impl DatacenterTransport for FederationTransport {
 
     fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
         let confirmed_at = self.topology.route(datacenter).ok().and_then(|route| route.confirmed_at);
-        self.balancer.last_contact(datacenter).max(confirmed_at)
+        self.exit.last_contact(datacenter).max(confirmed_at)
     }
 
     fn token_version(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> Option<u64> {
-        Some(self.tokens.token_version(datacenter, secret))
+        let anonymous = TokenSecret::ANONYMOUS;
+        let shown = if self.exit.trusts(datacenter) { secret } else { &anonymous };
+        Some(tokens::token_version(&*self.catalog, datacenter, shown))
     }
 }
 
 impl FederationTransport {
-    /// Names the sending and the receiving cluster, so that no other cluster of the same name processes the request.
-    fn address(&self, mut forwarded: ForwardedRequest, route: &WanRoute) -> Result<BalancedRequest, ForwardError> {
-        for (name, cluster) in [(CLUSTER_HEADER, &self.topology.identity()), (TO_CLUSTER_HEADER, &route.cluster)] {
-            if let Some(value) = cluster.as_ref().and_then(|cluster| HeaderValue::from_str(&cluster.0).ok()) {
-                forwarded.headers.insert(name, value);
-            }
-        }
-        forwarded.via(&self.own).to_balanced()
-    }
-
-    /// Returns the time without a byte after which these servers count as unreachable.
-    fn silence_limit(&self, gateways: &[DiscoveredEndpoint]) -> Duration {
-        WAN_SILENCE_MAX + self.balancer.latency_allowance(gateways)
-    }
-
     /// Sends a request to a server of the datacenter, and has the link checked if that fails.
     async fn send_directly(
         &self,
         datacenter: &DatacenterName,
-        request: &BalancedRequest,
+        request: &ClearedRequest,
     ) -> Result<Response<RemoteBody>, CallError> {
         loop {
             let started = Instant::now();
             let gateways = self.topology.gateways(datacenter);
-            let mut sending = pin!(self.balancer.send(&gateways, request, self.silence_limit(&gateways)));
-            let sent = match request.kind {
+            let mut sending = pin!(self.exit.send(&gateways, request, self.exit.silence_limit(&gateways)));
+            let sent = match request.kind() {
                 RequestKind::Read => match timeout(SUSPECT_AFTER, &mut sending).await {
                     Ok(sent) => sent,
                     Err(_) => {
@@ -267,7 +256,7 @@ impl FederationTransport {
 
     /// Returns whether the datacenter has a server that is not ejected.
     fn has_gateway(&self, datacenter: &DatacenterName) -> bool {
-        self.balancer.statuses(&self.topology.gateways(datacenter)).iter().any(|status| status.is_available)
+        self.exit.statuses(datacenter).iter().any(|status| status.is_available)
     }
 
     /// Returns the result of a direct attempt, or relays the request if it was not processed.
@@ -275,11 +264,11 @@ impl FederationTransport {
         &self,
         datacenter: &DatacenterName,
         sent: Result<Response<RemoteBody>, CallError>,
-        request: &BalancedRequest,
+        request: &ClearedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let is_rejected = match sent {
             Ok(response) => return self.check_response(datacenter, response),
-            Err(error @ CallError::Unknown(_)) => return Err(ForwardError::from_balancer(error, request)),
+            Err(error @ CallError::Unknown(_)) => return Err(request.failure(error)),
             Err(error) => matches!(error, CallError::Refused(_)),
         };
         match Box::pin(self.send_by_relay(datacenter, self.neighbors(), request)).await {
@@ -295,11 +284,9 @@ impl FederationTransport {
         &self,
         datacenter: &DatacenterName,
         direct: impl Future<Output = Result<Response<RemoteBody>, CallError>> + Unpin,
-        request: &BalancedRequest,
+        request: &ClearedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        let last_contact =
-            self.topology.gateways(datacenter).iter().filter_map(|to| self.nodes.last_received(&to.endpoint)).max();
-        if last_contact.is_some_and(|last_contact| last_contact > request.started) {
+        if self.exit.last_received(datacenter).is_some_and(|last_contact| last_contact > request.started()) {
             return self.finish_or_relay(datacenter, direct.await, request).await;
         }
         let relayed = pin!(self.send_by_relay(datacenter, self.neighbors(), request));
@@ -319,16 +306,10 @@ impl FederationTransport {
         datacenter: &DatacenterName,
         forwarded: ForwardedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        // ACL replication is authenticated by the certificates of both ends, so it takes no relay. Its token goes to
-        // the primary, even if it is a local one.
+        // ACL replication is authenticated by the certificates of both ends, so it takes no relay.
         let is_feed = forwarded.target.node_call() == Some(NodeCall::Feed);
         let endpoint = self.topology.stream_endpoint(datacenter, is_feed).await?;
-        if endpoint.datacenter != *datacenter && !self.may_relay(&endpoint.datacenter) {
-            return Err(ForwardError::Unreachable);
-        }
-        let shown = if is_feed { TokenSecret::ANONYMOUS } else { forwarded.token() };
-        let forwarded = forwarded.on_authority_of(&Authority::Bearer(shown)).with_datacenter(datacenter);
-        self.send_pinned(datacenter, &endpoint, forwarded).await
+        self.send_pinned(datacenter, &endpoint, forwarded.with_datacenter(datacenter)).await
     }
 
     /// Sends a call to one server without pings, and abandons it when the link leaves that server.
@@ -338,17 +319,16 @@ impl FederationTransport {
         endpoint: &NodeEndpoint,
         forwarded: ForwardedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        let balanced = self.address(forwarded, &self.topology.route(datacenter)?)?;
-        let deadline = balanced.deadline();
-        let BalancedRequest { request, kind, started, .. } = balanced;
+        let request = self.exit.clear(datacenter, &self.topology.route(datacenter)?, forwarded).await?;
+        let kind = request.kind();
+        let started = request.started();
         // The link detects a dead server sooner than a blocking call can.
         let due = if kind == RequestKind::Read { started } else { started + kind.wait_max() + BODY_STALL_MAX };
-        let silence = self.silence_limit(&self.topology.gateways(&endpoint.datacenter));
         let sent = tokio::select! {
             biased;
-            sent = self.nodes.send(endpoint, request, deadline) => sent,
+            sent = self.exit.send_to(endpoint, &request) => sent,
             () = self.topology.wait_for_move(datacenter, endpoint) => return Err(ForwardError::Unreachable),
-            () = wait_for_silence(&*self.nodes, endpoint, due, silence) => {
+            () = self.exit.wait_for_silence(endpoint, due) => {
                 Err(CallError::NotSent("the server is silent".to_owned()))
             }
         };
@@ -375,15 +355,15 @@ impl FederationTransport {
         &self,
         datacenter: &DatacenterName,
         candidates: Vec<DatacenterName>,
-        request: &BalancedRequest,
+        request: &ClearedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let relays = self.usable_relays(candidates, datacenter);
         let mut left: Vec<DiscoveredEndpoint> = relays.iter().flat_map(|dc| self.topology.gateways(dc)).collect();
-        let silence = self.silence_limit(&left);
+        let silence = self.exit.silence_limit(&left);
         let ends = Instant::now() + silence;
         while !left.is_empty() && Instant::now() < ends {
-            let sent = self.balancer.send(&left, request, silence).await;
-            let response = sent.map_err(|error| ForwardError::from_balancer(error, request))?;
+            let sent = self.exit.send(&left, request, silence).await;
+            let response = sent.map_err(|error| request.failure(error))?;
             if ForwardError::from_response(&response).is_none() {
                 return self.check_response(datacenter, response);
             }
@@ -404,16 +384,12 @@ impl FederationTransport {
 
     /// Returns the candidates that may be able to relay to `to`.
     fn usable_relays(&self, mut candidates: Vec<DatacenterName>, to: &DatacenterName) -> Vec<DatacenterName> {
-        candidates.retain(|dc| *dc != self.own && dc != to && self.may_relay(dc));
+        candidates.retain(|dc| *dc != self.own && dc != to && self.exit.trusts(dc));
         let now = Instant::now();
         let mut failed = self.failed_relays.lock();
         failed.retain(|_, until| *until > now);
         candidates.retain(|dc| !failed.contains_key(&(dc.clone(), to.clone())));
         candidates
-    }
-
-    fn may_relay(&self, datacenter: &DatacenterName) -> bool {
-        self.tokens.may_relay(datacenter) && !self.topology.is_restricted(datacenter)
     }
 
     fn not_federated(&self, remote: &DatacenterName) -> ForwardError {
@@ -436,21 +412,11 @@ impl FederationTransport {
         match ForwardError::from_response(&response) {
             Some(failure) => Err(failure),
             None => {
-                self.balancer.note_contact(datacenter);
-                Ok(limit_index(without_response_markers(response)))
+                self.exit.note_contact(datacenter);
+                Ok(response)
             }
         }
     }
-}
-
-/// Lowers an index that no correct peer sends to the largest one that clients can store.
-fn limit_index(mut response: Response<RemoteBody>) -> Response<RemoteBody> {
-    let parse = |value: &HeaderValue| value.to_str().ok()?.parse().ok().map(Index);
-    let is_invalid = |value: &HeaderValue| parse(value).is_none_or(|index| index > Index::MAX);
-    if response.headers().get_all(headers::INDEX).iter().any(is_invalid) {
-        response.headers_mut().insert(headers::INDEX, HeaderValue::from(Index::MAX.0));
-    }
-    response
 }
 
 /// Returns the datacenter that a response claims to come from.

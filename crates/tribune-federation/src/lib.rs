@@ -6,7 +6,7 @@
 //! sockets.
 //!
 //! ```text
-//!  DcLayer ─▶ Forwarder ─▶ ResponseFetcher ─ not cached ─▶ FederationTransport ─▶ net::Balancer
+//!  DcLayer ─▶ Forwarder ─▶ ResponseFetcher ─ not cached ─▶ FederationTransport ─▶ WanExit
 //!                              │                           directly, else by relay
 //!                            ForwardCache, SingleFlight, CacheRefresher
 //! ```
@@ -18,11 +18,11 @@
 
 mod acl_replication;
 mod dc_layer;
+mod exit;
 mod forwarder;
 mod gateway;
 mod links;
 mod mirror;
-mod outbound_tokens;
 mod query_failover;
 mod service;
 mod topology;
@@ -30,6 +30,7 @@ mod topology;
 pub use acl_replication::acl_digests::AclDigests;
 pub use acl_replication::{AclCopyRequest, AclUpdate, AdmissionWriter};
 pub use dc_layer::DcLayer;
+pub use exit::forward_to_consul;
 pub use forwarder::Forwarder;
 pub use gateway::Gateway;
 pub use links::{FederationLog, InboundTunnels, LinkTransports, Links, LinksConfig, WanAddressFilter, WanJoinError};

@@ -43,6 +43,7 @@ use tribune_core::federation::{ClusterId, DatacenterEntry, DatacenterTrust, Link
 use tribune_core::{Authority, CallError, Catalog, DatacenterName, State, Topic};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint, NodeTransport, TwoWayTransport};
 
+use crate::exit::LinkChannels;
 use crate::topology::{WanRoute, WanTopology};
 pub use dialer::WanJoinError;
 pub use recorder::FederationLog;
@@ -110,7 +111,7 @@ struct LinksShared {
     config: LinksConfig,
     catalog: Arc<dyn Catalog>,
     log: Arc<dyn FederationLog>,
-    transports: LinkTransports,
+    transports: LinkChannels,
     table: RwLock<LinkTable>,
     changes: watch::Sender<()>,
     started: Instant,
@@ -125,6 +126,7 @@ impl Links {
         transports: LinkTransports,
     ) -> Self {
         let table = RwLock::new(LinkTable::new(config.datacenter.clone(), config.address_filter.clone()));
+        let transports = LinkChannels::new(&config.datacenter, transports);
         let changes = watch::Sender::new(());
         Self(Arc::new(LinksShared { config, catalog, log, transports, table, changes, started: Instant::now() }))
     }

@@ -30,8 +30,8 @@ use tribune_core::{
 use tribune_rpc::calls::{self, PreparedQueryRequest, PreparedQueryResponse, QueryResultVersion};
 use tribune_rpc::forward::error::ForwardError;
 
+use crate::exit::tokens::{authorize_in, may_leave};
 use crate::mirror::{CatalogMirror, local_records};
-use crate::outbound_tokens::authorize_in;
 
 /// Minimum interval between results that are sent only because nodes or coordinates changed.
 const CONTEXT_PAUSE: Duration = Duration::from_secs(2);
@@ -148,7 +148,13 @@ impl PreparedQueryExecutor {
         caller: &Authority,
     ) -> Result<FoundRecords, CallError> {
         if let Some(foreign) = self.foreign_catalog(datacenter) {
-            return foreign.read(datacenter, topic, caller).await;
+            let anonymous = Authority::Anonymous;
+            let not_sent = |failure: ForwardError| CallError::NotSent(failure.to_string());
+            let shown = match caller.secret() {
+                Some(secret) if may_leave(&*self.0.catalog, secret).await.map_err(not_sent)? => caller,
+                _ => &anonymous,
+            };
+            return foreign.read(datacenter, topic, shown).await;
         }
         let mirror = self.mirror().ok_or(ForwardError::UnknownDatacenter)?;
         if !matches!(topic, Topic::Service(_) | Topic::Node(_)) {

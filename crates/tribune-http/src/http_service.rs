@@ -106,11 +106,18 @@ impl HttpService {
         request.extensions_mut().insert(origin);
 
         let checked = check_request_scope(&request).and(limit.check_announced_length(request.body()));
-        let mut response = match checked {
-            Ok(()) => forward(request).await,
-            Err(error) => {
+        // Paths are normalized here, because a redirect from another datacenter is not passed on.
+        let local = normalize_path(request.uri().path()).and_then(|normalized| match normalized {
+            NormalizedPath::Redirect(path) => {
+                redirect_response(request.method(), &path, request.uri().query()).map(Some)
+            }
+            NormalizedPath::Clean(_) => checked.map(|()| None),
+        });
+        let mut response = match local.unwrap_or_else(|error| Some(error_response(error))) {
+            None => forward(request).await,
+            Some(response) => {
                 drain_refused_body(request.body_mut()).await;
-                error_response(error)
+                response
             }
         };
 

@@ -4,6 +4,7 @@ pub(crate) mod cache;
 pub mod cache_refresher;
 pub mod error;
 pub mod fetcher;
+pub mod foreign_response;
 pub mod origin_header;
 pub mod query;
 pub mod request;

@@ -25,6 +25,8 @@ const NODE_LABEL: &str = "scenario";
 const AUTOPILOT_PATH: &str = "/v1/operator/autopilot/configuration";
 /// Response headers that may differ between two runs at the same entry point.
 const VOLATILE_HEADERS: [&str; 6] = ["age", "connection", "content-length", "date", "transfer-encoding", "x-cache"];
+/// Headers that are added to every response from another datacenter.
+const SANDBOX_HEADERS: [&str; 2] = ["content-security-policy", "x-content-type-options"];
 
 /// Two federated datacenters that scenarios are run against.
 pub struct EntryPointMatrix {
@@ -142,7 +144,9 @@ impl EntryPointMatrix {
 /// and the text of an error. Words with a digit are masked, because they are indexes, IDs or node names.
 fn outline(response: &Response) -> String {
     let mut headers: Vec<_> = response.headers.iter().map(|(name, value)| (name.to_lowercase(), value)).collect();
-    headers.retain(|(name, _)| !VOLATILE_HEADERS.contains(&name.as_str()));
+    headers.retain(|(name, _)| !VOLATILE_HEADERS.contains(&name.as_str()) && !SANDBOX_HEADERS.contains(&name.as_str()));
+    // A redirect from another datacenter is rebuilt without its markup.
+    headers.retain(|(name, _)| response.status != 301 || name != "content-type");
     headers.sort();
     let mut text: String = headers.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
     if response.status >= 400 {

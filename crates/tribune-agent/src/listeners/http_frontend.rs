@@ -24,8 +24,8 @@ use tribune_api::headers;
 use tribune_api::in_process::InProcessAgent;
 use tribune_api::query_parameters::routed_path;
 use tribune_core::takeover::ActiveRegistry;
-use tribune_core::{DatacenterName, ForeignCatalogs as _};
-use tribune_federation::DcLayer;
+use tribune_core::{Catalog, DatacenterName, ForeignCatalogs as _};
+use tribune_federation::{DcLayer, forward_to_consul};
 use tribune_http::{
     BehindResponse, CrossSiteGuard, ForwardedRequestMetrics, HttpService, LeaderlessResponse, move_token_to_header,
     restore_in_redirect,
@@ -109,10 +109,17 @@ struct ActiveBackend {
 /// The handler for a node's requests.
 pub(crate) enum Backend {
     /// A server handles its own datacenter and forwards requests for others.
-    /// The last field is its own datacenter with those that still run Consul.
-    Server(DcLayer, Arc<HttpService>, Option<(DatacenterName, Arc<ConsulDatacenters>)>),
+    Server(DcLayer, Arc<HttpService>, Option<ConsulForwarding>),
     /// A client agent handles its own endpoints and forwards everything else to the servers.
     Client(Uplink, Arc<HttpService>, ForwardedRequestMetrics),
+}
+
+/// What a server needs to forward requests to the datacenters that still run Consul.
+#[derive(Clone)]
+pub(crate) struct ConsulForwarding {
+    pub(crate) own: DatacenterName,
+    pub(crate) catalog: Arc<dyn Catalog>,
+    pub(crate) on_consul: Arc<ConsulDatacenters>,
 }
 
 impl HttpFrontend {
@@ -340,11 +347,11 @@ impl Backend {
             }
         }
         // Forwarding is boxed to keep the future of a local request small.
-        if let Self::Server(_, service, Some((own, on_consul))) = self
+        if let Self::Server(_, service, Some(ConsulForwarding { own, catalog, on_consul })) = self
             && let Some(name) = remote_datacenter(own, request.uri())
             && let Some(name) = DatacenterName::new(name.to_lowercase()).ok().filter(|name| on_consul.contains(name))
         {
-            let forward = async |request| on_consul.forward(&name, request).await;
+            let forward = |request| forward_to_consul(&**catalog, request, |request| on_consul.forward(&name, request));
             return Box::pin(service.handle_by_forwarding(take(request), forward)).await;
         }
         match self {

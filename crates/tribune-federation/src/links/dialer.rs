@@ -22,7 +22,6 @@ use tracing::{debug, info};
 use tribune_core::federation::LinkState;
 use tribune_core::{Backoff, CallError, DatacenterName};
 use tribune_net::{NodeEndpoint, WAN_SILENCE_MAX};
-use tribune_rpc::forward::request;
 
 use super::exchange::LinkFailure;
 use super::table::{DatacenterLink, LinkHealth, PeerQuality};
@@ -71,14 +70,13 @@ impl Links {
             // The name is only a hint. The calls that follow verify it against the certificate.
             let own = &self.0.config.datacenter;
             let unknown = NodeEndpoint { address, datacenter: own.clone() };
-            let ping = request::ping_request(own);
-            let response = self.0.transports.unverified.send(&unknown, ping, Instant::now() + RECHECK_INTERVAL).await;
+            let response = self.0.transports.unverified.ping(&unknown, Instant::now() + RECHECK_INTERVAL).await;
             let response = response.map_err(|error| failed(error.without_peer(&unknown)))?;
             let Some(datacenter) = responding_datacenter(&response) else {
                 return Err(WanJoinError("this is not the WAN port of a server (ports.serf_wan)".to_owned()));
             };
             let endpoint = |address| NodeEndpoint { address, datacenter: datacenter.clone() };
-            match self.exchange(&*self.0.transports.direct, &endpoint(address), Duration::ZERO, true).await {
+            match self.exchange(&self.0.transports.direct, &endpoint(address), Duration::ZERO, true).await {
                 Ok(_) => Ok(datacenter),
                 Err(LinkFailure { reason, servers, .. }) => {
                     let others: Vec<_> = servers
@@ -96,7 +94,7 @@ impl Links {
     /// Sends this datacenter's entry to a server, which then probes its own link to this datacenter if that is down.
     pub fn announce<'a>(&'a self, endpoint: &'a NodeEndpoint) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            if let Err(failure) = self.exchange(&*self.0.transports.requests, endpoint, Duration::ZERO, true).await {
+            if let Err(failure) = self.exchange(&self.0.transports.requests, endpoint, Duration::ZERO, true).await {
                 debug!(%endpoint, reason = failure.reason, "failed to announce this datacenter");
             }
         })
@@ -206,7 +204,7 @@ impl Links {
         let attempt = async |endpoint: NodeEndpoint| {
             let started = Instant::now();
             let is_current = Some(&endpoint) == current.as_ref();
-            let result = self.exchange(&*self.0.transports.requests, &endpoint, Duration::ZERO, !is_current).await;
+            let result = self.exchange(&self.0.transports.requests, &endpoint, Duration::ZERO, !is_current).await;
             if result.is_ok() && is_current {
                 self.record_round_trip(datacenter, started.elapsed());
             }
@@ -234,7 +232,7 @@ impl Links {
     /// Polls a server for changes until the link has to be probed.
     async fn poll(&self, endpoint: &NodeEndpoint, peer: PeerQuality) {
         let datacenter = &endpoint.datacenter;
-        let transport = &*self.0.transports.requests;
+        let transport = &self.0.transports.requests;
         let jitter = FixedState::with_seed(self.0.config.seed).hash_one(datacenter) as f64 / u64::MAX as f64;
         loop {
             let heartbeat = self.heartbeat_interval().mul_f64(1.0 - HEARTBEAT_JITTER * jitter);
@@ -304,8 +302,7 @@ impl Links {
             }
             sleep(backoff.next_delay()).await;
             let Some(endpoint) = self.read_link(datacenter, |link| link.endpoint().cloned()) else { continue };
-            let ping = request::ping_request(&self.0.config.datacenter);
-            if self.0.transports.direct.send(&endpoint, ping, Instant::now() + WAN_SILENCE_MAX).await.is_ok() {
+            if self.0.transports.direct.ping(&endpoint, Instant::now() + WAN_SILENCE_MAX).await.is_ok() {
                 info!(%datacenter, "remote datacenter accepts connections; closing its reverse tunnels");
                 self.0.transports.tunnels.close(datacenter);
                 wake.notify_one();

@@ -7,16 +7,13 @@ use http::StatusCode;
 use tokio::time::Instant;
 use tribune_core::federation::{DatacenterTrust, NameConflict, Promotion};
 use tribune_core::{CallError, DatacenterName};
-use tribune_net::{
-    BODY_STALL_MAX, NodeEndpoint, NodeTransport, REQUEST_TIME_MAX, WAN_SILENCE_MAX, collect_body, wait_for_silence,
-};
+use tribune_net::{BODY_STALL_MAX, NodeEndpoint, REQUEST_TIME_MAX, WAN_SILENCE_MAX, collect_body};
 use tribune_rpc::calls::{RESPONSE_BYTES_MAX, decode_message, encode_message, responded_at, wait_ms};
-use tribune_rpc::forward::request::{ForwardedRequest, RequestKind};
-use tribune_rpc::forward::target::NodeCall;
 
 use super::message::{LinkCursor, LinkRequest, LinkResponse, LinkUpdate};
 use super::table::PeerQuality;
 use super::{Links, no_state_error};
+use crate::exit::LinkChannel;
 use crate::topology::{FeedHeartbeat, WanTopology};
 
 /// Maximum number of servers that a rejected datacenter contacts in addition to the join address.
@@ -46,7 +43,7 @@ impl Links {
     /// Makes one link call and applies the response. `introduces` sends this datacenter's entry.
     pub(super) async fn exchange(
         &self,
-        transport: &dyn NodeTransport,
+        transport: &LinkChannel,
         to: &NodeEndpoint,
         wait: Duration,
         introduces: bool,
@@ -77,7 +74,7 @@ impl Links {
 
     async fn call(
         &self,
-        transport: &dyn NodeTransport,
+        transport: &LinkChannel,
         to: &NodeEndpoint,
         cursor: Option<LinkCursor>,
         wait: Duration,
@@ -91,8 +88,7 @@ impl Links {
             LinkRequest { cluster, own, cursor, digest, wait_ms: wait_ms(wait) }
         };
 
-        let call = ForwardedRequest::node_call(NodeCall::Link, encode_message(&request)?, RequestKind::Read);
-        let request = call.via(&self.0.config.datacenter).to_request()?;
+        let request = encode_message(&request)?;
         let due = Instant::now() + wait;
         let exchange = async {
             let response =
@@ -106,8 +102,7 @@ impl Links {
         let (status, body) = tokio::select! {
             biased;
             result = exchange => result?,
-            () = wait_for_silence(transport, to, due, silence) => {
-                transport.disconnect(to);
+            () = transport.disconnect_when_silent(to, due, silence) => {
                 return Err(CallError::NotSent(format!("no response within {} s", silence.as_secs())));
             }
         };

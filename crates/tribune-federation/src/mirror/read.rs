@@ -22,7 +22,7 @@ use tribune_rpc::forward::error::ForwardError;
 
 use super::CatalogMirror;
 use super::datacenter::{CONFIRM_AFTER, CURRENT_MAX, DatacenterMirror};
-use crate::outbound_tokens::authorize_in;
+use crate::exit::tokens::authorize_in;
 use crate::service::WANTED_SLICES_MAX;
 
 /// Maximum wait for a confirmation of cached data, shared by all its readers.

@@ -4,6 +4,7 @@
 
 mod authorizer;
 mod cached;
+mod exit;
 mod gateway;
 mod hold;
 mod leader_loss;

@@ -14,7 +14,7 @@ use tribune_core::acl::{
     Resource, Rule, TokenSecret,
 };
 use tribune_core::dns::DnsSubject;
-use tribune_core::federation::FederationChange;
+use tribune_core::federation::{DatacenterTrust, FederationChange};
 use tribune_core::prepared_query::{PreparedQueryDefinition, ServiceQuery};
 use tribune_core::state::AccessScope;
 use tribune_core::{
@@ -60,7 +60,7 @@ impl Authorizer for Guard {
 }
 
 /// Stores a policy to see services, and a token for it of the same number.
-fn put_reader(store: &FakeStore, number: u32, secret: &str, datacenters: &[&str], is_local: bool) {
+pub(crate) fn put_reader(store: &FakeStore, number: u32, secret: &str, datacenters: &[&str], is_local: bool) {
     let policy = AclPolicy {
         id: id(number),
         name: format!("policy-{number}").into(),
@@ -104,12 +104,12 @@ fn share_acl_origin(stores: &[&FakeStore]) {
     }
 }
 
-fn start_mirror(world: &World, home: &Arc<FakeStore>) -> RunningMirror {
+pub(crate) fn start_mirror(world: &World, home: &Arc<FakeStore>) -> RunningMirror {
     let config = MirrorConfig { default_policy: Some(DefaultPolicy::Deny), ..MirrorConfig::new(dc("dc1")) };
     RunningMirror::start(config, home.clone(), forwarder(world, home))
 }
 
-fn with_token(uri: &str, secret: &str) -> Request<Full<Bytes>> {
+pub(crate) fn with_token(uri: &str, secret: &str) -> Request<Full<Bytes>> {
     let mut request = get(uri);
     request.headers_mut().insert("x-consul-token", secret.parse().unwrap());
     request
@@ -147,6 +147,20 @@ async fn local_token_is_not_forwarded() {
         assert_eq!(header, shown, "{}", sent.uri);
         assert!(!sent.uri.contains("token") && !sent.headers.contains_key("authorization"), "{sent:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_local_token_is_rejected_without_being_forwarded() {
+    let world = World::default();
+    let home = Arc::new(FakeStore::default());
+    world.put_echo("dc2", "a", Duration::ZERO);
+    put_reader(&home, 1, "local", &[], true);
+    let expired = AclToken { expires: Some(Timestamp(1)), ..home.newest().acl().token(&id(1)).unwrap().clone() };
+    change(&home, vec![AclObject::Token(expired)], Vec::new());
+
+    let response = forwarder(&world, &home).handle(&dc("dc2"), with_token("/v1/kv/a", "local")).await;
+    let (status, _, body) = read(response).await;
+    assert_eq!((status, body.as_str(), world.sent().len()), (403, "ACL not found", 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -252,7 +266,7 @@ async fn a_datacenter_that_is_not_admitted_sees_no_token_as_target_or_as_relay()
     world.put_echo("edge", "e", Duration::ZERO);
     world.put_echo("dc2", "a", Duration::ZERO);
     put_reader(&home, 1, "global", &[], false);
-    admit(&home, "dc2");
+    world.topology("dc1").set_trust("edge", DatacenterTrust::Unadmitted);
 
     let forwarder = forwarder(&world, &home);
     let shown_in = async |name| {
@@ -270,7 +284,7 @@ async fn a_datacenter_that_is_not_admitted_sees_no_token_as_target_or_as_relay()
     world.link("a", Link::Closed);
     let status = async || forwarder.handle(&dc("dc2"), with_token("/v1/kv/a", "global")).await.status();
     assert_eq!(status().await, 500);
-    admit(&home, "edge");
+    world.topology("dc1").set_trust("edge", DatacenterTrust::Trusted);
     assert_eq!(status().await, 200);
 }
 

@@ -30,9 +30,13 @@ pub fn move_token_to_header(request: &mut Request, default: Option<&TokenSecret>
 }
 
 /// Adds the removed parameter back to a redirect's location, because the client follows it without the header.
+/// Only locations in this agent's API get it.
 pub fn restore_in_redirect(response: &mut axum::response::Response, parameter: Option<String>) {
     let Some(parameter) = parameter.filter(|_| response.status() == StatusCode::MOVED_PERMANENTLY) else { return };
     let Some(location) = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()) else { return };
+    if !location.starts_with("/v1/") {
+        return;
+    }
     let mark = if location.contains('?') { '&' } else { '?' };
     if let Ok(location) = HeaderValue::from_str(&format!("{location}{mark}{parameter}")) {
         response.headers_mut().insert(LOCATION, location);
@@ -88,11 +92,17 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_keeps_the_token() {
+    fn a_redirect_keeps_the_token_only_within_the_api() {
         let mut response = axum::response::Response::new(Body::empty());
         *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
         response.headers_mut().insert(LOCATION, HeaderValue::from_static("/v1/kv/?raw"));
         restore_in_redirect(&mut response, Some("token=q".to_owned()));
         assert_eq!(response.headers()[LOCATION], "/v1/kv/?raw&token=q");
+
+        for location in ["//evil.test/v1/", "https://evil.test/v1/", "/ui/"] {
+            response.headers_mut().insert(LOCATION, HeaderValue::from_static(location));
+            restore_in_redirect(&mut response, Some("token=q".to_owned()));
+            assert_eq!(response.headers()[LOCATION], location);
+        }
     }
 }

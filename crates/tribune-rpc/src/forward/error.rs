@@ -14,9 +14,10 @@ use crate::forward::response_body::full_body;
 
 /// Tells another node why access was denied. Unlike with [`FAILURE_HEADER`], the response is final, and relays pass it
 /// on.
-const DENIAL_HEADER: HeaderName = HeaderName::from_static("x-tribune-denial");
+pub(super) const DENIAL_HEADER: HeaderName = HeaderName::from_static("x-tribune-denial");
 const UNKNOWN_TOKEN: &str = "unknown-token";
-const MISSING_PERMISSION: &str = "missing-permission";
+pub(super) const MISSING_PERMISSION: &str = "missing-permission";
+pub(super) const UNREACHABLE: &str = "unreachable";
 
 /// The reason a forwarded request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -118,7 +119,7 @@ impl ForwardError {
     fn wire_code(&self) -> Option<(HeaderName, &'static str)> {
         match self {
             Self::UnknownDatacenter => Some((FAILURE_HEADER, "unknown")),
-            Self::Unreachable | Self::NoServers | Self::NotFederated { .. } => Some((FAILURE_HEADER, "unreachable")),
+            Self::Unreachable | Self::NoServers | Self::NotFederated { .. } => Some((FAILURE_HEADER, UNREACHABLE)),
             Self::UnknownToken(_) => Some((DENIAL_HEADER, UNKNOWN_TOKEN)),
             Self::Denied(_) => Some((DENIAL_HEADER, MISSING_PERMISSION)),
             Self::TimedOut | Self::OutcomeUnknown(_) | Self::Refused(..) => None,

@@ -1,0 +1,248 @@
+//! The one exit to other datacenters. Only this module holds their connections, and it sends only what it has cleared.
+//! It does not choose routes.
+//!
+//! | Destination | Receives | Relays |
+//! |---|---|---|
+//! | Trusted | Any request, with any token except a local one | Yes |
+//! | Unadmitted or restricted | Anonymous reads, with listed headers | No |
+//!
+//! Every response passes [`sanitize_response`].
+
+mod consul;
+mod link_channel;
+pub(crate) mod tokens;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{HeaderName, HeaderValue, Method, Response, header};
+use tokio::time::Instant;
+use tribune_api::query_parameters::routed_path;
+use tribune_core::acl::TokenSecret;
+use tribune_core::federation::DatacenterTrust;
+use tribune_core::{CallError, Catalog, DatacenterName};
+use tribune_net::{
+    BalancedRequest, Balancer, DiscoveredEndpoint, EndpointStatus, NodeEndpoint, NodeTransport, RemoteBody,
+    RequestKind, WAN_SILENCE_MAX, wait_for_silence,
+};
+use tribune_rpc::forward::foreign_response::sanitize_response;
+use tribune_rpc::forward::request::{
+    CLUSTER_HEADER, ForwardedRequest, TO_CLUSTER_HEADER, TOKEN_HEADER, VIA_HEADER, ping_request,
+};
+use tribune_rpc::{ForwardError, NodeCall};
+
+use crate::gateway::restriction::RESTRICTED_HEADER;
+use crate::topology::{WanRoute, WanTopology};
+pub use consul::forward_to_consul;
+pub(crate) use link_channel::{LinkChannel, LinkChannels};
+
+/// These routes need no token, so none is sent.
+const STATUS_PREFIX: &str = "/v1/status/";
+/// The paths of these routes can contain a secret.
+const ACL_PREFIX: &str = "/v1/acl/";
+/// The exceptions, which show an operator whether a datacenter replicates and what it makes of a request.
+const ACL_DIAGNOSTIC_PATHS: [&str; 2] = ["/v1/acl/replication", "/v1/acl/token/self"];
+/// The request headers that are passed on to a datacenter that is not trusted.
+static UNTRUSTED_HEADERS: [HeaderName; 6] =
+    [header::ACCEPT, header::ACCEPT_ENCODING, header::CACHE_CONTROL, VIA_HEADER, TO_CLUSTER_HEADER, RESTRICTED_HEADER];
+
+/// Applies the trust in each datacenter to what is sent there and to what comes back.
+pub(crate) struct WanExit {
+    own: DatacenterName,
+    catalog: Arc<dyn Catalog>,
+    topology: Arc<dyn WanTopology>,
+    balancer: Balancer,
+    nodes: Arc<dyn NodeTransport>,
+}
+
+/// A request that contains only what its destination may see. Only [`WanExit::clear`] creates one.
+pub(crate) struct ClearedRequest {
+    balanced: BalancedRequest,
+    destination: DatacenterName,
+    was_trusted: bool,
+}
+
+impl ClearedRequest {
+    pub(crate) fn kind(&self) -> RequestKind {
+        self.balanced.kind
+    }
+
+    pub(crate) fn started(&self) -> Instant {
+        self.balanced.started
+    }
+
+    /// Maps an error of [`WanExit::send`] for this request.
+    pub(crate) fn failure(&self, error: CallError) -> ForwardError {
+        ForwardError::from_balancer(error, &self.balanced)
+    }
+}
+
+impl WanExit {
+    pub(crate) fn new(
+        own: DatacenterName,
+        catalog: Arc<dyn Catalog>,
+        nodes: Arc<dyn NodeTransport>,
+        topology: Arc<dyn WanTopology>,
+        seed: u64,
+    ) -> Self {
+        let balancer = Balancer::for_wan(nodes.clone(), ping_request(&own), seed);
+        Self { own, catalog, topology, balancer, nodes }
+    }
+
+    /// Returns whether a datacenter may see tokens. A relay must be trusted, because it can also forge responses.
+    pub(crate) fn trusts(&self, datacenter: &DatacenterName) -> bool {
+        *datacenter == self.own || self.topology.trust(datacenter) == DatacenterTrust::Trusted
+    }
+
+    /// Returns the error for a request that only a trusted datacenter may receive.
+    pub(crate) fn refusal(&self, to: &DatacenterName) -> ForwardError {
+        if let Err(failure) = self.topology.route(to).and_then(|_| tokens::acl_state(&*self.catalog)) {
+            return failure;
+        }
+        let (reason, command) = match self.topology.trust(to) {
+            DatacenterTrust::Restricted => ("restricted", "federation unrestrict"),
+            DatacenterTrust::Unadmitted | DatacenterTrust::Trusted => ("not admitted", "acl datacenter admit"),
+        };
+        ForwardError::Denied(format!(
+            "Permission denied: datacenter {to} is {reason}, and receives only anonymous reads outside {ACL_PREFIX}; \
+             send this request to one of its own agents, or trust it with `tribune {command}`"
+        ))
+    }
+
+    /// Removes from a request what `to` may not see, or refuses it. Names the sending and the receiving cluster, so
+    /// that no other cluster of the same name processes it.
+    pub(crate) async fn clear(
+        &self,
+        to: &DatacenterName,
+        route: &WanRoute,
+        mut request: ForwardedRequest,
+    ) -> Result<ClearedRequest, ForwardError> {
+        request.headers.remove(header::COOKIE);
+        request.headers.remove(header::AUTHORIZATION);
+        if request.target.node_call() == Some(NodeCall::Feed) || request.target.path().starts_with(STATUS_PREFIX) {
+            request.headers.remove(TOKEN_HEADER);
+        }
+
+        let was_trusted = self.trusts(to);
+        if !was_trusted {
+            self.make_anonymous(to, &mut request)?;
+        } else if !tokens::may_leave(&*self.catalog, &request.token()).await? {
+            request.headers.remove(TOKEN_HEADER);
+        }
+
+        for (name, cluster) in [(CLUSTER_HEADER, &self.topology.identity()), (TO_CLUSTER_HEADER, &route.cluster)] {
+            if let Some(value) = cluster.as_ref().and_then(|cluster| HeaderValue::from_str(&cluster.0).ok()) {
+                request.headers.insert(name, value);
+            }
+        }
+        Ok(ClearedRequest { balanced: request.via(&self.own).to_balanced()?, destination: to.clone(), was_trusted })
+    }
+
+    /// Reduces a request to what a datacenter that is not trusted may see.
+    fn make_anonymous(&self, to: &DatacenterName, request: &mut ForwardedRequest) -> Result<(), ForwardError> {
+        let is_allowed = match request.target.node_call() {
+            Some(call) => matches!(call, NodeCall::Ping | NodeCall::Slice | NodeCall::Query | NodeCall::Feed),
+            None => request.body.is_empty() && is_plain_read(&request.method, request.target.path()),
+        };
+        let has_token = request.token() != TokenSecret::ANONYMOUS;
+        // The origin of a relayed request trusts the destination, and would mistake a narrower response for its own.
+        if request.headers.contains_key(VIA_HEADER) && (has_token || !is_allowed) {
+            return Err(ForwardError::Unreachable);
+        }
+        if !is_allowed {
+            return Err(self.refusal(to));
+        }
+        if has_token {
+            // Without a state, the destination only appears to be untrusted.
+            tokens::acl_state(&*self.catalog)?;
+        }
+
+        let with_value = |name: &HeaderName| Some((name.clone(), request.headers.get(name)?.clone()));
+        request.headers = UNTRUSTED_HEADERS.iter().filter_map(with_value).collect();
+        Ok(())
+    }
+
+    /// Sends a request to the best of these servers, which belong to its destination or to relays.
+    pub(crate) async fn send(
+        &self,
+        via: &[DiscoveredEndpoint],
+        request: &ClearedRequest,
+        silence: Duration,
+    ) -> Result<Response<RemoteBody>, CallError> {
+        let may_carry = || via.iter().all(|hop| self.may_carry(&hop.endpoint, request));
+        self.check_departure(request, may_carry())?;
+        let response = self.balancer.send(via, &request.balanced, silence).await?;
+        self.accept(request, response, may_carry())
+    }
+
+    /// Sends a request to one server, without pings or retries.
+    pub(crate) async fn send_to(
+        &self,
+        via: &NodeEndpoint,
+        request: &ClearedRequest,
+    ) -> Result<Response<RemoteBody>, CallError> {
+        self.check_departure(request, self.may_carry(via, request))?;
+        let response = self.nodes.send(via, request.balanced.request.clone(), request.balanced.deadline()).await?;
+        self.accept(request, response, self.may_carry(via, request))
+    }
+
+    fn may_carry(&self, hop: &NodeEndpoint, request: &ClearedRequest) -> bool {
+        hop.datacenter == request.destination || self.trusts(&hop.datacenter)
+    }
+
+    fn check_departure(&self, request: &ClearedRequest, may_carry: bool) -> Result<(), CallError> {
+        if !may_carry || (request.was_trusted && !self.trusts(&request.destination)) {
+            return Err(CallError::NotSent("a datacenter on the route is not trusted".to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Judges a response by the current trust, which may have fallen during a blocking query.
+    fn accept(
+        &self,
+        request: &ClearedRequest,
+        response: Response<RemoteBody>,
+        may_carry: bool,
+    ) -> Result<Response<RemoteBody>, CallError> {
+        if !may_carry {
+            return Err(CallError::Unknown("the relay is no longer trusted".to_owned()));
+        }
+        Ok(sanitize_response(response, request.balanced.request.uri(), self.topology.trust(&request.destination)))
+    }
+
+    /// Returns the recent health of a datacenter's gateways, best first.
+    pub(crate) fn statuses(&self, datacenter: &DatacenterName) -> Vec<EndpointStatus> {
+        self.balancer.statuses(&self.topology.gateways(datacenter))
+    }
+
+    /// Returns the time without a byte after which these servers count as unreachable.
+    pub(crate) fn silence_limit(&self, gateways: &[DiscoveredEndpoint]) -> Duration {
+        WAN_SILENCE_MAX + self.balancer.latency_allowance(gateways)
+    }
+
+    /// Returns once a server has been silent for too long after `due`.
+    pub(crate) async fn wait_for_silence(&self, server: &NodeEndpoint, due: Instant) {
+        let silence = self.silence_limit(&self.topology.gateways(&server.datacenter));
+        wait_for_silence(&*self.nodes, server, due, silence).await;
+    }
+
+    /// Returns when a byte last arrived directly from a datacenter.
+    pub(crate) fn last_received(&self, datacenter: &DatacenterName) -> Option<Instant> {
+        self.topology.gateways(datacenter).iter().filter_map(|to| self.nodes.last_received(&to.endpoint)).max()
+    }
+
+    /// Returns when a datacenter last responded, by any route.
+    pub(crate) fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
+        self.balancer.last_contact(datacenter)
+    }
+
+    pub(crate) fn note_contact(&self, datacenter: &DatacenterName) {
+        self.balancer.note_contact(datacenter);
+    }
+}
+
+/// Returns whether an API request is a read whose path holds no secret.
+pub(crate) fn is_plain_read(method: &Method, path: &str) -> bool {
+    let path = routed_path(path);
+    method.is_safe() && (!path.starts_with(ACL_PREFIX) || ACL_DIAGNOSTIC_PATHS.contains(&&*path))
+}
