@@ -53,6 +53,13 @@ class Agents(unittest.TestCase):
             self.assertEqual((pod.restarts, list(pod.volumes["ca"].files)), (0, ["ca.crt"]))
             self.assertIn("obtained an auto_encrypt certificate", pod.log())
 
+    def test_an_agent_token_writes_only_its_own_node(self):
+        tokens = {token["NodeIdentities"][0]["NodeName"]: token["AccessorID"] for token in self.login_tokens()}
+        self.assertEqual({*tokens}, {*NODES})
+        stolen = self.registry.using(self.registry.get(f"acl/token/{tokens['node-a']}")["SecretID"])
+        for node in ("node-d", "database"):
+            self.assertEqual(stolen.status("PUT", "catalog/register", {"Node": node, "Address": "192.0.2.1"}), 403)
+
     def test_host_ports_serve_http_dns_and_xds(self):
         self.register("web")
         self.assertEqual(dig(NODES["node-a"], "web.service.consul", "-p8600", "+tcp"), [NODES["node-a"]])
@@ -93,8 +100,8 @@ class Agents(unittest.TestCase):
         self.release.wait_until_healthy(1)
         until("a write through an agent", lambda: self.agent.put("kv/key", 1))
 
-    def test_disabling_agents_removes_their_binding_rule(self):
-        self.assertEqual(len(self.registry.get("acl/binding-rules")), 1)
+    def test_disabling_agents_removes_their_binding_rules(self):
+        self.assertEqual(len(self.registry.get("acl/binding-rules")), 2)
         self.release.apply(agents={"enabled": False})
         becomes(lambda: self.registry.get("acl/binding-rules"), [])
 

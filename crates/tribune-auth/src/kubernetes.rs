@@ -14,6 +14,8 @@ const POD_CA_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt"
 
 /// The annotation of a service account that replaces its name in a login.
 const SERVICE_NAME_ANNOTATION: &str = "consul.hashicorp.com/service-name";
+/// The field of a review that names the node of the token's pod, since Kubernetes 1.30.
+const NODE_NAME_EXTRA: &str = "authentication.kubernetes.io/node-name";
 /// Timeout for the calls of one login.
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response during a login, in bytes. Annotations are limited to half of this.
@@ -119,6 +121,7 @@ fn read_review(status: &Value, audiences: &[String]) -> Result<ServiceAccountCla
         name: name.to_owned(),
         object_name: name.to_owned(),
         uid,
+        node_name: status["user"]["extra"][NODE_NAME_EXTRA][0].as_str().unwrap_or_default().to_owned(),
     })
 }
 
@@ -168,5 +171,13 @@ mod tests {
         assert_eq!(read(true, account, &[], &["a"]), None);
         assert_eq!(read(true, "admin", &[], &[]), None);
         assert_eq!(read(true, "system:serviceaccount:shop:../secrets/x", &[], &[]), None);
+    }
+
+    #[test]
+    fn a_review_names_the_node_of_a_pod() {
+        let mut status = json!({"authenticated": true, "user": {"username": "system:serviceaccount:shop:web"}});
+        assert_eq!(read_review(&status, &[]).unwrap().node_name, "");
+        status["user"]["extra"] = json!({"authentication.kubernetes.io/node-name": ["a.internal"]});
+        assert_eq!(read_review(&status, &[]).unwrap().node_name, "a.internal");
     }
 }

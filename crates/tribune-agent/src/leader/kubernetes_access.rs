@@ -23,8 +23,8 @@ const FIRST_RULE_ID: u128 = 0x6b75_6265_726e_4574_a573_0000_0000_0000;
 const DESCRIPTION: &str = "Created for acl.kubernetes";
 
 const AGENT_POLICY: &str = "kubernetes-agent";
-/// Kubernetes node names contain dots, which node identities do not allow, so the policy covers all nodes.
-const AGENT_RULES: &str = r#"node_prefix "" { policy = "write" }
+/// What DNS needs. An agent writes its own node with a node identity.
+const AGENT_RULES: &str = r#"node_prefix "" { policy = "read" }
 service_prefix "" { policy = "read" }
 query_prefix "" { policy = "read" }
 "#;
@@ -59,6 +59,7 @@ pub(super) fn due_changes(
         (&settings.agent_account, BindType::Policy, AGENT_POLICY),
         (&settings.sync_account, BindType::Policy, SYNC_POLICY),
         (&settings.sync_account, BindType::Node, settings.sync_node.as_str()),
+        (&settings.agent_account, BindType::Node, "${serviceaccount.node_name}"),
     ];
     let rules = rules.into_iter().zip(FIRST_RULE_ID..).filter_map(|((account, bind_type, name), id)| {
         let id = AclId::from_bytes(id.to_be_bytes());
@@ -131,7 +132,7 @@ fn binding_rule(id: AclId, (namespace, name): &(String, String), bind_type: Bind
 #[cfg(test)]
 mod tests {
     use tribune_api::acl::anonymous_token;
-    use tribune_core::acl::{LoginClaims, ServiceAccountClaims};
+    use tribune_core::acl::{AccessLevel, LoginClaims, Resource, Rule, ServiceAccountClaims};
     use tribune_core::{Command, DatacenterName, Index, State};
 
     use super::*;
@@ -169,5 +170,35 @@ mod tests {
         assert!(state.acl().token_by_secret(&TokenSecret::new("dns")).is_some_and(|token| !token.is_local));
         settle(&mut state, &KubernetesAclSettings { sync_account: None, ..settings });
         assert_eq!(granted(&state, "tribune"), (0, 0));
+    }
+
+    #[test]
+    fn an_agent_may_write_only_the_node_of_its_pod() {
+        let mut state = State::default();
+        apply(&mut state, AclChange::Put { object: AclObject::Token(anonymous_token(Timestamp(0))), is_new: true });
+        let settings = KubernetesAclSettings {
+            agent_account: Some(("tribune".into(), "agent".into())),
+            sync_account: None,
+            sync_node: String::new(),
+            dns_token: None,
+        };
+        settle(&mut state, &settings);
+        let log_in = |node: &str| {
+            let account = ServiceAccountClaims {
+                namespace: "tribune".into(),
+                object_name: "agent".into(),
+                node_name: node.into(),
+                ..Default::default()
+            };
+            let claims = LoginClaims { service_account: Some(account), ..LoginClaims::default() };
+            state.acl().grants_of_login("kubernetes", &claims, &DatacenterName::new("dc1").unwrap())
+        };
+
+        let grants = log_in("ip-10-0-0-1.ec2.internal").unwrap().grants;
+        let nodes: Vec<_> = grants.node_identities.iter().map(|it| it.node.as_str()).collect();
+        assert_eq!(nodes, ["ip-10-0-0-1.ec2.internal"]);
+        let reads = [Resource::Node, Resource::Service, Resource::Query].map(|it| Rule::for_all(it, AccessLevel::Read));
+        assert!(state.acl().policy(&grants.policies[0]).unwrap().rules.iter().all(|rule| reads.contains(rule)));
+        assert!(log_in("").is_err(), "a token that is not bound to a pod");
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use smol_str::SmolStr;
-use tribune_core::acl::{AclId, AclPolicy, Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy, is_identity_name};
+use tribune_core::acl::{AclId, AclPolicy, Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy, is_identity_name, is_node_identity_name};
 use tribune_core::state::AclTable;
 
 use super::NAME_CHARS;
@@ -191,7 +191,7 @@ fn merge_nodes(nodes: &[(String, String)], owner: GrantOwner) -> Result<Vec<Node
         let refusal = match (node.as_str(), datacenter.as_str()) {
             ("", _) => format!("Node identity is missing the node name field {}", owner.error_suffix()),
             (_, "") => format!("Node identity is missing the datacenter field {}", owner.error_suffix()),
-            (node, _) if !is_identity_name(node) => format!("Node identity has an invalid name. {NAME_CHARS}"),
+            (node, _) if !is_node_identity_name(node) => format!("Node identity has an invalid name. {NAME_CHARS}"),
             _ => {
                 merged.insert(NodeIdentity { node: node.into(), datacenter: datacenter.into() });
                 continue;

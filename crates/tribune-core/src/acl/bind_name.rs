@@ -1,7 +1,7 @@
 //! Validation and interpolation of bind names, which contain placeholders for claims, such as `${value.x}`.
 
 use super::auth_method::BindType;
-use super::grants::{PolicyTemplate, is_identity_name};
+use super::grants::{PolicyTemplate, is_identity_name, is_node_identity_name};
 
 /// Maximum lengths of role and policy names, in bytes.
 const ROLE_NAME_BYTES_MAX: usize = 256;
@@ -60,7 +60,8 @@ impl BindType {
     fn accepts(self, name: &str) -> bool {
         let is_plain = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         match self {
-            Self::Service | Self::Node => is_identity_name(name),
+            Self::Service => is_identity_name(name),
+Self::Node => is_node_identity_name(name),
             Self::Role => (1..=ROLE_NAME_BYTES_MAX).contains(&name.len()) && is_plain(name),
             Self::Policy => {
                 (1..=POLICY_NAME_BYTES_MAX).contains(&name.len())

@@ -23,7 +23,7 @@ pub struct Grants {
 /// Maximum length of an identity name, in bytes.
 const IDENTITY_NAME_BYTES_MAX: usize = 256;
 
-/// Returns whether `name` is a valid service or node identity name: lowercase letters, digits, and interior `-` or `_`.
+/// Returns whether `name` is a valid service identity name: lowercase letters, digits, and interior `-` or `_`.
 pub fn is_identity_name(name: &str) -> bool {
     let is_outer = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = name.as_bytes();
@@ -31,6 +31,11 @@ pub fn is_identity_name(name: &str) -> bool {
         && bytes.first().is_some_and(is_outer)
         && bytes.last().is_some_and(is_outer)
         && bytes.iter().all(|byte| is_outer(byte) || b"-_".contains(byte))
+}
+
+/// Returns whether `name` is a valid node identity name. Unlike in Consul it may have dots, as Kubernetes nodes do.
+pub fn is_node_identity_name(name: &str) -> bool {
+    name.len() <= IDENTITY_NAME_BYTES_MAX && name.split('.').all(is_identity_name)
 }
 
 /// Shorthand for the rules that a service needs.

@@ -30,6 +30,8 @@ pub struct ServiceAccountClaims {
     pub object_name: String,
     /// Its UID.
     pub uid: String,
+    /// The node of the pod to which the token is bound, or empty.
+    pub node_name: String,
 }
 
 impl LoginClaims {
@@ -51,6 +53,7 @@ impl ServiceAccountClaims {
             "name" => Some(&self.name),
             "object_name" => Some(&self.object_name),
             "uid" => Some(&self.uid),
+"node_name" => Some(&self.node_name),
             _ => None,
         }
     }
@@ -64,6 +67,7 @@ impl Filterable for ServiceAccountClaims {
             FilterField { name: "name", field_type: FilterFieldType::Text },
             FilterField { name: "object_name", field_type: FilterFieldType::Text },
             FilterField { name: "uid", field_type: FilterFieldType::Text },
+            FilterField { name: "node_name", field_type: FilterFieldType::Text },
         ]),
     }];
 
