@@ -445,7 +445,7 @@ paths:
           explode: false
           schema:
             type: array
-            items: {type: string, enum: [node, instance, check, key, session, acl, leader, datacenter]}
+            items: {type: string, enum: [node, instance, check, key, session, acl, config, leader, datacenter]}
         - name: node
           in: query
           description: Return only changes on these nodes. Can be repeated.
@@ -987,7 +987,7 @@ components:
         Time: {type: string, format: date-time, description: When the responding server recorded the change.}
         Kind:
           type: string
-          enum: [node, instance, check, key, session, acl, leader, datacenter, gap]
+          enum: [node, instance, check, key, session, acl, config, leader, datacenter, gap]
           description: A `gap` marks a period for which this server has no complete record.
         What:
           type: string
@@ -1016,9 +1016,11 @@ components:
         Reason: {type: string, description: Why the session ended.}
         Term: {type: integer, format: int64, description: The Raft term of the new leader.}
         Datacenter: {type: string, description: The remote datacenter whose reachability changed.}
-        Object: {type: string, enum: [token, policy, role, auth-method, binding-rule, admission]}
+        Object:
+          type: string
+          enum: [token, policy, role, auth-method, binding-rule, admission, sameness-group, exported-services, restriction]
         ObjectID: {type: string, description: "The ID of the ACL object; for a token, its accessor ID."}
-        ObjectName: {type: string, description: The name or description of the ACL object.}
+        ObjectName: {type: string, description: The name or description of the ACL object or setting.}
         Author:
           type: object
           description: The client that requested the change. Requires `acl:read`. Unknown fields are empty.
@@ -1026,9 +1028,11 @@ components:
           properties:
             AccessorID: {type: string}
             Description: {type: string, description: The token's description at the time of the change.}
-            Address: {type: string, description: The address from which the client connected.}
-            Agent: {type: string, description: The agent that received the request.}
-            Datacenter: {type: string, description: That agent's datacenter.}
+            Address: {type: string, description: The address from which a server received the request.}
+            Agent: {type: string, description: The server to which the client sent the request.}
+            Datacenter: {type: string, description: The datacenter in which the request entered.}
+            ReportedAddress: {type: string, description: The client's address according to the forwarding node.}
+            ReportedAgent: {type: string, description: The receiving agent according to the forwarding node.}
 
     CheckStatusTime:
       type: object

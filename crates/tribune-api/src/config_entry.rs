@@ -107,7 +107,7 @@ impl<'a> From<&'a Versioned<ConfigEntry>> for ConfigEntryJson<'a> {
         };
 
         Self {
-            kind: kind_name(entry.kind()),
+            kind: entry.kind().as_str(),
             name: &entry.name,
             content,
             meta: entry.meta.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect(),
@@ -124,26 +124,18 @@ impl<'a> From<&'a ServiceExport> for ServiceExportJson<'a> {
     }
 }
 
-/// Returns Consul's name of a kind.
-pub fn kind_name(kind: ConfigKind) -> &'static str {
-    match kind {
-        ConfigKind::SamenessGroup => "sameness-group",
-        ConfigKind::ExportedServices => "exported-services",
-    }
-}
-
 /// Parses the kind of a read. Returns `None` for a Consul kind that cannot be stored, and 400 for any other name.
 pub fn parse_kind(name: &str) -> Result<Option<ConfigKind>, ApiError> {
     if !CONFIG_KINDS.contains(&name) {
         return Err(ApiError::bad_request(format!("invalid config entry kind: {name:.64}")));
     }
-    Ok(STORED_KINDS.into_iter().find(|kind| kind_name(*kind) == name))
+    Ok(STORED_KINDS.into_iter().find(|kind| kind.as_str() == name))
 }
 
 /// Parses the kind of a write. Returns 501 for a Consul kind that cannot be stored.
 pub fn parse_stored_kind(name: &str) -> Result<ConfigKind, ApiError> {
     parse_kind(name)?.ok_or_else(|| {
-        let supported = STORED_KINDS.map(kind_name).join(" and ");
+        let supported = STORED_KINDS.map(|kind| kind.as_str()).join(" and ");
         let text = format!("configuration entries of kind {name}: not supported by this version of Tribune");
         ApiError::new(501, format!("{text}, which stores only {supported}"))
     })

@@ -119,13 +119,13 @@ pub struct PastChangeBody {
     /// The remote datacenter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub datacenter: Option<String>,
-    /// The kind of ACL object: `token`, `policy`, `role`, `auth-method`, `binding-rule` or `admission`.
+    /// The kind of ACL object or setting, such as `token` or `sameness-group`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub object: Option<String>,
     /// The ACL object's ID: for a token, its accessor ID.
     #[serde(rename = "ObjectID", skip_serializing_if = "Option::is_none")]
     pub object_id: Option<String>,
-    /// The ACL object's name or description.
+    /// The object's name or description.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub object_name: Option<String>,
     /// The client that requested the change. Requires `acl:read`.
@@ -142,24 +142,42 @@ pub struct AuthorBody {
     pub accessor_id: String,
     /// The token's description at the time of the change.
     pub description: String,
-    /// The address of its connection.
+    /// The address from which a server received the request: that of the client, or of the node that forwarded it.
     pub address: String,
-    /// The agent that received the request.
+    /// The server of this datacenter that received the request, if the client sent it there.
     pub agent: String,
-    /// That agent's datacenter.
+    /// The datacenter in which the request entered.
     pub datacenter: String,
+    /// The client's address according to the node that forwarded the request.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub reported_address: String,
+    /// The agent that received the request according to the node that forwarded it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub reported_agent: String,
+}
+
+impl AuthorBody {
+    /// Describes the origin of a forwarded request, as a continuation of its address.
+    pub fn describe_forwarding(&self) -> Option<String> {
+        let Self { datacenter, reported_address, reported_agent, .. } = self;
+        let client = if reported_address.is_empty() { String::new() } else { format!("from {reported_address} ") };
+        (!reported_agent.is_empty()).then(|| format!("in {datacenter} (reported: {client}via {reported_agent})"))
+    }
 }
 
 impl From<&ChangeAuthor> for AuthorBody {
     fn from(author: &ChangeAuthor) -> Self {
         let agent = author.agent.as_ref().map(|(node, datacenter)| (node.to_string(), datacenter.to_string()));
         let (agent, datacenter) = agent.unwrap_or_default();
+        let (agent, reported_agent) = if author.is_reported { (String::new(), agent) } else { (agent, String::new()) };
         Self {
             accessor_id: author.accessor.as_ref().map(ToString::to_string).unwrap_or_default(),
             description: author.description.to_string(),
             address: author.address.map(|address| address.to_string()).unwrap_or_default(),
             agent,
             datacenter,
+            reported_address: author.reported_address.map(|address| address.to_string()).unwrap_or_default(),
+            reported_agent,
         }
     }
 }
@@ -211,6 +229,12 @@ impl PastChangeBody {
                 what: what.as_str().to_owned(),
                 object: Some(object.to_string()),
                 object_id: Some(id.to_string()),
+                object_name: non_empty(name),
+                ..base.with_values(value.as_ref(), previous.as_ref())
+            },
+            Change::Config { object, name, what, value, previous } => Self {
+                what: what.as_str().to_owned(),
+                object: Some(object.to_string()),
                 object_name: non_empty(name),
                 ..base.with_values(value.as_ref(), previous.as_ref())
             },

@@ -71,7 +71,7 @@ pub mod convert;
 pub use address_translation::AddressTranslation;
 pub use error::ApiError;
 pub use json::Layout;
-pub use origin::{EntrySettings, OriginAgent};
+pub use origin::{EntrySettings, OriginAgent, WriterAddress};
 pub use query_parameters::{QueryParameters, ReadOptions};
 pub use tribune_core::duration::{self, GoDuration};
 

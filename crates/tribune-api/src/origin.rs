@@ -23,7 +23,32 @@ pub struct OriginAgent {
     /// For a write, the address of the client's connection to the agent. Unlike `X-Forwarded-For`, which selects the
     /// nearest instances of a read, the client cannot choose it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub writer: Option<IpAddr>,
+    pub writer: Option<WriterAddress>,
+}
+
+/// Where a write came from, and who says so.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum WriterAddress {
+    /// The client connected from this address to this node, or to another server of this datacenter.
+    Observed(IpAddr),
+    /// A client agent or another datacenter forwarded the write. Its certificate does not prove the agent's name.
+    Reported {
+        /// The address from which the forwarding node connected.
+        peer: Option<IpAddr>,
+        /// The client's address according to that node.
+        client: Option<IpAddr>,
+    },
+}
+
+impl WriterAddress {
+    /// Returns the client's address, whether observed or reported.
+    pub fn client(self) -> Option<IpAddr> {
+        match self {
+            Self::Observed(address) => Some(address),
+            Self::Reported { client, .. } => client,
+        }
+    }
 }
 
 /// The settings that are taken from the agent at which a request entered, not from the server that handles it. A

@@ -127,6 +127,19 @@ pub enum Change {
         /// The previous definition, or `None` if the object is new.
         previous: Option<ChangedValue>,
     },
+    /// A setting that directs traffic between datacenters was added, changed or removed.
+    Config {
+        /// The kind of setting: `sameness-group`, `exported-services` or `restriction`.
+        object: SmolStr,
+        /// The name of the entry, or the restricted pattern.
+        name: SmolStr,
+        /// The kind of change.
+        what: RecordChange,
+        /// The new definition, if there is one.
+        value: Option<ChangedValue>,
+        /// The previous definition, if there was one.
+        previous: Option<ChangedValue>,
+    },
 }
 
 /// The client that requested a change. It travels next to the command and has no effect on the state.
@@ -137,10 +150,16 @@ pub struct ChangeAuthor {
     pub accessor: Option<AclId>,
     /// The token's description at the time of the change. Each server looks it up, so it is empty in the log.
     pub description: SmolStr,
-    /// The address of the client's connection, if it used the HTTP API over TCP.
+    /// The address from which a server of this datacenter received the request, if over TCP.
     pub address: Option<IpAddr>,
     /// The agent that received the request, and its datacenter.
     pub agent: Option<(NodeName, DatacenterName)>,
+    /// Whether a client agent or another datacenter forwarded the request. The agent's name is then only its claim.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_reported: bool,
+    /// The client's address according to the node that forwarded the request. Requires `is_reported`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reported_address: Option<IpAddr>,
 }
 
 /// The kind of change to a catalog record.
@@ -155,6 +174,15 @@ pub enum RecordChange {
 }
 
 impl RecordChange {
+    /// Returns the change between two different versions of a record.
+    pub(crate) fn between<T>(old: Option<&T>, new: Option<&T>) -> Self {
+        match (old, new) {
+            (None, _) => Self::Added,
+            (_, None) => Self::Removed,
+            _ => Self::Changed,
+        }
+    }
+
     /// Returns the name used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -252,11 +280,13 @@ pub enum ChangeKind {
     DatacenterLink,
     /// [`Change::Acl`].
     Acl,
+    /// [`Change::Config`].
+    Config,
 }
 
 impl ChangeKind {
     /// All kinds.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Node,
         Self::Instance,
         Self::Check,
@@ -265,6 +295,7 @@ impl ChangeKind {
         Self::Leader,
         Self::DatacenterLink,
         Self::Acl,
+        Self::Config,
     ];
 
     /// Returns the name used in the API.
@@ -278,6 +309,7 @@ impl ChangeKind {
             Self::Leader => "leader",
             Self::DatacenterLink => "datacenter",
             Self::Acl => "acl",
+Self::Config => "config",
         }
     }
 }
@@ -294,6 +326,7 @@ impl Change {
             Self::Leader { .. } => ChangeKind::Leader,
             Self::DatacenterLink { .. } => ChangeKind::DatacenterLink,
             Self::Acl { .. } => ChangeKind::Acl,
+Self::Config { .. } => ChangeKind::Config,
         }
     }
 
@@ -305,7 +338,7 @@ impl Change {
             | Self::Check { node, .. }
             | Self::Session { node, .. } => Some(node),
             Self::Leader { node, .. } => node.as_ref(),
-            Self::Key { .. } | Self::DatacenterLink { .. } | Self::Acl { .. } => None,
+            Self::Key { .. } | Self::DatacenterLink { .. } | Self::Acl { .. } | Self::Config { .. } => None,
         }
     }
 
@@ -319,7 +352,7 @@ impl Change {
             | Self::Session { .. }
             | Self::Leader { .. }
             | Self::DatacenterLink { .. }
-            | Self::Acl { .. } => None,
+            | Self::Acl { .. } | Self::Config { .. } => None,
         }
     }
 
@@ -333,7 +366,7 @@ impl Change {
             | Self::Session { .. }
             | Self::Leader { .. }
             | Self::DatacenterLink { .. }
-            | Self::Acl { .. } => None,
+            | Self::Acl { .. } | Self::Config { .. } => None,
         }
     }
 
@@ -346,6 +379,9 @@ impl Change {
             // `/v1/catalog/datacenters` lists the datacenters to every caller.
             Self::DatacenterLink { .. } => true,
             Self::Acl { .. } => authority.allows(Resource::Acl, "", Access::Read),
+            Self::Config { .. } => {
+                [Resource::Operator, Resource::Mesh].into_iter().all(|it| authority.allows(it, "", Access::Read))
+            }
             Self::Node { node, .. } | Self::Instance { node, .. } | Self::Check { node, .. } => {
                 authority.may_read_node(node)
                     && self.service().is_none_or(|service| authority.may_read_service(service))

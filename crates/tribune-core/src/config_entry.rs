@@ -104,7 +104,32 @@ pub enum ConfigRefusal {
     TooMany,
 }
 
+impl ConfigKind {
+    /// Returns the name used in the API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::SamenessGroup => "sameness-group",
+            Self::ExportedServices => "exported-services",
+        }
+    }
+}
+
 impl ConfigEntry {
+    /// Describes the settings for the history, so that two versions can be compared line by line.
+    pub(crate) fn definition_text(&self) -> String {
+        let lines = match &self.content {
+            ConfigContent::SamenessGroup(group) => vec![
+                format!("default for failover: {}", group.is_default_for_failover),
+                format!("include local: {}", group.includes_local),
+                format!("members: {}", group.members.join(", ")),
+            ],
+            ConfigContent::ExportedServices(exports) => {
+                exports.0.iter().map(|export| format!("{}: {}", export.service, export.consumers.join(", "))).collect()
+            }
+        };
+        lines.iter().map(|line| line.replace(char::is_control, " ") + "\n").collect()
+    }
+
     /// Returns the entry's kind.
     pub fn kind(&self) -> ConfigKind {
         match self.content {

@@ -22,7 +22,7 @@ use tower::ServiceExt;
 use tribune_core::DatacenterName;
 use tribune_net::{ClientAddress, PeerIdentity, PeerRole};
 use tribune_rpc::forward::error::ForwardError;
-use tribune_rpc::forward::origin_header::accept_origin;
+use tribune_rpc::forward::origin_header::accept_reported_origin;
 use tribune_rpc::forward::request::{self, CLUSTER_HEADER, FROM_HEADER, ForwardedRequest, TO_CLUSTER_HEADER};
 use tribune_rpc::forward::target::{NodeCall, RequestTarget};
 
@@ -189,7 +189,7 @@ impl Gateway {
         let payer = self.payer(from, &claims);
         let mut permit = self.limits.acquire(&payer, class)?;
         metrics::counter!("tribune.wan.answered", "datacenter" => from.to_string()).increment(1);
-        accept_origin(&mut request);
+        accept_reported_origin(&mut request, &payer);
 
         let client: Option<ClientAddress> = request.extensions().get().copied();
         if call.is_none() && self.forwarder.topology().is_restricted(from) {

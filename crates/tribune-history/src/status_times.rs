@@ -85,7 +85,7 @@ impl StatusTimes {
             | Change::Session { .. }
             | Change::Leader { .. }
             | Change::DatacenterLink { .. }
-            | Change::Acl { .. } => {}
+            | Change::Acl { .. } | Change::Config { .. } => {}
         }
     }
 

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use tribune_api::{ApiError, Layout, json};
+use tribune_api::{ApiError, Layout, WriterAddress, json};
 use tribune_core::acl::ANONYMOUS_TOKEN;
 use tribune_core::{Authority, ChangeAuthor, Command, CommandOutcome, DatacenterName, State};
 
@@ -57,11 +57,17 @@ impl Authorized<ServerContext> {
 
     /// Returns the caller as the history names it.
     pub(crate) fn author(&self) -> ChangeAuthor {
-        ChangeAuthor {
+        let author = ChangeAuthor {
             accessor: if let Authority::Token(token) = &self.authority { token.accessor.clone() } else { None },
-            address: self.origin.writer,
             agent: Some((self.origin.node.clone(), self.origin.datacenter.clone())),
             ..ChangeAuthor::default()
+        };
+        match self.origin.writer {
+            None => author,
+            Some(WriterAddress::Observed(address)) => ChangeAuthor { address: Some(address), ..author },
+            Some(WriterAddress::Reported { peer, client }) => {
+                ChangeAuthor { address: peer, is_reported: true, reported_address: client, ..author }
+            }
         }
     }
 

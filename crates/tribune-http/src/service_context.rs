@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use http::{Extensions, Method};
-use tribune_api::OriginAgent;
+use tribune_api::{OriginAgent, WriterAddress};
 use tribune_core::{Authorizer, NoAccessControl};
 use tribune_net::ClientAddress;
 
@@ -44,7 +44,8 @@ impl ServiceContext {
     pub(crate) fn origin_with_writer(&self, method: &Method, request: &Extensions) -> Arc<OriginAgent> {
         match (request.get::<Arc<OriginAgent>>(), request.get::<ClientAddress>()) {
             (None, Some(ClientAddress(address))) if method != Method::GET => {
-                Arc::new(OriginAgent { writer: Some(address.to_canonical()), ..OriginAgent::clone(&self.own) })
+                let writer = Some(WriterAddress::Observed(address.to_canonical()));
+Arc::new(OriginAgent { writer, ..OriginAgent::clone(&self.own) })
             }
             (origin, _) => Arc::clone(origin.unwrap_or(&self.own)),
         }

@@ -15,7 +15,7 @@ pub use calls::{CallRequest, CallSpec, NodeCall, NodeCaller, RemoteProvisionalCa
 pub use catalog_cache::{CatalogCache, CatalogCacheConfig};
 pub use forward::error::ForwardError;
 pub use forward::fetcher::ForwardingConfig;
-pub use forward::origin_header::{accept_origin, write_origin};
+pub use forward::origin_header::{accept_origin, accept_reported_origin, write_origin};
 pub use forward::target::{is_api_path, remote_datacenter};
 pub use remote_catalog::RemoteCatalog;
 pub use uplink::Uplink;

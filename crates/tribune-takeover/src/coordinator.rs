@@ -3,11 +3,13 @@
 //! Jobs are not replicated. A leader that finds a pause without a job ends it, in favor of the registry in charge.
 
 mod attempt;
+mod callers;
 mod findings;
 mod run;
 mod undo;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,12 +24,14 @@ use tribune_api::takeover::{TakeoverAction, TakeoverJob};
 use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_core::takeover::{ActiveRegistry, TakeoverState};
 use tribune_core::{Authority, Authorizer, CheckId, Command, CommandOutcome, DatacenterName, ServiceInstance, State};
+use tribune_net::PeerRole;
 use tribune_raft::{RaftRole, Replica};
 
 use crate::consul_api::ConsulApi;
 use crate::marker::TakeoverMarker;
 use crate::messages::{AgentInstruction, AgentReport, LeaderCall, LeaderReply, TakeoverMember, TakeoverRequest};
 use attempt::TakeoverAttempt;
+use callers::NameReservations;
 
 /// Maximum number of finished jobs that can still be read.
 const JOBS_MAX: usize = 8;
@@ -53,7 +57,7 @@ pub struct CoordinatorConfig {
     pub authorizer: Arc<dyn Authorizer>,
     /// The Consul agent on this host.
     pub consul: ConsulApi,
-    /// Returns the members of Tribune's gossip pool.
+    /// Returns the members of Tribune's gossip pool that have not left.
     pub members: Box<dyn Fn() -> Vec<TakeoverMember> + Send + Sync>,
 }
 
@@ -68,7 +72,11 @@ pub struct TakeoverCoordinator {
     reports: watch::Sender<BTreeMap<String, Option<ReceivedReport>>>,
     jobs: Mutex<JobQueue>,
     job_added: Notify,
+    find_member: MemberFinder,
+    names: Mutex<NameReservations>,
 }
+
+type MemberFinder = Box<dyn Fn(&str) -> Option<TakeoverMember> + Send + Sync>;
 
 /// A report with the instruction that it is for.
 type ReceivedReport = (AgentInstruction, Arc<AgentReport>);
@@ -97,10 +105,10 @@ pub(crate) fn poll_wait(followed: Option<AgentInstruction>) -> Duration {
 }
 
 impl TakeoverCoordinator {
-    /// Creates a coordinator, which does nothing until [`Self::run`].
-    pub fn new(replica: Replica, config: Option<CoordinatorConfig>) -> Self {
+    /// Creates a coordinator, which does nothing until [`Self::run`]. `find_member` looks up a name in gossip.
+    pub fn new(replica: Replica, config: Option<CoordinatorConfig>, find_member: impl Fn(&str) -> Option<TakeoverMember> + Send + Sync + 'static) -> Self {
         let (survey, reports, jobs, job_added) = Default::default();
-        Self { replica, config, survey, reports, jobs, job_added }
+        Self { replica, config, survey, reports, jobs, job_added, find_member: Box::new(find_member), names: Mutex::default() }
     }
 
     /// Runs jobs whenever this server is the leader. Returns when the replica has stopped.
@@ -212,11 +220,19 @@ impl TakeoverCoordinator {
         });
     }
 
-    /// Handles a call from an agent, and returns the reply.
-    pub fn handle(&self, TakeoverRequest(call): TakeoverRequest) -> BoxFuture<'_, impl Serialize + use<>> {
+    /// Handles a call from an agent, given the role in its certificate and the address of its connection.
+    pub fn handle(&self, TakeoverRequest(call): TakeoverRequest, role: PeerRole, address: IpAddr) -> BoxFuture<'_, impl Serialize + use<>> {
         Box::pin(async move {
+            let is_own_name = self.is_own_name(&call, role, address);
             match call {
                 _ if !self.is_leader() => LeaderReply::NotLeader,
+                // A poll without a report is always answered, so that no agent misses an instruction.
+                LeaderCall::Poll { report: Some(_), .. } | LeaderCall::FindOutdated { .. } if !is_own_name => {
+                    LeaderReply::Refused(403, "the caller cannot speak for this node".to_owned())
+                }
+                LeaderCall::FindOutdated { .. } if self.config.is_none() && self.replica.takeover().version == 0 => {
+                    LeaderReply::Refused(409, "the leader has no takeover block".to_owned())
+                }
                 LeaderCall::Poll { node, followed, report } => {
                     if let Some(report) = followed.zip(report.map(Arc::new)) {
                         self.reports
@@ -241,6 +257,12 @@ impl TakeoverCoordinator {
                 }
             }
         })
+    }
+
+    /// Returns whether the caller may use the node name in its call. No job waits for a node that is not a member.
+    fn is_own_name(&self, call: &LeaderCall, role: PeerRole, address: IpAddr) -> bool {
+        let (LeaderCall::Poll { node, .. } | LeaderCall::FindOutdated { node, .. }) = call else { return true };
+        (self.find_member)(node).is_none_or(|member| self.names.lock().admit(&member, role, address, Instant::now()))
     }
 
     fn read_job(&self, id: &str) -> LeaderReply {

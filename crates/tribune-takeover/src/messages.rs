@@ -1,7 +1,10 @@
 //! The calls from agents to the leader.
 //!
 //! They carry no agent token, because Tribune has no ACLs before the first copy. The RPC port admits only the nodes of
-//! this datacenter, and each is trusted to report under its own name.
+//! this datacenter, and the coordinator checks the names that they use. The random ID of a job authorizes reading and
+//! canceling it.
+
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use tribune_api::takeover::{TakeoverAction, TakeoverJob};
@@ -89,11 +92,15 @@ pub(crate) struct AgentReport {
     pub(crate) registrations: NodeRegistrations,
 }
 
-/// A member of Tribune's gossip pool that has not left.
+/// A member of Tribune's gossip pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TakeoverMember {
     /// The node name.
     pub name: String,
+    /// The address that it advertises.
+    pub address: IpAddr,
+    /// Whether it is a server.
+    pub is_server: bool,
     /// Whether it responds.
     pub is_alive: bool,
     /// Whether it has a `takeover` block with a Consul agent.

@@ -189,6 +189,10 @@ impl TakeoverParticipant {
             match reply {
                 Ok(LeaderReply::Instruction(next)) if Some(next) != followed => return next,
                 Ok(LeaderReply::Instruction(_)) => report = None,
+                Ok(LeaderReply::Refused(_, reason)) if report.is_some() => {
+                    warn!(reason, "the leader rejected the report on the takeover");
+                    report = None;
+                }
                 failure => {
                     debug!(?failure, "failed to poll the leader for the state of the takeover");
                     sleep(if self.gate.route().paused { HELD_RETRY_PAUSE } else { RETRY_PAUSE }).await;

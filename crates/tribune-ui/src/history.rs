@@ -167,7 +167,7 @@ fn filters(request: &PageRequest, shows_authors: bool) -> Markup {
         ("node", "Nodes"),
         ("key", "Keys"),
         ("session", "Sessions"),
-        ("leader,datacenter", "Cluster"),
+        ("leader,datacenter,config", "Cluster"),
         ("acl", "Access"),
     ];
 

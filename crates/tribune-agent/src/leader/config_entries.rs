@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tracing::{info, warn};
-use tribune_api::config_entry::kind_name;
 use tribune_core::config_entry::{ConfigChange, ConfigEntry, ConfigRefusal};
 use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Index};
 use tribune_raft::Replica;
@@ -21,7 +20,7 @@ pub(super) async fn create_missing_entries(replica: &Replica, term: u64, entries
 }
 
 async fn create_if_missing(replica: &Replica, term: u64, entry: &ConfigEntry) {
-    let kind = kind_name(entry.kind());
+    let kind = entry.kind().as_str();
     let name = entry.name.as_str();
     let mut has_warned = false;
     loop {

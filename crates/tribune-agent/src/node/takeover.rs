@@ -27,7 +27,7 @@ use super::{RunningNode, RunningParts, RunningRole};
 use crate::acl::agent_tokens::AgentTokenStore;
 use crate::config::settings::{AgentTokenPurpose, ConsulAgentSettings, ConsulApiSettings, Settings};
 use crate::data_dir::{TAKEOVER_FILE, write_atomically};
-use crate::membership::TAKEOVER_TAG;
+use crate::membership::{TAKEOVER_TAG, is_server};
 use crate::tls::security::NodeSecurity;
 
 /// The parts of a migration that this node has. Only the coordinator exists without a `takeover` block.
@@ -56,9 +56,11 @@ impl TakeoverParts {
             takeover.datacenters = Some(Arc::new(ConsulDatacenters::new(datacenters?)));
         }
 
+        let pool = parts.lan_pool.clone();
+        let find = move |name: &str| find_member(&pool, name);
         let Some(agent) = &settings.takeover.agent else {
             if let RunningRole::Server(server, _) = &parts.role {
-                takeover.coordinator = Some(Arc::new(TakeoverCoordinator::new(server.replica.clone(), None)));
+                takeover.coordinator = Some(Arc::new(TakeoverCoordinator::new(server.replica.clone(), None, find)));
             }
             return Ok(takeover);
         };
@@ -95,7 +97,7 @@ impl TakeoverParts {
                 consul,
                 members: Box::new(move || list_members(&pool)),
             };
-            takeover.coordinator = Some(Arc::new(TakeoverCoordinator::new(server.replica.clone(), Some(config))));
+            takeover.coordinator = Some(Arc::new(TakeoverCoordinator::new(server.replica.clone(), Some(config), find)));
         }
         Ok(takeover)
     }
@@ -152,12 +154,25 @@ fn read_route(file: &Path) -> anyhow::Result<Option<TakeoverRoute>> {
 }
 
 fn list_members(pool: &GossipPool) -> Vec<TakeoverMember> {
-    let convert = |member: &GossipMember| TakeoverMember {
+    pool.members().iter().filter(|member| member.status != MemberStatus::Left).map(takeover_member).collect()
+}
+
+/// Falls back to another case of the name, because the catalog ignores case.
+fn find_member(pool: &GossipPool, name: &str) -> Option<TakeoverMember> {
+    let members = pool.members();
+    let exact = members.binary_search_by(|member| member.name.as_str().cmp(name)).ok();
+    let position = exact.or_else(|| members.iter().position(|member| member.name.eq_ignore_ascii_case(name)))?;
+    Some(takeover_member(&members[position]))
+}
+
+fn takeover_member(member: &GossipMember) -> TakeoverMember {
+    TakeoverMember {
         name: member.name.clone(),
+        address: member.address.ip(),
+        is_server: is_server(member),
         is_alive: member.status != MemberStatus::Failed,
         is_proxy: member.tags.contains_key(TAKEOVER_TAG),
-    };
-    pool.members().iter().filter(|member| member.status != MemberStatus::Left).map(convert).collect()
+    }
 }
 
 struct AgentTakeoverHost {

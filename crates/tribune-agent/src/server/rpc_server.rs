@@ -25,9 +25,9 @@ use tribune_federation::RpcService;
 use tribune_gossip::GossipPool;
 use tribune_http::is_addressed_by_ip;
 use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosServer};
-use tribune_net::{ClearText, PeerIdentity, PeerRole, collect_body};
+use tribune_net::{ClearText, ClientAddress, PeerIdentity, PeerRole, collect_body};
 use tribune_raft::{BODY_BYTES_MAX, RaftMethod, Replica};
-use tribune_rpc::{NodeCall, NodeCaller, is_api_path};
+use tribune_rpc::{NodeCall, NodeCaller, accept_reported_origin, is_api_path};
 use tribune_takeover::{TakeoverCoordinator, TakeoverRequest};
 
 use super::bootstrap::{BootstrapVoteRequest, BootstrapVoter};
@@ -124,8 +124,11 @@ impl RpcServer {
     }
 
     /// Serves a call that its caller may make, or else the HTTP API.
-    async fn serve(&self, call: Option<NodeCall>, request: Request) -> Result<Response, RpcRefusal> {
+    async fn serve(&self, call: Option<NodeCall>, mut request: Request) -> Result<Response, RpcRefusal> {
         let Some(call) = call else {
+            if self.identify_caller(&request)? != NodeCaller::Server {
+                accept_reported_origin(&mut request, &self.datacenter);
+            }
             let Ok(response) = self.api.clone().oneshot(request).await;
             return Ok(response);
         };
@@ -183,11 +186,14 @@ impl RpcServer {
     }
 
     async fn handle_takeover(&self, call: NodeCall, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+        let is_server = self.identify_caller(&request)? == NodeCaller::Server;
+        let role = if is_server { PeerRole::Server } else { PeerRole::Client };
+        let address = request.extensions().get::<ClientAddress>().map_or([0u8; 4].into(), |peer| peer.0);
         let message: TakeoverRequest = read_message(call, request).await?;
         if message.node_call() != call {
             return Err((StatusCode::BAD_REQUEST, format!("send this request to {}", message.node_call().path())));
         }
-        encode_message(&self.takeover.handle(message).await)
+        encode_message(&self.takeover.handle(message, role, address).await)
     }
 
     /// Gossip keys are never sent in clear text.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::acl::AclObject;
 use crate::change::{CHANGE_NAME_BYTES_MAX, Change, ChangedValue, KeyChange, RecordChange, SessionEnd};
 use crate::check::is_maintenance_check;
+use crate::config_entry::ConfigEntry;
 use crate::ids::InstanceId;
 use crate::kv::{KvEntry, KvKey, KvValue};
 use crate::model::{Check, HealthStatus, Node, ServiceInstance};
@@ -139,14 +140,23 @@ impl ChangeRecorder {
                 object: kind.into(),
                 id: id.into(),
                 name: name[..name.floor_char_boundary(CHANGE_NAME_BYTES_MAX)].into(),
-                what: match (old, new) {
-                    (None, _) => RecordChange::Added,
-                    (_, None) => RecordChange::Removed,
-                    _ => RecordChange::Changed,
-                },
+                what: RecordChange::between(old, new),
                 value: new.map(definition),
                 previous: old.map(definition),
             }
+        });
+    }
+
+    /// Records a configuration entry, unless it is unchanged.
+    pub(super) fn record_config(&mut self, old: Option<&ConfigEntry>, new: Option<&ConfigEntry>) {
+        let Some(entry) = new.or(old).filter(|_| old != new) else { return };
+        let definition = |entry: &ConfigEntry| ChangedValue::from(&KvValue::from(entry.definition_text().into_bytes()));
+        self.record(|| Change::Config {
+            object: entry.kind().as_str().into(),
+            name: entry.name.clone(),
+            what: RecordChange::between(old, new),
+            value: new.map(definition),
+            previous: old.map(definition),
         });
     }
 

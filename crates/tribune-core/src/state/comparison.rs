@@ -59,6 +59,16 @@ impl State {
                 DiffItem::Remove(_, removed) => recorder.record_acl(&old.acl, Some(&removed.value), None),
             }
         }
+
+        for entry in old.config.entries.diff(&self.config.entries) {
+            match entry {
+                DiffItem::Add(_, new) => recorder.record_config(None, Some(&new.value)),
+                DiffItem::Update { old: (_, old), new: (_, new) } => {
+                    recorder.record_config(Some(&old.value), Some(&new.value));
+                }
+                DiffItem::Remove(_, old) => recorder.record_config(Some(&old.value), None),
+            }
+        }
         recorder.into_changes()
     }
 }

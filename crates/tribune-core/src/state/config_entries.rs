@@ -80,9 +80,13 @@ impl StateChange<'_> {
                     return Err(ConfigRefusal::TooMany);
                 }
                 let created = old.map_or(self.index, |old| old.created);
+                self.recorder.record_config(old.map(|old| &old.value), new);
                 self.state.config.insert_entry(Versioned { value: entry.clone(), created, modified: self.index });
             }
-            None => drop(self.state.config.entries.remove(&key)),
+            None => {
+                self.recorder.record_config(old.map(|old| &old.value), None);
+                self.state.config.entries.remove(&key);
+            }
         }
 
         self.touched.insert(Topic::Config);
@@ -97,6 +101,7 @@ fn is_default_group(entry: &ConfigEntry) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::change::{Change, RecordChange};
     use crate::command::{Command, CommandOutcome, CommandRefusal};
     use crate::model::SmallMap;
 
@@ -162,5 +167,26 @@ mod tests {
         }
         assert_eq!(apply(&mut state, put("new", false, None)), Some(ConfigRefusal::TooMany));
         assert_eq!(apply(&mut state, put("0", true, None)), None);
+    }
+
+    #[test]
+    fn the_history_has_each_effective_change_and_those_of_a_restore() {
+        let actions = |changes: Vec<Change>| -> Vec<RecordChange> {
+            let action = |change| if let Change::Config { what, .. } = change { Some(what) } else { None };
+            changes.into_iter().filter_map(action).collect()
+        };
+        let mut state = State::default();
+        for (change, expected) in [
+            (put("a", false, None), vec![RecordChange::Added]),
+            (put("a", false, None), vec![]),
+            (put("a", true, None), vec![RecordChange::Changed]),
+            (put("b", true, None), vec![]),
+            (delete("a", None), vec![RecordChange::Removed]),
+        ] {
+            let before = state.clone();
+            let effect = state.apply(Index(state.index().0 + 1), &Command::Config(Box::new(change)));
+            assert_eq!(actions(effect.changes), expected);
+            assert_eq!(actions(state.changes_since(&before)), expected);
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! Tests for the gateway: peer authorization, loop detection, and relaying through a third datacenter.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -10,8 +11,9 @@ use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
 use tokio::time::Instant;
 use tower::ServiceExt;
+use tribune_api::{OriginAgent, WriterAddress};
 use tribune_federation::{Gateway, RpcService, WanRoute};
-use tribune_net::{PeerIdentity, PeerRole, RemoteBody};
+use tribune_net::{ClientAddress, PeerIdentity, PeerRole, RemoteBody};
 
 use crate::topology::{cluster_of, direct_route};
 use crate::world::{FakeStore, Link, World, dc, fetch, get, ok_response, read};
@@ -54,6 +56,34 @@ async fn call_gateway(role: PeerRole, from: Option<&str>, via: &str, uri: &str) 
     let (status, headers, body) = read(gateway.oneshot(request).await.unwrap()).await;
     assert_eq!(headers["x-tribune-from"], "dc2");
     (status, body)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_datacenter_cannot_write_in_the_name_of_another() {
+    let world = World::default();
+    world.put_echo("dc1", "a", Duration::ZERO);
+    let forwarder = world.forwarder("dc2");
+    let store = Arc::new(FakeStore::default());
+    let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc("dc2"), store, Some(forwarder.clone()));
+    let echo_origin = |mut request: Request<Body>| async move {
+        tribune_rpc::accept_origin(&mut request);
+        request.extensions().get::<Arc<OriginAgent>>().unwrap().to_header()
+    };
+    let gateway = Gateway::router(dc("dc2"), Router::new().fallback(echo_origin), rpc, forwarder);
+
+    let peer = IpAddr::from([10, 0, 0, 1]);
+    let forged = r#"{"node":"n","datacenter":"dc2","settings":{},"writer":"192.0.2.1"}"#;
+    for (header, client) in [(forged, Some(IpAddr::from([192, 0, 2, 1]))), ("unreadable", None)] {
+        let request = Request::put("/v1/kv/a")
+            .header("x-tribune-via", "dc1")
+            .header("x-tribune-origin", header)
+            .extension(PeerIdentity { role: PeerRole::Server, datacenter: dc("dc1"), expires: UNIX_EPOCH })
+            .extension(ClientAddress(peer));
+        let (_, _, body) = read(gateway.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap()).await;
+        let origin = OriginAgent::from_header(body.as_bytes()).expect(&body);
+        assert_eq!(origin.datacenter, dc("dc1"));
+        assert_eq!(origin.writer, Some(WriterAddress::Reported { peer: Some(peer), client }));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@ use axum::routing::{get, put};
 use bytes::Bytes;
 use serde_json::json;
 use tribune_api::config_entry::{
-    ConfigEntryDocument, ConfigEntryJson, kind_name, list_effective_exports, parse_kind, parse_stored_kind,
+    ConfigEntryDocument, ConfigEntryJson, list_effective_exports, parse_kind, parse_stored_kind,
 };
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource};
@@ -72,7 +72,7 @@ async fn list_entries(read: &DatacenterRead, kind: ConfigKind) -> Result<Respons
     if read.requested.filter.is_some() {
         return Err(ApiError::bad_request("configuration entries cannot be filtered: omit ?filter").into());
     }
-    let query = CacheableQuery::new("/v1/config/", kind_name(kind), Topic::Config);
+    let query = CacheableQuery::new("/v1/config/", kind.as_str(), Topic::Config);
     let list = move |view: View<'_>, layout| {
         let may_read = || required_resource(kind).is_none_or(|it| view.authority().allows(it, "", Access::Read));
         let entries = view.state().config_entries(kind).filter(|_| view.shows(may_read()));
@@ -82,7 +82,7 @@ async fn list_entries(read: &DatacenterRead, kind: ConfigKind) -> Result<Respons
 }
 
 async fn get_entry(read: &DatacenterRead, kind: ConfigKind, name: &str) -> Result<Response, Error> {
-    let mut query = CacheableQuery::new("/v1/config/", kind_name(kind), Topic::Config);
+    let mut query = CacheableQuery::new("/v1/config/", kind.as_str(), Topic::Config);
     let folded = FoldedName::new(name);
     query.add_parameter("name", folded.as_str());
     if let Some(resource) = required_resource(kind) {
@@ -92,7 +92,7 @@ async fn get_entry(read: &DatacenterRead, kind: ConfigKind, name: &str) -> Resul
     let render = move |view: View<'_>, layout| {
         json::found_to_vec(view.state().config_entry(kind, folded.as_str()).map(ConfigEntryJson::from), layout)
     };
-    read.respond_or_missing(query, render, not_found(kind_name(kind), name)).await
+    read.respond_or_missing(query, render, not_found(kind.as_str(), name)).await
 }
 
 async fn list_exports(read: DatacenterRead) -> Result<Response, Error> {

@@ -156,7 +156,7 @@ impl ChangeEntry {
                 " " (self.what) " on " (node())
                 @if !self.reason.is_empty() { ": " (self.reason) }
             },
-            "acl" => self.acl_sentence(request),
+            "acl" | "config" => self.object_sentence(request),
             "leader" if self.node.is_empty() => html! { "A leader was elected" },
             "leader" => html! { (node()) " became leader" },
             "datacenter" => html! {
@@ -179,7 +179,7 @@ impl ChangeEntry {
         }
     }
 
-    fn acl_sentence(&self, request: &PageRequest) -> Markup {
+    fn object_sentence(&self, request: &PageRequest) -> Markup {
         let (label, section) = match self.object.as_str() {
             "token" => ("Token", Some("tokens")),
             "policy" => ("Policy", Some("policies")),
@@ -187,6 +187,9 @@ impl ChangeEntry {
             "auth-method" => ("Auth method", None),
             "binding-rule" => ("Binding rule", None),
             "admission" => ("Admission of", None),
+            "sameness-group" => ("Sameness group", None),
+            "exported-services" => ("Export list", None),
+            "restriction" => ("Restriction of", None),
             other => (other, None),
         };
         let name = if self.object_name.is_empty() { &self.object_id } else { &self.object_name };
@@ -245,7 +248,7 @@ impl ChangeEntry {
 
 /// Renders who made a change: the token as a link to its other changes, and where the request came from.
 pub(crate) fn author(request: &PageRequest, author: &AuthorBody) -> Markup {
-    let AuthorBody { accessor_id, description, address, agent, datacenter } = author;
+    let AuthorBody { accessor_id, description, address, agent, datacenter, .. } = author;
     let changes = with_parameters(&request.link(&["history"]), &[("author", accessor_id)]);
     html! {
         span.author {
@@ -256,6 +259,7 @@ pub(crate) fn author(request: &PageRequest, author: &AuthorBody) -> Markup {
             }
             @if !address.is_empty() { " from " (address) }
             @if !agent.is_empty() { " via " (agent) @if *datacenter != request.api.datacenter { " in " (datacenter) } }
+            @if let Some(forwarding) = author.describe_forwarding() { " " (forwarding) }
         }
     }
 }

@@ -47,8 +47,8 @@ pub(super) struct HistoryArguments {
     /// Shows only keys with this prefix.
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
-    /// Shows only these kinds, separated by commas: node, instance, check, key, session, leader, datacenter or
-    /// acl. Naming acl shows each change as a diff.
+    /// Shows only these kinds, separated by commas: node, instance, check, key, session, leader, datacenter,
+    /// acl or config. Naming acl or config shows each change as a diff.
     #[arg(long)]
     kind: Option<String>,
     /// Shows only changes requested with this token: its accessor ID, or a unique prefix if it still exists. With
@@ -122,7 +122,7 @@ impl HistoryArguments {
     }
 
     fn shows_diffs(&self) -> bool {
-        self.key.is_some() || self.kind.as_ref().is_some_and(|kinds| kinds.split(',').any(|kind| kind == "acl"))
+        self.key.is_some() || self.kind.as_ref().is_some_and(|kinds| kinds.split(',').any(|kind| ["acl", "config"].contains(&kind)))
     }
 
     /// Returns the number of past changes to show.

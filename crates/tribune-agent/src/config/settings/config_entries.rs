@@ -1,7 +1,7 @@
 //! Parsing of `config_entries.bootstrap`: the configuration entries that a new leader creates. Entries of kinds that
 //! cannot be stored are skipped with a warning.
 
-use tribune_api::config_entry::{ConfigEntryDocument, STORED_KINDS, kind_name};
+use tribune_api::config_entry::{ConfigEntryDocument, STORED_KINDS};
 use tribune_api::hcl::nearest_name;
 use tribune_core::config_entry::ConfigEntry;
 
@@ -29,13 +29,13 @@ pub(super) fn resolve_config_entries(config: &mut Config) -> Vec<ConfigEntry> {
 
 /// Returns whether a kind is neither one that can be stored nor a likely misspelling of one, which must be an error.
 fn is_ignored_kind(kind: &str) -> bool {
-    nearest_name(kind, STORED_KINDS.into_iter().map(kind_name)).is_none()
+    nearest_name(kind, STORED_KINDS.into_iter().map(|kind| kind.as_str())).is_none()
 }
 
 fn refuse_conflict(earlier: &[ConfigEntry], entry: &ConfigEntry) -> Result<(), String> {
     let is_default = |entry: &ConfigEntry| entry.as_sameness_group().is_some_and(|group| group.is_default_for_failover);
     if earlier.iter().any(|other| other.kind() == entry.kind() && other.name.eq_ignore_ascii_case(&entry.name)) {
-        return Err(format!("{}/{} is defined more than once", kind_name(entry.kind()), entry.name));
+        return Err(format!("{}/{} is defined more than once", entry.kind().as_str(), entry.name));
     }
     if is_default(entry) && earlier.iter().any(is_default) {
         return Err("only one sameness group may set DefaultForFailover".to_owned());

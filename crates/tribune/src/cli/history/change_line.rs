@@ -136,13 +136,14 @@ fn is_ended_maintenance(change: &PastChangeBody) -> bool {
 }
 
 /// Names the token, the client's address and the agent, as far as they are known.
-fn describe_author(AuthorBody { accessor_id, description, address, agent, datacenter }: &AuthorBody) -> String {
+fn describe_author(author: &AuthorBody) -> String {
+let AuthorBody { accessor_id, description, address, agent, datacenter, .. } = author;
     let token = match description.as_str() {
         "" => (!accessor_id.is_empty()).then(|| format!("by token {}", short_id(accessor_id))),
         _ => Some(format!("by \"{}\"", printable(description))),
     };
     let address = (!address.is_empty()).then(|| format!("from {address}"));
-    let agent = (!agent.is_empty()).then(|| format!("via {agent}.{datacenter}"));
+    let agent = (!agent.is_empty()).then(|| format!("via {agent}.{datacenter}")).or_else(|| author.describe_forwarding());
     replace_controls(&[token, address, agent].into_iter().flatten().collect::<Vec<_>>().join(" "))
 }
 
@@ -157,7 +158,7 @@ fn subject(change: &PastChangeBody) -> String {
         (Some(key), ..) => format!("key {key}"),
         (None, Some(instance), _) => format!("{instance} on {node}"),
         (None, None, Some(session)) => format!("session {} on {node}", short_id(session)),
-        (None, None, None) if change.kind == "acl" => acl_subject(change),
+        (None, None, None) if change.object.is_some() => object_subject(change),
         (None, None, None) if change.kind == "gap" => "-".to_owned(),
         (None, None, None) if change.kind == "datacenter" => change.datacenter.clone().unwrap_or_default(),
         (None, None, None) => node.to_owned(),
@@ -165,8 +166,8 @@ fn subject(change: &PastChangeBody) -> String {
     printable(&subject)
 }
 
-/// Names an ACL object. The descriptions of tokens and binding rules need not be unique, so their IDs are shown too.
-fn acl_subject(change: &PastChangeBody) -> String {
+/// Names an object. The descriptions of tokens and binding rules need not be unique, so their IDs are shown too.
+fn object_subject(change: &PastChangeBody) -> String {
     let [object, id, name] =
         [&change.object, &change.object_id, &change.object_name].map(|it| it.as_deref().unwrap_or_default());
     match object {
@@ -278,10 +279,13 @@ mod tests {
         let changes = json!([
             {"Kind": "acl", "What": "added", "Object": "token", "ObjectID": id, "ObjectName": "x", "Author": known},
             {"Kind": "acl", "What": "removed", "Object": "role", "ObjectName": "dev", "Author": {"AccessorID": id}},
+            {"Kind": "config", "What": "added", "Object": "restriction", "ObjectName": "edge",
+             "Author": {"Address": "::2", "Datacenter": "dc1", "ReportedAddress": "::1", "ReportedAgent": "n2"}},
         ]);
         let expected = "\
 token 5f6a4fa9 \"x\"  added    by \"c i\" from ::1 via n1.dc1
 role dev            removed  by token 5f6a4fa9
+restriction edge    added    from ::2 in dc1 (reported: from ::1 via n2)
 ";
         assert_eq!(render(changes), expected);
     }
