@@ -25,7 +25,9 @@ mod stored_secret;
 pub use auth_method::{AuthMethod, BindType, BindingRule, TokenLocality};
 pub use bind_name::{BindName, InvalidBindName};
 pub use change::{AclChange, AclRefusal};
-pub use grants::{Grants, NodeIdentity, PolicyTemplate, ServiceIdentity, TemplatedPolicy, is_identity_name, is_node_identity_name};
+pub use grants::{
+    Grants, NodeIdentity, PolicyTemplate, ServiceIdentity, TemplatedPolicy, is_identity_name, is_node_identity_name,
+};
 pub use jwt::{JwtAlgorithm, JwtKeySource};
 pub use kubernetes::{KubernetesCluster, POD_TOKEN_FILE, TokenReviewConfig};
 pub use login::{LoginClaims, LoginGrants, ServiceAccountClaims};

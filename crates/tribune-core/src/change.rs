@@ -309,7 +309,7 @@ impl ChangeKind {
             Self::Leader => "leader",
             Self::DatacenterLink => "datacenter",
             Self::Acl => "acl",
-Self::Config => "config",
+            Self::Config => "config",
         }
     }
 }
@@ -326,7 +326,7 @@ impl Change {
             Self::Leader { .. } => ChangeKind::Leader,
             Self::DatacenterLink { .. } => ChangeKind::DatacenterLink,
             Self::Acl { .. } => ChangeKind::Acl,
-Self::Config { .. } => ChangeKind::Config,
+            Self::Config { .. } => ChangeKind::Config,
         }
     }
 
@@ -352,7 +352,8 @@ Self::Config { .. } => ChangeKind::Config,
             | Self::Session { .. }
             | Self::Leader { .. }
             | Self::DatacenterLink { .. }
-            | Self::Acl { .. } | Self::Config { .. } => None,
+            | Self::Acl { .. }
+            | Self::Config { .. } => None,
         }
     }
 
@@ -366,7 +367,8 @@ Self::Config { .. } => ChangeKind::Config,
             | Self::Session { .. }
             | Self::Leader { .. }
             | Self::DatacenterLink { .. }
-            | Self::Acl { .. } | Self::Config { .. } => None,
+            | Self::Acl { .. }
+            | Self::Config { .. } => None,
         }
     }
 

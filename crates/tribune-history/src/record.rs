@@ -116,7 +116,9 @@ pub(crate) fn change_weight(change: &Change) -> usize {
     let content = match change {
         Change::Check { output, .. } => output.len(),
         Change::Key { key, value, previous, .. } => key.as_str().len() + length(value) + length(previous),
-        Change::Acl { value, previous, .. } | Change::Config { value, previous, .. } => length(value) + length(previous),
+        Change::Acl { value, previous, .. } | Change::Config { value, previous, .. } => {
+            length(value) + length(previous)
+        }
         Change::Node { .. }
         | Change::Instance { .. }
         | Change::Session { .. }

@@ -85,7 +85,8 @@ impl StatusTimes {
             | Change::Session { .. }
             | Change::Leader { .. }
             | Change::DatacenterLink { .. }
-            | Change::Acl { .. } | Change::Config { .. } => {}
+            | Change::Acl { .. }
+            | Change::Config { .. } => {}
         }
     }
 

@@ -45,7 +45,7 @@ impl ServiceContext {
         match (request.get::<Arc<OriginAgent>>(), request.get::<ClientAddress>()) {
             (None, Some(ClientAddress(address))) if method != Method::GET => {
                 let writer = Some(WriterAddress::Observed(address.to_canonical()));
-Arc::new(OriginAgent { writer, ..OriginAgent::clone(&self.own) })
+                Arc::new(OriginAgent { writer, ..OriginAgent::clone(&self.own) })
             }
             (origin, _) => Arc::clone(origin.unwrap_or(&self.own)),
         }

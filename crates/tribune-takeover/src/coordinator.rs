@@ -106,9 +106,22 @@ pub(crate) fn poll_wait(followed: Option<AgentInstruction>) -> Duration {
 
 impl TakeoverCoordinator {
     /// Creates a coordinator, which does nothing until [`Self::run`]. `find_member` looks up a name in gossip.
-    pub fn new(replica: Replica, config: Option<CoordinatorConfig>, find_member: impl Fn(&str) -> Option<TakeoverMember> + Send + Sync + 'static) -> Self {
+    pub fn new(
+        replica: Replica,
+        config: Option<CoordinatorConfig>,
+        find_member: impl Fn(&str) -> Option<TakeoverMember> + Send + Sync + 'static,
+    ) -> Self {
         let (survey, reports, jobs, job_added) = Default::default();
-        Self { replica, config, survey, reports, jobs, job_added, find_member: Box::new(find_member), names: Mutex::default() }
+        Self {
+            replica,
+            config,
+            survey,
+            reports,
+            jobs,
+            job_added,
+            find_member: Box::new(find_member),
+            names: Mutex::default(),
+        }
     }
 
     /// Runs jobs whenever this server is the leader. Returns when the replica has stopped.
@@ -221,7 +234,12 @@ impl TakeoverCoordinator {
     }
 
     /// Handles a call from an agent, given the role in its certificate and the address of its connection.
-    pub fn handle(&self, TakeoverRequest(call): TakeoverRequest, role: PeerRole, address: IpAddr) -> BoxFuture<'_, impl Serialize + use<>> {
+    pub fn handle(
+        &self,
+        TakeoverRequest(call): TakeoverRequest,
+        role: PeerRole,
+        address: IpAddr,
+    ) -> BoxFuture<'_, impl Serialize + use<>> {
         Box::pin(async move {
             let is_own_name = self.is_own_name(&call, role, address);
             match call {

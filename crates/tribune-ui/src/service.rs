@@ -186,7 +186,8 @@ async fn before_failure(
         |it: &&ChangeEntry| it.node == check.node && it.check_id == check.check_id && it.to == check.status;
     let Some(failure) = changes.iter().find(is_failure) else { return html! {} };
     let since = (time - LOOKBACK).to_string();
-    let filters = [("kind", "key,instance,node,acl,config,leader,datacenter"), ("before", &failure.cursor), ("since", &since)];
+    let filters =
+        [("kind", "key,instance,node,acl,config,leader,datacenter"), ("before", &failure.cursor), ("since", &since)];
     let body = match history::recent(&request.api, &filters).await {
         Err(failure) => unavailable(&failure),
         Ok(page) if page.changes.is_empty() => {

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use smol_str::SmolStr;
-use tribune_core::acl::{AclId, AclPolicy, Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy, is_identity_name, is_node_identity_name};
+use tribune_core::acl::{
+    AclId, AclPolicy, Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy, is_identity_name, is_node_identity_name,
+};
 use tribune_core::state::AclTable;
 
 use super::NAME_CHARS;

@@ -61,7 +61,7 @@ impl BindType {
         let is_plain = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         match self {
             Self::Service => is_identity_name(name),
-Self::Node => is_node_identity_name(name),
+            Self::Node => is_node_identity_name(name),
             Self::Role => (1..=ROLE_NAME_BYTES_MAX).contains(&name.len()) && is_plain(name),
             Self::Policy => {
                 (1..=POLICY_NAME_BYTES_MAX).contains(&name.len())

@@ -53,7 +53,7 @@ impl ServiceAccountClaims {
             "name" => Some(&self.name),
             "object_name" => Some(&self.object_name),
             "uid" => Some(&self.uid),
-"node_name" => Some(&self.node_name),
+            "node_name" => Some(&self.node_name),
             _ => None,
         }
     }

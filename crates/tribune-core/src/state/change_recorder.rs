@@ -6,6 +6,7 @@ use crate::acl::AclObject;
 use crate::change::{CHANGE_NAME_BYTES_MAX, Change, ChangedValue, KeyChange, RecordChange, SessionEnd};
 use crate::check::is_maintenance_check;
 use crate::config_entry::ConfigEntry;
+use crate::federation::Restrictions;
 use crate::ids::InstanceId;
 use crate::kv::{KvEntry, KvKey, KvValue};
 use crate::model::{Check, HealthStatus, Node, ServiceInstance};
@@ -158,6 +159,21 @@ impl ChangeRecorder {
             value: new.map(definition),
             previous: old.map(definition),
         });
+    }
+
+    /// Records the patterns that were put in force or lifted.
+    pub(super) fn record_restrictions(&mut self, old: &Restrictions, new: &Restrictions) {
+        for (from, to, what) in [(old, new, RecordChange::Added), (new, old, RecordChange::Removed)] {
+            for name in to.patterns().filter(|pattern| !from.contains(pattern)).cloned() {
+                self.record(|| Change::Config {
+                    object: "restriction".into(),
+                    name,
+                    what,
+                    value: None,
+                    previous: None,
+                });
+            }
+        }
     }
 
     /// Discards the changes of a key that was never visible.

@@ -69,6 +69,7 @@ impl State {
                 DiffItem::Remove(_, old) => recorder.record_config(Some(&old.value), None),
             }
         }
+        recorder.record_restrictions(old.federation.restrictions(), self.federation.restrictions());
         recorder.into_changes()
     }
 }

@@ -175,6 +175,7 @@ impl StateChange<'_> {
             }
             FederationChange::MergeRestrictions(other) => Arc::make_mut(&mut table.restrictions).merge(other),
         }
+        self.recorder.record_restrictions(&old.restrictions, &table.restrictions);
         if table.acl_origin != old.acl_origin {
             table.acl_version = None;
         }
@@ -188,6 +189,8 @@ impl StateChange<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::change::{Change, RecordChange};
+    use crate::command::Command;
     use crate::federation::DatacenterTrust;
 
     fn restricting(pattern: &str) -> FederationTable {
@@ -237,5 +240,17 @@ mod tests {
         restored.take_over_from(&running, Index(9));
         let entries: Vec<_> = restored.datacenters().map(|entry| (entry.name.as_str(), entry.is_removed)).collect();
         assert_eq!(entries, [("removed-earlier", true), ("removed-later", true)]);
+    }
+
+    #[test]
+    fn the_history_has_restrictions_and_their_lifting() {
+        let mut state = State::default();
+        for (is_restricted, what) in [(true, RecordChange::Added), (false, RecordChange::Removed)] {
+            let command =
+                Command::Federation(Box::new(FederationChange::Restrict { pattern: "edge".into(), is_restricted }));
+            let expected =
+                Change::Config { object: "restriction".into(), name: "edge".into(), what, value: None, previous: None };
+            assert_eq!(state.apply(Index(state.index().0 + 1), &command).changes, [expected]);
+        }
     }
 }

@@ -122,7 +122,8 @@ impl HistoryArguments {
     }
 
     fn shows_diffs(&self) -> bool {
-        self.key.is_some() || self.kind.as_ref().is_some_and(|kinds| kinds.split(',').any(|kind| ["acl", "config"].contains(&kind)))
+        self.key.is_some()
+            || self.kind.as_ref().is_some_and(|kinds| kinds.split(',').any(|kind| ["acl", "config"].contains(&kind)))
     }
 
     /// Returns the number of past changes to show.

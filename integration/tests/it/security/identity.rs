@@ -19,7 +19,8 @@ use crate::LIMIT;
 fn a_client_certificate_cannot_choose_its_origin_in_the_audit_trail() {
     let Some((cluster, authority)) = start_server() else { return };
     let origin = json!({"node": "bastion", "datacenter": "dc9", "settings": {}, "writer": "192.0.2.1"});
-    let request = http::Request::put("https://server.dc1.consul/v1/kv/a").header("x-tribune-origin", origin.to_string());
+    let request =
+        http::Request::put("https://server.dc1.consul/v1/kv/a").header("x-tribune-origin", origin.to_string());
     call(&cluster, &authority.client("dc1").unwrap(), request, b"1".to_vec());
 
     let author = &first_change(&cluster, "key=a")["Author"];

@@ -137,13 +137,14 @@ fn is_ended_maintenance(change: &PastChangeBody) -> bool {
 
 /// Names the token, the client's address and the agent, as far as they are known.
 fn describe_author(author: &AuthorBody) -> String {
-let AuthorBody { accessor_id, description, address, agent, datacenter, .. } = author;
+    let AuthorBody { accessor_id, description, address, agent, datacenter, .. } = author;
     let token = match description.as_str() {
         "" => (!accessor_id.is_empty()).then(|| format!("by token {}", short_id(accessor_id))),
         _ => Some(format!("by \"{}\"", printable(description))),
     };
     let address = (!address.is_empty()).then(|| format!("from {address}"));
-    let agent = (!agent.is_empty()).then(|| format!("via {agent}.{datacenter}")).or_else(|| author.describe_forwarding());
+    let agent =
+        (!agent.is_empty()).then(|| format!("via {agent}.{datacenter}")).or_else(|| author.describe_forwarding());
     replace_controls(&[token, address, agent].into_iter().flatten().collect::<Vec<_>>().join(" "))
 }
 
