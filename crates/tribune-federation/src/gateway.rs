@@ -11,6 +11,7 @@
 mod request_limits;
 pub(crate) mod restriction;
 
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use axum::Router;
@@ -19,17 +20,23 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use tower::ServiceExt;
-use tribune_core::DatacenterName;
+use tribune_core::acl::{Access, Resource};
+use tribune_core::fair_share::ShareHolder;
+use tribune_core::federation::DatacenterTrust;
+use tribune_core::{AuthorizeError, DatacenterName};
 use tribune_net::{ClientAddress, PeerIdentity, PeerRole};
+use tribune_rpc::NodeCaller;
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::origin_header::accept_reported_origin;
-use tribune_rpc::forward::request::{self, CLUSTER_HEADER, FROM_HEADER, ForwardedRequest, TO_CLUSTER_HEADER};
+use tribune_rpc::forward::request::{
+    self, CLUSTER_HEADER, FROM_HEADER, ForwardedRequest, RequestKind, TO_CLUSTER_HEADER,
+};
 use tribune_rpc::forward::target::{NodeCall, RequestTarget};
 
 use crate::forwarder::Forwarder;
-use crate::gateway::request_limits::{GatewayLimits, GatewayRequestClass};
+use crate::gateway::request_limits::GatewayLimits;
 use crate::gateway::restriction::{ExportFilter, RESTRICTED_HEADER, RemoteCaller, RestrictedAccess};
-use crate::service::{RpcService, call_kind};
+use crate::service::{RpcService, call_kind, relay_refusal};
 
 /// Prefix of agent-local endpoints.
 const AGENT_PREFIX: &str = "/v1/agent/";
@@ -74,17 +81,30 @@ impl Gateway {
 
         let target = RequestTarget::from_path(request.uri().path());
         let call = target.as_ref().and_then(RequestTarget::node_call);
-        match call {
-            Some(call @ NodeCall::Link) => return Box::pin(self.handle_unrouted(from, call, request)).await,
-            Some(call @ NodeCall::Prefetch) if *from == self.own => {
-                return Box::pin(self.handle_unrouted(from, call, request)).await;
-            }
-            _ => self.require_member(from, call, request.headers())?,
+        let outsider = if *from == self.own { NodeCaller::OwnGateway } else { NodeCaller::Stranger };
+        if let Some(call) = call.filter(|call| call.allows(outsider)) {
+            return Box::pin(self.handle_unrouted(from, call, request)).await;
         }
 
-        match target.filter(is_open) {
-            Some(target) => self.handle_member(from, target, request).await,
-            None if self.forwarder.topology().is_restricted(from) => Err(RestrictedAccess::denial(from)),
+        self.require_member(from, call, request.headers())?;
+        let claims = PeerClaims::read(request.headers());
+        self.check_via(from, &claims.via)?;
+        let caller = RemoteCaller::new(&claims.via, self.forwarder.topology().clone())?;
+        if let Some(failure) = self.reject_relayed(from, &caller, &claims) {
+            // The request was not processed, and the relay's own requests are unaffected.
+            return Ok(failure.to_peer_as_unreachable().into_response());
+        }
+
+        let is_allowed = |target: &RequestTarget| match target {
+            RequestTarget::Api(path) => !path.routed().starts_with(AGENT_PREFIX),
+            RequestTarget::Call(call) => call.allows(NodeCaller::Datacenter(caller.trust())),
+        };
+        match target.filter(is_allowed) {
+            Some(target) => self.handle_member(from, &caller, &claims, target, request).await,
+            None if caller.is_restricted() => Err(RestrictedAccess::denial(caller.origin())),
+            None if call.is_some_and(|call| call.allows(NodeCaller::Datacenter(DatacenterTrust::Trusted))) => {
+                Err(forbidden(format!("datacenter {} is not admitted", caller.origin())))
+            }
             None => Err(forbidden(format!("{} is not available to other datacenters", request.uri().path()))),
         }
     }
@@ -96,11 +116,11 @@ impl Gateway {
         call: NodeCall,
         request: Request,
     ) -> Result<Response, ForwardError> {
-        let _permit = self.limits.acquire(from, GatewayRequestClass::Internal)?;
+        let _permit = self.limits.acquire_internal(from)?;
         let is_relayed = request::read_via(request.headers()).len() > 1;
         let forwarded = request::collect_request(RequestTarget::Call(call), request).await?;
         if is_relayed || forwarded.query.datacenter().is_some_and(|name| name != self.own.as_str()) {
-            return Err(forbidden(format!("{} is never relayed", call.path())));
+            return Err(relay_refusal(call));
         }
         if call == NodeCall::Prefetch {
             return Ok(self.rpc.handle_prefetch(&forwarded.body)?.into_response());
@@ -134,13 +154,8 @@ impl Gateway {
         ForwardError::NotFederated { from: from.clone(), to: self.own.clone() }
     }
 
-    /// Validates the via path. Returns the datacenter to relay to, or `None` if the request is for this one.
-    fn choose_route(
-        &self,
-        from: &DatacenterName,
-        via: &[String],
-        forwarded: &ForwardedRequest,
-    ) -> Result<Option<DatacenterName>, ForwardError> {
+    /// Checks that the via path ends with the peer, and has no loop.
+    fn check_via(&self, from: &DatacenterName, via: &[String]) -> Result<(), ForwardError> {
         match via.last() {
             Some(last) if last == from.as_str() => {}
             Some(last) => {
@@ -155,102 +170,158 @@ impl Gateway {
             let text = format!("forwarding loop detected: {} and back to {}", via.join(", "), self.own);
             return Err(ForwardError::refused(StatusCode::LOOP_DETECTED, text));
         }
+        Ok(())
+    }
 
+    /// Returns the datacenter to relay to, or `None` if the request is for this one.
+    fn choose_route(
+        &self,
+        caller: &RemoteCaller,
+        forwarded: &ForwardedRequest,
+    ) -> Result<Option<DatacenterName>, ForwardError> {
         let Some(named) = forwarded.query.datacenter().map(str::to_lowercase) else {
             return Ok(None);
         };
         match DatacenterName::new(named) {
             Ok(datacenter) if datacenter == self.own => Ok(None),
             // Relay only once: a second relay would know less than the calling datacenter.
-            Ok(_) if via.len() > 1 => Err(ForwardError::Unreachable),
+            Ok(_) if caller.via.len() > 1 => Err(ForwardError::Unreachable),
             Ok(datacenter) => Ok(Some(datacenter)),
+            Err(_) if caller.is_restricted() => Err(RestrictedAccess::denial(caller.origin())),
             Err(_) => Err(ForwardError::UnknownDatacenter),
         }
     }
 
     /// Returns the datacenter whose limits a request counts against: its origin, so that it cannot exhaust its relay's.
-    fn payer(&self, from: &DatacenterName, claims: &PeerClaims) -> DatacenterName {
-        let topology = self.forwarder.topology();
-        let origin = claims.via.first().filter(|_| claims.via.len() > 1 && !topology.is_restricted(from));
-        let origin = origin.and_then(|name| DatacenterName::new(name.as_str()).ok());
-        origin.filter(|origin| topology.route(origin).is_ok()).unwrap_or_else(|| from.clone())
+    /// Only a trusted relay is believed.
+    fn payer(&self, from: &DatacenterName, caller: &RemoteCaller) -> DatacenterName {
+        let is_believed = caller.via.len() > 1 && self.forwarder.topology().trust(from) == DatacenterTrust::Trusted;
+        if is_believed { caller.origin().clone() } else { from.clone() }
     }
 
+    /// Returns whose share of its datacenter's budget a request takes. An unknown token counts as none.
+    fn holder(&self, headers: &HeaderMap, client: Option<ClientAddress>) -> ShareHolder {
+        let address = client.map_or(Ipv4Addr::UNSPECIFIED.into(), |client| client.0);
+        match self.rpc.authorizer.cached(&request::read_token(headers)) {
+            Some(authority) => ShareHolder::new(address, &authority),
+            None => ShareHolder::anonymous(address),
+        }
+    }
+
+    /// Checks the permission to restore a snapshot, before the archive is buffered.
+    async fn authorize_restore(&self, headers: &HeaderMap) -> Result<(), ForwardError> {
+        let authority =
+            self.rpc.authorizer.authorize(&request::read_token(headers)).await.map_err(|error| match error {
+                AuthorizeError::UnknownToken => ForwardError::UnknownToken(error.to_string()),
+                AuthorizeError::Call(_) => ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+            })?;
+        authority.require(Resource::Acl, "", Access::Write).map_err(|denied| ForwardError::Denied(denied.to_string()))
+    }
+
+    /// Reads and serves a request within the limits of its datacenter.
     async fn handle_member(
         &self,
         from: &DatacenterName,
+        caller: &RemoteCaller,
+        claims: &PeerClaims,
         target: RequestTarget,
         mut request: Request,
     ) -> Result<Response, ForwardError> {
         let call = target.node_call();
-        let is_internal = matches!(call, Some(NodeCall::Ping | NodeCall::Feed | NodeCall::AclCopy));
-        let class = if is_internal { GatewayRequestClass::Internal } else { GatewayRequestClass::Ordinary };
-        let claims = PeerClaims::read(request.headers());
-        let payer = self.payer(from, &claims);
-        let mut permit = self.limits.acquire(&payer, class)?;
+        let is_internal = call.is_some_and(|call| call.spec().is_internal);
+        let client: Option<ClientAddress> = request.extensions().get().copied();
+        let payer = self.payer(from, caller);
+        let holder = self.holder(request.headers(), client);
+        let mut permit = match is_internal {
+            true => self.limits.acquire_internal(&payer)?,
+            false => self.limits.acquire_ordinary(&payer, holder)?,
+        };
         metrics::counter!("tribune.wan.answered", "datacenter" => from.to_string()).increment(1);
         accept_reported_origin(&mut request, &payer);
 
-        let client: Option<ClientAddress> = request.extensions().get().copied();
-        if call.is_none() && self.forwarder.topology().is_restricted(from) {
-            // It may only read, so it must not make this server buffer a body.
+        if call.is_none() && caller.is_restricted() {
+            if !request.method().is_safe() {
+                return Err(RestrictedAccess::denial(caller.origin()));
+            }
             *request.body_mut() = Body::empty();
         }
+        if target.is_snapshot_restore(request.method()) {
+            self.authorize_restore(request.headers()).await?;
+        }
 
-        let mut forwarded = request::collect_request(target, request).await?;
+        let mut forwarded = tokio::select! {
+            biased;
+            collected = request::collect_request(target, request) => collected?.restore_via(&claims.via),
+            refusal = permit.evicted(&payer) => return Err(refusal),
+        };
         if let Some(call) = call {
             forwarded.kind = call_kind(call, &forwarded.body);
         }
         if !is_internal && let Some(bytes) = forwarded.blocking_bytes() {
-            permit = self.limits.acquire(&payer, GatewayRequestClass::Blocking { bytes })?;
+            permit = self.limits.acquire_blocking(&payer, holder, bytes)?;
         }
 
-        let topology = self.forwarder.topology();
-        let relayed_to = self.choose_route(from, &claims.via, &forwarded);
-        let caller = RemoteCaller::new(&claims.via, claims.is_marked_restricted, topology.clone());
-        let (relayed_to, caller) = match (relayed_to, caller) {
-            (Err(ForwardError::UnknownDatacenter), Ok(caller)) if caller.is_restricted() => {
-                return Err(RestrictedAccess::denial(caller.origin()));
-            }
-            (relayed_to, caller) => (relayed_to?, caller?),
-        };
-
-        if let Some(rejection) = self.reject_relayed(from, &caller) {
-            return Ok(rejection);
-        }
-        let forwarded = forwarded.restore_via(&claims.via);
-        let result = match relayed_to {
-            Some(datacenter) => Box::pin(self.relay(&datacenter, forwarded, &caller, &claims)).await,
-            None if claims.to_cluster.is_some_and(|to| topology.identity().is_none_or(|own| own.0 != to)) => {
-                Err(self.not_federated(from))
-            }
-            None if caller.is_restricted() => {
-                let serve = |forwarded| self.serve(forwarded, &caller, client);
-                return Box::pin(self.exports.handle(caller.origin(), &self.own, forwarded, serve)).await;
-            }
-            None => match self.serve(forwarded, &caller, client).await {
-                // A reload has restricted the caller during its wait.
-                _ if !is_internal && caller.is_restricted() => Err(RestrictedAccess::denial(caller.origin())),
-                result => result,
+        let is_write = forwarded.kind == RequestKind::Write;
+        tokio::select! {
+            biased;
+            result = self.relay_or_serve(from, caller, claims, forwarded, client) => result,
+            refusal = permit.evicted(&payer) => match is_write {
+                true => Err(ForwardError::OutcomeUnknown(refusal.to_string())),
+                false => Err(refusal),
             },
-        };
-        drop(permit);
-        result
+        }
     }
 
-    /// Returns the rejection of a request whose relay is restricted or whose origin is not a member. It reports the
-    /// request as not processed, and leaves the relay's own requests unaffected.
-    fn reject_relayed(&self, from: &DatacenterName, caller: &RemoteCaller) -> Option<Response> {
+    async fn relay_or_serve(
+        &self,
+        from: &DatacenterName,
+        caller: &RemoteCaller,
+        claims: &PeerClaims,
+        forwarded: ForwardedRequest,
+        client: Option<ClientAddress>,
+    ) -> Result<Response, ForwardError> {
+        if let Some(datacenter) = self.choose_route(caller, &forwarded)? {
+            return Box::pin(self.relay(&datacenter, forwarded, caller, claims)).await;
+        }
+        if let Some(to) = &claims.to_cluster
+            && self.forwarder.topology().identity().is_none_or(|own| own.0 != *to)
+        {
+            return Err(self.not_federated(from));
+        }
+        if caller.is_restricted() {
+            let serve = |forwarded| self.serve(forwarded, caller, client);
+            return Box::pin(self.exports.handle(caller.origin(), &self.own, forwarded, serve)).await;
+        }
+
+        let is_internal = forwarded.target.node_call().is_some_and(|call| call.spec().is_internal);
+        match self.serve(forwarded, caller, client).await {
+            // The caller was restricted during its wait.
+            _ if !is_internal && caller.is_restricted() => Err(RestrictedAccess::denial(caller.origin())),
+            result => result,
+        }
+    }
+
+    /// Returns why a relayed request must take another route. If only the relay restricts the origin, a narrower
+    /// response would replace what the origin has cached, and look as if the rest did not exist.
+    fn reject_relayed(
+        &self,
+        from: &DatacenterName,
+        caller: &RemoteCaller,
+        claims: &PeerClaims,
+    ) -> Option<ForwardError> {
         if caller.via.len() == 1 {
             return None;
         }
         let topology = self.forwarder.topology();
-        let failure = if topology.is_restricted(from) {
-            forbidden(format!("datacenter {from} matches `federation.restricted` in {}, and cannot relay", self.own))
-        } else {
-            topology.route(caller.origin()).err().map(|_| self.not_federated(caller.origin()))?
-        };
-        Some(failure.to_peer_as_unreachable().into_response())
+        let origin = caller.origin();
+        if topology.trust(from) == DatacenterTrust::Restricted {
+            return Some(forbidden(format!("datacenter {from} is restricted, and cannot relay")));
+        }
+        if topology.route(origin).is_err() {
+            return Some(self.not_federated(origin));
+        }
+        (claims.is_marked_restricted && !caller.is_restricted())
+            .then(|| forbidden(format!("datacenter {origin} is restricted in {from}, but not yet in {}", self.own)))
     }
 
     async fn relay(
@@ -265,8 +336,8 @@ impl Gateway {
         if was_restricted && RestrictedAccess::of(&forwarded, datacenter) == RestrictedAccess::Denied {
             return Err(RestrictedAccess::denial(caller.origin()));
         }
-        if call == Some(NodeCall::AclCopy) {
-            return Err(forbidden(format!("{} is never relayed", forwarded.target.path())));
+        if let Some(call) = call.filter(|call| !call.spec().is_relayed) {
+            return Err(relay_refusal(call));
         }
 
         let route = self.forwarder.topology().route(datacenter)?;
@@ -339,14 +410,6 @@ async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -
         response.headers_mut().insert(FROM_HEADER, own);
     }
     response
-}
-
-/// Returns whether other datacenters may call a target: the API except agent endpoints, and read-only node calls.
-fn is_open(target: &RequestTarget) -> bool {
-    match target {
-        RequestTarget::Api(path) => !path.routed().starts_with(AGENT_PREFIX),
-        RequestTarget::Call(call) => call.local_reason().is_none(),
-    }
 }
 
 fn header_text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {

@@ -1,5 +1,6 @@
 //! Limits on the concurrent requests from other datacenters. Each class of requests has its own budget per calling
-//! datacenter, so that blocking queries cannot starve other requests, nor clients Tribune's own calls.
+//! datacenter, so that blocking queries cannot starve other requests, nor clients Tribune's own calls. The budgets
+//! for clients are fair shares, held by token and calling server.
 //!
 //! The stream and memory limits of `AcceptorLimits::for_datacenters` must exceed the sum of one datacenter's budgets.
 
@@ -10,6 +11,8 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tribune_core::DatacenterName;
+use tribune_core::fair_share::ShareHolder;
+use tribune_net::{FairShare, SharePermit};
 use tribune_rpc::forward::error::ForwardError;
 
 /// Maximum number of concurrent ordinary requests per calling datacenter.
@@ -24,95 +27,85 @@ const BLOCKING_KIB_MAX: usize = 1 << 20;
 /// Memory budget for the blocking queries of all datacenters, in KiB. No single datacenter can exhaust it.
 const BLOCKING_TOTAL_KIB_MAX: usize = 4 * BLOCKING_KIB_MAX;
 
-/// The budget that a request from another datacenter counts against.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GatewayRequestClass {
-    /// A client's request that does not block.
-    Ordinary,
-    /// A client's blocking query, whose URL, headers and body have this size.
-    Blocking { bytes: usize },
-    /// One of Tribune's own calls, such as a ping or replication, whether or not it blocks.
-    Internal,
-}
-
 /// The budgets of all calling datacenters.
 pub(crate) struct GatewayLimits {
     /// Has one entry per datacenter that the gateway has authorized.
-    datacenters: Mutex<HashMap<DatacenterName, DatacenterBudgets>>,
-    blocking_total_kib: Arc<Semaphore>,
+    datacenters: Mutex<HashMap<DatacenterName, Arc<DatacenterBudgets>>>,
+    blocking_total_kib: FairShare,
 }
 
-/// A request's share of its budget, released on drop.
-#[derive(Debug)]
-pub(crate) struct GatewayPermit {
-    _of_datacenter: OwnedSemaphorePermit,
-    _of_total: Option<OwnedSemaphorePermit>,
+/// A request's part of its budget, released on drop.
+pub(crate) enum GatewayPermit {
+    Internal { _slot: OwnedSemaphorePermit },
+    Ordinary(SharePermit),
+    Blocking { of_datacenter: SharePermit, of_total: SharePermit },
 }
 
 struct DatacenterBudgets {
-    ordinary: Arc<Semaphore>,
-    blocking_kib: Arc<Semaphore>,
+    ordinary: FairShare,
+    blocking_kib: FairShare,
     internal: Arc<Semaphore>,
 }
 
 impl Default for GatewayLimits {
     fn default() -> Self {
-        Self { datacenters: Mutex::default(), blocking_total_kib: Arc::new(Semaphore::new(BLOCKING_TOTAL_KIB_MAX)) }
+        Self { datacenters: Mutex::default(), blocking_total_kib: FairShare::new(BLOCKING_TOTAL_KIB_MAX) }
     }
 }
 
 impl GatewayLimits {
-    /// Admits one request from a datacenter. Fails with 429 if its budget is exhausted.
-    pub(crate) fn acquire(
-        &self,
-        from: &DatacenterName,
-        class: GatewayRequestClass,
-    ) -> Result<GatewayPermit, ForwardError> {
-        let budget = self.datacenters.lock().entry(from.clone()).or_default().of_class(class);
-        let of_datacenter =
-            budget.try_acquire_many_owned(class.cost()).map_err(|_| refuse(from, class.limit_exceeded_text(from)))?;
-        let of_total = match class {
-            GatewayRequestClass::Blocking { .. } => Some(self.acquire_from_total(from, class.cost())?),
-            GatewayRequestClass::Ordinary | GatewayRequestClass::Internal => None,
-        };
-        Ok(GatewayPermit { _of_datacenter: of_datacenter, _of_total: of_total })
-    }
-
-    fn acquire_from_total(&self, from: &DatacenterName, kib: u32) -> Result<OwnedSemaphorePermit, ForwardError> {
-        Arc::clone(&self.blocking_total_kib).try_acquire_many_owned(kib).map_err(|_| {
+    /// Admits one of Tribune's own calls, such as a ping or replication, whether or not it blocks.
+    pub(crate) fn acquire_internal(&self, from: &DatacenterName) -> Result<GatewayPermit, ForwardError> {
+        let slot = Arc::clone(&self.budgets(from).internal).try_acquire_owned().map_err(|_| {
             let text = format!(
-                "the blocking queries of other datacenters exceed their memory limit of {} MiB on this server; run \
-                 fewer of them, or use ?cached",
-                BLOCKING_TOTAL_KIB_MAX / 1024
+                "datacenter {from} has more than {INTERNAL_REQUESTS_MAX} internal calls in flight here; retry shortly"
             );
             refuse(from, text)
-        })
+        })?;
+        Ok(GatewayPermit::Internal { _slot: slot })
+    }
+
+    /// Admits a client's request that does not block.
+    pub(crate) fn acquire_ordinary(
+        &self,
+        from: &DatacenterName,
+        holder: ShareHolder,
+    ) -> Result<GatewayPermit, ForwardError> {
+        self.budgets(from).ordinary.acquire(holder, 1).map(GatewayPermit::Ordinary).map_err(|_| ordinary_refusal(from))
+    }
+
+    /// Admits a client's blocking query, whose URL, headers and body have this size.
+    pub(crate) fn acquire_blocking(
+        &self,
+        from: &DatacenterName,
+        holder: ShareHolder,
+        bytes: usize,
+    ) -> Result<GatewayPermit, ForwardError> {
+        let kib = BLOCKING_QUERY_KIB + bytes.div_ceil(1024);
+        let of_datacenter = self.budgets(from).blocking_kib.acquire(holder, kib).map_err(|_| blocking_refusal(from))?;
+        let of_total = self.blocking_total_kib.acquire(holder, kib).map_err(|_| total_refusal(from))?;
+        Ok(GatewayPermit::Blocking { of_datacenter, of_total })
+    }
+
+    fn budgets(&self, from: &DatacenterName) -> Arc<DatacenterBudgets> {
+        Arc::clone(self.datacenters.lock().entry(from.clone()).or_default())
     }
 }
 
-impl GatewayRequestClass {
-    /// Returns the number of permits that the request takes from its budget.
-    fn cost(self) -> u32 {
+impl GatewayPermit {
+    /// Returns the error for the request once it has to make room for another.
+    pub(crate) async fn evicted(&self, from: &DatacenterName) -> ForwardError {
         match self {
-            Self::Blocking { bytes } => u32::try_from(BLOCKING_QUERY_KIB + bytes.div_ceil(1024)).unwrap_or(u32::MAX),
-            Self::Ordinary | Self::Internal => 1,
-        }
-    }
-
-    fn limit_exceeded_text(self, from: &DatacenterName) -> String {
-        match self {
-            Self::Ordinary => format!(
-                "datacenter {from} has more than {ORDINARY_REQUESTS_MAX} requests in flight here; retry shortly, or \
-                 use ?cached"
-            ),
-            Self::Blocking { .. } => format!(
-                "the blocking queries of datacenter {from} exceed their memory limit of {} MiB on this server; run \
-                 fewer of them, or use ?cached",
-                BLOCKING_KIB_MAX / 1024
-            ),
-            Self::Internal => format!(
-                "datacenter {from} has more than {INTERNAL_REQUESTS_MAX} internal calls in flight here; retry shortly"
-            ),
+            Self::Internal { .. } => std::future::pending().await,
+            Self::Ordinary(permit) => {
+                permit.evicted().await;
+                ordinary_refusal(from)
+            }
+            Self::Blocking { of_datacenter, of_total } => tokio::select! {
+                biased;
+                () = of_datacenter.evicted() => blocking_refusal(from),
+                () = of_total.evicted() => total_refusal(from),
+            },
         }
     }
 }
@@ -120,21 +113,34 @@ impl GatewayRequestClass {
 impl Default for DatacenterBudgets {
     fn default() -> Self {
         Self {
-            ordinary: Arc::new(Semaphore::new(ORDINARY_REQUESTS_MAX)),
-            blocking_kib: Arc::new(Semaphore::new(BLOCKING_KIB_MAX)),
+            ordinary: FairShare::new(ORDINARY_REQUESTS_MAX),
+            blocking_kib: FairShare::new(BLOCKING_KIB_MAX),
             internal: Arc::new(Semaphore::new(INTERNAL_REQUESTS_MAX)),
         }
     }
 }
 
-impl DatacenterBudgets {
-    fn of_class(&self, class: GatewayRequestClass) -> Arc<Semaphore> {
-        Arc::clone(match class {
-            GatewayRequestClass::Ordinary => &self.ordinary,
-            GatewayRequestClass::Blocking { .. } => &self.blocking_kib,
-            GatewayRequestClass::Internal => &self.internal,
-        })
-    }
+fn ordinary_refusal(from: &DatacenterName) -> ForwardError {
+    let text = format!(
+        "datacenter {from} has more than {ORDINARY_REQUESTS_MAX} requests in flight here; retry shortly, or use ?cached"
+    );
+    refuse(from, text)
+}
+
+fn blocking_refusal(from: &DatacenterName) -> ForwardError {
+    refuse(from, memory_exceeded_text(&format!("datacenter {from}"), BLOCKING_KIB_MAX))
+}
+
+fn total_refusal(from: &DatacenterName) -> ForwardError {
+    refuse(from, memory_exceeded_text("other datacenters", BLOCKING_TOTAL_KIB_MAX))
+}
+
+fn memory_exceeded_text(owner: &str, kib_max: usize) -> String {
+    format!(
+        "the blocking queries of {owner} exceed their memory limit of {} MiB on this server; run fewer of them, or \
+         use ?cached",
+        kib_max / 1024
+    )
 }
 
 fn refuse(from: &DatacenterName, text: String) -> ForwardError {
@@ -146,12 +152,25 @@ fn refuse(from: &DatacenterName, text: String) -> ForwardError {
 mod tests {
     use tribune_net::AcceptorLimits;
 
-    use super::GatewayRequestClass::{Blocking, Internal, Ordinary};
+    use self::BudgetClass::{Blocking, Internal, Ordinary};
     use super::*;
 
-    fn exhaust(limits: &GatewayLimits, from: &str, class: GatewayRequestClass) -> Vec<GatewayPermit> {
+    #[derive(Clone, Copy)]
+    enum BudgetClass {
+        Ordinary,
+        Blocking { bytes: usize },
+        Internal,
+    }
+
+    fn exhaust(limits: &GatewayLimits, from: &str, class: BudgetClass) -> Vec<GatewayPermit> {
         let from = DatacenterName::new(from).unwrap();
-        std::iter::from_fn(|| limits.acquire(&from, class).ok()).collect()
+        let holder = ShareHolder::anonymous([10, 0, 0, 1].into());
+        let acquire = || match class {
+            Ordinary => limits.acquire_ordinary(&from, holder).ok(),
+            Blocking { bytes } => limits.acquire_blocking(&from, holder, bytes).ok(),
+            Internal => limits.acquire_internal(&from).ok(),
+        };
+        std::iter::from_fn(acquire).collect()
     }
 
     #[test]

@@ -16,6 +16,7 @@ use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::{Layout, headers, json};
 use tribune_core::config_entry::ExportedServices;
+use tribune_core::federation::DatacenterTrust;
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{Authority, Catalog, DatacenterName, FoldedName, Index, State, Topic};
 use tribune_rpc::calls::{
@@ -42,20 +43,15 @@ const EXPORTS_WAIT: Duration = Duration::from_secs(300);
 pub(crate) struct RemoteCaller {
     /// The datacenters that the request has passed, origin first. Never empty; the last is verified by its certificate.
     pub(crate) via: Vec<DatacenterName>,
-    is_marked_restricted: bool,
     topology: Arc<dyn WanTopology>,
 }
 
 impl RemoteCaller {
     /// Parses a via path. Fails if it is empty or has an invalid name.
-    pub(crate) fn new(
-        via: &[String],
-        is_marked_restricted: bool,
-        topology: Arc<dyn WanTopology>,
-    ) -> Result<Self, ForwardError> {
+    pub(crate) fn new(via: &[String], topology: Arc<dyn WanTopology>) -> Result<Self, ForwardError> {
         let via: Option<Vec<_>> = via.iter().map(|name| DatacenterName::new(name.as_str()).ok()).collect();
         let invalid = || ForwardError::refused(StatusCode::FORBIDDEN, "the request names an invalid source datacenter");
-        Ok(Self { via: via.filter(|via| !via.is_empty()).ok_or_else(invalid)?, is_marked_restricted, topology })
+        Ok(Self { via: via.filter(|via| !via.is_empty()).ok_or_else(invalid)?, topology })
     }
 
     /// Returns the datacenter that made the request.
@@ -63,9 +59,14 @@ impl RemoteCaller {
         &self.via[0]
     }
 
-    /// Returns whether this datacenter or the relay restricts the caller now.
+    /// Returns the current trust in the least trusted datacenter that the request has passed.
+    pub(crate) fn trust(&self) -> DatacenterTrust {
+        self.via.iter().map(|name| self.topology.trust(name)).min().unwrap_or_default()
+    }
+
+    /// Returns whether the caller is restricted now.
     pub(crate) fn is_restricted(&self) -> bool {
-        self.is_marked_restricted || self.via.iter().any(|name| self.topology.is_restricted(name))
+        self.trust() == DatacenterTrust::Restricted
     }
 }
 

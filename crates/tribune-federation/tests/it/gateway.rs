@@ -12,9 +12,13 @@ use http_body_util::{BodyExt, Full};
 use tokio::time::Instant;
 use tower::ServiceExt;
 use tribune_api::{OriginAgent, WriterAddress};
+use tribune_core::Authorizer;
+use tribune_core::federation::DatacenterTrust;
 use tribune_federation::{Gateway, RpcService, WanRoute};
 use tribune_net::{ClientAddress, PeerIdentity, PeerRole, RemoteBody};
+use tribune_rpc::NodeCall;
 
+use crate::tokens::{Guard, put_reader};
 use crate::topology::{cluster_of, direct_route};
 use crate::world::{FakeStore, Link, World, dc, fetch, get, ok_response, read};
 
@@ -258,15 +262,21 @@ async fn gateway_without_peer_list_is_skipped() {
 
 /// Returns a dc2 gateway that is federated with dc1 and dc3, and takes a minute to serve `/v1/kv/slow`.
 fn slow_gateway(world: &World) -> Router {
+    slow_gateway_with(world, Arc::new(tribune_core::NoAccessControl))
+}
+
+/// Returns a [`slow_gateway`] that knows the token `reader`.
+fn slow_gateway_with_acls(world: &World) -> Router {
+    let store = Arc::new(FakeStore::default());
+    put_reader(&store, 1, "reader", &[], false);
+    slow_gateway_with(world, Arc::new(Guard("dc2", store)))
+}
+
+fn slow_gateway_with(world: &World, authorizer: Arc<dyn Authorizer>) -> Router {
     world.put_echo("dc1", "a", Duration::ZERO);
     world.put_echo("dc3", "c", Duration::ZERO);
     let forwarder = world.forwarder("dc2");
-    let rpc = RpcService::new(
-        Arc::new(tribune_core::NoAccessControl),
-        dc("dc2"),
-        Arc::new(FakeStore::default()),
-        Some(forwarder.clone()),
-    );
+    let rpc = RpcService::new(authorizer, dc("dc2"), Arc::new(FakeStore::default()), Some(forwarder.clone()));
 
     let inner = Router::new().fallback(|request: Request<Body>| async move {
         if request.uri().path() == "/v1/kv/slow" {
@@ -320,8 +330,71 @@ async fn a_write_of_a_restricted_datacenter_is_denied_without_reading_its_body()
     let gateway = slow_gateway(&world);
     world.topology("dc2").restrict("dc1");
     for uri in ["/v1/snapshot", "/v1/kv/a", "/v1/kv/a?dc=dc3"] {
-        let endless = Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>());
-        let status = status_of(gateway.clone(), "dc1", Request::put(uri).body(endless).unwrap());
+        let status = status_of(gateway.clone(), "dc1", Request::put(uri).body(endless_body()).unwrap());
         assert_eq!(tokio::time::timeout(Duration::from_secs(1), status).await, Ok(403), "{uri}");
+    }
+}
+
+fn endless_body() -> Body {
+    Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>())
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_call_refuses_other_callers_before_reading_its_body() {
+    use DatacenterTrust::{Restricted, Trusted, Unadmitted};
+    use NodeCall::{AclCopy, AclVersion, Feed, Ping, Prefetch, Query, Slice};
+
+    let world = World::default();
+    let gateway = slow_gateway(&world);
+    for (via, trust, allowed) in [
+        ("dc9", Trusted, vec![]),
+        ("dc2", Trusted, vec![Prefetch]),
+        ("dc1", Restricted, vec![Ping, Slice, Feed, AclCopy]),
+        ("dc1,dc3", Restricted, vec![Ping, Slice, Feed, AclCopy]),
+        ("dc3,dc1", Restricted, vec![]),
+        ("dc1", Unadmitted, vec![Ping, Slice, Feed, AclCopy, Query]),
+        ("dc3,dc1", Unadmitted, vec![Ping, Slice, Feed, AclCopy, Query]),
+        ("dc1", Trusted, vec![Ping, Slice, Feed, AclCopy, Query, AclVersion]),
+    ] {
+        world.topology("dc2").set_trust("dc1", trust);
+        for call in NodeCall::ALL {
+            let status = |body| status_of(gateway.clone(), via, Request::post(call.path()).body(body).unwrap());
+            if call == NodeCall::Link || allowed.contains(&call) {
+                let oversized = Body::from(vec![0_u8; call.spec().request_bytes_max + 1]);
+                assert_eq!(status(oversized).await, 413, "{call:?} from {via}, {trust:?}");
+            } else {
+                assert_eq!(status(endless_body()).await, 403, "{call:?} from {via}, {trust:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_gateway_authorizes_a_restore_before_reading_the_archive() {
+    let gateway = slow_gateway_with_acls(&World::default());
+    for uri in ["/v1/snapshot", "/v1/snapshot?dc=dc3"] {
+        for secret in ["made-up", "reader"] {
+            let request = Request::put(uri).header("x-consul-token", secret).body(endless_body()).unwrap();
+            assert_eq!(status_of(gateway.clone(), "dc1", request).await, 403, "{uri} {secret}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_displaces_anonymous_requests_at_a_full_gateway() {
+    // A write may have taken effect, so it does not end with the status that invites a retry.
+    for (method, evicted) in [("GET", 429), ("PUT", 500)] {
+        let gateway = slow_gateway_with_acls(&World::default());
+        let send = |uri: &'static str, secret: String| {
+            let request = Request::builder().method(method).uri(uri).header("x-consul-token", secret);
+            status_of(gateway.clone(), "dc1", request.body(Body::empty()).unwrap())
+        };
+        let slow: Vec<_> = (0..4096).map(|at| tokio::spawn(send("/v1/kv/slow", format!("made-up-{at}")))).collect();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(send("/v1/kv/a", "made-up".to_owned()).await, 429);
+        assert_eq!(send("/v1/kv/a", "reader".to_owned()).await, 200);
+
+        let statuses = futures::future::try_join_all(slow).await.unwrap();
+        assert_eq!(statuses.into_iter().filter(|status| *status != 200).collect::<Vec<_>>(), [evicted]);
     }
 }

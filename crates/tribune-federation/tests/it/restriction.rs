@@ -88,10 +88,14 @@ async fn restricted_datacenter_sees_only_exported_services() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_relay_passes_its_restriction_on() {
+async fn a_relay_refuses_instead_of_narrowing() {
     let (world, _) = world();
     world.topology("shop-1").set_relays("hub", &["office"]);
     world.topology("office").restrict("shop-1");
+    let (status, _, body) = fetch(&world.forwarder("shop-1"), "hub", "/v1/health/service/secret").await;
+    assert_eq!((status, body.as_str()), (500, "Remote DC has no server currently reachable"));
+
+    world.topology("hub").restrict("shop-1");
     assert_sees_only_exports(&world).await;
 }
 

@@ -32,7 +32,7 @@ fn id(number: u32) -> AclId {
 }
 
 /// Resolves the tokens of a datacenter, and denies by default.
-struct Guard(&'static str, Arc<FakeStore>);
+pub(crate) struct Guard(pub(crate) &'static str, pub(crate) Arc<FakeStore>);
 
 impl Authorizer for Guard {
     fn default_policy(&self) -> Option<DefaultPolicy> {

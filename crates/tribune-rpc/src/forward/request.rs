@@ -167,8 +167,7 @@ impl ForwardedRequest {
 
     /// Returns the request's token, or the anonymous token if it has none.
     pub fn token(&self) -> TokenSecret {
-        let shown = self.headers.get(TOKEN_HEADER).and_then(|value| value.to_str().ok());
-        shown.map_or(TokenSecret::ANONYMOUS, TokenSecret::new)
+        read_token(&self.headers)
     }
 
     /// Returns the size of the URL, headers and body if this is a blocking query, which holds them while it waits.
@@ -397,6 +396,12 @@ pub fn strip_hop_headers(mut headers: HeaderMap) -> HeaderMap {
         headers.remove(name);
     }
     headers
+}
+
+/// Returns the token that another node has sent, or the anonymous token.
+pub fn read_token(headers: &HeaderMap) -> TokenSecret {
+    let shown = headers.get(TOKEN_HEADER).and_then(|value| value.to_str().ok());
+    shown.map_or(TokenSecret::ANONYMOUS, TokenSecret::new)
 }
 
 /// Returns the datacenters that a request has passed through.
