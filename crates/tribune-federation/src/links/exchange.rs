@@ -20,6 +20,8 @@ use crate::topology::{FeedHeartbeat, WanTopology};
 const ANNOUNCED_SERVERS_MAX: usize = 8;
 /// Maximum length of a peer's error message, in bytes.
 const REASON_BYTES_MAX: usize = 1024;
+/// Maximum size of a restricted peer's response, in bytes. A probe reads one from each server that the peer lists.
+const RESTRICTED_BYTES_MAX: usize = 4 << 20;
 
 /// The reason a call on a link failed.
 #[derive(Debug, Default)]
@@ -94,7 +96,9 @@ impl Links {
             let response =
                 transport.send(to, request, due + REQUEST_TIME_MAX).await.map_err(|it| it.without_peer(to))?;
             let status = response.status();
-            let body = collect_body(response.into_body(), RESPONSE_BYTES_MAX, BODY_STALL_MAX).await;
+            let is_restricted = self.trust(&to.datacenter) == DatacenterTrust::Restricted;
+            let bytes_max = if is_restricted { RESTRICTED_BYTES_MAX } else { RESPONSE_BYTES_MAX };
+            let body = collect_body(response.into_body(), bytes_max, BODY_STALL_MAX).await;
             Ok::<_, CallError>((status, body.map_err(|error| CallError::Unknown(error.to_string()))?))
         };
 

@@ -1,12 +1,16 @@
 //! Scripted runs in which a restriction spreads while its subject resists it. ACLs are disabled.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use http::StatusCode;
 use tokio::time::sleep;
 use tribune_core::federation::{DatacenterTrust, FederationChange};
 use tribune_federation::WanTopology as _;
+use tribune_rpc::forward::error::text_response;
 
 use crate::sim::chaos::{cut_all, isolate, repair_all};
+use crate::sim::network::Serve;
 use crate::sim::scenarios::{add_all, check};
 use crate::sim::world::World;
 
@@ -73,5 +77,21 @@ fn a_restriction_is_not_lifted_through_a_datacenter_that_has_not_heard_of_it() {
         world
             .within(SPREAD_MAX, "lifting", async || all_judge(world, &[HUB, THIRD], EDGE, DatacenterTrust::Trusted))
             .await;
+    });
+}
+
+#[test]
+fn a_large_link_response_of_a_restricted_datacenter_is_not_read() {
+    check(build, async |world| {
+        world.federate(&[HUB, EDGE]).await;
+        let flood: Serve =
+            Arc::new(|_| Box::pin(async { text_response(StatusCode::FORBIDDEN, "flood".repeat(1 << 20)) }));
+        let address = world.addresses(EDGE)[0];
+        world.network.connect(address, &world.sites[EDGE].name, flood);
+        let hub = &world.gateways(&[HUB])[0];
+        let has_read = || hub.links.status().datacenters.iter().any(|it| it.reason.contains("flood"));
+        world.within(SETTLING_TIME, "reading a trusted peer", async || has_read()).await;
+        decide(world, HUB, EDGE, true);
+        world.within(SETTLING_TIME, "refusing a restricted one", async || !has_read()).await;
     });
 }
