@@ -39,7 +39,9 @@ paths:
         - $ref: "#/components/parameters/Datacenter"
         - name: brief
           in: query
-          description: Return only the names and the counts that are not zero, without `X-Consul-Index`. For polling.
+          description: >-
+            Return only the names and the counts that are not zero, without `X-Consul-Index`. For polling. With `cached`,
+            another datacenter is read from the local copy, and counts need `node:read` on all nodes.
           allowEmptyValue: true
           schema: {type: string}
         - $ref: "#/components/parameters/Index"

@@ -48,6 +48,15 @@ pub fn is_served_from_remote_cache(routed_path: &str, query: &QueryParameters) -
         && query.sameness_group().is_none()
 }
 
+/// Returns whether a read is for the overview of another datacenter. It is never forwarded, so that viewing a page about
+/// all datacenters sends no token to any of them.
+pub fn is_remote_overview(routed_path: &str, query: &QueryParameters) -> bool {
+    routed_path == "/v1/tribune/services"
+        && query.has_flag("brief")
+        && query.has_flag("cached")
+        && !query.has_flag("indexes")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -53,7 +53,7 @@ pub use federation::FederationTable;
 pub use provisional::{
     InvalidProvisionalStatus, ProvisionalCatalog, ProvisionalChanges, ProvisionalOrigin, ProvisionalStatus,
 };
-pub use service_summary::{InstanceCounts, NodeRecords, ServiceOutline, SummaryChanges};
+pub use service_summary::{InstanceCounts, NodeRecords, OutlineCounts, ServiceOutline, SummaryChanges};
 pub use snapshot::{RestoreMark, SnapshotError, SnapshotRecord};
 pub use topic::Topic;
 pub use view::{CheckView, InstanceView, NodeView, ServiceView, View};

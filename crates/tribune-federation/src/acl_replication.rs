@@ -2,6 +2,7 @@
 //! of what the caller claims. Only the inter-datacenter gateway serves this call: see [`NodeCall::AclCopy`].
 
 pub(crate) mod acl_digests;
+pub(crate) mod acl_stamp;
 mod acl_version;
 mod admission;
 

@@ -7,7 +7,7 @@ use axum::extract::Request;
 use axum::response::IntoResponse;
 use http::{Method, StatusCode};
 use tribune_api::query_parameters::routed_path;
-use tribune_api::read_scope::{is_served_from_remote_cache, supports_all_datacenters};
+use tribune_api::read_scope::{is_remote_overview, is_served_from_remote_cache, supports_all_datacenters};
 use tribune_api::request_token::token_or_anonymous;
 use tribune_api::{OriginAgent, QueryParameters};
 use tribune_core::federation::ALL_DATACENTERS;
@@ -51,6 +51,9 @@ impl DcLayer {
         let name = query.datacenter().unwrap_or_default();
         if name.eq_ignore_ascii_case(ALL_DATACENTERS) {
             return !supports_all_datacenters(&path);
+        }
+        if is_remote_overview(&path, &query) {
+            return false;
         }
         !(is_served_from_remote_cache(&path, &query) && self.may_use_cache(name, &query, request))
     }

@@ -11,9 +11,13 @@
 //! all tokens, and applies the reader's permissions to each read. A source that has no feed for this datacenter is
 //! read through a [`CatalogCache`] instead, per token and in memory only.
 //!
+//! Changes are held back while the source has ACL changes that this datacenter lacks, because a revoked token could read
+//! them. Reads then go through the [`CatalogCache`] too, so that the source authorizes them, and else get the old data.
+//!
 //! The mirror is outside the log: remote changes must not cost local writes, and it must work without a leader.
 
 mod datacenter;
+mod eviction;
 mod follower;
 mod read;
 mod search;
@@ -30,8 +34,10 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tribune_core::acl::DefaultPolicy;
+use tribune_core::federation::DatacenterTrust;
 use tribune_core::{Authority, Catalog, DatacenterName, State, Topic};
 
+use crate::acl_replication::acl_stamp::AclStampCache;
 use crate::forwarder::Forwarder;
 use crate::service::WANTED_SLICES_MAX;
 use datacenter::DatacenterMirror;
@@ -80,6 +86,7 @@ struct MirrorShared {
     per_token: CatalogCache,
     datacenters: Mutex<BTreeMap<DatacenterName, DatacenterMirror>>,
     authorities: Mutex<RemoteAuthorities>,
+    acl_stamps: AclStampCache,
     generation: watch::Sender<u64>,
     /// Notified when a datacenter is added.
     added: Notify,
@@ -119,6 +126,7 @@ impl CatalogMirror {
             forwarder,
             datacenters: Mutex::new(datacenters),
             authorities: Mutex::default(),
+            acl_stamps: AclStampCache::default(),
             generation: watch::Sender::new(0),
             added: Notify::new(),
             unshared: watch::Sender::default(),
@@ -235,19 +243,7 @@ impl CatalogMirror {
         self.0.generation.send_modify(|generation| *generation += 1);
     }
 
-    /// Evicts the least recently used slices until the memory limit holds.
-    fn make_room(&self) {
-        let mut datacenters = self.0.datacenters.lock();
-        let mut bytes: usize = datacenters.values().map(DatacenterMirror::bytes).sum();
-        if bytes > self.0.config.bytes_max {
-            let mut slices: Vec<_> = datacenters.values_mut().flat_map(|mirror| mirror.slices.values_mut()).collect();
-            slices.sort_by_key(|slice| slice.last_use);
-            for slice in slices {
-                let Some(content) = slice.content.take_if(|_| bytes > self.0.config.bytes_max) else { continue };
-                bytes -= content.bytes;
-                slice.is_followed = false;
-                metrics::counter!("tribune.wan.cache_evictions").increment(1);
-            }
-        }
+    fn is_trusted(&self, datacenter: &DatacenterName) -> bool {
+        self.0.forwarder.topology().trust(datacenter) == DatacenterTrust::Trusted
     }
 }

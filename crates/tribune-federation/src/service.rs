@@ -40,6 +40,7 @@ pub(crate) use self::feed::{
 };
 use self::slice::SharedSlices;
 use crate::acl_replication::AdmissionWriter;
+use crate::acl_replication::acl_stamp::AclStampCache;
 use crate::forwarder::Forwarder;
 use crate::gateway::restriction::RemoteCaller;
 use crate::query_failover::{PreparedQueryExecutor, QueryFailure};
@@ -62,6 +63,7 @@ pub struct RpcService {
     pub(crate) query_executor: PreparedQueryExecutor,
     /// The most recent large slices, so that one with many waiters is encoded once.
     pub(crate) shared_slices: Arc<SharedSlices>,
+    pub(crate) acl_stamps: Arc<AclStampCache>,
     pub(crate) client_observer: ServiceClientObserver,
 }
 
@@ -88,6 +90,7 @@ impl RpcService {
             forwarder,
             query_executor: executor,
             shared_slices,
+            acl_stamps: Arc::default(),
             client_observer: Arc::new(|_, _, _, _| {}),
         }
     }

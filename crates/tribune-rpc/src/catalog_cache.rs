@@ -4,6 +4,7 @@
 //! An entry is fetched once for all callers (single-flight), then refreshed by one blocking query while in use. While
 //! the remote side is unreachable, the last good slice is served up to a maximum age.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -174,13 +175,17 @@ impl SliceTable {
 
     /// Evicts least recently used slices until the limits hold. Per-client slices go first, because a client chooses
     /// its address and must not be able to evict slices that others need during an outage. Names that do not exist go
-    /// next, for the same reason.
+    /// next, for the same reason. Among the rest, the datacenter that uses most of the exceeded limit loses one.
     fn make_room(&mut self) {
         while self.bytes > self.config.bytes_max || self.entries.len() > self.config.entries_max {
-            let oldest = self
-                .entries
-                .iter()
-                .min_by_key(|(key, entry)| (key.is_shared(), entry.slice.has_nodes(), entry.last_use));
+            let counts_bytes = self.bytes > self.config.bytes_max;
+            let mut usage: HashMap<&DatacenterName, usize> = HashMap::new();
+            for (key, entry) in &self.entries {
+                *usage.entry(&key.datacenter).or_default() += if counts_bytes { entry.slice.bytes } else { 1 };
+            }
+            let oldest = self.entries.iter().min_by_key(|(key, entry)| {
+                (key.is_shared(), entry.slice.has_nodes(), Reverse(usage.get(&key.datacenter).copied()), entry.last_use)
+            });
             let Some(oldest) = oldest.map(|(key, _)| key.clone()) else { break };
             self.remove(&oldest);
         }
@@ -225,7 +230,7 @@ impl SliceTable {
         let mut records = entry.slice.records.clone();
         if entry.is_lost || age > UNCONFIRMED_MAX || records.age.is_some() {
             // A server that executed a query may have used stale records itself.
-            records.age = Some(age + records.age.unwrap_or_default());
+            records.age = Some(age.saturating_add(records.age.unwrap_or_default()));
             if age >= self.config.stale_max {
                 return None;
             }
@@ -498,6 +503,9 @@ async fn request_query(
 }
 
 pub(crate) fn state_from_records(records: Vec<SnapshotRecord>) -> Result<Arc<State>, CallError> {
+    if records.iter().any(SnapshotRecord::has_excessive_index) {
+        return Err(CallError::Unknown("another node sent a slice with an invalid index".to_owned()));
+    }
     let state = State::from_records(records).map(Arc::new);
     state.map_err(|error| CallError::Refused(format!("another node sent an invalid slice: {error}")))
 }
@@ -533,5 +541,29 @@ mod tests {
         }
         assert!(table.peek(&shared, now).is_some());
         assert!(table.peek(&of_client(9), now).is_some() && table.peek(&of_client(0), now).is_none());
+    }
+
+    #[tokio::test]
+    async fn a_large_datacenter_evicts_its_own_slices() {
+        let config = CatalogCacheConfig { bytes_max: 300, ..CatalogCacheConfig::default() };
+        let mut table = SliceTable { config, entries: HashMap::new(), bytes: 0 };
+        let mut now = Instant::now();
+        for (datacenter, service) in [("dc2", "a"), ("edge", "a"), ("edge", "b"), ("edge", "c")] {
+            let datacenter = DatacenterName::new(datacenter).unwrap();
+            let key = SliceKey::of_topic(&datacenter, &Topic::Service(FoldedName::new(service)), &Authority::Anonymous);
+            let records = FoundRecords::new(datacenter, Arc::default(), Authority::Anonymous);
+            let slice = CatalogSlice { index: Index(1), records, version: None, bytes: 100, staleness: Duration::ZERO };
+            now += Duration::from_millis(1);
+            table.insert(key, slice, tokio::spawn(async {}).abort_handle(), now);
+        }
+        assert_eq!(table.bytes, 300);
+        assert!(table.entries.keys().any(|key| key.datacenter.as_str() == "dc2"));
+    }
+
+    #[test]
+    fn a_slice_with_an_excessive_index_is_rejected() {
+        let header = |index| vec![SnapshotRecord::Header { index, node_floor: Index(0), service_floor: Index(0) }];
+        assert!(state_from_records(header(Index::MAX)).is_ok());
+        assert!(state_from_records(header(Index(u64::MAX))).is_err());
     }
 }

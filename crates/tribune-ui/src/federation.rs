@@ -4,13 +4,11 @@ pub(crate) mod datacenters;
 pub(crate) mod map;
 pub(crate) mod matrix;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
 use http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
-use serde::de::IgnoredAny;
 use tribune_api::federation::{DatacenterBody, FederationBody};
 use tribune_api::summary::BriefService;
 
@@ -81,22 +79,14 @@ impl FederationState {
     }
 }
 
-/// Returns the instance counts of a datacenter's services by name. If only the servers' cache of remote services has the
-/// datacenter, the counts are unknown and zero.
+/// Returns the instance counts of a datacenter's services by name. Those of another datacenter come from the copy on
+/// the local servers, so the user's token stays here.
 pub(crate) async fn count_services_in(
     api: &ApiSession,
 ) -> Result<DecodedResponse<Vec<(String, StatusCounts)>>, ApiFailure> {
-    let failure = match api.read_optional(ApiTarget::new("/v1/tribune/services").parameter("brief", "")).await {
-        Ok(response) => {
-            let counts = |it: BriefService<'_>| (it.name.to_string(), StatusCounts::from(&it));
-            return Ok(decode::<Vec<BriefService<'_>>>(&response)?.map(|all| all.into_iter().map(counts).collect()));
-        }
-        Err(failure) if api.is_remote && failure.status.is_server_error() && !failure.is_late() => failure,
-        Err(failure) => return Err(failure),
-    };
-    let names = api.read_optional(ApiTarget::new("/v1/catalog/services")).await.map_err(|_| failure)?;
-    let names = decode::<BTreeMap<String, IgnoredAny>>(&names)?;
-    Ok(names.map(|names| names.into_keys().map(|name| (name, StatusCounts::default())).collect()))
+    let response = api.read_optional(ApiTarget::new("/v1/tribune/services").parameter("brief", "")).await?;
+    let counts = |it: BriefService<'_>| (it.name.to_string(), StatusCounts::from(&it));
+    Ok(decode::<Vec<BriefService<'_>>>(&response)?.map(|all| all.into_iter().map(counts).collect()))
 }
 
 /// One datacenter with its services.

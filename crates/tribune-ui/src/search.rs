@@ -1,15 +1,17 @@
-//! Search for services, nodes, instances and keys in all datacenters.
+//! Search for services, nodes, instances and keys. In other datacenters than the page's and the agent's, it covers only
+//! the names of services, which the local servers have a copy of.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use axum::response::Response;
 use futures::future::join_all;
+use http::StatusCode;
 use maud::{Markup, html};
 use tribune_api::federation::DatacenterBody;
 use tribune_api::summary::{InstanceSummary, NodeSummary, SearchBody, ServiceSummary};
 
-use crate::api::{ApiFailure, ApiTarget};
+use crate::api::{ApiFailure, ApiSession, ApiTarget, CURRENT_AGE_MAX};
 use crate::components::{Condition, StatusCounts, panel};
 use crate::federation::FederationState;
 use crate::health::host_and_port;
@@ -58,13 +60,28 @@ async fn search(
 ) -> Result<SearchBody, ApiFailure> {
     let api = request.api_in(&datacenter.name);
     let limit = (LINES_MAX + 1).to_string();
-    let fetch = api.get_current(
-        ApiTarget::new("/v1/tribune/search").parameter("matching", search_term).parameter("limit", &limit),
-    );
+    let fetch = async {
+        if api.is_remote && api.datacenter != request.api.datacenter {
+            return search_local_copy(&api, search_term).await;
+        }
+        let path = ApiTarget::new("/v1/tribune/search").parameter("matching", search_term).parameter("limit", &limit);
+        api.get_current::<SearchBody>(path).await.map(|response| response.value)
+    };
     let round_trip =
         datacenter.round_trip.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).unwrap_or_default();
     let limit = SEARCH_TIME.saturating_add(round_trip.saturating_mul(2)).min(SEARCH_TIME_MAX);
-    Ok(if api.is_remote { api.within(limit, fetch).await } else { fetch.await }?.value)
+    if api.is_remote { api.within(limit, fetch).await } else { fetch.await }
+}
+
+async fn search_local_copy(api: &ApiSession, search_term: &str) -> Result<SearchBody, ApiFailure> {
+    let response =
+        api.get::<Vec<ServiceSummary>>(ApiTarget::new("/v1/tribune/services").parameter("brief", "")).await?;
+    if response.age > Some(CURRENT_AGE_MAX) {
+        return Err(ApiFailure::new(StatusCode::SERVICE_UNAVAILABLE, "the copy of its services is outdated"));
+    }
+    let search_term = search_term.to_lowercase();
+    let matching = response.value.into_iter().filter(|service| service.name.to_lowercase().contains(&search_term));
+    Ok(SearchBody { services: matching.take(LINES_MAX + 1).collect(), ..SearchBody::default() })
 }
 
 impl SearchResults<'_> {
@@ -103,6 +120,9 @@ impl SearchResults<'_> {
             div.heading { h1 { "Results for “" (search_term) "”" } }
             @for (datacenter, failure) in &self.failed {
                 p.notice.warn { (Condition::Warning.sign()) strong { (datacenter) " was not searched: " } (failure.text) }
+            }
+            @if self.found.len() + self.failed.len() > 1 {
+                p.muted { "Remote datacenters are searched only by service name. Switch to one to search all of it." }
             }
             (section("Services", &["Service", "Datacenters"], &services, |locations| service_line(request, locations)))
             (section("Nodes", &["Node", "Datacenter", "Address"], &nodes, |(datacenter, it)| node_line(request, datacenter, it)))

@@ -11,6 +11,7 @@
 
 mod status;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +35,9 @@ pub(crate) use status::{SharedReplicationStatus, record_replication_gauges};
 /// Minimum wait time of the blocking query to the primary. It grows with the heartbeat interval of the links, and
 /// bounds the age of the last success while replication is healthy.
 const QUERY_WAIT_MIN: Duration = Duration::from_secs(10);
+
+/// Time beyond the wait of a call after which replication is reported as stalled.
+const STALL_AFTER: Duration = Duration::from_secs(10);
 
 /// Interval between checks whether the local data has diverged, for example through a restore. They cause no traffic.
 const DIVERGENCE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -219,9 +223,14 @@ impl ReplicationRun<'_> {
     async fn fetch_from_primary(&self, request: &AclCopyRequest) -> anyhow::Result<AclUpdate> {
         let AclReplicator { forwarder, token, status, .. } = self.replicator;
         let authority = token().map_or(Authority::Unrestricted, Authority::Bearer);
-        let response = forwarder.fetch_acl_update(&self.primary, request, &authority).await;
+        let call = forwarder.fetch_acl_update(&self.primary, request, &authority);
+        let report = || self.note_failure("stalled: the response of the primary datacenter is overdue");
+        let response = report_if_late(call, Duration::from_millis(request.wait_ms) + STALL_AFTER, report).await;
         status.update(|status| status.source_origin = response.as_ref().ok().map(|it| it.origin.clone()));
         let update = response.map_err(|error| self.explain_call_error(error))?;
+        if update.version.index > Index::MAX {
+            bail!("{} sent an invalid index", self.primary);
+        }
         self.adopt_origin(&update.origin).await?;
         Ok(update)
     }
@@ -305,6 +314,16 @@ impl ReplicationRun<'_> {
         }
         self.replicator.status.update(|status| status.last_error = Some((current_timestamp(), error.to_owned())));
     }
+}
+
+/// Awaits a call, and reports once it has taken `limit`. It is not canceled, because a slow link may still complete it.
+async fn report_if_late<T>(call: impl Future<Output = T>, limit: Duration, report: impl FnOnce()) -> T {
+    let mut call = pin!(call);
+    if let Ok(response) = tokio::time::timeout(limit, &mut call).await {
+        return response;
+    }
+    report();
+    call.await
 }
 
 /// Returns whether a datacenter still has the plaintext secrets from its time as a primary.

@@ -11,6 +11,7 @@ use crate::call_error::CallError;
 use crate::catalog::FoundRecords;
 use crate::ids::{DatacenterName, FoldedName, Index, ServiceName};
 use crate::prepared_query::ServiceQuery;
+use crate::state::OutlineCounts;
 
 /// A server's access to the services of other datacenters, through its cache.
 ///
@@ -19,6 +20,9 @@ use crate::prepared_query::ServiceQuery;
 pub trait RemoteCatalogs: Send + Sync + 'static {
     /// Returns the other datacenters, nearest first. Those without a measurement come last. The order changes only
     /// after distances have differed by 20% for a minute.
+    fn members(&self) -> Vec<DatacenterName>;
+
+    /// Returns the trusted ones of [`RemoteCatalogs::members`]. Only these are searched without being named.
     fn nearest(&self) -> Vec<DatacenterName>;
 
     /// Returns the instances of a service in another datacenter.
@@ -41,6 +45,14 @@ pub trait RemoteCatalogs: Send + Sync + 'static {
         caller: &'a Authority,
     ) -> BoxFuture<'a, Result<RemoteServiceList, CallError>>;
 
+    /// Returns the names and instance counts of the services in another datacenter, for overviews. It sends no token,
+    /// and does not wait if they are cached. The counts are zero unless the caller may read every node.
+    fn count_services<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<RemoteServiceList<OutlineCounts>, CallError>>;
+
     /// Returns the records of the first datacenter in `order` for which `matches` holds. A reachable datacenter takes
     /// precedence over the cached records of an unreachable one. An unknown datacenter is unreachable.
     ///
@@ -53,7 +65,7 @@ pub trait RemoteCatalogs: Send + Sync + 'static {
         matches: &'a (dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync),
     ) -> BoxFuture<'a, FederatedRecords>;
 
-    /// Returns the records of all datacenters: `local` first, then the others by distance.
+    /// Returns the records of all trusted datacenters: `local` first, then the others by distance.
     fn union<'a>(&'a self, local: &'a FoundRecords, service: &'a FoldedName) -> BoxFuture<'a, FederatedRecords>;
 
     /// Returns a number that increases whenever the result of another method may have changed.
@@ -76,9 +88,9 @@ pub struct FederatedRecords {
 
 /// The services of another datacenter that a caller may see.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RemoteServiceList {
-    /// The names with their sorted tags, ordered by folded name.
-    pub services: Vec<(ServiceName, Vec<SmolStr>)>,
+pub struct RemoteServiceList<T = Vec<SmolStr>> {
+    /// The names with their sorted tags or their counts, ordered by folded name.
+    pub services: Vec<(ServiceName, T)>,
     /// The index of [`Topic::Services`](crate::Topic::Services) in that datacenter.
     pub index: Index,
     /// See [`FoundRecords::age`].

@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::{SnapshotRecord, State, Topic};
+use crate::authority::Authority;
+use crate::check::is_maintenance_check;
 use crate::ids::{FoldedName, Index, ServiceName};
 use crate::model::HealthStatus;
 
@@ -38,6 +40,28 @@ impl InstanceCounts {
     }
 }
 
+/// The instances of a service as an overview counts them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "[u32; 4]", into = "[u32; 4]")]
+pub struct OutlineCounts {
+    /// Those that are not in maintenance.
+    pub in_service: InstanceCounts,
+    /// Those in maintenance.
+    pub maintenance: u32,
+}
+
+impl From<[u32; 4]> for OutlineCounts {
+    fn from([passing, warning, critical, maintenance]: [u32; 4]) -> Self {
+        Self { in_service: InstanceCounts { passing, warning, critical }, maintenance }
+    }
+}
+
+impl From<OutlineCounts> for [u32; 4] {
+    fn from(OutlineCounts { in_service, maintenance }: OutlineCounts) -> Self {
+        [in_service.passing, in_service.warning, in_service.critical, maintenance]
+    }
+}
+
 /// A service without its instances.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceOutline {
@@ -47,6 +71,8 @@ pub struct ServiceOutline {
     pub index: Index,
     /// The sorted tags of its instances.
     pub tags: Vec<SmolStr>,
+    /// The numbers of its instances.
+    pub counts: OutlineCounts,
 }
 
 /// The summaries that changed between two positions of the log.
@@ -61,6 +87,24 @@ pub struct SummaryChanges {
 /// The records of a slice by node, in order. A node has `None` if it has not changed since the caller's index.
 pub type NodeRecords = Vec<(FoldedName, Option<Vec<SnapshotRecord>>)>;
 
+impl SnapshotRecord {
+    /// Returns whether this record of a slice has an index above [`Index::MAX`], which no honest server sends.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "readers of a slice see the indexes of no other record")]
+    pub fn has_excessive_index(&self) -> bool {
+        let highest = match self {
+            Self::Header { index, node_floor, service_floor } => *index.max(node_floor).max(service_floor),
+            Self::Restored(mark) => mark.at.max(Index(mark.index_shift)),
+            Self::Node(it) => it.created.max(it.modified),
+            Self::Instance(it) => it.created.max(it.modified),
+            Self::Check(it) => it.created.max(it.modified),
+            Self::ConfigEntry(it) => it.created.max(it.modified),
+            Self::Topic(_, index) => *index,
+            _ => Index(0),
+        };
+        highest > Index::MAX
+    }
+}
+
 impl State {
     /// Returns the changes to the visible services since `after`, or all their summaries if it is zero. Returns `None`
     /// if the tombstones no longer reach back that far, in which case the caller must restart from zero.
@@ -72,11 +116,26 @@ impl State {
         let changed = changed.filter_map(|(_, service)| {
             let name = service.name()?.clone();
             let tags = service.tags().cloned().collect();
-            Some(ServiceOutline { name, index: service.index, tags })
+            let counts = self.outline_counts(&name);
+            Some(ServiceOutline { name, index: service.index, tags, counts })
         });
         let removed = self.topics.service_tombstones.indexes.iter();
         let removed = removed.filter(|(key, index)| after > Index(0) && **index > after && is_visible(key));
         Some(SummaryChanges { changed: changed.collect(), removed: removed.map(|(key, _)| key.clone()).collect() })
+    }
+
+    fn outline_counts(&self, service: &ServiceName) -> OutlineCounts {
+        let everything = Authority::Unrestricted;
+        let mut maintenance = 0;
+        let statuses = self.view(&everything).instances(service.as_str()).filter_map(|instance| {
+            let mut checks = instance.node_checks().chain(instance.own_checks()).map(|check| &check.value);
+            let is_planned =
+                checks.any(|it| it.status == HealthStatus::Critical && is_maintenance_check(it.id.as_str()));
+            maintenance += u32::from(is_planned);
+            (!is_planned).then(|| instance.status())
+        });
+        let in_service = InstanceCounts::count_statuses(statuses);
+        OutlineCounts { in_service, maintenance }
     }
 
     /// Returns the slice of a service by node, for a caller that has it as of `known`.

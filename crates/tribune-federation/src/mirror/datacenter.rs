@@ -53,6 +53,8 @@ pub(super) struct DatacenterMirror {
     pub(super) confirmed_at: Instant,
     /// Whether the last call failed, or its server had no leader.
     pub(super) is_lost: bool,
+    /// Whether changes are held back until the local ACLs catch up with those of the source. Implies `is_lost`.
+    pub(super) is_held: bool,
     /// Whether a call has returned since this server started.
     pub(super) has_been_called: bool,
     /// When a reader first asked for the call that has yet to return.
@@ -107,6 +109,7 @@ impl DatacenterMirror {
             requested: BTreeSet::new(),
             confirmed_at: now,
             is_lost: false,
+            is_held: false,
             has_been_called: false,
             refresh_requested_at: None,
             last_use: now,
@@ -230,6 +233,7 @@ impl DatacenterMirror {
         self.cursor = Some(cursor);
         self.default_policy = default_policy;
         self.is_per_token = false;
+        self.is_held = false;
         self.is_lost = is_leaderless;
         self.confirmed_at = if is_leaderless { self.confirmed_at } else { as_of };
         self.saved.take_if(|_| has_changed);

@@ -25,6 +25,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Interval at which a waiting call takes over the heartbeats of its link, and checks the local ACL origin.
 const WAITING_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Maximum time for which changes wait for ACL replication before they are discarded.
+const ACL_WAIT_MAX: Duration = Duration::from_secs(2);
+
 /// The summaries of one datacenter may take this fraction of the cache.
 const SUMMARY_SHARE_DIVISOR: usize = 4;
 
@@ -56,7 +59,7 @@ impl CatalogMirror {
             };
 
             let is_fetching_more = matches!(&response, Ok(FeedResponse::Changes(it)) if it.is_full || it.slices.len() < request.wanted.len());
-            let next = self.apply_response(&datacenter, response, bases, started, blocks).await;
+            let next = self.apply_response(&datacenter, &request, response, bases, started).await;
             self.edit(&datacenter, |mirror| (mirror.refresh_requested_at, mirror.has_been_called) = (None, true));
             signals.rounds.send_replace(());
             may_block = matches!(next, NextCall::Poll);
@@ -89,7 +92,7 @@ impl CatalogMirror {
         let acl_origin = self.acl_origin();
         let replicates = self.replicates(datacenter);
         self.edit(datacenter, |mirror| {
-            let wanted = if mirror.is_per_token { Vec::new() } else { mirror.wanted(replicates) };
+            let wanted = if mirror.is_per_token || mirror.is_held { Vec::new() } else { mirror.wanted(replicates) };
             let blocks = may_block && wanted.is_empty() && mirror.refresh_requested_at.is_none();
             let as_of = |base: &Option<Arc<MirroredSlice>>| base.as_ref().map_or(Index(0), |it| it.encoded.as_of);
             let request = FeedRequest {
@@ -131,13 +134,20 @@ impl CatalogMirror {
     async fn apply_response(
         &self,
         datacenter: &DatacenterName,
+        request: &FeedRequest,
         response: Result<FeedResponse, ForwardError>,
         bases: SliceBases,
         sent: Instant,
-        was_blocking: bool,
     ) -> NextCall {
         match response {
-            Ok(FeedResponse::Changes(changes)) => return self.apply_changes(datacenter, *changes, bases, sent).await,
+            Ok(FeedResponse::Changes(changes)) if !changes.is_valid_for(request) => {
+                debug!(%datacenter, "discarding invalid changes to the services of a remote datacenter");
+                self.mark_lost(datacenter);
+            }
+            Ok(FeedResponse::Changes(changes)) => match self.wait_for_acls(datacenter, &changes).await {
+                true => return self.apply_changes(datacenter, *changes, bases, sent).await,
+                false => self.hold_back(datacenter),
+            },
             Ok(FeedResponse::Denied) => {
                 self.switch_to_per_token(datacenter);
                 return NextCall::Poll;
@@ -145,7 +155,7 @@ impl CatalogMirror {
             // A relay may not know a datacenter that this server knows.
             Err(ForwardError::UnknownDatacenter) if self.is_unknown(datacenter) => self.forget(datacenter),
             // The call may have ended because the link moved to another server.
-            Ok(FeedResponse::Behind) | Err(_) if was_blocking => return NextCall::After(Duration::ZERO),
+            Ok(FeedResponse::Behind) | Err(_) if request.wait_ms > 0 => return NextCall::After(Duration::ZERO),
             Ok(FeedResponse::Behind) => self.mark_lost(datacenter),
             Err(error) => {
                 debug!(%datacenter, %error, "failed to update the cached services of a remote datacenter");
@@ -153,6 +163,37 @@ impl CatalogMirror {
             }
         }
         NextCall::After(RETRY_PAUSE)
+    }
+
+    /// Returns whether changes may be applied, because every revocation that their source knew of has arrived here.
+    async fn wait_for_acls(&self, datacenter: &DatacenterName, changes: &FeedChanges) -> bool {
+        let Some(required) = &changes.acls else { return true };
+        let Some(configured) = self.0.forwarder.topology().acl_primary() else { return true };
+        if changes.is_empty() && self.edit(datacenter, |mirror| mirror.is_held) == Some(false) {
+            return true;
+        }
+
+        let deadline = Instant::now() + ACL_WAIT_MAX;
+        let everything = Authority::Unrestricted;
+        let mut next = self.local_state();
+        while let Some(state) = next {
+            let seen = state.index_of(&Topic::Federation);
+            let is_primary = *state.federation().primary(&configured) == self.0.config.datacenter;
+            if is_primary || self.0.acl_stamps.covers(state, required).await {
+                return true;
+            }
+            let wait = deadline.saturating_duration_since(Instant::now());
+            let changed = self.0.catalog.wait_for_change(&Topic::Federation, seen, wait, &everything).await;
+            next = changed.ok().filter(|state| state.index_of(&Topic::Federation) > seen);
+        }
+        false
+    }
+
+    fn hold_back(&self, datacenter: &DatacenterName) {
+        self.mark_lost(datacenter);
+        if self.edit(datacenter, |mirror| std::mem::replace(&mut mirror.is_held, true)) == Some(false) {
+            warn!(%datacenter, "not updating the cached services of a remote datacenter until ACL replication catches up");
+        }
     }
 
     async fn apply_changes(

@@ -10,9 +10,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use foldhash::fast::FixedState;
-use tokio::time::{Instant, timeout_at};
-use tribune_core::acl::{DefaultPolicy, TokenSecret};
+use tokio::time::{Instant, timeout, timeout_at};
+use tribune_core::acl::{Access, DefaultPolicy, Resource, Rule, TokenSecret};
 use tribune_core::federation::RemoteServiceList;
+use tribune_core::state::OutlineCounts;
 use tribune_core::{
     Authority, AuthorizeError, CallError, DatacenterName, FoundRecords, Index, State, Timestamp, Topic,
 };
@@ -64,6 +65,13 @@ struct MirrorHit<T> {
     default_policy: Option<DefaultPolicy>,
 }
 
+/// Cached records, and the permissions that the reader has for them.
+struct AuthorizedSlice {
+    state: Arc<State>,
+    version: u64,
+    authority: Result<Authority, CallError>,
+}
+
 /// The cached form of what a reader wants, and the last time at which it was current if it is outdated.
 type Selected<T> = Option<(T, Option<Instant>)>;
 
@@ -75,12 +83,14 @@ impl CatalogMirror {
         topic: &Topic,
         caller: &Authority,
     ) -> Option<Result<FoundRecords, CallError>> {
-        match self.look_up_slice(datacenter, topic) {
-            MirrorLookup::Found(hit) => Some(self.to_records(datacenter, topic, hit, caller)),
-            MirrorLookup::Failed(error) => Some(Err(error)),
-            MirrorLookup::Pending | MirrorLookup::Unconfirmed(..) => None,
-            MirrorLookup::PerToken => self.0.per_token.peek(&self.slice_key(datacenter, topic, caller)).map(Ok),
-        }
+        let per_token = || self.0.per_token.peek(&SliceKey::of_topic(datacenter, topic, caller));
+        let cached = match self.look_up_slice(datacenter, topic, caller) {
+            MirrorLookup::Found(hit) => hit.into_records(datacenter, topic),
+            MirrorLookup::Failed(error) => Err(error),
+            MirrorLookup::Pending | MirrorLookup::Unconfirmed(..) => return None,
+            MirrorLookup::PerToken => return per_token().map(Ok),
+        };
+        if self.asks_source(datacenter, topic, caller, &cached) { per_token().map(Ok) } else { Some(cached) }
     }
 
     /// Returns the records of a service or node.
@@ -90,10 +100,40 @@ impl CatalogMirror {
         topic: &Topic,
         caller: &Authority,
     ) -> Result<FoundRecords, CallError> {
-        match self.wait_for(datacenter, || self.look_up_slice(datacenter, topic)).await? {
-            Some(hit) => self.to_records(datacenter, topic, hit, caller),
-            None => self.0.per_token.get(self.slice_key(datacenter, topic, caller)).await,
+        let per_token = || self.0.per_token.get(SliceKey::of_topic(datacenter, topic, caller));
+        let cached = match self.wait_for(datacenter, || self.look_up_slice(datacenter, topic, caller)).await {
+            Ok(Some(hit)) => hit.into_records(datacenter, topic),
+            Ok(None) => return per_token().await,
+            Err(error) => Err(error),
+        };
+        if !self.asks_source(datacenter, topic, caller, &cached) {
+            return cached;
         }
+        match timeout(if cached.is_ok() { CONFIRMATION_WAIT } else { FETCH_WAIT }, per_token()).await {
+            Ok(Ok(found)) => Ok(found),
+            // The caller's permissions may have changed during the wait.
+            _ => match self.look_up_slice(datacenter, topic, caller) {
+                MirrorLookup::Found(hit) | MirrorLookup::Unconfirmed(hit, _) => hit.into_records(datacenter, topic),
+                _ => Err(ForwardError::Unreachable.into()),
+            },
+        }
+    }
+
+    /// Returns whether a read goes to the source with the caller's token, because changes are held back. A source that
+    /// is not trusted gets no token, and its response would hide the cached instances.
+    fn asks_source(
+        &self,
+        datacenter: &DatacenterName,
+        topic: &Topic,
+        caller: &Authority,
+        cached: &Result<FoundRecords, CallError>,
+    ) -> bool {
+        let is_held = |mirror: &mut DatacenterMirror| {
+            mirror.is_held && self.authority_for(datacenter, mirror, caller).is_ok_and(|it| may_read(&it, topic))
+        };
+        !cached.as_ref().is_ok_and(|found| found.age.is_none())
+            && self.edit(datacenter, is_held) == Some(true)
+            && self.is_trusted(datacenter)
     }
 
     pub(super) async fn read_list(
@@ -107,7 +147,7 @@ impl CatalogMirror {
             mirror.cursor.is_some().then_some((list, None))
         };
         let Some(hit) = self.wait_for(datacenter, || self.look_up(datacenter, select)).await? else {
-            let found = self.0.per_token.get(self.slice_key(datacenter, &Topic::Services, caller)).await?;
+            let found = self.0.per_token.get(SliceKey::of_topic(datacenter, &Topic::Services, caller)).await?;
             let services = found.state.view(&found.authority).services();
             let services = services.map(|it| (it.name().clone(), it.tags().cloned().collect())).collect();
             return Ok(RemoteServiceList { services, index: found.state.index_of(&Topic::Services), age: found.age });
@@ -119,11 +159,31 @@ impl CatalogMirror {
         Ok(RemoteServiceList { age: hit.age, ..list })
     }
 
-    /// Returns the key for a read per token. A restricted datacenter gets no token: it could otherwise deny its feed
-    /// to collect those of all callers that read across datacenters.
-    fn slice_key(&self, datacenter: &DatacenterName, topic: &Topic, caller: &Authority) -> SliceKey {
-        let is_restricted = self.0.forwarder.topology().is_restricted(datacenter);
-        SliceKey::of_topic(datacenter, topic, if is_restricted { &Authority::Anonymous } else { caller })
+    pub(super) async fn read_counts(
+        &self,
+        datacenter: &DatacenterName,
+        caller: &Authority,
+    ) -> Result<RemoteServiceList<OutlineCounts>, CallError> {
+        let select = |mirror: &mut DatacenterMirror| {
+            let services = mirror.services.values().map(|it| (it.name.clone(), it.counts)).collect();
+            let list = RemoteServiceList { services, index: mirror.services_index, age: None };
+            mirror.cursor.is_some().then_some((list, None))
+        };
+        let look_up = || match self.look_up(datacenter, select) {
+            MirrorLookup::Unconfirmed(hit, _) => MirrorLookup::Found(hit),
+            lookup => lookup,
+        };
+        let Some(hit) = self.wait_for(datacenter, look_up).await? else {
+            return Err(CallError::Denied(format!("the services of {datacenter} are not copied to this datacenter")));
+        };
+
+        let authority = self.authority_in(datacenter, hit.default_policy, caller)?;
+        let mut list = hit.value;
+        list.services.retain(|(name, _)| authority.may_read_service(name));
+        if !may_read_every_node(&authority) {
+            list.services.iter_mut().for_each(|(_, counts)| *counts = OutlineCounts::default());
+        }
+        Ok(RemoteServiceList { age: hit.age, ..list })
     }
 
     /// Repeats a lookup after each call to the source. Returns `None` if the datacenter is read per token.
@@ -159,12 +219,28 @@ impl CatalogMirror {
         }
     }
 
-    fn look_up_slice(&self, datacenter: &DatacenterName, topic: &Topic) -> MirrorLookup<(Arc<State>, u64)> {
+    fn look_up_slice(
+        &self,
+        datacenter: &DatacenterName,
+        topic: &Topic,
+        caller: &Authority,
+    ) -> MirrorLookup<AuthorizedSlice> {
         // Nodes can be named by a prefix of their ID, so they are cached together.
         let topic = if matches!(topic, Topic::Node(_)) { &Topic::Nodes } else { topic };
         let is_unanswerable = Cell::new(false);
         let lookup = self.look_up(datacenter, |mirror| {
             let now = Instant::now();
+            let authority = self.authority_for(datacenter, mirror, caller);
+            let is_allowed = authority.as_ref().is_ok_and(|it| may_read(it, topic));
+            let authorized =
+                |state: &Arc<State>, version: u64| AuthorizedSlice { state: Arc::clone(state), version, authority };
+            if !is_allowed {
+                // Nothing is fetched or kept for this caller. Filtering what is there tells it that ACLs hide something.
+                let content = mirror.slices.get(topic).and_then(|slice| slice.content.as_ref());
+                let (state, version) = content.map_or((&mirror.empty, 0), |it| (&it.state, it.version));
+                return mirror.cursor.is_some().then(|| (authorized(state, version), None));
+            }
+
             if let Some(slice) = mirror.slices.get_mut(topic) {
                 slice.last_use = Some(now);
                 if let Some(content) = &slice.content {
@@ -173,12 +249,12 @@ impl CatalogMirror {
                     {
                         slice.shared_at = Some(now);
                     }
-                    return Some(((Arc::clone(&content.state), content.version), slice.outdated_at));
+                    return Some((authorized(&content.state, content.version), slice.outdated_at));
                 }
             }
             let is_absent = mirror.cursor.is_some() && mirror.index_of(topic).is_none();
             if is_absent && !mirror.is_lost && now - mirror.confirmed_at <= CURRENT_MAX {
-                return Some(((Arc::clone(&mirror.empty), mirror.services_index.0), None));
+                return Some((authorized(&mirror.empty, mirror.services_index.0), None));
             }
             mirror.request(topic);
             is_unanswerable.set(is_absent && mirror.is_lost && mirror.has_been_called);
@@ -212,9 +288,13 @@ impl CatalogMirror {
             if mirror.is_per_token {
                 return MirrorLookup::PerToken;
             }
+            let missing = match mirror.is_held {
+                true => MirrorLookup::Failed(ForwardError::Unreachable.into()),
+                false => MirrorLookup::Pending,
+            };
             let Some((value, outdated_at)) = select(mirror) else {
                 mirror.request_refresh(now);
-                return MirrorLookup::Pending;
+                return missing;
             };
             let age = now - outdated_at.unwrap_or(mirror.confirmed_at);
             let default_policy = mirror.default_policy;
@@ -222,7 +302,7 @@ impl CatalogMirror {
             if age <= CURRENT_MAX && !mirror.is_lost {
                 MirrorLookup::Found(MirrorHit { value, age: None, default_policy })
             } else if age >= self.0.config.max_stale {
-                MirrorLookup::Pending
+                missing
             } else if now < until && !mirror.is_lost {
                 MirrorLookup::Unconfirmed(MirrorHit { value, age: Some(age), default_policy }, until)
             } else {
@@ -248,20 +328,15 @@ impl CatalogMirror {
         }
     }
 
-    fn to_records(
+    /// Returns the caller's permissions for a mirror. Until its source has responded, assumes the local default policy.
+    fn authority_for(
         &self,
         datacenter: &DatacenterName,
-        topic: &Topic,
-        hit: MirrorHit<(Arc<State>, u64)>,
+        mirror: &DatacenterMirror,
         caller: &Authority,
-    ) -> Result<FoundRecords, CallError> {
-        let MirrorHit { value: (state, version), age, default_policy } = hit;
-        let authority = self.authority_in(datacenter, default_policy, caller)?;
-        if age.is_some() && matches!(topic, Topic::Node(name) if state.view(&authority).node(name.as_str()).is_none()) {
-            return Err(ForwardError::Unreachable.into());
-        }
-        let version = Some(with_rights(version, &authority));
-        Ok(FoundRecords { age, version, ..FoundRecords::new(datacenter.clone(), state, authority) })
+    ) -> Result<Authority, CallError> {
+        let default = if mirror.cursor.is_some() { mirror.default_policy } else { self.0.config.default_policy };
+        self.authority_in(datacenter, default, caller)
     }
 
     /// Returns the permissions that a caller has in a datacenter with this default policy. That datacenter has the same
@@ -294,6 +369,34 @@ impl CatalogMirror {
         let token = authorize_in(&state, secret, datacenter, default).ok_or(AuthorizeError::UnknownToken)?;
         Ok(known.resolved.entry(key).insert_entry(Authority::Token(Arc::new(token))).get().clone())
     }
+}
+
+impl MirrorHit<AuthorizedSlice> {
+    fn into_records(self, datacenter: &DatacenterName, topic: &Topic) -> Result<FoundRecords, CallError> {
+        let Self { value: AuthorizedSlice { state, version, authority }, age, .. } = self;
+        let authority = authority?;
+        if age.is_some() && matches!(topic, Topic::Node(name) if state.view(&authority).node(name.as_str()).is_none()) {
+            return Err(ForwardError::Unreachable.into());
+        }
+        let version = Some(with_rights(version, &authority));
+        Ok(FoundRecords { age, version, ..FoundRecords::new(datacenter.clone(), state, authority) })
+    }
+}
+
+/// Returns whether a caller may be able to see any record of a service, or of the nodes.
+fn may_read(authority: &Authority, topic: &Topic) -> bool {
+    match topic {
+        Topic::Service(name) => authority.require_service_read(name).is_ok(),
+        _ => authority.require_any_read(Resource::Node).is_ok(),
+    }
+}
+
+fn may_read_every_node(authority: &Authority) -> bool {
+    let Authority::Token(token) = authority else { return true };
+    let rules: Vec<_> = token.rights.rules().filter(|rule| rule.resource == Resource::Node).collect();
+    let covers_all = |rule: &Rule| rule.is_prefix && rule.name.is_empty();
+    rules.iter().all(|rule| rule.level.includes(Access::Read))
+        && (token.rights.default_policy() == DefaultPolicy::Allow || rules.iter().any(covers_all))
 }
 
 /// Combines the version of records with the permissions that decide which of them are visible.

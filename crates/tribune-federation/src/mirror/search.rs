@@ -9,6 +9,7 @@ use futures::future::join_all;
 use futures::stream::FuturesOrdered;
 use tokio::time::timeout;
 use tribune_core::federation::{FederatedRecords, RemoteCatalogs, RemoteServiceList};
+use tribune_core::state::OutlineCounts;
 use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, State, Topic};
 
 use super::CatalogMirror;
@@ -61,8 +62,12 @@ impl CatalogMirror {
 }
 
 impl RemoteCatalogs for CatalogMirror {
-    fn nearest(&self) -> Vec<DatacenterName> {
+    fn members(&self) -> Vec<DatacenterName> {
         self.0.forwarder.topology().nearest()
+    }
+
+    fn nearest(&self) -> Vec<DatacenterName> {
+        self.members().into_iter().filter(|name| self.is_trusted(name)).collect()
     }
 
     fn read_service<'a>(
@@ -80,6 +85,14 @@ impl RemoteCatalogs for CatalogMirror {
         caller: &'a Authority,
     ) -> BoxFuture<'a, Result<RemoteServiceList, CallError>> {
         Box::pin(async move { self.read_list(datacenter, caller).await })
+    }
+
+    fn count_services<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        caller: &'a Authority,
+    ) -> BoxFuture<'a, Result<RemoteServiceList<OutlineCounts>, CallError>> {
+        Box::pin(async move { self.read_counts(datacenter, caller).await })
     }
 
     fn first_match<'a>(

@@ -57,6 +57,9 @@ impl EncodedSlice {
             records.extend(decode_message::<Vec<SnapshotRecord>>(encoded).ok()?);
         }
         records.push(SnapshotRecord::Topic(topic.clone(), self.index));
+        if records.iter().any(SnapshotRecord::has_excessive_index) {
+            return None;
+        }
         let state = Arc::new(State::from_records(records).ok()?);
         let size: usize = self.nodes.iter().map(|(name, records)| name.as_str().len() + records.len()).sum();
         let bytes = EMPTY_BYTES + MEMORY_FACTOR * size;

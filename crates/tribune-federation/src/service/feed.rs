@@ -24,6 +24,7 @@ use tribune_rpc::forward::response_body::RemoteBody;
 use tribune_rpc::{CallRequest, NodeCall};
 
 use super::{RpcService, bounded_response};
+use crate::acl_replication::acl_stamp::AclStamp;
 use crate::gateway::restriction::RemoteCaller;
 
 /// Maximum wait of a call. The heartbeats of the link show that its connection is alive.
@@ -94,6 +95,8 @@ pub(crate) struct FeedChanges {
     pub(crate) is_leaderless: bool,
     /// `None` if ACLs are disabled.
     pub(crate) default_policy: Option<DefaultPolicy>,
+    /// The ACLs that the caller must have before it serves these changes.
+    pub(crate) acls: Option<AclStamp>,
     pub(crate) summaries: SummaryChanges,
     /// The index of the list of services.
     pub(crate) services_index: Index,
@@ -130,6 +133,24 @@ impl CallRequest for FeedRequest {
     }
 }
 
+impl FeedChanges {
+    /// Returns whether the response only confirms what the caller has.
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.is_full
+            && self.summaries == SummaryChanges::default()
+            && self.nodes_index.is_none()
+            && self.slices.is_empty()
+    }
+
+    /// Returns whether an honest source can have sent this in response to `request`.
+    pub(crate) fn is_valid_for(&self, request: &FeedRequest) -> bool {
+        let of_services = self.summaries.changed.iter().map(|summary| summary.index);
+        let mut indexes = of_services.chain([self.cursor.index, self.services_index]).chain(self.nodes_index);
+        let wanted = request.wanted.iter().take(self.slices.len()).map(|(topic, _)| topic);
+        indexes.all(|index| index <= Index::MAX) && wanted.eq(self.slices.iter().map(|(topic, _)| topic))
+    }
+}
+
 impl RpcService {
     pub(super) async fn handle_feed(
         &self,
@@ -152,7 +173,7 @@ impl RpcService {
             let wait = request.wait().unwrap_or_default().saturating_sub(held).min(RECHECK_INTERVAL);
             let seen = match self.feed_view(&request, caller) {
                 Ok(view) if wait.is_zero() || view.has_updates(request.cursor.as_ref()) => {
-                    return bounded_response(view.encode(request, held).await?);
+                    return bounded_response(view.encode(request, held, self.acl_stamp().await?).await?);
                 }
                 Ok(view) => view.state.index(),
                 Err(FeedResponse::Denied) if request.was_denied && !wait.is_zero() => Index(u64::MAX),
@@ -170,6 +191,17 @@ impl RpcService {
                 Err(_) => return bounded_response(encode_message(&FeedResponse::Behind)?),
             }
         }
+    }
+
+    /// Returns the stamp of the current ACLs, or `None` if they are disabled or have not been replicated yet.
+    async fn acl_stamp(&self) -> Result<Option<AclStamp>, ForwardError> {
+        let log = self.catalog.cached(&Topic::Acl, &Authority::Unrestricted).ok_or(ForwardError::Unreachable)?;
+        let version = match *log.federation().primary(&self.configured_primary) == self.own {
+            true => Some(log.acl_version_as_primary(&self.own)),
+            false => log.federation().acl_version().cloned(),
+        };
+        let Some(version) = version.filter(|_| self.has_access_control()) else { return Ok(None) };
+        self.acl_stamps.stamp(log, version).await.map(Some).ok_or(ForwardError::Unreachable)
     }
 
     fn feed_view(&self, request: &FeedRequest, caller: &RemoteCaller) -> Result<FeedView, FeedResponse> {
@@ -239,16 +271,21 @@ impl FeedView {
             || self.nodes_index(known.index, &summaries).is_some()
     }
 
-    async fn encode(self, request: FeedRequest, held: Duration) -> Result<Bytes, ForwardError> {
+    async fn encode(self, request: FeedRequest, held: Duration, acls: Option<AclStamp>) -> Result<Bytes, ForwardError> {
         let is_small = request.wanted.is_empty() && request.cursor.is_some();
-        let encode = move || encode_message(&FeedResponse::Changes(Box::new(self.into_changes(&request, held)?)));
+        let encode = move || encode_message(&FeedResponse::Changes(Box::new(self.into_changes(&request, held, acls)?)));
         match is_small {
             true => encode(),
             false => tokio::task::spawn_blocking(encode).await.unwrap_or(Err(ForwardError::Unreachable)),
         }
     }
 
-    fn into_changes(self, request: &FeedRequest, held: Duration) -> Result<FeedChanges, ForwardError> {
+    fn into_changes(
+        self,
+        request: &FeedRequest,
+        held: Duration,
+        acls: Option<AclStamp>,
+    ) -> Result<FeedChanges, ForwardError> {
         let changes = self.summaries_after(request.cursor.as_ref());
         let is_full = changes.is_none();
         let known = request.cursor.as_ref().map_or(Index(0), |known| known.index);
@@ -274,6 +311,7 @@ impl FeedView {
             is_full,
             is_leaderless: self.is_leaderless,
             default_policy: self.default_policy,
+            acls,
             services_index: self.state.index_of(&Topic::Services).max(exports),
             nodes_index: if is_full { Some(self.cursor.index) } else { self.nodes_index(known, &summaries) },
             summaries,
@@ -305,5 +343,24 @@ impl FeedView {
             encoded.push((name, records));
         }
         Ok((Some(encoded), bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unrequested_slices_and_excessive_indexes_are_invalid() {
+        let lineage = FeedLineage { cluster: None, restored_at: Index(0), provisional: None };
+        let cursor = FeedCursor { lineage, exports: None, index: Index(1) };
+        let view =
+            FeedView { state: Arc::default(), cursor, consumer: None, is_leaderless: false, default_policy: None };
+        let request = FeedRequest { wanted: vec![(Topic::Nodes, Index(0))], ..FeedRequest::default() };
+        let mut changes = view.into_changes(&request, Duration::ZERO, None).unwrap();
+        assert!(changes.is_valid_for(&request));
+        assert!(!changes.is_valid_for(&FeedRequest::default()));
+        changes.services_index = Index(u64::MAX);
+        assert!(!changes.is_valid_for(&request));
     }
 }

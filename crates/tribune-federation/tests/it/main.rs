@@ -9,6 +9,7 @@ mod gateway;
 mod hold;
 mod leader_loss;
 mod mirror;
+mod mirror_acls;
 mod prepared_queries;
 mod restriction;
 mod routing;

@@ -8,7 +8,7 @@ use axum::Router;
 use axum::body::Body;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
-use tribune_core::federation::RemoteCatalogs;
+use tribune_core::federation::{DatacenterTrust, RemoteCatalogs};
 use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, NoAccessControl};
 use tribune_federation::{CatalogMirror, DcLayer, Forwarder, MirrorConfig, MirrorStore};
 
@@ -284,5 +284,41 @@ async fn a_provisional_catalog_is_not_taken_for_the_log_at_the_same_index() {
         sleep(10 * SECOND).await;
         let found = shop.mirror.read_service(&dc("hub"), &FoldedName::new("web"), &Authority::anonymous()).await;
         assert!(found.unwrap().state.view(&Authority::Unrestricted).node(node).is_some(), "{node}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wildcards_cover_only_trusted_datacenters() {
+    let (world, _) = world();
+    let shop = start(&world, config());
+    let local = FoundRecords::new(dc("shop-1"), Arc::default(), Authority::anonymous());
+    for (trust, covered) in
+        [(DatacenterTrust::Trusted, 1), (DatacenterTrust::Unadmitted, 0), (DatacenterTrust::Restricted, 0)]
+    {
+        world.topology("shop-1").set_trust("hub", trust);
+        assert_eq!(shop.mirror.union(&local, &FoldedName::new("web")).await.parts.len(), 1 + covered);
+        assert_eq!(shop.mirror.nearest().len(), covered);
+        assert_eq!(shop.mirror.members(), [dc("hub")]);
+        assert_eq!(shop.count("web").await, Ok((1, None)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_datacenter_does_not_evict_the_offline_copy_of_another() {
+    for trust in [DatacenterTrust::Trusted, DatacenterTrust::Restricted] {
+        let (world, _) = world();
+        let edge = Arc::new(FakeStore::default());
+        let names: Vec<_> = (0..50).map(|number| format!("filler-{number}")).collect();
+        names.iter().for_each(|name| edge.register(name, name));
+        world.put_server("edge", "edge", edge, Router::new());
+        world.topology("shop-1").set_trust("edge", trust);
+
+        let shop = start(&world, MirrorConfig { bytes_max: 64 << 10, ..config() });
+        assert_eq!(shop.count("web").await, Ok((1, None)));
+        partition(&world);
+        for name in &names {
+            assert_eq!(shop.count_as("edge", name, &Authority::anonymous()).await, Ok((1, None)));
+        }
+        assert!(matches!(shop.count("web").await, Ok((1, _))), "{trust:?}");
     }
 }

@@ -27,7 +27,7 @@ use crate::mirror::RunningMirror;
 use crate::topology::cluster_of;
 use crate::world::{FakeStore, Link, World, dc, get, ok_response, read};
 
-fn id(number: u32) -> AclId {
+pub(crate) fn id(number: u32) -> AclId {
     AclId::new(&format!("{number:08x}-0000-4000-8000-000000000000")).unwrap()
 }
 
@@ -84,12 +84,12 @@ pub(crate) fn put_reader(store: &FakeStore, number: u32, secret: &str, datacente
     change(store, vec![AclObject::Policy(policy), AclObject::Token(token)], Vec::new());
 }
 
-fn change(store: &FakeStore, put: Vec<AclObject>, removed: Vec<AclKey>) {
+pub(crate) fn change(store: &FakeStore, put: Vec<AclObject>, removed: Vec<AclKey>) {
     assert!(store.apply(&Command::Acl(Box::new(AclChange::Copy { put, removed }))).is_change());
 }
 
 /// Admits a datacenter by name, with `dc1` as the primary.
-fn admit(store: &FakeStore, name: &str) {
+pub(crate) fn admit(store: &FakeStore, name: &str) {
     let admission = DatacenterAdmission { datacenter: dc(name), token: None };
     assert!(store.apply(&Command::Acl(Box::new(AclChange::Admit { primary: dc("dc1"), admission }))).is_change());
 }
@@ -98,7 +98,7 @@ fn forwarder(world: &World, home: &Arc<FakeStore>) -> Forwarder {
     Forwarder::new(dc("dc1"), home.clone(), world.transport("dc1"), world.topology("dc1"), Default::default())
 }
 
-fn share_acl_origin(stores: &[&FakeStore]) {
+pub(crate) fn share_acl_origin(stores: &[&FakeStore]) {
     for store in stores {
         store.apply(&FederationChange::SetAclOrigin(cluster_of("dc1")).into());
     }

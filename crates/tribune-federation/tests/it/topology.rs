@@ -20,6 +20,7 @@ pub(crate) struct StaticTopology {
     discovery: Arc<dyn EndpointDiscovery>,
     routes: watch::Sender<HashMap<DatacenterName, WanRoute>>,
     trust: Mutex<HashMap<DatacenterName, DatacenterTrust>>,
+    pub(crate) acl_primary: Mutex<Option<DatacenterName>>,
     pub(crate) suspected: Mutex<HashSet<DatacenterName>>,
 }
 
@@ -36,7 +37,7 @@ pub(crate) fn direct_route(datacenter: &str) -> WanRoute {
 impl StaticTopology {
     pub(crate) fn new(own: &str, discovery: Arc<dyn EndpointDiscovery>) -> Arc<Self> {
         let (routes, trust, suspected) = Default::default();
-        Arc::new(Self { own: dc(own), discovery, routes, trust, suspected })
+        Arc::new(Self { own: dc(own), discovery, routes, trust, acl_primary: Mutex::default(), suspected })
     }
 
     pub(crate) fn set_route(&self, datacenter: &str, route: WanRoute) {
@@ -81,7 +82,7 @@ impl WanTopology for StaticTopology {
     }
 
     fn acl_primary(&self) -> Option<DatacenterName> {
-        None
+        self.acl_primary.lock().unwrap().clone()
     }
 
     fn log_id(&self) -> Option<ClusterId> {

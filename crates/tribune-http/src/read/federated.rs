@@ -183,6 +183,11 @@ impl AddressPolicy {
 impl ServerContext {
     /// Returns the other datacenters, nearest first.
     pub(crate) fn other_datacenters(&self) -> Vec<DatacenterName> {
+        self.server.remote_catalogs().map(|remote| remote.members()).unwrap_or_default()
+    }
+
+    /// Returns the other datacenters that a wildcard covers, nearest first.
+    pub(crate) fn trusted_datacenters(&self) -> Vec<DatacenterName> {
         self.server.remote_catalogs().map(|remote| remote.nearest()).unwrap_or_default()
     }
 

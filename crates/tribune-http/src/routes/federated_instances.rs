@@ -151,7 +151,7 @@ impl InstanceListing {
         if self.service.as_str() == SERVER_SERVICE {
             return Ok(records_of(own));
         }
-        let order = group.failover_order(&own.state, &own.datacenter, &read.other_datacenters());
+        let order = group.failover_order(&own.state, &own.datacenter, &read.trusted_datacenters());
         let matches = |part: &FoundRecords| self.has_healthy_instance(part, &failover.filter);
         let mut records = read.first_match(&own, &order, &self.service, &matches).await;
         if records.parts.is_empty() && order.contains(&own.datacenter) {

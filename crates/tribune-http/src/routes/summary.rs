@@ -6,19 +6,21 @@ use std::collections::BTreeSet;
 use axum::Router;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use tribune_api::error::REMOTE_DC_UNREACHABLE;
 use tribune_api::summary::{BriefService, InstanceSummary, MAINTENANCE, NodeSummary, SearchBody};
 use tribune_api::timestamp::format_rfc3339;
 use tribune_api::{ApiError, Layout, headers, json};
 use tribune_core::acl::{Access, Resource};
 use tribune_core::state::{InstanceView, NodeView, View};
-use tribune_core::{Check, HealthStatus, InstanceId, ReadConsistency, Topic, Versioned};
+use tribune_core::{Check, DatacenterName, HealthStatus, InstanceId, ReadConsistency, Topic, Versioned};
 use tribune_history::History;
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
-use crate::read::blocking::mark_provisional;
+use crate::read::blocking::{AGE, CACHE, CACHE_HIT, mark_provisional};
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
+use crate::read::federated::{FederatedScope, remote_read_error};
 use crate::read::summary_cache::{failing_since, is_maintenance, summarize_service};
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
@@ -36,6 +38,10 @@ async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
         return Box::pin(list_service_indexes(read)).await;
     }
 
+    if let Some(FederatedScope::Cached(datacenter)) = FederatedScope::of(&read)? {
+        return Box::pin(count_remote_services(&read, &datacenter)).await;
+    }
+
     let dc = read.context.dc.clone();
     let is_brief = read.query.has_flag("brief");
     let query = CacheableQuery::new("/v1/tribune/services", if is_brief { "brief" } else { "" }, Topic::Catalog);
@@ -48,9 +54,29 @@ async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
         }
     };
     let mut response = read.respond(query, render).await?;
-    // Other datacenters poll the brief form. With an index, their caches would fetch it after every change.
+    // The brief form is polled. With an index, caches would fetch it after every change.
     if is_brief {
         response.headers_mut().remove(headers::INDEX);
+    }
+    Ok(response)
+}
+
+/// Lists the services of another datacenter in the brief form, from the cache of remote services.
+async fn count_remote_services(read: &DatacenterRead, datacenter: &DatacenterName) -> Result<Response, Error> {
+    let remote = read.require_remote_catalogs()?;
+    let list = remote.count_services(datacenter, &read.context.authority).await.map_err(remote_read_error)?;
+    if list.age.is_some_and(|age| !read.accepts_stale(age)) {
+        return Err(ApiError::server_error(REMOTE_DC_UNREACHABLE).into());
+    }
+
+    let services = list.services.iter().map(|(name, counts)| {
+        let [passing, warning, critical, maintenance] = <[u32; 4]>::from(*counts).map(|count| count as usize);
+        BriefService { name: name.as_str().into(), passing, warning, critical, maintenance }
+    });
+    let mut response = JsonBody::from(json::list_to_vec(services, read.query.layout)?).into_response();
+    if let Some(age) = list.age {
+        response.headers_mut().insert(AGE, age.as_secs().max(1).into());
+        response.headers_mut().insert(CACHE, CACHE_HIT);
     }
     Ok(response)
 }

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tribune_api::EntrySettings;
 use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, SamenessGroup};
 use tribune_core::federation::{FederatedRecords, RemoteCatalogs, RemoteServiceList};
+use tribune_core::state::OutlineCounts;
 use tribune_core::{
     Authority, CallError, Command, DatacenterName, FoldedName, FoundRecords, ReadConsistency, SmallMap, Topic,
 };
@@ -57,6 +58,10 @@ impl FakeCatalogs {
 }
 
 impl RemoteCatalogs for FakeCatalogs {
+    fn members(&self) -> Vec<DatacenterName> {
+        self.nearest()
+    }
+
     fn nearest(&self) -> Vec<DatacenterName> {
         ["dc2", "dc3"].map(|name| DatacenterName::new(name).unwrap()).to_vec()
     }
@@ -79,6 +84,19 @@ impl RemoteCatalogs for FakeCatalogs {
             let FoundRecords { state, age, .. } = self.find(name)?;
             let services = state.view(caller).services().map(|it| (it.name().clone(), it.tags().cloned().collect()));
             Ok(RemoteServiceList { services: services.collect(), index: state.index_of(&Topic::Services), age })
+        })
+    }
+
+    fn count_services<'a>(
+        &'a self,
+        datacenter: &'a DatacenterName,
+        _: &'a Authority,
+    ) -> BoxFuture<'a, Result<RemoteServiceList<OutlineCounts>, CallError>> {
+        Box::pin(async move {
+            let FoundRecords { state, age, .. } = self.find(datacenter)?;
+            let outlines = state.summaries_after(tribune_core::Index(0), |_| true).unwrap().changed;
+            let services = outlines.into_iter().map(|it| (it.name, it.counts)).collect();
+            Ok(RemoteServiceList { services, index: state.index(), age })
         })
     }
 

@@ -48,15 +48,22 @@ impl ForwardedResponse {
     }
 }
 
-/// A size-bounded LRU cache of responses, keyed by request.
+/// A size-bounded cache of responses, keyed by request. It evicts from the datacenter that has the most bytes.
 #[derive(Debug)]
 pub(crate) struct ForwardCache {
     entries: HashMap<Arc<str>, ForwardCacheEntry>,
-    /// Keys from least to most recently used.
-    by_use: BTreeMap<u64, Arc<str>>,
+    datacenters: BTreeMap<String, DatacenterResponses>,
     uses: u64,
     bytes: usize,
     bytes_max: usize,
+}
+
+/// The part of the cache that one datacenter occupies. Never empty.
+#[derive(Debug, Default)]
+struct DatacenterResponses {
+    /// Keys from least to most recently used.
+    by_use: BTreeMap<u64, Arc<str>>,
+    bytes: usize,
 }
 
 /// A cached response and its metadata.
@@ -78,7 +85,7 @@ impl ForwardCacheEntry {
     fn age(&self, now: Instant, last_contact: Option<Instant>) -> Duration {
         let signs = last_contact.filter(|_| self.is_live);
         let confirmed = signs.map_or(self.confirmed_at, |last_contact| last_contact.max(self.confirmed_at));
-        let age = self.response.age + now.saturating_duration_since(confirmed);
+        let age = self.response.age.saturating_add(now.saturating_duration_since(confirmed));
         if self.is_live && age <= CURRENT_AGE_MAX { Duration::ZERO } else { age }
     }
 }
@@ -88,7 +95,7 @@ pub(crate) type AgedResponse = (Arc<ForwardedResponse>, Duration);
 
 impl ForwardCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { entries: HashMap::new(), by_use: BTreeMap::new(), uses: 0, bytes: 0, bytes_max }
+        Self { entries: HashMap::new(), datacenters: BTreeMap::new(), uses: 0, bytes: 0, bytes_max }
     }
 
     /// Returns the cached response if it is fresh enough for the client. Its age also depends on the last contact with
@@ -135,8 +142,10 @@ impl ForwardCache {
     fn mark_used(&mut self, key: &str, now: Instant) -> Option<&ForwardCacheEntry> {
         let entry = self.entries.get_mut(key)?;
         self.uses += 1;
-        if let Some(name) = self.by_use.remove(&entry.use_number) {
-            self.by_use.insert(self.uses, name);
+        if let Some(part) = self.datacenters.get_mut(datacenter_of(key))
+            && let Some(name) = part.by_use.remove(&entry.use_number)
+        {
+            part.by_use.insert(self.uses, name);
         }
         entry.use_number = self.uses;
         entry.last_use = now;
@@ -183,21 +192,28 @@ impl ForwardCache {
             }
         };
 
-        self.by_use.insert(entry.use_number, key.clone());
+        let part = self.datacenters.entry(datacenter_of(key).to_owned()).or_default();
+        part.by_use.insert(entry.use_number, key.clone());
+        part.bytes += bytes;
         self.bytes += bytes;
         self.entries.insert(key.clone(), entry);
         while self.bytes > self.bytes_max {
-            let Some((_, oldest)) = self.by_use.pop_first() else { break };
-            if let Some(gone) = self.entries.remove(&oldest) {
-                self.bytes -= gone.bytes;
-            }
+            let largest = self.datacenters.values().max_by_key(|part| part.bytes);
+            let Some(oldest) = largest.and_then(|part| part.by_use.values().next().cloned()) else { break };
+            self.remove(&oldest);
         }
     }
 
     /// Removes an entry.
     pub(crate) fn remove(&mut self, key: &str) -> Option<ForwardCacheEntry> {
         let gone = self.entries.remove(key)?;
-        self.by_use.remove(&gone.use_number);
+        if let Some(part) = self.datacenters.get_mut(datacenter_of(key)) {
+            part.by_use.remove(&gone.use_number);
+            part.bytes -= gone.bytes;
+            if part.by_use.is_empty() {
+                self.datacenters.remove(datacenter_of(key));
+            }
+        }
         self.bytes -= gone.bytes;
         Some(gone)
     }
@@ -240,6 +256,11 @@ impl ForwardCache {
     pub(crate) fn size(&self) -> (usize, usize) {
         (self.entries.len(), self.bytes)
     }
+}
+
+/// Returns the datacenter of a key, which is its first line.
+fn datacenter_of(key: &str) -> &str {
+    key.split_once('\n').map_or("", |(datacenter, _)| datacenter)
 }
 
 #[cfg(test)]
@@ -355,7 +376,7 @@ mod tests {
         cache.insert(&"e".into(), Arc::new(large), now);
         assert!(!held(&mut cache, "e"));
         let (entries, bytes) = cache.size();
-        assert_eq!((entries, cache.by_use.len()), (3, 3));
+        assert_eq!((entries, cache.datacenters[""].by_use.len()), (3, 3));
         assert!(bytes <= cache.bytes_max);
     }
 
@@ -372,7 +393,11 @@ mod tests {
         let held = |key: &str| cache.entries.contains_key(key);
         assert!(!held("unused") && held("used") && held("late") && held("new"));
         cache.refresh(&"unused".into(), response_with("z"), now);
-        assert_eq!((cache.entries.len(), cache.by_use.len()), (3, 3), "a refresh does not restore an evicted entry");
+        assert_eq!(
+            (cache.entries.len(), cache.datacenters[""].by_use.len()),
+            (3, 3),
+            "a refresh does not restore an evicted entry"
+        );
     }
 
     #[test]
@@ -384,5 +409,14 @@ mod tests {
         assert_eq!(cache.next_index("k", secs(60), start + secs(60)), Some(7));
         assert_eq!(cache.next_index("k", secs(60), start + secs(61)), None);
         assert!(cache.claim_refresh("k"), "the refresh can be claimed again");
+    }
+
+    #[test]
+    fn a_large_datacenter_evicts_its_own_responses() {
+        let mut cache = ForwardCache::new(3 * ENTRY_BYTES + 100);
+        for key in ["dc2\na", "edge\na", "edge\nb", "edge\nc"] {
+            cache.insert(&key.into(), response_with("x"), Instant::now());
+        }
+        assert!(cache.entries.contains_key("dc2\na") && !cache.entries.contains_key("edge\na"));
     }
 }

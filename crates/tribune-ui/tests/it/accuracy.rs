@@ -73,6 +73,18 @@ async fn a_datacenter_that_never_responds_is_unknown_and_holds_up_no_page() {
 }
 
 #[tokio::test]
+async fn pages_about_all_datacenters_read_only_the_local_copy() {
+    let site = Site::over(WITH_SILENT);
+    for path in ["", "/federation", "/datacenters", "/services/web", "/search?q=x"] {
+        site.get(&format!("/ui/dc1{path}")).await;
+    }
+    let requests = site.requests.lock().unwrap();
+    let mut remote: Vec<_> = requests.iter().map(|it| it.1.as_str()).filter(|path| path.contains("dc=dc2")).collect();
+    remote.dedup();
+    assert_eq!(remote, ["/v1/tribune/services?brief&stale&cached&dc=dc2"]);
+}
+
+#[tokio::test]
 async fn switching_the_datacenter_keeps_the_page() {
     let page = Site::over(WITH_SILENT).get("/ui/dc1/services?filter=w&page=3").await.text;
     assert!(page.contains("href=\"/ui/dc2/services?filter=w\""), "{page}");

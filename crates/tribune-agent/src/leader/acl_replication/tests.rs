@@ -397,3 +397,12 @@ async fn a_write_can_be_read_after_a_sync_and_a_promotion_ends_replication() {
     eventually("replication resumes", async || !copy.accessors().contains(&id(2))).await;
     federation.stop(replicating).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_an_overdue_call_is_reported_as_stalled() {
+    for (duration, expected) in [(STALL_AFTER / 2, false), (STALL_AFTER * 2, true)] {
+        let mut is_reported = false;
+        report_if_late(sleep(duration), STALL_AFTER, || is_reported = true).await;
+        assert_eq!(is_reported, expected);
+    }
+}

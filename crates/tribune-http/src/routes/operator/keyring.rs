@@ -47,7 +47,7 @@ async fn change_keyring(
     }
 
     context.server.run_keyring_command(&operation(key)).await?;
-    let others = context.server.remote_catalogs().map(|catalogs| catalogs.nearest()).unwrap_or_default();
+    let others = context.other_datacenters();
     let mut names: Vec<&str> = others.iter().map(DatacenterName::as_str).collect();
     names.sort_unstable();
     let mut headers = HeaderMap::new();

@@ -34,7 +34,7 @@ pub(super) fn failover_order(
     query: &PreparedQueryDefinition,
 ) -> Result<Vec<DatacenterName>, Error> {
     let own = &read.dc.config.name;
-    let others = if query.service.fails_over() { read.other_datacenters() } else { Vec::new() };
+    let others = if query.service.fails_over() { read.trusted_datacenters() } else { Vec::new() };
     let order = failover_datacenters(&query.service, state, own, &others);
     Ok(order.ok_or_else(|| unknown_group_error(&query.service.sameness_group, own))?)
 }

@@ -1,0 +1,144 @@
+//! Tests for the cache of remote services at a secondary datacenter that cannot replicate ACLs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use tokio::time::sleep;
+use tribune_core::acl::{AclKey, TokenSecret};
+use tribune_core::federation::{FederationChange, RemoteCatalogs};
+use tribune_core::{Authority, CallError};
+
+use crate::mirror::RunningMirror;
+use crate::tokens::{Guard, admit, change, id, put_reader, share_acl_origin, start_mirror};
+use crate::world::{FakeStore, Link, World, dc};
+
+/// Outlasts the wait for ACL replication, in simulated time.
+const SETTLE: Duration = Duration::from_secs(10);
+
+/// The secondary `dc1`, which has cached `web` of the primary `dc2` but not `db`.
+struct SecondarySite {
+    world: World,
+    home: Arc<FakeStore>,
+    primary: Arc<FakeStore>,
+    running: RunningMirror,
+}
+
+impl SecondarySite {
+    async fn start() -> Self {
+        let world = World::default();
+        let home = Arc::new(FakeStore::default());
+        let primary = Arc::new(FakeStore::default());
+        world.put_echo("dc1", "home", Duration::ZERO);
+        world.put_guarded_server("dc2", "far", primary.clone(), Router::new(), Arc::new(Guard("dc2", primary.clone())));
+        *world.topology("dc1").acl_primary.lock().unwrap() = Some(dc("dc2"));
+        share_acl_origin(&[&home, &primary]);
+        for store in [&home, &primary] {
+            admit(store, "dc2");
+            put_reader(store, 1, "kept", &[], false);
+            put_reader(store, 2, "revoked", &[], false);
+            put_reader(store, 3, "local", &[], true);
+        }
+        primary.register("web", "n1");
+        primary.register("db", "n1");
+
+        let running = start_mirror(&world, &home);
+        let site = Self { world, home, primary, running };
+        site.record_replication();
+        assert_eq!(site.count("web", "revoked").await, Ok((1, None)));
+        site
+    }
+
+    fn record_replication(&self) {
+        self.home
+            .apply(&FederationChange::SetAclVersion(self.primary.newest().acl_version_as_primary(&dc("dc2"))).into());
+    }
+
+    /// Deletes a token only in the primary, and then adds an instance of `web`.
+    async fn delete_token_and_register(&self, number: u32) {
+        change(&self.primary, Vec::new(), vec![AclKey::Token(id(number))]);
+        self.primary.register("web", "n2");
+        sleep(SETTLE).await;
+    }
+
+    async fn partition(&self) {
+        self.world.link("dc2", Link::Cut);
+        self.world.topology("dc1").set_relays("dc2", &[]);
+        sleep(6 * SETTLE).await;
+    }
+
+    async fn count(&self, service: &str, secret: &str) -> Result<(usize, Option<Duration>), CallError> {
+        self.running.count_as("dc2", service, &Authority::Bearer(TokenSecret::new(secret))).await
+    }
+
+    fn has_sent_token(&self) -> bool {
+        self.world.sent().iter().any(|sent| sent.headers.contains_key("x-consul-token"))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_travels_no_farther_than_revocation() {
+    let site = SecondarySite::start().await;
+    site.delete_token_and_register(2).await;
+    assert!(matches!(site.count("web", "revoked").await, Ok((1, Some(_)))));
+    assert!(site.count("db", "revoked").await.is_err());
+
+    change(&site.home, Vec::new(), vec![AclKey::Token(id(2))]);
+    site.record_replication();
+    sleep(SETTLE).await;
+    assert!(site.count("web", "revoked").await.is_err());
+    site.partition().await;
+    assert!(matches!(site.count("web", "kept").await, Ok((2, Some(_)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_valid_token_reads_new_data_while_changes_are_held_back() {
+    let site = SecondarySite::start().await;
+    site.delete_token_and_register(2).await;
+    assert_eq!([site.count("web", "kept").await, site.count("db", "kept").await], [Ok((2, None)), Ok((1, None))]);
+    assert!(matches!(site.count("web", "revoked").await, Ok((1, Some(_)))));
+    site.partition().await;
+    assert!(matches!(site.count("web", "kept").await, Ok((2, Some(_)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn holding_changes_back_removes_no_cached_answer() {
+    for is_restricted in [false, true] {
+        let site = SecondarySite::start().await;
+        site.delete_token_and_register(2).await;
+        match is_restricted {
+            true => site.world.topology("dc1").restrict("dc2"),
+            false => site.partition().await,
+        }
+        assert!(matches!(site.count("web", "kept").await, Ok((1, Some(_)))), "{is_restricted}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn local_tokens_of_the_primary_hold_nothing_back() {
+    let site = SecondarySite::start().await;
+    site.delete_token_and_register(3).await;
+    assert_eq!(site.count("web", "kept").await, Ok((2, None)));
+    assert!(!site.has_sent_token());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_denied_read_fetches_nothing() {
+    let site = SecondarySite::start().await;
+    assert_eq!(site.count("db", "anonymous").await, Ok((0, None)));
+    assert!(site.count("db", "made up").await.is_err());
+    sleep(SETTLE).await;
+    site.partition().await;
+    assert!(site.count("db", "kept").await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overview_has_the_permissions_of_its_token_without_sending_it() {
+    let site = SecondarySite::start().await;
+    for (secret, expected) in [("kept", vec![1, 1]), ("anonymous", Vec::new())] {
+        let caller = Authority::Bearer(TokenSecret::new(secret));
+        let list = site.running.mirror.count_services(&dc("dc2"), &caller).await.unwrap();
+        assert_eq!(list.services.iter().map(|(_, counts)| counts.in_service.passing).collect::<Vec<u32>>(), expected);
+    }
+    assert!(!site.has_sent_token());
+}
