@@ -140,7 +140,7 @@ impl Daemon {
                 local_agent,
                 log,
                 dns_config: initial_dns_config(&settings),
-                frontend: HttpFrontend::new(tokens.clone()),
+                frontend: HttpFrontend::new(tokens.clone(), authorities.authorizer.clone(), &settings),
                 nacos: None,
                 takeover: TakeoverParts::default(),
                 watches: ConfiguredWatches::new(settings.watches.clone()),

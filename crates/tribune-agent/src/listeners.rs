@@ -5,6 +5,8 @@ pub(crate) mod encrypted_dns;
 pub(crate) mod http_frontend;
 pub(crate) mod listener_context;
 pub(crate) mod probes;
+pub(crate) mod rate_limits;
+pub(crate) mod request_admission;
 pub(crate) mod request_drain;
 pub(crate) mod sockets;
 pub(crate) mod unix_socket;

@@ -53,7 +53,7 @@ use crate::config::settings::{AgentTokenPurpose, Settings};
 use crate::federation::Federation;
 use crate::gossip::retry_join;
 use crate::leader::record_replication_gauges;
-use crate::listeners::http_frontend::{Backend, ConsulForwarding, HttpAccessRules, HttpFrontend};
+use crate::listeners::http_frontend::{Backend, ConsulForwarding, HttpFrontend};
 use crate::listeners::sockets::ServedAddresses;
 use crate::listeners::web_ui::WebInterface;
 use crate::logging::{LogFormat, LogHandle};
@@ -267,7 +267,6 @@ impl RunningNode {
             }
         };
 
-        let rules = HttpAccessRules::new(&settings);
         let api = self.parts.frontend.clone().into_page_api();
         let sessions = self.ui_sessions.clone();
         let ui = settings.ui_path.clone().map(|path| WebInterface::new(api, sessions, &settings, path));
@@ -275,7 +274,7 @@ impl RunningNode {
             RunningRole::Server(server, _) => Some(tribune_takeover::IdleCopyGuard(server.replica.clone())),
             RunningRole::Client(_) => None,
         };
-        self.parts.frontend.set_backend(rules, backend, ui, self.parts.takeover.participant.clone(), idle_guard);
+        self.parts.frontend.set_backend(&settings, backend, ui, self.parts.takeover.participant.clone(), idle_guard);
     }
 
     /// Updates the gauges, which are read from the state rather than counted.

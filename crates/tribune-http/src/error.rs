@@ -133,7 +133,7 @@ pub(crate) fn error_response(error: ApiError) -> Response {
     let is_leaderless = [NO_CLUSTER_LEADER, NOT_READY].contains(&error.message.as_str());
     let mut response =
         if error.message.is_empty() { status.into_response() } else { (status, error.message).into_response() };
-    if status == StatusCode::TOO_MANY_REQUESTS {
+    if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
     if is_leaderless {

@@ -20,9 +20,11 @@ use tracing::{debug, warn};
 use tribune_api::query_parameters::routed_path;
 use tribune_api::{ApiError, OriginAgent, headers};
 use tribune_core::Authorizer;
+use tribune_core::acl::TokenSecret;
 
 use crate::error::{Error, error_response};
 use crate::limits::{GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX};
+use crate::middleware::authorize::{authorize_forwarded_restore, request_token};
 use crate::middleware::body_limit::{BodyLimit, drain_refused_body};
 use crate::middleware::path::{NormalizedPath, encode_path, normalize_path};
 use crate::middleware::request_scope::check_request_scope;
@@ -113,7 +115,13 @@ impl HttpService {
             }
             NormalizedPath::Clean(_) => checked.map(|()| None),
         });
-        let mut response = match local.unwrap_or_else(|error| Some(error_response(error))) {
+        let mut local = local.unwrap_or_else(|error| Some(error_response(error)));
+        if local.is_none() && !request.body().is_end_stream() && routed_path(request.uri().path()) == "/v1/snapshot" {
+            let token = request_token(request.uri(), request.headers()).unwrap_or(TokenSecret::ANONYMOUS);
+            local =
+                authorize_forwarded_restore(&*self.context.authorizer, &token).await.err().map(Error::into_response);
+        }
+        let mut response = match local {
             None => forward(request).await,
             Some(response) => {
                 drain_refused_body(request.body_mut()).await;
@@ -124,6 +132,14 @@ impl HttpService {
         // A datacenter that runs Consul adds this header according to its own configuration.
         response.headers_mut().remove(TRANSLATE_ADDRESSES);
         self.insert_common_headers(response.headers_mut(), entered_here);
+        response
+    }
+
+    /// Responds to a request with an error, and discards its body.
+    pub async fn refuse(&self, request: &mut Request, error: ApiError) -> Response {
+        drain_refused_body(request.body_mut()).await;
+        let mut response = error_response(error);
+        self.insert_common_headers(response.headers_mut(), has_entered_here(request));
         response
     }
 

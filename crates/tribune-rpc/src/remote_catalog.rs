@@ -136,9 +136,10 @@ impl From<ForwardError> for CallError {
             ForwardError::TimedOut => Self::Unknown(failure.to_string()),
             ForwardError::UnknownToken(reason) | ForwardError::Denied(reason) => Self::Denied(reason),
             ForwardError::Refused(..) | ForwardError::UnknownDatacenter => Self::Refused(failure.to_string()),
-            ForwardError::Unreachable | ForwardError::NotFederated { .. } | ForwardError::NoServers => {
-                Self::NotSent(failure.to_string())
-            }
+            ForwardError::Unreachable
+            | ForwardError::NotFederated { .. }
+            | ForwardError::NoServers
+            | ForwardError::Overloaded => Self::NotSent(failure.to_string()),
         }
     }
 }

@@ -14,6 +14,7 @@ mod letter_case;
 mod protective_settings;
 mod query_limit;
 mod recursor_loops;
+mod request_limits;
 mod reserved_checks;
 mod revocation;
 mod routes;

@@ -78,11 +78,7 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
         "gossip_lan.gossip_nodes gossip_lan.retransmit_mult gossip_lan.suspicion_mult gossip_wan.gossip_nodes \
          gossip_wan.retransmit_mult gossip_wan.suspicion_mult segment_limit segment_name_limit",
     ),
-    (
-        Unsupported(""),
-        check_number,
-        "limits.grpc_max_conns_per_client limits.rpc_max_burst limits.rpc_rate sync_coordinate_rate_target",
-    ),
+    (Unsupported(""), check_number, "limits.grpc_max_conns_per_client sync_coordinate_rate_target"),
     (
         Unsupported(""),
         |written| whole_number(written, &PORTS).map(drop),
@@ -93,7 +89,7 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
         Unsupported(""),
         |_| Ok(()),
         "acl.tokens.managed_service_provider acl_enforce_version_8 audit auto_config cache cloud connect \
-         feature_gates limits.request_limits peering raft_boltdb raft_logstore reporting rpc segments snapshot_agent \
+         feature_gates peering raft_boltdb raft_logstore reporting rpc segments snapshot_agent \
          telemetry.certificate tls.grpc token_dirs ui_config.dashboard_url_templates ui_config.dir \
          ui_config.metrics_provider ui_config.metrics_provider_files ui_config.metrics_provider_options_json \
          ui_config.metrics_proxy xds",

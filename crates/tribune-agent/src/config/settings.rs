@@ -18,6 +18,7 @@ pub mod naming;
 mod network;
 mod own_certificate;
 mod raft;
+mod rates;
 mod reload;
 mod takeover;
 mod tls;
@@ -49,6 +50,7 @@ pub use federation::WanSettings;
 pub use http::HttpSettings;
 pub use identity::IdentitySettings;
 pub use network::NetworkSettings;
+pub use rates::{RateSettings, RequestRate};
 pub use takeover::{ConsulAgentSettings, ConsulApiSettings, TakeoverSettings};
 pub(crate) use tls::CERTIFICATE_NAMES_MAX;
 pub use tls::TlsSettings;
@@ -88,6 +90,8 @@ pub struct Settings {
     pub client_limits: AcceptorLimits,
     /// Connection limits for other nodes.
     pub node_limits: AcceptorLimits,
+    /// Limits on request rates.
+    pub rates: RateSettings,
     /// HTTP access rules and response headers.
     pub http: HttpSettings,
     /// Base path of the web UI, with leading and trailing slash. `None` if the UI is disabled.
@@ -188,6 +192,7 @@ impl Settings {
 
         let http = http::resolve_http(config);
         let [client_limits, node_limits] = http::resolve_connections(config);
+        let rates = rates::resolve_rates(config, is_server);
         let pid_file = config.get("pid_file", None::<String>, "file that holds the process ID while the agent runs");
         let domain = dns.zone.domain.to_string();
         let tls = tls::TlsResolver { config, datacenter: &datacenter, domain: &domain, is_server }
@@ -240,6 +245,7 @@ impl Settings {
             tls,
             client_limits,
             node_limits,
+            rates,
             http,
             dns,
             named_recursors,

@@ -14,8 +14,6 @@ const HAS_ENTRIES: EnablesProtection = |value| value.to_string().contains(':');
 
 const SEPARATE: &str = "all agents share one pool and one catalog; use separate datacenters or serf_lan_allowed_cidrs";
 const CONFIGURE: &str = "the agent would not receive its security settings; configure acl, encrypt and TLS directly";
-const NO_RATE_LIMIT: &str =
-    "request rates are not limited; limit them in a proxy, or use limits.http_max_conns_per_client";
 const NO_INTENTIONS: &str = "there is no service mesh, so no connection would be denied";
 
 /// Each key, with what the operator must know before removing it.
@@ -26,8 +24,6 @@ const UNENFORCED_KEYS: &[(&str, EnablesProtection, &str)] = &[
     ("cloud.resource_id", IS_NAMED, CONFIGURE),
     ("config_entries.bootstrap", |value| value.to_string().contains("\"service-intentions\""), NO_INTENTIONS),
     ("default_intention_policy", |value| *value == "deny", NO_INTENTIONS),
-    ("limits.request_limits.mode", |value| *value == "enforcing", NO_RATE_LIMIT),
-    ("limits.rpc_rate", |value| value.as_f64().is_some_and(|rate| rate > 0.0), NO_RATE_LIMIT),
     ("partition", IS_NAMED, SEPARATE),
     ("segment", IS_NAMED, SEPARATE),
     ("segments", HAS_ENTRIES, SEPARATE),
@@ -70,8 +66,6 @@ mod tests {
             ("cloud { resource_id = @ }", r#""a""#, r#""""#),
             ("config_entries { bootstrap = [{ Kind = @ }] }", r#""service-intentions""#, r#""proxy-defaults""#),
             ("default_intention_policy = @", r#""deny""#, r#""allow""#),
-            ("limits { request_limits { mode = @ } }", r#""enforcing""#, r#""permissive""#),
-            ("limits { rpc_rate = @ }", "0.5", "-1"),
             ("partition = @", r#""team""#, r#""default""#),
             ("segment = @", r#""alpha""#, r#""""#),
             ("segments = @", r#"[{ name = "alpha" }]"#, "[]"),

@@ -132,6 +132,18 @@ impl ConfigType for usize {
     }
 }
 
+impl ConfigType for f64 {
+    fn accept(&mut self, written: &ConfigValue) -> Result<(), String> {
+        let ConfigValue::Number(number) = written.unwrap_single_item() else { return mismatch("a number", written) };
+        *self = number.as_f64().ok_or("is out of range")?;
+        Ok(())
+    }
+
+    fn show(&self) -> String {
+        self.to_string()
+    }
+}
+
 impl ConfigType for Duration {
     const EXAMPLE: &'static str = "30s";
 

@@ -15,7 +15,7 @@ use axum::extract::Request;
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::header::USER_AGENT;
+use http::header::{RETRY_AFTER, USER_AGENT};
 use http::{HeaderValue, Method, StatusCode};
 use ipnet::IpNet;
 use tower::Service;
@@ -24,18 +24,20 @@ use tribune_api::headers;
 use tribune_api::in_process::InProcessAgent;
 use tribune_api::query_parameters::routed_path;
 use tribune_core::takeover::ActiveRegistry;
-use tribune_core::{Catalog, DatacenterName, ForeignCatalogs as _};
+use tribune_core::{Authorizer, Catalog, DatacenterName, ForeignCatalogs as _};
 use tribune_federation::{DcLayer, forward_to_consul};
 use tribune_http::{
     BehindResponse, CrossSiteGuard, ForwardedRequestMetrics, HttpService, LeaderlessResponse, move_token_to_header,
     restore_in_redirect,
 };
-use tribune_net::{ClientAddress, RequestBody, mark_behind, mark_leaderless};
+use tribune_net::{ClientAddress, FairShare, RequestBody, mark_behind, mark_leaderless};
 use tribune_rpc::{Uplink, accept_origin, is_api_path, remote_datacenter};
 use tribune_takeover::{ConsulDatacenters, IdleCopyGuard, TakeoverParticipant};
 use tribune_ui::ReaderAddress;
 
 use super::probes::NodeReadiness;
+use super::rate_limits::RateLimits;
+use super::request_admission::RequestAdmission;
 use super::request_drain::RequestDrain;
 use super::web_ui::WebInterface;
 use crate::acl::agent_tokens::AgentTokenStore;
@@ -77,6 +79,9 @@ pub(crate) struct HttpFrontend {
     tokens: Arc<AgentTokenStore>,
     pub(crate) readiness: NodeReadiness,
     pub(crate) drain: RequestDrain,
+    /// The watches and forwarded requests of all protocols.
+    pub(crate) share: FairShare,
+    admission: Arc<RequestAdmission>,
     listener: ListenerKind,
 }
 
@@ -98,6 +103,7 @@ enum ListenerKind {
 /// The access rules and the handlers for requests that pass them.
 struct ActiveBackend {
     rules: HttpAccessRules,
+    rates: RateLimits,
     backend: Backend,
     ui: Option<WebInterface>,
     /// Routes requests during a migration from Consul.
@@ -122,14 +128,25 @@ pub(crate) struct ConsulForwarding {
     pub(crate) on_consul: Arc<ConsulDatacenters>,
 }
 
+/// Where a request is served.
+enum RequestRoute<'a> {
+    Local,
+    Datacenter(&'a DcLayer),
+    Consul(&'a Arc<ConsulDatacenters>, DatacenterName),
+    Servers(&'a Uplink, &'a ForwardedRequestMetrics),
+}
+
 impl HttpFrontend {
     /// Creates a front end that rejects every request until [`HttpFrontend::set_backend`] is called.
-    pub(crate) fn new(tokens: Arc<AgentTokenStore>) -> Self {
+    pub(crate) fn new(tokens: Arc<AgentTokenStore>, authorizer: Arc<dyn Authorizer>, settings: &Settings) -> Self {
+        let admission = Arc::new(RequestAdmission::new(settings.cluster.is_server(), authorizer, tokens.clone()));
         Self {
             active: Arc::new(ArcSwapOption::empty()),
             tokens,
             readiness: NodeReadiness::default(),
             drain: RequestDrain::default(),
+            share: admission.requests.clone(),
+            admission,
             listener: ListenerKind::Http,
         }
     }
@@ -237,16 +254,18 @@ impl HttpFrontend {
         active.rules.refusal_reason(&Method::PUT, path, Some(client))
     }
 
-    /// Replaces the rules, the backend and the web UI.
+    /// Replaces the rules, the rate limits, the backend and the web UI.
     pub(crate) fn set_backend(
         &self,
-        rules: HttpAccessRules,
+        settings: &Settings,
         backend: Backend,
         ui: Option<WebInterface>,
         takeover: Option<Arc<TakeoverParticipant>>,
         idle_guard: Option<IdleCopyGuard>,
     ) {
-        self.active.store(Some(Arc::new(ActiveBackend { rules, backend, ui, takeover, idle_guard })));
+        let rules = HttpAccessRules::new(settings);
+        let rates = RateLimits::new(settings);
+        self.active.store(Some(Arc::new(ActiveBackend { rules, rates, backend, ui, takeover, idle_guard })));
     }
 
     /// The request is passed down by reference. Each future that owned it would reserve space for it twice, for the
@@ -310,7 +329,7 @@ impl HttpFrontend {
         if self.is_for_nodes() {
             // Nodes forward their clients' tokens.
             accept_origin(request);
-            let mut response = active.backend.handle(request).await;
+            let mut response = self.handle_within_limits(active, request).await;
             if response.extensions().get::<BehindResponse>().is_some() {
                 mark_behind(&mut response);
             }
@@ -332,36 +351,79 @@ impl HttpFrontend {
         }
 
         let parameter = move_token_to_header(request, self.tokens.load().get(AgentTokenPurpose::Default));
-        let mut response = active.backend.handle(request).await;
+        let mut response = self.handle_within_limits(active, request).await;
         restore_in_redirect(&mut response, parameter);
         response
+    }
+
+    async fn handle_within_limits(&self, active: &ActiveBackend, request: &mut Request) -> Response {
+        let route = active.backend.route(request);
+        let is_forwarded = !matches!(route, RequestRoute::Local);
+        let Some(demand) = self.admission.classify(request, &active.rates, is_forwarded, self.is_for_nodes()) else {
+            return active.backend.handle(&route, request).await;
+        };
+        let admitted = self.admission.admit(demand, &active.rates).await;
+        let refusal = match admitted {
+            Ok(ref admitted) => tokio::select! {
+                biased;
+                response = active.backend.handle(&route, request) => {
+                    match self.admission.charge_response(admitted, response) {
+                        Ok(response) => return response,
+                        Err(refusal) => refusal,
+                    }
+                }
+                refusal = admitted.evicted() => refusal,
+            },
+            Err(refusal) => refusal,
+        };
+        Box::pin(refusal.respond(active.backend.service(), request)).await
     }
 }
 
 impl Backend {
-    async fn handle(&self, request: &mut Request) -> Response {
+    fn service(&self) -> &HttpService {
+        let (Self::Server(_, service, _) | Self::Client(_, service, _)) = self;
+        service
+    }
+
+    fn route(&self, request: &mut Request) -> RequestRoute<'_> {
         if matches!(self, Self::Client(..)) && request.uri().path() == CA_ROOTS_PATHS[0] {
             let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
             if let Ok(uri) = format!("{}{query}", CA_ROOTS_PATHS[1]).parse() {
                 *request.uri_mut() = uri;
             }
         }
-        // Forwarding is boxed to keep the future of a local request small.
-        if let Self::Server(_, service, Some(ConsulForwarding { own, catalog, on_consul })) = self
+        if let Self::Server(_, _, Some(ConsulForwarding { own, catalog, on_consul })) = self
             && let Some(name) = remote_datacenter(own, request.uri())
             && let Some(name) = DatacenterName::new(name.to_lowercase()).ok().filter(|name| on_consul.contains(name))
         {
-            let forward = |request| forward_to_consul(&**catalog, request, |request| on_consul.forward(&name, request));
-            return Box::pin(service.handle_by_forwarding(take(request), forward)).await;
+            return RequestRoute::Consul(on_consul, name);
         }
         match self {
-            Self::Server(datacenters, service, _) if datacenters.is_remote(request) => {
+            Self::Server(datacenters, ..) if datacenters.is_remote(request) => RequestRoute::Datacenter(datacenters),
+            Self::Client(uplink, _, metrics)
+                if !is_served_by_agent(request.uri().path()) || uplink.is_for_remote(request.uri()) =>
+            {
+                RequestRoute::Servers(uplink, metrics)
+            }
+            Self::Server(..) | Self::Client(..) => RequestRoute::Local,
+        }
+    }
+
+    async fn handle(&self, route: &RequestRoute<'_>, request: &mut Request) -> Response {
+        let service = self.service();
+        // Forwarding is boxed to keep the future of a local request small.
+        match *route {
+            RequestRoute::Consul(on_consul, ref name) => {
+                let forward =
+                    |request| forward_to_consul(&**catalog, request, |request| on_consul.forward(name, request));
+                Box::pin(service.handle_by_forwarding(take(request), forward)).await
+            }
+            RequestRoute::Datacenter(datacenters) => {
                 let forward = async |request| datacenters.handle(request).await;
                 Box::pin(service.handle_by_forwarding(take(request), forward)).await
             }
-            Self::Client(uplink, service, metrics)
-                if !is_served_by_agent(request.uri().path()) || uplink.is_for_remote(request.uri()) =>
-            {
+            RequestRoute::Servers(uplink, metrics) => {
                 let method = request.method().clone();
                 let uri = request.uri().clone();
                 let started = Instant::now();
@@ -370,7 +432,7 @@ impl Backend {
                 metrics.record_response(&method, uri.path(), response.status(), started.elapsed());
                 response
             }
-            Self::Server(_, service, _) | Self::Client(_, service, _) => service.handle(request).await,
+            RequestRoute::Local => service.handle(request).await,
         }
     }
 }
@@ -393,6 +455,9 @@ fn record_client_address(request: &mut Request) {
 fn refusal_response(status: StatusCode, text: Cow<'static, str>) -> Response {
     let mut response = Response::new(Body::from(text));
     *response.status_mut() = status;
+    if status == StatusCode::SERVICE_UNAVAILABLE {
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    }
     response
 }
 

@@ -60,6 +60,7 @@ impl RunningNode {
         if old.http != new.http
             || old.api != new.api
             || old.entry != new.entry
+            || old.rates != new.rates
             || old.ui_session_ttl != new.ui_session_ttl
         {
             self.update_frontend();

@@ -142,3 +142,41 @@ async fn a_dns_lookup_fails_at_once_when_the_servers_are_gone() {
     assert_eq!(status(&uplink, put()).await, 500);
     assert_eq!(timed(looks_up(&uplink)).await, (false, Duration::ZERO));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_blocking_query_follows_rolling_restarts() {
+    let (world, uplink) = agent_of(0);
+    // Each server drops the query after this time, so the query outlives several hold timeouts.
+    let lifetime = 2 * HOLD;
+    let start = |name: &'static str| {
+        world.put_echo("dc1", name, lifetime);
+        world.link(name, Link::OneWay);
+    };
+    start("first");
+    let restarts = async {
+        sleep(lifetime / 2).await;
+        for (old, new) in [("first", "second"), ("second", "third"), ("third", "last")] {
+            world.link(old, Link::Closed);
+            start(new);
+            world.link("last", UP);
+            sleep(lifetime).await;
+        }
+    };
+    let (response, ()) = tokio::join!(uplink.handle(get("/v1/kv/a?index=7&wait=5m")), restarts);
+    let (status, _, body) = read(response).await;
+    assert!(status == 200 && body.starts_with("last "), "{status} {body}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_cannot_be_held_is_told_to_retry() {
+    let (world, uplink) = agent_of(1);
+    world.link("dc1", Link::Closed);
+    let mut requests = tokio::task::JoinSet::new();
+    for _ in 0..=16_384 {
+        let uplink = uplink.clone();
+        requests.spawn(async move { uplink.handle(put()).await });
+    }
+    let first = requests.join_next().await.unwrap().unwrap();
+    assert_eq!(first.status(), 503);
+    assert_eq!(first.headers()["retry-after"], "1");
+}

@@ -7,7 +7,7 @@ use futures::future::Either;
 use http::{HeaderMap, Uri};
 use tribune_api::request_token::token_or_anonymous;
 use tribune_api::{ApiError, QueryParameters};
-use tribune_core::acl::TokenSecret;
+use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_core::{Authority, AuthorizeError, Authorizer};
 
 use crate::error::Error;
@@ -61,6 +61,20 @@ pub(crate) fn authorize_request<'a>(
         access.check(&authority, service.agent_name())?;
         Ok(authority)
     })
+}
+
+/// Decides whether an archive may be buffered for forwarding. The permissions of an existing token are left to the
+/// destination, because they may differ between datacenters.
+pub(crate) async fn authorize_forwarded_restore(authorizer: &dyn Authorizer, token: &TokenSecret) -> Result<(), Error> {
+    if authorizer.default_policy().is_none() {
+        return Ok(());
+    }
+    let authority = authorizer.authorize(token).await?;
+    let exists = matches!(&authority, Authority::Token(found) if found.accessor.is_some());
+    if !exists || *token == TokenSecret::ANONYMOUS {
+        authority.require(Resource::Acl, "", Access::Write)?;
+    }
+    Ok(())
 }
 
 /// Reauthorizes the caller after a wait and returns its current permissions.

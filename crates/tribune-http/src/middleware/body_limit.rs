@@ -34,7 +34,7 @@ impl BodyLimit {
     const STANDARD: Self = Self { bytes_max: REQUEST_BYTES_MAX, setting: None };
 
     /// The limit for snapshot archives.
-    const SNAPSHOT: Self = Self { bytes_max: SNAPSHOT_BYTES_MAX, setting: None };
+    pub(crate) const SNAPSHOT: Self = Self { bytes_max: SNAPSHOT_BYTES_MAX, setting: None };
 
     /// Returns the limit for a request to `path` that entered at an agent with these settings.
     pub(crate) fn of(path: &str, settings: &EntrySettings) -> Self {
@@ -78,7 +78,7 @@ pub(crate) async fn collect_request(mut request: Request, limit: BodyLimit) -> R
 }
 
 /// Reads the whole body, or fails with the limit that it exceeds.
-async fn read_body(mut body: Body, limit: BodyLimit) -> Result<Bytes, ApiError> {
+pub(crate) async fn read_body(mut body: Body, limit: BodyLimit) -> Result<Bytes, ApiError> {
     let read = collect_body(&mut body, limit.bytes_max, REQUEST_BODY_TIMEOUT).await.map_err(|error| match error {
         CollectError::TooLong(bytes) => limit.too_large_error(bytes),
         CollectError::TimedOut => {

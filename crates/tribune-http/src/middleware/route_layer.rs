@@ -16,6 +16,7 @@ use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use http::{Method, StatusCode};
 use tower::{Service, layer::layer_fn};
+use tribune_core::Authority;
 
 use crate::error::Error;
 use crate::middleware::authorize::{authorize_again, authorize_cached, authorize_request};
@@ -94,7 +95,9 @@ impl GuardedRoute {
                 return Err(error);
             }
         };
-        if !request.body().is_end_stream() {
+        // Only its handler knows whether a restore with an unresolved token is worth reading.
+        let is_first_restore = access == RouteAccess::AclWriteOrFirst && matches!(authority, Authority::Bearer(_));
+        if !request.body().is_end_stream() && !is_first_restore {
             let limit = BodyLimit::of(request.uri().path(), &service.origin_of(request.extensions()).settings);
             request = collect_request(request, limit).await?;
             authority = authorize_again(service, authorizer, access, &authority).await?;

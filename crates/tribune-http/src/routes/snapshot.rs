@@ -4,6 +4,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use axum::Router;
+use axum::body::{Body, to_bytes};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
@@ -19,6 +20,7 @@ use tribune_raft::StateBackup;
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
+use crate::middleware::body_limit::{BodyLimit, drain_refused_body, read_body};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::ARCHIVE;
 use crate::server_context::ServerContext;
@@ -62,7 +64,8 @@ async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
     Ok(response)
 }
 
-async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body: Bytes) -> Result<(), Error> {
+async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body: Body) -> Result<(), Error> {
+    let body = receive_archive(&context, body).await?;
     if query.has_flag("stale") {
         return Err(ApiError::server_error("stale not allowed for restore").into());
     }
@@ -104,6 +107,30 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     Ok(())
 }
 
+/// Returns the archive of a restore. The route layer has buffered it, unless the caller's token is unresolved.
+async fn receive_archive(context: &Authorized<ServerContext>, mut body: Body) -> Result<Bytes, ApiError> {
+    if !matches!(context.authority, Authority::Bearer(_)) {
+        return to_bytes(body, usize::MAX).await.map_err(|error| ApiError::server_error(error.to_string()));
+    }
+    if let Err(error) = check_first_restore(context) {
+        drain_refused_body(&mut body).await;
+        return Err(error);
+    }
+    read_body(body, BodyLimit::SNAPSHOT).await
+}
+
+/// Checks that this datacenter may take its first tokens from an archive.
+fn check_first_restore(context: &ServerContext) -> Result<(), ApiError> {
+    if context.is_primary() || context.dc.config.consul_datacenters.contains(&context.primary_datacenter()) {
+        return Ok(());
+    }
+    Err(not_bootstrapped("a secondary datacenter gets its first tokens from the primary"))
+}
+
+fn not_bootstrapped(reason: &str) -> ApiError {
+    ApiError::new(403, format!("Permission denied: ACLs are not bootstrapped, and {reason}"))
+}
+
 /// Describes the mismatch if the archive is known to be of another datacenter than `own`.
 fn datacenter_mismatch(meta: &ArchiveMeta, own: &str) -> Option<String> {
     let other = meta.datacenter.as_ref().filter(|name| !name.eq_ignore_ascii_case(own))?;
@@ -127,17 +154,11 @@ async fn bootstrap_from_archive(
     secret: &TokenSecret,
     records: &[SnapshotRecord],
 ) -> Result<(), Error> {
-    let denied =
-        |reason: &str| ApiError::new(403, format!("Permission denied: ACLs are not bootstrapped, and {reason}"));
-    let primary = context.primary_datacenter();
-    if !context.is_primary() && !context.dc.config.consul_datacenters.contains(&primary) {
-        return Err(denied("a secondary datacenter gets its first tokens from the primary").into());
-    }
-
+    check_first_restore(context)?;
     let archived = State::with_acl_of(records);
     let now = SystemTime::now().into();
     let accessor = archived.acl().management_accessor(secret, now).cloned();
-    let accessor = accessor.ok_or_else(|| denied("the token is not a management token of the archive"))?;
+    let accessor = accessor.ok_or_else(|| not_bootstrapped("the token is not a management token of the archive"))?;
     let token = management_token(NewTokenIds { accessor, secret: secret.clone() }, "Token of the first restore", now);
     match context.propose_unrestricted(Command::Acl(Box::new(AclChange::Bootstrap { token, reset: None }))).await? {
         CommandOutcome::Refused(refusal) => Err(ApiError::from(refusal).into()),

@@ -28,10 +28,10 @@ use super::response_markers::STOPPING_HEADER;
 use crate::monitored_stream::{MonitoredStream, NO_PING_TIMEOUT};
 use crate::request_counter::{CountedRequest, RequestCounter};
 
-/// Flow-control windows per stream and per connection, in bytes. The connection window is many times larger, so that
-/// one stalled reader does not block the others.
+/// Flow-control windows per stream and per connection, in bytes. The connection window exceeds the budgets for
+/// responses that clients have not read, so that stalled readers cannot block other requests.
 const STREAM_WINDOW: u32 = 1 << 20;
-const CONNECTION_WINDOW: u32 = 16 << 20;
+const CONNECTION_WINDOW: u32 = 1 << 30;
 
 /// Maximum size of response headers, in bytes.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;

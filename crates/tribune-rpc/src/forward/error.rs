@@ -40,6 +40,9 @@ pub enum ForwardError {
     /// A client agent cannot reach any of its servers. The request was not processed.
     #[error("{NO_KNOWN_SERVERS}")]
     NoServers,
+    /// A client agent cannot hold any more requests. The request was not processed.
+    #[error("too many requests are waiting for a server; try again later")]
+    Overloaded,
     /// A read reached its deadline, which does not imply that the servers are unreachable.
     #[error("rpc error making call: timed out waiting for a response")]
     TimedOut,
@@ -110,6 +113,7 @@ impl ForwardError {
     fn status(&self) -> StatusCode {
         match self {
             Self::Refused(status, _) => *status,
+            Self::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
             Self::NotFederated { .. } | Self::UnknownToken(_) | Self::Denied(_) => StatusCode::FORBIDDEN,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         }
@@ -122,7 +126,7 @@ impl ForwardError {
             Self::Unreachable | Self::NoServers | Self::NotFederated { .. } => Some((FAILURE_HEADER, UNREACHABLE)),
             Self::UnknownToken(_) => Some((DENIAL_HEADER, UNKNOWN_TOKEN)),
             Self::Denied(_) => Some((DENIAL_HEADER, MISSING_PERMISSION)),
-            Self::TimedOut | Self::OutcomeUnknown(_) | Self::Refused(..) => None,
+            Self::Overloaded | Self::TimedOut | Self::OutcomeUnknown(_) | Self::Refused(..) => None,
         }
     }
 
@@ -177,6 +181,9 @@ pub fn text_response(status: StatusCode, text: String) -> Response<RemoteBody> {
     *response.status_mut() = status;
     let plain = HeaderValue::from_static("text/plain; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, plain);
+    if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+        response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+    }
     response
 }
 

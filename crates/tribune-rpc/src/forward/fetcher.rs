@@ -34,6 +34,8 @@ const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// any number of distinct requests in flight.
 const COLLECTING_BYTES_MAX: usize = 128 << 20;
 const MEMORY_UNIT_BYTES: usize = 16 << 10;
+/// An unshared response up to this size is buffered, so that it frees its stream whether or not the client reads it.
+const SHORT_BYTES_MAX: usize = 16 << 10;
 /// Endpoints that may be served from the cache. `?cached` has no effect on others.
 const CACHEABLE_PATHS: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/query/", "/v1/tribune/"];
 /// Endpoints whose responses are never shared between clients.
@@ -191,9 +193,18 @@ impl ResponseFetcher {
         datacenter: &DatacenterName,
         forwarded: ForwardedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
+        let kind = forwarded.kind;
         let response = self.transport.send(datacenter, forwarded).await?;
         let (mut head, body) = response.into_parts();
         head.headers = request::strip_hop_headers(head.headers);
+        if body.size_hint().exact().is_some_and(|bytes| bytes <= SHORT_BYTES_MAX as u64) {
+            let body = collect_body(body, SHORT_BYTES_MAX, BODY_STALL_MAX).await.map_err(|reason| match kind {
+                RequestKind::Write => ForwardError::OutcomeUnknown(reason.to_string()),
+                _ => interrupted_read(&reason),
+            })?;
+            return Ok(Response::from_parts(head, response_body::full_body(body)));
+        }
+        head.extensions.insert(response_body::StreamedResponse);
         Ok(Response::from_parts(head, response_body::limited_body(body)))
     }
 
@@ -468,12 +479,14 @@ async fn fetch_response(
                 again = false;
                 tracing::debug!(%datacenter, %reason, "response body interrupted, retrying");
             }
-            Err(reason) => {
-                let text = format!("rpc error making call: the response was interrupted ({reason}); retry the request");
-                return Err(SharedFetchError::Failure(ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, text)));
-            }
+            Err(reason) => return Err(SharedFetchError::Failure(interrupted_read(&reason))),
         }
     }
+}
+
+fn interrupted_read(reason: &CollectError<BodyError>) -> ForwardError {
+    let text = format!("rpc error making call: the response was interrupted ({reason}); retry the request");
+    ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, text)
 }
 
 /// Buffers a response. Copies its parts, which would otherwise keep the connection's much larger buffers alive.

@@ -1,17 +1,24 @@
-//! Streaming of response bodies from other nodes, with size and stall limits.
+//! Streaming of response bodies from other nodes, with size and stall limits and eviction.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt, Full};
-use tribune_net::{BODY_STALL_MAX, BodyError};
+use parking_lot::Mutex;
+use tokio_util::task::AbortOnDropHandle;
+use tribune_net::{BODY_STALL_MAX, BodyError, SharePermit};
 pub use tribune_net::{RemoteBody, remote_body};
 
 /// Maximum size of a streamed response, in bytes: several times the largest list of a large datacenter.
 pub const STREAMED_BYTES_MAX: u64 = 1 << 30;
+
+/// Marks a response whose body occupies a connection to another node until it is read or dropped.
+#[derive(Debug, Clone, Copy)]
+pub struct StreamedResponse;
 
 /// Creates a body from bytes in memory.
 pub fn full_body(bytes: Bytes) -> RemoteBody {
@@ -63,5 +70,75 @@ impl Body for LimitedBody {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+/// Ties a body to a permit. Eviction drops the inner body at once, and fails the next read.
+pub fn evictable_body(body: RemoteBody, permit: SharePermit) -> RemoteBody {
+    let slot = Arc::new(Mutex::new(Some((body, Waker::noop().clone()))));
+    let evicted = permit.evicted();
+    let shared = Arc::downgrade(&slot);
+    // This needs a task, because the body of a stalled client is never polled.
+    let task = tokio::spawn(async move {
+        evicted.await;
+        let taken = shared.upgrade().and_then(|slot| slot.lock().take());
+        if let Some((_, reader)) = taken {
+            reader.wake();
+        }
+    });
+    EvictableBody { slot, permit, _task: AbortOnDropHandle::new(task) }.boxed_unsync()
+}
+
+struct EvictableBody {
+    /// The body and its last reader, until the eviction.
+    slot: Arc<Mutex<Option<(RemoteBody, Waker)>>>,
+    permit: SharePermit,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl Body for EvictableBody {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        self.permit.mark_used();
+        let mut slot = self.slot.lock();
+        let Some((body, reader)) = &mut *slot else {
+            return Poll::Ready(Some(Err(BodyError::new("the client has too many unread responses"))));
+        };
+        reader.clone_from(cx.waker());
+        Pin::new(body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.slot.lock().as_ref().is_some_and(|(body, _)| body.is_end_stream())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.slot.lock().as_ref().map(|(body, _)| body.size_hint()).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::fair_share::ShareHolder;
+    use tribune_net::FairShare;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn eviction_frees_a_body_that_is_never_polled() {
+        let share = FairShare::new(4);
+        let acquire = |host: u8, cost| share.acquire(ShareHolder::anonymous([10, 0, 0, host].into()), cost).unwrap();
+        let (sender, dropped) = tokio::sync::oneshot::channel::<()>();
+        let inner = full_body(Bytes::from_static(b"unread")).map_frame(move |frame| {
+            let _held = &sender;
+            frame
+        });
+        let body = evictable_body(inner.boxed_unsync(), acquire(1, 4));
+
+        let _newcomer = acquire(2, 1);
+        assert!(tokio::time::timeout(BODY_STALL_MAX, dropped).await.is_ok());
+        assert!(body.collect().await.is_err());
     }
 }

@@ -50,15 +50,16 @@ impl ServerTransport {
     }
 
     /// Sends a request and retries after each `NotSent` for as long as it may be held. A write that may have been
-    /// processed fails with `Unknown` and is never resent.
+    /// processed fails with `OutcomeUnknown` and is never resent.
     async fn send_with_hold(
         &self,
         datacenter: &DatacenterName,
         request: &BalancedRequest,
         hold: HoldPolicy,
-    ) -> Result<Response<RemoteBody>, CallError> {
+    ) -> Result<Response<RemoteBody>, ForwardError> {
         let mut first_failure = None;
         loop {
+            // In a rolling restart, a blocking query can outlive all servers that it has started with.
             let servers = self.discovery.gateways(&self.own);
             let mut contact_timeout = CONTACT_TIMEOUT + self.balancer.latency_allowance(&servers);
             if *datacenter != self.own {
@@ -67,10 +68,12 @@ impl ServerTransport {
             }
 
             let sent = Instant::now();
-            let error = match self.balancer.send(&servers, request, contact_timeout).await {
-                Err(error @ CallError::NotSent(_)) => error,
-                result => return result,
-            };
+            match self.balancer.send(&servers, request, contact_timeout).await {
+                Ok(response) => return Ok(response),
+                Err(CallError::NotSent(_)) => {}
+                Err(error @ CallError::Unknown(_)) => return Err(ForwardError::from_balancer(error, request)),
+                Err(CallError::Refused(_) | CallError::Denied(_)) => return Err(ForwardError::NoServers),
+            }
 
             // A blocking query that had reconnected has hit a new outage, so restart the hold timeout.
             let has_time_left = matches!(request.kind, RequestKind::Wait(wait) if request.started.elapsed() < wait);
@@ -79,12 +82,13 @@ impl ServerTransport {
             }
 
             let until = self.hold_deadline(hold, *first_failure.get_or_insert_with(Instant::now));
-            let (Some(until), Ok(_permit)) = (until, self.hold_permits.try_acquire()) else { return Err(error) };
+            let until = until.ok_or(ForwardError::NoServers)?;
+            let _permit = self.hold_permits.try_acquire().map_err(|_| ForwardError::Overloaded)?;
             let reachable = async {
                 sleep(RETRY_PAUSE).await;
                 self.balancer.wait_until_reachable(|| self.discovery.gateways(&self.own)).await;
             };
-            timeout_at(until, Box::pin(reachable)).await.map_err(|_| error)?;
+            timeout_at(until, Box::pin(reachable)).await.map_err(|_| ForwardError::NoServers)?;
         }
     }
 
@@ -112,23 +116,16 @@ impl DatacenterTransport for ServerTransport {
             self.requests.increment(1);
             let forwarded = if *datacenter == self.own { forwarded } else { forwarded.with_datacenter(datacenter) };
             let request = forwarded.to_balanced()?;
-            match self.send_with_hold(datacenter, &request, forwarded.hold).await {
-                Ok(response) => match ForwardError::from_response(&response) {
-                    Some(failure) => Err(failure),
-                    None => {
-                        // A local server may have responded for another datacenter from its cache.
-                        let is_live = response.status().is_success() && read_age(response.headers()).is_zero();
-                        if *datacenter == self.own || is_live {
-                            self.balancer.note_contact(datacenter);
-                        }
-                        Ok(response)
-                    }
-                },
-                Err(error @ CallError::Unknown(_)) => Err(ForwardError::from_balancer(error, &request)),
-                Err(CallError::NotSent(_) | CallError::Refused(_) | CallError::Denied(_)) => {
-                    Err(ForwardError::NoServers)
-                }
+            let response = self.send_with_hold(datacenter, &request, forwarded.hold).await?;
+            if let Some(failure) = ForwardError::from_response(&response) {
+                return Err(failure);
             }
+            // A local server may have responded for another datacenter from its cache.
+            let is_live = response.status().is_success() && read_age(response.headers()).is_zero();
+            if *datacenter == self.own || is_live {
+                self.balancer.note_contact(datacenter);
+            }
+            Ok(response)
         })
     }
 

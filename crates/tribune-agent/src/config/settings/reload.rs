@@ -22,6 +22,7 @@ impl Settings {
         self.ui_session_ttl = new.ui_session_ttl;
         self.api = new.api;
         self.entry = new.entry;
+        self.rates = new.rates;
         self.dns = new.dns;
         self.named_recursors = new.named_recursors;
 

@@ -1,0 +1,245 @@
+//! Admission of API requests before their bodies are read: rate limits, and fair shares of what lies behind the
+//! listener. The listener itself limits connections and their memory.
+//!
+//! A client agent's three shares together stay below the 16,384 streams and the memory that a server grants to a node,
+//! which leaves room for the agent's own calls.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody};
+use axum::extract::Request;
+use axum::response::Response;
+use http::Method;
+use http::header::RETRY_AFTER;
+use tribune_api::query_parameters::{is_likely_blocking, routed_path};
+use tribune_api::request_token::find_token;
+use tribune_api::{ApiError, QueryParameters};
+use tribune_core::acl::TokenSecret;
+use tribune_core::fair_share::ShareHolder;
+use tribune_core::{Authority, Authorizer};
+use tribune_http::HttpService;
+use tribune_net::{ClientAddress, FairShare, SharePermit, remote_body};
+use tribune_rpc::{ForwardError, StreamedResponse, evictable_body};
+
+use super::rate_limits::RateLimits;
+use crate::acl::agent_tokens::AgentTokenStore;
+use crate::config::settings::AgentTokenPurpose;
+
+/// Maximum number of watches and forwarded requests at a client agent.
+const CLIENT_REQUESTS_MAX: usize = 12_288;
+/// The same at a server: one for each connection that it accepts.
+const SERVER_REQUESTS_MAX: usize = 131_072;
+/// A request counts once more for each such part of its URL and headers.
+const HEAD_UNIT_BYTES: usize = 8 << 10;
+/// Budget for streamed responses. It is far below a connection's flow-control window, which they therefore cannot fill.
+const UNREAD_BYTES_MAX: usize = 192 << 20;
+/// A streamed response costs its length, which the sender holds. The minimum bounds the number of streams.
+const STREAM_COST_MIN: u64 = 128 << 10;
+const STREAM_COST_MAX: u64 = 32 << 20;
+/// The cost of a response of unknown length: the flow-control window of its stream.
+const STREAM_COST_DEFAULT: u64 = 1 << 20;
+/// Maximum number of concurrent token lookups. They have their own share, so that a token is recognized even if
+/// anonymous clients at its address have filled the main one.
+const LOOKUPS_MAX: usize = 1024;
+/// Time after which a request proceeds as anonymous, so that it is not held twice during an outage.
+const LOOKUP_TIME_MAX: Duration = Duration::from_secs(2);
+/// Endpoints that a server's rate limits spare.
+const UNRATED_PREFIXES: [&str; 2] = ["/v1/agent/", "/v1/status/"];
+
+const SHARE_FULL: &str = "too many concurrent requests: this client exceeds its share of the agent; try again later";
+const RATE_EXCEEDED: &str = "rate limit exceeded, try again later";
+
+/// Decides which requests an agent takes on. It outlives reloads.
+pub(crate) struct RequestAdmission {
+    pub(super) requests: FairShare,
+    unread: FairShare,
+    lookups: FairShare,
+    authorizer: Arc<dyn Authorizer>,
+    tokens: Arc<AgentTokenStore>,
+}
+
+/// What a request asks of the limits.
+pub(super) struct RequestDemand {
+    address: IpAddr,
+    /// The client's own token, if ACLs are enabled.
+    secret: Option<TokenSecret>,
+    /// `None` if the request needs no permit.
+    cost: Option<usize>,
+    is_write: bool,
+    is_wait: bool,
+    is_forwarded: bool,
+    is_rated: bool,
+}
+
+/// A request that may proceed until it is evicted.
+pub(super) struct AdmittedRequest {
+    holder: ShareHolder,
+    permit: Option<SharePermit>,
+    is_write: bool,
+}
+
+/// The reason a request was not served.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum OverloadRefusal {
+    /// Holds the time until a retry may succeed.
+    Rate(Duration),
+    Share,
+    /// The write may have been applied.
+    InterruptedWrite,
+}
+
+impl RequestAdmission {
+    pub(crate) fn new(is_server: bool, authorizer: Arc<dyn Authorizer>, tokens: Arc<AgentTokenStore>) -> Self {
+        Self {
+            requests: FairShare::new(if is_server { SERVER_REQUESTS_MAX } else { CLIENT_REQUESTS_MAX }),
+            unread: FairShare::new(UNREAD_BYTES_MAX),
+            lookups: FairShare::new(LOOKUPS_MAX),
+            authorizer,
+            tokens,
+        }
+    }
+
+    /// Classifies a request whose token is in a header. Returns `None` if no limit applies, as for a plain local read
+    /// or the agent's own requests. One from another node took its permit where it entered.
+    pub(super) fn classify(
+        &self,
+        request: &Request,
+        rates: &RateLimits,
+        is_forwarded: bool,
+        is_from_node: bool,
+    ) -> Option<RequestDemand> {
+        let is_write = !matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
+        let is_wait = !is_write && !is_from_node && request.uri().query().is_some_and(may_block);
+        let is_spared = || UNRATED_PREFIXES.iter().any(|prefix| routed_path(request.uri().path()).starts_with(prefix));
+        let is_rated = rates.applies_to(is_write, is_forwarded) && (is_forwarded || !is_spared());
+        if !is_wait && !is_forwarded && !is_rated {
+            return None;
+        }
+
+        let address = request.extensions().get::<ClientAddress>().map(|client| client.0);
+        let address = address.or(is_from_node.then_some(IpAddr::V4(Ipv4Addr::UNSPECIFIED)))?;
+        let needs_permit = is_wait || (is_forwarded && !is_from_node);
+        let cost = needs_permit.then(|| 1 + head_bytes(request) / HEAD_UNIT_BYTES);
+        Some(RequestDemand {
+            address,
+            secret: self.own_token(request),
+            cost,
+            is_write,
+            is_wait,
+            is_forwarded,
+            is_rated,
+        })
+    }
+
+    /// Applies the rate limits and takes a permit.
+    pub(super) async fn admit(
+        &self,
+        demand: RequestDemand,
+        rates: &RateLimits,
+    ) -> Result<AdmittedRequest, OverloadRefusal> {
+        let anonymous = ShareHolder::anonymous(demand.address);
+        let mut authority = demand.secret.as_ref().and_then(|secret| self.authorizer.cached(secret));
+        if let (None, Some(secret)) = (&authority, &demand.secret)
+            && (demand.is_wait || demand.is_rated || self.requests.is_crowded() || self.unread.is_crowded())
+        {
+            authority = Box::pin(self.look_up(secret, anonymous)).await;
+        }
+        let holder = authority.map_or(anonymous, |authority| ShareHolder::new(demand.address, &authority));
+
+        if demand.is_rated {
+            rates.check(demand.is_write, demand.is_forwarded, holder == anonymous).map_err(OverloadRefusal::Rate)?;
+        }
+        let permit = demand.cost.map(|cost| self.requests.acquire(holder, cost)).transpose();
+        Ok(AdmittedRequest { holder, permit: permit.map_err(|_| OverloadRefusal::Share)?, is_write: demand.is_write })
+    }
+
+    /// Charges a response to its reader if it still occupies a connection to another node.
+    pub(super) fn charge_response(
+        &self,
+        admitted: &AdmittedRequest,
+        response: Response,
+    ) -> Result<Response, OverloadRefusal> {
+        if response.extensions().get::<StreamedResponse>().is_none() {
+            return Ok(response);
+        }
+        let bytes = response.body().size_hint().exact().unwrap_or(STREAM_COST_DEFAULT);
+        let cost = bytes.clamp(STREAM_COST_MIN, STREAM_COST_MAX) as usize;
+        let permit = self.unread.acquire(admitted.holder, cost).map_err(|_| admitted.interruption())?;
+        Ok(response.map(|body| Body::new(evictable_body(remote_body(body), permit))))
+    }
+
+    /// Returns the token of a request, unless it is one that every client can use.
+    fn own_token(&self, request: &Request) -> Option<TokenSecret> {
+        self.authorizer.default_policy()?;
+        let secret = find_token(&QueryParameters::default(), request.headers()).map(TokenSecret::new)?;
+        let is_default = self.tokens.load().get(AgentTokenPurpose::Default) == Some(&secret);
+        (!is_default && secret != TokenSecret::ANONYMOUS).then_some(secret)
+    }
+
+    async fn look_up(&self, secret: &TokenSecret, holder: ShareHolder) -> Option<Authority> {
+        let permit = self.lookups.acquire(holder, 1).ok()?;
+        tokio::select! {
+            biased;
+            resolved = tokio::time::timeout(LOOKUP_TIME_MAX, self.authorizer.authorize(secret)) => resolved.ok()?.ok(),
+            () = permit.evicted() => None,
+        }
+    }
+}
+
+impl AdmittedRequest {
+    /// Returns once the request has lost its permit to another client.
+    pub(super) async fn evicted(&self) -> OverloadRefusal {
+        match &self.permit {
+            Some(permit) => permit.evicted().await,
+            None => std::future::pending().await,
+        }
+        self.interruption()
+    }
+
+    fn interruption(&self) -> OverloadRefusal {
+        if self.is_write { OverloadRefusal::InterruptedWrite } else { OverloadRefusal::Share }
+    }
+}
+
+impl OverloadRefusal {
+    pub(super) async fn respond(self, service: &HttpService, request: &mut Request) -> Response {
+        let error = match self {
+            Self::Rate(_) => ApiError::new(429, RATE_EXCEEDED),
+            Self::Share => ApiError::new(429, SHARE_FULL),
+            Self::InterruptedWrite => {
+                ApiError::server_error(ForwardError::OutcomeUnknown("the agent is overloaded".to_owned()).to_string())
+            }
+        };
+        let mut response = service.refuse(request, error).await;
+        if let Self::Rate(wait) = self {
+            response.headers_mut().insert(RETRY_AFTER, (wait.as_secs() + 1).into());
+        } else {
+            metrics::counter!("tribune.http.share_exceeded").increment(1);
+        }
+        response
+    }
+}
+
+/// Returns whether a query string may be that of a blocking query. An escaped name could be any parameter.
+fn may_block(query: &str) -> bool {
+    let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+    is_likely_blocking(query) || pairs.any(|(name, _)| name == "wait" || name.contains('%'))
+}
+
+fn head_bytes(request: &Request) -> usize {
+    let headers: usize = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    headers + request.uri().path_and_query().map_or(0, |target| target.as_str().len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocking_queries_are_recognized_in_any_encoding() {
+        assert!(["index=5", "stale&%69ndex=5", "index=%35", "hash=a", "wait=1m"].into_iter().all(may_block));
+        assert!(!["", "index=0", "filter=a%20b"].into_iter().any(may_block));
+    }
+}
