@@ -132,7 +132,7 @@ pub(crate) struct ConsulForwarding {
 enum RequestRoute<'a> {
     Local,
     Datacenter(&'a DcLayer),
-    Consul(&'a Arc<ConsulDatacenters>, DatacenterName),
+    Consul(&'a ConsulForwarding, DatacenterName),
     Servers(&'a Uplink, &'a ForwardedRequestMetrics),
 }
 
@@ -393,11 +393,11 @@ impl Backend {
                 *request.uri_mut() = uri;
             }
         }
-        if let Self::Server(_, _, Some(ConsulForwarding { own, catalog, on_consul })) = self
+        if let Self::Server(_, _, Some(forwarding @ ConsulForwarding { own, on_consul, .. })) = self
             && let Some(name) = remote_datacenter(own, request.uri())
             && let Some(name) = DatacenterName::new(name.to_lowercase()).ok().filter(|name| on_consul.contains(name))
         {
-            return RequestRoute::Consul(on_consul, name);
+            return RequestRoute::Consul(forwarding, name);
         }
         match self {
             Self::Server(datacenters, ..) if datacenters.is_remote(request) => RequestRoute::Datacenter(datacenters),
@@ -414,7 +414,7 @@ impl Backend {
         let service = self.service();
         // Forwarding is boxed to keep the future of a local request small.
         match *route {
-            RequestRoute::Consul(on_consul, ref name) => {
+            RequestRoute::Consul(ConsulForwarding { catalog, on_consul, .. }, ref name) => {
                 let forward =
                     |request| forward_to_consul(&**catalog, request, |request| on_consul.forward(name, request));
                 Box::pin(service.handle_by_forwarding(take(request), forward)).await
