@@ -67,7 +67,11 @@ struct WireAny {
 impl NacosConnection {
     /// Connects to the gRPC port that belongs to an HTTP address.
     pub async fn open(http: SocketAddr) -> Result<Self> {
-        let stream = TcpStream::connect((http.ip(), http.port() + 1000)).await?;
+        Self::over(TcpStream::connect((http.ip(), http.port() + 1000)).await?).await
+    }
+
+    /// Uses an established connection to the gRPC port.
+    pub async fn over(stream: TcpStream) -> Result<Self> {
         stream.set_nodelay(true)?;
         let (requests, connection) = h2::client::handshake(stream).await?;
         let mut driver = JoinSet::new();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::header::USER_AGENT;
 use http::{Method, Request, StatusCode};
 use serde::de::DeserializeOwned;
@@ -12,8 +13,9 @@ use tokio::time::{sleep, timeout};
 use tribune_api::in_process::{ApiResponse, InProcessAgent};
 use tribune_api::request_token::token_header_value;
 use tribune_core::acl::{Access, Resource, TokenSecret};
+use tribune_core::fair_share::ShareHolder;
 use tribune_core::{Authority, Authorizer, TokenSource};
-use tribune_net::{ClientAddress, ClientConnection};
+use tribune_net::{ClientAddress, ClientConnection, ShareFull};
 
 use crate::error::Error;
 use crate::host::NacosHost;
@@ -34,6 +36,17 @@ pub(crate) struct NacosCaller {
     pub(crate) token: Option<TokenSecret>,
     pub(crate) address: IpAddr,
     pub(crate) connection: ClientConnection,
+}
+
+impl NacosCaller {
+    /// Returns who is charged for this caller, given its resolved token. Anyone can use the agent's default token, so
+    /// it counts as none.
+    pub(crate) fn holder(&self, authority: Option<&Authority>) -> ShareHolder {
+        match authority {
+            Some(authority) if self.token.is_some() => ShareHolder::new(self.address, authority),
+            _ => ShareHolder::anonymous(self.address),
+        }
+    }
 }
 
 /// The agent's HTTP API. Cheap to clone.
@@ -77,6 +90,29 @@ impl AgentApi {
             return Err(Error::Failed("no server could resolve the token; try again".to_owned()));
         }
         Ok(authority)
+    }
+
+    /// Returns who is charged for a caller, without waiting for its token to be resolved.
+    pub(crate) fn cached_holder(&self, caller: &NacosCaller) -> ShareHolder {
+        caller.holder(caller.token.as_ref().and_then(|token| self.authorizer.cached(token)).as_ref())
+    }
+
+    /// Runs a read under a permit of the agent's fair share, which does not know the client behind `get`.
+    pub(crate) async fn read_within_share<T>(
+        &self,
+        caller: &NacosCaller,
+        read: BoxFuture<'_, Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let share = self.host.share();
+        let holder = match &caller.token {
+            Some(token) if share.is_crowded() => caller.holder(Some(&self.authorize(Some(token)).await?)),
+            _ => self.cached_holder(caller),
+        };
+        let permit = share.acquire(holder, 1)?;
+        tokio::select! {
+            result = read => result,
+            () = permit.evicted() => Err(ShareFull.into()),
+        }
     }
 
     pub(crate) async fn get(&self, target: &str, token: Option<&TokenSecret>) -> Result<ApiResponse, Error> {

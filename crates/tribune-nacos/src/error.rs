@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tribune_core::acl::PermissionDenied;
 use tribune_core::{AuthorizeError, InvalidName};
+use tribune_net::ShareFull;
 
 /// The reason a Nacos request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -64,6 +65,12 @@ impl From<AuthorizeError> for Error {
             AuthorizeError::UnknownToken => Self::Denied(error.to_string()),
             AuthorizeError::Call(error) => Self::Failed(error.reason().to_owned()),
         }
+    }
+}
+
+impl From<ShareFull> for Error {
+    fn from(full: ShareFull) -> Self {
+        Self::Failed(full.to_string())
     }
 }
 

@@ -6,6 +6,7 @@ use futures::future::BoxFuture;
 use tribune_core::acl::TokenSecret;
 use tribune_core::ephemeral::{CopiesQuery, InstanceCopy};
 use tribune_core::{Authority, CallError};
+use tribune_net::FairShare;
 
 use crate::registry::{ForwardOutcome, ForwardedChange};
 
@@ -23,8 +24,8 @@ pub trait NacosHost: Send + Sync + 'static {
     /// Returns whether a node's agent has been failed for longer than applications have to move to another.
     fn has_long_failed(&self, node: &str) -> bool;
 
-    /// Returns how many blocking queries the Nacos server may keep open.
-    fn watches_max(&self) -> usize;
+    /// Returns the agent's fair share, which limits watches and reads.
+    fn share(&self) -> &FairShare;
 
     /// Runs a query on a server of this datacenter.
     fn find_copies<'a>(

@@ -63,6 +63,21 @@ async fn route(server: &NacosServer, request: Request<RequestBody>) -> Result<Ht
 
     let caller =
         &NacosCaller { token: server.api.parse_token(parameters.text_or_header("accessToken"))?, address, connection };
+    let response = Box::pin(dispatch(server, caller, method, path, parameters));
+    // Writes are charged by the API, and listeners by their watches. Probes must work on a full agent.
+    if method == "GET" && !path.contains("/console/health/") {
+        return server.api.read_within_share(caller, response).await;
+    }
+    response.await
+}
+
+async fn dispatch(
+    server: &NacosServer,
+    caller: &NacosCaller,
+    method: &str,
+    path: &str,
+    parameters: &RequestParameters<'_>,
+) -> Result<HttpResponse, Error> {
     if let Some((version, resource)) = naming::split_path(path) {
         let request = naming::NamingRequest { server, caller, parameters, version };
         return request.handle(method, resource).await;

@@ -26,7 +26,6 @@ mod config_listeners;
 mod configs;
 mod discovery;
 mod registry;
-mod watch_quota;
 mod watches;
 
 mod grpc_api;

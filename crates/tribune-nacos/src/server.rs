@@ -23,7 +23,6 @@ use crate::host::NacosHost;
 use crate::http_api;
 use crate::names::{ConfigName, ServiceSource};
 use crate::registry::{ForwardOutcome, ForwardedChange, InstanceRegistry};
-use crate::watch_quota::WatchQuota;
 use crate::watches::SharedWatches;
 
 /// Clients add this to the HTTP port to get the gRPC port.
@@ -44,8 +43,8 @@ const TICK: Duration = Duration::from_millis(500);
 pub struct NacosServer {
     pub(crate) api: AgentApi,
     pub(crate) registry: InstanceRegistry,
-    pub(crate) services: SharedWatches<ServiceSource>,
-    pub(crate) configs: SharedWatches<ConfigName>,
+    pub(crate) services: Arc<SharedWatches<ServiceSource>>,
+    pub(crate) configs: Arc<SharedWatches<ConfigName>>,
     pub(crate) searches: Semaphore,
     pub(crate) streams: OpenStreams,
     pub(crate) tasks: TaskTracker,
@@ -72,13 +71,12 @@ impl NacosServer {
         agent: LocalAgent,
         stop: CancellationToken,
     ) -> Self {
-        let quota = WatchQuota::new(host.watches_max());
         let api = AgentApi::new(host, api, authorizer);
         let tasks = TaskTracker::new();
         Self {
             registry: InstanceRegistry::new(api.clone(), agent),
-            services: SharedWatches::new(api.clone(), quota.clone(), tasks.clone(), stop.clone()),
-            configs: SharedWatches::new(api.clone(), quota.clone(), tasks.clone(), stop.clone()),
+            services: SharedWatches::new(api.clone(), tasks.clone(), stop.clone()),
+            configs: SharedWatches::new(api.clone(), tasks.clone(), stop.clone()),
             searches: Semaphore::new(SEARCHES_MAX),
             streams: OpenStreams::default(),
             api,

@@ -1,5 +1,8 @@
 //! Shared watches. All clients that follow one subject with one token share one blocking query, which also authorizes
 //! each result. A watch ends with its last subscriber.
+//!
+//! A watch that is evicted from the agent's fair share ends with an error, and its subscribers try to start it again.
+//! Clients would not resubscribe unless their stream closed, which would also remove their instances.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -12,13 +15,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tribune_core::acl::TokenSecret;
+use tribune_core::fair_share::ShareHolder;
 use tribune_core::{Authority, Backoff};
-use tribune_net::{ClientConnection, MemoryReservation};
+use tribune_net::{ClientConnection, MemoryReservation, ShareFull, SharePermit};
 
 use crate::agent_api::{AgentApi, NacosCaller};
 use crate::error::Error;
 use crate::service_info::next_timestamp_ms;
-use crate::watch_quota::{WatchPermit, WatchQuota};
 
 /// Approximate memory of a watch without its value, charged to the client that started it.
 const WATCH_BYTES: usize = 8 * 1024;
@@ -32,9 +35,12 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// How long a subscription to pushes waits for its token to be resolved. Clients cancel a call after three seconds.
 const AUTHORIZATION_WAIT: Duration = Duration::from_secs(1);
 
+/// Interval at which a subscriber tries to restart an evicted watch.
+const RESTART_INTERVAL: Duration = Duration::from_secs(5);
+
 /// How long a watch is kept for clients that poll. Java clients poll at least once a minute.
 const LINGER_TIME: Duration = Duration::from_secs(65);
-/// The watches that are kept for that may use the quota divided by this.
+/// The watches that are kept for that may use the fair share divided by this.
 const LINGER_DIVISOR: usize = 8;
 
 /// Something that clients can follow.
@@ -44,7 +50,7 @@ pub(crate) trait FollowedSubject: Clone + Eq + Hash + Send + Sync + 'static {
     /// Fails if the caller certainly may not read the subject. Each read is authorized by the API as well.
     fn check_access(&self, authority: &Authority) -> Result<(), Error>;
 
-    /// Returns how much of the quota a watch takes.
+    /// Returns how much of the fair share a watch takes.
     fn cost(&self) -> usize {
         1
     }
@@ -72,16 +78,16 @@ pub(crate) struct WatchPosition {
 /// The watches of one kind of subject.
 pub(crate) struct SharedWatches<S: FollowedSubject> {
     api: AgentApi,
-    running: Arc<Mutex<RunningWatches<S>>>,
+    running: Mutex<RunningWatches<S>>,
     /// Subscribers that stand in for polling clients between their requests.
     lingering: moka::sync::Cache<WatchKey<S>, watch::Receiver<WatchState<S::Value>>>,
-    quota: WatchQuota,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
 type WatchKey<S> = (S, Option<TokenSecret>);
 type RunningWatches<S> = HashMap<WatchKey<S>, watch::Sender<WatchState<<S as FollowedSubject>::Value>>>;
+type WatchRestart<V> = Box<dyn Fn() -> Result<watch::Receiver<WatchState<V>>, ShareFull> + Send + Sync>;
 
 struct WatchState<V> {
     /// `None` until the first read has returned.
@@ -93,17 +99,18 @@ struct WatchState<V> {
 /// One client's interest in a subject. A slow client sees only the latest value.
 pub(crate) struct WatchSubscription<V> {
     states: watch::Receiver<WatchState<V>>,
+    restart: WatchRestart<V>,
     _memory: MemoryReservation,
 }
 
 impl<S: FollowedSubject> SharedWatches<S> {
-    pub(crate) fn new(api: AgentApi, quota: WatchQuota, tasks: TaskTracker, stop: CancellationToken) -> Self {
+    pub(crate) fn new(api: AgentApi, tasks: TaskTracker, stop: CancellationToken) -> Arc<Self> {
         let lingering = moka::sync::Cache::builder()
             .weigher(|(subject, _): &WatchKey<S>, _| subject.cost() as u32)
-            .max_capacity((api.host.watches_max() / LINGER_DIVISOR) as u64)
+            .max_capacity((api.host.share().capacity() / LINGER_DIVISOR) as u64)
             .time_to_idle(LINGER_TIME)
             .build();
-        Self { api, running: Arc::default(), lingering, quota, tasks, stop }
+        Arc::new(Self { api, running: Mutex::default(), lingering, tasks, stop })
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -115,59 +122,88 @@ impl<S: FollowedSubject> SharedWatches<S> {
         self.lingering.run_pending_tasks();
     }
 
-    /// Follows a subject. Fails if the caller may not read it, or has exhausted its memory budget or its quota.
+    /// Follows a subject. Fails if the caller may not read it, or has exhausted its memory budget or its share.
     pub(crate) async fn subscribe(
-        &self,
+        self: &Arc<Self>,
         subject: &S,
         caller: &NacosCaller,
     ) -> Result<WatchSubscription<S::Value>, Error> {
-        subject.check_access(&self.api.authorize(caller.token.as_ref()).await?)?;
-        self.join(subject, caller)
+        let authority = self.api.authorize(caller.token.as_ref()).await?;
+        subject.check_access(&authority)?;
+        self.join(subject, caller, caller.holder(Some(&authority)))
     }
 
     /// Like [`SharedWatches::subscribe`], but also succeeds while no server can resolve the token, because the Go client
     /// subscribes only once after it has reconnected. The API still authorizes each read.
     pub(crate) async fn subscribe_unless_denied(
-        &self,
+        self: &Arc<Self>,
         subject: &S,
         caller: &NacosCaller,
     ) -> Result<WatchSubscription<S::Value>, Error> {
-        match timeout(AUTHORIZATION_WAIT, self.api.authorize(caller.token.as_ref())).await {
-            Err(_) | Ok(Err(Error::Failed(_))) => {}
-            Ok(authority) => subject.check_access(&authority?)?,
-        }
-        self.join(subject, caller)
+        let authority = match timeout(AUTHORIZATION_WAIT, self.api.authorize(caller.token.as_ref())).await {
+            Err(_) | Ok(Err(Error::Failed(_))) => return self.join(subject, caller, caller.holder(None)),
+            Ok(authority) => authority?,
+        };
+        subject.check_access(&authority)?;
+        self.join(subject, caller, caller.holder(Some(&authority)))
     }
 
-    fn join(&self, subject: &S, caller: &NacosCaller) -> Result<WatchSubscription<S::Value>, Error> {
+    fn join(
+        self: &Arc<Self>,
+        subject: &S,
+        caller: &NacosCaller,
+        holder: ShareHolder,
+    ) -> Result<WatchSubscription<S::Value>, Error> {
         let exceeded = || {
             Error::Failed(
                 "per-client memory limit exceeded; unsubscribe from some services or configurations".to_owned(),
             )
         };
         let memory = caller.connection.try_reserve(SUBSCRIPTION_BYTES).ok_or_else(exceeded)?;
+        let states = self.find_or_start(subject, caller, holder)?;
+        let watches = self.clone();
+        let subject = subject.clone();
+        let caller = caller.clone();
+        let restart = Box::new(move || {
+            // The token may have been resolved since.
+            let holder = if holder.is_anonymous() { watches.api.cached_holder(&caller) } else { holder };
+            watches.find_or_start(&subject, &caller, holder)
+        });
+        Ok(WatchSubscription { states, restart, _memory: memory })
+    }
+
+    fn find_or_start(
+        self: &Arc<Self>,
+        subject: &S,
+        caller: &NacosCaller,
+        holder: ShareHolder,
+    ) -> Result<watch::Receiver<WatchState<S::Value>>, ShareFull> {
         let key = (subject.clone(), caller.token.clone());
         let mut running = self.running.lock();
         if let Some(states) = running.get(&key) {
-            return Ok(WatchSubscription { states: states.subscribe(), _memory: memory });
+            return Ok(states.subscribe());
         }
 
+        let permit = self.api.host.share().acquire(holder, subject.cost())?;
         let (sender, states) = watch::channel(WatchState { result: None, earliest_ms: 0 });
         let task = WatchTask {
-            _permit: self.quota.try_acquire(caller.address, subject.cost())?,
-            api: self.api.clone(),
+            watches: self.clone(),
             key: key.clone(),
             states: sender.clone(),
             payer: caller.connection.clone(),
+            permit,
         };
-
         running.insert(key, sender);
-        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(task.run(self.running.clone())));
-        Ok(WatchSubscription { states, _memory: memory })
+        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(task.run()));
+        Ok(states)
     }
 
     /// Like [`SharedWatches::subscribe`], but keeps the watch for the client's next request.
-    pub(crate) async fn poll(&self, subject: &S, caller: &NacosCaller) -> Result<WatchSubscription<S::Value>, Error> {
+    pub(crate) async fn poll(
+        self: &Arc<Self>,
+        subject: &S,
+        caller: &NacosCaller,
+    ) -> Result<WatchSubscription<S::Value>, Error> {
         let subscription = self.subscribe(subject, caller).await?;
         self.lingering.get_with((subject.clone(), caller.token.clone()), || subscription.states.clone());
         Ok(subscription)
@@ -185,29 +221,33 @@ impl<V> WatchSubscription<V> {
 
     /// Waits until the result differs from the one that [`WatchSubscription::current`] last returned.
     pub(crate) async fn changed(&mut self) {
-        if self.states.changed().await.is_err() {
-            std::future::pending().await
+        while self.states.changed().await.is_err() {
+            sleep(RESTART_INTERVAL).await;
+            if let Ok(states) = (self.restart)() {
+                self.states = states;
+                return;
+            }
         }
     }
 }
 
 /// The task behind one watch.
 struct WatchTask<S: FollowedSubject> {
-    api: AgentApi,
+    watches: Arc<SharedWatches<S>>,
     key: WatchKey<S>,
     states: watch::Sender<WatchState<S::Value>>,
     /// The connection whose memory budget covers the watch.
     payer: ClientConnection,
-    _permit: WatchPermit,
+    permit: SharePermit,
 }
 
 impl<S: FollowedSubject> WatchTask<S> {
-    async fn run(self, running: Arc<Mutex<RunningWatches<S>>>) {
+    async fn run(self) {
         let unused = async {
             loop {
                 self.states.closed().await;
                 // Clients subscribe under this lock.
-                let mut running = running.lock();
+                let mut running = self.watches.running.lock();
                 if self.states.is_closed() {
                     return drop(running.remove(&self.key));
                 }
@@ -216,6 +256,11 @@ impl<S: FollowedSubject> WatchTask<S> {
         tokio::select! {
             () = unused => {}
             () = self.follow() => {}
+            () = self.permit.evicted() => {
+                self.watches.running.lock().remove(&self.key);
+                self.watches.lingering.invalidate(&self.key);
+                self.publish(Err(ShareFull.into()));
+            }
         }
     }
 
@@ -227,7 +272,7 @@ impl<S: FollowedSubject> WatchTask<S> {
         loop {
             let started = Instant::now();
             let after = position.take();
-            match (subject.read(&self.api, token.as_ref(), after).await, after) {
+            match (subject.read(&self.watches.api, token.as_ref(), after).await, after) {
                 // The server that responded is behind, or has failed. The leader decides what clients see.
                 (Ok((_, next)), Some(after)) if next.index < after.index => {}
                 (Err(Error::Failed(_)), Some(_)) => {}

@@ -15,9 +15,10 @@ use tonic::server::Grpc;
 use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
+use tribune_core::Authorizer;
 use tribune_core::acl::TokenSecret;
 use tribune_core::endpoints::{EndpointRequest, EndpointSource};
-use tribune_net::{ClientAddress, ClientConnection, MemoryReservation, RequestBody};
+use tribune_net::{ClientAddress, ClientConnection, FairShare, MemoryReservation, RequestBody, ShareFull};
 
 use crate::request::AdsRequest;
 use crate::stream::{AdsClient, AdsStream};
@@ -35,6 +36,9 @@ const STREAM_BYTES: usize = 32 << 10;
 pub trait XdsHost: Send + Sync + 'static {
     /// Returns the lookup for a resource name, or for the list of services.
     fn endpoint_request(&self, name: Option<&str>) -> EndpointRequest;
+
+    /// Returns the authorizer that resolves the tokens of clients.
+    fn authorizer(&self) -> &dyn Authorizer;
 
     /// Returns the zone of the agent's node.
     fn zone(&self) -> Option<String>;
@@ -75,9 +79,19 @@ pub(crate) struct RequestBufferCharge {
 }
 
 impl XdsServer {
-    /// Creates a server whose streams end at `stop`.
-    pub fn new(host: Arc<dyn XdsHost>, source: Arc<dyn EndpointSource>, stop: CancellationToken) -> Self {
-        Self { watches: Arc::new(EndpointWatches::new(host.clone(), source)), host, streams: AtomicUsize::new(0), stop }
+    /// Creates a server whose watches count toward `share`, and whose streams end at `stop`.
+    pub fn new(
+        host: Arc<dyn XdsHost>,
+        source: Arc<dyn EndpointSource>,
+        share: FairShare,
+        stop: CancellationToken,
+    ) -> Self {
+        Self {
+            watches: Arc::new(EndpointWatches::new(host.clone(), source, share)),
+            host,
+            streams: AtomicUsize::new(0),
+            stop,
+        }
     }
 
     /// Returns the current load.
@@ -135,4 +149,8 @@ impl RequestBufferCharge {
 
 pub(crate) fn out_of_memory() -> Status {
     Status::resource_exhausted("this client holds too much memory on the agent: use fewer streams or names")
+}
+
+pub(crate) fn share_full() -> Status {
+    Status::resource_exhausted(ShareFull.to_string())
 }

@@ -22,12 +22,14 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Code, Status, Streaming};
 use tracing::warn;
+use tribune_core::AuthorizeError;
 use tribune_core::acl::TokenSecret;
+use tribune_core::fair_share::ShareHolder;
 use tribune_net::{ClientConnection, MemoryReservation};
 
 use crate::request::{AdsNode, AdsRequest};
 use crate::resources::{self, ASSIGNMENT, CLUSTER, LISTENER};
-use crate::server::{RequestBufferCharge, XdsServer, out_of_memory};
+use crate::server::{RequestBufferCharge, XdsServer, out_of_memory, share_full};
 use crate::watches::{EndpointUpdate, EndpointWatch, EndpointWatchKey};
 
 /// Maximum number of names per type of resource.
@@ -47,6 +49,8 @@ const LOGGED_CHARS_MAX: usize = 1024;
 const COUNT_INTERVAL: Duration = Duration::from_secs(30);
 /// How long the first response waits for the check of the token.
 const ADMISSION_WAIT: Duration = Duration::from_secs(1);
+/// How long a stream waits for its token to be resolved while an anonymous stream might be refused.
+const CROWDED_WAIT: Duration = Duration::from_secs(5);
 const WILDCARD: &str = "*";
 
 /// The caller of a stream.
@@ -61,6 +65,8 @@ pub(crate) struct AdsClient {
 pub(crate) struct AdsStream {
     server: Arc<XdsServer>,
     client: AdsClient,
+    /// Charged for the watches that this stream starts.
+    holder: ShareHolder,
     requests: Streaming<AdsRequest>,
     /// The zone that the client prefers. The outer value is `None` until the first request.
     zone: Option<Option<String>>,
@@ -94,6 +100,7 @@ impl AdsStream {
         server.streams.fetch_add(1, Ordering::Relaxed);
         Self {
             server,
+            holder: ShareHolder::anonymous(client.address),
             client,
             requests,
             zone: None,
@@ -134,13 +141,15 @@ impl AdsStream {
                 let mut changes: FuturesUnordered<_> = subscriptions.map(|it| it.updates.changed()).collect();
                 tokio::select! {
                     request = self.requests.message() => Some(request?),
-                    Some(Ok(())) = changes.next() => None,
+                    Some(changed) = changes.next() => changed.map(|()| None).map_err(|_| share_full())?,
                     () = sleep_until(self.count_at) => None,
                     () = self.server.stop.cancelled() => return Err(Status::unavailable("the agent is stopping")),
                 }
             };
             match request {
-                Some(Some(request)) if self.zone.is_none() => {
+                Some(Some(mut request)) if self.zone.is_none() => {
+                    self.identify(&request.node.take().unwrap_or_default())?;
+                    self.resolve_holder().await?;
                     self.accept(request)?;
                     if let Ok(Some(denial)) = timeout(ADMISSION_WAIT, self.initial_denial()).await {
                         return Err(Status::permission_denied(denial));
@@ -181,11 +190,8 @@ impl AdsStream {
     }
 
     fn accept(&mut self, request: AdsRequest) -> Result<(), Status> {
-        let AdsRequest { node, resource_names, type_url, response_nonce, error_detail } = request;
+        let AdsRequest { resource_names, type_url, response_nonce, error_detail, .. } = request;
         self.client.buffer.lock().pending = 0;
-        if self.zone.is_none() {
-            self.identify(&node.unwrap_or_default())?;
-        }
         if resource_names.len() > NAMES_MAX {
             return Err(Status::resource_exhausted(format!("a stream may subscribe to at most {NAMES_MAX} names")));
         }
@@ -211,6 +217,18 @@ impl AdsStream {
         check_length("the token", self.client.token.as_ref().map_or("", TokenSecret::expose_secret))?;
         check_length("the zone", zone.as_deref().unwrap_or_default())?;
         self.zone = Some(zone);
+        Ok(())
+    }
+
+    /// Rejects an unknown token before any watch starts. One that cannot be resolved now counts as anonymous.
+    async fn resolve_holder(&mut self) -> Result<(), Status> {
+        let Some(token) = &self.client.token else { return Ok(()) };
+        let wait = if self.server.watches.share.is_crowded() { CROWDED_WAIT } else { ADMISSION_WAIT };
+        match timeout(wait, self.server.host.authorizer().authorize(token)).await {
+            Ok(Ok(authority)) => self.holder = ShareHolder::new(self.client.address, &authority),
+            Ok(Err(error @ AuthorizeError::UnknownToken)) => return Err(Status::permission_denied(error.to_string())),
+            Ok(Err(AuthorizeError::Call(_))) | Err(_) => {}
+        }
         Ok(())
     }
 
@@ -245,7 +263,7 @@ impl AdsStream {
 
     fn watch(&self, name: Option<String>) -> Result<AdsSubscription, Status> {
         let key = EndpointWatchKey { name, token: self.client.token.clone() };
-        let watch = self.server.watches.join(key, &self.client.connection, &self.reads)?;
+        let watch = self.server.watches.join(key, self.holder, &self.client.connection, &self.reads)?;
         Ok(AdsSubscription { updates: watch.latest.clone(), sent: (None, None), _watch: watch })
     }
 

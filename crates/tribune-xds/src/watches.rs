@@ -1,5 +1,5 @@
 //! The lookups behind subscriptions. All streams that use the same name and token share one, and it ends with the last
-//! of them.
+//! of them, or when it is evicted from the agent's fair share.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -14,16 +14,15 @@ use tonic::Status;
 use tracing::{info, warn};
 use tribune_core::acl::TokenSecret;
 use tribune_core::endpoints::{EndpointSet, EndpointSource};
+use tribune_core::fair_share::ShareHolder;
 use tribune_core::{AuthorizeError, Backoff, LogThrottle};
-use tribune_net::{ClientConnection, MemoryReservation};
+use tribune_net::{ClientConnection, FairShare, MemoryReservation};
 
 use crate::resources;
-use crate::server::XdsHost;
+use crate::server::{XdsHost, out_of_memory, share_full};
 
-/// Maximum number of watches. On a client agent each is a request to a server, which allows 16,384 per connection.
-const WATCHES_MAX: usize = 8_192;
-/// The charge for a watch to the memory budget of the client that starts it. It keeps one client from taking them all.
-const WATCH_BYTES: usize = 64 << 10;
+/// The charge for a watch to the memory budget of the client that starts it.
+const WATCH_BYTES: usize = 16 << 10;
 /// Minimum time between two updates of a name.
 const UPDATE_PAUSE: Duration = Duration::from_millis(50);
 /// Average delay before a failed lookup is repeated.
@@ -45,13 +44,14 @@ pub(crate) struct EndpointWatchKey {
 pub(crate) struct EndpointWatches {
     host: Arc<dyn XdsHost>,
     source: Arc<dyn EndpointSource>,
+    pub(crate) share: FairShare,
     table: Mutex<HashMap<EndpointWatchKey, Weak<EndpointWatch>>>,
     failure_log: Mutex<LogThrottle<Instant>>,
 }
 
 /// A running lookup.
 pub(crate) struct EndpointWatch {
-    /// `None` until the first result. A lookup that fails keeps the last one.
+    /// `None` until the first result. A lookup that fails keeps the last one. Closed on eviction.
     pub(crate) latest: watch::Receiver<Option<Arc<EndpointUpdate>>>,
     key: EndpointWatchKey,
     watches: Arc<EndpointWatches>,
@@ -67,10 +67,11 @@ pub(crate) struct EndpointUpdate {
 }
 
 impl EndpointWatches {
-    pub(crate) fn new(host: Arc<dyn XdsHost>, source: Arc<dyn EndpointSource>) -> Self {
+    pub(crate) fn new(host: Arc<dyn XdsHost>, source: Arc<dyn EndpointSource>, share: FairShare) -> Self {
         Self {
             host,
             source,
+            share,
             table: Mutex::default(),
             failure_log: Mutex::new(LogThrottle::per_minute(LOGGED_FAILURES_MAX)),
         }
@@ -84,6 +85,7 @@ impl EndpointWatches {
     pub(crate) fn join(
         self: &Arc<Self>,
         key: EndpointWatchKey,
+        holder: ShareHolder,
         client: &ClientConnection,
         reads: &Arc<Semaphore>,
     ) -> Result<Arc<EndpointWatch>, Status> {
@@ -91,10 +93,22 @@ impl EndpointWatches {
         if let Some(running) = table.get(&key).and_then(Weak::upgrade) {
             return Ok(running);
         }
-        let memory = client.try_reserve(WATCH_BYTES).filter(|_| table.len() < WATCHES_MAX);
-        let memory = memory.ok_or_else(|| Status::resource_exhausted("this agent watches too many names"))?;
+        let memory = client.try_reserve(WATCH_BYTES).ok_or_else(out_of_memory)?;
+        let permit = self.share.acquire(holder, 1).map_err(|_| share_full())?;
         let (updates, latest) = watch::channel(None);
-        let _task = AbortOnDropHandle::new(tokio::spawn(self.clone().follow(key.clone(), reads.clone(), updates)));
+        let _task = AbortOnDropHandle::new(tokio::spawn({
+            let watches = self.clone();
+            let key = key.clone();
+            let reads = reads.clone();
+            async move {
+                tokio::select! {
+                    () = watches.follow(key.clone(), reads, &updates) => {}
+                    () = permit.evicted() => {}
+                }
+                // The channel closes afterward, so a client that reconnects starts a new watch.
+                watches.table.lock().remove(&key);
+            }
+        }));
         let started =
             Arc::new(EndpointWatch { latest, key: key.clone(), watches: self.clone(), _task, _memory: memory });
         table.insert(key, Arc::downgrade(&started));
@@ -103,10 +117,10 @@ impl EndpointWatches {
 
     /// Publishes every result of a lookup. Never returns.
     async fn follow(
-        self: Arc<Self>,
+        &self,
         EndpointWatchKey { name, token }: EndpointWatchKey,
         reads: Arc<Semaphore>,
-        updates: watch::Sender<Option<Arc<EndpointUpdate>>>,
+        updates: &watch::Sender<Option<Arc<EndpointUpdate>>>,
     ) {
         let name = name.as_deref();
         let mut agent_tokens = self.host.token_changes();

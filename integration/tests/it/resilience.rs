@@ -8,3 +8,4 @@ mod returning_quorum;
 mod slow_servers;
 mod slow_transfers;
 mod staleness;
+mod watch_floods;

@@ -18,7 +18,7 @@ use tribune_core::{Authority, CallError};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_local::LocalAgent;
 use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosHost, NacosServer};
-use tribune_net::{Acceptor, NodeClient, RequestBody};
+use tribune_net::{Acceptor, FairShare, NodeClient, RequestBody};
 use tribune_rpc::NodeCall;
 
 use super::RunningParts;
@@ -32,10 +32,6 @@ const FORWARD_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long a node that leaves waits for its clients to move: two heartbeat intervals.
 const LEAVE_DELAY: Duration = Duration::from_secs(10);
-
-/// Maximum number of watches. On a client agent each is a request to a server, which allows 16,384 per connection.
-const SERVER_WATCHES_MAX: usize = 65_536;
-const CLIENT_WATCHES_MAX: usize = 8_192;
 
 /// Interval between checks whether this node has been declared failed.
 const REJOIN_INTERVAL: Duration = Duration::from_secs(2);
@@ -164,8 +160,8 @@ impl NacosHost for NacosAgent {
         self.member(node).is_some_and(|it| it.status != MemberStatus::Alive && it.since.elapsed() >= FAILOVER_GRACE)
     }
 
-    fn watches_max(&self) -> usize {
-        if matches!(self.role, RunningRole::Server(..)) { SERVER_WATCHES_MAX } else { CLIENT_WATCHES_MAX }
+    fn share(&self) -> &FairShare {
+        &self.frontend.share
     }
 
     fn find_copies<'a>(

@@ -7,10 +7,10 @@ use std::time::SystemTime;
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tribune_core::FoldedName;
 use tribune_core::acl::TokenSecret;
 use tribune_core::endpoints::{EndpointRequest, EndpointSubject};
 use tribune_core::locality::node_zone;
+use tribune_core::{Authorizer, FoldedName};
 use tribune_dns::ServiceQueryObserver;
 use tribune_net::Acceptor;
 use tribune_xds::{XdsHost, XdsServer, XdsStats};
@@ -35,7 +35,7 @@ pub(crate) async fn serve_xds(node: Arc<RunningNode>, acceptors: Vec<Acceptor>, 
         RunningRole::Client(uplink) => uplink.endpoint_source(),
     };
     let host = XdsAgent { node: node.clone(), observer: node.parts.role.lookup_observer(XDS_PROGRAM) };
-    let server = Arc::new(XdsServer::new(Arc::new(host), source, stop.clone()));
+    let server = Arc::new(XdsServer::new(Arc::new(host), source, node.parts.frontend.share.clone(), stop.clone()));
     *node.xds.lock() = Arc::downgrade(&server);
     let service = tower::service_fn(move |request| {
         let server = server.clone();
@@ -63,6 +63,10 @@ impl XdsHost for XdsAgent {
         let dns = &self.node.settings.load().dns;
         let subject = name.map_or(EndpointSubject::ServiceNames, |name| EndpointSubject::parse(name, &dns.zone));
         EndpointRequest { subject, translates_wan: dns.translate_wan_addrs, max_stale: dns.max_stale }
+    }
+
+    fn authorizer(&self) -> &dyn Authorizer {
+        &*self.node.parts.authorizer
     }
 
     fn zone(&self) -> Option<String> {
