@@ -10,6 +10,7 @@
 
 mod consul;
 mod link_channel;
+pub(crate) mod query_result;
 pub(crate) mod tokens;
 
 use std::sync::Arc;

@@ -8,9 +8,14 @@ use axum::Router;
 use axum::body::Body;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
+use tribune_core::dns::DnsSubject;
 use tribune_core::federation::{DatacenterTrust, RemoteCatalogs};
-use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, NoAccessControl};
+use tribune_core::{
+    Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index, NoAccessControl, State, Topic,
+};
 use tribune_federation::{CatalogMirror, DcLayer, Forwarder, MirrorConfig, MirrorStore};
+use tribune_rpc::calls::{CallErrorMessage, PreparedQueryResponse, QueryResultVersion, encode_message};
+use tribune_rpc::forward::response_body::full_body;
 
 use crate::restriction::export;
 use crate::topology::direct_route;
@@ -320,5 +325,23 @@ async fn a_large_datacenter_does_not_evict_the_offline_copy_of_another() {
             assert_eq!(shop.count_as("edge", name, &Authority::anonymous()).await, Ok((1, None)));
         }
         assert!(matches!(shop.count("web").await, Ok((1, _))), "{trust:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_trusted_datacenter_answers_a_query_in_the_name_of_another() {
+    for (trust, expected) in [(DatacenterTrust::Trusted, "hub"), (DatacenterTrust::Restricted, "edge")] {
+        let (world, _) = world();
+        world.put("edge", "edge", |_| async {
+            let mark = QueryResultVersion { index: Index(1), elsewhere: None, context: Index(0), is_stale: false };
+            let records = State::default().view(&Authority::Unrestricted).slice(&Topic::Queries);
+            let result = PreparedQueryResponse { mark, query: None, datacenter: dc("hub"), records, age: None };
+            http::Response::new(full_body(encode_message(&Ok::<_, CallErrorMessage>(result)).unwrap()))
+        });
+        world.topology("shop-1").set_trust("edge", trust);
+        let cache = world.forwarder("shop-1").catalog_cache(Default::default());
+        let subject = DnsSubject::Query("any".into());
+        let found = cache.fetch(&dc("edge"), &subject, &Default::default(), &Authority::anonymous()).await.unwrap();
+        assert_eq!(found.datacenter, dc(expected));
     }
 }
