@@ -10,7 +10,7 @@
 
 mod consul;
 mod link_channel;
-pub(crate) mod query_result;
+mod query_result;
 pub(crate) mod tokens;
 
 use std::sync::Arc;
@@ -173,7 +173,7 @@ impl WanExit {
         let may_carry = || via.iter().all(|hop| self.may_carry(&hop.endpoint, request));
         self.check_departure(request, may_carry())?;
         let response = self.balancer.send(via, &request.balanced, silence).await?;
-        self.accept(request, response, may_carry())
+        self.accept(request, response, may_carry()).await
     }
 
     /// Sends a request to one server, without pings or retries.
@@ -184,7 +184,7 @@ impl WanExit {
     ) -> Result<Response<RemoteBody>, CallError> {
         self.check_departure(request, self.may_carry(via, request))?;
         let response = self.nodes.send(via, request.balanced.request.clone(), request.balanced.deadline()).await?;
-        self.accept(request, response, self.may_carry(via, request))
+        self.accept(request, response, self.may_carry(via, request)).await
     }
 
     fn may_carry(&self, hop: &NodeEndpoint, request: &ClearedRequest) -> bool {
@@ -199,7 +199,7 @@ impl WanExit {
     }
 
     /// Judges a response by the current trust, which may have fallen during a blocking query.
-    fn accept(
+    async fn accept(
         &self,
         request: &ClearedRequest,
         response: Response<RemoteBody>,
@@ -208,7 +208,13 @@ impl WanExit {
         if !may_carry {
             return Err(CallError::Unknown("the relay is no longer trusted".to_owned()));
         }
-        Ok(sanitize_response(response, request.balanced.request.uri(), self.topology.trust(&request.destination)))
+        let uri = request.balanced.request.uri();
+        let trust = self.topology.trust(&request.destination);
+        let response = sanitize_response(response, uri, trust);
+        if trust != DatacenterTrust::Trusted && uri.path() == NodeCall::Query.path() && response.status().is_success() {
+            return Box::pin(query_result::attribute_to(&request.destination, response)).await;
+        }
+        Ok(response)
     }
 
     /// Returns the recent health of a datacenter's gateways, best first.

@@ -25,7 +25,6 @@ use tribune_rpc::forward::request::{self, ForwardedRequest, RequestKind};
 use tribune_rpc::forward::target::NodeCall;
 use tribune_rpc::{CatalogCache, CatalogCacheConfig};
 
-use crate::exit::query_result::confine_query_result;
 use crate::exit::{ClearedRequest, WanExit, is_plain_read, tokens};
 use crate::topology::{WanRoute, WanTopology};
 
@@ -184,8 +183,7 @@ impl DatacenterTransport for FederationTransport {
         datacenter: &'a DatacenterName,
         forwarded: ForwardedRequest,
     ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> {
-        let is_query = forwarded.target.node_call() == Some(NodeCall::Query);
-        let sending: BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> = Box::pin(async move {
+        Box::pin(async move {
             if matches!(forwarded.target.node_call(), Some(NodeCall::Feed | NodeCall::AclCopy)) {
                 return Box::pin(self.send_stream_call(datacenter, forwarded)).await;
             }
@@ -209,13 +207,6 @@ impl DatacenterTransport for FederationTransport {
                 };
             }
             self.finish_or_relay(datacenter, direct.await, &request).await
-        });
-        if !is_query {
-            return sending;
-        }
-        Box::pin(async move {
-            let response = sending.await?;
-            if self.exit.trusts(datacenter) { Ok(response) } else { confine_query_result(datacenter, response).await }
         })
     }
 
