@@ -367,7 +367,7 @@ impl HttpFrontend {
             Ok(ref admitted) => tokio::select! {
                 biased;
                 response = active.backend.handle(&route, request) => {
-                    match self.admission.charge_response(admitted, response) {
+                    match self.admission.charge_response(admitted, response).await {
                         Ok(response) => return response,
                         Err(refusal) => refusal,
                     }

@@ -75,7 +75,10 @@ pub(super) struct RequestDemand {
 
 /// A request that may proceed until it is evicted.
 pub(super) struct AdmittedRequest {
+    address: IpAddr,
     holder: ShareHolder,
+    /// The token, unless `holder` accounts for it.
+    unresolved: Option<TokenSecret>,
     permit: Option<SharePermit>,
     is_write: bool,
 }
@@ -152,11 +155,17 @@ impl RequestAdmission {
             rates.check(demand.is_write, demand.is_forwarded, holder == anonymous).map_err(OverloadRefusal::Rate)?;
         }
         let permit = demand.cost.map(|cost| self.requests.acquire(holder, cost)).transpose();
-        Ok(AdmittedRequest { holder, permit: permit.map_err(|_| OverloadRefusal::Share)?, is_write: demand.is_write })
+        Ok(AdmittedRequest {
+            address: demand.address,
+            holder,
+            unresolved: demand.secret.filter(|_| holder == anonymous),
+            permit: permit.map_err(|_| OverloadRefusal::Share)?,
+            is_write: demand.is_write,
+        })
     }
 
     /// Charges a response to its reader if it still occupies a connection to another node.
-    pub(super) fn charge_response(
+    pub(super) async fn charge_response(
         &self,
         admitted: &AdmittedRequest,
         response: Response,
@@ -166,7 +175,13 @@ impl RequestAdmission {
         }
         let bytes = response.body().size_hint().exact().unwrap_or(STREAM_COST_DEFAULT);
         let cost = bytes.clamp(STREAM_COST_MIN, STREAM_COST_MAX) as usize;
-        let permit = self.unread.acquire(admitted.holder, cost).map_err(|_| admitted.interruption())?;
+        // A stream can last until the share fills, so its token matters even if there is room now.
+        let authority = match &admitted.unresolved {
+            Some(secret) => Box::pin(self.look_up(secret, admitted.holder)).await,
+            None => None,
+        };
+        let holder = authority.map_or(admitted.holder, |authority| ShareHolder::new(admitted.address, &authority));
+        let permit = self.unread.acquire(holder, cost).map_err(|_| admitted.interruption())?;
         Ok(response.map(|body| Body::new(evictable_body(remote_body(body), permit))))
     }
 
@@ -235,7 +250,54 @@ fn head_bytes(request: &Request) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use futures::future::BoxFuture;
+    use tribune_core::acl::{AclId, DefaultPolicy, Rights};
+    use tribune_core::{AuthorizeError, TokenAuthority};
+
     use super::*;
+
+    /// Accepts every token, and caches none.
+    struct UncachedAuthorizer;
+
+    impl Authorizer for UncachedAuthorizer {
+        fn default_policy(&self) -> Option<DefaultPolicy> {
+            Some(DefaultPolicy::Deny)
+        }
+
+        fn cached(&self, _: &TokenSecret) -> Option<Authority> {
+            None
+        }
+
+        fn authorize<'a>(&'a self, secret: &'a TokenSecret) -> BoxFuture<'a, Result<Authority, AuthorizeError>> {
+            let token = TokenAuthority::configured(secret.clone(), Arc::new(Rights::new(DefaultPolicy::Deny, [])));
+            let token = TokenAuthority { accessor: Some(AclId::from_bytes([1; 16])), ..token };
+            Box::pin(std::future::ready(Ok(Authority::Token(Arc::new(token)))))
+        }
+
+        fn wait_for_change<'a>(&'a self, _: &'a Authority) -> BoxFuture<'a, ()> {
+            Box::pin(std::future::pending())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stream_with_an_uncached_token_survives_a_later_flood() {
+        let tokens = Arc::new(AgentTokenStore::open(Default::default(), None).unwrap());
+        let admission = RequestAdmission::new(false, Arc::new(UncachedAuthorizer), tokens);
+        let rates = RateLimits::default();
+        let request = http::Request::get("/v1/snapshot").header("x-consul-token", "secret");
+        let request = request.extension(ClientAddress([10, 0, 1, 1].into())).body(Body::empty()).unwrap();
+        let demand = admission.classify(&request, &rates, true, false).unwrap();
+        let admitted = admission.admit(demand, &rates).await.unwrap();
+        let mut response = Response::new(Body::from(vec![0_u8; STREAM_COST_MAX as usize]));
+        response.extensions_mut().insert(StreamedResponse);
+        let response = admission.charge_response(&admitted, response).await.unwrap();
+
+        let attack =
+            |host: u8| admission.unread.acquire(ShareHolder::anonymous([10, 0, 0, host].into()), UNREAD_BYTES_MAX / 16);
+        let flood: Vec<_> = (0..16).map(attack).collect();
+        assert!(flood.iter().any(Result::is_err));
+        assert!(axum::body::to_bytes(response.into_body(), usize::MAX).await.is_ok());
+    }
 
     #[test]
     fn blocking_queries_are_recognized_in_any_encoding() {
