@@ -16,11 +16,11 @@ use tribune_core::acl::{AclChange, GLOBAL_MANAGEMENT};
 use tribune_core::federation::{AclVersion, ClusterId};
 use tribune_core::state::AclTable;
 use tribune_core::{Authority, CallError, DatacenterName, Index, ReadConsistency, State, Timestamp, Topic};
+use tribune_rpc::NodeCall;
 use tribune_rpc::calls::{CallErrorMessage, CallRequest, WAIT_MAX, call_server, decode_message};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::request::ForwardedRequest;
 use tribune_rpc::forward::response_body::RemoteBody;
-use tribune_rpc::forward::target::NodeCall;
 
 use self::acl_digests::{AclBucket, AclDigests};
 pub use self::admission::AdmissionWriter;

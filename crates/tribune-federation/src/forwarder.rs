@@ -22,8 +22,7 @@ use tribune_net::{
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
 use tribune_rpc::forward::request::{self, ForwardedRequest, RequestKind};
-use tribune_rpc::forward::target::NodeCall;
-use tribune_rpc::{CatalogCache, CatalogCacheConfig};
+use tribune_rpc::{CatalogCache, CatalogCacheConfig, NodeCall};
 
 use crate::exit::{ClearedRequest, WanExit, is_plain_read, tokens};
 use crate::topology::{WanRoute, WanTopology};

@@ -20,23 +20,25 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use tower::ServiceExt;
+use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_core::acl::{Access, Resource};
 use tribune_core::fair_share::ShareHolder;
 use tribune_core::federation::DatacenterTrust;
-use tribune_core::{AuthorizeError, DatacenterName};
-use tribune_net::{ClientAddress, PeerIdentity, PeerRole};
-use tribune_rpc::NodeCaller;
+use tribune_core::{Authority, AuthorizeError, DatacenterName, Topic};
+use tribune_net::{ClientAddress, PeerIdentity, PeerRole, mark_leaderless};
+use tribune_rpc::calls::leaderless_error;
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::origin_header::accept_reported_origin;
 use tribune_rpc::forward::request::{
     self, CLUSTER_HEADER, FROM_HEADER, ForwardedRequest, RequestKind, TO_CLUSTER_HEADER,
 };
-use tribune_rpc::forward::target::{NodeCall, RequestTarget};
+use tribune_rpc::forward::target::RequestTarget;
+use tribune_rpc::{NodeCall, NodeCaller};
 
 use crate::forwarder::Forwarder;
 use crate::gateway::request_limits::GatewayLimits;
 use crate::gateway::restriction::{ExportFilter, RESTRICTED_HEADER, RemoteCaller, RestrictedAccess};
-use crate::service::{RpcService, call_kind, relay_refusal};
+use crate::service::{RpcService, call_kind, relay_refusal, result_response};
 
 /// Prefix of agent-local endpoints.
 const AGENT_PREFIX: &str = "/v1/agent/";
@@ -90,6 +92,11 @@ impl Gateway {
         let claims = PeerClaims::read(request.headers());
         self.check_via(from, &claims.via)?;
         let caller = RemoteCaller::new(&claims.via, self.forwarder.topology().clone())?;
+        if caller.is_restricted()
+            && let Some(response) = self.refuse_without_state(call)?
+        {
+            return Ok(response);
+        }
         if let Some(failure) = self.reject_relayed(from, &caller, &claims) {
             // The request was not processed, and the relay's own requests are unaffected.
             return Ok(failure.to_peer_as_unreachable().into_response());
@@ -107,6 +114,21 @@ impl Gateway {
             }
             None => Err(forbidden(format!("{} is not available to other datacenters", request.uri().path()))),
         }
+    }
+
+    /// Responds with "no leader" while this server has no state. Everyone counts as restricted then, and must not take
+    /// a denial for the answer of this datacenter.
+    fn refuse_without_state(&self, call: Option<NodeCall>) -> Result<Option<Response>, ForwardError> {
+        if self.forwarder.catalog().cached(&Topic::Federation, &Authority::Unrestricted).is_some() {
+            return Ok(None);
+        }
+        let response = match call {
+            // These report the missing state themselves.
+            Some(NodeCall::Ping | NodeCall::Feed | NodeCall::AclCopy) => return Ok(None),
+            Some(NodeCall::Slice | NodeCall::Query) => result_response(Err::<(), _>(leaderless_error()))?,
+            _ => mark_leaderless(ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, NO_CLUSTER_LEADER).to_peer()),
+        };
+        Ok(Some(response.into_response()))
     }
 
     /// Serves a call that is never relayed, and that servers of this datacenter may make.
@@ -261,14 +283,11 @@ impl Gateway {
             permit = self.limits.acquire_blocking(&payer, holder, bytes)?;
         }
 
-        let is_write = forwarded.kind == RequestKind::Write;
+        let kind = forwarded.kind;
         tokio::select! {
             biased;
             result = self.relay_or_serve(from, caller, claims, forwarded, client) => result,
-            refusal = permit.evicted(&payer) => match is_write {
-                true => Err(ForwardError::OutcomeUnknown(refusal.to_string())),
-                false => Err(refusal),
-            },
+            refusal = permit.evicted(&payer) => Err(interruption(kind, refusal)),
         }
     }
 
@@ -281,7 +300,7 @@ impl Gateway {
         client: Option<ClientAddress>,
     ) -> Result<Response, ForwardError> {
         if let Some(datacenter) = self.choose_route(caller, &forwarded)? {
-            return Box::pin(self.relay(&datacenter, forwarded, caller, claims)).await;
+            return Box::pin(self.relay(&datacenter, forwarded, caller, claims, client)).await;
         }
         if let Some(to) = &claims.to_cluster
             && self.forwarder.topology().identity().is_none_or(|own| own.0 != *to)
@@ -330,8 +349,11 @@ impl Gateway {
         mut forwarded: ForwardedRequest,
         caller: &RemoteCaller,
         claims: &PeerClaims,
+        client: Option<ClientAddress>,
     ) -> Result<Response, ForwardError> {
         let call = forwarded.target.node_call();
+        let kind = forwarded.kind;
+        let holder = self.holder(&forwarded.headers, client);
         let was_restricted = caller.is_restricted();
         if was_restricted && RestrictedAccess::of(&forwarded, datacenter) == RestrictedAccess::Denied {
             return Err(RestrictedAccess::denial(caller.origin()));
@@ -357,7 +379,8 @@ impl Gateway {
         if !was_restricted && caller.is_restricted() {
             return Err(RestrictedAccess::denial(caller.origin()));
         }
-        Ok(response.into_response())
+        let charged = self.limits.charge_relayed(caller.origin(), holder, call, response);
+        Ok(charged.map_err(|refusal| interruption(kind, refusal))?.into_response())
     }
 
     /// Serves a request for this datacenter.
@@ -410,6 +433,11 @@ async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -
         response.headers_mut().insert(FROM_HEADER, own);
     }
     response
+}
+
+/// Returns the error for a request that exceeds a limit after it may have been processed.
+fn interruption(kind: RequestKind, refusal: ForwardError) -> ForwardError {
+    if kind == RequestKind::Write { ForwardError::OutcomeUnknown(refusal.to_string()) } else { refusal }
 }
 
 fn header_text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {

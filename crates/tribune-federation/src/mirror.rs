@@ -36,6 +36,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tribune_core::acl::DefaultPolicy;
 use tribune_core::federation::DatacenterTrust;
 use tribune_core::{Authority, Catalog, DatacenterName, State, Topic};
+use tribune_rpc::NodeCall;
 
 use crate::acl_replication::acl_stamp::AclStampCache;
 use crate::forwarder::Forwarder;
@@ -47,7 +48,6 @@ pub use store::MirrorStore;
 use tribune_rpc::calls::encode_message;
 use tribune_rpc::catalog_cache::{CatalogCache, CatalogCacheConfig};
 use tribune_rpc::forward::error::ForwardError;
-use tribune_rpc::forward::target::NodeCall;
 
 /// Minimum time for which an unused service stays cached, however short `max_stale` is.
 const RETENTION_MIN: Duration = Duration::from_secs(600);

@@ -23,7 +23,6 @@ use tribune_core::{
     UNKNOWN_INDEX_WAIT_MAX,
 };
 use tribune_net::{ClientAddress, add_no_leader_hint, add_provisional_hint, mark_behind};
-use tribune_rpc::NodeCaller;
 use tribune_rpc::calls::{
     AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, RESPONSE_BYTES_MAX, SliceRequest, WAIT_MAX,
     decode_message, encode_message,
@@ -31,7 +30,8 @@ use tribune_rpc::calls::{
 use tribune_rpc::forward::error::{ForwardError, mark_leaderless, text_response};
 use tribune_rpc::forward::request::{self, ForwardedRequest};
 use tribune_rpc::forward::response_body::{RemoteBody, full_body};
-use tribune_rpc::forward::target::{NodeCall, RequestTarget};
+use tribune_rpc::forward::target::RequestTarget;
+use tribune_rpc::{NodeCall, NodeCaller};
 
 pub(crate) use self::call_kind::call_kind;
 pub use self::client_report::ServiceClientObserver;

@@ -16,7 +16,7 @@ pub use catalog_cache::{CatalogCache, CatalogCacheConfig};
 pub use forward::error::ForwardError;
 pub use forward::fetcher::ForwardingConfig;
 pub use forward::origin_header::{accept_origin, accept_reported_origin, write_origin};
-pub use forward::response_body::{StreamedResponse, evictable_body};
+pub use forward::response_body::{StreamedResponse, UNREAD_BYTES_MAX, evictable_body, unread_cost};
 pub use forward::target::{is_api_path, remote_datacenter};
 pub use remote_catalog::RemoteCatalog;
 pub use uplink::Uplink;

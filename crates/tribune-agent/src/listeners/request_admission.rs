@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody};
+use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use http::Method;
@@ -21,7 +21,7 @@ use tribune_core::fair_share::ShareHolder;
 use tribune_core::{Authority, Authorizer};
 use tribune_http::HttpService;
 use tribune_net::{ClientAddress, FairShare, SharePermit, remote_body};
-use tribune_rpc::{ForwardError, StreamedResponse, evictable_body};
+use tribune_rpc::{ForwardError, StreamedResponse, UNREAD_BYTES_MAX, evictable_body, unread_cost};
 
 use super::rate_limits::RateLimits;
 use crate::acl::agent_tokens::AgentTokenStore;
@@ -33,13 +33,8 @@ const CLIENT_REQUESTS_MAX: usize = 12_288;
 const SERVER_REQUESTS_MAX: usize = 131_072;
 /// A request counts once more for each such part of its URL and headers.
 const HEAD_UNIT_BYTES: usize = 8 << 10;
-/// Budget for streamed responses. It is far below a connection's flow-control window, which they therefore cannot fill.
-const UNREAD_BYTES_MAX: usize = 192 << 20;
-/// A streamed response costs its length, which the sender holds. The minimum bounds the number of streams.
-const STREAM_COST_MIN: u64 = 128 << 10;
-const STREAM_COST_MAX: u64 = 32 << 20;
-/// The cost of a response of unknown length: the flow-control window of its stream.
-const STREAM_COST_DEFAULT: u64 = 1 << 20;
+/// The lowest cost of a streamed response, which bounds their number.
+const STREAM_COST_MIN: usize = 128 << 10;
 /// Maximum number of concurrent token lookups. They have their own share, so that a token is recognized even if
 /// anonymous clients at its address have filled the main one.
 const LOOKUPS_MAX: usize = 1024;
@@ -173,14 +168,7 @@ impl RequestAdmission {
         if response.extensions().get::<StreamedResponse>().is_none() {
             return Ok(response);
         }
-        let bytes = response.body().size_hint().exact().unwrap_or(STREAM_COST_DEFAULT);
-        let cost = bytes.clamp(STREAM_COST_MIN, STREAM_COST_MAX) as usize;
-        // A stream can last until the share fills, so its token matters even if there is room now.
-        let authority = match &admitted.unresolved {
-            Some(secret) => Box::pin(self.look_up(secret, admitted.holder)).await,
-            None => None,
-        };
-        let holder = authority.map_or(admitted.holder, |authority| ShareHolder::new(admitted.address, &authority));
+        let cost = unread_cost(response.body()).max(STREAM_COST_MIN);
         let permit = self.unread.acquire(holder, cost).map_err(|_| admitted.interruption())?;
         Ok(response.map(|body| Body::new(evictable_body(remote_body(body), permit))))
     }

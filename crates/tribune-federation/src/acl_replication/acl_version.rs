@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 use tribune_core::federation::{AclVersion, ClusterId, DatacenterTrust};
 use tribune_core::{Authority, CallError, Catalog, DatacenterName, ReadConsistency, State, Topic};
+use tribune_rpc::NodeCall;
 use tribune_rpc::calls::{CallRequest, call_server};
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::response_body::RemoteBody;
-use tribune_rpc::forward::target::NodeCall;
 
 use crate::acl_replication::acl_digests::AclDigests;
 use crate::forwarder::Forwarder;

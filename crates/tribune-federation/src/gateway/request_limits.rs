@@ -7,13 +7,14 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use http::StatusCode;
+use http::{Response, StatusCode};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tribune_core::DatacenterName;
 use tribune_core::fair_share::ShareHolder;
-use tribune_net::{FairShare, SharePermit};
+use tribune_net::{FairShare, RemoteBody, SharePermit};
 use tribune_rpc::forward::error::ForwardError;
+use tribune_rpc::{NodeCall, UNREAD_BYTES_MAX, evictable_body, unread_cost};
 
 /// Maximum number of concurrent ordinary requests per calling datacenter.
 const ORDINARY_REQUESTS_MAX: usize = 4096;
@@ -32,6 +33,10 @@ pub(crate) struct GatewayLimits {
     /// Has one entry per datacenter that the gateway has authorized.
     datacenters: Mutex<HashMap<DatacenterName, Arc<DatacenterBudgets>>>,
     blocking_total_kib: FairShare,
+    /// Relayed responses to clients that their datacenter has not read yet.
+    unread: FairShare,
+    /// The same for internal calls.
+    unread_internal: FairShare,
 }
 
 /// A request's part of its budget, released on drop.
@@ -49,7 +54,12 @@ struct DatacenterBudgets {
 
 impl Default for GatewayLimits {
     fn default() -> Self {
-        Self { datacenters: Mutex::default(), blocking_total_kib: FairShare::new(BLOCKING_TOTAL_KIB_MAX) }
+        Self {
+            datacenters: Mutex::default(),
+            blocking_total_kib: FairShare::new(BLOCKING_TOTAL_KIB_MAX),
+            unread: FairShare::new(UNREAD_BYTES_MAX),
+            unread_internal: FairShare::new(UNREAD_BYTES_MAX),
+        }
     }
 }
 
@@ -85,6 +95,21 @@ impl GatewayLimits {
         let of_datacenter = self.budgets(from).blocking_kib.acquire(holder, kib).map_err(|_| blocking_refusal(from))?;
         let of_total = self.blocking_total_kib.acquire(holder, kib).map_err(|_| total_refusal(from))?;
         Ok(GatewayPermit::Blocking { of_datacenter, of_total })
+    }
+
+    /// Charges a relayed response to its reader, who could otherwise stall the connection that it arrives on.
+    pub(crate) fn charge_relayed(
+        &self,
+        from: &DatacenterName,
+        holder: ShareHolder,
+        call: Option<NodeCall>,
+        response: Response<RemoteBody>,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let share = if call.is_some_and(|call| call.spec().is_internal) { &self.unread_internal } else { &self.unread };
+        let permit = share.acquire(holder, unread_cost(response.body()).max(1));
+        let permit =
+            permit.map_err(|_| refuse(from, format!("datacenter {from} has too many unread responses here")))?;
+        Ok(response.map(|body| evictable_body(body, permit)))
     }
 
     fn budgets(&self, from: &DatacenterName) -> Arc<DatacenterBudgets> {

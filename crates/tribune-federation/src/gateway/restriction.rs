@@ -19,12 +19,13 @@ use tribune_core::config_entry::ExportedServices;
 use tribune_core::federation::DatacenterTrust;
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{Authority, Catalog, DatacenterName, FoldedName, Index, State, Topic};
+use tribune_rpc::NodeCall;
 use tribune_rpc::calls::{
     CallErrorMessage, RESPONSE_BYTES_MAX, SliceRequest, SliceResponse, decode_message, encode_message,
 };
 use tribune_rpc::forward::error::ForwardError;
 use tribune_rpc::forward::request::{ForwardedRequest, RequestKind, TOKEN_HEADER, VIA_HEADER};
-use tribune_rpc::forward::target::{ApiPath, NodeCall, RequestTarget};
+use tribune_rpc::forward::target::{ApiPath, RequestTarget};
 
 use crate::topology::WanTopology;
 

@@ -398,3 +398,52 @@ async fn a_token_displaces_anonymous_requests_at_a_full_gateway() {
         assert_eq!(statuses.into_iter().filter(|status| *status != 200).collect::<Vec<_>>(), [evicted]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_gateway_without_state_reports_no_leader_instead_of_a_denial() {
+    let world = World::default();
+    let store = Arc::new(FakeStore::default());
+    store.is_blank.store(true, std::sync::atomic::Ordering::Relaxed);
+    put_server(&world, "dc1");
+    world.put_server("dc2", "dc2", store, Router::new());
+    world.topology("dc2").restrict("dc1");
+    let (status, _, body) = fetch(&world.forwarder("dc1"), "dc2", "/v1/kv/a").await;
+    assert_eq!((status, body.as_str()), (500, "No cluster leader"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_relayed_responses_are_limited_and_yield_to_a_token() {
+    let world = World::default();
+    let gateway = slow_gateway_with_acls(&world);
+    let large = Bytes::from(vec![0_u8; 1 << 20]);
+    world.put_server("dc4", "dc4", Arc::default(), Router::new().fallback(move || std::future::ready(large.clone())));
+    let send = async |secret: &str| {
+        let peer = PeerIdentity { role: PeerRole::Server, datacenter: dc("dc1"), expires: UNIX_EPOCH };
+        let request = Request::get("/v1/kv/a?dc=dc4").header("x-tribune-via", "dc1").header("x-consul-token", secret);
+        gateway.clone().oneshot(request.extension(peer).body(Body::empty()).unwrap()).await.unwrap()
+    };
+
+    let mut unread = Vec::new();
+    for _ in 0..tribune_rpc::UNREAD_BYTES_MAX >> 20 {
+        unread.push(send("made-up").await);
+    }
+    assert_eq!(send("made-up").await.status(), 429);
+    assert_eq!(send("reader").await.status(), 200);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(unread.remove(0).into_body().collect().await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_untrusted_datacenter_cannot_block_a_promotion() {
+    let world = World::default();
+    world.put_echo("dc3", "c", Duration::ZERO);
+    *world.topology("dc2").acl_primary.lock().unwrap() = Some(dc("dc1"));
+    let forwarder = world.forwarder("dc2");
+    for (trust, objections) in
+        [(DatacenterTrust::Trusted, 1), (DatacenterTrust::Unadmitted, 0), (DatacenterTrust::Restricted, 0)]
+    {
+        world.topology("dc2").set_trust("dc3", trust);
+        let findings = forwarder.find_newer_acls(&dc("dc2"), &FakeStore::default()).await.unwrap();
+        assert_eq!(findings.len(), objections, "{trust:?}: {findings:?}");
+    }
+}

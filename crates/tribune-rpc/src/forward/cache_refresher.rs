@@ -15,10 +15,10 @@ use tribune_api::headers;
 use tribune_core::{Backoff, DatacenterName};
 use tribune_net::{BodyError, CollectError};
 
+use crate::calls::NodeCall;
 use crate::forward::cache::{ForwardCache, ForwardedResponse};
 use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, collect_response};
 use crate::forward::request::{ForwardedRequest, HoldPolicy, RequestKind};
-use crate::forward::target::NodeCall;
 
 /// Wait time of a blocking query. It bounds the time to detect a gateway that vanished without closing its connections.
 pub const QUERY_WAIT: Duration = Duration::from_secs(30);

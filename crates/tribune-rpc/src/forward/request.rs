@@ -19,11 +19,11 @@ use tribune_core::{Authority, DatacenterName};
 pub use tribune_net::RequestKind;
 use tribune_net::{BODY_STALL_MAX, BalancedRequest, CollectError, collect_body};
 
-use crate::calls::body_with_wait;
+use crate::calls::{NodeCall, body_with_wait};
 use crate::forward::error::ForwardError;
 use crate::forward::origin_header::write_origin;
 use crate::forward::query::ForwardedQuery;
-use crate::forward::target::{ApiPath, NodeCall, RequestTarget};
+use crate::forward::target::{ApiPath, RequestTarget};
 
 /// The datacenters that a request has passed through, comma-separated and in order.
 pub const VIA_HEADER: HeaderName = HeaderName::from_static("x-tribune-via");

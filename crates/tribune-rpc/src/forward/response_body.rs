@@ -16,6 +16,13 @@ pub use tribune_net::{RemoteBody, remote_body};
 /// Maximum size of a streamed response, in bytes: several times the largest list of a large datacenter.
 pub const STREAMED_BYTES_MAX: u64 = 1 << 30;
 
+/// Budget for streamed responses. It is far below a connection's flow-control window, which they therefore cannot fill.
+pub const UNREAD_BYTES_MAX: usize = 192 << 20;
+/// The highest cost of a streamed response, so that one of any length fits the budget.
+const STREAM_COST_MAX: u64 = 32 << 20;
+/// The cost of a response of unknown length: the flow-control window of its stream.
+const STREAM_COST_DEFAULT: u64 = 1 << 20;
+
 /// Marks a response whose body occupies a connection to another node until it is read or dropped.
 #[derive(Debug, Clone, Copy)]
 pub struct StreamedResponse;
@@ -71,6 +78,11 @@ impl Body for LimitedBody {
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
+}
+
+/// Returns the part of [`UNREAD_BYTES_MAX`] that a streamed body takes: its length, which the sender holds.
+pub fn unread_cost(body: &impl Body) -> usize {
+    body.size_hint().exact().unwrap_or(STREAM_COST_DEFAULT).min(STREAM_COST_MAX) as usize
 }
 
 /// Ties a body to a permit. Eviction drops the inner body at once, and fails the next read.

@@ -6,7 +6,7 @@ use tribune_api::query_parameters::{decode_path_segment, may_name, routed_path};
 use tribune_api::read_scope::DATACENTER_PARAMETERS;
 use tribune_core::DatacenterName;
 
-pub use crate::calls::NodeCall;
+use crate::calls::NodeCall;
 use crate::forward::request::SNAPSHOT_PATH;
 
 /// Prefix of all HTTP API paths.

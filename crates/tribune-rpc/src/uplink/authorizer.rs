@@ -26,9 +26,8 @@ use tribune_core::{
     Authority, AuthorizeError, Authorizer, CallError, LogThrottle, Timestamp, TokenAuthority, TokenSource,
 };
 
-use crate::calls::{AuthorizeResponse, CallErrorMessage, encode_message, leaderless_error, send_call};
+use crate::calls::{AuthorizeResponse, CallErrorMessage, NodeCall, encode_message, leaderless_error, send_call};
 use crate::forward::request::{ForwardedRequest, HoldPolicy};
-use crate::forward::target::NodeCall;
 use crate::uplink::server_transport::{RETRY_PAUSE, ServerTransport};
 
 /// Maximum number of cached tokens. An agent has few clients, and invalid tokens, which anyone can present, are not

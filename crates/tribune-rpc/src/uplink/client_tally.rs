@@ -12,10 +12,10 @@ use tribune_api::read_scope::listed_service;
 use tribune_core::{Authority, FoldedName, NAME_BYTES_MAX};
 
 use super::Uplink;
-use crate::calls::{ClientReport, REPORTED_CLIENTS_MAX, ReportedClient, encode_message, send_call};
+use crate::calls::{ClientReport, NodeCall, REPORTED_CLIENTS_MAX, ReportedClient, encode_message, send_call};
 use crate::forward::error::ForwardError;
 use crate::forward::request::{ForwardedRequest, HoldPolicy, RequestKind};
-use crate::forward::target::{NodeCall, RequestTarget};
+use crate::forward::target::RequestTarget;
 
 /// The lookups since the last report.
 #[derive(Default)]
