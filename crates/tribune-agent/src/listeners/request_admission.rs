@@ -169,6 +169,12 @@ impl RequestAdmission {
             return Ok(response);
         }
         let cost = unread_cost(response.body()).max(STREAM_COST_MIN);
+        // A stream can last until the share fills, so its token matters even if there is room now.
+        let authority = match &admitted.unresolved {
+            Some(secret) => Box::pin(self.look_up(secret, admitted.holder)).await,
+            None => None,
+        };
+        let holder = authority.map_or(admitted.holder, |authority| ShareHolder::new(admitted.address, &authority));
         let permit = self.unread.acquire(holder, cost).map_err(|_| admitted.interruption())?;
         Ok(response.map(|body| Body::new(evictable_body(remote_body(body), permit))))
     }
