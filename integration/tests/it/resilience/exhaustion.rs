@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use h2::client::ResponseFuture;
 use serde_json::{Value, json};
 use tokio::net::TcpSocket;
@@ -33,7 +32,7 @@ impl UnreadFlood {
                 let socket = TcpSocket::new_v4().unwrap();
                 socket.bind(SocketAddr::from(([127, 0, 1, 1 + number % ADDRESSES], 0))).unwrap();
                 let stream = socket.connect(to).await.unwrap();
-                let handshake = h2::client::Builder::new().initial_window_size(1).handshake::<_, Bytes>(stream);
+                let handshake = h2::client::Builder::new().initial_window_size(1).handshake::<_, &[u8]>(stream);
                 let (mut sender, connection) = handshake.await.unwrap();
                 tokio::spawn(connection);
                 for stream in 0..streams {
