@@ -29,7 +29,7 @@ const HUB_ADDRESS: &str = "10.99.0.1";
 const DC2_ADDRESS: &str = "10.99.0.2";
 const EDGE_ADDRESS: &str = "10.99.0.3";
 /// Questions that do not name `edge`, and the addresses in their answers. Only `edge` has `ledger`.
-const ANSWERS: [(&str, &[&str]); 12] = [
+const ANSWERS: [(&str, &[&str]); 13] = [
     ("/v1/health/service/web", &[HUB_ADDRESS]),
     ("/v1/health/service/billing?dc=dc2", &[DC2_ADDRESS]),
     ("/v1/health/service/billing?dc=dc2&cached", &[DC2_ADDRESS]),
@@ -39,6 +39,7 @@ const ANSWERS: [(&str, &[&str]); 12] = [
     ("web.service.consul.", &[HUB_ADDRESS]),
     ("billing.service.consul.", &[DC2_ADDRESS]),
     ("billing.service.dc2.consul.", &[DC2_ADDRESS]),
+    ("billing.service._all.consul.", &[DC2_ADDRESS]),
     ("ledger.service.consul.", &[]),
     ("ledger.service.dc2.consul.", &[]),
     ("nearest.query.consul.", &[]),

@@ -85,7 +85,7 @@ impl<'a> HubOperator<'a> {
         let forms = ["@.service", "v1.@.service", "_@._tcp", "@.service.http.port", "@.node", "@.query", "named.query"];
         std::thread::scope(|scope| {
             for form in forms {
-                for suffix in ["", ".edge", ".edge.dc", ".edge.peer", ".all.sg"] {
+                for suffix in ["", ".edge", ".edge.dc", ".edge.peer", ".all.sg", "._all"] {
                     let question = format!("{}{suffix}.consul.", form.replace('@', name));
                     scope.spawn(move || probe.query(&question, RecordType::SRV).unwrap());
                 }

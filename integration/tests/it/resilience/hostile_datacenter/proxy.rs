@@ -30,7 +30,7 @@ pub(super) const MARKUP: &str = "<script>hostile()</script>";
 pub(super) const OVERSIZED_BYTES: usize = 64 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
 
-type ProxyBody = UnsyncBoxBody<Bytes, hyper::Error>;
+type ProxiedBody = UnsyncBoxBody<Bytes, hyper::Error>;
 
 /// What replaces the responses of the real server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,7 +125,7 @@ async fn respond(
     state: Arc<Mutex<ProxyState>>,
     mut server: SendRequest<Full<Bytes>>,
     request: Request<Incoming>,
-) -> Result<Response<ProxyBody>> {
+) -> Result<Response<ProxiedBody>> {
     let (head, body) = request.into_parts();
     let path = head.uri.path().to_owned();
     // `Debug` would hide sensitive values.
@@ -143,7 +143,7 @@ async fn respond(
     forge(forgery, &response, state)
 }
 
-fn forge(forgery: Forgery, real: &Response<Incoming>, state: Arc<Mutex<ProxyState>>) -> Result<Response<ProxyBody>> {
+fn forge(forgery: Forgery, real: &Response<Incoming>, state: Arc<Mutex<ProxyState>>) -> Result<Response<ProxiedBody>> {
     let mut response = Response::builder()
         .header("content-type", "text/html; charset=hostile")
         .header("set-cookie", "hostile=1; Path=/")
