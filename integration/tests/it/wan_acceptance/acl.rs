@@ -108,3 +108,32 @@ fn an_outdated_secondary_is_not_promoted() {
     step("promote dc2 at once", || dc2.run("federation primary dc2"));
     step("it has waited for that token", || dc2.accepts(&late));
 }
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn behind_a_relay_only_valid_tokens_read_new_instances() {
+    const WEB: &str = "/v1/health/service/web?dc=dc1&cached";
+    const BOTH: &[&str] = &["10.1.0.1", "10.1.0.2"];
+    let lab = Lab::start([single("dc1"), single("dc2"), single("dc3")], &acls(Some("dc1")));
+    let [dc1, dc2] = lab.servers();
+    let kept = step("create a token", || dc1.create_token("kept", READ_ALL));
+    let revoked = step("create another", || dc1.create_token("revoked", READ_ALL));
+    wait("both are replicated", || dc2.accepts(&revoked));
+    step("register an instance", || dc1.register("web", BOTH[0]));
+    wait("it is cached", || dc2.using(&revoked).finds(WEB, &BOTH[..1]).map(drop));
+    wait("the overview counts it", || {
+        let overview = dc2.using(&kept).get("/v1/tribune/services?brief&cached&dc=dc1")?.json()?;
+        contains(&overview.to_string(), &[r#"{"Name":"web","Passing":1}"#])
+    });
+
+    step("cut dc2 off from the primary", || lab.cut(0, 1));
+    wait("dc3 relays", || dc2.shows("dc1", "State", "relayed via dc3"));
+    step("revoke the token", || dc1.ok("DELETE", &revoked.path, &Value::Null));
+    step("register another instance", || dc1.register("web", BOTH[1]));
+    wait("the valid token reads it", || dc2.using(&kept).finds(WEB, BOTH).map(drop));
+    wait("so does DNS", || dc2.resolves("web.service.dc1", BOTH));
+    step("the revoked token does not", || dc2.using(&revoked).finds(WEB, &BOTH[..1]));
+
+    step("isolate dc2", || lab.isolate(1));
+    wait("DNS keeps its answer", || dc2.resolves_stale("web.service.dc1", BOTH));
+}
