@@ -282,7 +282,7 @@ mod tests {
         let request = request.extension(ClientAddress([10, 0, 1, 1].into())).body(Body::empty()).unwrap();
         let demand = admission.classify(&request, &rates, true, false).unwrap();
         let admitted = admission.admit(demand, &rates).await.unwrap();
-        let mut response = Response::new(Body::from(vec![0_u8; STREAM_COST_MAX as usize]));
+        let mut response = Response::new(Body::from(vec![0_u8; 32 << 20]));
         response.extensions_mut().insert(StreamedResponse);
         let response = admission.charge_response(&admitted, response).await.unwrap();
 
