@@ -62,7 +62,7 @@ pub struct RpcService {
     pub(crate) forwarder: Option<Forwarder>,
     pub(crate) query_executor: PreparedQueryExecutor,
     /// The most recent large slices, so that one with many waiters is encoded once.
-    shared_slices: Arc<SharedSlices>,
+    pub(crate) shared_slices: Arc<SharedSlices>,
     pub(crate) acl_stamps: Arc<AclStampCache>,
     pub(crate) client_observer: ServiceClientObserver,
 }

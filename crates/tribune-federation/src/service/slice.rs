@@ -24,7 +24,7 @@ const SHARED_SLICES_MAX: usize = 4;
 
 /// The most recent large slices, so that one with many waiters is encoded once.
 #[derive(Default)]
-pub(super) struct SharedSlices(Mutex<VecDeque<(SharedSliceKey, Arc<OnceCell<Bytes>>)>>);
+pub(crate) struct SharedSlices(Mutex<VecDeque<(SharedSliceKey, Arc<OnceCell<Bytes>>)>>);
 
 /// Everything that an encoded slice depends on.
 #[derive(PartialEq)]
