@@ -1,4 +1,4 @@
-//! What a datacenter that matches `federation.restricted` may access: the exported services, and nothing else.
+//! What a restricted datacenter may access: the exported services, and nothing else.
 //!
 //! A read of a service that is not exported is served as a read of a name that does not exist, so that it has the
 //! status, headers and blocking behavior of one. Indexes include that of the exports, so that a blocking query returns
@@ -125,7 +125,7 @@ impl RestrictedAccess {
     /// Returns the error for a request that is denied.
     pub(crate) fn denial(origin: &DatacenterName) -> ForwardError {
         let text = format!(
-            "Permission denied: datacenter {origin} matches `federation.restricted`, and may only read the services \
+            "Permission denied: datacenter {origin} is restricted, and may only read the services \
              that are exported to it"
         );
         ForwardError::Denied(text)

@@ -75,7 +75,7 @@ async fn assert_sees_only_exports(world: &World) {
     let write = http::Request::put("/v1/catalog/register").body(Full::default()).unwrap();
     for request in [write, get("/v1/kv/a"), get("/v1/agent/self"), get("/v1/health/service/billing?sg=all")] {
         let (status, _, body) = read(shop.handle(&dc("hub"), request).await).await;
-        assert!(status == 403 && body.contains("federation.restricted"), "{status} {body}");
+        assert!(status == 403 && body.contains("is restricted"), "{status} {body}");
     }
 }
 
