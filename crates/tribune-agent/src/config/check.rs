@@ -122,6 +122,10 @@ impl Config {
 
     fn unknown_key_message(&self, name: &str, section: &str) -> String {
         let path = format!("{section}{name}");
+        if path == "federation.restricted" {
+            // Merely removing it would leave those datacenters trusted.
+            return format!("unknown key {path:?}; run `tribune federation restrict PATTERN` once instead");
+        }
         let beside = self.keys.keys().filter_map(|key| key.strip_prefix(section));
         // Dots separate sections, but one key has a dot in its name.
         let beside = beside.map(|key| match key.split_once('.') {

@@ -13,7 +13,6 @@ const MAX_STALE: Duration = Duration::from_secs(24 * 3600);
 const VIA: &str = "federation.via";
 const REPLICATE_FROM: &str = "federation.replicate_from";
 const MAX_STALE_KEY: &str = "federation.max_stale";
-const RESTRICTED: &str = "federation.restricted";
 
 /// A server's relations with other datacenters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,9 +45,6 @@ pub(super) fn resolve_federation(config: &mut Config, own: &DatacenterName, is_s
         config.warn(REPLICATE_FROM, "has no effect, because federation.max_stale = \"0s\" disables the cache");
     }
 
-    if config.is_written(RESTRICTED) {
-        config.refuse(RESTRICTED, "is not a setting: run `tribune federation restrict PATTERN` once instead");
-    }
     for key in [VIA, REPLICATE_FROM, MAX_STALE_KEY] {
         if !is_server && config.is_written(key) {
             config.warn(key, "has no effect on a client agent: set it on the servers");
