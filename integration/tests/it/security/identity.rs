@@ -42,7 +42,7 @@ fn a_client_certificate_cannot_send_the_takeover_report_of_a_server() {
 }
 
 #[test]
-fn the_audit_trail_names_who_exported_a_service() {
+fn an_export_is_recorded_with_its_author() {
     let Some((cluster, _authority)) = start_server() else { return };
     let services = json!([{"Name": "billing", "Consumers": [{"Peer": "edge"}]}]);
     let entry = json!({"Kind": "exported-services", "Name": "default", "Services": services});
