@@ -415,6 +415,7 @@ async fn a_gateway_without_state_reports_no_leader_instead_of_a_denial() {
 async fn unread_relayed_responses_are_limited_and_yield_to_a_token() {
     let world = World::default();
     let gateway = slow_gateway_with_acls(&world);
+    world.put_echo("dc2", "b", Duration::ZERO);
     let large = Bytes::from(vec![0_u8; 1 << 20]);
     world.put_server("dc4", "dc4", Arc::default(), Router::new().fallback(move || std::future::ready(large.clone())));
     let send = async |secret: &str| {
