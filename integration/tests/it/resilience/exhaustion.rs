@@ -95,7 +95,10 @@ fn start() -> Federation {
     manage(secondary.http(0), "PUT", "/v1/kv/public/small", &json!(1));
     for number in 0..2 {
         manage(secondary.http(number), "PUT", "/v1/agent/token/default", &json!({"Token": "anonymous"}));
-        secondary.send_until_ok(number, &Request::new("GET", "/v1/kv/public/small")).unwrap();
+        eventually("the policy is replicated", LIMIT, || {
+            Ok(secondary.get(number, "/v1/kv/public/small")?.status == 200)
+        })
+        .unwrap();
     }
     federation
 }
@@ -106,7 +109,7 @@ fn check_token_client(federation: &Federation, entry: SocketAddr, attack: &str) 
     let token = manage(primary, "PUT", "/v1/acl/token", &json!({"Policies": [{"Name": "global-management"}]}));
     let secret = token["SecretID"].as_str().unwrap();
     let read = with_token(secret, "GET", "/v1/kv/public/small");
-    federation.dc(1).send_until_ok(0, &read).unwrap();
+    eventually("the token is replicated", LIMIT, || Ok(read.send(federation.dc(1).http(0))?.status == 200)).unwrap();
 
     let requests = [
         with_token(secret, "PUT", "/v1/kv/private"),
