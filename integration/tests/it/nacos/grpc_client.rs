@@ -30,7 +30,10 @@ impl GrpcClient {
     }
 
     pub(super) fn connect_to(address: SocketAddr, token: &str) -> Result<Self> {
-        let connection = RUNTIME.block_on(NacosConnection::open(address))?;
+        Self::over(RUNTIME.block_on(NacosConnection::open(address))?, token)
+    }
+
+    pub(crate) fn over(connection: NacosConnection, token: &str) -> Result<Self> {
         let pushes = Arc::default();
         let mut reader = JoinSet::new();
         reader.spawn_on(record(RUNTIME.block_on(connection.open_stream())?, Arc::clone(&pushes)), RUNTIME.handle());
@@ -38,7 +41,7 @@ impl GrpcClient {
     }
 
     /// Returns the fields of the response, with its type name as `kind`.
-    pub(super) fn call(&self, kind: &str, fields: Value) -> Value {
+    pub(crate) fn call(&self, kind: &str, fields: Value) -> Value {
         let response = RUNTIME.block_on(self.connection.call(kind, &self.token, &fields)).unwrap();
         let mut fields = response.fields().unwrap();
         fields["kind"] = response.kind.into();

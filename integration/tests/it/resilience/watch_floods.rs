@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 
 use anyhow::{Result, bail, ensure};
-use futures::future::{join_all, select_all};
+use futures::future::select_all;
 use serde_json::json;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Runtime;
@@ -61,23 +61,20 @@ fn anonymous_nacos_subscriptions_yield_to_a_token() {
     let agent = federation.dc(0).node(1);
     let grpc = SocketAddr::new(agent.http().ip(), PORT + 1000);
     let runtime = Runtime::new().unwrap();
-    let attack = async |host: u8| {
-        let connection = NacosConnection::over(connect(host, grpc).await.unwrap()).await.unwrap();
-        let pushes = connection.open_stream().await.unwrap();
-        // Queries fill the share fastest, and services take the rest.
-        for suffix in [".query.consul", ""] {
-            for number in 0..=SHARE {
-                assert!(number < SHARE, "the attacker was never refused");
-                let fields = json!({"serviceName": format!("a{host}-{number}{suffix}"), "subscribe": true});
-                let response = connection.call("SubscribeServiceRequest", "", &fields).await.unwrap();
-                if response.fields().unwrap().to_string().contains("too many watches") {
-                    break;
-                }
+    let open = |host| runtime.block_on(async { NacosConnection::over(connect(host, grpc).await?).await }).unwrap();
+    let attackers: Vec<_> = ATTACKERS.map(|host| GrpcClient::over(open(host), "").unwrap()).collect();
+    // Queries fill the share fastest, and services take the rest.
+    for suffix in [".query.consul", ""] {
+        std::thread::scope(|scope| {
+            for (host, attacker) in ATTACKERS.zip(&attackers) {
+                let is_refused = move |number: usize| {
+                    let fields = json!({"serviceName": format!("a{host}-{number}{suffix}"), "subscribe": true});
+                    attacker.call("SubscribeServiceRequest", fields).to_string().contains("too many watches")
+                };
+                scope.spawn(move || assert!((0..SHARE).any(is_refused)));
             }
-        }
-        (connection, pushes)
-    };
-    let _attackers = runtime.block_on(join_all(ATTACKERS.map(|host| Box::pin(attack(host)))));
+        });
+    }
     let client = GrpcClient::connect(agent, &token);
     for number in 0..20 {
         client.succeed("ServiceQueryRequest", json!({"serviceName": format!("polled{number}")}));
