@@ -49,8 +49,9 @@ const LOGGED_CHARS_MAX: usize = 1024;
 const COUNT_INTERVAL: Duration = Duration::from_secs(30);
 /// How long the first response waits for the check of the token.
 const ADMISSION_WAIT: Duration = Duration::from_secs(1);
-/// How long a stream waits for its token to be resolved while an anonymous stream might be refused.
-const CROWDED_WAIT: Duration = Duration::from_secs(5);
+/// How long a stream waits for its token to be resolved while an anonymous stream might be refused. It is long, because
+/// a flood that slows the servers must not cost a token its priority.
+const CROWDED_WAIT: Duration = Duration::from_secs(60);
 const WILDCARD: &str = "*";
 
 /// The caller of a stream.
