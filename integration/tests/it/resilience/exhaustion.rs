@@ -1,5 +1,6 @@
 //! Clients without a token exhaust the limits of a secondary datacenter's server and client agent from 16 addresses.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -46,12 +47,15 @@ impl UnreadFlood {
     }
 
     fn wait_for_refusals(&mut self, count: usize) {
-        let mut seen = Vec::new();
+        let mut seen = BTreeMap::new();
         let refused = eventually("attackers are refused", LIMIT, || {
-            seen.extend(std::iter::from_fn(|| self.responses.try_recv().ok()));
-            Ok(seen.iter().filter(|response| **response == (429, true)).count() >= count)
+            while let Ok(response) = self.responses.try_recv() {
+                *seen.entry(response).or_insert(0) += 1;
+            }
+            Ok(seen.get(&(429, true)).is_some_and(|refused| *refused >= count))
         });
-        assert!(refused.is_ok(), "{} responses, the last {:?}", seen.len(), seen.last());
+        assert!(refused.is_ok(), "responses: {seen:?}");
+        println!("figure: responses to attackers: {seen:?}");
     }
 }
 
