@@ -168,7 +168,7 @@ async fn a_blocking_query_follows_rolling_restarts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_cannot_be_held_is_told_to_retry() {
+async fn a_request_that_cannot_be_held_gets_retry_after() {
     let (world, uplink) = agent_of(1);
     world.link("dc1", Link::Closed);
     let mut requests = tokio::task::JoinSet::new();
