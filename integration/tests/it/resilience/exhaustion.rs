@@ -20,8 +20,8 @@ const REVOCATION_LIMIT: Duration = Duration::from_secs(2);
 /// HTTP/2 requests whose responses are never read. They stay open until this is dropped.
 struct UnreadFlood {
     _runtime: Runtime,
-    /// The status of each response, and whether it has `Retry-After`.
-    responses: UnboundedReceiver<(u16, bool)>,
+    /// The status of each response, with its `Retry-After` or the text of a server error.
+    responses: UnboundedReceiver<(u16, String)>,
 }
 
 impl UnreadFlood {
@@ -33,7 +33,7 @@ impl UnreadFlood {
                 let socket = TcpSocket::new_v4().unwrap();
                 socket.bind(SocketAddr::from(([127, 0, 1, 1 + number % ADDRESSES], 0))).unwrap();
                 let stream = socket.connect(to).await.unwrap();
-                let handshake = h2::client::Builder::new().initial_window_size(1).handshake::<_, &[u8]>(stream);
+                let handshake = h2::client::Builder::new().initial_window_size(128).handshake::<_, &[u8]>(stream);
                 let (mut sender, connection) = handshake.await.unwrap();
                 tokio::spawn(connection);
                 for stream in 0..streams {
@@ -46,22 +46,30 @@ impl UnreadFlood {
         Self { _runtime: runtime, responses }
     }
 
-    fn wait_for_refusals(&mut self, count: usize) {
-        let mut seen = BTreeMap::new();
+    fn wait_for_refusals(&mut self, federation: &Federation, count: usize) {
+        let mut seen = BTreeMap::<(u16, String), usize>::new();
         let refused = eventually("attackers are refused", LIMIT, || {
             while let Ok(response) = self.responses.try_recv() {
                 *seen.entry(response).or_insert(0) += 1;
             }
-            Ok(seen.get(&(429, true)).is_some_and(|refused| *refused >= count))
+            assert!(seen.keys().all(|(status, _)| *status != 500), "{seen:?}\n{}", federation.dc(1).log_tails());
+            Ok(seen.get(&(429, "1".to_owned())).is_some_and(|refused| *refused >= count))
         });
         assert!(refused.is_ok(), "responses: {seen:?}");
         println!("figure: responses to attackers: {seen:?}");
     }
 }
 
-async fn leave_unread(response: ResponseFuture, seen: UnboundedSender<(u16, bool)>) {
-    let Ok(response) = response.await else { return };
-    let _ = seen.send((response.status().as_u16(), response.headers().contains_key("retry-after")));
+async fn leave_unread(response: ResponseFuture, seen: UnboundedSender<(u16, String)>) {
+    let Ok(mut response) = response.await else { return };
+    let mut detail = response.headers().get("retry-after").map_or("", |it| it.to_str().unwrap()).to_owned();
+    while response.status() == 500
+        && let Some(Ok(chunk)) = response.body_mut().data().await
+    {
+        detail += &String::from_utf8_lossy(&chunk);
+        let _ = response.body_mut().flow_control().release_capacity(chunk.len());
+    }
+    let _ = seen.send((response.status().as_u16(), detail));
     std::future::pending::<()>().await;
 }
 
@@ -145,7 +153,7 @@ fn anonymous_clients_cannot_displace_a_token_or_delay_a_revocation() {
             let request = http::Request::get("http://localhost/v1/kv/public/large?dc=dc1&raw");
             request.header("accept", "text/event-stream").body(()).unwrap()
         });
-        flood.wait_for_refusals(1);
+        flood.wait_for_refusals(&federation, 1);
         check_token_client(&federation, entry, attack);
     }
 
@@ -155,6 +163,6 @@ fn anonymous_clients_cannot_displace_a_token_or_delay_a_revocation() {
     let mut flood = UnreadFlood::start(agent, 68, 250, |unique| {
         http::Request::get(format!("http://localhost/v1/kv/public/small?index={index}&n={unique}")).body(()).unwrap()
     });
-    flood.wait_for_refusals(68 * 250 - 12_288);
+    flood.wait_for_refusals(&federation, 68 * 250 - 12_288);
     check_token_client(&federation, agent, "blocking queries at a client agent");
 }
