@@ -44,8 +44,8 @@ const ACL_PREFIX: &str = "/v1/acl/";
 /// The exceptions, which show an operator whether a datacenter replicates and what it makes of a request.
 const ACL_DIAGNOSTIC_PATHS: [&str; 2] = ["/v1/acl/replication", "/v1/acl/token/self"];
 /// The request headers that are passed on to a datacenter that is not trusted.
-static UNTRUSTED_HEADERS: [HeaderName; 6] =
-    [header::ACCEPT, header::ACCEPT_ENCODING, header::CACHE_CONTROL, VIA_HEADER, TO_CLUSTER_HEADER, RESTRICTED_HEADER];
+static UNTRUSTED_HEADERS: [HeaderName; 5] =
+    [header::ACCEPT, header::CACHE_CONTROL, VIA_HEADER, TO_CLUSTER_HEADER, RESTRICTED_HEADER];
 
 /// Applies the trust in each datacenter to what is sent there and to what comes back.
 pub(crate) struct WanExit {

@@ -189,11 +189,15 @@ impl Links {
         self.0.table.read().directory.address_rejection(address)
     }
 
-    /// Returns the datacenter that has a server at this address.
+    /// Returns the trusted datacenter that has a server at this address. Any other could list a join address as its
+    /// own, to prevent that join.
     pub fn datacenter_at(&self, address: SocketAddr) -> Option<DatacenterName> {
+        let state = self.state();
         let table = self.0.table.read();
-        let mut entries = table.directory.entries_after(0);
-        entries.find(|entry| entry.addresses().contains(&address)).map(|entry| entry.name.clone())
+        let mut claimants = table.directory.entries_after(0).filter(|entry| entry.addresses().contains(&address));
+        claimants
+            .find(|entry| self.judge(state.as_deref(), &table.restrictions, &entry.name) == DatacenterTrust::Trusted)
+            .map(|entry| entry.name.clone())
     }
 
     /// Returns the servers that need a reverse tunnel from this one, because they cannot connect to it.

@@ -157,6 +157,22 @@ async fn foreign_bodies_have_no_trailers_and_untrusted_ones_a_size_limit() {
     assert!(collect().await.is_err());
 }
 
+#[tokio::test(start_paused = true)]
+async fn only_a_trusted_datacenter_may_compress_its_response() {
+    let world = responding(200, &[("content-encoding", "gzip")]);
+    let forwarder = world.forwarder("dc1");
+    for (is_trusted, status) in [(true, 200), (false, 502)] {
+        if !is_trusted {
+            world.topology("dc1").restrict("edge");
+        }
+        let mut request = get("/v1/kv/a");
+        request.headers_mut().insert("accept-encoding", "gzip".parse().unwrap());
+        let (actual, headers, _) = read(forwarder.handle(&dc("edge"), request).await).await;
+        assert_eq!((actual, headers.contains_key("content-encoding")), (status, is_trusted));
+        assert_eq!(world.sent().last().unwrap().headers.contains_key("accept-encoding"), is_trusted);
+    }
+}
+
 #[tokio::test]
 async fn a_consul_datacenter_gets_no_local_token_and_sets_no_cookie() {
     let home = FakeStore::default();

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use http::header::{CONTENT_SECURITY_POLICY, LOCATION, X_CONTENT_TYPE_OPTIONS};
+use http::header::{CONTENT_ENCODING, CONTENT_SECURITY_POLICY, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Uri};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
@@ -37,6 +37,9 @@ pub fn sanitize_response(response: Response<RemoteBody>, uri: &Uri, trust: Datac
         redirect_to_slash(uri, head.status, &head.headers).unwrap_or_else(|| bad_gateway("a redirect"))
     } else if body.size_hint().lower() > bytes_left {
         bad_gateway(&format!("more than {bytes_left} bytes"))
+    } else if !is_trusted && head.headers.contains_key(CONTENT_ENCODING) {
+        // It is never asked to compress, because clients would inflate the body far beyond the size limit.
+        bad_gateway("a compressed body")
     } else {
         let mut response = Response::new(ForeignBody { body, bytes_left }.boxed_unsync());
         *response.status_mut() = head.status;

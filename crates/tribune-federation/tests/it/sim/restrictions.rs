@@ -95,3 +95,15 @@ fn a_large_link_response_of_a_restricted_datacenter_is_not_read() {
         world.within(SETTLING_TIME, "refusing a restricted one", async || !has_read()).await;
     });
 }
+
+#[test]
+fn a_restricted_datacenter_cannot_claim_a_join_address() {
+    check(build, async |world| {
+        world.federate(&[HUB, EDGE]).await;
+        let hub = &world.gateways(&[HUB])[0];
+        let address = world.addresses(EDGE)[0];
+        assert_eq!(hub.links.datacenter_at(address), Some(world.sites[EDGE].name.clone()));
+        decide(world, HUB, EDGE, true);
+        world.within(SPREAD_MAX, "ignoring its addresses", async || hub.links.datacenter_at(address).is_none()).await;
+    });
+}
