@@ -41,6 +41,10 @@ impl UnreadFlood {
                     let (response, _) = sender.send_request(request(format!("{number}-{stream}")), true).unwrap();
                     tokio::spawn(leave_unread(response, seen.clone()));
                 }
+                // This also paces the flood, whose subject is what it holds and not the CPU time of a burst.
+                let read = with_token(MANAGEMENT, "GET", "/v1/kv/public/large?dc=dc1&raw");
+                let response = read.send_within(to, LIMIT).unwrap();
+                assert_eq!(response.status, 200, "after connection {number}: {}", response.text());
             }
         });
         Self { _runtime: runtime, responses }
@@ -148,7 +152,7 @@ fn anonymous_clients_cannot_displace_a_token_or_delay_a_revocation() {
     let agent = federation.dc(1).http(1);
 
     for (entry, attack) in [(server, "unread responses at a server"), (agent, "unread responses at a client agent")] {
-        let mut flood = UnreadFlood::start(entry, ADDRESSES, 32, |_| {
+        let mut flood = UnreadFlood::start(entry, 4 * ADDRESSES, 8, |_| {
             // This header makes the agent stream the response.
             let request = http::Request::get("http://localhost/v1/kv/public/large?dc=dc1&raw");
             request.header("accept", "text/event-stream").body(()).unwrap()
