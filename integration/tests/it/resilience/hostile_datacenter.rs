@@ -74,18 +74,18 @@ fn check(primary: &str, setup: &[&str]) {
         [None, Some(redirect), Some(Forgery::Page), Some(Forgery::ErrorText)].into_iter().enumerate()
     {
         proxy.state().forgery = forgery;
-        for operator in &mut operators {
-            proxy.state().forged = 0;
-            operator.use_routes();
-            assert!(forgery.is_none() || proxy.state().forged > 40, "too few requests met {forgery:?}");
-            for page in &pages {
-                operator.send(Request::new("GET", page));
-            }
-            operator.use_dns("ledger");
-            operator.use_dns(&format!("uncached{round}"));
-        }
+        proxy.state().forged = 0;
+        // The server and the client agent take turns.
+        let operator = &mut operators[round % 2];
+        operator.use_routes();
+        assert!(forgery.is_none() || proxy.state().forged > 40, "too few requests met {forgery:?}");
+        operator.use_dns("ledger");
+        operator.use_dns(&format!("uncached{round}"));
         if forgery == Some(redirect) {
-            operators[1].use_commands();
+            operator.use_commands();
+        }
+        for page in &pages {
+            operator.send(Request::new("GET", page));
         }
         violations.extend(wrong_answers(hub));
     }

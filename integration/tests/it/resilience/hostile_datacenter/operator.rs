@@ -157,12 +157,16 @@ fn arguments_of(command: &str) -> &'static str {
         ["acl", "binding-rule", "create"] => "-method=billing -bind-type=service -bind-name=billing",
         ["acl", "token", "create"] => "-service-identity=billing",
         ["acl", "role", "create"] => "-name=billing -service-identity=billing",
-        ["acl", "token" | "binding-rule", _] | [.., "remove-peer"] => "-id=11111111-0000-4000-8000-000000000000",
+        ["acl", "token" | "binding-rule", _] | ["acl", "role", "update"] | [.., "remove-peer"] => {
+            "-id=11111111-0000-4000-8000-000000000000"
+        }
         ["acl", "auth-method" | "policy" | "role" | "templated-policy", _] | ["event"] => "-name=billing",
         ["acl", "why"] => "service:read billing",
         ["config", "write"] | ["snapshot", "restore"] => "secret.json",
         ["config", _] => "-kind=sameness-group -name=other",
         ["keyring"] => "-list",
+        ["services", "register"] => "-name=other",
+        ["services", "deregister"] => "-id=other",
         ["kv", "put"] => "billing @secret.json",
         ["kv", "import"] => r#"[{"key":"billing","value":""}]"#,
         ["lock"] => "billing true",
