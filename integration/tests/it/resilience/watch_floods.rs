@@ -10,7 +10,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 use tribune_integration::nacos::{NacosConnection, PORT};
-use tribune_integration::{Federation, Member, long_election_timeout};
+use tribune_integration::{Federation, Member, Request, long_election_timeout};
 
 use crate::LIMIT;
 use crate::nacos::{GrpcClient, retry};
@@ -32,13 +32,19 @@ fn anonymous_xds_streams_yield_to_a_token() {
     let runtime = Runtime::new().unwrap();
     let names_each = SHARE / ATTACKERS.len();
     let names = |prefix: String, count| (0..count).map(|number| format!("{prefix}-{number}")).collect();
+    // A token that the agent has never seen counts as none while its only server is too slow to respond.
+    runtime.block_on(watch_xds(1, xds, token.clone(), vec!["web".to_owned()], 1)).unwrap();
+    let wait_for_watches = |count: usize| {
+        retry(|| {
+            let stats = agent.json("/v1/agent/self")?["Stats"]["xds"].take();
+            ensure!(stats["watches"] == json!(count.to_string()), "{stats}");
+            Ok(())
+        });
+    };
+    wait_for_watches(0);
     let attack = |host| runtime.spawn(watch_xds(host, xds, "".into(), names(format!("a{host}"), names_each), u32::MAX));
     let attackers: Vec<_> = ATTACKERS.map(attack).collect();
-    retry(|| {
-        let stats = agent.json("/v1/agent/self")?["Stats"]["xds"].take();
-        ensure!(stats["watches"] == json!(SHARE.to_string()), "{stats}");
-        Ok(())
-    });
+    wait_for_watches(SHARE);
 
     runtime.block_on(async {
         let first_response = |token| timeout(LIMIT, watch_xds(2, xds, token, names("web".into(), names_each), 1));
@@ -59,6 +65,12 @@ fn anonymous_xds_streams_yield_to_a_token() {
 fn anonymous_nacos_subscriptions_yield_to_a_token() {
     let (federation, token) = start();
     let agent = federation.dc(0).node(1);
+    let template = json!({"Template": {"Type": "name_prefix_match"}, "Service": {"Service": "consul"}});
+    for prefix in ["first", "second"] {
+        let mut query = template.clone();
+        query["Name"] = prefix.into();
+        assert_eq!(Request::new("POST", "/v1/query").body(query.to_string()).send(agent.http()).unwrap().status, 200);
+    }
     let grpc = SocketAddr::new(agent.http().ip(), PORT + 1000);
     let runtime = Runtime::new().unwrap();
     let open = |host| runtime.block_on(async { NacosConnection::over(connect(host, grpc).await?).await }).unwrap();
@@ -80,6 +92,9 @@ fn anonymous_nacos_subscriptions_yield_to_a_token() {
         client.succeed("ServiceQueryRequest", json!({"serviceName": format!("polled{number}")}));
         client.subscribe(&format!("pushed{number}"));
         client.succeed("ServiceListRequest", json!({}));
+        for prefix in ["first", "second"] {
+            client.subscribe(&format!("{prefix}{number}.query.consul"));
+        }
     }
 }
 
