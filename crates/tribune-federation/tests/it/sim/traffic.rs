@@ -1,6 +1,6 @@
 //! Measures the traffic of idle servers that have cached a service of each datacenter that they are linked to.
 //!
-//! `cargo test --release -p tribune-remote --test it idle_traffic -- --ignored --nocapture` prints the table.
+//! `cargo test --release -p tribune-federation --test it idle_traffic -- --ignored --nocapture` prints the table.
 
 use std::time::Duration;
 
