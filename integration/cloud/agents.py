@@ -148,6 +148,7 @@ class Agent:
     def freeze(self):
         """Stops the process with its connections open, which looks like a partition to its peers."""
         self.process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def thaw(self):
         self.process.send_signal(signal.SIGCONT)

@@ -342,7 +342,7 @@ impl TestCluster {
         self.wait_formed().map(drop)
     }
 
-    /// Pauses an agent with SIGSTOP. Its connections stay open.
+    /// Pauses an agent with SIGSTOP and waits until it has stopped. Its connections stay open.
     pub fn pause(&self, number: usize) -> Result<()> {
         self.nodes[number].signal(Signal::SIGSTOP)
     }

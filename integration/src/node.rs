@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -176,9 +177,15 @@ impl TestNode {
         Ok(token["SecretID"].as_str().context("token response has no secret")?.to_owned())
     }
 
-    /// Sends a signal to the process.
+    /// Sends a signal to the process. After SIGSTOP, waits until it has stopped: its threads keep serving requests until
+    /// the one that receives the signal is scheduled.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        Ok(nix::sys::signal::kill(Pid::from_raw(self.child.id().cast_signed()), signal)?)
+        let pid = Pid::from_raw(self.child.id().cast_signed());
+        nix::sys::signal::kill(pid, signal)?;
+        if signal == Signal::SIGSTOP {
+            waitid(Id::Pid(pid), WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT)?;
+        }
+        Ok(())
     }
 
     /// Kills the process with SIGKILL and waits for it to exit.

@@ -210,3 +210,18 @@ fn watches_recover_promptly_after_the_server_was_down() {
     watcher.wait().unwrap();
     recovered.unwrap();
 }
+
+#[test]
+fn no_thread_of_a_paused_agent_waits_for_requests() {
+    let cluster = TestCluster::start(1, 0).unwrap();
+    for _ in 0..100 {
+        cluster.pause(0).unwrap();
+        for task in fs::read_dir(format!("/proc/{}/task", cluster.node(0).pid())).unwrap() {
+            // A thread that was exiting does not stop, and may be gone by now.
+            let status = fs::read_to_string(task.unwrap().path().join("status")).unwrap_or_default();
+            assert!(!status.contains("(sleeping)"), "{status}");
+        }
+        cluster.resume(0).unwrap();
+        cluster.get(0, "/v1/status/leader").unwrap();
+    }
+}
