@@ -35,13 +35,15 @@ async fn rewriting_large_key_keeps_disk_usage_bounded() {
 
     let replica = Replica::start(config.clone()).await.unwrap();
     let mut peak_bytes = 0;
-    for round in 0..5u8 {
-        for number in 0..40 {
+    // A round starts with up to 30 entries in the log and may end before the next purge. Each takes 128 KiB in redb, so
+    // the peak is 6.3 MiB plus the journal, the snapshots and free pages. Without purges it would be 20 MiB.
+    for round in 0..8u8 {
+        for number in 0..20 {
             let value = [vec![round, number], vec![0; VALUE]].concat();
             assert_eq!(propose(&replica, put_key("large", value)).await, CommandOutcome::Applied);
             peak_bytes = peak_bytes.max(taken(&directory));
         }
-        // Snapshots have a second between them, in which a fast machine writes any number of values.
+        // Purges have a second between them, in which a fast machine writes any number of values.
         eventually("the log is short", || {
             let cluster = replica.cluster();
             (cluster.last_log.0 - cluster.first_log.0) * VALUE as u64 <= 3 * BUDGET
