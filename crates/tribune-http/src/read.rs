@@ -15,4 +15,5 @@ pub(crate) mod reading_client;
 pub(crate) mod rendering_pool;
 pub(crate) mod response_cache;
 pub(crate) mod selection;
+pub(crate) mod shared_rendering;
 pub(crate) mod summary_cache;

@@ -107,6 +107,12 @@ impl Rights {
         }
     }
 
+    /// Whether rules allow reading every name of a resource, without relying on the default policy.
+    pub fn grants_reading_all(&self, resource: Resource) -> bool {
+        let rules = &self.rules[resource as usize];
+        rules.prefixes.contains_key("") && rules.levels().all(|level| level.includes(Access::Read))
+    }
+
     /// Whether the rule for a name in exactly this letter case allows `access`.
     fn allows_spelling(&self, resource: Resource, name: &str, access: Access) -> bool {
         match self.rules[resource as usize].level_of(name) {

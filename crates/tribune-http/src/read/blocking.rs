@@ -26,6 +26,7 @@ use crate::read::rendering_pool::{RenderingClient, RenderingPool};
 use crate::read::response_cache::{
     FilteredJson, RenderedJson, RenderedResponse, ResponseCache, ResponseCacheEntry, ResponseKey, ResponseLookup,
 };
+use crate::read::shared_rendering::RenderingSource;
 use crate::read::summary_cache::SummaryCache;
 use crate::service_clients::ServiceClients;
 
@@ -216,8 +217,8 @@ impl DatacenterContext {
         }
     }
 
-    /// Executes a query, either immediately or, for a blocking query, once its subject changes. Only callers with the
-    /// same authority share a response, and permissions are reevaluated after each wait.
+    /// Executes a query, either immediately or, for a blocking query, once its subject changes. Only callers that see
+    /// the same data share a response, and permissions are reevaluated after each wait.
     pub(crate) async fn execute_query(
         &self,
         query: &mut CacheableQuery,
@@ -324,7 +325,7 @@ impl DatacenterContext {
         caller: &mut Authority,
         render: &Renderer,
     ) -> Result<CachedRendering, Error> {
-        let (rendered, is_cache_hit) = loop {
+        let (source, rendered, is_cache_hit) = loop {
             if caller.predates(&state) {
                 *caller = self.authorizer.renew(caller).await?;
             }
@@ -333,21 +334,27 @@ impl DatacenterContext {
             }
 
             // Never 0, which clients interpret as a non-blocking query.
-            match entry.lookup(query.topics.data_index(state.view(caller)).max(Index(1))) {
-                ResponseLookup::Hit(rendered) => break (rendered, true),
+            let index = query.topics.data_index(state.view(caller)).max(Index(1));
+            let RenderingSource { entry: source, is_first_use } =
+                RenderingSource::find(&self.response_cache, &entry, query, state.view(caller), index).await;
+            match source.lookup(index) {
+                ResponseLookup::Hit(rendered) => break (source, rendered, !is_first_use),
                 ResponseLookup::Miss(rendering) => {
                     let is_large = query.is_large(&state);
                     let state = Arc::clone(&state);
                     let render = Arc::clone(render);
-                    let authority = caller.clone();
+                    // The key of the caller's own entry may hold another token with equal rights.
+                    let is_own = Arc::ptr_eq(&source, &entry);
+                    let authority = if is_own { caller.clone() } else { source.key().authority.clone() };
                     let render = move || {
                         let omission = AtomicBool::new(false);
                         let plain = render(state.view(&authority).tracking_omissions(&omission))?;
                         Ok(FilteredJson { plain, is_filtered: omission.into_inner() })
                     };
                     let result =
-                        self.response_cache.render_once(&entry, rendering, &read_options.client, is_large, render);
-                    break (Box::pin(result).await?, false);
+                        self.response_cache.render_once(&source, rendering, &read_options.client, is_large, render);
+                    let rendered = Box::pin(result).await?;
+                    break (source, rendered, false);
                 }
                 ResponseLookup::Outdated => {
                     let newest = if state.is_provisional() { self.discovery.state() } else { self.replica.state() };
@@ -374,6 +381,7 @@ impl DatacenterContext {
             rights_index,
             is_signaled,
             entry,
+            source,
             rendered,
             is_cache_hit,
             is_behind,
@@ -409,6 +417,7 @@ impl DatacenterContext {
             }
         };
         Ok(CachedRendering {
+            source: Arc::clone(&entry),
             entry,
             rendered,
             index: Index(0),
@@ -428,7 +437,7 @@ impl DatacenterContext {
         takes_gzip: bool,
     ) -> Response {
         let json = &shared.rendered.json;
-        let body = self.response_cache.to_body(&shared.entry, json, &read_options.client, takes_gzip).await;
+        let body = self.response_cache.to_body(&shared.source, json, &read_options.client, takes_gzip).await;
         let mut response = body.into_response();
         if shared.is_behind && self.required_consistency(read_options) == ReadConsistency::Stale {
             response.extensions_mut().insert(BehindResponse);
@@ -500,7 +509,10 @@ impl Drop for WaitingQuery {
 
 /// A response from the cache, shared with other clients.
 pub(crate) struct CachedRendering {
+    /// The entry of the caller's permissions.
     pub(crate) entry: Arc<ResponseCacheEntry>,
+    /// The entry that holds the response.
+    source: Arc<ResponseCacheEntry>,
     pub(crate) rendered: Arc<RenderedResponse>,
     /// The index for this client, which also covers the last change to its permissions.
     pub(crate) index: Index,

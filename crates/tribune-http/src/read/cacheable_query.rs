@@ -22,6 +22,9 @@ pub(crate) struct CacheableQuery {
     pub(crate) covered_by: Option<Topic>,
     /// A permission required for any response. If `None`, the response is only filtered by the caller's permissions.
     pub(crate) needed: Option<Permission>,
+    /// Whether the response depends on no permission but reading nodes and services and, if the subject is a service,
+    /// only on those for its instances. Callers from whom nothing is hidden then share one rendering.
+    pub(crate) reads_only_catalog: bool,
     /// Whether rendering is slow regardless of the response size, and so always runs in the pool.
     pub(crate) is_slow: bool,
     /// Set if the query lists the instances of a service.
@@ -60,6 +63,7 @@ impl CacheableQuery {
             topics: WatchedTopics::new(topic),
             covered_by: None,
             needed: None,
+            reads_only_catalog: false,
             is_slow: false,
             counters: None,
         };

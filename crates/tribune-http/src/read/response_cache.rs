@@ -23,6 +23,7 @@ use tribune_core::{Authority, Index};
 use crate::limits::GZIP_INLINE_BYTES_MAX;
 use crate::read::content_index::LastContentIndex;
 use crate::read::rendering_pool::{PooledCell, RenderingClient};
+use crate::read::shared_rendering::LastSharingDecision;
 use crate::response::{JsonBody, compress_gzip};
 
 /// Approximate memory use of a cache entry, excluding its key and JSON.
@@ -40,7 +41,8 @@ pub(crate) struct ResponseCache {
     entries: Cache<ResponseKey, Arc<ResponseCacheEntry>, RandomState>,
 }
 
-/// A query and its caller's authority. Callers with different permissions never share a response.
+/// A query and the authority that it is rendered under. Only [`shared_rendering`](crate::read::shared_rendering) gives
+/// a caller the response of another authority.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ResponseKey {
     pub(crate) authority: Authority,
@@ -56,6 +58,8 @@ pub(crate) struct ResponseCacheEntry {
     newest: ArcSwap<Rendering>,
     /// Used only by queries that involve other datacenters.
     pub(crate) content_index: LastContentIndex,
+    /// Whether the callers of this entry use a shared rendering instead.
+    pub(crate) sharing: LastSharingDecision,
 }
 
 /// A response that has been or is being rendered.
@@ -193,6 +197,7 @@ impl ResponseCacheEntry {
             key,
             newest: ArcSwap::from_pointee(Rendering::new(Index(0), None)),
             content_index: LastContentIndex::default(),
+            sharing: LastSharingDecision::default(),
         }
     }
 

@@ -93,9 +93,10 @@ impl ListSelection {
         !self.node_meta.is_empty() || self.filter.is_some()
     }
 
-    /// Builds the query for `route` about `subject`, with this selection in its cache key.
+    /// Builds the query for `route` about `subject`, with this selection in its cache key. The route must meet the
+    /// condition of [`CacheableQuery::reads_only_catalog`].
     pub(crate) fn to_query(&self, route: &str, subject: &str, topic: Topic) -> CacheableQuery {
-        let mut query = CacheableQuery::new(route, subject, topic);
+        let mut query = CacheableQuery { reads_only_catalog: true, ..CacheableQuery::new(route, subject, topic) };
         if self.passing {
             query.add_parameter("passing", "");
         }

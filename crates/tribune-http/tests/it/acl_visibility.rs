@@ -325,3 +325,40 @@ async fn name_case_does_not_bypass_acl() {
     }
     assert!(manager.get("catalog/node/far").await.text().contains("10.0.0.8"));
 }
+
+/// Callers that may read the whole catalog share renderings, which no other caller may receive.
+#[tokio::test]
+async fn a_shared_rendering_reaches_only_callers_that_see_all_of_it() {
+    let node = start().await;
+    let manager = bootstrap(&node).await;
+    put_hidden_service(&manager).await;
+    let everything = r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }"#;
+    let denying = |resource: &str, name: &str| format!(r#"{everything} {resource} "{name}" {{ policy = "deny" }}"#);
+    let sharing = manager.with_rules("sharing", &denying("key", "unrelated")).await;
+    let unshared = manager.with_rules("unshared", &denying("node", "absent")).await;
+    let restricted = manager.with_rules("restricted", &denying("node", "far")).await;
+
+    for path in [
+        "catalog/nodes",
+        "catalog/node/far",
+        "catalog/node-services/far",
+        "catalog/service/topsecret",
+        "catalog/services?filter=ServicePort==4711",
+        "health/node/far",
+        "health/checks/topsecret",
+        "health/service/topsecret",
+        "health/state/any",
+    ] {
+        let reveals = |response: &TestResponse| ["far", "topsecret"].iter().any(|it| response.text().contains(it));
+        // The second round uses the plan cache.
+        for _ in 0..2 {
+            assert!(reveals(&manager.get(path).await), "{path}");
+            let shared = sharing.get(path).await;
+            assert_eq!(shared.body.as_ptr(), manager.get(path).await.body.as_ptr(), "{path}");
+            assert_eq!(masked_response(&shared, "*"), masked_response(&unshared.get(path).await, "*"), "{path}");
+            let filtered = restricted.get(path).await;
+            assert!(!reveals(&filtered), "{path}: {}", filtered.text());
+            assert_eq!(filtered.headers["x-consul-results-filtered-by-acls"], "true", "{path}");
+        }
+    }
+}

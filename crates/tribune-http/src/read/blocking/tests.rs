@@ -1,5 +1,7 @@
 //! Tests that blocking queries miss no change, have no spurious wakeups, and share one rendering per change.
 
+mod shared_rendering;
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::task::JoinSet;

@@ -1,0 +1,117 @@
+//! Lets all callers from whom ACLs hide nothing share one rendering of a catalog query, whatever else they may do.
+//!
+//! ```text
+//!   the caller's entry ─ is anything hidden at this index? ─┬─ yes ─▶ rendered there, under the caller's authority
+//!                                                           └─ no ──▶ the entry of CATALOG_READER
+//! ```
+//!
+//! An entry is always rendered under the authority in its key. The decision is made once per entry and index. The
+//! required permission, the rights index and the cache headers remain the caller's own.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock, Weak};
+
+use arc_swap::ArcSwapOption;
+use tribune_core::acl::{AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
+use tribune_core::state::View;
+use tribune_core::{Authority, FoldedName, Index, TokenAuthority};
+
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::response_cache::{ResponseCache, ResponseCacheEntry, ResponseKey};
+
+/// The resources whose rules filter the catalog.
+const CATALOG_RESOURCES: [Resource; 2] = [Resource::Node, Resource::Service];
+
+/// Maximum number of instances that are checked against a caller's rules, because the check does not run in the
+/// rendering pool. Larger services are shared only between callers that may read the whole catalog.
+const CHECKED_INSTANCES_MAX: usize = 10_000;
+
+/// The authority of shared renderings. It is not unrestricted, so that they can contain nothing but the catalog.
+static CATALOG_READER: LazyLock<Authority> = LazyLock::new(|| {
+    let rules = CATALOG_RESOURCES.map(|resource| Rule::for_all(resource, AccessLevel::Read));
+    let rights = Arc::new(Rights::new(DefaultPolicy::Deny, &rules));
+    Authority::Token(Arc::new(TokenAuthority::configured(TokenSecret::ANONYMOUS, rights)))
+});
+
+/// The entry that holds a caller's response.
+pub(crate) struct RenderingSource {
+    pub(crate) entry: Arc<ResponseCacheEntry>,
+    /// Whether no caller with these permissions has used that entry at this index. Reporting a cache hit would then
+    /// reveal the requests of others.
+    pub(crate) is_first_use: bool,
+}
+
+/// The latest decision for the callers of one entry.
+#[derive(Default)]
+pub(crate) struct LastSharingDecision(ArcSwapOption<SharingDecision>);
+
+struct SharingDecision {
+    index: Index,
+    /// `None` if something is hidden. Weak, because the cache accounts for the memory of that entry.
+    shared: Option<Weak<ResponseCacheEntry>>,
+}
+
+impl RenderingSource {
+    /// Returns the source for the caller of `view`, whose own entry is `own` and whose data index is `index`.
+    pub(crate) async fn find(
+        cache: &ResponseCache,
+        own: &Arc<ResponseCacheEntry>,
+        query: &CacheableQuery,
+        view: View<'_>,
+        index: Index,
+    ) -> Self {
+        let known = match view.authority() {
+            Authority::Token(_) if query.reads_only_catalog => own.sharing.source_at(own, index),
+            _ => Some(Arc::clone(own)),
+        };
+        if let Some(entry) = known {
+            return Self { entry, is_first_use: false };
+        }
+
+        if !sees_everything(query, view) {
+            own.sharing.record(index, None);
+            return Self { entry: Arc::clone(own), is_first_use: false };
+        }
+        let key = ResponseKey { authority: CATALOG_READER.clone(), ..own.key().clone() };
+        // Box the lookup so that waiting blocking queries hold no memory for it.
+        let entry = Box::pin(cache.entry(key)).await;
+        own.sharing.record(index, Some(&entry));
+        Self { entry, is_first_use: true }
+    }
+}
+
+impl LastSharingDecision {
+    /// Returns the entry that was chosen for `index`, unless it has been evicted.
+    fn source_at(&self, own: &Arc<ResponseCacheEntry>, index: Index) -> Option<Arc<ResponseCacheEntry>> {
+        let last = self.0.load();
+        match &last.as_ref().filter(|decision| decision.index == index)?.shared {
+            Some(shared) => shared.upgrade(),
+            None => Some(Arc::clone(own)),
+        }
+    }
+
+    fn record(&self, index: Index, shared: Option<&Arc<ResponseCacheEntry>>) {
+        self.0.store(Some(Arc::new(SharingDecision { index, shared: shared.map(Arc::downgrade) })));
+    }
+}
+
+/// Returns whether the caller is known to see all that the query reads.
+fn sees_everything(query: &CacheableQuery, view: View<'_>) -> bool {
+    let Authority::Token(token) = view.authority() else { return false };
+    if CATALOG_RESOURCES.into_iter().all(|resource| token.rights.grants_reading_all(resource)) {
+        return true;
+    }
+    // Two provisional catalogs can have different instances at one index, so a check holds only for the log.
+    !view.state().is_provisional() && query.service().is_some_and(|service| sees_all_instances(view, service))
+}
+
+/// Returns whether listing the instances of a service omits nothing.
+fn sees_all_instances(view: View<'_>, service: &FoldedName) -> bool {
+    let stored = view.state().view(&Authority::Unrestricted).service(service.as_str());
+    if stored.is_some_and(|stored| stored.instance_count() > CHECKED_INSTANCES_MAX) {
+        return false;
+    }
+    let omission = AtomicBool::new(false);
+    let is_complete = || !omission.load(Ordering::Relaxed);
+    view.tracking_omissions(&omission).instances(service.as_str()).all(|_| is_complete()) && is_complete()
+}
