@@ -3,14 +3,14 @@
 //! Permissions are computed once per token and ACL index, and shared by all requests until either changes. A token
 //! deleted on this server is unknown to the next request.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
 use metrics::{Counter, Histogram};
 use moka::sync::Cache;
-use tokio::time::{Instant, sleep, timeout};
-use tribune_core::acl::{DefaultPolicy, RefusalCount, Rights, TokenSecret};
+use tokio::time::{Instant, sleep_until, timeout};
+use tribune_core::acl::{ANONYMOUS_TOKEN, DefaultPolicy, RefusalCount, Rights, TokenSecret};
 use tribune_core::state::AccessScope;
 use tribune_core::{
     Authority, AuthorizeError, Authorizer, CallError, Catalog, Index, ReadConsistency, State, Timestamp,
@@ -18,6 +18,7 @@ use tribune_core::{
 };
 
 use crate::denial_counter::DenialCounter;
+use crate::token_watcher::TokenWatcher;
 
 /// Capacity of the token cache. The least used entries are evicted and recomputed on demand.
 const TOKENS_MAX: u64 = 65_536;
@@ -28,8 +29,8 @@ const RIGHTS_MAX: u64 = 4096;
 /// Time after which the check of a locally unknown token fails, unless a leader is known and merely slow.
 const DECISION_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Minimum time between permission checks for a blocked caller. Every login changes the ACLs, and thousands of requests
-/// may be waiting.
+/// Minimum time between permission checks for a blocked caller. Thousands of waiting requests may share a policy that
+/// changes often.
 const RIGHTS_CHECK_PAUSE: Duration = Duration::from_millis(500);
 
 /// Maximum time between permission checks for a blocked caller.
@@ -45,6 +46,8 @@ pub struct CatalogAuthorizer {
     known: Cache<TokenSecret, (Index, Arc<TokenAuthority>)>,
     /// Permission sets interned by digest, so that responses can be shared without comparing every rule.
     shared: Cache<u64, Arc<Rights>>,
+    /// Started by the first wait.
+    watcher: OnceLock<TokenWatcher>,
     refusals: DenialCounter,
     resolve_time: Histogram,
     cache_hits: Counter,
@@ -62,6 +65,7 @@ impl CatalogAuthorizer {
             first_token: None,
             known,
             shared,
+            watcher: OnceLock::new(),
             refusals: DenialCounter::new(),
             resolve_time: metrics::histogram!("acl.ResolveToken"),
             cache_hits: metrics::counter!("acl.token.cache_hit"),
@@ -97,6 +101,13 @@ impl CatalogAuthorizer {
 
     async fn wait_for_acl_change(&self, seen: Index, wait: Duration) -> Result<Arc<State>, CallError> {
         self.catalog.wait_for_change(&Topic::Acl, seen, wait, &Authority::Unrestricted).await
+    }
+
+    /// Returns once the rights of a token may have changed. Never returns for a token that is not from the state.
+    async fn wait_for_token_change(&self, token: &TokenAuthority) {
+        let TokenSource::State { acl_index, .. } = token.source else { return std::future::pending().await };
+        let watcher = self.watcher.get_or_init(|| TokenWatcher::start(Arc::clone(&self.catalog)));
+        watcher.wait_for_change(token.accessor.clone().unwrap_or(ANONYMOUS_TOKEN), acl_index).await;
     }
 
     fn look_up(&self, state: &State, secret: &TokenSecret) -> Option<Authority> {
@@ -158,23 +169,25 @@ impl Authorizer for CatalogAuthorizer {
 
     fn wait_for_change<'a>(&'a self, authority: &'a Authority) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let (Authority::Token(token), Some(TokenSource::State { acl_index, .. })) = (authority, authority.source())
-            else {
+            let (Authority::Token(token), Some(TokenSource::State { .. })) = (authority, authority.source()) else {
                 return std::future::pending().await;
             };
 
-            let mut seen = *acl_index;
+            let mut token = Arc::clone(token);
+            let mut next_check = Instant::now();
             loop {
                 let now = Timestamp::from(SystemTime::now());
                 let valid_for =
                     token.expires.map_or(Duration::MAX, |at| Duration::from_millis(at.0.saturating_sub(now.0)));
-                if let Ok(state) = self.wait_for_acl_change(seen, valid_for.min(RIGHTS_CHECK_INTERVAL_MAX)).await {
-                    seen = state.index_of(&Topic::Acl);
+                // Either way a check is due.
+                let _ = timeout(valid_for.min(RIGHTS_CHECK_INTERVAL_MAX), self.wait_for_token_change(&token)).await;
+                sleep_until(next_check).await;
+                next_check = Instant::now() + RIGHTS_CHECK_PAUSE;
+                // The secret may now belong to another token, or expire at another time.
+                match self.cached(&token.secret).filter(|renewed| renewed == authority) {
+                    Some(Authority::Token(renewed)) => token = renewed,
+                    _ => return,
                 }
-                if self.cached(&token.secret).as_ref() != Some(authority) {
-                    return;
-                }
-                sleep(RIGHTS_CHECK_PAUSE).await;
             }
         })
     }
@@ -206,6 +219,7 @@ impl Authorizer for CatalogAuthorizer {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::sleep;
     use tribune_core::{AgentCommand, CommandOutcome, DatacenterName};
 
     use super::*;

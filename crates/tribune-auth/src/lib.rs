@@ -6,6 +6,7 @@ mod denial_counter;
 mod guarded_request;
 pub mod jwt;
 pub mod kubernetes;
+mod token_watcher;
 
 pub use authorizer::CatalogAuthorizer;
 
