@@ -34,8 +34,11 @@ impl HttpServer {
             .max_buf_size(limits.header_bytes_max)
             .half_close(false);
         let mut http2 = http2_builder(StreamExecutor { stall_max: limits.response_stall_max }, limits);
-        let keep_alive =
-            limits.node_silence_max.map(|timeout| KeepAlive { interval: limits.keep_alive_interval, timeout });
+        let keep_alive = limits.node_silence_max.map(|timeout| KeepAlive {
+            interval: limits.keep_alive_interval,
+            timeout,
+            while_idle: true,
+        });
         if keep_alive.is_some() {
             http2.keep_alive_timeout(NO_PING_TIMEOUT);
         }

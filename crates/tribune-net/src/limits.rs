@@ -5,9 +5,11 @@ use std::time::Duration;
 use crate::progress::REQUEST_TIME_MAX;
 
 /// Idle time before the kernel sends a TCP keep-alive probe.
-const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
+pub(crate) const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
 /// The same between datacenters. It exceeds the interval of the dialing side's pings, so only dead peers are probed.
 pub(crate) const DATACENTER_TCP_KEEPALIVE: Duration = Duration::from_secs(150);
+/// Idle time before the accepting side pings a node of its datacenter.
+pub(crate) const NODE_PING_INTERVAL: Duration = Duration::from_secs(10);
 /// Idle time before the accepting side pings another datacenter. The dialing side keeps the connection alive, and TCP
 /// keep-alive detects a dead host, so this only finds a peer that hangs.
 const DATACENTER_PING_INTERVAL: Duration = Duration::from_secs(30 * 60);
@@ -120,7 +122,7 @@ impl AcceptorLimits {
             http2_header_bytes_max: HEADER_BYTES_MAX,
             http2_streams_max: NODE_STREAMS_MAX,
             http2_window: NODE_WINDOW,
-            keep_alive_interval: Duration::from_secs(10),
+            keep_alive_interval: NODE_PING_INTERVAL,
             node_silence_max: Some(Duration::from_secs(20)),
             // A node opens its flow-control window in large steps, which are far apart on a slow link.
             response_stall_max: REQUEST_TIME_MAX,

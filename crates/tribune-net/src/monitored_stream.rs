@@ -3,9 +3,12 @@
 //! hyper sends the pings, but its timeout is not used: on a slow link, a ping or its response is queued behind data.
 //! Instead, the stream fails when no byte arrives. A node that sends a large body would receive nothing for seconds, so
 //! the receiver acknowledges bulk data with an empty frame.
+//!
+//! A client agent does not ping while it has no request in flight. It then only listens for the pings of its peer.
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -14,9 +17,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::call::{IoStream, KeepAlive, grace_after};
+use crate::limits::NODE_PING_INTERVAL;
+use crate::request_counter::RequestCounter;
 
 /// The ping timeout for hyper, which cannot be disabled.
 pub(crate) const NO_PING_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// Time for which a connection that sends no pings waits for one from its peer. Closing it loses no request.
+const IDLE_SILENCE_MAX: Duration = NODE_PING_INTERVAL.saturating_add(Duration::from_secs(5));
 
 /// An empty frame of an unassigned type, which the peer discards (RFC 9113, 5.5).
 const ACK_FRAME: &[u8] = &[0, 0, 0, 0xf0, 0, 0, 0, 0, 0];
@@ -31,6 +39,8 @@ const READ_AHEAD_BYTES_MAX: usize = 256 * 1024;
 pub(crate) struct MonitoredStream<T> {
     stream: T,
     keep_alive: KeepAlive,
+    /// The requests of a connection that is pinged only while it has some.
+    requests: Option<Arc<RequestCounter>>,
     last_read: Instant,
     timer: Pin<Box<Sleep>>,
     stage: SilenceStage,
@@ -45,6 +55,10 @@ pub(crate) struct MonitoredStream<T> {
 /// What the timer is waiting for.
 enum SilenceStage {
     Ping,
+    /// A ping from the peer, or a new request.
+    Idle,
+    /// The first ping after an idle period. It is sent even if the request is cancelled right away.
+    FirstPing,
     Response,
     Grace,
 }
@@ -55,6 +69,7 @@ impl<T: IoStream> MonitoredStream<T> {
         Self {
             stream,
             keep_alive,
+            requests: None,
             last_read: Instant::now(),
             timer: Box::pin(sleep(keep_alive.interval)),
             stage: SilenceStage::Ping,
@@ -63,6 +78,15 @@ impl<T: IoStream> MonitoredStream<T> {
             next_ack: Instant::now(),
             unsent: &[],
         }
+    }
+
+    /// Expects no response to a ping while `requests`, if given, has none in flight.
+    pub(crate) fn pinging_only_during(self, requests: Option<Arc<RequestCounter>>) -> Self {
+        Self { requests, ..self }
+    }
+
+    fn is_pinging(&self) -> bool {
+        self.requests.as_ref().is_none_or(|requests| requests.is_busy())
     }
 
     fn poll_receive(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
@@ -82,17 +106,22 @@ impl<T: IoStream> MonitoredStream<T> {
 
     /// Each stage starts when the previous one is noticed, so that a pause of this node is not held against the peer.
     fn poll_silence(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
+        if matches!(self.stage, SilenceStage::Idle) && self.is_pinging() {
+            self.stage = SilenceStage::FirstPing;
+            self.timer.as_mut().reset(Instant::now() + self.keep_alive.interval);
+        }
         loop {
             ready!(self.timer.as_mut().poll(cx));
             let now = Instant::now();
             let ping_at = self.last_read + self.keep_alive.interval;
             let (stage, until) = match self.stage {
                 SilenceStage::Ping if now < ping_at => (SilenceStage::Ping, ping_at),
-                SilenceStage::Ping => (SilenceStage::Response, now + self.keep_alive.timeout),
+                SilenceStage::Ping if !self.is_pinging() => (SilenceStage::Idle, now + IDLE_SILENCE_MAX),
+                SilenceStage::Ping | SilenceStage::FirstPing => (SilenceStage::Response, now + self.keep_alive.timeout),
                 SilenceStage::Response => {
                     (SilenceStage::Grace, now + grace_after(self.timer.deadline()).unwrap_or_default())
                 }
-                SilenceStage::Grace => {
+                SilenceStage::Grace | SilenceStage::Idle => {
                     return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, "the peer stopped responding"));
                 }
             };
@@ -208,5 +237,30 @@ mod tests {
         };
         assert_eq!(tokio::join!(write, respond).0, (io::ErrorKind::TimedOut, 26));
         assert_eq!(stream.read_u32().await.unwrap().to_be_bytes(), [0, 1, 2, 3]);
+    }
+
+    /// Returns the second in which a silent peer is detected if a request is in flight during these seconds.
+    async fn detection_time(request: Option<std::ops::Range<u64>>) -> u64 {
+        let (near, _far) = duplex(16);
+        let requests = Arc::new(RequestCounter::new());
+        let mut stream = MonitoredStream::new(near, KeepAlive::NODES).pinging_only_during(Some(Arc::clone(&requests)));
+        let started = Instant::now();
+        for second in 0..60 {
+            let is_in_flight = request.as_ref().is_some_and(|seconds| seconds.contains(&second));
+            let _request = is_in_flight.then(|| requests.start_request());
+            if tokio::time::timeout(Duration::from_secs(1), stream.read_u8()).await.is_ok() {
+                break;
+            }
+        }
+        started.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_on_a_quiet_connection_detects_silence_within_six_seconds() {
+        assert_eq!(detection_time(Some(0..60)).await, 6);
+        assert_eq!(detection_time(Some(5..60)).await, 11);
+        assert_eq!(detection_time(Some(5..6)).await, 11, "a cancelled request");
+        assert_eq!(detection_time(Some(16..60)).await, 22, "the limit for idle connections no longer applies");
+        assert_eq!(detection_time(None).await, 17);
     }
 }

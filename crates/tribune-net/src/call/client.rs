@@ -21,7 +21,7 @@ use super::read_clock::ReadClock;
 use super::remote_body::RemoteBody;
 use super::reverse_tunnel::ReverseTunnel;
 use super::transport::{NodeTransport, post_request, read_response};
-use crate::limits::DATACENTER_TCP_KEEPALIVE;
+use crate::limits::{DATACENTER_TCP_KEEPALIVE, TCP_KEEPALIVE};
 use crate::peer_refusals::PeerRefusals;
 use crate::tls::certificates::TlsCredentials;
 use crate::tls::handshake::ALPN_REVERSE;
@@ -42,6 +42,8 @@ pub struct NodeClientConfig {
     pub keep_alive_interval: Duration,
     /// Time after a keep-alive ping within which any byte must arrive.
     pub keep_alive_timeout: Duration,
+    /// Whether a connection without a request in flight is pinged too.
+    pub keep_alive_while_idle: bool,
     /// Idle time before the kernel sends a TCP keep-alive probe.
     pub tcp_keep_alive: Duration,
     /// Time after which an unused connection is closed.
@@ -53,6 +55,13 @@ pub struct NodeClientConfig {
 }
 
 impl NodeClientConfig {
+    /// Returns the settings for a client agent, of which a datacenter has thousands. An idle connection carries only
+    /// the pings of its server, so callers must ping before a request that cannot be repeated, as the
+    /// [`Balancer`](crate::Balancer) does.
+    pub fn for_client_agent() -> Self {
+        Self { keep_alive_while_idle: false, tcp_keep_alive: TCP_KEEPALIVE, ..Self::default() }
+    }
+
     /// Returns the settings for other datacenters, whose idle connections carry almost no traffic. Callers must detect
     /// dead connections themselves, with [`wait_for_silence`](crate::wait_for_silence).
     pub fn for_wan() -> Self {
@@ -71,6 +80,7 @@ impl Default for NodeClientConfig {
             connect_timeout: Duration::from_secs(5),
             keep_alive_interval: KeepAlive::NODES.interval,
             keep_alive_timeout: KeepAlive::NODES.timeout,
+            keep_alive_while_idle: true,
             tcp_keep_alive: KeepAlive::NODES.interval,
             idle_timeout: Duration::from_secs(90),
             connections_max: 1024,

@@ -67,7 +67,11 @@ impl NodeConnector {
     }
 
     pub(crate) fn keep_alive(&self) -> KeepAlive {
-        KeepAlive { interval: self.config.keep_alive_interval, timeout: self.config.keep_alive_timeout }
+        KeepAlive {
+            interval: self.config.keep_alive_interval,
+            timeout: self.config.keep_alive_timeout,
+            while_idle: self.config.keep_alive_while_idle,
+        }
     }
 
     /// Opens a connection with the given HTTP version. Also returns the peer's identity. `clock` records all reads,

@@ -51,13 +51,17 @@ pub(crate) struct KeepAlive {
     pub(crate) interval: Duration,
     /// Time after the ping within which any byte must arrive.
     pub(crate) timeout: Duration,
+    /// Whether the dialing side also pings while it has no request in flight.
+    pub(crate) while_idle: bool,
 }
 
 impl KeepAlive {
     /// Settings between nodes, which detect a dead connection within six seconds.
-    pub(crate) const NODES: Self = Self { interval: Duration::from_secs(2), timeout: Duration::from_secs(4) };
+    pub(crate) const NODES: Self =
+        Self { interval: Duration::from_secs(2), timeout: Duration::from_secs(4), while_idle: true };
     /// Settings between datacenters. The pings only keep the state of NATs and firewalls alive.
-    pub(crate) const DATACENTERS: Self = Self { interval: Duration::from_secs(120), timeout: Duration::from_secs(20) };
+    pub(crate) const DATACENTERS: Self =
+        Self { interval: Duration::from_secs(120), timeout: Duration::from_secs(20), while_idle: true };
 }
 
 /// The client side of a connection. Clones share it.
@@ -222,14 +226,17 @@ pub(crate) async fn open_http2(
         .max_local_error_reset_streams(LATE_FRAMES_MAX)
         .keep_alive_interval(keep_alive.interval)
         .keep_alive_timeout(NO_PING_TIMEOUT)
-        .keep_alive_while_idle(true);
+        .keep_alive_while_idle(keep_alive.while_idle);
 
-    let started = builder.handshake(TokioIo::new(MonitoredStream::new(stream, keep_alive))).await;
+    let sent_requests = Arc::new(RequestCounter::new());
+    let pinged_requests = (!keep_alive.while_idle).then(|| Arc::clone(&sent_requests));
+    let stream = MonitoredStream::new(stream, keep_alive).pinging_only_during(pinged_requests);
+    let started = builder.handshake(TokioIo::new(stream)).await;
     let (http, connection) = started.map_err(|error| match &*protocol.borrow() {
         PeerProtocol::Refused(reason) => reason.clone(),
         _ => ConnectError::Other(CallError::NotSent(describe_error(&error))),
     })?;
-    let (connection, driver) = both_ends(HttpSender::Http2(http), origin, Box::pin(connection), tasks);
+    let (connection, driver) = both_ends(HttpSender::Http2(http), origin, Box::pin(connection), tasks, sent_requests);
     Ok((connection, driver, protocol))
 }
 
@@ -241,7 +248,7 @@ pub(crate) async fn open_http1(
     let started = http1::handshake(TokioIo::new(stream)).await;
     let (http, connection) = started.map_err(|error| CallError::NotSent(describe_error(&error)))?;
     let sender = HttpSender::Http1(Arc::new(Mutex::new(http)));
-    Ok(both_ends(sender, origin, Box::pin(connection), ConnectionTasks::default()))
+    Ok(both_ends(sender, origin, Box::pin(connection), ConnectionTasks::default(), Arc::new(RequestCounter::new())))
 }
 
 fn both_ends(
@@ -249,8 +256,8 @@ fn both_ends(
     origin: RequestOrigin,
     connection: Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>,
     tasks: ConnectionTasks,
+    sent_requests: Arc<RequestCounter>,
 ) -> (HttpConnection, ConnectionDriver) {
-    let sent_requests = Arc::new(RequestCounter::new());
     let driver = ConnectionDriver { connection, sent_requests: Arc::clone(&sent_requests), tasks };
     (HttpConnection { sender, sent_requests, origin }, driver)
 }

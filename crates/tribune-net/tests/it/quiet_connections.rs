@@ -1,4 +1,5 @@
-//! Connections between datacenters: almost no idle traffic, and silence instead of keep-alive pings.
+//! Connections between datacenters and from client agents: almost no idle traffic, and silence instead of keep-alive
+//! pings.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -49,6 +50,36 @@ async fn a_long_poll_is_pinged_every_two_minutes() {
         () = observe => {}
     }
     assert_eq!(arrivals.len(), 2, "{arrivals:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_agent_pings_only_while_a_request_is_in_flight() {
+    let client = NodeClient::plain().with_config(NodeClientConfig::for_client_agent());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let node = Node::start(Acceptor::new(listener, AcceptorLimits::for_nodes()));
+    let to = node.endpoint("dc1");
+    let arrivals_in_a_minute = async || {
+        let started = Instant::now();
+        let mut arrivals = BTreeSet::new();
+        while started.elapsed() < Duration::from_secs(60) {
+            sleep(STEP).await;
+            arrivals.extend(client.last_received(&to).filter(|last_contact| *last_contact > started));
+        }
+        arrivals.len()
+    };
+    tokio::select! {
+        response = fetch(&client, &to, "/") => assert_eq!(response.unwrap(), "hello"),
+        _ = arrivals_in_a_minute() => panic!("no response"),
+    }
+
+    let idle = arrivals_in_a_minute().await;
+    assert!((4..=7).contains(&idle), "only the server pings: {idle}");
+    assert_eq!(client.connection_count(), 1);
+    let deadline = Instant::now() + Duration::from_secs(600);
+    tokio::select! {
+        ended = client.send(&to, request("/wait/600000"), deadline) => panic!("{ended:?}"),
+        busy = arrivals_in_a_minute() => assert!(busy >= 20, "{busy}"),
+    }
 }
 
 #[tokio::test]
