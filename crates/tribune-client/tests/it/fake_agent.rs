@@ -18,8 +18,6 @@ pub(crate) enum Reply {
     Json(u64, String),
     /// A status and a text.
     Status(u16, &'static str),
-    /// 200 with an empty object, after this time.
-    Late(Duration),
     /// Nothing, ever.
     Silence,
     /// The connection breaks after the request was read.
@@ -76,10 +74,6 @@ async fn respond(reply: Reply) -> Response {
     match reply {
         Reply::Json(index, body) => ([("x-consul-index", index.to_string())], body).into_response(),
         Reply::Status(code, text) => (http::StatusCode::from_u16(code).unwrap(), text).into_response(),
-        Reply::Late(delay) => {
-            tokio::time::sleep(delay).await;
-            "{}".into_response()
-        }
         Reply::Silence => std::future::pending().await,
         Reply::Break => {
             let broken = futures::stream::iter([Err::<&str, _>(std::io::Error::other("cut"))]);

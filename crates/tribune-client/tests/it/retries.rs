@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use tribune_client::agent::ServiceDefinition;
 use tribune_client::circuit_breaker::BreakerThresholds;
-use tribune_client::{AttemptFailure, Client, Config, Error, catalog};
+use tribune_client::{AttemptFailure, Client, Config, Error, InProcessAgent, catalog};
 
 use crate::fake_agent::{FakeAgent, Reply, client, config, refusing_address};
 
@@ -99,22 +100,28 @@ async fn refused_connection_is_a_connect_error() {
     assert!(reason.contains("refused"), "{reason}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_slow_agent_is_awaited_while_it_responds_to_pings() {
     let request_timeout = Duration::from_secs(2);
-    let succeeds = async |ping: fn() -> Reply| {
-        let reply = move |_: usize, path: &str| match path {
-            "/v1/agent/version" => ping(),
-            _ => Reply::Late(request_timeout * 3 / 2),
-        };
-        let server = FakeAgent::start(reply).await;
+    let succeeds = async |responds_to_pings: bool| {
+        let agent = InProcessAgent::new(move |request: http::Request<Bytes>| async move {
+            let response = http::Response::builder();
+            if request.uri().path() != "/v1/agent/version" {
+                tokio::time::sleep(request_timeout * 3 / 2).await;
+                return response.body(Bytes::from_static(b"{}")).unwrap();
+            }
+            if !responds_to_pings {
+                std::future::pending::<()>().await;
+            }
+            response.status(404).body(Bytes::new()).unwrap()
+        });
         let config = Config {
             request_timeout,
             slow_response_max: Duration::from_secs(60),
             retry: tribune_client::retry::RetryPolicy::without_retries(),
-            ..config(&[&server.address])
+            ..Config::default()
         };
-        Client::new(config).unwrap().query(&catalog::services()).await.is_ok()
+        Client::in_process(agent, config).unwrap().query(&catalog::services()).await.is_ok()
     };
-    assert_eq!(tokio::join!(succeeds(|| Reply::Status(404, "")), succeeds(|| Reply::Silence)), (true, false));
+    assert_eq!(tokio::join!(succeeds(true), succeeds(false)), (true, false));
 }
