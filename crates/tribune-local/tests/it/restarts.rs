@@ -30,8 +30,11 @@ async fn start_probing(directory: &TempDir, catalog: &Arc<Datacenter>, target: &
 /// Returns the directory as a crash would leave it once the queued writes are done.
 async fn crashed_copy(agent: &LocalAgent, directory: &TempDir) -> TempDir {
     agent.register_service(service("barrier"), vec![], false).await.unwrap();
+    // The store's thread may still write saves that followed the barrier. No more are queued until the next await.
+    let read = || std::fs::read(directory.path().join("local.redb")).unwrap();
+    let stable = std::iter::repeat_with(read).find(|content| *content == read()).unwrap();
     let copy = tempfile::tempdir().unwrap();
-    std::fs::copy(directory.path().join("local.redb"), copy.path().join("local.redb")).unwrap();
+    std::fs::write(copy.path().join("local.redb"), stable).unwrap();
     copy
 }
 
