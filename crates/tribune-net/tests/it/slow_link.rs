@@ -1,5 +1,6 @@
 //! Large bodies on a link with 1 Mbit/s, a round trip of 400 ms and an unlimited queue, in paused time.
 
+use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,8 +56,17 @@ async fn copy_slowly(mut reader: ReadHalf<'_>, mut writer: WriteHalf<'_>) {
 }
 
 /// Paused time advances to the next timer while bytes are in flight, so one must always be near.
+///
+/// A busy kernel can delay loopback packets, and each real millisecond would count as a long silence. Every step
+/// therefore blocks the runtime until a byte that was sent after those packets has arrived.
 async fn keep_time() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut sender = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let (mut receiver, _) = listener.accept().unwrap();
+    sender.set_nodelay(true).unwrap();
     loop {
+        sender.write_all(&[0]).unwrap();
+        receiver.read_exact(&mut [0]).unwrap();
         sleep(PACKET_TIME).await;
     }
 }
