@@ -225,6 +225,11 @@ impl Federation {
         self.links.iter().flatten().try_for_each(|link| link.limit_rate(bytes_per_second))
     }
 
+    /// Limits the total rate of the connections to each server, and closes the open ones.
+    pub fn limit_total_rate(&self, bytes_per_second: u32) -> Result<()> {
+        self.links.iter().flatten().try_for_each(|link| link.limit_total_rate(bytes_per_second))
+    }
+
     /// Closes every connection between the datacenters once.
     pub fn lose_connections(&self) -> Result<()> {
         self.links.iter().flatten().try_for_each(Link::lose_connections)

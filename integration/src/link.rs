@@ -4,6 +4,7 @@
 //! A node behind the link advertises the link's address and listens on the same ports at its own address. Stream data
 //! held back while the link is silent arrives after it heals, as with retransmission; datagrams are lost.
 
+mod bottleneck;
 mod datagram;
 mod stream;
 
@@ -17,6 +18,7 @@ use anyhow::Result;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
+use self::bottleneck::Bottleneck;
 use crate::wait::eventually;
 
 /// Time allowed for a change of condition to reach every forwarder.
@@ -74,7 +76,7 @@ enum Direction {
 }
 
 /// The condition as forwarders see it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 struct LinkState {
     condition: LinkCondition,
     /// The source addresses whose connections are silent, whatever the condition.
@@ -83,6 +85,8 @@ struct LinkState {
     delay: Duration,
     /// Time to transmit one byte of a stream.
     byte_time: Duration,
+    /// The line that all streams share, if any.
+    bottleneck: Option<Arc<Bottleneck>>,
     /// Incremented to close all open connections.
     epoch: u64,
     /// Incremented on every change.
@@ -107,8 +111,15 @@ impl Link {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let condition = LinkCondition::Open;
         let silenced = BTreeSet::new();
-        let open =
-            LinkState { condition, silenced, delay: Duration::ZERO, byte_time: Duration::ZERO, epoch: 0, version: 0 };
+        let open = LinkState {
+            condition,
+            silenced,
+            delay: Duration::ZERO,
+            byte_time: Duration::ZERO,
+            bottleneck: None,
+            epoch: 0,
+            version: 0,
+        };
         let (state, states) = watch::channel(open);
         let counters = Arc::new(LinkCounters::default());
         for forward in forwards {
@@ -159,6 +170,14 @@ impl Link {
     /// Limits the rate of each direction of each connection. Excess data is queued.
     pub fn limit_rate(&self, bytes_per_second: u32) -> Result<()> {
         self.change(|state| state.byte_time = Duration::from_secs(1) / bytes_per_second)
+    }
+
+    /// Limits the total rate of all connections in each direction. Closes the open ones, whose buffers are too large.
+    pub fn limit_total_rate(&self, bytes_per_second: u32) -> Result<()> {
+        self.change(|state| {
+            state.bottleneck = Some(Arc::new(Bottleneck::new(bytes_per_second)));
+            state.epoch += 1;
+        })
     }
 
     /// Closes all open connections; new ones pass as before.

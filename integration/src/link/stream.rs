@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant};
 
-use super::{Direction, LinkCondition, LinkCounters, LinkState};
+use super::{Bottleneck, Direction, LinkCondition, LinkCounters, LinkState};
 
 /// Maximum number of concurrent connections per port. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 1024;
@@ -91,7 +91,9 @@ async fn connection(
         return;
     }
 
-    let Ok(target) = TcpStream::connect(to).await else { return };
+    let has_bottleneck = states.borrow().bottleneck.is_some();
+    let target = if has_bottleneck { Bottleneck::connect(to).await } else { TcpStream::connect(to).await };
+    let Ok(target) = target else { return };
     counters.connections.fetch_add(1, Ordering::Relaxed);
     // Disable Nagle's algorithm so that small packets are not delayed. A failure only makes them slower.
     let _ = stream.set_nodelay(true);
@@ -118,6 +120,10 @@ async fn copy_delayed(
         let mut buffer = vec![0; PART_BYTES];
         let mut sent = Instant::now();
         while let Ok(length) = reader.read(&mut buffer).await {
+            let bottleneck = delays.borrow().bottleneck.clone();
+            if let Some(bottleneck) = bottleneck {
+                bottleneck.transmit(direction, length).await;
+            }
             sent = sent.max(Instant::now()) + delays.borrow().byte_time * length as u32;
             let due = sent + delays.borrow().delay;
             // An empty chunk signals end of stream.
