@@ -4,13 +4,14 @@
 //! address, two tags and one metadata pair.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::wire::{Connection, request};
 
@@ -28,7 +29,11 @@ pub(crate) fn service_of(number: usize) -> String {
 
 /// Returns the body of a catalog registration. Updates change only `port`.
 pub(crate) fn registration(service: &str, number: usize, port: u16) -> String {
-    let node = (number / 1000) * 10 + number % 10;
+    registration_on((number / 1000) * 10 + number % 10, service, number, port).to_string()
+}
+
+/// Like [`registration`], on the node with this number.
+pub(crate) fn registration_on(node: usize, service: &str, number: usize, port: u16) -> Value {
     let id = format!("{service}-{number:06}");
     let host = format!("10.{}.{}.{}", node / 62_500 + 1, (node / 250) % 250, node % 250 + 1);
     json!({
@@ -43,7 +48,6 @@ pub(crate) fn registration(service: &str, number: usize, port: u16) -> String {
             "Output": "HTTP GET http://10.1.0.1: 200 OK", "ServiceID": id,
         },
     })
-    .to_string()
 }
 
 /// The request that registers instance `number` of the data set.
@@ -54,7 +58,16 @@ pub(crate) fn instance(number: usize) -> Bytes {
 
 /// Registers instances `from..to` and returns the elapsed time.
 pub(crate) async fn load(address: SocketAddr, from: usize, to: usize) -> Result<Duration> {
-    let next = Arc::new(AtomicUsize::new(from));
+    send_all(address, from..to, instance).await
+}
+
+/// Sends the write for each of `numbers` concurrently and returns the elapsed time.
+pub(crate) async fn send_all(
+    address: SocketAddr,
+    numbers: Range<usize>,
+    write: impl Fn(usize) -> Bytes + Copy + Send + 'static,
+) -> Result<Duration> {
+    let next = Arc::new(AtomicUsize::new(numbers.start));
     let started = Instant::now();
     let mut loaders = tokio::task::JoinSet::new();
     for _ in 0..LOADERS {
@@ -63,13 +76,13 @@ pub(crate) async fn load(address: SocketAddr, from: usize, to: usize) -> Result<
             let mut connection = Connection::open(address).await?;
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
-                if number >= to {
+                if number >= numbers.end {
                     return Ok(());
                 }
-                let response = connection.send(&instance(number)).await?;
+                let response = connection.send(&write(number)).await?;
                 if response.status != 200 {
                     let text = String::from_utf8_lossy(&response.body).into_owned();
-                    bail!("registration {number} returned {} {text}", response.status);
+                    bail!("write {number} returned {} {text}", response.status);
                 }
             }
         });
@@ -83,6 +96,6 @@ pub(crate) async fn load(address: SocketAddr, from: usize, to: usize) -> Result<
     };
     match tokio::time::timeout(LOADING_LIMIT, all).await {
         Ok(done) => done.map(|()| started.elapsed()),
-        Err(_) => bail!("loading {} instances took longer than {LOADING_LIMIT:?}", to - from),
+        Err(_) => bail!("{} writes took longer than {LOADING_LIMIT:?}", numbers.len()),
     }
 }

@@ -3,6 +3,7 @@
 mod cluster;
 mod dns;
 mod failover;
+mod fleet;
 mod http;
 mod install;
 mod kv;
@@ -21,6 +22,7 @@ use anyhow::Result;
 use tribune_integration::TestCluster;
 
 pub(crate) use dns::question as srv_question;
+pub(crate) use fleet::{FleetArguments, FleetFigure, ReadRates};
 pub(crate) use memory::{Baseline, PER_INSTANCE, RAW};
 pub(crate) use nacos::run as nacos;
 pub(crate) use register::{CATALOG_MANY, LOAD_BYTES, LOAD_RATE};
@@ -65,6 +67,8 @@ pub(crate) enum Figure {
     Wan,
     /// Many idle datacenters: WAN traffic, connections and CPU time per server. Needs root.
     WanIdle,
+    /// TLS, ACLs and client agents: the bytes and CPU time that a change costs. See `--figures`.
+    Fleet,
 }
 
 /// Duration and load settings from the command line.
@@ -104,7 +108,8 @@ impl Figure {
             | Self::Failover
             | Self::Install
             | Self::Wan
-            | Self::WanIdle => Ok(Readings::new()),
+            | Self::WanIdle
+            | Self::Fleet => Ok(Readings::new()),
         }
     }
 
@@ -113,7 +118,8 @@ impl Figure {
 
     /// Returns whether this benchmark runs on the single servers.
     pub(crate) fn is_single(self) -> bool {
-        !matches!(self, Self::Parked | Self::Nacos | Self::Wan | Self::WanIdle) && !Self::CLUSTERED.contains(&self)
+        !matches!(self, Self::Parked | Self::Nacos | Self::Wan | Self::WanIdle | Self::Fleet)
+            && !Self::CLUSTERED.contains(&self)
     }
 
     /// Runs one round of this benchmark on three servers. `instances` is the size of the data set that a wiped server

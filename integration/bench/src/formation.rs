@@ -5,7 +5,7 @@ use serde_json::json;
 use tribune_integration::{ClusterSettings, TestCluster};
 
 use crate::Bench;
-use crate::figure::{self, Distance, Figure, Readings, WAN_INSTANCES};
+use crate::figure::{self, Distance, Figure, FleetFigure, ReadRates, Readings, WAN_INSTANCES};
 use crate::server::Program;
 
 impl Bench {
@@ -101,6 +101,48 @@ impl Bench {
                 let readings = tokio::task::block_in_place(|| figure::wan_idle(program, size, &self.arguments.idle));
                 self.note(&format!("wan-idle, {size} datacenters"), size, &program.label, readings);
             }
+        }
+    }
+
+    /// Measures the selected fleet figures. Blocks.
+    pub(crate) fn fleet(&mut self, programs: &[Program]) {
+        if !self.arguments.only.contains(&Figure::Fleet) {
+            return;
+        }
+        for figure in self.arguments.fleet.figures() {
+            if figure == FleetFigure::Reads {
+                self.read_rates(programs);
+                continue;
+            }
+            for size in figure.sizes(&self.arguments.sizes, &self.arguments.fleet) {
+                self.progress.set_status(format!("fleet: {figure:?} at size {size}"));
+                for (program, readings) in figure.measure(programs, size) {
+                    self.note(&format!("{figure:?} at size {size}"), size, &program.label, readings);
+                }
+            }
+        }
+    }
+
+    /// Measures each kind of read in rounds, alternating between one deployment per binary.
+    fn read_rates(&mut self, programs: &[Program]) {
+        let mut deployments = Vec::new();
+        for program in programs {
+            self.progress.set_status(format!("{}: starting two datacenters and a client agent", program.label));
+            match ReadRates::start(program) {
+                Ok(deployment) => deployments.push((&program.label, deployment)),
+                Err(error) => self.note("Reads", WAN_INSTANCES, &program.label, Err(error)),
+            }
+        }
+
+        let rounds = self.arguments.rounds;
+        for round in 1..=rounds {
+            self.progress.set_status(format!("fleet: Reads, round {round} of {rounds}"));
+            for read in &ReadRates::READS {
+                for (label, deployment) in &deployments {
+                    self.note("Reads", WAN_INSTANCES, label, deployment.round(read, self.options.duration));
+                }
+            }
+            deployments.reverse();
         }
     }
 

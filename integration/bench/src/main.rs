@@ -28,7 +28,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
 
-use crate::figure::{Baseline, Figure, IdleArguments, LoadOptions};
+use crate::figure::{Baseline, Figure, FleetArguments, IdleArguments, LoadOptions};
 use crate::machine::MachineInfo;
 use crate::progress::Progress;
 use crate::record::Records;
@@ -51,7 +51,7 @@ struct Arguments {
     #[arg(long, conflicts_with = "peer")]
     access_control: bool,
     /// Benchmarks to run; also available: parked, nacos (fresh server), cluster, renew, failover, install (three
-    /// servers), wan (two datacenters) and wan-idle (many datacenters)
+    /// servers), wan (two datacenters), wan-idle (many datacenters) and fleet (TLS, ACLs and client agents)
     #[arg(long, value_delimiter = ',', default_value = "dns,http,register,kv,watch,memory,restart")]
     only: Vec<Figure>,
     /// Numbers of registered instances to measure at, in ascending order
@@ -93,6 +93,8 @@ struct Arguments {
     json: Option<PathBuf>,
     #[command(flatten)]
     idle: IdleArguments,
+    #[command(flatten)]
+    fleet: FleetArguments,
 }
 
 /// The sizes and benchmarks that `--scale` selects.
@@ -213,6 +215,7 @@ impl Bench {
         self.clustered(programs).await?;
         self.federated(programs).await?;
         self.idle(programs);
+        tokio::task::block_in_place(|| self.fleet(programs));
         self.progress.end();
         Ok((self.records, self.failures))
     }

@@ -78,7 +78,8 @@ impl Records {
     }
 }
 
-fn median(values: &[f64]) -> f64 {
+/// Returns the median of `values`, which must not be empty.
+pub(crate) fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     let middle = sorted.len() / 2;

@@ -230,7 +230,7 @@ fn questions(instances: usize) -> Vec<Vec<u8>> {
 /// Builds a query with a zero ID: one SRV question and an EDNS record that allows large answers.
 pub(crate) fn question(service: &str, datacenter: Option<&str>) -> Vec<u8> {
     let mut message = vec![0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1];
-    for label in [Some(service), Some("service"), datacenter, Some("consul")].into_iter().flatten() {
+    for label in service.split('.').chain(["service"]).chain(datacenter).chain(["consul"]) {
         message.push(label.len() as u8);
         message.extend_from_slice(label.as_bytes());
     }

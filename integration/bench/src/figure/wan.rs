@@ -14,7 +14,7 @@ use crate::dataset::{self, INSTANCES_PER_SERVICE, registration, service_of};
 use crate::load::{self, LoadProfile, LoadStats};
 use crate::record::Measure;
 use crate::server::Program;
-use crate::wire::{Connection, request};
+use crate::wire::{Connection, TOKEN, request, with_token};
 
 /// Number of instances registered in each datacenter.
 pub(crate) const INSTANCES: usize = 1000;
@@ -92,7 +92,7 @@ pub(crate) async fn round(federation: &Federation, distance: Distance, options: 
     let measures = if distance == Distance::Near { NEAR } else { FAR };
     let rate = async |more: String| {
         let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
-        let stats = run_queries(local_node, profile, more.clone()).await?;
+        let stats = run_queries(local_node, profile, TOKEN, &more).await?;
         ensure!(stats.wrong == 0, "{} of {} responses to ?passing{more} were wrong", stats.wrong, stats.responses);
         Ok(stats.per_second())
     };
@@ -108,12 +108,18 @@ pub(crate) async fn round(federation: &Federation, distance: Distance, options: 
     Ok(readings)
 }
 
-async fn run_queries(address: SocketAddr, profile: LoadProfile, more: String) -> Result<LoadStats> {
+/// Reads the health of the data set's services in turn. `more` is appended to the query string.
+pub(super) async fn run_queries(
+    address: SocketAddr,
+    profile: LoadProfile,
+    token: &str,
+    more: &str,
+) -> Result<LoadStats> {
     let services = INSTANCES / INSTANCES_PER_SERVICE;
     let requests: Vec<Bytes> = (0..services)
         .map(|service| {
             let name = service_of(service * INSTANCES_PER_SERVICE);
-            request("GET", &format!("/v1/health/service/{name}?passing{more}"), "")
+            with_token(token, "GET", &format!("/v1/health/service/{name}?passing{more}"), "")
         })
         .collect();
     let pick = move |client: usize, iteration: u64| requests[(client * 61 + iteration as usize) % services].clone();
@@ -177,7 +183,7 @@ async fn change_to_watcher(local_node: SocketAddr, remote_node: SocketAddr) -> R
 /// Measures local latency, first normally and then while clients keep querying an unreachable remote datacenter.
 async fn local(federation: &Federation, local_node: SocketAddr, options: &LoadOptions) -> Result<Readings> {
     let profile = LoadProfile { clients: LOCAL_CLIENTS, duration: options.duration, rate: Some(LOCAL_RATE) };
-    let undisturbed = run_queries(local_node, profile, String::new()).await?;
+    let undisturbed = run_queries(local_node, profile, TOKEN, "").await?;
     tokio::task::block_in_place(|| federation.set_all(LinkCondition::Silent))?;
     let mut retrying = tokio::task::JoinSet::new();
     for _ in 0..RETRYING_CLIENTS {
@@ -191,7 +197,7 @@ async fn local(federation: &Federation, local_node: SocketAddr, options: &LoadOp
         });
     }
 
-    let cut_off = run_queries(local_node, profile, String::new()).await;
+    let cut_off = run_queries(local_node, profile, TOKEN, "").await;
     retrying.shutdown().await;
     tokio::task::block_in_place(|| {
         federation.set_all(LinkCondition::Open)?;
