@@ -42,6 +42,11 @@ pub trait EndpointDiscovery: Send + Sync + 'static {
         true
     }
 
+    /// Returns the approximate number of nodes that call the same gateways, and lose them at the same time.
+    fn fleet_size(&self) -> usize {
+        1
+    }
+
     /// Returns all known datacenters, reachable or not, including the local one.
     fn datacenters(&self) -> Vec<DatacenterName>;
 }

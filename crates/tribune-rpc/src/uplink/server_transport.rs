@@ -86,7 +86,8 @@ impl ServerTransport {
             let _permit = self.hold_permits.try_acquire().map_err(|_| ForwardError::Overloaded)?;
             let reachable = async {
                 sleep(RETRY_PAUSE).await;
-                self.balancer.wait_until_reachable(|| self.discovery.gateways(&self.own)).await;
+                let fleet_size = self.discovery.fleet_size();
+                self.balancer.wait_until_reachable(fleet_size, || self.discovery.gateways(&self.own)).await;
             };
             timeout_at(until, Box::pin(reachable)).await.map_err(|_| ForwardError::NoServers)?;
         }
